@@ -101,6 +101,7 @@ def restore(
         if config_file:
             raise UsageError("--escrow and --config cannot be combined")
         reporter().note(f"opening {escrow}")
+
     from drkit.restore.request_checks import check_options
     from drkit.steps.request import RestoreRequest, parse_paths
 
@@ -124,6 +125,7 @@ def restore(
         old_is_dead=old_is_dead,
     )
     check_options(request, resuming=resume)  # before an error in the configuration can hide this one
+
     ctx.with_resource(resuming_with(_options_for_resume(escrow, identity, no_adopt=no_adopt)))
     with ExitStack() as stack:
         key = None
@@ -131,26 +133,32 @@ def restore(
             from drkit.cli.restore_escrow import open_configuration, open_identity
 
             key = open_identity(escrow, identity)
-            config_file = open_configuration(escrow, key, confirm, stack, temporary=plan or not to)
-            repeat_config_in_hints(ctx, config_file if to and not plan else None)
+            restores_nothing = plan or not to  # then the bundle's keys must not stay on this machine
+            config_file = open_configuration(escrow, key, confirm, stack, temporary=restores_nothing)
+            repeat_config_in_hints(ctx, None if restores_nothing else config_file)
         elif identity:
             from drkit.escrow.bundle import read_identity
 
             key = read_identity(identity)
+
         if not to:
             raise missing_target_error(config_file)
+
         site = _open_for_restore(config_file, from_vault, started)
         from drkit.cli.restore_output import adopt_if_due, preview_restore, run_restore, show_plan, show_report
 
         if plan:
             show_plan(preview_restore(site, request, resume=resume), as_json=as_json)
             return
+
         report = run_restore(site, request, confirm, resume=resume)
-        show_report(report if no_adopt else adopt_if_due(site, report, key), as_json=as_json)
+        if not no_adopt:
+            report = adopt_if_due(site, report, key)
+        show_report(report, as_json=as_json)
 
 
 def _options_for_resume(escrow: Path | None, identity: Path | None, *, no_adopt: bool) -> list[str]:
-    """Return the options that act before or after the plan, so that the journal does not keep them."""
+    """Return the options to repeat with ``--resume``. They act before or after the plan, so no journal has them."""
     options = []
     if escrow and _can_be_read_again(escrow):
         options += ["--escrow", str(escrow)]
@@ -206,8 +214,10 @@ def extract(
         expect_points=tuple(expect_point or ()),
         accept_data_loss=accept_data_loss,
     )
+
     with reporter() as progress:
         extracted = extract_files.extract(open_site(config_file), request, into, progress)
+
     if as_json:
         show_json(extracted)
     else:
@@ -231,14 +241,17 @@ def teardown(
     with reporting(site, confirm) as (ask, progress):
         if confirm:  # a wrong name also stops the removal of a rehearsal
             ask("")
+
         result = tear_down(site, to, ask, progress)
         if revert_config(site.file, result.restore):
             progress.warn(
                 f"{site.file} names the old servers again, but the newest backups are of the deleted cluster:"
                 " back up the old one, or restore with --at and a time before that restore"
             )
+
     if as_json:
         show_json(result)
         return
+
     print_lines(f"{resource.kind} {resource.name}: {resource.outcome}" for resource in result.resources)
     print_line(f"restore {result.restore} to {to}: {'destroyed' if result.resources else 'nothing to remove'}")

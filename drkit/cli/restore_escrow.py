@@ -26,12 +26,15 @@ def open_identity(bundle: Path, given: Path | None) -> Identity:
 def _ask_for_identity(bundle: Path) -> Identity:
     if sys.stdin is None or not sys.stdin.isatty():
         raise UsageError(f"no private key for {bundle} found beside it, here or in ~/.ssh", "add --identity FILE")
+
     answer = getpass.getpass(f"the bundle's private key: paste {IDENTITY_PREFIX}…, or type its file: ").strip()
     if answer.upper().startswith(IDENTITY_PREFIX):
         return Identity(name="the pasted key", text=answer.upper().encode())
-    if not Path(answer).expanduser().is_file():  # the answer may be a part of the key, so it is not repeated
+
+    file = Path(answer).expanduser()
+    if not file.is_file():  # the answer may be a part of the key, so it is not repeated
         raise UsageError("that is neither an age key nor a file", "try again, or add --identity FILE")
-    return read_identity(Path(answer).expanduser())
+    return read_identity(file)
 
 
 def open_configuration(

@@ -19,6 +19,9 @@ from drkit.common.user_time import parse_user_time
 if TYPE_CHECKING:
     from drkit.steps.request import RestoreMode
 
+_DNS_LABEL = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?")
+_SYSTEM_NAMESPACES = frozenset({"kube-system", "kube-public", "kube-node-lease"})
+
 TargetOption = Annotated[
     str,
     typer.Option("--to", metavar="TARGET", autocompletion=complete_targets, help="A name under targets in drkit.yaml."),
@@ -128,7 +131,7 @@ def missing_target_error(config_file: Path | None) -> UsageError:
 
 
 def parse_mode(text: str) -> RestoreMode | None:
-    """Parse ``--mode``."""
+    """Parse ``--mode``. Without the option, return None: the planner then chooses."""
     from drkit.steps.request import RestoreMode
 
     if text and text not in complete_modes():
@@ -140,10 +143,12 @@ def parse_restore_time(text: str) -> datetime | None:
     """Parse ``--at``, and say what it means unless it is in UTC already."""
     if not text:
         return None
+
     try:
         moment = parse_user_time(text, SystemClock().now())
     except ValueError as error:
         raise UsageError(f"--at {text}: {error}") from error
+
     if not text.endswith(("Z", "+00:00")):
         reporter().note(f"--at {text} is {format_timestamp(moment)}")
     return moment
@@ -151,28 +156,37 @@ def parse_restore_time(text: str) -> datetime | None:
 
 def parse_taken(options: list[str]) -> tuple[tuple[str, str], ...]:
     """Parse ``--take`` into pairs of a source and a point."""
-    parts = [option.rpartition("=") for option in options]
-    if not all(source and point for source, _, point in parts):
-        raise UsageError("--take: expected SOURCE=ID, with the id of a recovery point")
-    return tuple((source, point) for source, _, point in parts)
+    pairs = []
+    for option in options:
+        source, _, point = option.rpartition("=")
+        if not (source and point):
+            raise UsageError("--take: expected SOURCE=ID, with the id of a recovery point")
+        pairs.append((source, point))
+
+    return tuple(pairs)
 
 
 def parse_namespace_renames(options: list[str]) -> tuple[tuple[str, str], ...]:
     """Parse ``--namespace OLD=NEW`` options into pairs of RFC 1123 labels."""
-    label = r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
-    system = {"kube-system", "kube-public", "kube-node-lease"}
-    pairs = []
-    for option in options:
-        match = re.fullmatch(rf"({label})=({label})", option)
-        if match is None or match[1] == match[2]:
-            raise UsageError(f"--namespace {option}: expected OLD=NEW with two different namespace names")
-        if system & {match[1], match[2]} or match[2] == "default":
-            raise UsageError(
-                f"--namespace {option}: cannot rename a system namespace, or rename into one",
-                "use a namespace of your own, or inspect the objects: drkit extract --only manifests --output DIR",
-            )
-        pairs.append((match[1], match[2]))
-    for names in zip(*pairs, strict=True):
-        if len(set(names)) < len(names):
-            raise UsageError("--namespace: each old and each new name may appear only once")
-    return tuple(pairs)
+    pairs = tuple(_parse_namespace_rename(option) for option in options)
+
+    old_names = {old for old, _ in pairs}
+    new_names = {new for _, new in pairs}
+    if len(old_names) < len(pairs) or len(new_names) < len(pairs):
+        raise UsageError("--namespace: each old and each new name may appear only once")
+
+    return pairs
+
+
+def _parse_namespace_rename(option: str) -> tuple[str, str]:
+    old, _, new = option.partition("=")
+    if old == new or not (_DNS_LABEL.fullmatch(old) and _DNS_LABEL.fullmatch(new)):
+        raise UsageError(f"--namespace {option}: expected OLD=NEW with two different namespace names")
+
+    if _SYSTEM_NAMESPACES & {old, new} or new == "default":
+        raise UsageError(
+            f"--namespace {option}: cannot rename a system namespace, or rename into one",
+            "use a namespace of your own, or inspect the objects: drkit extract --only manifests --output DIR",
+        )
+
+    return old, new

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cache
 
@@ -26,6 +26,7 @@ from drkit.steps.request import RestoreMode, RestoreRequest
 from drkit.vault.site import Site
 
 _MIN_POOL_SIZE = 4
+"""From this many agents with similar names, a brief plan shows them in one line."""
 
 
 @contextmanager
@@ -47,13 +48,17 @@ def reporting(site: Site, confirmation: str = "") -> Iterator[tuple[Callable[[st
 def preview_restore(site: Site, request: RestoreRequest, *, resume: bool) -> PlanPreview:
     """Return the plan of a new or an interrupted restore."""
     with reporter() as progress:
-        return (run.preview_resume if resume else run.preview_restore)(site, request, progress)
+        if resume:
+            return run.preview_resume(site, request, progress)
+        return run.preview_restore(site, request, progress)
 
 
 def run_restore(site: Site, request: RestoreRequest, confirmation: str, *, resume: bool) -> RestoreReport:
     """Start or continue a restore, with progress and prompts."""
     with reporting(site, confirmation) as (ask, progress):
-        return (run.resume if resume else run.restore)(site, request, ask, progress)
+        if resume:
+            return run.resume(site, request, ask, progress)
+        return run.restore(site, request, ask, progress)
 
 
 def show_plan(plan: PlanPreview, *, as_json: bool) -> None:
@@ -62,8 +67,56 @@ def show_plan(plan: PlanPreview, *, as_json: bool) -> None:
         show_json({"plan": to_document(plan)})
     else:
         print_lines(format_plan(plan, brief=not is_verbose()))
+
     if plan.refusals:
         raise typer.Exit(PreflightFailed.exit_code)
+
+
+def format_plan(plan: PlanPreview, *, brief: bool = False) -> list[str]:
+    """Return the lines that ``--plan`` prints. ``brief`` groups nodes by pool, and omits dependencies."""
+    mode = "" if plan.mode is RestoreMode.DATABASES else f", mode {plan.mode},"
+    pools = _large_pools(plan) if brief else {}
+
+    lines = [f"restore to {plan.target}{mode} uses:", *_source_table(plan, pools)]
+    lines += [f"warning: {printable_message(warning)}" for warning in plan.warnings]
+    lines += [f"note: {printable_message(note)}" for note in plan.notes]
+    lines += ["", "steps:"]
+    lines += _step_list(plan, pools) if brief else _step_table(plan)
+    if not plan.refusals:
+        return lines
+
+    # The verdict is at both ends: a pager shows the start of a long plan, and a terminal its end.
+    verdict = "NOT READY: the restore would be refused"
+    lines = [f"{verdict}; the reasons follow the steps", "", *lines, "", verdict]
+    for refusal in plan.refusals:
+        lines += [f"  ! {printable(line)}" for line in refusal.message.splitlines()]
+        lines += [f"    hint: {printable(line)}" for line in refusal.hint.splitlines()]
+
+    return lines
+
+
+def _source_table(plan: PlanPreview, pools: dict[str, str]) -> Iterable[str]:
+    counts = Counter((_by_pool(planned.source, "/", pools), planned.point, planned.age) for planned in plan.sources)
+
+    rows = []
+    for (name, point, age), count in counts.items():
+        rows.append([printable(_counted(name, count)), point, format_age(age)])
+    return format_table(["SOURCE", "POINT", "AGE"], rows)
+
+
+def _step_list(plan: PlanPreview, pools: dict[str, str]) -> Iterable[str]:
+    counts = Counter((_by_pool(step.id, " ", pools), step.describe()) for step in plan.steps)
+    for number, (name, title) in enumerate(counts, 1):
+        label = _counted(name, counts[name, title])
+        yield f"{number:>3} {printable(label)}: {printable(title)}"
+
+
+def _step_table(plan: PlanPreview) -> Iterable[str]:
+    rows = [
+        [str(number), printable(step.id), printable(step.describe()), printable(_earlier_steps(step))]
+        for number, step in enumerate(plan.steps, 1)
+    ]
+    return format_table(["", "STEP", "DESCRIPTION", "AFTER"], rows)
 
 
 def _earlier_steps(step: Step) -> str:
@@ -82,6 +135,7 @@ def _large_pools(plan: PlanPreview) -> dict[str, str]:
 
 
 def _by_pool(name: str, separator: str, pools: dict[str, str]) -> str:
+    """Replace the node after the separator, in the name of a source or a step, with the pattern of its pool."""
     prefix, _, node = name.partition(separator)
     return f"{prefix}{separator}{pools[node]}" if node in pools else name
 
@@ -90,41 +144,11 @@ def _counted(name: str, count: int) -> str:
     return f"{name} ({count} nodes)" if count > 1 else name
 
 
-def format_plan(plan: PlanPreview, *, brief: bool = False) -> list[str]:
-    """Return the lines that ``--plan`` prints. ``brief`` groups nodes by pool, and omits dependencies."""
-    mode = "" if plan.mode is RestoreMode.DATABASES else f", mode {plan.mode},"
-    pools = _large_pools(plan) if brief else {}
-    used = Counter((_by_pool(source.source, "/", pools), source.point, source.age) for source in plan.sources)
-    sources = [[printable(_counted(name, count)), point, format_age(age)] for (name, point, age), count in used.items()]
-    lines = [f"restore to {plan.target}{mode} uses:", *format_table(["SOURCE", "POINT", "AGE"], sources)]
-    lines += [f"warning: {printable_message(warning)}" for warning in plan.warnings]
-    lines += [f"note: {printable_message(note)}" for note in plan.notes]
-    lines += ["", "steps:"]
-    if brief:
-        steps = Counter((_by_pool(step.id, " ", pools), step.describe()) for step in plan.steps)
-        for number, ((name, title), count) in enumerate(steps.items(), 1):
-            lines.append(f"{number:>3} {printable(_counted(name, count))}: {printable(title)}")
-    else:
-        rows = [
-            [str(number), printable(step.id), printable(step.describe()), printable(_earlier_steps(step))]
-            for number, step in enumerate(plan.steps, 1)
-        ]
-        lines += format_table(["", "STEP", "DESCRIPTION", "AFTER"], rows)
-    if not plan.refusals:
-        return lines
-    # The verdict is at both ends: a pager shows the start of a long plan, and a terminal its end.
-    verdict = "NOT READY: the restore would be refused"
-    lines = [f"{verdict}; the reasons follow the steps", "", *lines, "", verdict]
-    for refusal in plan.refusals:
-        lines += [f"  ! {printable(line)}" for line in refusal.message.splitlines()]
-        lines += [f"    hint: {printable(line)}" for line in refusal.hint.splitlines()]
-    return lines
-
-
 def adopt_if_due(site: Site, report: RestoreReport, identity: Identity | None) -> RestoreReport:
     """Adopt the new cluster if the restore has moved the traffic to it."""
     if NOT_ADOPTED not in report.adoption:
         return report
+
     from drkit.setup.adoption.adopt_cluster import adopt_after_restore
 
     with reporter() as progress:
@@ -140,5 +164,6 @@ def show_report(report: RestoreReport, *, as_json: bool) -> None:
         print(add_config_option(mask("\n".join(lines))))  # its SQL statements must stay on one line
     else:
         print_lines(lines)
+
     if report.partial:
         raise typer.Exit(SourceFailed.exit_code)

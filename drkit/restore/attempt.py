@@ -28,7 +28,7 @@ from drkit.steps.restore_journal import (
     open_journal,
     read_history,
 )
-from drkit.steps.restore_summaries import RunStatus, journal_paths, read_summary
+from drkit.steps.restore_summaries import RunStatus, journal_paths, read_summary, restore_time
 from drkit.steps.target_lock import lock_target
 from drkit.vault.points import archive_names
 
@@ -48,20 +48,29 @@ def start_attempt(backups: Backups, target: str, *, resumed: str = "") -> Iterat
         stack.callback(remove_unused_recoveries)
         journal = open_journal(target, resumed or _new_id(target, datetime.now(UTC)))
         earlier = read_history(journal.path) if resumed else RestoreHistory(journal.path.stem, ())
-        if resumed and (summary := read_summary(journal.path)) and summary.finished:
+
+        summary = read_summary(journal.path) if resumed else None
+        if summary and summary.finished:
             raise PreflightFailed(f"the restore to {target} has already finished", "see its report")
+
         attempt = Attempt(backups, journal, earlier, stack)
         try:
             yield attempt
         except DrkitError as error:
-            # A refused restore leaves nothing behind. It would hide the interrupted one that occupies the target.
+            # A refused restore must leave no journal, which would hide the interrupted restore
+            # that occupies the target.
             if attempt.has_only_recovered and (not resumed or isinstance(error, TargetNotEmpty)):
                 journal.path.unlink()
             raise
 
 
 class Attempt:
-    """Writes nothing to the journal before its first step. ``earlier`` has the entries of the attempts before it."""
+    """One run of a restore. It writes nothing to the journal before its first step.
+
+    Args:
+        earlier: the entries of the attempts before this one.
+        stack: closes the steps' connections and temporary files when the attempt ends.
+    """
 
     def __init__(
         self, backups: Backups, journal: Journal[RestoreEntry], earlier: RestoreHistory, stack: ExitStack
@@ -71,16 +80,22 @@ class Attempt:
         self._earlier = earlier
         self._stack = stack
         self._entries = list(earlier.entries)
+
+        # The RTO includes the time to open the vaults and to plan.
         self._start = backups.started
-        self._start_entry = AttemptEntry(at=datetime.now(UTC) - timedelta(seconds=time.monotonic() - self._start))
+        elapsed = timedelta(seconds=time.monotonic() - self._start)
+        self._start_entry = AttemptEntry(at=datetime.now(UTC) - elapsed)
+
         self._recoveries: list[RecoveryStep] = []
         self.has_only_recovered = False
+        """The recovery is done, and no step has touched the target yet."""
 
     def recover(self, plan: RestorePlan) -> None:
         """Run the recovery steps of a provisional plan, and add their points to the backups."""
         context = self._context(plan.replace(sources=()))
         with self._recording(plan):
             self._backups.recover(context, self._record)
+
         self._recoveries = plan.recovery_steps
         self.has_only_recovered = True
 
@@ -91,9 +106,11 @@ class Attempt:
         plan = plan.after(self._recoveries)
         for warning in (*plan.warnings, *plan.risks):
             self._backups.reporter.warn(warning)
+
         context = self._context(plan)
         executor = PlanExecutor(context, self._record, report_image_pulls)
         executor.preflight()
+
         prepare_report_page()
         with guard(context), self._recording(plan):
             self.has_only_recovered = False
@@ -101,8 +118,9 @@ class Attempt:
                 executor.run(plan.steps)
                 self._record(StatusEntry(status=RunStatus.FINISHED))
             finally:
-                report = build_report(plan, read_history(self._journal.path))  # there, secrets are masked
+                report = build_report(plan, read_history(self._journal.path))  # the file has the secrets masked
                 _try_save_report(report, self._backups.reporter)
+
         return report
 
     @property
@@ -114,14 +132,25 @@ class Attempt:
         context.started = frozenset(self._earlier.steps)
         context.results = self._history.results
         context.stopped = self._earlier.stopped
-        # Loaded data matches only the fingerprint of its own copy, even if that copy is unavailable by now.
-        loaded = {step.source for step in plan.steps if step.loads_source and step.id in context.results}
-        used = self._earlier.copies
-        for choice in self._backups.planned(plan) if used else ():
-            for entry in self._backups.all_copies(choice):
-                if used.get(entry.name) == entry.vault and (entry.name in loaded or context.sources.is_usable(entry)):
-                    context.sources.use(entry)
+
+        if self._earlier.copies:
+            self._stay_with_earlier_vaults(context)
         return context
+
+    def _stay_with_earlier_vaults(self, context: RestoreContext) -> None:
+        """Read each source from the same vault as the last attempt did, if possible.
+
+        Loaded data matches only the fingerprint of the archive that it came from. So a loaded source stays with its
+        vault even if that is unavailable by now.
+        """
+        loaded = {step.source for step in context.plan.steps if step.loads_source and step.id in context.results}
+        earlier_vaults = self._earlier.copies
+
+        for choice in self._backups.planned(context.plan):
+            for entry in self._backups.all_copies(choice):
+                was_used = earlier_vaults.get(entry.name) == entry.vault
+                if was_used and (entry.name in loaded or context.sources.is_usable(entry)):
+                    context.sources.use(entry)
 
     @contextmanager
     def _recording(self, plan: RestorePlan) -> Iterator[None]:
@@ -164,6 +193,7 @@ class Attempt:
     def _record(self, entry: RestoreEntry) -> None:
         if isinstance(entry, StatusEntry):
             entry = entry.replace(since=round(time.monotonic() - self._start, 3))
+
         self._journal.append(entry)
         self._entries.append(entry)
 
@@ -171,11 +201,13 @@ class Attempt:
 def _new_id(target: str, started: datetime) -> str:
     """Return an id that sorts after all earlier restores to the target, even if the clock went backwards.
 
-    ``previous_restores`` relies on that order. The id is in lower case, as labels require.
+    ``previous_runs`` relies on that order. The id is in lower case, as labels require.
     """
-    for newest in journal_paths(target)[:1]:
-        if last := archive_names.point_time(newest.stem.upper()):
-            started = max(started, last + _ONE_SECOND)
+    journals = journal_paths(target)
+    last_started = restore_time(journals[0].stem) if journals else None
+    if last_started:
+        started = max(started, last_started + _ONE_SECOND)
+
     return archive_names.new_point_id(started).lower()
 
 

@@ -1,4 +1,12 @@
-"""Where a selection of backups gives less than another one could. A restore does not start until the user decides."""
+"""Where a selection of backups gives less than another one could. A restore does not start until the user decides.
+
+The newest readable backup of a source is not the best one in these cases:
+
+- The source shrank before that backup, which may therefore contain the damage.
+- The backup is of a cluster that a restore has replaced, but that is still being backed up.
+- It comes from a locked copy, and the vault that cannot be read may have a newer one.
+- A newer backup existed, but is missing or unreadable.
+"""
 
 from __future__ import annotations
 
@@ -21,9 +29,12 @@ _CLOCK_TOLERANCE = timedelta(minutes=1)
 
 def require_past_time(at: datetime | None, catalog: Catalog, now: datetime) -> None:
     """Raise ``PreflightFailed`` for a time in the future, which would bring the damage back."""
-    if at is None or at <= now + _CLOCK_TOLERANCE or any(at <= point.created for point in catalog.points):
+    if at is None or at <= now + _CLOCK_TOLERANCE:
         return
-    offset = now.astimezone().isoformat()[-6:]
+    if any(at <= point.created for point in catalog.points):  # this machine's clock is behind
+        return
+
+    offset = now.astimezone().isoformat()[-len("+00:00") :]
     raise PreflightFailed(
         f"--at {format_timestamp(at)} is in the future; it is {format_timestamp(now)} now",
         f"a time without a zone is in this machine's zone ({offset}); for the newest state, omit --at",
@@ -40,37 +51,40 @@ def find_avoidable_losses(
         is_omitted: the restore leaves the source out, because later backups did not find it.
     """
     name = choice.source.name
+    chosen_time = _time(choice.point.id)
+
+    outcome = "the restore leaves it out" if is_omitted else f"the restore takes its state of {chosen_time}"
     for point, loss in _reported_shrinkage(catalog, choice, request.at, is_omitted=is_omitted):
         description = f" ({loss.description})" if loss.description else ""
-        state = (
-            "the restore leaves it out" if is_omitted else f"the restore takes its state of {_time(choice.point.id)}"
-        )
-        before = _last_before(catalog, loss)
-        option = shlex.quote(f"{anchor}={before}")
         yield Finding(
             subject=name,
-            message=f"{name} shrank{description} between {_time(loss.last_good)} and {_time(point.id)}, and {state}",
-            hint=f"to restore its state of {_time(before)}, before that loss: --take {option}" if before else "",
+            message=f"{name} shrank{description} between {_time(loss.last_good)} and {_time(point.id)}, and {outcome}",
+            hint=_hint_before_loss(catalog, loss, anchor),
         )
-    if not is_omitted and (successor := _hidden_successor(catalog, choice)):
-        option = shlex.quote(f"{anchor}={successor.id}")
+
+    if is_omitted:
+        return
+
+    if successor := _hidden_successor(catalog, choice):
         yield Finding(
             subject=name,
             message=f"{name} comes from the cluster that restore {successor.summary.restored_by} has replaced:"
             " a machine with the old drkit.yaml still backs it up",
-            hint=f"for the new cluster's state of {_time(successor.id)}: --take {option}",
+            hint=f"for the new cluster's state of {_time(successor.id)}: {_take_option(anchor, successor)}",
         )
-    if not (is_omitted or choice.point.recovered) and (copy := catalog.replaced_by_copies.get(choice.source.vault)):
+
+    copy = catalog.replaced_by_copies.get(choice.source.vault)
+    if copy and not choice.point.recovered:
         yield Finding(
             subject=name,
-            message=f"{name} comes from {_time(choice.point.id)} in copy {copy}, because"
+            message=f"{name} comes from {chosen_time} in copy {copy}, because"
             f" vault {choice.source.vault} cannot be read; it may have a newer backup",
             hint=f"if the vault is lost: --from-vault {copy}; otherwise: drkit runbook vault-does-not-open",
         )
-    elif request.point == LATEST and not is_omitted and (newer := _newest_unreadable(catalog, request, choice)):
+    elif request.point == LATEST and (newer := _newest_unreadable(catalog, request, choice)):
         yield Finding(
             subject=name,
-            message=f"{name} comes from {_time(choice.point.id)}, because"
+            message=f"{name} comes from {chosen_time}, because"
             f" its backup of {_time(newer)} ({newer}) is missing or unreadable",
             hint="to get the newer backup back: drkit runbook archives-missing",
         )
@@ -85,15 +99,25 @@ def is_decided(request: RestoreRequest, source: str) -> bool:
 def _reported_shrinkage(
     catalog: Catalog, choice: SelectedSource, at: datetime | None, *, is_omitted: bool
 ) -> list[tuple[Point, Shrinkage]]:
-    """Look at earlier points too, because only the first point with a loss reports it."""
+    """Return each shrinkage that affects the choice, with the oldest point that reports it.
+
+    Only the first point after a loss reports it, so the points before the chosen one count too. For an omitted source,
+    the loss came after its last backup.
+    """
     position = [point.id for point in catalog.points].index(choice.point.id)
-    points: Sequence[Point] = catalog.points[position:]
-    if is_omitted:
-        points = [point for point in catalog.points[:position] if at is None or point.created <= at]
-    elif choice.point.recovered:  # it comes first, whatever its time
-        points = [point for point in points if at is None or point.created <= at]
-    losses = ((point, loss) for point in points for loss in point.shrinkage if loss.source == choice.source.name)
-    return list({loss.last_good: (point, loss) for point, loss in losses}.values())
+    points: Sequence[Point] = catalog.points[:position] if is_omitted else catalog.points[position:]
+
+    # A recovered point is the first of the catalog whatever its time, so later points may follow it.
+    if at and (is_omitted or choice.point.recovered):
+        points = [point for point in points if point.created <= at]
+
+    reports = {}
+    for point in points:
+        for loss in point.shrinkage:
+            if loss.source == choice.source.name:
+                reports[loss.last_good] = (point, loss)
+
+    return list(reports.values())
 
 
 def _hidden_successor(catalog: Catalog, choice: SelectedSource) -> Point | None:
@@ -102,34 +126,50 @@ def _hidden_successor(catalog: Catalog, choice: SelectedSource) -> Point | None:
     superseded = {point.id for point in superseded_points(earlier)}
     if choice.point.id not in superseded or choice.point.recovered:
         return None
+
     current = (point for point in earlier if point.summary.restored_by and point.id not in superseded)
-    name = choice.source.name
-    return next((point for point in current if any(entry.name == name for entry in point.restorable_sources)), None)
+    return next((point for point in current if _can_restore(point, choice.source.name)), None)
 
 
-def _last_before(catalog: Catalog, loss: Shrinkage) -> str:
-    older = (point for point in catalog.points if point.id <= loss.last_good and not point.recovered)
-    return next(
-        (point.id for point in older if any(entry.name == loss.source for entry in point.restorable_sources)), ""
-    )
+def _hint_before_loss(catalog: Catalog, loss: Shrinkage, anchor: str) -> str:
+    for point in catalog.points:
+        if point.id <= loss.last_good and not point.recovered and _can_restore(point, loss.source):
+            return f"to restore its state of {_time(point.id)}, before that loss: {_take_option(anchor, point)}"
+    return ""
 
 
 def _newest_unreadable(catalog: Catalog, request: RestoreRequest, choice: SelectedSource) -> str:
-    """Return a newer point that had a complete backup of the source, or whose descriptor cannot tell."""
+    """Return the id of a later point that had, or may have had, a complete backup of the source; empty if none."""
     name = choice.source.name
-    listed = {point.id for point in catalog.points}
+
+    # The source's archive is missing, or the entire point is.
     ids = {point.id for point in catalog.points if name in point.missing_sources and name in dict(point.unexplained)}
     ids |= {point.id for point in catalog.missing if any(entry.name == name for entry in point.complete_sources)}
+
+    # The vault has a descriptor that did not reach the catalog, so the point's sources are unknown.
+    readable = {point.id for point in catalog.points}
     for listing in catalog.listings:
         if listing.vault == choice.source.vault:
-            names = (archive.name for archive in listing.archives)
-            ids |= sealed_point_ids(slug(choice.point.summary.cluster), names) - listed
+            archive_names = (archive.name for archive in listing.archives)
+            ids |= sealed_point_ids(slug(choice.point.summary.cluster), archive_names) - readable
+
+    # A point that the chosen one follows is older, whatever its id. What an undo has saved is never chosen.
     ids -= set(choice.point.summary.follows)
     ids -= {point.id for point in (*catalog.points, *catalog.missing) if point.summary.before_undo}
-    times = {point: time for point in ids if (time := point_time(point))}
-    return max(
-        (point for point, time in times.items() if choice.point.created < time <= (request.at or time)), default=""
-    )
+
+    for point_id in sorted(ids, reverse=True):
+        created = point_time(point_id)
+        if created and created > choice.point.created and (request.at is None or created <= request.at):
+            return point_id
+    return ""
+
+
+def _can_restore(point: Point, source: str) -> bool:
+    return any(entry.name == source for entry in point.restorable_sources)
+
+
+def _take_option(source: str, point: Point) -> str:
+    return shlex.join(["--take", f"{source}={point.id}"])
 
 
 def _time(point: str) -> str:

@@ -108,7 +108,9 @@ def _lock_directory(directory: Path) -> AbstractContextManager[None]:
     return state.exclusive_lock(
         f"into-{slug(str(directory.resolve()))}",
         "drkit extract",
-        0,
-        lambda holder: TargetNotEmpty(f"{directory} is being written to by {holder}", "choose another directory"),
-        lambda _: None,
+        wait=0,
+        make_error=lambda holder: TargetNotEmpty(
+            f"{directory} is being written to by {holder}", "choose another directory"
+        ),
+        on_wait=lambda _: None,
     )

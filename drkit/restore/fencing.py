@@ -6,6 +6,7 @@ fence, and ``drkit.providers.hetzner.old_servers`` selects the servers and acts 
 
 from __future__ import annotations
 
+import logging
 from abc import abstractmethod
 from collections.abc import Sequence
 from functools import partial
@@ -22,6 +23,8 @@ from drkit.steps.results import StepResult
 from drkit.target.infrastructure import Infrastructure
 from drkit.target.machines import TargetMachines
 
+_log = logging.getLogger(__name__)
+
 
 def check_takeover(request: RestoreRequest, checks: Sequence[HealthUrl]) -> str:
     """Probe the health URLs, and return what the user must confirm by typing the cluster's name, if anything.
@@ -36,6 +39,7 @@ def check_takeover(request: RestoreRequest, checks: Sequence[HealthUrl]) -> str:
             f"--replace would power off a cluster that serves its users: {serving} answers; nothing was changed",
             "to test a restore beside it, use drkit rehearse --keep instead; to give it up, add --switch-off",
         )
+
     if request.replace_servers:
         action = "--replace powers off the old servers before anything is restored"
     elif request.switch_off:
@@ -44,6 +48,7 @@ def check_takeover(request: RestoreRequest, checks: Sequence[HealthUrl]) -> str:
         action = f"--old-is-dead moves traffic to the new cluster although {serving} answers"
     else:
         return ""
+
     return f"{action}; data written since the backup will be missing from the new cluster"
 
 
@@ -71,10 +76,12 @@ class Fence(Step):
 
     @classmethod
     def preflight(cls, context: RestoreContext) -> None:
-        if not context.request.old_is_dead:
-            _require_fenceable(
-                context, must_be_off=_has_managed_balancer(context) and not context.request.replace_servers
-            )
+        if context.request.old_is_dead:
+            return
+
+        # Such a load balancer moves before this step runs, unless --replace puts the step first.
+        must_be_off = _has_managed_balancer(context) and not context.request.replace_servers
+        _require_fenceable(context, must_be_off=must_be_off)
 
     def reason_to_wait(self, call: StepCall) -> str:
         # Without the option, the preflight has found the old cluster dead.
@@ -86,16 +93,20 @@ class Fence(Step):
         if call.context.request.old_is_dead:
             call.note("the old cluster was not checked or fenced (--old-is-dead)")
             return FencedCluster(skipped=True)
+
         # Check before powering anything off: partial fencing would leave users without any working cluster.
         state = _require_fenceable(call.context)
+
         infrastructure = call.context.shared(Infrastructure)
         try:
             fenced = infrastructure.provider.fence(infrastructure.desired)
         except ProviderFailed as error:
             error.hint = f"{error.hint}; {old_cluster.OLD_IS_DEAD_HINT}" if error.hint else old_cluster.OLD_IS_DEAD_HINT
             raise
+
         for endpoint in old_cluster.probe_endpoints(state.responding):
             call.warn(f"{endpoint} still answers, although the provider reports it as powered off")
+
         return FencedCluster(powered_off=tuple(server.name for server in fenced if server.exists and server.off))
 
 
@@ -121,7 +132,8 @@ class CutoverStep(Step):
         if not call.context.request.old_is_dead:
             fenced = [name for result in call.context.results_of(FencedCluster) for name in result.powered_off]
             if blocker := old_cluster.find_cutover_blocker(probe_old_cluster(call.context), fenced):
-                raise PreflightFailed(*blocker)
+                raise PreflightFailed(blocker.message, blocker.hint)
+
         return self.move_traffic(call)
 
     @abstractmethod
@@ -131,9 +143,10 @@ class CutoverStep(Step):
 def _require_fenceable(context: RestoreContext, *, must_be_off: bool = False) -> old_cluster.OldClusterState:
     """Return the evidence, or raise ``PreflightFailed`` unless the old cluster is dead or may be powered off."""
     state = probe_old_cluster(context)
+
     may_switch_off = context.request.replace_servers or context.request.switch_off
     if blocker := old_cluster.find_restore_blocker(state, may_switch_off=may_switch_off, must_be_off=must_be_off):
-        raise PreflightFailed(*blocker)
+        raise PreflightFailed(blocker.message, blocker.hint)
     return state
 
 
@@ -141,28 +154,46 @@ def probe_old_cluster(context: RestoreContext) -> old_cluster.OldClusterState:
     """Collect evidence about the old cluster without changing anything. New machines may have reused its addresses."""
     infrastructure = context.shared(Infrastructure)
     cluster = context.config.cluster
-    path = cluster.kubeconfig
-    api = kubeconfig.load_kubeconfig(path).server if isinstance(path, Path) and path.exists() else ""
-    hosts = infrastructure.provider.server_addresses(infrastructure.desired).union(
-        context.shared(TargetMachines).addresses(), *(moved.addresses for moved in context.results_of(MovedTraffic))
-    )
-    new_addresses = frozenset(address for host in hosts for address in old_cluster.resolve_host(host))
-    candidates = old_cluster.list_old_endpoints(cluster, api, context.topology, old_cluster.resolve_host)
-    probed = tuple(endpoint for endpoint in candidates if not endpoint.addresses & new_addresses)
-    address_reused = len(probed) < len(candidates)
-    urls = context.config.health
-    is_conclusive = partial(
-        old_cluster.is_timeout_conclusive, routes=old_cluster.read_routes(), has_health_urls=bool(urls)
-    )
-    answers = () if _may_have_traffic(context, address_reused=address_reused) else health_urls.probe_health_urls(urls)
+    checks = context.config.health
+
+    api_url = ""
+    if isinstance(cluster.kubeconfig, Path) and cluster.kubeconfig.exists():
+        api_url = kubeconfig.load_kubeconfig(cluster.kubeconfig).server
+
+    new_addresses = _new_addresses(context)
+    candidates = old_cluster.list_old_endpoints(cluster, api_url, context.topology, old_cluster.resolve_host)
+    endpoints = tuple(endpoint for endpoint in candidates if endpoint.addresses.isdisjoint(new_addresses))
+    address_reused = len(endpoints) < len(candidates)
+
+    routes = old_cluster.read_routes()
+    is_conclusive = partial(old_cluster.is_timeout_conclusive, routes=routes, has_health_urls=bool(checks))
+    inconclusive = tuple(endpoint for endpoint in endpoints if not any(map(is_conclusive, endpoint.addresses)))
+
+    serving = []
+    if _may_have_traffic(context, address_reused=address_reused):
+        _log.info("not probing the health URLs for the old cluster: the new one may answer them already")
+    else:
+        serving = [answer for answer in health_urls.probe_health_urls(checks) if answer.address not in new_addresses]
+
     return old_cluster.OldClusterState(
-        probed,
-        old_cluster.probe_endpoints(probed),
-        infrastructure.provider.old_server_statuses(infrastructure.desired),
+        endpoints=endpoints,
+        responding=old_cluster.probe_endpoints(endpoints),
+        servers=infrastructure.provider.old_server_statuses(infrastructure.desired),
         address_reused=address_reused,
-        inconclusive=tuple(endpoint for endpoint in probed if not any(map(is_conclusive, endpoint.addresses))),
-        serving=tuple(answer for answer in answers if answer.address not in new_addresses),
+        inconclusive=inconclusive,
+        serving=tuple(serving),
     )
+
+
+def _new_addresses(context: RestoreContext) -> set[str]:
+    """Return the host names and addresses of the new machines, and of the load balancer once it has moved."""
+    infrastructure = context.shared(Infrastructure)
+    hosts = set(infrastructure.provider.server_addresses(infrastructure.desired))
+    hosts.update(context.shared(TargetMachines).addresses())
+    for cutover in context.results_of(MovedTraffic):
+        hosts.update(cutover.addresses)
+
+    return {address for host in hosts for address in old_cluster.resolve_host(host)}
 
 
 def _may_have_traffic(context: RestoreContext, *, address_reused: bool) -> bool:
@@ -170,8 +201,10 @@ def _may_have_traffic(context: RestoreContext, *, address_reused: bool) -> bool:
     started = [step for step in context.plan.steps if step.id in context.started or step.id in context.results]
     for step in started:
         result = context.results.get(step.id)
-        if isinstance(step, CutoverStep) and not (isinstance(result, MovedTraffic) and result.is_new_entry):
+        is_unknown_to_users = isinstance(result, MovedTraffic) and result.is_new_entry
+        if isinstance(step, CutoverStep) and not is_unknown_to_users:
             return True
+
     inherits_address = (
         address_reused or context.shared(Infrastructure).desired.replace or _has_managed_balancer(context)
     )

@@ -7,6 +7,7 @@ import shlex
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
+from typing import NamedTuple
 
 from drkit.cluster.image_names import full_image_name
 from drkit.cluster.kube import fields
@@ -36,6 +37,12 @@ _POLICY_HINT = (
 )
 
 
+class _WaitingContainer(NamedTuple):
+    image: str
+    reason: str
+    message: str
+
+
 @contextmanager
 def report_image_pulls(call: StepCall) -> Iterator[None]:
     """Add the failed pulls to the error of a step, and to the warnings of the plan's last step."""
@@ -44,11 +51,14 @@ def report_image_pulls(call: StepCall) -> Iterator[None]:
     except DrkitError as error:
         if error.transient or process.is_stopping():
             raise
+
         pods = _read_pods(call.context, seconds=0)
         if failures := describe_pull_failures(pods):
             error.message = "\n".join((error.message, *failures))
-            error.hint = "\n".join(filter(None, (error.hint, _PULL_HINT, _describe_policy_fix(pods, call.context))))
+            error.add_hint(_PULL_HINT)
+            error.add_hint(_describe_policy_fix(pods, call.context))
         raise
+
     if call.step == call.context.plan.steps[-1]:
         pods = _read_pods(call.context, seconds=_PULL_WAIT_SECONDS)
         for failure in describe_pull_failures(pods):
@@ -60,37 +70,41 @@ def report_image_pulls(call: StepCall) -> Iterator[None]:
 def _read_pods(context: RestoreContext, *, seconds: float) -> list[Object]:
     is_rebuild = context.plan.mode.is_rebuild
     namespaces = context.plan.namespaces
+    if not (is_rebuild or namespaces):
+        return []
 
     def list_pods(api: KubeApi) -> list[Object]:
-        pods = (pod for pod in list_items(api, "/api/v1/pods") if not is_drkit_object(pod))  # adoption brings its image
+        # drkit's own pods get their image later, when the cluster is adopted.
+        pods = (pod for pod in list_items(api, "/api/v1/pods") if not is_drkit_object(pod))
         return [pod for pod in pods if is_rebuild or fields.namespace(pod) in namespaces]
 
     # A diagnosis must neither hide the step's own error nor fail a finished restore.
     with suppress(DrkitError, process.DeadlineExceeded):
-        if (is_rebuild or namespaces) and (api := context.shared(AdminApi).diagnostic_api()):
+        if api := context.shared(AdminApi).diagnostic_api():
             return poll(partial(list_pods, api), until=_have_settled, seconds=seconds, interval=_PULL_POLL_SECONDS)
     return []
 
 
 def _have_settled(pods: Iterable[Object]) -> bool:
-    return not any(reason in _STARTING_REASONS for pod in pods for _, reason, _ in _waiting_containers(pod))
+    return not any(_waiting_containers(pod, _STARTING_REASONS) for pod in pods)
 
 
 def describe_pull_failures(pods: Iterable[Object]) -> list[str]:
     """Return one line for each image that cannot be pulled, with its pods and the kubelet's reason."""
-    users: dict[str, set[str]] = {}
+    pods_by_image: dict[str, set[str]] = {}
     reasons: dict[str, str] = {}
     for pod in pods:
-        for image, reason, message in _waiting_containers(pod):
-            if reason in _PULL_FAILURE_REASONS:
-                users.setdefault(image, set()).add(f"{fields.namespace(pod)}/{fields.name(pod)}")
-                reasons[image] = f"{reason}: {message}" if message else reason
-    lines = (
-        f"cannot pull the image {image} for {join_truncated(sorted(names), _MAX_LISTED_PODS)}: {reasons[image]}"
-        for image, names in sorted(users.items())
-    )
-    # Image names and registry messages are untrusted.
-    return [printable(line)[:_MAX_LINE_CHARS] for line in lines]
+        for image, reason, message in _waiting_containers(pod, _PULL_FAILURE_REASONS):
+            pods_by_image.setdefault(image, set()).add(f"{fields.namespace(pod)}/{fields.name(pod)}")
+            reasons[image] = f"{reason}: {message}" if message else reason
+
+    lines = []
+    for image, pod_names in sorted(pods_by_image.items()):
+        listed_pods = join_truncated(sorted(pod_names), _MAX_LISTED_PODS)
+        line = f"cannot pull the image {image} for {listed_pods}: {reasons[image]}"
+        lines.append(printable(line)[:_MAX_LINE_CHARS])  # image names and registry messages are untrusted
+
+    return lines
 
 
 def _describe_policy_fix(pods: Iterable[Object], context: RestoreContext) -> str:
@@ -101,33 +115,44 @@ def _describe_policy_fix(pods: Iterable[Object], context: RestoreContext) -> str
     saved = saved_images(context.sources.values())
     commands = set()
     for pod in pods:
-        failed = (image for image, reason, _ in _waiting_containers(pod) if reason in _PULL_FAILURE_REASONS)
-        if not saved.isdisjoint(map(full_image_name, failed)):
+        failed = _waiting_containers(pod, _PULL_FAILURE_REASONS)
+        if any(full_image_name(container.image) in saved for container in failed):
             commands.add(_policy_command(pod, saved))
+
     lines = sorted(printable(command) for command in commands if 0 < len(command) <= _MAX_COMMAND_CHARS)
     return "\n".join([_POLICY_HINT, *first_lines(lines, _MAX_COMMANDS)]) if lines else ""
 
 
 def _policy_command(pod: Object, saved: Collection[str]) -> str:
+    """Return the command that lets a pod's workload use its saved images; empty if there is none."""
     changes: dict[str, list[Object]] = {}
     for key in ("initContainers", "containers"):
         for container in fields.items(pod, "spec", key):
             is_saved = full_image_name(fields.text(container, "image")) in saved
             if is_saved and fields.text(container, "imagePullPolicy") == "Always":
                 changes.setdefault(key, []).append({"name": container["name"], "imagePullPolicy": "IfNotPresent"})
+
     kind, _, name = PodView.of(pod).workload.partition("/")
     if not changes or kind not in {"Deployment", "StatefulSet", "DaemonSet"}:
         return ""
+
     kubectl = ("kubectl", "-n", fields.namespace(pod))
     patch = json.dumps({"spec": {"template": {"spec": changes}}}, separators=(",", ":"))
     command = shlex.join((*kubectl, "patch", f"{kind.lower()}/{name}", "-p", patch))
+
     if kind == "StatefulSet":  # its controller does not replace a pod that has never been ready
-        return f"{command} && {shlex.join((*kubectl, 'delete', f'pod/{fields.name(pod)}'))}"
+        delete_pod = shlex.join((*kubectl, "delete", f"pod/{fields.name(pod)}"))
+        return f"{command} && {delete_pod}"
     return command
 
 
-def _waiting_containers(pod: Object) -> Iterator[tuple[str, str, str]]:
+def _waiting_containers(pod: Object, reasons: Collection[str]) -> list[_WaitingContainer]:
+    containers = []
     for key in ("initContainerStatuses", "containerStatuses"):
         for status in fields.items(pod, "status", key):
-            if waiting := fields.mapping(status, "state", "waiting"):
-                yield status.get("image", ""), waiting.get("reason", ""), waiting.get("message", "")
+            waiting = fields.mapping(status, "state", "waiting")
+            reason = waiting.get("reason", "")
+            if reason in reasons:
+                containers.append(_WaitingContainer(status.get("image", ""), reason, waiting.get("message", "")))
+
+    return containers

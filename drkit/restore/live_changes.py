@@ -1,4 +1,8 @@
-"""What an undo changes in the live cluster, and saving what it overwrites."""
+"""What an undo changes in the live cluster, and saving what it overwrites.
+
+A write between the save and the restore would be in no backup. So the applications are stopped before the save, unless
+the data can be found only through their running pods.
+"""
 
 from __future__ import annotations
 
@@ -11,13 +15,13 @@ from drkit.backup.create_point import create_point
 from drkit.common import process
 from drkit.common.clock import SystemClock
 from drkit.common.errors import DrkitError, Interrupted, PreflightFailed
-from drkit.common.progress import NullTask
+from drkit.common.values import Ref
 from drkit.interfaces.source_discovery import start_discovery
 from drkit.restore.open_backups import Backups
 from drkit.sources.kinds import discover_named, find_kind
-from drkit.steps.base import RestoreContext, RestorePlan, StepCall
+from drkit.steps.base import RestoreContext, RestorePlan
+from drkit.steps.executor import unrecorded_call
 from drkit.steps.plan_contents import PlannedChange
-from drkit.steps.results import StepMessage
 from drkit.target.admin_api import AdminApi
 from drkit.vault.site import Site
 
@@ -28,6 +32,7 @@ def list_changes(backups: Backups, plan: RestorePlan, done: Collection[str] = ()
     steps = [
         step for step in plan.steps if step.source in unfinished and not step.is_only_for(plan.request.give_up, plan)
     ]
+
     with ExitStack() as stack:
         context = backups.context(plan, stack, restore_id="plan")
         return context.sources.with_fallback(
@@ -39,9 +44,14 @@ def removal_commands(changes: Sequence[PlannedChange]) -> Iterator[str]:
     """Yield the commands that delete the created objects. drkit leaves that to the user: it can cost their data."""
     created = [change.creates for change in changes if change.creates]
     for namespace in sorted({item.namespace for item in created}):
-        if ("", f"namespaces/{namespace}") not in created:
-            names = (item.name for item in created if item.namespace == namespace)
-            yield shlex.join(["kubectl", "delete", *(("-n", namespace) if namespace else ()), *names])
+        if Ref("", f"namespaces/{namespace}") in created:  # deleting the namespace deletes its objects
+            continue
+
+        command = ["kubectl", "delete"]
+        if namespace:
+            command += ["-n", namespace]
+        command += [item.name for item in created if item.namespace == namespace]
+        yield shlex.join(command)
 
 
 class LiveData:
@@ -70,19 +80,18 @@ class LiveData:
                 except KeyboardInterrupt:
                     process.stop_all()
                     raise Interrupted("interrupted; no data was changed", "run the command again") from None
+
             try:
                 self._stop_writers(context, stack, saved=True)
                 yield
             except DrkitError as error:
-                error.hint = "\n".join(filter(None, (error.hint, self.revert and f"to revert: {self.revert}")))
+                if self.revert:
+                    error.add_hint(f"to revert: {self.revert}")
                 raise
 
     def _stop_writers(self, context: RestoreContext, stack: ExitStack, *, saved: bool) -> None:
-        def report(message: StepMessage) -> None:
-            (context.reporter.warn if message.message_type == "warning" else context.reporter.note)(str(message.value))
-
         for step in context.plan.steps:
-            call = StepCall(step=step, context=context, is_retry=False, task=NullTask(), record=report)
+            call = unrecorded_call(step, context)
             stack.enter_context(step.stop_writers(call, self._sources, saved=saved))
 
     def _save(self, context: RestoreContext) -> None:
@@ -91,12 +100,16 @@ class LiveData:
         except Interrupted:
             raise
         except DrkitError as error:
-            hints = (error.hint, "name only what was lost; or overwrite it without a copy: --no-save")
-            raise PreflightFailed(
-                f"cannot save the current state, so it was not changed: {error.message}", "\n".join(filter(None, hints))
-            ) from error
+            message = f"cannot save the current state, so it was not changed: {error.message}"
+            refusal = PreflightFailed(message, error.hint)
+            refusal.add_hint("name only what was lost; or overwrite it without a copy: --no-save")
+            raise refusal from error
+
         context.reporter.note(f"the current state is saved in point {point}")
-        selectors = [f"{self._selectors[0]}:{path}" for path in context.request.paths] or self._selectors
+
+        selectors = self._selectors
+        if context.request.paths:  # they all belong to one volume
+            selectors = [f"{selectors[0]}:{path}" for path in context.request.paths]
         self.revert = shlex.join(["drkit", "undo", *selectors, "--point", point])
 
     def _create_point(self, context: RestoreContext) -> str:
@@ -104,11 +117,15 @@ class LiveData:
         if discovery.api and context.plan.pending.offline_sources:
             # The account for backups may not start the pod that mounts the volume of a stopped application.
             discovery = replace(discovery, api=context.shared(AdminApi).reader())
+
         sources = discover_named(discovery, self._sources)
         if missing := self._sources - {source.name for source in sources}:
             raise PreflightFailed(f"a backup does not find {', '.join(sorted(missing))}")
+
         outcome = create_point(self._site, sources, SystemClock(), context.reporter, before_undo=True)
         sealed = [entry for entry in outcome.descriptor.sources if entry.stored and entry.vault not in outcome.unsealed]
-        if missing := self._sources - {entry.name for entry in sealed if entry.ok or entry.traits.usable_if_partial}:
+        restorable = {entry.name for entry in sealed if entry.ok or entry.traits.usable_if_partial}
+        if missing := self._sources - restorable:
             raise PreflightFailed(f"the backup of {', '.join(sorted(missing))} failed")
+
         return outcome.descriptor.id

@@ -1,4 +1,4 @@
-"""How the servers of a finished restore are reached."""
+"""How the machines of a finished restore are reached."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ def list_hosts(history: RestoreHistory, role: Role) -> list[dict[str, str]]:
     """Return the machines of a role in the form of ``cluster.servers``. ``etcd`` includes the nodes with a member."""
     plan = history.plan
     chosen = plan.etcd_members if role == "etcd" else [machine for machine in plan.machines if machine.role == role]
+
     machines = (created for machine, created in CreatedServer.all_of(history).items() if machine in chosen)
     return [{"name": created.node.name, "address": created.server.address} for created in machines]
 
@@ -30,13 +31,22 @@ def write_host_keys(file: Path, config: Config, history: RestoreHistory) -> SshC
     old = config.cluster.ssh
     ssh = target_ssh_settings(target.ssh, old, creates_servers=target.creates_servers)
     port = ssh.port or host_keys.SSH_PORT
-    keys = dict[str, tuple[str, ...]]()
+
+    keys: dict[str, tuple[str, ...]] = {}
     for created in CreatedServer.all_of(history).values():
         server = created.server
-        trusted = server.host_keys or tuple(
-            f"{key.kind} {key.key}" for key in host_keys.trusted_host_keys(server.address, port, ssh.known_hosts)
-        )
+        trusted = server.host_keys
+        if not trusted:
+            known_keys = host_keys.trusted_host_keys(server.address, port, ssh.known_hosts)
+            trusted = tuple(f"{key.kind} {key.key}" for key in known_keys)
+
         # A pod reaches an agent at the address that its Node reports.
-        keys |= dict.fromkeys((server.address, *server.public, *server.private, *created.node.addresses), trusted)
-    host_keys.write_known_hosts(file, keys, port, others=[old.known_hosts, *([ssh.known_hosts] if ssh.jump else [])])
+        for address in (server.address, *server.public, *server.private, *created.node.addresses):
+            keys[address] = trusted
+
+    other_files = [old.known_hosts]
+    if ssh.jump:
+        other_files.append(ssh.known_hosts)
+    host_keys.write_known_hosts(file, keys, port, others=other_files)
+
     return ssh.model_copy(update={"known_hosts": file})

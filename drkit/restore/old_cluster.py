@@ -1,19 +1,24 @@
 """Deciding whether the old cluster is dead, so that two clusters never write at the same time.
 
-The evidence is the provider's power state, TCP probes of the nodes and the API, and the health URLs. A timeout counts
-only if this machine has a route to the address.
+There are three kinds of evidence: the provider's power state, TCP probes of the nodes and the API server, and the
+health URLs. Any sign of life outweighs all silence. Silence alone proves nothing, because "not seen from here" is not
+"dead": a timeout counts only if this machine has a route to the address.
+
+An endpoint is *fenceable* if it belongs to a machine that the provider can power off. The user has to stop all others.
 """
 
 from __future__ import annotations
 
+import logging
 import socket
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass
+from http.client import HTTPS_PORT
 from ipaddress import IPv4Network, IPv6Network, ip_address
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 from drkit.cluster.health_urls import HealthEndpoint
@@ -24,6 +29,8 @@ from drkit.common.text_format import join_host_port
 from drkit.config.sections import ClusterConfig
 from drkit.providers.base import SSH_PORT, OldServerStatus
 from drkit.providers.hetzner.project import resource_addresses
+
+_log = logging.getLogger(__name__)
 
 _CONNECT_SECONDS = 5.0
 
@@ -46,6 +53,7 @@ _UNKNOWN_HINT = "check at their provider that the old servers are powered off or
 
 Network = IPv4Network | IPv6Network
 _RTF_REJECT = 0x200
+"""The flag of a route that refuses its packets, from linux/route.h."""
 _SHORTEST_SPECIFIC_PREFIX = 8
 """VPN clients split the default route into shorter prefixes, such as 0.0.0.0/1."""
 
@@ -90,6 +98,13 @@ class OldClusterState:
     serving: tuple[HealthEndpoint, ...] = ()
 
 
+class Blocker(NamedTuple):
+    """Why the restore must stop, and what the user can do."""
+
+    message: str
+    hint: str
+
+
 def list_old_endpoints(
     cluster: ClusterConfig, api: str, topology: Mapping[str, Any], resolve: Callable[[str], frozenset[str]]
 ) -> tuple[OldEndpoint, ...]:
@@ -104,26 +119,35 @@ def list_old_endpoints(
         resolve: see ``resolve_host``.
     """
     if cluster.ssh.jump:
+        _log.info("not probing the old nodes: they are behind a jump host")
         return ()
-    nodes = [_as_node(node) for node in topology.get("nodes") or ()]
-    parts = urlsplit(api)
-    api_addresses = resolve(parts.hostname) if parts.hostname else frozenset()
-    result = []
-    for member in merge_members(cluster.servers, map(NodeView.of, nodes)):
-        if member.address:
-            resolved = resolve(member.address)
-            ports = [cluster.ssh.port or SSH_PORT, *([member.api_port] if member.is_server else [])]
-            if resolved & api_addresses:
-                ports.append(parts.port or 443)
-            result += [OldEndpoint(member.name, member.address, port, resolved) for port in dict.fromkeys(ports)]
-    if parts.hostname:
-        balancers = fields.items(topology, "hetzner", "load_balancers")
-        covered = {address for balancer in balancers for address in resource_addresses(balancer)}
-        covered.update(*(endpoint.addresses for endpoint in result))
-        endpoint = OldEndpoint("", parts.hostname, parts.port or 443, api_addresses)
-        if not endpoint.addresses & covered and not any(map(_is_loopback, endpoint.addresses)):
-            result.append(endpoint)
-    return tuple(result)
+
+    api_url = urlsplit(api)
+    api_port = api_url.port or HTTPS_PORT
+    api_addresses = resolve(api_url.hostname) if api_url.hostname else frozenset()
+
+    nodes = [NodeView.of(_as_node(node)) for node in topology.get("nodes") or ()]
+    endpoints = []
+    for member in merge_members(cluster.servers, nodes):
+        if not member.address:
+            continue
+
+        addresses = resolve(member.address)
+        ports = [cluster.ssh.port or SSH_PORT]
+        if member.is_server:
+            ports.append(member.api_port)
+        if addresses & api_addresses:
+            ports.append(api_port)
+        endpoints += [OldEndpoint(member.name, member.address, port, addresses) for port in dict.fromkeys(ports)]
+
+    balancers = fields.items(topology, "hetzner", "load_balancers")
+    is_balancer = any(api_addresses.intersection(resource_addresses(balancer)) for balancer in balancers)
+    is_node = any(api_addresses & endpoint.addresses for endpoint in endpoints)
+    is_loopback = any(map(_is_loopback, api_addresses))
+    if api_url.hostname and not (is_balancer or is_node or is_loopback):
+        endpoints.append(OldEndpoint("", api_url.hostname, api_port, api_addresses))
+
+    return tuple(endpoints)
 
 
 def _as_node(entry: Mapping[str, Any]) -> dict[str, Any]:
@@ -150,7 +174,9 @@ def resolve_host(host: str) -> frozenset[str]:
         records = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except OSError:
         return frozenset({host})
-    return frozenset({host, *(str(record[4][0]) for record in records)})
+
+    addresses = [str(socket_address[0]) for *_, socket_address in records]
+    return frozenset({host, *addresses})
 
 
 def probe_endpoints(candidates: Sequence[OldEndpoint]) -> tuple[OldEndpoint, ...]:
@@ -170,32 +196,41 @@ def _host_responds(endpoint: OldEndpoint) -> bool:
         return False
 
 
-def find_restore_blocker(state: OldClusterState, *, may_switch_off: bool, must_be_off: bool) -> tuple[str, str] | None:
-    """Return a message and a hint if the restore must not replace the old cluster, otherwise None.
+def find_restore_blocker(state: OldClusterState, *, may_switch_off: bool, must_be_off: bool) -> Blocker | None:
+    """Return a blocker if the restore must not replace the old cluster, otherwise None.
 
     Args:
         may_switch_off: the user allows drkit to power off the old servers.
         must_be_off: the old cluster has to be off before the new one starts.
     """
+    unfenceable = unfenceable_endpoints(state.responding, state.servers)
+    if unfenceable:
+        return Blocker(_describe_alive(unfenceable), POWER_OFF_HINT)
+
     running = [server.name for server in state.servers if server.exists and not server.off]
-    unmanaged = unfenceable_endpoints(state.responding, state.servers)
-    if unmanaged or (must_be_off and (state.responding or running)):
-        return _describe_alive(unmanaged or state.responding, () if unmanaged else running), POWER_OFF_HINT
-    if (state.responding or running) and not may_switch_off:
+    is_alive = state.responding or running
+    if is_alive and must_be_off:
+        return Blocker(_describe_alive(state.responding, running), POWER_OFF_HINT)
+    if is_alive and not may_switch_off:
         answers: tuple[OldEndpoint | HealthEndpoint, ...] = (*state.responding, *state.serving)
         hint = SWITCH_OFF_HINT if answers else f"{SWITCH_OFF_HINT}. The old servers do not respond; {OLD_IS_DEAD_HINT}"
-        return _describe_alive(answers, running), hint
+        return Blocker(_describe_alive(answers, running), hint)
+
+    # Users get answers, but there is no running machine whose power drkit could cut.
     if state.serving and not running:
-        return _describe_alive(state.serving, ()), _SERVING_HINT
+        return Blocker(_describe_alive(state.serving), _SERVING_HINT)
+
     if reason := _missing_evidence(state):
-        return f"cannot determine whether the old cluster is dead: {reason}", _UNKNOWN_HINT
+        return Blocker(f"cannot determine whether the old cluster is dead: {reason}", _UNKNOWN_HINT)
     return None
 
 
 def _missing_evidence(state: OldClusterState) -> str:
+    """Return why the old cluster's silence does not show that it is dead; empty if it does."""
     known_to_provider = {server.name for server in state.servers if server.exists or server.off}
     if known_to_provider and len(known_to_provider) == len(state.servers):
         return ""
+
     unknown = [
         endpoint
         for endpoint in unfenceable_endpoints(state.inconclusive, state.servers)
@@ -203,13 +238,15 @@ def _missing_evidence(state: OldClusterState) -> str:
     ]
     if unknown:
         return f"no answer from {', '.join(map(str, unknown))}, but a missing route or a firewall may be the cause"
-    if state.address_reused or set(state.endpoints) - set(state.inconclusive):
+
+    conclusive = set(state.endpoints) - set(state.inconclusive)
+    if state.address_reused or conclusive:
         return ""
     return "its servers cannot be probed from here, and the target's provider or project does not know them"
 
 
-def find_cutover_blocker(state: OldClusterState, fenced: Collection[str]) -> tuple[str, str] | None:
-    """Return a message and a hint if the old cluster shows signs of life after fencing.
+def find_cutover_blocker(state: OldClusterState, fenced: Collection[str]) -> Blocker | None:
+    """Return a blocker if the old cluster shows signs of life after fencing.
 
     Args:
         fenced: the names of the servers that fencing left powered off.
@@ -219,9 +256,12 @@ def find_cutover_blocker(state: OldClusterState, fenced: Collection[str]) -> tup
     responding = [
         endpoint for endpoint in unfenceable_endpoints(state.responding, state.servers) if endpoint.node not in off
     ]
+
     if responding or running:
-        return _describe_alive(responding, running), POWER_OFF_HINT
-    return (_describe_alive(state.serving, ()), _SERVING_HINT) if state.serving else None
+        return Blocker(_describe_alive(responding, running), POWER_OFF_HINT)
+    if state.serving:
+        return Blocker(_describe_alive(state.serving), _SERVING_HINT)
+    return None
 
 
 def unfenceable_endpoints(
@@ -234,23 +274,32 @@ def unfenceable_endpoints(
     return tuple(endpoint for endpoint in candidates if endpoint.node not in names and not endpoint.addresses & managed)
 
 
-def _describe_alive(responding: Iterable[OldEndpoint | HealthEndpoint], running: Iterable[str]) -> str:
-    answers = ", ".join(map(str, responding))
-    powered_on = ", ".join(running)
-    evidence = [f"{answers} answers"] if answers else []
-    evidence += [f"{powered_on}: running according to the provider"] if powered_on else []
+def _describe_alive(responding: Sequence[OldEndpoint | HealthEndpoint], running: Sequence[str] = ()) -> str:
+    evidence = []
+    if responding:
+        evidence.append(f"{', '.join(map(str, responding))} answers")
+    if running:
+        evidence.append(f"{', '.join(running)}: running according to the provider")
+
     return f"the old cluster is not dead: {'; '.join(evidence)}"
 
 
 def read_routes(directory: Path = Path("/proc/net")) -> list[Network]:
     """Return the destinations of the kernel's routes; none if the table cannot be read."""
     networks: list[Network] = []
-    for interface, destination, _, flags, _, _, _, mask, *_ in _read_table(directory / "route")[1:]:
+
+    # This table has a header. Its addresses are hexadecimal, with their bytes in network order.
+    for row in _read_table(directory / "route")[1:]:
+        interface, destination, _gateway, flags, _references, _uses, _metric, mask, *_ = row
         if interface != "*" and not int(flags, 16) & _RTF_REJECT:
-            networks.append(IPv4Network((socket.ntohl(int(destination, 16)), int(mask, 16).bit_count())))
-    for destination, length, *_, flags, _ in _read_table(directory / "ipv6_route"):
+            address = socket.ntohl(int(destination, 16))
+            prefix_length = int(mask, 16).bit_count()
+            networks.append(IPv4Network((address, prefix_length)))
+
+    for destination, length, *_, flags, _interface in _read_table(directory / "ipv6_route"):
         if not int(flags, 16) & _RTF_REJECT:
             networks.append(IPv6Network((int(destination, 16), int(length, 16))))
+
     return networks
 
 
@@ -271,6 +320,7 @@ def is_timeout_conclusive(host: str, routes: Iterable[Network], *, has_health_ur
         address = ip_address(host)
     except ValueError:
         return False
+
     prefixes = [network.prefixlen for network in routes if address in network]
     if address.is_global:
         return bool(prefixes) and has_health_urls

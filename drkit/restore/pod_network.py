@@ -10,7 +10,6 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from operator import not_
 
 from drkit.cluster import k3s
 from drkit.cluster.kube import fields
@@ -36,6 +35,8 @@ _MAX_LISTED = 10
 _NOT_CHECKED_STATUS = 3
 # containerd 1 calls it sandbox_image, and containerd 2 sandbox.
 _IMAGE_SCRIPT = r"""sed -n -E 's/^ *sandbox(_image)? *= *.([^"'\'']+).*/\2/p' "$1/agent/etc/containerd/config.toml" """
+# Arguments: the pod's uid, the address of its peer, the API's cluster IP, the data directory, and the peer's node.
+# The script finds the pod's process by its cgroup, pings the peer, and resolves the name of the API's Service.
 # The packets are almost as large as the pod's route or link allows: a tunnel with a wrong MTU passes small ones.
 _PROBE_SCRIPT = rf"""
 uid=$(echo "$1" | sed 's/-/[-_]/g') peer=$2 api=$3 PATH=$PATH:$4/data/current/bin
@@ -70,6 +71,8 @@ class _CannotCheck(DrkitError):
 
 @dataclass(frozen=True)
 class _Prober:
+    """The connection to a node that has a pod for the check, and the data directory of its k3s."""
+
     node: Node
     data_directory: str
 
@@ -95,6 +98,7 @@ class CheckPodNetwork(Step):
         finally:
             with process.cleaning_up(), suppress(DrkitError):
                 _delete_pods(api)
+
         if problems:
             message = "\n".join([f"the pod network does not work after {READY_SECONDS:.0f} s:", *problems])
             if not (call.is_retry and context.request.accept_failures):
@@ -104,38 +108,54 @@ class CheckPodNetwork(Step):
 
 def _find_problems(api: KubeApi, machines: TargetMachines) -> list[str]:
     """Let each pod reach the one on the next node, and repeat that for those that have failed."""
-    names = machines.node_names()
-    address = fields.text(get_if_exists(api, "/api/v1/namespaces/default/services/kubernetes"), "spec", "clusterIP")
-    _delete_pods(api)
+    node_names = machines.node_names()
+    api_service = get_if_exists(api, "/api/v1/namespaces/default/services/kubernetes")
+    api_address = fields.text(api_service, "spec", "clusterIP")
+    _delete_pods(api)  # an interrupted attempt may have left some
+
+    # The nodes form a ring, so each one sends and receives.
+    ring = list(node_names.values())
+    peers = dict(zip(ring, ring[1:] + ring[:1], strict=True))
+    pending = list(ring)
+
     with process.thread_pool(_PARALLEL_NODES, "network") as pool:
-        started = pool.map(partial(_start_pod, api, machines), names)
-        probers = dict(zip(names.values(), started, strict=True))
-        peers = dict(zip(probers, [*list(probers)[1:], *probers], strict=False))
-        pending = dict.fromkeys(probers, "")
+        started = pool.map(partial(_start_pod, api, machines), node_names)
+        probers = dict(zip(ring, started, strict=True))
 
-        def try_pending() -> list[str]:
+        def probe_pending() -> list[str]:
             pods = {fields.text(pod, "spec", "nodeName"): pod for pod in list_items(api, _PODS, selector=_LABEL)}
-            reasons = {name: pool.submit(_probe, probers[name], pods, name, peers[name], address) for name in pending}
-            pending.clear()
-            pending.update({name: reason.result() for name, reason in reasons.items() if reason.result()})
-            return first_lines([f"{name}: {reason}" for name, reason in pending.items()], _MAX_LISTED)
+            probes = {
+                name: pool.submit(_probe, probers[name], pods, name, peers[name], api_address) for name in pending
+            }
 
-        return poll(try_pending, until=not_, seconds=READY_SECONDS, interval=_POLL_SECONDS)
+            problems = []
+            for name, probe in probes.items():
+                if reason := probe.result():
+                    problems.append(f"{name}: {reason}")
+                else:
+                    pending.remove(name)
+
+            return first_lines(problems, _MAX_LISTED)
+
+        return poll(probe_pending, until=lambda problems: not problems, seconds=READY_SECONDS, interval=_POLL_SECONDS)
 
 
 def _start_pod(api: KubeApi, machines: TargetMachines, machine: str) -> _Prober:
     node = machines.node(machine)
     is_server = machines.planned[machine].role == "server"
     directory = read_k3s_settings(node, k3s.SERVER_UNIT if is_server else k3s.AGENT_UNIT).data_directory
+
     image = node.run(["sh", "-c", _IMAGE_SCRIPT, "sh", directory], deadline=_COMMAND_SECONDS).stdout.decode().strip()
     if not image:
         raise _CannotCheck(f"{node.name} does not use the containerd of k3s")
+
     try:
         api.create(_PODS, _build_pod(machines.created[machine].node.name, image))
     except KubeRefused as error:
         if error.transient:
             raise
         raise _CannotCheck(f"its pod was refused: {error.reason}") from error
+
     return _Prober(node, directory)
 
 
@@ -165,10 +185,11 @@ def _build_pod(node: str, image: str) -> Object:
 
 
 def _probe(prober: _Prober, pods: Mapping[str, Object], name: str, peer: str, api_address: str) -> str:
-    """Return what does not work from the pod on one node."""
+    """Return what does not work from the pod on the node ``name``; empty if all does. ``pods`` are by node."""
     addresses = {node: fields.text(pods.get(node), "status", "podIP") for node in (name, peer)}
     if waiting := [node for node, address in addresses.items() if not address]:
         return f"the pod on {waiting[0]} has no address"
+
     uid = fields.text(pods[name], "metadata", "uid")
     peer_address = addresses[peer] if peer != name else ""
     argv = ["sh", "-c", _PROBE_SCRIPT, "sh", uid, peer_address, api_address, prober.data_directory, peer]
@@ -176,10 +197,13 @@ def _probe(prober: _Prober, pods: Mapping[str, Object], name: str, peer: str, ap
         result = prober.node.run(argv, deadline=_COMMAND_SECONDS)
     except process.DeadlineExceeded as error:
         return str(error)
+
     reason = process.tail(f"{result.stdout.decode(errors='replace')}{result.stderr}")
     if result.status == _NOT_CHECKED_STATUS:
         raise _CannotCheck(f"{name}: {reason}")
-    return "" if result.status == 0 else reason or f"exit status {result.status}"
+    if result.status == 0:
+        return ""
+    return reason or f"exit status {result.status}"
 
 
 def _delete_pods(api: KubeApi) -> None:

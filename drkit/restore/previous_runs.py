@@ -20,12 +20,14 @@ def read_previous(config: Config, target: str = "", *, strict: bool = False) -> 
     paths = journal_paths(target)
     if strict and paths:
         read_summary(paths[0])
+
     return [summary for summary in read_summaries(paths) if summary.plan.cluster == config.cluster.name]
 
 
 def find_resumable(restores: Sequence[RestoreSummary]) -> RestoreSummary | None:
     """Return the restore that ``--resume`` continues: the newest unfinished one, unless it was superseded."""
-    return next((summary for summary in (*restores[:1], *_rebuilds(restores)[:1]) if not summary.finished), None)
+    newest_and_newest_rebuild = (*restores[:1], *_rebuilds(restores)[:1])
+    return next((summary for summary in newest_and_newest_rebuild if not summary.finished), None)
 
 
 def find_destroyable(restores: Sequence[RestoreSummary]) -> RestoreSummary | None:
@@ -36,8 +38,11 @@ def find_destroyable(restores: Sequence[RestoreSummary]) -> RestoreSummary | Non
     candidates = _rebuilds(restores) or restores[:1]
     if not candidates:
         return None
+
     latest = candidates[0]
-    return next(filter(_is_incomplete, candidates), latest) if latest.removed else latest
+    if not latest.removed:
+        return latest
+    return next((summary for summary in candidates if _is_incomplete(summary)), latest)
 
 
 def find_conflicting(restores: Sequence[RestoreSummary]) -> RestoreSummary | None:
@@ -48,21 +53,29 @@ def find_conflicting(restores: Sequence[RestoreSummary]) -> RestoreSummary | Non
 
 def find_adoptable(config: Config, restores: Sequence[RestoreSummary]) -> RestoreSummary | None:
     """Return the newest finished rebuild that still exists, unless the configuration is for a later one."""
-    finished = (item for item in _rebuilds(restores) if item.succeeded and not (item.expires or item.destroyed))
-    return next((item for item in finished if item.restore_id >= config.cluster.restored_by), None)
+    for summary in _rebuilds(restores):
+        if _has_lasting_result(summary) and summary.restore_id >= config.cluster.restored_by:
+            return summary
+    return None
 
 
 def find_database_restore(config: Config, restores: Sequence[RestoreSummary]) -> RestoreSummary | None:
     """Return the newest finished restore to a target that has only databases."""
     targets = {name for name, target in config.targets.items() if target.databases_only}
-    finished = (item for item in restores if item.succeeded and not (item.expires or item.destroyed))
-    return next((item for item in finished if item.plan.target in targets), None)
+    for summary in restores:
+        if _has_lasting_result(summary) and summary.plan.target in targets:
+            return summary
+    return None
 
 
 def find_unadopted(config: Config) -> RestoreSummary | None:
     """Return the restore that has replaced the configured cluster."""
     summary = find_adoptable(config, read_previous(config))
     return summary if summary and summary.restore_id != config.cluster.restored_by else None
+
+
+def _has_lasting_result(summary: RestoreSummary) -> bool:
+    return summary.succeeded and not summary.expires and not summary.destroyed
 
 
 def _is_incomplete(summary: RestoreSummary) -> bool:

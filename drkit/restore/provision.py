@@ -36,12 +36,14 @@ def provision_steps(draft: PlanDraft) -> list[Step]:
     """Return the steps after which all machines of a rebuild accept SSH."""
     if not draft.target.creates_servers:
         return [CreateServer(machine=machine, exists=True) for machine in draft.all_machines]
+
     is_hetzner = draft.target.provider == HETZNER
     if is_hetzner and draft.policies.isolates_workloads and draft.target.network is None:
         draft.warn(
             "the rehearsal uses the private network from the backup, which the live cluster may share;"
             f" to use another one, set targets.{draft.request.target}.network"
         )
+
     network = CreateNetwork(firewall=is_hetzner)
     return [network, *(CreateServer(machine=machine, needs=(network.id,)) for machine in draft.all_machines)]
 
@@ -83,7 +85,7 @@ class CreateNetwork(Step):
 
 
 class CreateServer(Step):
-    """Also determines the addresses that the machine has as a node."""
+    """Creates or adopts one machine, waits for SSH, and determines the addresses that the machine has as a node."""
 
     action = "server"
     title = "wait for SSH and pin the host key"
@@ -91,7 +93,7 @@ class CreateServer(Step):
 
     machine: PlannedMachine
     exists: bool = False
-    """The machine is one of the user's own hosts."""
+    """The user has provided the machine, so it is not created."""
 
     @property
     def id(self) -> str:
@@ -109,6 +111,7 @@ class CreateServer(Step):
         """Check that the servers of earlier attempts still exist, and that the provider can create the rest."""
         infrastructure = context.shared(Infrastructure)
         created = context.shared(TargetMachines).created
+
         present = infrastructure.provider.server_addresses(infrastructure.desired) if created else frozenset()
         if missing := sorted(name for name, result in created.items() if result.server.address not in present):
             raise PreflightFailed(
@@ -117,6 +120,7 @@ class CreateServer(Step):
                 " without --resume",
                 explains_resume=True,
             )
+
         for note in infrastructure.provider.check(infrastructure.desired):
             context.reporter.note(note)
         check_existing_hosts(context)
@@ -124,6 +128,7 @@ class CreateServer(Step):
     def run(self, call: StepCall) -> CreatedServer:
         infrastructure = call.context.shared(Infrastructure)
         machines = call.context.shared(TargetMachines)
+
         created = infrastructure.ensure_server(self.machine.name)
         connection = machines.connect(self.machine.name, created)
         wait_for_ssh(connection)
@@ -132,6 +137,7 @@ class CreateServer(Step):
             machines.connect(self.machine.name, server)
 
         trusted = first_boot.replace_bootstrap_key(infrastructure.provider, created, connection, trust)
+
         node = wait_for_addresses(connection, self.machine.role, trusted)
         old_addresses = self._report_new_addresses(call, node.addresses)
         return CreatedServer(server=trusted, node=node, old_addresses=old_addresses)
@@ -140,21 +146,26 @@ class CreateServer(Step):
         """Report what may refer to the addresses of the old node, and return them."""
         context = call.context
         old_node = self.machine.old_node
-        listed = [
-            address["address"]
-            for node in fields.items(context.topology, "nodes")
-            if node["name"] == old_node
-            for address in fields.items(node, "addresses")
-            if address["type"] in {"ExternalIP", "InternalIP"}
-        ]
-        for reminder in address_reminders(old_node, listed, addresses):
-            call.reissue(reminder.what, reminder.detail)
-        # Kubernetes may not have listed all addresses of the node's interfaces.
-        before = {*listed, *inventory.host_addresses(fields.mapping(context.topology, "hosts", old_node))}
+        listed = _listed_addresses(context.topology, old_node)
+
+        reminders = list(address_reminders(old_node, listed, addresses))
         if self.machine == context.plan.machines[0]:
-            for reminder in api_reminders(context.plan.mode, addresses):
-                call.reissue(reminder.what, reminder.detail)
-        return tuple(sorted(before))
+            reminders += api_reminders(context.plan.mode, addresses)
+        for reminder in reminders:
+            call.reissue(reminder.what, reminder.detail)
+
+        # Kubernetes may not have listed all addresses of the node's interfaces.
+        on_interfaces = inventory.host_addresses(fields.mapping(context.topology, "hosts", old_node))
+        return tuple(sorted({*listed, *on_interfaces}))
+
+
+def _listed_addresses(topology: Mapping[str, Any], name: str) -> list[str]:
+    """Return the IP addresses that Kubernetes listed for an old node."""
+    for node in fields.items(topology, "nodes"):
+        if node["name"] == name:
+            entries = fields.items(node, "addresses")
+            return [entry["address"] for entry in entries if entry["type"] in {"ExternalIP", "InternalIP"}]
+    return []
 
 
 def _has_cloud_controller(topology: Mapping[str, Any]) -> bool:
@@ -183,6 +194,7 @@ def wait_for_addresses(node: Node, role: Role, server: ProvisionedServer) -> New
             new_node = build_new_node(server, role, inventory.inspect_host(node))
         except SourceFailed as error:
             raise RestoreFailed(error.message, error.hint) from error
+
         if new_node is None:
             raise NotReady(f"none of its interfaces has the address {', '.join(server.private)}")
         return new_node
@@ -197,9 +209,13 @@ def build_new_node(server: ProvisionedServer, role: Role, host: Mapping[str, Any
     Args:
         host: the interfaces and routes that the machine reports.
     """
-    interfaces = {
-        address.partition("/")[0]: str(link["name"]) for link in host["interfaces"] for address in link["addresses"]
-    }
+    interfaces: dict[str, str] = {}
+    for link in host["interfaces"]:
+        for cidr in link["addresses"]:
+            address, _, _prefix_length = cidr.partition("/")
+            interfaces[address] = str(link["name"])
+
+    # Nodes talk over the private network. Without one, they use a public address or that of the default route.
     internal = tuple(_first_per_family(server.private))
     if internal and internal[0] not in interfaces:
         return None
@@ -208,6 +224,7 @@ def build_new_node(server: ProvisionedServer, role: Role, host: Mapping[str, Any
         internal = public or _default_route_addresses(host, interfaces)
     if not internal:
         return None
+
     external = tuple(_first_per_family(server.public))
     interface = interfaces[internal[0]]
     return NewNode(server.name, role, internal, external, interface, provider_id=server.provider_id)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from datetime import datetime
@@ -28,6 +29,8 @@ from drkit.target.admin_api import find_existing_api_host, open_api_access, uses
 from drkit.target.machines import target_ssh_settings
 from drkit.target.rehearsal_namespaces import delete_namespaces, reap_namespaces
 from drkit.vault.site import Site
+
+_log = logging.getLogger(__name__)
 
 
 class ActiveRehearsal(Value):
@@ -89,23 +92,33 @@ def stop_rehearsals(
     Raises:
         TargetNotEmpty: a restore to the target is running, or a rehearsal is in production.
     """
-    config = site.config
-    removed = list[ResourceResult]()
-    settings = get_target(config, target)
+    get_target(site.config, target)  # raises for an unknown name
+
+    removed: list[ResourceResult] = []
     with lock_target(target):
-        for summary in [summary for summary, expires in _read_active(config, target) if expiring in {None, expires}]:
-            if settings.creates_servers and summary.plan.machines:
-                provider = factory.create_provider(config, target, reporter)
-                require_unused(config, provider, summary.restore_id, lambda: read_points(site, reporter))
-                removed += destroy_restore(config, provider, summary.restore_id)
-                continue
-            if summary.plan.namespaces:
-                with _connect(config, target) as api:
-                    removed += delete_namespaces(api, summary.restore_id)
-            else:
-                reporter.warn(f"rehearsal {summary.restore_id} used your own hosts or databases: clear them yourself")
-            record_status(summary, RunStatus.REMOVED)
+        for summary, expires in _read_active(site.config, target):
+            if expiring is None or expiring == expires:
+                removed += _remove_rehearsal(site, target, summary, reporter)
+
     return StoppedRehearsals(reaped={target: tuple(removed)})
+
+
+def _remove_rehearsal(site: Site, target: str, summary: RestoreSummary, reporter: Reporter) -> list[ResourceResult]:
+    config = site.config
+    if get_target(config, target).creates_servers and summary.plan.machines:
+        provider = factory.create_provider(config, target, reporter)
+        require_unused(config, provider, summary.restore_id, lambda: read_points(site, reporter))
+        return list(destroy_restore(config, provider, summary.restore_id))
+
+    removed: list[ResourceResult] = []
+    if summary.plan.namespaces:
+        with _connect(config, target) as api:
+            removed += delete_namespaces(api, summary.restore_id)
+    else:
+        reporter.warn(f"rehearsal {summary.restore_id} used your own hosts or databases: clear them yourself")
+
+    record_status(summary, RunStatus.REMOVED)
+    return removed
 
 
 def stop_expired_rehearsals(config: Config, target: str, now: datetime, reporter: Reporter) -> StoppedRehearsals:
@@ -116,13 +129,17 @@ def stop_expired_rehearsals(config: Config, target: str, now: datetime, reporter
     """
     if target:
         return StoppedRehearsals(reaped={target: reap_target(config, target, now, reporter)})
+
     reaped = {}
     failed = {}
     skipped = []
     exit_code = 0
     for name in config.all_targets:
-        if name not in config.targets and not _read_expired(config, name, now):
+        is_built_in = name not in config.targets
+        if is_built_in and not _read_expired(config, name, now):
+            _log.info("skipping target %s: this machine knows of no expired rehearsal in the live cluster", name)
             continue
+
         try:
             reaped[name] = reap_target(config, name, now, reporter)
         except DrkitError as error:
@@ -133,6 +150,7 @@ def stop_expired_rehearsals(config: Config, target: str, now: datetime, reporter
             else:
                 reporter.note(f"cannot check {name} (no rehearsal was started from this machine): {error.message}")
                 skipped.append(name)
+
     return StoppedRehearsals(reaped=reaped, failed=failed, skipped=tuple(sorted(skipped)), exit_code=exit_code)
 
 
@@ -146,12 +164,14 @@ def reap_target(config: Config, target: str, now: datetime, reporter: Reporter) 
     settings = get_target(config, target)
     if not settings.supports_rehearsals:
         return ()
+
     with lock_target(target):
         if settings.creates_servers:
             removed = tuple(reap_restores(config, factory.create_provider(config, target, reporter), now))
         else:
             with _connect(config, target) as api:
                 removed = tuple(reap_namespaces(api, now))
+
         for summary in _read_expired(config, target, now):
             record_status(summary, RunStatus.REMOVED)  # even if another machine deleted it
         return removed
@@ -166,12 +186,14 @@ def reap_restores(config: Config, provider: Provider, now: datetime) -> Iterator
     refusals = []
     failures: list[ProviderFailed] = []
     for restore_id in provider.expired_rehearsals(now):
+        _log.info("removing rehearsal %s: it has expired", restore_id)
         try:
             yield from destroy_restore(config, provider, restore_id)
         except TargetNotEmpty as error:
             refusals.append(error)
         except ProviderFailed as error:
             failures.append(error)  # the other rehearsals cost money too
+
     if failures:
         first = failures[0]
         raise ProviderFailed("\n".join(failure.message for failure in failures), first.hint, code=first.code) from first
@@ -181,8 +203,8 @@ def reap_restores(config: Config, provider: Provider, now: datetime) -> Iterator
 
 def _read_active(config: Config, target: str = "") -> Iterator[tuple[RestoreSummary, datetime]]:
     for summary in read_previous(config, target):
-        if (expires := summary.plan.request.expires) and not summary.removed:
-            yield summary, expires
+        if summary.expires and not summary.removed:
+            yield summary, summary.expires
 
 
 def _read_expired(config: Config, target: str, now: datetime) -> list[RestoreSummary]:
@@ -195,7 +217,9 @@ def _connect(config: Config, target: str) -> Iterator[KubeApi]:
     if uses_kubeconfig(settings) and (api := connect_cluster(config.cluster, BULK_LIMITS)):
         yield api
         return
+
     ssh = target_ssh_settings(settings.ssh, config.cluster.ssh, creates_servers=False)
     with ExitStack() as stack:
-        access, _ = open_api_access(find_existing_api_host(settings, target, ssh, stack), stack)
+        api_host = find_existing_api_host(settings, target, ssh, stack)
+        access, _ = open_api_access(api_host, stack)
         yield connect(access, BULK_LIMITS)

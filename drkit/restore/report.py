@@ -43,6 +43,7 @@ class StepReport(Value):
     attempt: int
     error: str = ""
     critical: bool = False
+    """The step is on the critical path."""
 
     @property
     def completed(self) -> bool:
@@ -81,9 +82,12 @@ class RestoreReport(Value):
     locked_copies: dict[str, str] = {}
     """The locked copy that was read in place of that vault, if any."""
     partial: tuple[UnrestoredItem, ...]
+    """What was not restored. With any such item, the command exits with 3."""
     differing_objects: int
     unverified: tuple[str, ...]
+    """The sources that were skipped, or that could not be compared with the backup."""
     compared: tuple[str, ...]
+    """What was found equal to the backup, such as "row counts"."""
     roles_created: tuple[str, ...]
     warnings: tuple[str, ...]
     plan_warnings: int
@@ -149,7 +153,8 @@ class RestoreReport(Value):
 
 def open_tasks(findings: Sequence[Finding]) -> list[Finding]:
     """Return the findings that need an action, most urgent first."""
-    return sorted((item for item in findings if item.severity is not Severity.OK), key=lambda item: -item.severity.rank)
+    tasks = [finding for finding in findings if finding.severity is not Severity.OK]
+    return sorted(tasks, key=lambda task: task.severity.rank, reverse=True)
 
 
 def build_report(plan: RestorePlan, history: RestoreHistory) -> RestoreReport:
@@ -157,12 +162,14 @@ def build_report(plan: RestorePlan, history: RestoreHistory) -> RestoreReport:
     attempts, runs = _replay(plan, history)
     done = sorted((run for run in runs if run.completed), key=lambda run: run.start)
     critical = find_critical_path(_as_run(plan.steps, done), {run.id: run.seconds for run in done})
+
     results = history.results
     unrestored = {entry.step: entry.unrestored for entry in history.entries_of(StatusEntry) if entry.result}
     unverified = (step.source for step in plan.steps if step.id in results and results[step.id].unverified)
     compared = {item for result in results.values() for item in result.compared}
+    not_compared = {item for result in results.values() for item in result.not_compared}
+
     finished = attempts[-1].status is RunStatus.FINISHED
-    reissue = _texts(history, "reissue")
     return RestoreReport(
         cluster=plan.cluster,
         target=plan.target,
@@ -175,12 +182,12 @@ def build_report(plan: RestorePlan, history: RestoreHistory) -> RestoreReport:
         partial=tuple(item for items in unrestored.values() for item in items),
         differing_objects=sum(result.differing_objects for result in results.values()),
         unverified=(*plan.skipped, *unverified),
-        compared=tuple(sorted(compared.difference(*(result.not_compared for result in results.values())))),
+        compared=tuple(sorted(compared - not_compared)),
         roles_created=tuple(dict.fromkeys(role for result in results.values() for role in result.roles_created)),
         warnings=tuple(dict.fromkeys((*plan.warnings, *_texts(history, "warning")))),
         plan_warnings=len(plan.warnings),
         notes=_texts(history, "note"),
-        reissue=reissue,
+        reissue=_texts(history, "reissue"),
         adoption=pending_adoption(plan, history) if finished else (),
         manual_tasks=tuple(manual_tasks(plan, history)) if finished else (),
         old_records=_old_records(history),
@@ -193,32 +200,44 @@ def build_report(plan: RestorePlan, history: RestoreHistory) -> RestoreReport:
 
 
 def _replay(plan: RestorePlan, history: RestoreHistory) -> tuple[list[AttemptReport], list[StepReport]]:
-    by_attempt: list[tuple[datetime, list[StatusEntry]]] = []
+    """Return the attempts in a journal, and every run of a step in them."""
+    starts: list[datetime] = []
+    entries_by_attempt: list[list[StatusEntry]] = []
     for entry in history.entries:
         if isinstance(entry, AttemptEntry):
-            by_attempt.append((entry.at, []))
+            starts.append(entry.at)
+            entries_by_attempt.append([])
         elif isinstance(entry, StatusEntry):
-            by_attempt[-1][1].append(entry)
-    attempts = []
-    runs = list[StepReport]()
-    for number, (started, entries) in enumerate(by_attempt, 1):
-        statuses = {entry.status for entry in entries}
-        endings = (RunStatus.FINISHED, RunStatus.FAILED, RunStatus.INTERRUPTED)
+            entries_by_attempt[-1].append(entry)
+
+    attempts: list[AttemptReport] = []
+    runs: list[StepReport] = []
+    for started, entries in zip(starts, entries_by_attempt, strict=True):
         attempt = AttemptReport(
-            number=number,
+            number=len(attempts) + 1,
             started=started,
-            start=round((started - by_attempt[0][0]).total_seconds(), 3),
+            start=round((started - starts[0]).total_seconds(), 3),
             seconds=max((entry.since for entry in entries), default=0.0),
-            status=next((status for status in endings if status in statuses), RunStatus.KILLED),
+            status=_attempt_status(entries),
         )
         attempts.append(attempt)
         runs += _step_runs(plan, attempt, entries)
+
     return attempts, runs
+
+
+def _attempt_status(entries: Sequence[StatusEntry]) -> RunStatus:
+    statuses = {entry.status for entry in entries}
+    for ending in (RunStatus.FINISHED, RunStatus.FAILED, RunStatus.INTERRUPTED):
+        if ending in statuses:
+            return ending
+    return RunStatus.KILLED
 
 
 def _step_runs(plan: RestorePlan, attempt: AttemptReport, entries: Sequence[StatusEntry]) -> Iterator[StepReport]:
     starts = {entry.step: entry.since for entry in entries if entry.status is RunStatus.STARTED}
     ends = {entry.step: entry for entry in entries if entry.status is not RunStatus.STARTED}
+
     for step in plan.steps:
         if step.id in starts:
             end = ends.get(step.id) or StatusEntry(status=RunStatus.KILLED, since=attempt.seconds)
@@ -244,7 +263,8 @@ def _old_records(history: RestoreHistory) -> tuple[OldDnsRecord, ...]:
     """Return the first record per name and type, because a retried step sees its own change."""
     records: dict[tuple[str, str], OldDnsRecord] = {}
     for message in history.entries_of(StepMessage):
-        if isinstance(record := message.value, OldDnsRecord):
+        record = message.value
+        if isinstance(record, OldDnsRecord):
             records.setdefault((record.name, record.type), record)
     return tuple(records.values())
 
@@ -265,18 +285,20 @@ def find_critical_path(steps: Sequence[Step], seconds: Mapping[str, float]) -> C
 
     Steps that are missing from ``seconds`` take no time.
     """
-    ends: dict[str, float] = {}
-    predecessors: dict[str, str] = {}
-    for step in sort_steps(steps):
-        last = max(step.needs, key=lambda need: ends[need], default="")
-        predecessors[step.id] = last
-        ends[step.id] = ends.get(last, 0.0) + seconds.get(step.id, 0.0)
-    if not ends:
+    if not steps:
         return CriticalPath()
-    current = max(ends, key=lambda step: ends[step])
-    total = ends[current]
-    chain = []
-    while current:
-        chain.append(current)
-        current = predecessors[current]
-    return CriticalPath(tuple(reversed(chain)), round(total, 3))
+
+    # When each step would end if it started as soon as its slowest need had ended.
+    ends: dict[str, float] = {}
+    slowest_needs: dict[str, str] = {}
+    for step in sort_steps(steps):
+        slowest = max(step.needs, key=lambda need: ends[need], default="")
+        slowest_needs[step.id] = slowest
+        ends[step.id] = ends.get(slowest, 0.0) + seconds.get(step.id, 0.0)
+
+    last = max(ends, key=lambda step_id: ends[step_id])
+    chain = [last]
+    while need := slowest_needs[chain[-1]]:
+        chain.append(need)
+
+    return CriticalPath(tuple(reversed(chain)), round(ends[last], 3))

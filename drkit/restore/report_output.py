@@ -60,6 +60,7 @@ def _format_offset(seconds: float) -> str:
     """Format seconds as ``[h:]m:ss``, with tenths during the first ten seconds."""
     if seconds < _TENTHS_BELOW_SECONDS:
         return f"0:{seconds:04.1f}"
+
     hours, rest = divmod(round(seconds), 3600)
     minutes, rest = divmod(rest, 60)
     return f"{hours}:{minutes:02}:{rest:02}" if hours else f"{minutes}:{rest:02}"
@@ -72,6 +73,7 @@ def format_report(report: RestoreReport, *, brief: bool = False) -> list[str]:
         if report.adoption:  # the notes of a rebuild would push the list off the screen
             report = report.replace(notes=(f"the details are in {report.report}",), old_records=(), roles_created=())
         return [*todo, *_format_remarks(report), format_result(report)]
+
     rows = [
         [
             printable(step.id),
@@ -93,11 +95,15 @@ def format_report(report: RestoreReport, *, brief: bool = False) -> list[str]:
 
 def format_adoption(findings: Sequence[Finding]) -> list[str]:
     """Return a numbered list of what remains for the user, and then what is done."""
-    lines = ["to do:"] if (tasks := open_tasks(findings)) else []
+    tasks = open_tasks(findings)
+
+    lines = ["to do:"] if tasks else []
     for number, task in enumerate(tasks, 1):
         lines.append(f"{number:>3}. {printable_message(task.message)}")
         lines += [f"     {printable(line)}" for line in task.hint.splitlines()]
-    return lines + [f"done: {printable_message(item.message)}" for item in findings if item not in tasks]
+
+    lines += [f"done: {printable_message(finding.message)}" for finding in findings if finding not in tasks]
+    return lines
 
 
 def _format_remarks(report: RestoreReport) -> Iterator[str]:
@@ -106,6 +112,7 @@ def _format_remarks(report: RestoreReport) -> Iterator[str]:
         yield f"in {len(report.attempts)} attempts: {', '.join(spans)}"
     if report.roles_created:
         yield f"roles created: {', '.join(map(printable, report.roles_created))}"
+
     # The plan's warnings were already printed at the start.
     for warning in report.warnings[report.plan_warnings :]:
         yield f"warning: {printable_message(warning)}"
@@ -113,6 +120,7 @@ def _format_remarks(report: RestoreReport) -> Iterator[str]:
         yield f"note: {printable_message(note)}"
     for record in report.old_records:
         yield f"previous DNS record, for rollback: {printable(str(record))}"
+
     for retry, items in groupby(report.partial, key=lambda item: item.retry):
         for item in items:
             yield f"NOT RESTORED: {printable(item.what)}: {printable_message(item.reason)}"
@@ -123,6 +131,7 @@ def format_result(report: RestoreReport) -> str:
     """Return the last line of a report."""
     if not report.finished:
         return f"not restored: {report.attempts[-1].status} after {format_duration(report.rto_seconds)}"
+
     summary = "; ".join((f"restored to {report.target} in {report.rto_seconds:.1f} s", *_format_origins(report)))
     if report.partial:
         return f"partially {summary}; items not restored: {len(report.partial)}"
@@ -130,14 +139,20 @@ def format_result(report: RestoreReport) -> str:
 
 
 def _format_origins(report: RestoreReport) -> Iterator[str]:
-    """Yield the time of the data from each vault and copy."""
-    times: dict[str, set[str]] = {}
-    for source in report.sources:
-        if (time := point_time(source.point)) and source.source in report.copies:
-            times.setdefault(_origin_of(report, source.source), set()).add(format_timestamp(time))
-    periods = {origin: " to ".join(sorted({min(texts), max(texts)})) for origin, texts in times.items()}
-    for period in dict.fromkeys(periods.values()):
-        yield f"state of {period} from {' and '.join(origin for origin in periods if periods[origin] == period)}"
+    """Yield phrases such as "state of TIME from vault cluster and the WAL", one for each time or period."""
+    times_by_origin: dict[str, set[str]] = {}
+    for planned in report.sources:
+        time = point_time(planned.point)
+        if time and planned.source in report.copies:
+            times_by_origin.setdefault(_origin_of(report, planned.source), set()).add(format_timestamp(time))
+
+    origins_by_period: dict[str, list[str]] = {}
+    for origin, times in times_by_origin.items():
+        period = f"{min(times)} to {max(times)}" if len(times) > 1 else min(times)
+        origins_by_period.setdefault(period, []).append(origin)
+
+    for period, origins in origins_by_period.items():
+        yield f"state of {period} from {' and '.join(origins)}"
 
 
 def _origin_of(report: RestoreReport, source: str) -> str:
@@ -149,15 +164,20 @@ def _origin_of(report: RestoreReport, source: str) -> str:
 
 
 def _format_comparison(report: RestoreReport) -> str:
-    counts = {
-        "sources not verified": len(report.unverified),
-        "Kubernetes objects that differ from the backup": report.differing_objects,
-    }
-    problems = ", ".join(f"{label}: {count}" for label, count in counts.items() if count)
-    return f"{problems}, see the warnings" if problems else describe_match(report.compared)
+    problems = []
+    if report.unverified:
+        problems.append(f"sources not verified: {len(report.unverified)}")
+    if report.differing_objects:
+        problems.append(f"Kubernetes objects that differ from the backup: {report.differing_objects}")
+
+    if problems:
+        return f"{', '.join(problems)}, see the warnings"
+    return describe_match(report.compared)
 
 
 def describe_match(compared: Sequence[str]) -> str:
     """Return the sentence that names what a restore found equal to the backup."""
     *others, last = compared or ["archive checksums"]
-    return f"{', '.join(others)}{' and ' if others else ''}{last} match the backup"
+    if others:
+        return f"{', '.join(others)} and {last} match the backup"
+    return f"{last} match the backup"

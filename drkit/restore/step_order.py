@@ -1,4 +1,10 @@
-"""The order of a restore: the phases that the kinds of source have filled, and the steps that belong to no kind."""
+"""The order of a restore: the phases that the kinds of source have filled, and the steps that belong to no kind.
+
+The order keeps three rules. A workload starts after its data. The old cluster is fenced before the new one takes its
+storage or resumes a workload. Traffic moves last. ``docs/design/restore.md`` has a diagram.
+
+Each variable in ``order_steps`` holds the ids of the steps that end a phase.
+"""
 
 from __future__ import annotations
 
@@ -23,22 +29,29 @@ def order_steps(draft: PlanDraft) -> tuple[Step, ...]:
 
     # The old servers' names can be reused only once those servers are off.
     fenced = graph.add(fence if request.replace_servers else ())
-    machines = graph.add(provision_steps(draft) if draft.mode.is_rebuild else _connect_steps(draft), after=fenced)
+
+    first_steps = provision_steps(draft) if draft.mode.is_rebuild else _connect_steps(draft)
+    machines = graph.add(first_steps, after=fenced)
     nodes = graph.add(phases[RestorePhase.NODES], after=machines)
     nodes = graph.add(phases[RestorePhase.SUSPEND], after=nodes)
     objects = graph.add(phases[RestorePhase.OBJECTS], after=nodes)
+
     background = graph.add(phases[RestorePhase.BACKGROUND_DATA], after=objects) if graph.has_background else ()
-    data = graph.add(phases[RestorePhase.DATA], after=objects) + graph.add(phases[RestorePhase.EXTERNAL_DATA])
+    data = graph.add(phases[RestorePhase.DATA], after=objects)
+    data += graph.add(phases[RestorePhase.EXTERNAL_DATA])
     data = graph.add(phases[RestorePhase.SERVER_DATA], after=data, awaits=background)
     data = graph.add(phases[RestorePhase.OWNERS], after=data)
 
-    # Otherwise the old cluster runs until the data is verified.
+    # Without --replace, the old cluster runs until the data is verified.
     if fence and not fenced:
-        data = fenced = graph.add(fence, after=data, awaits=background)
+        fenced = graph.add(fence, after=data, awaits=background)
+        data = fenced
+
     # Each of these needs the fence directly: a resumed restore repeats the fence, but not the completed steps after it.
     data = graph.add(phases[RestorePhase.OLD_STORAGE], after=data, always=fenced)
     data = graph.add(phases[RestorePhase.OLD_STORAGE_DATA], after=data, always=fenced)
     data = graph.add(phases[RestorePhase.APPLICATION_DATA], after=data, always=fenced, awaits=background)
+
     running = graph.add(phases[RestorePhase.EARLY_RESUME], after=data, always=fenced)
     loaded = graph.add(phases[RestorePhase.BACKGROUND_RESUME], always=running + fenced)
     resumed = graph.add(phases[RestorePhase.RESUME], after=running + background + loaded, always=fenced)
@@ -48,6 +61,7 @@ def order_steps(draft: PlanDraft) -> tuple[Step, ...]:
     if takes_over:
         serving = graph.add(traffic_steps(draft), after=connected, awaits=resumed)
         graph.add(dns_steps(draft), after=serving, awaits=verified)
+
     graph.add(phases[RestorePhase.HANDOVER], after=verified)
     return tuple(graph.steps)
 
@@ -65,19 +79,21 @@ class _Graph:
         always: tuple[str, ...] = (),
         awaits: tuple[str, ...] = (),
     ) -> tuple[str, ...]:
-        """Add a phase, and return the ids of the steps that end it.
+        """Add a phase, and return the ids of the steps that end it. An empty phase passes ``after`` on.
 
         Args:
             after: what a step waits for unless it names its own needs.
             always: what every step waits for.
             awaits: the same, but a step may go ahead while background data is loading; see ``early_start``.
         """
-        if not self.has_background:
+        if not self.has_background:  # no step can start early, so awaiting is the same as needing
             after = awaits + after
             awaits = ()
+
         for step in steps:
             needs = tuple(dict.fromkeys((step.needs or after) + always))
             self.steps.append(step.replace(needs=needs, awaits=awaits))
+
         needed = {need for step in steps for need in step.needs}
         return tuple(step.id for step in steps if step.id not in needed) or after
 

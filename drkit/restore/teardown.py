@@ -6,7 +6,7 @@ first, which shows the effect and can be reverted.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
 from drkit.cluster import health_urls
 from drkit.common.errors import DrkitError, PreflightFailed, TargetNotEmpty
@@ -21,9 +21,8 @@ from drkit.restore.request_checks import get_target
 from drkit.restore.traffic_cutover import UpdateDns
 from drkit.sources.kinds import kind_of
 from drkit.steps.restore_journal import record_status
-from drkit.steps.restore_summaries import RestoreSummary, RunStatus, journal_paths, read_summaries
+from drkit.steps.restore_summaries import RestoreSummary, RunStatus, journal_paths, read_summaries, restore_time
 from drkit.steps.target_lock import lock_target
-from drkit.vault.points.archive_names import point_time
 from drkit.vault.points.model import Point
 from drkit.vault.site import Site
 
@@ -44,6 +43,7 @@ def tear_down(site: Site, target: str, confirm: Confirm, reporter: Reporter) -> 
     """
     config = site.config
     settings = get_target(site.config, target)
+
     summary = find_destroyable(read_previous(config, target, strict=True))
     if summary is None:
         raise PreflightFailed(f"no restore to {target} was started on this machine, so its resources are unknown")
@@ -53,6 +53,7 @@ def tear_down(site: Site, target: str, confirm: Confirm, reporter: Reporter) -> 
             "reinstall them (or: k3s-uninstall.sh; rm /etc/rancher/node/password /etc/drkit/restore*), then"
             " restore; or continue with --resume",
         )
+
     provider = factory.create_provider(config, target, reporter)
     restore_id = summary.restore_id
     require_unused(config, provider, restore_id, lambda: read_points(site, reporter))
@@ -61,6 +62,7 @@ def tear_down(site: Site, target: str, confirm: Confirm, reporter: Reporter) -> 
             f"this deletes everything that restore {restore_id} created on {target}, including its servers and their"
             " disks, and reverts its changes to DNS and load balancer"
         )
+
     with lock_target(target):
         return DestroyedRestore(restore=restore_id, resources=destroy_restore(config, provider, restore_id))
 
@@ -69,12 +71,15 @@ def destroy_restore(config: Config, provider: Provider, restore_id: str) -> tupl
     """Delete a restore's resources. It can then no longer be resumed. The caller holds the target's lock."""
     # Checked under the lock: the restore may have finished while the user was at the prompt.
     require_unused(config, provider, restore_id)
+
     summary = _find_summary(restore_id)
-    if summary:
+    if summary:  # there is none if another machine started the restore
         record_status(summary, RunStatus.DESTROYED)
+
     resources = provider.destroy(restore_id)
     if summary:
         record_status(summary, RunStatus.REMOVED)
+
     return resources
 
 
@@ -92,7 +97,7 @@ def read_points(site: Site, reporter: Reporter) -> Iterable[Point]:
 
 
 def require_unused(
-    config: Config, provider: Provider, restore_id: str, points: Callable[[], Iterable[Point]] = tuple
+    config: Config, provider: Provider, restore_id: str, points: Callable[[], Iterable[Point]] | None = None
 ) -> None:
     """Check that the servers of a restore are powered off or show no sign of being in production.
 
@@ -104,7 +109,13 @@ def require_unused(
         ProviderFailed: the provider does not respond.
     """
     servers = provider.running_servers(restore_id)
-    reason = next(_signs_of_use(config, restore_id, servers, points), "") if servers else ""
+    if not servers:
+        return
+
+    reason = next(_signs_of_use(config, restore_id, servers), "")
+    if not reason and points:
+        reason = _describe_backup_of(restore_id, servers.keys(), points())
+
     if reason:
         raise TargetNotEmpty(
             f"restore {restore_id} is in production and was not deleted: {reason}",
@@ -113,26 +124,34 @@ def require_unused(
         )
 
 
-def _signs_of_use(
-    config: Config, restore_id: str, servers: Mapping[str, frozenset[str]], points: Callable[[], Iterable[Point]]
-) -> Iterator[str]:
+def _signs_of_use(config: Config, restore_id: str, servers: Mapping[str, frozenset[str]]) -> Iterator[str]:
+    """Yield the signs of production, cheapest first. ``servers`` has the addresses of each running machine."""
     summary = _find_summary(restore_id)
-    # Health URLs do not matter here: during an outage, production still holds the only copy of its newest data.
+
+    # Health URLs do not matter here: during an outage, only production has its newest data.
     if summary and summary.succeeded and not summary.expires:
         yield "it finished, and its servers are running"
     if summary and UpdateDns(names=()).id in summary.completed_steps:  # volumes may load for hours after that
         yield "it has moved the traffic, and its servers are running"
+
     for server in config.cluster.servers:
         # After --replace the name is also the old server's, and proves nothing.
         if server.name in servers and server.name.endswith(naming.short_id(restore_id)):
             yield f"cluster.servers lists its server {server.name}"
+
     addresses = frozenset[str]().union(*servers.values())
     for answer in health_urls.probe_health_urls(config.health):
         # Once the old cluster is fenced, an answer from a load balancer or CDN comes from this one.
         if answer.address in addresses or (summary and Fence().id in summary.completed_steps):
             yield f"{answer} answers"
-    started = point_time(restore_id.upper())
-    for point in points():
+
+
+def _describe_backup_of(restore_id: str, machines: Collection[str], points: Iterable[Point]) -> str:
+    """Name a point that has backed up one of the machines since the restore started; empty if there is none."""
+    started = restore_time(restore_id)
+    for point in points:
         nodes = {kind_of(source).restorer.node_of(source) for source in point.sources}
-        if started and point.created > started and nodes & servers.keys():
-            yield f"recovery point {point.id} is a backup of its servers"
+        if started and point.created > started and nodes.intersection(machines):
+            return f"recovery point {point.id} is a backup of its servers"
+
+    return ""

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from operator import not_
+from enum import StrEnum
 
 from drkit.cluster import health_urls
 from drkit.common import process
@@ -28,6 +28,8 @@ from drkit.target.machines import TargetMachines, ip_family
 
 _HEALTHY_SECONDS = 300.0
 """Several times the load balancer's retries times its check interval, 45 s with Hetzner's defaults."""
+_OUTAGE_PATIENCE = 0.2
+"""The share of that time to wait if the user has given up data, so that the site may never become healthy."""
 _COMMAND_SECONDS = 120.0
 _RECORD_FAMILIES = {"A": 4, "AAAA": 6}
 _NO_HEALTH_URL = "no health URL shows whether the site works without it"
@@ -37,12 +39,14 @@ def traffic_steps(draft: PlanDraft) -> list[Step]:
     """Return the steps for a load balancer that is configured or that the old cluster had, and for health URLs."""
     provider = draft.target.provider
     project = draft.topology.get("hetzner") or {}
-    inherited = default_balancer(provider) or (
-        provider == HETZNER and bool(project.get("load_balancers") or project.get("floating_ips"))
-    )
-    steps: list[Step] = [MoveBalancer()] if draft.target.load_balancer or inherited else []
+    inherits_entry = provider == HETZNER and (project.get("load_balancers") or project.get("floating_ips"))
+
+    steps: list[Step] = []
+    if default_balancer(provider) or draft.target.load_balancer or inherits_entry:
+        steps.append(MoveBalancer())
     if draft.config.health:
         steps.append(CheckHealth(through_balancer=bool(steps), needs=tuple(step.id for step in steps)))
+
     return steps
 
 
@@ -59,8 +63,11 @@ def describe_unmoved_traffic(context: RestoreContext) -> str:
         return ""
     if not target.dns:
         return "the target has no load balancer and no DNS names"
+
     project = (context.topology.get("hetzner") or {}) if target.provider == HETZNER else {}
     zones = tuple(f".{zone['name']}" for zone in project.get("zones", ()))
+
+    # A name without a command of its own has to be in one of the provider's zones.
     names = (name for name in target.dns if isinstance(name, str))
     manual = [name for name in names if not f".{name.rstrip('.').lower()}".endswith(zones)]
     return f"drkit knows no DNS zone and no command for {', '.join(manual)}" if manual else ""
@@ -76,15 +83,19 @@ class MoveBalancer(CutoverStep):
         """Ask the nodes directly. If they give no answer, the site can be checked only through the load balancer."""
         if not call.context.config.health:
             return _NO_HEALTH_URL
+
         addresses = _ingress_addresses(call.context)
-        outages = (health_urls.describe_outage(check, addresses) for check in call.context.config.health)
-        return next(filter(None, outages), "")
+        for check in call.context.config.health:
+            if outage := health_urls.describe_outage(check, addresses):
+                return outage
+        return ""
 
     def move_traffic(self, call: StepCall) -> MovedTraffic:
         infrastructure = call.context.shared(Infrastructure)
         is_early = bool(call.context.loading())
         provider = infrastructure.provider
         desired = infrastructure.desired
+
         balancer = provider.ensure_load_balancer(desired)
         for floating in desired.floating_ips:
             # Hetzner routes the packets to the server, but its OS accepts them only if the address is configured.
@@ -94,6 +105,7 @@ class MoveBalancer(CutoverStep):
             )
         if balancer is None:
             return MovedTraffic()
+
         statuses = poll(
             lambda: provider.target_health(desired),
             until=lambda current: not unhealthy_targets(current, balancer.targets),
@@ -104,9 +116,9 @@ class MoveBalancer(CutoverStep):
                 with _unless_data_is_given_up(call):
                     _require_healthy_ports(balancer.name, statuses, unhealthy, _patience(call))
             call.warn(f"load balancer {balancer.name}: {', '.join(unhealthy)}")
-        return MovedTraffic(
-            addresses=balancer.addresses, is_new_entry=balancer.outcome == CREATED and not desired.floating_ips
-        )
+
+        is_new_entry = balancer.outcome == CREATED and not desired.floating_ips
+        return MovedTraffic(addresses=balancer.addresses, is_new_entry=is_new_entry)
 
 
 class CheckHealth(Step):
@@ -125,7 +137,8 @@ class CheckHealth(Step):
         return "; ".join(_find_problems(call.context))
 
     def run(self, call: StepCall) -> None:
-        if problems := poll(lambda: _find_problems(call.context), until=not_, seconds=_patience(call)):
+        problems = poll(lambda: _find_problems(call.context), until=lambda found: not found, seconds=_patience(call))
+        if problems:
             with _unless_data_is_given_up(call):
                 raise RestoreFailed(
                     "\n".join([f"not healthy after {_patience(call):.0f} s:", *problems]),
@@ -135,7 +148,8 @@ class CheckHealth(Step):
 
 def _find_problems(context: RestoreContext) -> list[str]:
     addresses = _ingress_addresses(context)
-    return [problem for check in context.config.health if (problem := _check_any_address(check, addresses))]
+    problems = [_check_any_address(check, addresses) for check in context.config.health]
+    return [problem for problem in problems if problem]
 
 
 def _expects_outage(call: StepCall) -> bool:
@@ -144,7 +158,7 @@ def _expects_outage(call: StepCall) -> bool:
 
 
 def _patience(call: StepCall) -> float:
-    return _HEALTHY_SECONDS / 5 if _expects_outage(call) else _HEALTHY_SECONDS
+    return _HEALTHY_SECONDS * _OUTAGE_PATIENCE if _expects_outage(call) else _HEALTHY_SECONDS
 
 
 @contextmanager
@@ -156,22 +170,36 @@ def _unless_data_is_given_up(call: StepCall) -> Iterator[None]:
         if _expects_outage(call):
             call.partial(call.step.id, reason=error.message, retry="check again once the suspended workloads run")
             return
+
         if call.context.given_up:
             error.hint += "\nif the missing data is the cause, move the traffic anyway: --resume --allow-data-loss"
         raise
 
 
+class DnsOutcome(StrEnum):
+    """What points a record at the new cluster: the provider's API, the user's command, or the user."""
+
+    CHANGED = "changed"
+    BY_COMMAND = "by command"
+    BY_HAND = "by hand"
+
+
 class UpdatedDns(MovedTraffic):
-    """How each record was handled: ``changed``, ``by command`` or ``by hand``."""
+    """The ``DnsOutcome`` of each record, under a key such as ``example.org AAAA``."""
 
     records: dict[str, str]
 
     @property
     def by_hand(self) -> list[str]:
         """The records that the user has to set, with their values."""
-        values = _group_by_record_type(self.addresses)
-        names = (name for name, outcome in self.records.items() if outcome == "by hand")
-        return [" ".join((name, *values.get(name.rpartition(" ")[2], ()))) for name in names]
+        values_by_type = _group_by_record_type(self.addresses)
+
+        lines = []
+        for record, outcome in self.records.items():
+            if outcome == DnsOutcome.BY_HAND:
+                _name, _, record_type = record.rpartition(" ")
+                lines.append(" ".join((record, *values_by_type.get(record_type, ()))))
+        return lines
 
     @property
     def has_moved(self) -> bool:
@@ -194,12 +222,14 @@ class UpdateDns(CutoverStep):
         addresses = _ingress_addresses(call.context)
         commands = {entry.name: entry.command for entry in call.context.target.dns if isinstance(entry, DnsName)}
         by_type = _group_by_record_type(addresses)
+
         outcomes = {}
         for name in self.names:
             for kind, values in by_type.items():
                 outcomes[f"{name} {kind}"] = _update_record(call, DnsRecordSet(name, kind, values), commands.get(name))
             for kind in _RECORD_FAMILIES.keys() - by_type.keys():
                 _warn_of_stale_record(call, name, kind)
+
         return UpdatedDns(addresses=addresses, records=outcomes)
 
 
@@ -207,17 +237,19 @@ def _update_record(call: StepCall, record: DnsRecordSet, command: Sequence[str] 
     """Update one record and return how it was handled."""
     if command is not None:
         _run_dns_command([*command, record.name, record.kind, *record.values])
-        return "by command"
+        return DnsOutcome.BY_COMMAND
+
     provider = call.context.shared(Infrastructure).provider
     try:
         before = provider.get_dns_record(record.name, record.kind)
     except PreflightFailed as error:
         call.note(error.message)
         call.note(f"update this DNS record manually: {record.name} {record.kind} {' '.join(record.values)}")
-        return "by hand"
+        return DnsOutcome.BY_HAND
+
     call.record_old_dns(OldDnsRecord(record.name, record.kind, before.values if before else ()))
     provider.set_dns_record(call.context.restore_id, record)
-    return "changed"
+    return DnsOutcome.CHANGED
 
 
 def _warn_of_stale_record(call: StepCall, name: str, kind: str) -> None:
@@ -230,10 +262,11 @@ def _warn_of_stale_record(call: StepCall, name: str, kind: str) -> None:
 
 
 def _ingress_addresses(context: RestoreContext) -> tuple[str, ...]:
-    """Return the load balancer's addresses, else those of the agents, else those of the servers."""
+    """Return the load balancer's addresses, else those of the agents, else those of the k3s servers."""
     for balancer in context.results_of(MovedTraffic):
         if balancer.addresses:
             return balancer.addresses
+
     machines = [machine for machine in context.plan.machines if machine.role == "agent"] or context.plan.machines
     nodes = (context.shared(TargetMachines).machine(machine.name) for machine in machines)
     return tuple(address for node in nodes for address in node.external or node.internal)
@@ -253,6 +286,7 @@ def _require_healthy_ports(
     checks = list(statuses)
     ports = {check.port for check in checks}
     served = {check.port for check in checks if check.status == HEALTHY}
+
     if not served or ports - served:
         raise RestoreFailed(
             f"load balancer {name}: no healthy target after {seconds:.0f} s: {', '.join(unhealthy)}",
@@ -268,15 +302,17 @@ def _check_any_address(check: HealthUrl, addresses: Sequence[str]) -> str:
         if not problem:
             return ""
         problems.append(problem)
+
     return "; ".join(problems) or f"{check.url}: no address to connect to"
 
 
 def _group_by_record_type(addresses: Sequence[str]) -> dict[str, tuple[str, ...]]:
-    groups = {
-        kind: tuple(address for address in addresses if ip_family(address) == version)
-        for kind, version in _RECORD_FAMILIES.items()
-    }
-    return {kind: values for kind, values in groups.items() if values}
+    groups = {}
+    for record_type, family in _RECORD_FAMILIES.items():
+        values = tuple(address for address in addresses if ip_family(address) == family)
+        if values:
+            groups[record_type] = values
+    return groups
 
 
 def _run_dns_command(argv: Sequence[str]) -> None:
@@ -285,5 +321,6 @@ def _run_dns_command(argv: Sequence[str]) -> None:
         result = process.run(argv, deadline=_COMMAND_SECONDS, env=os.environ, log_arguments=False)
     except (OSError, DeadlineExceeded) as error:
         raise RestoreFailed(f"{argv[0]}: {error}") from error
+
     if result.status != 0:
         raise RestoreFailed(f"{argv[0]} exited with status {result.status}: {process.tail(result.stderr)}")

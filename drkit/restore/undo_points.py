@@ -1,8 +1,22 @@
-"""Which backups an undo restores from."""
+"""Which backups an undo restores from.
+
+A mistake is often noticed after the next backup has run, so the newest backup may not have what the user wants back.
+The search has two parts:
+
+1. Objects and files come from the newest backup that has all the named ones.
+2. A namespace implies its volumes and databases, as prefixes such as ``volumes/wiki/``. A prefix does not select a
+   source that has been removed; only its full name does. So each source that existed when the namespace was last seen
+   is added by name. One that had been removed before then stays removed.
+
+The result is an ordinary request, with the points in ``take`` and the names in ``only``. The planner needs to know
+nothing about the search.
+"""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
+from itertools import zip_longest
 
 from drkit.common.errors import DrkitError, NoSuchPoint, SimilarNameExists
 from drkit.common.text_format import join_truncated
@@ -14,51 +28,68 @@ from drkit.steps.request import LATEST, RestoreRequest
 from drkit.vault.points.model import Point
 from drkit.vault.points.selection import SelectedSource, is_removed, is_selected
 
+_log = logging.getLogger(__name__)
+
 _MAX_LISTED = 5
 
 
 def choose_points(backups: Backups, request: RestoreRequest) -> RestoreRequest:
     """Return a resolved request with the points that have what it names."""
     with backups.reporter.task("searching the backups"):
-        return (_with_newest_points if request.point == LATEST else _with_named_point)(backups, request)
+        if request.point == LATEST:
+            return _with_newest_points(backups, request)
+        return _with_named_point(backups, request)
 
 
 def _with_newest_points(backups: Backups, request: RestoreRequest) -> RestoreRequest:
     """Take objects and files from the newest backup that has them, and name the data that existed at that time."""
     taken = dict(request.take)
     last_seen = None
+
     for source in sources_with_items(request):
         (newest,) = backups.select(request, [source]).chosen
-        choices = backups_of_source(backups, source)
-        found = _first_with_items(backups, request, [newest] if source in taken else choices[choices.index(newest) :])
-        last_seen = found.point
-        if found != newest or not request.paths:  # other namespaces may have shrunk, which does not concern this one
-            taken[source] = found.point.id
+        candidates = [newest]
+        if source not in taken:
+            history = backups_of_source(backups, source)
+            candidates = history[history.index(newest) :]
+
+        choice = _first_with_items(backups, request, candidates)
+        _log.info("choosing point %s for %s: it is the newest with the named items", choice.point.id, source)
+        last_seen = choice.point
+
+        # The planner does not ask about the shrinkage of a source in ``take``. So objects are always named there:
+        # their source has all namespaces, and a loss in another one does not concern this undo.
+        if choice != newest or not request.paths:
+            taken[source] = choice.point.id
+
     return _with_full_names(backups, request.replace(take=tuple(taken.items())), last_seen)
 
 
 def _first_with_items(backups: Backups, request: RestoreRequest, choices: Sequence[SelectedSource]) -> SelectedSource:
     """Return the first backup that has all selected items. An empty namespace or directory is the last resort."""
     errors = []
-    empty = []
-    seen = set()
-    for index, choice in enumerate(choices):
-        if choice.source.sha256 in seen:
+    empty_choices = []
+    searched_checksums = set()
+
+    for choice, previous in zip_longest(choices, choices[1:]):
+        if choice.source.sha256 in searched_checksums:
             continue
-        seen.add(choice.source.sha256)
+        searched_checksums.add(choice.source.sha256)
+
         contents = read_contents(backups, request, choice)
         if isinstance(contents, NoSuchPoint):
             errors.append(contents)
         elif not all(contents.values()):
-            empty.append(choice)
+            empty_choices.append(choice)
         else:
-            for previous in choices[index + 1 : index + 2] if contents and not request.at else ():
+            if previous and contents and not request.at:
                 _warn_of_deleted(backups, request, contents, previous)
             return choice
-    if empty:
-        return empty[0]
 
-    # What was deleted can be suggested only by an earlier backup.
+    if empty_choices:
+        return empty_choices[0]
+
+    # If the name of a deleted item is misspelled, only an earlier backup can suggest the right one.
     error = next((error for error in errors if isinstance(error, SimilarNameExists)), errors[0])
     error.replace_message(f"{error.message}; earlier points were searched too")
     raise error
@@ -72,8 +103,14 @@ def _warn_of_deleted(backups: Backups, request: RestoreRequest, contents: Conten
         if not error.unreadable:
             raise
         return
-    for parent, names in () if isinstance(earlier, NoSuchPoint) else earlier.items():
-        if deleted := join_truncated(sorted(names - contents.get(parent, names)), _MAX_LISTED):
+
+    if isinstance(earlier, NoSuchPoint):
+        return
+
+    for parent, earlier_names in earlier.items():
+        deleted_names = earlier_names - contents.get(parent, earlier_names)
+        if deleted_names:
+            deleted = join_truncated(sorted(deleted_names), _MAX_LISTED)
             backups.warnings.append(
                 f"{parent} lost {deleted} before this backup; to bring that back too: --point {previous.point.id}"
             )
@@ -82,32 +119,55 @@ def _warn_of_deleted(backups: Backups, request: RestoreRequest, contents: Conten
 def _with_named_point(backups: Backups, request: RestoreRequest) -> RestoreRequest:
     """Complete a point with the state at its time: a namespace's databases usually have points of their own."""
     point = backups.catalog.find(request.point)
-    if not (point.summary.before_undo and request.paths):  # a revert deletes the files that did not exist
-        require_items(backups, request)
-    own = [source.name for source in point.stored_sources]
+    stored = [source.name for source in point.stored_sources]
+
     if point.summary.before_undo:
-        only = [text for text in request.only if not text.endswith("/") or any(name.startswith(text) for name in own)]
-        return request.replace(only=tuple(only) or request.only, is_revert=True)
+        _log.info("reverting an undo: point %s has what it overwrote", point.id)
+        if not request.paths:  # a file may be missing from the point, and the revert then deletes it
+            require_items(backups, request)
+        only = _without_unused_prefixes(request.only, stored)
+        return request.replace(only=only or request.only, is_revert=True)
+
+    require_items(backups, request)
     at_its_time = _with_full_names(backups, request.replace(point=LATEST, at=point.created), point)
-    if set(at_its_time.only) <= {*request.only, *own}:
+    needs_other_points = set(at_its_time.only) - {*request.only, *stored}
+    if not needs_other_points:
         return request.replace(only=at_its_time.only)
+
     return at_its_time.replace(take=tuple((name, point.id) for name in sources_with_items(request)))
 
 
 def _with_full_names(backups: Backups, request: RestoreRequest, last_seen: Point | None) -> RestoreRequest:
-    """Add the sources below each prefix that existed at ``last_seen``. Only its name selects a removed source."""
-    prefixes = [text for text in request.only if text.endswith("/")]
+    """Add the sources below each prefix that existed at ``last_seen``, by default the newest point with any of them."""
+    prefixes = [selector for selector in request.only if selector.endswith("/")]
     if not prefixes:
         return request
-    chosen = backups.select(request, (), with_removed=True).chosen
-    below = [choice for choice in chosen if is_selected(choice.source, prefixes)]
-    points = backups.catalog.points
+
+    everything = backups.select(request, (), with_removed=True).chosen
+    candidates = [choice for choice in everything if is_selected(choice.source, prefixes)]
+    points = backups.catalog.points  # newest first
     expected = expected_sources(backups.config)
+
     names = []
-    for choice in below:
-        then = last_seen or min((other.point for other in below), key=points.index)
-        if not is_removed(choice.source, points[min(points.index(then), points.index(choice.point)) :], expected):
+    for choice in candidates:
+        last_seen = last_seen or min((candidate.point for candidate in candidates), key=points.index)
+
+        # Later points may contain the mistake, so they have no say in whether the source was removed.
+        newest_relevant = min(points.index(last_seen), points.index(choice.point))
+        if is_removed(choice.source, points[newest_relevant:], expected):
+            _log.info("leaving out %s: it had been removed by point %s", choice.source.name, last_seen.id)
+        else:
             names.append(choice.source.name)
-    # A prefix stays for the sources that only a recovery finds.
-    only = [text for text in request.only if text not in prefixes or any(name.startswith(text) for name in names)]
-    return request.replace(only=tuple(dict.fromkeys((*only, *names))) or request.only)
+
+    # A prefix stays beside its names, for the sources that only a recovery from the WAL finds.
+    only = tuple(dict.fromkeys((*_without_unused_prefixes(request.only, names), *names)))
+    return request.replace(only=only or request.only)
+
+
+def _without_unused_prefixes(selectors: Sequence[str], sources: Sequence[str]) -> tuple[str, ...]:
+    """Drop the prefixes that match none of the sources. The planner would refuse them."""
+    return tuple(
+        selector
+        for selector in selectors
+        if not selector.endswith("/") or any(source.startswith(selector) for source in sources)
+    )

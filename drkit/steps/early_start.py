@@ -24,13 +24,19 @@ ASK_AGAIN_SECONDS = 5.0
 @dataclass(frozen=True, kw_only=True)
 class _Answer:
     reason: str
+    """Why the step has to wait; empty if it may start."""
     at: float
+    """The time of the answer, on the monotonic clock."""
     steps_done: int
     """How many steps were done when the question was asked."""
 
 
 class EarlyStarts:
-    """Asks in ``pool``, because an answer may take a network timeout. Only the executor's own thread calls it."""
+    """Asks steps whether they may start early, and keeps their last answers.
+
+    The questions run in ``pool``, because an answer may take a network timeout. There is no lock, because only the
+    executor's own thread calls the public methods.
+    """
 
     def __init__(self, context: RestoreContext, record: Callable[[RestoreEntry], None], pool: Executor) -> None:
         self._context = context
@@ -43,13 +49,17 @@ class EarlyStarts:
 
     def collect(self) -> None:
         """Read the answers that have arrived. Tell the user once about a step that waits for long."""
-        for question in [question for question in self.questions if question.done()]:
-            step = self.questions.pop(question)
+        answered = [question for question in self.questions if question.done()]
+        for question in answered:
+            step_id = self.questions.pop(question)
             answer = question.result()
-            if answer.reason and step in self._answers and step not in self._reported:
-                self._reported.add(step)
-                self._context.reporter.note(f"{step} waits while data is loading: {answer.reason}")
-            self._answers[step] = answer
+
+            still_waits = answer.reason and step_id in self._answers
+            if still_waits and step_id not in self._reported:
+                self._reported.add(step_id)
+                self._context.reporter.note(f"{step_id} waits while data is loading: {answer.reason}")
+
+            self._answers[step_id] = answer
 
     def allows(self, step: Step, done: set[str], *, is_busy: bool) -> bool:
         """Return whether ``awaits`` lets a step start, and ask the step if its last answer is out of date.
@@ -57,16 +67,26 @@ class EarlyStarts:
         Args:
             is_busy: other steps are running. Otherwise time alone repeats no question, so that the attempt ends.
         """
-        if done >= set(step.awaits):
+        if done.issuperset(step.awaits):
             return True
-        if step.id in done or not done >= set(step.needs) or not self._context.loading():
+
+        is_due = step.id not in done and done.issuperset(step.needs)
+        if not is_due or not self._context.loading():
             return False
+
         answer = self._answers.get(step.id)
-        if answer and not answer.reason:
-            return True
-        is_old = answer is not None and is_busy and time.monotonic() - answer.at >= ASK_AGAIN_SECONDS
-        if (answer is None or answer.steps_done < len(done) or is_old) and step.id not in self.questions.values():
-            self.questions[self._pool.submit(self._ask, step, len(done))] = step.id
+        if answer is not None:
+            if not answer.reason:
+                return True
+
+            has_progressed = answer.steps_done < len(done)
+            has_expired = is_busy and time.monotonic() - answer.at >= ASK_AGAIN_SECONDS
+            if not (has_progressed or has_expired):
+                return False
+
+        if step.id not in self.questions.values():
+            question = self._pool.submit(self._ask, step, len(done))
+            self.questions[question] = step.id
         return False
 
     def _ask(self, step: Step, steps_done: int) -> _Answer:
@@ -75,4 +95,5 @@ class EarlyStarts:
             reason = step.reason_to_wait(call)
         except (DrkitError, DeadlineExceeded) as error:  # waiting is always safe
             reason = str(error) or type(error).__name__
+
         return _Answer(reason=reason, at=time.monotonic(), steps_done=steps_done)

@@ -1,6 +1,15 @@
 """Executing a plan: preflight checks, dependency order, concurrency limits, and retries.
 
-If an archive is unreadable, the preflight or the step is repeated with another vault's copy.
+A step is done only once the journal says so. Its result reaches other steps after that, so no step builds on work that
+``--resume`` does not know about.
+
+Each step runs inside these layers, from the outside in:
+
+1. The journal records its start and its end.
+2. ``give_up`` may decide to go on without it.
+3. A transient error repeats it after a pause.
+4. An unreadable archive repeats it with the source's archive in another vault.
+5. A deadline cancels it if it can be given up and makes no progress.
 """
 
 from __future__ import annotations
@@ -16,10 +25,7 @@ from typing import Any
 from drkit.common import process
 from drkit.common.errors import DrkitError, Stalled
 from drkit.common.progress import NullTask
-from drkit.common.retries import (
-    Backoff,
-    retry,
-)
+from drkit.common.retries import Backoff, retry
 from drkit.common.waiting import poll
 from drkit.steps.base import RestoreContext, RestorePlan, Step, StepCall, StepCategory
 from drkit.steps.early_start import EarlyStarts
@@ -32,22 +38,26 @@ from drkit.vault.copies.copied_vault import used_copies
 MAX_PARALLEL_STEPS = 16
 """More than the number of cores, because most steps wait for another machine."""
 STEP_BACKOFF = Backoff(attempts=7, first_pause=2.0, longest_pause=64.0)
-"""The pauses add up to more than the boot time of a server."""
+"""The pauses add up to more than the boot time of a machine."""
 _POLL_SECONDS = 1.0
 """The interval of checks for a signal whose exception was lost."""
 
 
 def ready_steps(steps: Iterable[Step], done: Collection[str], running: Collection[Step]) -> list[Step]:
     """Return the steps whose needs and limits let them start now, in plan order."""
-    busy = Counter(step.limit for step in running)
+    slots_in_use = Counter(step.limit for step in running)
     started = {*done, *(step.id for step in running)}
+
     ready = []
     for step in steps:
         is_due = step.id not in started and all(need in done for need in step.needs)
-        if is_due and (step.limit is None or busy[step.limit] < step.limit.steps):
-            busy[step.limit] += 1
+        has_slot = step.limit is None or slots_in_use[step.limit] < step.limit.steps
+        if is_due and has_slot:
+            slots_in_use[step.limit] += 1
             ready.append(step)
-    return ready[: MAX_PARALLEL_STEPS - len(running)]
+
+    free_threads = MAX_PARALLEL_STEPS - len(running)
+    return ready[:free_threads]
 
 
 def step_classes(plan: RestorePlan) -> list[type[Step]]:
@@ -74,7 +84,9 @@ class PlanExecutor:
         self._context = context
         self._record = record
         self._diagnose = diagnose
+
         self._failed = threading.Event()
+        """Set after a failure that ends the attempt. No step starts or retries from then on."""
         self._lock = threading.Lock()
         self._recorded_copies = CopiesEntry(copies={})
         self._unrecorded_warnings: list[str] = []
@@ -91,9 +103,11 @@ class PlanExecutor:
         def check() -> None:
             with process.thread_pool(2, "preflight") as pool:
                 reads = [pool.submit(step_class.prefetch, self._context) for step_class in classes]
+
                 for step_class in classes:
                     step_class.check(self._context)
                     step_class.preflight(self._context)
+
                 for read in reads:
                     read.result()
 
@@ -108,36 +122,54 @@ class PlanExecutor:
             DrkitError: one or more steps failed; see ``combine_errors``.
             KeyboardInterrupt: a signal was received. All steps have stopped.
         """
+        with (
+            ThreadPoolExecutor(MAX_PARALLEL_STEPS, "restore") as step_pool,
+            ThreadPoolExecutor(MAX_PARALLEL_STEPS, "early-start") as question_pool,
+        ):
+            early_starts = EarlyStarts(self._context, self._record, question_pool)
+            try:
+                errors = self._schedule(steps, step_pool, early_starts)
+            except BaseException:
+                process.stop_all()  # otherwise the pools would wait for the steps to end by themselves
+                raise
+
+        if errors:
+            raise combine_errors(errors)
+
+    def _schedule(
+        self, steps: Sequence[Step], pool: ThreadPoolExecutor, early_starts: EarlyStarts
+    ) -> dict[str, BaseException]:
+        """Start steps until none is running and none can start. Return the errors by step id."""
         done = self._context.results.keys() - {step.id for step in steps if step.always_run}
         errors: dict[str, BaseException] = {}
         running: dict[Future[None], Step] = {}
-        with (
-            ThreadPoolExecutor(MAX_PARALLEL_STEPS, "restore") as pool,
-            ThreadPoolExecutor(MAX_PARALLEL_STEPS, "early-start") as askers,
-        ):
-            early = EarlyStarts(self._context, self._record, askers)
-            try:
-                while True:
-                    early.collect()
-                    candidates = [] if self._failed.is_set() else [step for step in steps if step.id not in errors]
-                    startable = [step for step in candidates if early.allows(step, done, is_busy=bool(running))]
-                    for step in ready_steps(startable, done, running.values()):
-                        running[pool.submit(self._run_step, step)] = step
-                    awaited: list[Future[Any]] = [*running, *early.questions]
-                    if not awaited:
-                        break
-                    finished, _ = wait(awaited, _POLL_SECONDS, FIRST_COMPLETED)
-                    process.check_interrupt()
-                    outcomes = {running.pop(future).id: future.exception() for future in finished & running.keys()}
-                    failed = {name: error for name, error in outcomes.items() if error is not None}
-                    self._warn_of_failures(failed, running.values())
-                    done |= outcomes.keys() - failed.keys()
-                    errors |= failed
-            except BaseException:
-                process.stop_all()
-                raise
-        if errors:
-            raise combine_errors(errors)
+
+        while True:
+            early_starts.collect()
+            if not self._failed.is_set():
+                candidates = [step for step in steps if step.id not in errors]
+                startable = [step for step in candidates if early_starts.allows(step, done, is_busy=bool(running))]
+                for step in ready_steps(startable, done, running.values()):
+                    running[pool.submit(self._run_step, step)] = step
+
+            awaited: list[Future[Any]] = [*running, *early_starts.questions]
+            if not awaited:
+                return errors
+
+            finished, _ = wait(awaited, _POLL_SECONDS, FIRST_COMPLETED)
+            process.check_interrupt()
+
+            new_errors = {}
+            for future in finished & running.keys():
+                step = running.pop(future)
+                error = future.exception()
+                if error is None:
+                    done.add(step.id)
+                else:
+                    new_errors[step.id] = error
+
+            self._warn_of_failures(new_errors, running.values())
+            errors |= new_errors
 
     def _warn_of_failures(self, failed: Mapping[str, BaseException], running: Iterable[Step]) -> None:
         """Report failures immediately if other steps are still running and would delay the final error."""
@@ -151,17 +183,20 @@ class PlanExecutor:
         call = StepCall(
             step=step, context=context, is_retry=step.id in context.started, task=NullTask(), record=self._record
         )
+
         try:
             self._record(StatusEntry(step=step.id, status=RunStatus.STARTED))
             result = run_or_give_up(call, lambda: self._run_with_retries(call))
             self._record(
                 StatusEntry(step=step.id, status=RunStatus.DONE, result=result, unrestored=tuple(call.unrestored))
             )
+
             with self._lock:  # a new mapping, because other steps may be iterating over the old one
                 context.results = {**context.results, step.id: result}
         except BaseException as error:
             if process.is_stopping() or not step.can_be_given_up:
                 self._failed.set()
+
             status = RunStatus.INTERRUPTED if process.is_stopping() else RunStatus.FAILED
             stalled = isinstance(error.__cause__, Stalled)
             self._record(StatusEntry(step=step.id, status=status, error=_error_message(error), stalled=stalled))
@@ -192,6 +227,7 @@ class PlanExecutor:
             while self._unrecorded_warnings:
                 call.warn(self._unrecorded_warnings.pop(0))
         self._record_copies()
+
         call.unrestored.clear()
         try:
             result = run_with_deadline(call)

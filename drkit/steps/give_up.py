@@ -11,6 +11,7 @@ The source's remaining steps are then skipped, its workloads stay suspended, and
 
 from __future__ import annotations
 
+import logging
 import shlex
 from collections.abc import Callable
 
@@ -30,6 +31,8 @@ from drkit.common.watchdog import Watchdog
 from drkit.steps.base import StepCall
 from drkit.steps.results import GivenUp, StepResult
 
+_log = logging.getLogger(__name__)
+
 _BY_OPTION = "given up with --give-up"
 _LAST_TRY_SECONDS = 30.0
 """Replaces ``stall_timeout`` for a step that has hung before, once the user has accepted its loss."""
@@ -43,10 +46,15 @@ def run_with_deadline(call: StepCall) -> StepResult:
     context = call.context
     if not step.can_be_given_up:
         return step.run(call) or StepResult()
+
     sources = context.sources.keys() & {step.source, *step.sources_at_stake(context.plan)}
-    seconds = context.config.stall_seconds(sum(context.sources[name].size for name in sources))
-    if context.request.accept_failures and step.id in context.stopped:
+    total_bytes = sum(context.sources[name].size for name in sources)
+    seconds = context.config.stall_seconds(total_bytes)
+
+    is_last_try = context.request.accept_failures and step.id in context.stopped
+    if is_last_try:
         seconds *= min(1.0, _LAST_TRY_SECONDS / context.config.stall_timeout)
+
     return run_isolated(Watchdog(seconds), lambda: step.run(call)) or StepResult()
 
 
@@ -54,27 +62,36 @@ def run_or_give_up(call: StepCall, run: Callable[[], StepResult]) -> StepResult:
     """Return the result of ``run``, or of going on without the step. An error says how to do that."""
     step = call.step
     context = call.context
-    was_tried = call.is_retry
     if step.is_skipped(context):
+        _log.info("skipping step %s: earlier steps have left it nothing to do", step.id)
         return StepResult(skipped=True)
+
     if step.is_only_for(context.request.give_up, context.plan):
         return _prepare_retry(call, run) if step.prepares_retry else _give_up(call, _BY_OPTION)
+
+    was_tried = call.is_retry  # running the step sets this
     try:
         return run()
     except DrkitError as error:
         if not step.can_be_given_up or process.is_stopping():
             raise
+
         if _is_accepted(call, error, was_tried=was_tried):
-            return _give_up(call, error.message, error.hint if isinstance(error, PrerequisiteRefused) else "")
-        error.hint = "\n".join(filter(None, (error.hint, _hint(call, error))))
-        if isinstance(error, SourceFailed) and not error.transient:  # exit code 3 is for a restore that has ended
+            _log.info("giving up step %s after %s: the restore may go on without it", step.id, type(error).__name__)
+            preparation = error.hint if isinstance(error, PrerequisiteRefused) else ""
+            return _give_up(call, error.message, preparation)
+
+        error.add_hint(_hint(call, error))
+        if isinstance(error, SourceFailed) and not error.transient:  # its exit code, 3, is for a restore that has ended
             raise RestoreFailed(error.message, error.hint, explains_resume=error.explains_resume) from error
         raise
 
 
 def _prepare_retry(call: StepCall, run: Callable[[], StepResult]) -> StepResult:
+    """Give a step one try although its source is given up, because a later restore needs what it creates."""
     if call.is_retry:  # this step is what the user does not want to wait for
         return _give_up(call, _BY_OPTION, f"by hand, {call.step.describe()}")
+
     try:
         return run()
     except DrkitError as error:
@@ -85,15 +102,18 @@ def _prepare_retry(call: StepCall, run: Callable[[], StepResult]) -> StepResult:
 
 def _is_accepted(call: StepCall, error: DrkitError, *, was_tried: bool) -> bool:
     request = call.context.request
+
     # With --switch-off, the old cluster still has the data, and would be powered off next.
     if isinstance(error, PrerequisiteRefused) and not (request.strict or request.powers_off_after_loading):
         return True
+
     return request.accept_failures and was_tried and not isinstance(error, _SHARED_FAILURES)
 
 
 def _hint(call: StepCall, error: DrkitError) -> str:
     if not call.context.plan.can_resume_after(error):
         return ""
+
     command = f"drkit restore --to {call.context.plan.target} --resume"
     if not isinstance(error, _SHARED_FAILURES):
         return f"to try once more, and go on without what fails again: {command} --allow-data-loss"
@@ -103,17 +123,16 @@ def _hint(call: StepCall, error: DrkitError) -> str:
 
 
 def _give_up(call: StepCall, reason: str, preparation: str = "") -> GivenUp:
+    """Name what is not restored. ``preparation`` is what the user has to do before a retry can succeed."""
     step = call.step
-    context = call.context
-    sources = step.sources_at_stake(context.plan)
+    sources = step.sources_at_stake(call.context.plan)
     call.unrestored.clear()
+
     for source in sources:
-        command = context.retry_command(source)
-        call.partial(
-            source,
-            reason=reason,
-            retry=f"{preparation}, then: {command}" if preparation else command + step.retry_options,
-        )
+        command = call.context.retry_command(source)
+        retry = f"{preparation}, then: {command}" if preparation else command + step.retry_options
+        call.partial(source, reason=reason, retry=retry)
     if not sources:
         call.partial(step.id, reason=reason, retry=preparation or f"do it by hand: {step.describe()}")
+
     return GivenUp(sources=sources)

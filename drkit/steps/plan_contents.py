@@ -36,8 +36,8 @@ class PlannedMachine:
 class PendingData:
     """The data that is missing when a rebuilt cluster starts. Each restorer adds what its steps will fill.
 
-    The workloads that use any of it stay suspended until it is verified;
-    the module ``workloads_to_suspend`` finds them.
+    The workloads that use any of it stay suspended until it is verified. The module
+    ``workloads_to_suspend`` finds them.
     """
 
     claims: list[Ref] = field(default_factory=list)
@@ -66,7 +66,7 @@ class DataLocation:
     cluster: Ref | None = None
     """A CloudNativePG cluster."""
     database: str = ""
-    """The name by which clients tell this data from the rest of the same server."""
+    """The name by which clients tell this data from the rest of the same database server."""
 
 
 @dataclass(frozen=True)

@@ -55,6 +55,7 @@ def read_recovered_point(point: str) -> Point:
     for directory in _root().glob(f"{point}.*"):
         if descriptor := recovered_descriptor(directory).read():
             return Point(descriptor.summarize(), {}, recovered=descriptor)
+
     raise NoSuchPoint(
         f"the recovered data of {point} is no longer on this machine",
         "start again without --resume",
@@ -63,8 +64,14 @@ def read_recovered_point(point: str) -> Point:
 
 
 def remove_recovered_points(in_use: Callable[[], Collection[str]]) -> None:
-    """Delete the points that neither a running process nor ``in_use`` needs."""
-    state.remove_unlocked(path for path in _root().glob("*.*") if path.name.partition(".")[0] not in in_use())
+    """Delete the points that no running process has locked, except those whose ids ``in_use`` returns."""
+    unused = (directory for directory in _root().glob("*.*") if _point_id(directory) not in in_use())
+    state.remove_unlocked(unused)
+
+
+def _point_id(directory: Path) -> str:
+    point_id, _, _suffix = directory.name.partition(".")
+    return point_id
 
 
 def _root() -> Path:

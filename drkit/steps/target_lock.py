@@ -16,13 +16,11 @@ def lock_target(target: str) -> AbstractContextManager[None]:
     Raises:
         TargetNotEmpty: another restore holds the lock.
     """
-    return state.exclusive_lock(
-        _lock_name(target),
-        "drkit restore",
-        0,
-        lambda holder: TargetNotEmpty(f"target {target} is being restored by {holder}", "wait for it to finish"),
-        lambda _: None,
-    )
+
+    def refuse(holder: str) -> TargetNotEmpty:
+        return TargetNotEmpty(f"target {target} is being restored by {holder}", "wait for it to finish")
+
+    return state.exclusive_lock(_lock_name(target), "drkit restore", wait=0, make_error=refuse, on_wait=lambda _: None)
 
 
 def running_restores(targets: Iterable[str]) -> list[str]:
