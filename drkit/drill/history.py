@@ -1,15 +1,17 @@
 """The records and reports of past drills on this machine.
 
 Each run has its record ``drills/<run>.jsonl`` in the state directory, and next to it the verdict as JSON and HTML.
-A run's name starts with its UTC time, as in ``20261122T024500Z-worker-down``.
+A run's name starts with its UTC time, as in ``20261122T024500Z-worker-down``, so names sort by age.
 """
 
 from __future__ import annotations
 
+import logging
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from datetime import datetime
 from pathlib import Path
+from typing import NamedTuple
 
 from pydantic import ValidationError
 
@@ -26,15 +28,26 @@ from drkit.drill.report.trend import Trend, build_trend
 from drkit.drill.report.verdict_page import render_verdict_page
 from drkit.drill.verdict import OUTCOMES, DrillFiles, Verdict
 
+_log = logging.getLogger(__name__)
+
 RECORD_SUFFIX = ".jsonl"
 VERDICT_SUFFIX = ".verdict.json"
 SUITE_SUFFIX = ".suite.json"
-_RUN_NAME = re.compile(r"\d{8}T\d{6}Z-[a-z0-9-]{1,63}")
-_RECORD_HINT = "pass the JSON Lines file whose path `drkit drill run` printed, with the same version of drkit"
-_LOCK_TIMEOUT = 60.0
-"""Also the number of drills that can start at once, since each holds the lock for up to a second."""
+
 RETAINED_RUNS = 30
 """Records and HTML reports to keep per scenario. Each run takes a megabyte or more."""
+
+_RUN_NAME = re.compile(r"\d{8}T\d{6}Z-[a-z0-9-]{1,63}")
+_RECORD_HINT = "pass the JSON Lines file whose path `drkit drill run` printed, with the same version of drkit"
+_LOCK_WAIT_SECONDS = 60.0
+"""Also the number of drills that can start at once, since each holds the lock for up to a second."""
+
+
+class StoredVerdicts(NamedTuple):
+    """The verdicts in a directory, oldest first, and a message for each verdict file that cannot be read."""
+
+    verdicts: list[Verdict]
+    unreadable: list[str]
 
 
 def drills_dir() -> Path:
@@ -49,11 +62,19 @@ def run_name(scenario: str, started: datetime) -> str:
     return f"{started:%Y%m%dT%H%M%SZ}-{scenario}"
 
 
+def _scenario_of(run: str) -> str:
+    _, _, scenario = run.partition("-")
+    return scenario
+
+
 def reserve_run_name(scenario: str, clock: Clock) -> str:
     """Return a run name that is unique on this machine, and prune the scenario's old records.
 
     Drills of two clusters that start in the same second would share their record and revert notes, so each drill holds
     a lock until its second is over.
+
+    Raises:
+        ClusterBusy: the lock did not become free in time.
     """
 
     def busy_error(holder: str) -> ClusterBusy:
@@ -61,23 +82,34 @@ def reserve_run_name(scenario: str, clock: Clock) -> str:
             f"too many drills are starting at once on this machine: {holder}", "start them one at a time"
         )
 
-    with state.exclusive_lock("drill-start", f"drill {scenario}", _LOCK_TIMEOUT, busy_error, lambda _: None):
+    with state.exclusive_lock(
+        "drill-start",
+        activity=f"drill {scenario}",
+        wait=_LOCK_WAIT_SECONDS,
+        make_error=busy_error,
+        on_wait=lambda _: None,
+    ):
         _prune_records(scenario)
+
         now = clock.now()
-        process.pause(1.0 - now.microsecond / 1e6)
+        rest_of_second = 1.0 - now.microsecond / 1e6
+        process.pause(rest_of_second)
         return run_name(scenario, now)
 
 
 def _prune_records(scenario: str) -> None:
     """Remove old records and HTML reports. Verdicts are kept for the trend."""
-    matching = [path for path in _list_records() if path.stem.partition("-")[2] == scenario]
-    for old in matching[: 1 - RETAINED_RUNS]:
-        old.with_suffix(".html").unlink(missing_ok=True)
-        old.unlink(missing_ok=True)
+    records = [path for path in _list_records() if _scenario_of(path.stem) == scenario]
+    retained = RETAINED_RUNS - 1  # the run that is starting adds one
+
+    for record in records[:-retained]:
+        _log.info("removing the record of %s: a scenario keeps its newest %d", record.stem, RETAINED_RUNS)
+        record.with_suffix(".html").unlink(missing_ok=True)
+        record.unlink(missing_ok=True)
 
 
 def record_path(run: str) -> Path:
-    """Return the path of a run's record."""
+    """Return where a run's record belongs. The file may have been pruned, or may not exist yet."""
     return drills_dir() / f"{run}{RECORD_SUFFIX}"
 
 
@@ -97,32 +129,60 @@ def list_runs() -> list[str]:
 
 
 def newest_verdicts(cluster: str | None = None) -> dict[str, Verdict]:
-    """Return the newest readable verdict of each scenario, of all clusters or only of ``cluster``.
+    """Return the newest readable verdict by scenario name, of all clusters or only of ``cluster``.
 
-    Of a scenario that ran on several PostgreSQL clusters in turn, it is the worst of the last round.
+    A scenario can run on several PostgreSQL clusters in turn, which is one *round*. The worst verdict of the last round
+    then stands for the scenario. Going back in time, that round ends where a PostgreSQL cluster appears again.
     """
-    rounds: dict[str, dict[str, Verdict]] = {}
-    complete: set[str] = set()
+    last_rounds: dict[str, dict[str, Verdict]] = {}
+    completed_scenarios: set[str] = set()
+
     for run in list_runs():
-        scenario = run.partition("-")[2]
-        verdict = None if scenario in complete else read_verdict(run)
-        if not verdict or verdict.scenario != scenario or cluster not in {None, verdict.cluster}:
+        scenario = _scenario_of(run)
+        if scenario in completed_scenarios:
             continue
-        if rounds.setdefault(scenario, {}).setdefault(verdict.database, verdict) is not verdict:
-            complete.add(scenario)
-    return {
-        scenario: max(verdicts.values(), key=lambda verdict: OUTCOMES.index(verdict.outcome))
-        for scenario, verdicts in sorted(rounds.items())
-    }
+
+        verdict = read_verdict(run)
+        if verdict is None or verdict.scenario != scenario:
+            continue
+        if cluster is not None and verdict.cluster != cluster:
+            continue
+
+        by_database = last_rounds.setdefault(scenario, {})
+        if verdict.database in by_database:
+            completed_scenarios.add(scenario)
+        else:
+            by_database[verdict.database] = verdict
+
+    return {scenario: _worst(by_database.values()) for scenario, by_database in sorted(last_rounds.items())}
+
+
+def _worst(verdicts: Iterable[Verdict]) -> Verdict:
+    return max(verdicts, key=lambda verdict: OUTCOMES.index(verdict.outcome))
 
 
 def read_verdict(run: str) -> Verdict | None:
-    """Return the verdict of one of the ``list_runs``, or None if it is unreadable."""
+    """Return the verdict of a run that ``list_runs`` names, or None if it is unreadable."""
     return verdict_file(drills_dir() / f"{run}{VERDICT_SUFFIX}").read()
 
 
+def read_verdicts(directory: Path) -> StoredVerdicts:
+    """Read the verdicts of all clusters and scenarios in a directory."""
+    verdicts: list[Verdict] = []
+    unreadable: list[str] = []
+
+    for path in sorted(directory.glob(f"*{VERDICT_SUFFIX}")):
+        verdict = verdict_file(path).read()
+        if verdict is None:
+            unreadable.append(f"{path.name} has no verdict")
+        else:
+            verdicts.append(verdict)
+
+    return StoredVerdicts(verdicts, unreadable)
+
+
 def verdict_file(path: Path) -> StateFile[Verdict | None]:
-    """Return a stored verdict."""
+    """Return a stored verdict, which reads as None if the file is missing or has another format."""
     return StateFile(path, Verdict, default=None)
 
 
@@ -135,6 +195,7 @@ def report_drill(record: Path | None) -> Verdict:
     path = record or newest_record()
     if path is None:
         raise UsageError("no drill was run on this machine", "specify a record, or run a drill: drkit drill run NAME")
+
     try:
         entries = read_record(path)
         verdict = judge_record(entries)
@@ -143,6 +204,7 @@ def report_drill(record: Path | None) -> Verdict:
     except ValueError as error:
         reason = "an entry has another format" if isinstance(error, ValidationError) else error
         raise UsageError(f"{path} is not a drill record: {reason}", _RECORD_HINT) from error
+
     try:
         return verdict.replace(files=write_reports(path, verdict, entries))
     except OSError as error:
@@ -152,47 +214,50 @@ def report_drill(record: Path | None) -> Verdict:
 
 
 def write_reports(record: Path, verdict: Verdict, entries: Sequence[RecordEntry]) -> DrillFiles:
-    """Write the verdict and its page next to the record. Raises ``OSError``."""
+    """Write the verdict and its HTML page next to the record, and return the three paths.
+
+    Raises:
+        OSError: a file cannot be written.
+    """
     run = record.name.removesuffix(RECORD_SUFFIX)
     files = DrillFiles(
-        record=record, verdict=record.with_name(run + VERDICT_SUFFIX), page=record.with_name(f"{run}.html")
+        record=record,
+        verdict=record.with_name(f"{run}{VERDICT_SUFFIX}"),
+        page=record.with_name(f"{run}.html"),
     )
+
     verdict_file(files.verdict).write(verdict)
     state.write_durably(files.page, mask(render_verdict_page(verdict, entries)))
     return files
 
 
 def store_suite(result: SuiteResult, ended: datetime) -> SuiteResult:
-    """Write a suite's result, and return it with the path."""
+    """Write a suite's result under the UTC time of its end, and return it with the file's path in ``reports``."""
     path = drills_dir() / f"{run_name(result.suite, ended)}{SUITE_SUFFIX}"
     StateFile(path, SuiteResult, default=result).write(result)
     return result.replace(reports=(path,))
 
 
 def newest_suite(*, since: datetime) -> SuiteResult | None:
-    """Return the result of the last suite, if it has ended at ``since`` (UTC) or later."""
+    """Return the result of the last suite, or None if it is missing, unreadable, or ended before ``since`` (UTC)."""
     path = max(drills_dir().glob(f"*{SUITE_SUFFIX}"), default=None)
-    if path is None or path.name < run_name("", since):
+    earliest_name = run_name("", since)
+    if path is None or path.name < earliest_name:
         return None
+
     return StateFile[SuiteResult | None](path, SuiteResult, default=None).read()
-
-
-def read_verdicts(directory: Path) -> tuple[list[Verdict], list[str]]:
-    """Return all verdicts in a directory, and a message for each file that has none."""
-    stored = {path.name: verdict_file(path).read() for path in sorted(directory.glob(f"*{VERDICT_SUFFIX}"))}
-    unreadable = [f"{name} has no verdict" for name, verdict in stored.items() if verdict is None]
-    return [verdict for verdict in stored.values() if verdict], unreadable
 
 
 def report_trend(scenario: str) -> Trend:
     """Return the trend of a scenario's stored verdicts.
 
     Raises:
-        UsageError: the scenario has none.
+        UsageError: no run of the scenario has a verdict.
     """
     verdicts, unreadable = read_verdicts(drills_dir())
     trend = build_trend(scenario, verdicts)
     if not trend.runs:
         available = ", ".join(sorted({verdict.scenario for verdict in verdicts})) or "none"
         raise UsageError(f"no run of {scenario} has a verdict on this machine", f"scenarios with verdicts: {available}")
+
     return trend.replace(unreadable=tuple(unreadable))

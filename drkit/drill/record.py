@@ -1,7 +1,11 @@
 """The record of a drill: an append-only JSON Lines file, and the only input to the verdict.
 
-Every line has ``entry``, its kind, and ``at``, the seconds since the start of the record on the system-wide monotonic
-clock. Several processes append to one record. Its lines are not strictly ordered by ``at``.
+Every line has ``entry``, its kind, and ``at``, the seconds since the start of the record::
+
+    {"at": 17.2, "entry": "phase", "injection": 0, "phase": "sent", "message": ""}
+
+Several processes append to one record, so its lines are not strictly ordered by ``at``. Their times are comparable,
+because they all come from the system-wide monotonic clock.
 """
 
 from __future__ import annotations
@@ -19,15 +23,19 @@ from drkit.common.state_files import Journal
 from drkit.common.values import PreciseTimestamp
 from drkit.drill.resolved_scenario import Drill, RequestPath
 
+# The outcomes of a request.
 OK = "ok"
 FAILED = "failed"
 UNKNOWN = "unknown"
 SKIPPED = "skipped"
+
 SESSION_BUSY = "session busy"
+"""The message of every skipped request."""
 TUNNEL = "tunnel"
-"""The error of a request that failed because its tunnel was down."""
+"""The message of a request that failed because its tunnel was down."""
+
 _OMIT_IF_UNSET = Field(exclude_if=lambda value: value is None or value is False or value == "")
-"""Requests are most of a record, and most of them need none of their optional fields."""
+"""Keeps a record small: most of its entries are requests, and most of those need none of their optional fields."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,10 +51,10 @@ class BeginEntry(RecordEntry):
 
     Attributes:
         run: the drill's id, such as ``20261122T024500Z-worker-down``.
-        started: relates ``at`` to the cluster's timestamps.
+        started: the UTC time at which ``at`` is 0. It relates the record to the cluster's timestamps.
         version: the drkit version.
         caveats: the limits of the result that the provider reports.
-        paths: by probe name.
+        paths: the components that each probe's requests pass through, by probe name.
     """
 
     entry: Literal["begin"] = field(default="begin", kw_only=True)
@@ -67,7 +75,7 @@ class ProbeResult(RecordEntry):
 
     Attributes:
         number: the sequence number. Request k is due k intervals after the first.
-        due: the scheduled send time. Latency and outages are measured from it.
+        due: the scheduled send time, on the same scale as ``at``. Latency and outages are measured from it.
         sent: the actual send time.
         outcome: ``ok``, ``failed``, or ``unknown`` for a write that may have been committed.
         session: whether the request used the long-lived connection.
@@ -107,6 +115,7 @@ class SkippedRequest(RecordEntry):
     session: ClassVar[bool] = True
     outcome: ClassVar[str] = SKIPPED
     message: ClassVar[str] = SESSION_BUSY
+
     probe: str
     number: int
     due: float
@@ -130,6 +139,7 @@ class FaultPhase(RecordEntry):
     message: str = ""
 
 
+# The values of FaultPhase.phase.
 ARMED = "armed"
 SENT = "sent"
 ACKNOWLEDGED = "acknowledged"
@@ -137,8 +147,9 @@ CONFIRMED = "confirmed"
 UNCONFIRMED = "unconfirmed"
 REVERTING = "reverting"
 REVERTED = "reverted"
+
 NOTHING_TO_REVERT = "nothing was left"
-"""The message of a revert that found no active fault. The judge compares against it."""
+"""The message of a revert that found no active fault. After a confirmed fault, it means that the fault ended early."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,42 +170,52 @@ class ClusterEvent(RecordEntry):
     timestamp: PreciseTimestamp | None = None
 
 
+# The values of ClusterEvent.type.
 NODE_READY = "node-ready"
 NODE_NOT_READY = "node-not-ready"
 NODE_TAINTED = "node-tainted"
 NODE_UNTAINTED = "node-untainted"
+
 POD_CREATED = "pod-created"
+POD_SCHEDULED = "pod-scheduled"
 POD_READY = "pod-ready"
 POD_NOT_READY = "pod-not-ready"
 POD_DELETED = "pod-deleted"
-POD_SCHEDULED = "pod-scheduled"
+"""The pod's deletion was requested."""
 POD_REMOVED = "pod-removed"
-"""``pod-deleted`` is the deletion request. On a dead node, ``pod-removed`` follows much later."""
+"""The API no longer has the pod. On a dead node, this comes much later than the request."""
+
 ENDPOINT_ADDED = "endpoint-added"
 ENDPOINT_REMOVED = "endpoint-removed"
+TARGET_HEALTHY = "target-healthy"
+TARGET_UNHEALTHY = "target-unhealthy"
+
 FAILING_OVER = "failing-over"
+"""The start of a PostgreSQL failover."""
 NEW_PRIMARY = "promoted"
-"""The start and the end of a PostgreSQL failover."""
+"""The end of a PostgreSQL failover."""
 LEASE_ACQUIRED = "lease-acquired"
 """The primary acquired its cluster's Lease. It is read after the drill, so only the last acquisition is known."""
-LEFT_BEHIND = "left-behind"
-"""The drill could not restore the subject. ``details`` has the ``message`` and its ``severity``."""
 CLUSTER_PHASE = "cluster-phase"
 """A PostgreSQL cluster entered the phase given in ``details``."""
 WAIT_ENDED = "wait-ended"
-"""Sessions of a PostgreSQL cluster waited. ``details`` has the ``instance``, the wait ``event`` and the ``seconds``."""
-PROBES = "probes"
-APPLICATIONS = "applications"
-"""The values of ``clients`` in ``details``."""
-TARGET_HEALTHY = "target-healthy"
-TARGET_UNHEALTHY = "target-unhealthy"
+"""Sessions of a PostgreSQL cluster waited. ``details`` has ``instance``, ``clients``, ``event`` and ``seconds``."""
+
 API_LOST = "api-lost"
 API_RESTORED = "api-restored"
-"""The watcher lost or regained the API. Changes in between are observed late."""
-BACKUP_ENDED = "backup-ended"
-"""The concurrent backup finished. ``details`` has its exit ``status`` and, in ``message``, the point's id."""
+"""The watcher lost or regained an API server. Changes in between may be observed late."""
 WATCH_ERROR = "watch-error"
 """A watch failed, so events may be missing."""
+
+BACKUP_ENDED = "backup-ended"
+"""The concurrent backup ended. ``details`` has its exit ``status`` and, in ``message``, the point's id or an error."""
+LEFT_BEHIND = "left-behind"
+"""The drill could not revert a side effect on the subject. ``details`` has the ``message`` and its ``severity``."""
+
+# The values of "clients" in the details of WAIT_ENDED.
+PROBES = "probes"
+APPLICATIONS = "applications"
+
 WITHIN = "within"
 """A key in ``details`` of a delayed event: it happened at most this many seconds before ``at``."""
 
@@ -210,6 +231,7 @@ class SteadyStateCheck(RecordEntry):
     message: str = ""
 
 
+# The values of SteadyStateCheck.when.
 BEFORE = "before"
 AFTER = "after"
 
@@ -221,7 +243,7 @@ class InstanceRows(RecordEntry):
     Attributes:
         instance: the pod's name.
         role: ``primary`` or ``replica``.
-        ranges: the row numbers, as sorted inclusive ranges.
+        ranges: the row numbers, as sorted inclusive ranges. ``((0, 2), (5, 5))`` means rows 0, 1, 2 and 5.
         duplicates: the count of each duplicated row number.
         message: the error if the query failed. ``ranges`` is then meaningless.
     """
@@ -276,6 +298,7 @@ class EndEntry(RecordEntry):
     message: str = ""
 
 
+# The values of EndEntry.outcome.
 DONE = "done"
 INTERRUPTED = "interrupted"
 BROKEN = "failed"
@@ -293,12 +316,13 @@ AnyRecordEntry = Annotated[
     | EndEntry,
     Field(discriminator="entry"),
 ]
+
 _FORMAT_FIELDS = frozenset({"entry", "outcome", "started", "timestamp"})
 """Their values are never masked: the record must stay readable if a secret is a word such as ``event``."""
 
 
 def record_journal(path: Path) -> Journal[RecordEntry]:
-    """Return the record in a file."""
+    """Return a journal that reads and appends entries. It masks secrets in those that it writes."""
     return Journal(path, AnyRecordEntry, redact=_mask_entry)
 
 
@@ -318,7 +342,9 @@ class Recorder:
         self.path = path
         self.start = start
         self._journal = record_journal(path)
-        self.write()  # the first write builds the serializer, which would delay a request
+
+        # The first write builds the serializer. Do that now, so that it does not delay a request.
+        self.write()
 
     def at(self) -> float:
         """Return the seconds since the start of the record, rounded to microseconds."""
@@ -330,5 +356,10 @@ class Recorder:
 
 
 def read_record(path: Path) -> list[RecordEntry]:
-    """Return the entries of a record in file order; see ``Journal.read``."""
+    """Return the entries of a record in file order, without those that a crash truncated.
+
+    Raises:
+        OSError: the file cannot be read.
+        ValueError: an entry has another format.
+    """
     return list(record_journal(path).read())

@@ -10,39 +10,43 @@ from typing import Any, Final
 
 from drkit.common.values import Ref, Value
 
+# The kinds of probes.
 HTTP = "http"
 TCP = "tcp"
 DNS = "dns"
 SQL_READ = "sql-read"
 SQL_WRITE = "sql-write"
-SQL_KINDS = frozenset({SQL_READ, SQL_WRITE})
 KUBE_API = "kube-api"
 CONTROL = "control"
-VIA_AFFECTED = "affected"
-"""The ``via`` option of probes that tunnel through an affected node."""
+
+SQL_KINDS = frozenset({SQL_READ, SQL_WRITE})
 PROBE_KINDS = (HTTP, TCP, SQL_READ, SQL_WRITE, KUBE_API, DNS)
 """The kinds available to scenarios. drkit adds a ``control`` probe to every drill."""
-
 KIND_NAMES = {HTTP: "pages", SQL_WRITE: "writes", SQL_READ: "reads", KUBE_API: "api", DNS: "dns", TCP: "tcp"}
 """What verdicts and ``drills.windows`` call each kind."""
+
+VIA_AFFECTED = "affected"
+"""The ``via`` option of probes that tunnel through an affected node."""
+
+# The events that a drill can expect.
 PROMOTED = "promoted"
 RESCHEDULED = "rescheduled"
+
+# The invariants that a drill can require.
 NOTHING_LOST = "no acknowledged write lost"
 ONE_PRIMARY = "one primary"
 PATCHES_KEPT = "patches kept"
-
-
 NO_FAILOVER = "no failover or eviction"
+
 BACKUP = "backup"
 """The only job that can run during the fault phase."""
 
 API_SERVICE: Final = Ref("default", "kubernetes")
 
-
+# The values of RequestPath.redundancy.
 REDUNDANT = "redundant"
 SINGLE_POD = "single pod"
 SINGLE_POD_LOST = "single pod lost"
-"""Whether a probe's requests depend on a workload with one pod, and whether the drill takes that pod down."""
 
 
 class Probe(Value):
@@ -57,7 +61,7 @@ class Probe(Value):
         window: the longest allowed outage in seconds; None if the probe is not judged.
         goal: the scenario's own window, which a baseline replaces.
         session: whether to use one long-lived connection in addition to new ones.
-        options: depend on the kind; see ``resolve_probes``.
+        options: depend on the kind; see ``drkit.drill.choose_targets.resolve_probes``.
     """
 
     name: str
@@ -72,12 +76,12 @@ class Probe(Value):
 
     @property
     def cluster(self) -> Ref:
-        """The PostgreSQL cluster of an SQL probe."""
+        """The PostgreSQL cluster of an SQL probe. Its name is empty for other kinds."""
         return Ref.parse(self.options.get("cluster", ""))
 
     @property
     def service(self) -> Ref:
-        """The Service of an SQL or DNS probe."""
+        """The Service of an SQL or DNS probe. Its name is empty for other kinds."""
         return Ref.parse(self.options.get("service", ""))
 
 
@@ -132,12 +136,12 @@ class Drill(Value):
 
 
 def drill_name(scenario: str, database: str) -> str:
-    """Return the name of a scenario together with the PostgreSQL cluster that it ran on."""
+    """Return a scenario with the PostgreSQL cluster that it ran on, if any: ``worker-down (shop/main-db)``."""
     return f"{scenario} ({database})" if database else scenario
 
 
 def series_name(probe: str, *, session: bool) -> str:
-    """Return the display name of a probe's series of requests."""
+    """Return the display name of a probe's series of requests: ``page/shop`` or ``page/shop (session)``."""
     return f"{probe} (session)" if session else probe
 
 
@@ -147,11 +151,11 @@ class RequestPath(Value):
     Attributes:
         ports: the load balancer's ports that the requests arrive at.
         services: the Services that route them.
-        workloads: the workloads and PostgreSQL clusters that answer them.
-        lost: the workloads among these that lose all their pods in this drill. Others need no rescheduled pod.
+        workloads: the workloads, poolers and PostgreSQL clusters that answer them.
+        lost: the workloads that lose all their pods in this drill. The others can answer without a rescheduled pod.
         single: the workloads that have only one pod.
-        databases: the PostgreSQL clusters whose primary they need.
-        pooled: whether they pass through PgBouncer.
+        databases: the PostgreSQL clusters whose primary the requests need.
+        pooled: whether the requests pass through PgBouncer.
     """
 
     ports: tuple[str, ...] = ()
@@ -164,11 +168,15 @@ class RequestPath(Value):
 
     @property
     def redundancy(self) -> str:
-        if set(self.single) & set(self.lost):
-            return SINGLE_POD_LOST
-        return SINGLE_POD if self.single else REDUNDANT
+        """Whether the requests depend on a workload with only one pod, and whether the drill takes that pod down."""
+        if not self.single:
+            return REDUNDANT
+
+        loses_single_pod = any(workload in self.lost for workload in self.single)
+        return SINGLE_POD_LOST if loses_single_pod else SINGLE_POD
 
 
 def direct_path(probe: Probe) -> RequestPath:
     """Return the part of a probe's path that its options name, for a drill that could not trace more."""
-    return RequestPath(services=(API_SERVICE if probe.kind == KUBE_API else probe.service,), databases=(probe.cluster,))
+    service = API_SERVICE if probe.kind == KUBE_API else probe.service
+    return RequestPath(services=(service,), databases=(probe.cluster,))

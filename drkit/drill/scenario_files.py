@@ -6,6 +6,7 @@ Scenarios are either bundled with drkit or in ``chaos/`` next to drkit.yaml.
 from __future__ import annotations
 
 import json
+import logging
 import re
 from collections.abc import Iterable
 from dataclasses import KW_ONLY, dataclass
@@ -17,10 +18,13 @@ from drkit.common import yaml_validation
 from drkit.common.errors import ConfigurationError, UsageError
 from drkit.drill.scenario_model import TAGS, Scenario
 
-DIRECTORY = "chaos"
+_log = logging.getLogger(__name__)
 
+DIRECTORY = "chaos"
 SUFFIX = ".yaml"
 _NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
+"""Such as ``worker-down``: up to 63 characters, with hyphens only in the middle."""
+
 _FILE_TYPE = yaml_validation.DocumentType(
     "scenario",
     "title, probes and faults",
@@ -51,15 +55,22 @@ def bundled_dir() -> Path:
 
 
 def find_scenarios(config_file: Path | None) -> tuple[ScenarioFile, ...]:
-    """Return the bundled and the user's scenarios, sorted by name."""
+    """Return the files of all scenarios, sorted by name, without reading them.
+
+    Args:
+        config_file: the user's scenarios are next to it, and override bundled ones. None for only the bundled ones.
+    """
     bundled = _files_by_name(bundled_dir())
-    local = {} if config_file is None else _files_by_name(config_file.resolve().parent / DIRECTORY)
-    # In drkit's own repository, both directories are the same.
-    custom = {name: file for name, file in local.items() if file != bundled.get(name)}
-    return tuple(
-        ScenarioFile(name, file, replaces=name in custom and name in bundled)
-        for name, file in sorted({**bundled, **custom}.items())
-    )
+    scenarios = {name: ScenarioFile(name, file) for name, file in bundled.items()}
+
+    if config_file is not None:
+        user_directory = config_file.resolve().parent / DIRECTORY
+        for name, file in _files_by_name(user_directory).items():
+            # In drkit's own repository, both directories are the same.
+            replaces = name in bundled and file != bundled[name]
+            scenarios[name] = ScenarioFile(name, file, replaces=replaces)
+
+    return tuple(scenarios[name] for name in sorted(scenarios))
 
 
 def _files_by_name(directory: Path) -> dict[str, Path]:
@@ -70,27 +81,34 @@ def _files_by_name(directory: Path) -> dict[str, Path]:
 def find_scenario(name: str, config_file: Path | None) -> ScenarioFile:
     """Return the scenario with this name, or raise ``UsageError``."""
     available = find_scenarios(config_file)
-    found = next((entry for entry in available if entry.name == name), None)
-    if found is None:
-        raise UsageError(f"there is no scenario {name}", f"there are {', '.join(entry.name for entry in available)}")
-    return found
+    for entry in available:
+        if entry.name == name:
+            return entry
+
+    raise UsageError(f"there is no scenario {name}", f"there are {', '.join(entry.name for entry in available)}")
 
 
 def load_scenarios(entries: Iterable[ScenarioFile]) -> tuple[tuple[ScenarioFile, Scenario], ...]:
-    """Load and validate several scenarios.
+    """Load and validate several files, and return each with its scenario, in the given order.
 
     Raises:
-        ConfigurationError: lists the errors of all files.
+        ConfigurationError: a file is unreadable or invalid. The message lists the errors of all files.
     """
-    scenarios = []
-    errors = []
+    scenarios: list[tuple[ScenarioFile, Scenario]] = []
+    errors: list[ConfigurationError] = []
+
     for entry in entries:
+        if entry.replaces:
+            _log.info("using %s instead of the bundled scenario of that name", entry.file)
+
         try:
             scenarios.append((entry, load_scenario(entry.file)))
         except ConfigurationError as error:
             errors.append(error)
+
     if errors:
         raise ConfigurationError("\n".join(failure.message for failure in errors), errors[0].hint)
+
     return tuple(scenarios)
 
 
@@ -106,6 +124,7 @@ def load_suite(name: str, config_file: Path | None) -> tuple[tuple[ScenarioFile,
     if not members:
         available = sorted({suite_name for _, scenario in scenarios for suite_name in scenario.suite})
         raise UsageError(f"there is no suite {name}", f"there are {', '.join(available)}")
+
     return members
 
 
@@ -120,6 +139,7 @@ def load_scenario(path: Path) -> Scenario:
             f"{path}: expected a name of lowercase letters, digits and hyphens",
             f"rename the file, for example to worker-down{SUFFIX}; the scenario is named after it",
         )
+
     return yaml_validation.load(path, _FILE_TYPE, Scenario)
 
 

@@ -22,7 +22,13 @@ class LastDrill(Value):
 
 
 class ListedScenario(Value):
-    """A scenario. ``replaces_shipped`` is set if it overrides a bundled one."""
+    """A scenario, and its last run on any cluster.
+
+    Attributes:
+        last_verdict: that run's outcome, such as ``passed``; None if this machine has no verdict of the scenario.
+        suite: the suites that include the scenario.
+        replaces_shipped: whether the user's file overrides a bundled scenario of the same name.
+    """
 
     name: str
     title: str
@@ -41,9 +47,15 @@ class ScenarioList(Value):
 
 
 def list_scenarios(config_file: Path | None) -> ScenarioList:
-    """Return the scenarios. Without a configuration, these are the bundled ones."""
-    scenarios = load_scenarios(find_scenarios(_find_optional_config(config_file)))
+    """Return the scenarios. Without a configuration, these are the bundled ones.
+
+    Raises:
+        ConfigurationError: ``config_file`` is given but missing, or a scenario file is invalid.
+    """
+    files = find_scenarios(_find_optional_config(config_file))
+    scenarios = load_scenarios(files)
     verdicts = history.newest_verdicts()
+
     listed = (_describe(entry, scenario, verdicts.get(entry.name)) for entry, scenario in scenarios)
     return ScenarioList(scenarios=tuple(listed))
 
@@ -64,6 +76,7 @@ def _describe(entry: ScenarioFile, scenario: Scenario, last: Verdict | None) -> 
 def _find_optional_config(explicit: Path | None) -> Path | None:
     if explicit is not None and not explicit.is_file():
         raise ConfigurationError(f"{explicit}: no such file", "correct or omit --config")
+
     try:
         return find_config(explicit)
     except ConfigurationError:

@@ -5,7 +5,9 @@
 
 - ``peers``: the addresses and pod ranges of the other nodes: ``["10.0.0.3", "10.42.1.0/24"]``.
 - ``servers``: the API endpoints: ``["10.0.0.2:6443"]``.
-- ``each_server``: one list of API endpoints per server.
+- ``each_server``: one list of API endpoints per k3s server.
+
+The docstrings of the models and their fields are the descriptions in ``chaos/scenario.schema.json``.
 """
 
 from __future__ import annotations
@@ -32,11 +34,12 @@ from drkit.config.sections import Model
 from drkit.config.time_formats import DURATION_PATTERN, try_parse_duration
 from drkit.drill.resolved_scenario import NOTHING_LOST, ONE_PRIMARY, PROBE_KINDS, SQL_WRITE
 
-_SIZES = {"": 1, "Ki": 2**10, "Mi": 2**20, "Gi": 2**30, "Ti": 2**40}
-_SIZE = re.compile(rf"([0-9]{{1,15}}) ?({'|'.join(_SIZES)})")
+_BYTES_PER_UNIT = {"": 1, "Ki": 2**10, "Mi": 2**20, "Gi": 2**30, "Ti": 2**40}
+_SIZE = re.compile(rf"([0-9]{{1,15}}) ?({'|'.join(_BYTES_PER_UNIT)})")
+"""A number and a unit, such as ``64Mi``. The groups have no names, because the JSON schema contains the pattern."""
+
 MAX_SECONDS = 86400.0
 MAX_BYTES = 2**50
-
 
 _TIME_SCHEMA = {
     "anyOf": [
@@ -51,17 +54,23 @@ _SIZE_SCHEMA = {
     ]
 }
 
+# The values of FaultKind.target_type.
 NODE = "node"
 POD = "pod"
+
+# The values in FaultKind.discovered.
 PEERS = "peers"
 SERVERS = "servers"
 EACH_SERVER = "each_server"
 
 MAX_PROBES = 20
 MAX_FAULTS = 10
+
 _HOST = r"[A-Za-z0-9]([A-Za-z0-9._-]*[A-Za-z0-9])?"
-_ADDRESS = re.compile(rf"({_HOST}|\[[0-9A-Fa-f:.]+\]):([0-9]{{1,5}})")
+_ADDRESS = re.compile(rf"({_HOST}|\[[0-9A-Fa-f:.]+\]):(?P<port>[0-9]{{1,5}})")
+"""Such as ``db.example:5432`` or ``[2001:db8::1]:443``."""
 _MAX_PORT = 65535
+
 Host = Annotated[str, Field(pattern=rf"^{_HOST}\.?$", max_length=253)]
 ClusterName = Annotated[str, Field(pattern=r"^[a-z0-9.-]+/[a-z0-9.-]+$", max_length=320)]
 SuiteName = Annotated[str, Field(pattern=r"^[a-z0-9][a-z0-9-]*$", max_length=63)]
@@ -76,6 +85,7 @@ def parse_seconds(value: Any) -> float:
     parsed = try_parse_duration(value)
     if parsed is None or not 0 <= parsed <= MAX_SECONDS:
         raise ValueError("expected a time up to a day, in seconds or such as 15s, 200ms, 2m")
+
     return parsed
 
 
@@ -89,15 +99,19 @@ def parse_bytes(value: Any) -> int:
     if isinstance(value, int) and not isinstance(value, bool):
         parsed = value
     elif isinstance(value, str) and (match := _SIZE.fullmatch(value)):
-        parsed = int(match[1]) * _SIZES[match[2]]
+        number, unit = match.groups()
+        parsed = int(number) * _BYTES_PER_UNIT[unit]
+
     if parsed is None or not 0 <= parsed <= MAX_BYTES:
         raise ValueError("expected a number of bytes, or such as 64Mi, 1Gi")
+
     return parsed
 
 
 def _require_positive(value: float) -> float:
     if value <= 0:
         raise ValueError("expected more than 0 seconds")
+
     return value
 
 
@@ -157,6 +171,7 @@ class FaultKind:
 
     Attributes:
         target_type: ``node`` or ``pod``.
+        options: the model of the options that a scenario can set.
         discovered: the options that are filled in from the cluster.
     """
 
@@ -187,8 +202,9 @@ FAULT_KINDS: dict[str, FaultKind] = {
 
 def _validate_address(value: str) -> str:
     match = _ADDRESS.fullmatch(value)
-    if match is None or not 1 <= int(match[3]) <= _MAX_PORT:
+    if match is None or not 1 <= int(match["port"]) <= _MAX_PORT:
         raise ValueError("expected HOST:PORT, such as 198.51.100.7:443")
+
     return value
 
 
@@ -200,13 +216,18 @@ def validate_url(value: str) -> str:
     """
     try:
         parts = urlsplit(value)
-        _ = parts.port
+        _ = parts.port  # urlsplit validates the port only when it is read
     except ValueError:
         raise ValueError("expected a URL such as https://docfast.example/health") from None
-    if parts.scheme not in {"http", "https"} or not parts.hostname or not value.isprintable() or " " in value:
+
+    is_http = parts.scheme in {"http", "https"}
+    has_valid_characters = value.isprintable() and " " not in value
+    if not (is_http and parts.hostname and has_valid_characters):
         raise ValueError("expected a URL such as https://docfast.example/health")
+
     if parts.username is not None or parts.password is not None:
         raise ValueError("expected no user and no password in the URL: it is written into the drill's record")
+
     return value
 
 
@@ -265,6 +286,7 @@ class TcpProbeSpec(ProbeSpec):
     def _reject_header_inside_tls(self) -> Self:
         if self.tls and self.proxy_protocol:
             raise ValueError("expected either tls or proxy_protocol")
+
         return self
 
     @classmethod
@@ -272,7 +294,9 @@ class TcpProbeSpec(ProbeSpec):
         """Return the probe for a ``tcp://`` or ``tls://`` entry under ``health:``."""
         parts = urlsplit(check.url)
         options = check.model_dump(exclude={"url"})
-        return cls(kind="tcp", address=parts.netloc, tls=parts.hostname if parts.scheme == "tls" else None, **options)
+        tls_name = parts.hostname if parts.scheme == "tls" else None
+
+        return cls(kind="tcp", address=parts.netloc, tls=tls_name, **options)
 
 
 class SqlProbeSpec(ProbeSpec):
@@ -364,6 +388,7 @@ class PodSelector(ScenarioModel):
     def _require_labels(cls, labels: dict[str, str], info: ValidationInfo) -> dict[str, str]:
         if info.data.get("pod") == "any" and not labels:
             raise ValueError("expected labels, such as {app: docfast}: otherwise every pod of the cluster matches")
+
         return labels
 
 
@@ -385,13 +410,19 @@ class FaultSpec(ScenarioModel):
 
 
 def _fault_model(kind: str) -> type[FaultSpec]:
+    """Generate the model of one fault kind, such as ``PowerOffFault``, with its own selector and options."""
     definition = FAULT_KINDS[kind]
+    name = "".join(word.capitalize() for word in kind.split("-")) + "Fault"
+
+    # pydantic takes each field as its type and its default, where an ellipsis makes the field required.
+    selector = PodSelector if definition.target_type == POD else NodeSelector
+    default_options = definition.options() if _has_valid_defaults(definition.options) else ...
     fields: dict[str, Any] = {
         "fault": (Literal[kind], ...),
-        "on": (PodSelector if definition.target_type == POD else NodeSelector, ...),
-        "options": (definition.options, definition.options() if _has_valid_defaults(definition.options) else ...),
+        "on": (selector, ...),
+        "options": (definition.options, default_options),
     }
-    name = "".join(word.capitalize() for word in [*kind.split("-"), "fault"])
+
     # A generated class has no source, and pydantic's search for its docstrings is slow.
     config = {"use_attribute_docstrings": False}
     model = create_model(name, __base__=FaultSpec, __doc__=definition.description, __cls_kwargs__=config, **fields)
@@ -403,10 +434,13 @@ def _has_valid_defaults(options: type[FaultOptions]) -> bool:
         options()
     except ValueError:
         return False
+
     return True
 
 
 FAULTS: dict[str, type[FaultSpec]] = {kind: _fault_model(kind) for kind in FAULT_KINDS}
+
+# A type checker cannot see generated classes, so it gets their base class instead of their union.
 if TYPE_CHECKING:
     AnyFault = FaultSpec
 else:
@@ -414,9 +448,18 @@ else:
 
 
 _DATABASE_ROLES = frozenset({"worker-with-primary", "with-primary", "primary", "replica", "pooler"})
+"""The roles in selectors that refer to a PostgreSQL cluster."""
+_WRITE_INVARIANTS = frozenset({NOTHING_LOST, ONE_PRIMARY})
+"""The invariants that only a write probe can check."""
 
 
-def _probes_any_database(probe: ProbeSpec) -> bool:
+def _targets_unnamed_database(fault: FaultSpec) -> bool:
+    selector = fault.on
+    role = selector.node if isinstance(selector, NodeSelector) else selector.pod
+    return role in _DATABASE_ROLES and selector.cluster is None
+
+
+def _probes_unnamed_database(probe: ProbeSpec) -> bool:
     return isinstance(probe, SqlProbeSpec) and probe.cluster is None
 
 
@@ -459,15 +502,19 @@ class Scenario(ScenarioModel):
     @property
     def needs_database(self) -> bool:
         """Whether a probe or a fault needs a PostgreSQL cluster and names none."""
-        selectors = [fault.on for fault in self.faults if fault.on.cluster is None]
-        roles = {selector.node if isinstance(selector, NodeSelector) else selector.pod for selector in selectors}
-        return bool(roles & _DATABASE_ROLES) or any(map(_probes_any_database, self.probes))
+        return any(map(_targets_unnamed_database, self.faults)) or any(map(_probes_unnamed_database, self.probes))
 
     def without_database(self) -> Scenario:
-        """Return what is left to measure on a cluster without PostgreSQL."""
-        probes = [probe for probe in self.probes if not _probes_any_database(probe)]
-        invariants = tuple(name for name in self.invariants if name not in {NOTHING_LOST, ONE_PRIMARY})
-        return self.model_copy(update={"probes": probes, "invariants": invariants}) if probes else self
+        """Return what is left to measure on a cluster without PostgreSQL.
+
+        If no probe would be left, the scenario stays as it is. Planning then reports the missing PostgreSQL cluster.
+        """
+        probes = [probe for probe in self.probes if not _probes_unnamed_database(probe)]
+        if not probes:
+            return self
+
+        invariants = tuple(name for name in self.invariants if name not in _WRITE_INVARIANTS)
+        return self.model_copy(update={"probes": probes, "invariants": invariants})
 
     @field_validator("probes")
     @classmethod
@@ -476,18 +523,21 @@ class Scenario(ScenarioModel):
         duplicates = sorted({name for name in names if names.count(name) > 1})
         if duplicates:
             raise ValueError(f"expected each name once; {', '.join(duplicates)} appears twice")
+
         return probes
 
     @field_validator("invariants")
     @classmethod
     def _require_write_probe(cls, invariants: tuple[str, ...], info: ValidationInfo) -> tuple[str, ...]:
         probes = info.data.get("probes")
-        if (
-            set(invariants) & {NOTHING_LOST, ONE_PRIMARY}
-            and probes is not None
-            and SQL_WRITE not in {probe.kind for probe in probes}
-        ):
+        if probes is None:  # they are invalid, which is reported already
+            return invariants
+
+        needs_writes = any(name in _WRITE_INVARIANTS for name in invariants)
+        has_write_probe = any(probe.kind == SQL_WRITE for probe in probes)
+        if needs_writes and not has_write_probe:
             raise ValueError("expected a probe of kind sql-write: this cannot be checked without writes")
+
         return invariants
 
 

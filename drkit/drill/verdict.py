@@ -5,8 +5,9 @@ Durations are in seconds. Points in time are seconds since the start of the reco
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from pydantic import Field, computed_field
 
@@ -15,19 +16,26 @@ from drkit.common.values import PreciseTimestamp, Value
 from drkit.drill.record import PatchSurvival
 from drkit.drill.resolved_scenario import REDUNDANT, drill_name
 
+# The outcomes of a drill.
 PASSED = "passed"
 EXCEEDED = "exceeded"
+"""The cluster missed a requirement, such as the window of a probe."""
 LOST = "lost"
+"""Acknowledged writes are missing."""
 INVALID = "invalid"
+"""The run is inconclusive: its measurements cannot be trusted."""
+
 OUTCOMES = (PASSED, EXCEEDED, INVALID, LOST)
 """From best to worst. Lost writes rank last, because the loss is real even in an invalid run."""
 EXIT_CODES = {PASSED: 0, EXCEEDED: 20, LOST: 21, INVALID: 22}
 
+# The parts into which the judge divides an outage, each named after what the users were waiting for.
 DETECTION = "detection"
 ENDPOINTS = "endpoint removal"
 BALANCER = "load balancer check"
 PROMOTION = "promotion"
 RESCHEDULING = "rescheduling"
+"""Lasts until a lost pod is ready on another node."""
 RECONNECTION = "reconnection"
 OTHER = "not explained"
 REPLICATION = "synchronous replication"
@@ -47,7 +55,8 @@ PARTS = (
     RETURN,
     NO_API,
 )
-"""The phases of an outage. ``rescheduling`` lasts until a lost pod is ready on another node."""
+
+# The setting that determines how long each part takes.
 _SETTINGS = {
     DETECTION: "node-monitor-grace-period",
     ENDPOINTS: "readinessProbe",
@@ -60,12 +69,13 @@ _SETTINGS = {
     RETURN: "readinessProbe",
     NO_API: "an affinity that keeps CoreDNS and applications off the only server",
 }
+
 _POD_SETTINGS = _SETTINGS | {DETECTION: "readinessProbe and spec.failoverDelay"}
-"""No grace period has to pass if a pod fails on a healthy node."""
+"""The same for faults on pods. No grace period has to pass if a pod fails on a healthy node."""
 
 
 class OutagePart(Value):
-    """One phase of an outage."""
+    """One part of an outage. ``name`` is one of ``PARTS``, and ``evidence`` describes what was observed."""
 
     name: str
     started: float
@@ -115,12 +125,16 @@ class ProbeSeries(Value):
     """The results of one probe, either over new connections or over its long-lived session.
 
     Attributes:
+        every: the interval between requests.
         window: the longest allowed outage; None if the probe is not judged.
+        unknown: the number of writes that may or may not have been committed.
         longest: the duration of the longest outage, or 0.
         beyond: ``longest`` minus ``window``; None if not judged. At least ``every`` if an outage never ended.
         lateness_p99: the 99th percentile of the send delay.
         latency_p50: the median time from due to success. A skipped request completes with the next one.
         skipped: the requests skipped because the session was busy; not included in ``sent``.
+        goal: the window in the scenario file, whether or not it was used.
+        redundancy: see ``RequestPath.redundancy``.
     """
 
     probe: str
@@ -144,11 +158,12 @@ class ProbeSeries(Value):
 
     @property
     def needs_baseline(self) -> bool:
+        """Whether the scenario has a goal for the probe, but the run had no window to judge it by."""
         return self.window is None and self.goal is not None
 
 
 class FaultTimes(Value):
-    """When a fault was sent, acknowledged, observed and reverted."""
+    """When a fault was sent, acknowledged, observed and reverted; None for a step that is not in the record."""
 
     fault: str
     target: str
@@ -213,12 +228,14 @@ class Verdict(Value):
         reasons: why the outcome is not ``PASSED``.
         notes: remarks that do not affect the outcome.
         series: in the drill's order, new connections before the session, the control probe last.
+        ledgers: the checked writes, by probe.
         ended: when the record ends.
         expect: the drill's expected events.
         patches: None unless the drill requires ``patches kept``.
         caveats: the limits of the result that the provider reports.
         inconclusive: whether the run is invalid, even if lost writes determine the outcome.
         harmed: whether there were two primaries, or the cluster was not left as it was found.
+        database: the PostgreSQL cluster that was chosen for a scenario that names none.
     """
 
     run: str
@@ -251,23 +268,29 @@ class Verdict(Value):
 
     @property
     def name(self) -> str:
+        """Such as ``worker-down (shop/main-db)``, or only the scenario if no PostgreSQL cluster was chosen."""
         return drill_name(self.scenario, self.database)
 
     @computed_field  # type: ignore[prop-decorator]
     @property
     def cause(self) -> str:
-        """The largest part of the outage that did worst against its window or goal, with the setting behind it."""
-        judged = [series for series in self.series if series.window is not None or series.goal is not None]
-        outages = [(series, outage) for series in judged or self.series for outage in series.outages]
-        if not outages:
+        """The longest part of the worst outage, and the setting behind it; empty if there was no outage.
+
+        An example is ``detection, 47.3 s; setting: node-monitor-grace-period``.
+        """
+        outage = _worst_outage(self.series)
+        if outage is None:
             return ""
-        _, outage = max(outages, key=lambda pair: _severity(*pair))
-        part = max(outage.parts, key=lambda part: part.seconds, default=None)
-        if part is None:
+        if not outage.parts:
             return OTHER
-        on_pods = all("/" in fault.target for fault in self.faults)
-        setting = (_POD_SETTINGS if on_pods else _SETTINGS).get(part.name)
-        return f"{part.name}, {part.seconds:.1f} s; {f'setting: {setting}' if setting else part.evidence}"
+
+        longest = max(outage.parts, key=lambda part: part.seconds)
+        targets_only_pods = all("/" in fault.target for fault in self.faults)  # a pod is namespace/name
+        settings = _POD_SETTINGS if targets_only_pods else _SETTINGS
+
+        setting = settings.get(longest.name)
+        explanation = f"setting: {setting}" if setting else longest.evidence
+        return f"{longest.name}, {longest.seconds:.1f} s; {explanation}"
 
     @computed_field  # type: ignore[prop-decorator]
     @property
@@ -275,8 +298,26 @@ class Verdict(Value):
         return EXIT_CODES[self.outcome]
 
 
-def _severity(series: ProbeSeries, outage: Outage) -> tuple[float, float]:
-    return max(series.beyond or 0.0, 0.0), outage.seconds
+def _worst_outage(all_series: Sequence[ProbeSeries]) -> Outage | None:
+    """Return the longest outage of the series that exceeds its window most, or the longest of all if none does.
+
+    Series without a window or a goal count only if there are no others.
+    """
+    judged = [series for series in all_series if series.window is not None or series.goal is not None]
+    candidates = judged or all_series
+    with_outages = [series for series in candidates if series.outages]
+    if not with_outages:
+        return None
+
+    largest_excess = max(map(_excess_seconds, with_outages))
+    worst_series = [series for series in with_outages if _excess_seconds(series) == largest_excess]
+
+    outages = [outage for series in worst_series for outage in series.outages]
+    return max(outages, key=lambda outage: outage.seconds)
+
+
+def _excess_seconds(series: ProbeSeries) -> float:
+    return max(series.beyond or 0.0, 0.0)
 
 
 def invalid(text: str) -> Finding:
@@ -299,12 +340,23 @@ def note(text: str) -> Finding:
     return Finding(severity=Severity.NOTE, code=PASSED, message=text)
 
 
-def combine_findings(findings: Iterable[Finding]) -> tuple[str, tuple[str, ...], tuple[str, ...]]:
-    """Return the worst outcome, all reasons (worst first) and the notes. A finding's code is its outcome."""
-    ordered = sorted(findings, key=lambda finding: -OUTCOMES.index(finding.code))
-    reasons = tuple(finding.message for finding in ordered if finding.is_failure)
-    notes = tuple(finding.message for finding in ordered if not finding.is_failure)
-    return ordered[0].code if ordered else PASSED, reasons, notes
+class CombinedFindings(NamedTuple):
+    """The worst outcome, the messages of all failures (worst first), and the other messages."""
+
+    outcome: str
+    reasons: tuple[str, ...]
+    notes: tuple[str, ...]
+
+
+def combine_findings(findings: Iterable[Finding]) -> CombinedFindings:
+    """Sum up findings whose codes are ``OUTCOMES``. A drill without findings has passed."""
+    worst_first = sorted(findings, key=lambda finding: OUTCOMES.index(finding.code), reverse=True)
+
+    return CombinedFindings(
+        outcome=worst_first[0].code if worst_first else PASSED,
+        reasons=tuple(finding.message for finding in worst_first if finding.is_failure),
+        notes=tuple(finding.message for finding in worst_first if not finding.is_failure),
+    )
 
 
 def format_seconds(seconds: float) -> str:
