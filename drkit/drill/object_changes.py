@@ -1,4 +1,8 @@
-"""The events of a drill's record that follow from changes of cluster objects."""
+"""The events of a drill's record that follow from changes of cluster objects.
+
+``diff_views`` compares two states, and keeps the differences that can explain an outage, such as a pod that is no
+longer ready. ``ChangeWriter`` adds the time of the observation, and appends them to the record.
+"""
 
 from __future__ import annotations
 
@@ -20,34 +24,23 @@ from drkit.drill.record import WATCH_ERROR, Recorder
 from drkit.providers.base import HEALTHY, TargetHealth
 
 REMOVED = "removed"
-"""Detail key that marks an event caused by the removal of its object."""
+"""The key in ``details`` that marks an event caused by the removal of its object."""
 
 _MAX_ERROR_LENGTH = 400
 
-
 WatchedView = ObjectView | TargetHealth
 Views = dict[str, WatchedView]
-"""Objects of one kind, by the subject of their events."""
-
-
-def target_views(statuses: Iterable[TargetHealth]) -> Views:
-    """Return a load balancer's targets by ``name:port``."""
-    return {f"{health.target}:{health.port}": health for health in statuses}
-
-
-class _Backend(NamedTuple):
-    address: str
-    pod: str
-    node: str
-
-    @property
-    def details(self) -> dict[str, str]:
-        return {key: value for key, value in self._asdict().items() if value}
+"""Objects of one kind by name, such as ``shop/web-1`` for a pod."""
 
 
 @dataclass(frozen=True)
 class ClusterChange:
-    """A record event that has no time yet."""
+    """A ``ClusterEvent`` that has no time in the record yet.
+
+    Attributes:
+        kind: an event type of ``drkit.drill.record``, such as ``pod-ready``.
+        timestamp: the cluster's own time for the change, if it has one.
+    """
 
     kind: str
     subject: str
@@ -61,31 +54,44 @@ class ClusterChange:
             at: when the change was observed, in seconds since the start of the record.
             within: how many seconds earlier it may have happened. None if it was observed immediately.
         """
-        uncertainty = {} if within is None else {record.WITHIN: f"{within:.3f}"}
-        return record.ClusterEvent(at, self.kind, self.subject, {**self.details, **uncertainty}, self.timestamp)
+        details = dict(self.details)
+        if within is not None:
+            details[record.WITHIN] = f"{within:.3f}"
+
+        return record.ClusterEvent(at, self.kind, self.subject, details, self.timestamp)
+
+
+def target_views(statuses: Iterable[TargetHealth]) -> Views:
+    """Return a load balancer's targets by ``name:port``."""
+    return {f"{health.target}:{health.port}": health for health in statuses}
 
 
 def diff_views(before: Mapping[str, WatchedView], after: Mapping[str, WatchedView]) -> list[ClusterChange]:
     """Return the changes between two sets of views of one kind, sorted by name."""
-    result: list[ClusterChange] = []
-    services: set[Ref] = set()
+    changes: list[ClusterChange] = []
+    changed_services: set[Ref] = set()
+
     for name in sorted(before.keys() | after.keys()):
         old = before.get(name)
         new = after.get(name)
         if old is new or old == new:
             continue
-        # Endpoints move between slices, so all slices of a Service are compared together.
-        services |= {view.service for view in (old, new) if isinstance(view, SliceView)}
+
+        changed_services |= {view.service for view in (old, new) if isinstance(view, SliceView)}
         if new is not None:
-            result += _diff_view(name, old, new)
+            changes += _diff_view(name, old, new)
         elif old is not None:
-            result += _removal_changes(name, old)
-    for service in sorted(services):
-        result += _diff_endpoints(service, _service_endpoints(before, service), _service_endpoints(after, service))
-    return result
+            changes += _removal_changes(name, old)
+
+    # Endpoints move between EndpointSlices, so all slices of a Service are compared together.
+    for service in sorted(changed_services):
+        changes += _diff_endpoints(service, _ready_backends(before, service), _ready_backends(after, service))
+
+    return changes
 
 
 def _diff_view(name: str, old: WatchedView | None, new: WatchedView) -> Iterator[ClusterChange]:
+    """Yield the changes of one object. ``old`` is None if the object is new."""
     match new:
         case NodeView():
             yield from _diff_node(old if isinstance(old, NodeView) else None, new)
@@ -94,10 +100,7 @@ def _diff_view(name: str, old: WatchedView | None, new: WatchedView) -> Iterator
         case PostgresView():
             yield from _diff_postgres(old if isinstance(old, PostgresView) else None, new)
         case TargetHealth():
-            healthy = new.status == HEALTHY
-            if old is None or (isinstance(old, TargetHealth) and (old.status == HEALTHY) != healthy):
-                kind = record.TARGET_HEALTHY if healthy else record.TARGET_UNHEALTHY
-                yield ClusterChange(kind, name, {"status": new.status})
+            yield from _diff_target(name, old if isinstance(old, TargetHealth) else None, new)
 
 
 def _removal_changes(name: str, old: WatchedView) -> Iterator[ClusterChange]:
@@ -110,19 +113,27 @@ def _removal_changes(name: str, old: WatchedView) -> Iterator[ClusterChange]:
             yield ClusterChange(record.TARGET_UNHEALTHY, name, {REMOVED: "yes"})
 
 
+def _diff_target(name: str, old: TargetHealth | None, new: TargetHealth) -> Iterator[ClusterChange]:
+    was_healthy = old is not None and old.status == HEALTHY
+    is_healthy = new.status == HEALTHY
+
+    if old is None or was_healthy != is_healthy:
+        kind = record.TARGET_HEALTHY if is_healthy else record.TARGET_UNHEALTHY
+        yield ClusterChange(kind, name, {"status": new.status})
+
+
 def _diff_node(old: NodeView | None, new: NodeView) -> Iterator[ClusterChange]:
+    subject = str(new.ref)
     if old is None or old.ready != new.ready:
-        yield ClusterChange(
-            record.NODE_READY if new.ready else record.NODE_NOT_READY,
-            str(new.ref),
-            timestamp=new.condition("Ready").last_transition_time,
-        )
-    before = _taints(old) if old else {}
-    after = _taints(new)
-    for taint in sorted(after.keys() - before.keys()):
-        yield ClusterChange(record.NODE_TAINTED, str(new.ref), {"taint": taint}, after[taint])
-    for taint in sorted(before.keys() - after.keys()):
-        yield ClusterChange(record.NODE_UNTAINTED, str(new.ref), {"taint": taint})
+        kind = record.NODE_READY if new.ready else record.NODE_NOT_READY
+        yield ClusterChange(kind, subject, timestamp=new.condition("Ready").last_transition_time)
+
+    old_taints = _taints(old) if old else {}
+    new_taints = _taints(new)
+    for taint in sorted(new_taints.keys() - old_taints.keys()):
+        yield ClusterChange(record.NODE_TAINTED, subject, {"taint": taint}, timestamp=new_taints[taint])
+    for taint in sorted(old_taints.keys() - new_taints.keys()):
+        yield ClusterChange(record.NODE_UNTAINTED, subject, {"taint": taint})
 
 
 def _taints(node: NodeView) -> dict[str, datetime | None]:
@@ -133,19 +144,22 @@ def _diff_pod(old: PodView | None, new: PodView) -> Iterator[ClusterChange]:
     if old is not None and old.uid != new.uid:  # a new pod with the same name
         yield _pod_removed(old)
         old = None
+
+    subject = str(new.ref)
+    details = _pod_details(new)
     if old is None:
-        yield ClusterChange(record.POD_CREATED, str(new.ref), _pod_details(new))
+        yield ClusterChange(record.POD_CREATED, subject, details)
     elif old.node != new.node:
-        yield ClusterChange(record.POD_SCHEDULED, str(new.ref), _pod_details(new))
-    if (old is not None and old.ready) != new.ready:
-        yield ClusterChange(
-            record.POD_READY if new.ready else record.POD_NOT_READY,
-            str(new.ref),
-            _pod_details(new),
-            new.condition("Ready").last_transition_time,
-        )
-    if new.terminating and not (old and old.terminating):
-        yield ClusterChange(record.POD_DELETED, str(new.ref), _pod_details(new), new.deletion_requested)
+        yield ClusterChange(record.POD_SCHEDULED, subject, details)
+
+    was_ready = old is not None and old.ready
+    if was_ready != new.ready:
+        kind = record.POD_READY if new.ready else record.POD_NOT_READY
+        yield ClusterChange(kind, subject, details, timestamp=new.condition("Ready").last_transition_time)
+
+    was_terminating = old is not None and old.terminating
+    if new.terminating and not was_terminating:
+        yield ClusterChange(record.POD_DELETED, subject, details, timestamp=new.deletion_requested)
 
 
 def _pod_removed(pod: PodView) -> ClusterChange:
@@ -158,37 +172,61 @@ def _pod_details(pod: PodView) -> dict[str, str]:
 
 
 def _diff_postgres(old: PostgresView | None, new: PostgresView) -> Iterator[ClusterChange]:
-    old_primary, old_target = (old.current_primary, old.target_primary) if old else ("", "")
+    """Yield the steps of a failover: CloudNativePG names a target primary, which later becomes the current one."""
+    subject = str(new.ref)
+
+    old_target = old.target_primary if old else ""
     if new.target_primary not in {old_target, new.current_primary}:
         details = {"from": new.current_primary, "to": new.target_primary, "phase": new.phase}
-        yield ClusterChange(record.FAILING_OVER, str(new.ref), details, new.target_primary_since)
+        yield ClusterChange(record.FAILING_OVER, subject, details, timestamp=new.target_primary_since)
+
+    old_primary = old.current_primary if old else ""
     if new.current_primary != old_primary:
         details = {"from": old_primary, "to": new.current_primary, "phase": new.phase}
-        yield ClusterChange(record.NEW_PRIMARY, str(new.ref), details, new.current_primary_since)
-    if old is None or (new.phase, new.readiness) != (old.phase, old.readiness):
-        yield ClusterChange(record.CLUSTER_PHASE, str(new.ref), {"phase": new.phase, "ready": new.readiness})
+        yield ClusterChange(record.NEW_PRIMARY, subject, details, timestamp=new.current_primary_since)
+
+    if old is None or new.phase != old.phase or new.readiness != old.readiness:
+        yield ClusterChange(record.CLUSTER_PHASE, subject, {"phase": new.phase, "ready": new.readiness})
 
 
-def _service_endpoints(views: Mapping[str, WatchedView], service: Ref) -> dict[_Backend, datetime | None]:
-    """Return a Service's ready endpoints, each with the time at which its slice was last written."""
-    return {
-        _Backend(address, endpoint.pod, endpoint.node): view.changed
-        for view in views.values()
-        if isinstance(view, SliceView) and view.service == service
-        for endpoint in view.endpoints
-        if endpoint.ready
-        for address in endpoint.addresses
-    }
+class _Backend(NamedTuple):
+    """One address to which a Service routes requests."""
+
+    address: str
+    pod: str
+    node: str
+
+    @property
+    def details(self) -> dict[str, str]:
+        return {key: value for key, value in self._asdict().items() if value}
+
+
+def _ready_backends(views: Mapping[str, WatchedView], service: Ref) -> dict[_Backend, datetime | None]:
+    """Return a Service's ready backends, each with the time at which its slice was last written."""
+    slices = [view for view in views.values() if isinstance(view, SliceView) and view.service == service]
+
+    backends: dict[_Backend, datetime | None] = {}
+    for endpoint_slice in slices:
+        for endpoint in endpoint_slice.endpoints:
+            if not endpoint.ready:
+                continue
+
+            for address in endpoint.addresses:
+                backends[_Backend(address, endpoint.pod, endpoint.node)] = endpoint_slice.changed
+
+    return backends
 
 
 def _diff_endpoints(
     service: Ref, before: Mapping[_Backend, datetime | None], after: Mapping[_Backend, datetime | None]
 ) -> Iterator[ClusterChange]:
-    written = max(filter(None, after.values()), default=None)  # a deleted slice leaves no timestamp
+    # A deleted slice leaves no timestamp, so a removal gets the newest one among the remaining backends.
+    last_written = max((written for written in after.values() if written), default=None)
     for backend in sorted(before.keys() - after.keys()):
-        yield ClusterChange(record.ENDPOINT_REMOVED, str(service), backend.details, written)
+        yield ClusterChange(record.ENDPOINT_REMOVED, str(service), backend.details, timestamp=last_written)
+
     for backend in sorted(after.keys() - before.keys()):
-        yield ClusterChange(record.ENDPOINT_ADDED, str(service), backend.details, after[backend])
+        yield ClusterChange(record.ENDPOINT_ADDED, str(service), backend.details, timestamp=after[backend])
 
 
 class ChangeWriter:
@@ -208,12 +246,15 @@ class ChangeWriter:
 
     def report_error(self, subject: str, message: str) -> None:
         """Record a watch error, unless it repeats the previous error for ``subject``."""
-        line = (message.splitlines() or [""])[0][:_MAX_ERROR_LENGTH]
+        first_line = message.splitlines()[0] if message else ""
+        summary = first_line[:_MAX_ERROR_LENGTH]
+
         with self._lock:
-            if self._last_errors.get(subject) == line:
+            if self._last_errors.get(subject) == summary:
                 return
-            self._last_errors[subject] = line
-        self.write([ClusterChange(WATCH_ERROR, subject, {"message": line})])
+            self._last_errors[subject] = summary
+
+        self.write([ClusterChange(WATCH_ERROR, subject, {"message": summary})])
 
     def clear_error(self, subject: str) -> None:
         """Forget the last error for ``subject``, so that a recurrence is recorded."""

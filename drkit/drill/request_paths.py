@@ -1,12 +1,20 @@
 """Trace the components that a probe's requests pass through, so that the judge blames only those for an outage.
 
+The longest path is that of a page::
+
+    load balancer -> ingress controller -> backend -> pooler -> PostgreSQL cluster
+
+The backend and the pooler also need the cluster's DNS to find the next component. Other probes enter the path later.
+
 A workload depends on a database if its configuration names one of the database's Services. The configuration does not
 show which of its requests need the database.
 """
 
 from __future__ import annotations
 
+import logging
 import re
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from urllib.parse import urlsplit
@@ -21,6 +29,8 @@ from drkit.common.values import Ref
 from drkit.drill.resolved_scenario import API_SERVICE, DNS, HTTP, KUBE_API, TCP, Drill, Probe, RequestPath
 from drkit.drill.snapshot import ClusterSnapshot
 
+_log = logging.getLogger(__name__)
+
 _DEFAULT_PORTS = {"http": 80, "https": 443}
 
 
@@ -31,17 +41,9 @@ def trace_request_paths(api: KubeApi, snapshot: ClusterSnapshot, drill: Drill) -
         SourceFailed: the API is unreachable or refuses a list request.
     """
     snapshot = snapshot.read(api, [IngressView, ConfigMapView])
-    return {
-        probe.name: trace_request_path(snapshot, drill, probe, partial(_read_secret, api)) for probe in drill.probes
-    }
+    read_secret = partial(_read_secret, api)
 
-
-def _read_secret(api: KubeApi, ref: Ref) -> list[str]:
-    try:
-        secret = SecretView.read(api, ref)
-    except KubeRefused:
-        return []
-    return [secret.decode(key).decode(errors="replace") for key in secret.data] if secret else []
+    return {probe.name: trace_request_path(snapshot, drill, probe, read_secret) for probe in drill.probes}
 
 
 def trace_request_path(
@@ -50,52 +52,81 @@ def trace_request_path(
     """Return the path of one probe. ``read_secret`` returns the values of a Secret."""
     if probe.kind == KUBE_API:
         return _api_path(snapshot, probe)
+
     backend = find_backend(snapshot, probe.options["url"]) if probe.kind == HTTP else None
-    services = _database_services(snapshot, backend, read_secret) if backend else set()
-    resolves_names = bool(services) or probe.kind == DNS
-    if probe.service.name:
+    backend_databases = _database_services(snapshot, backend, read_secret) if backend else set()
+
+    services = set(backend_databases)
+    if probe.service.name:  # SQL and DNS probes connect to a Service themselves
         services.add(probe.service)
+
     poolers = [pooler for pooler in snapshot.poolers if pooler.ref in services]
     services.update(pooler.upstream_service for pooler in poolers)
+
     port = _balancer_port(snapshot, probe)
+    needs_ingress = bool(port)
+    needs_dns = probe.kind == DNS or bool(backend_databases) or bool(poolers)
     workloads = [
         workload
         for workload in snapshot.workloads
-        if workload is backend or (workload.is_ingress and port) or (workload.is_dns and (resolves_names or poolers))
+        if workload is backend or (needs_ingress and workload.is_ingress) or (needs_dns and workload.is_dns)
     ]
-    nodes = {workload.ref: snapshot.nodes_of(workload) for workload in workloads}
-    nodes |= {pooler.ref: snapshot.nodes_of(pooler) for pooler in poolers}
-    nodes |= _database_nodes(snapshot, services)
+
+    # An owner is whatever has pods on the path. Its list has one node for each of those pods.
+    nodes_by_owner = {workload.ref: snapshot.nodes_of(workload) for workload in workloads}
+    nodes_by_owner |= {pooler.ref: snapshot.nodes_of(pooler) for pooler in poolers}
+    nodes_by_owner |= _database_nodes(snapshot, services)
+    owners = sorted(nodes_by_owner)
+
     return RequestPath(
         ports=(str(port),) if port else (),
-        services=tuple(sorted({*services, *_services_of(snapshot, nodes)})),
-        workloads=tuple(sorted(nodes)),
-        lost=tuple(owner for owner in sorted(nodes) if _loses_all_pods(owner, nodes, drill)),
+        services=tuple(sorted({*services, *_services_of(snapshot, owners)})),
+        workloads=tuple(owners),
+        lost=tuple(_owners_that_lose_all_pods(nodes_by_owner, drill)),
         databases=tuple(database.ref for database in snapshot.postgres if database.service("rw") in services),
-        single=tuple(owner for owner in sorted(nodes) if len(nodes[owner]) == 1),
+        single=tuple(owner for owner in owners if len(nodes_by_owner[owner]) == 1),
         pooled=bool(poolers),
     )
 
 
+def find_backend(snapshot: ClusterView, url: str) -> WorkloadView | None:
+    """Return the workload to which an Ingress routes a URL, or None if no route matches.
+
+    Routes for the URL's host come before those without a host. Among them, the longest path wins.
+    """
+    parts = urlsplit(url)
+    path = parts.path or "/"
+    routes = [route for route in snapshot.routes() if path.startswith(route.path)]
+
+    for host in (parts.hostname, ""):
+        for route in routes:
+            if route.host == host:
+                return route.workload
+
+    return None
+
+
 def _api_path(snapshot: ClusterSnapshot, probe: Probe) -> RequestPath:
-    server = urlsplit(probe.options["server"])
-    is_direct = "via" in probe.options or any(server.hostname in node.ips for node in snapshot.nodes)
-    return RequestPath(ports=(str(server.port),) if server.port and not is_direct else (), services=(API_SERVICE,))
+    """Return the path of an API probe. An address that belongs to no node is taken for the load balancer's."""
+    url = urlsplit(probe.options["server"])
+    is_direct = "via" in probe.options or any(url.hostname in node.ips for node in snapshot.nodes)
+    if is_direct or not url.port:
+        return RequestPath(services=(API_SERVICE,))
+
+    return RequestPath(ports=(str(url.port),), services=(API_SERVICE,))
 
 
 def _balancer_port(snapshot: ClusterSnapshot, probe: Probe) -> int | None:
-    """Fall back to the scheme's port, because a load balancer may be published on another port than its own."""
+    """Return the load balancer's port at which a probe's requests arrive, or None if there is none."""
     if probe.kind not in {HTTP, TCP}:
         return None
+
     url = urlsplit(probe.options.get("url") or f"tcp://{probe.options['address']}")
-    return url.port if url.port in snapshot.balancer_ports else _DEFAULT_PORTS.get(url.scheme)
+    if url.port in snapshot.balancer_ports:
+        return url.port
 
-
-def find_backend(snapshot: ClusterView, url: str) -> WorkloadView | None:
-    """Return the workload to which an Ingress routes a URL."""
-    parts = urlsplit(url)
-    routes = [route for route in snapshot.routes() if (parts.path or "/").startswith(route.path)]
-    return next((route.workload for host in (parts.hostname, "") for route in routes if route.host == host), None)
+    # The URL has no port, or the load balancer is published on another port than its own.
+    return _DEFAULT_PORTS.get(url.scheme)
 
 
 def _database_services(
@@ -106,37 +137,75 @@ def _database_services(
     candidates += [database.service(role) for database in snapshot.postgres for role in ("rw", "ro", "r")]
     if not candidates:
         return set()
+
     texts = [value for secret in workload.secrets for value in read_secret(secret)]
     for container in workload.containers:
-        texts += [*container.command, *container.args, *(variable.value for variable in container.env)]
+        texts += [*container.command, *container.args]
+        texts += [variable.value for variable in container.env]
+
     for config_map in snapshot.config_maps:
         if config_map.ref in workload.config_maps:
             texts += config_map.data.values()
-    return {service for service in candidates if _names_service("\n".join(texts), workload.namespace, service)}
+
+    configuration = "\n".join(texts)
+    return {service for service in candidates if _names_service(configuration, workload.namespace, service)}
+
+
+def _read_secret(api: KubeApi, ref: Ref) -> list[str]:
+    try:
+        secret = SecretView.read(api, ref)
+    except KubeRefused:
+        _log.info("not searching Secret %s for the names of databases: the API refuses access", ref)
+        return []
+
+    if secret is None:
+        return []
+
+    return [secret.decode(key).decode(errors="replace") for key in secret.data]
 
 
 def _names_service(text: str, namespace: str, service: Ref) -> bool:
     """Return whether a text has a Service's host name: ``name.namespace``, or ``name`` within the same namespace."""
     host = service.name if service.namespace == namespace else f"{service.name}.{service.namespace}"
+
+    # The host db-r matches in "@db-r:5432" and "db-r.shop.svc", but not in "db-rw" or "old-db-r".
     return re.search(rf"(?<![\w.-]){re.escape(host)}(?![\w-])", text) is not None
 
 
-def _database_nodes(snapshot: ClusterSnapshot, services: set[Ref]) -> Iterator[tuple[Ref, list[str]]]:
+def _database_nodes(snapshot: ClusterSnapshot, services: set[Ref]) -> dict[Ref, list[str]]:
+    """Return the nodes of the instances that could answer on these Services, by PostgreSQL cluster."""
+    nodes: dict[Ref, list[str]] = {}
+
     for database in snapshot.postgres:
-        if {database.service("rw"), database.service("r")} & services:
-            yield database.ref, snapshot.nodes_of(database)
+        # Any instance can become the primary behind -rw, and -r leads to all of them. -ro leads only to replicas.
+        if database.service("rw") in services or database.service("r") in services:
+            nodes[database.ref] = snapshot.nodes_of(database)
         elif database.service("ro") in services:
-            yield database.ref, [pod.node for pod in snapshot.pods_of(database) if pod.name != database.current_primary]
+            replicas = [pod for pod in snapshot.pods_of(database) if pod.name != database.current_primary]
+            nodes[database.ref] = [pod.node for pod in replicas]
+
+    return nodes
 
 
 def _services_of(snapshot: ClusterSnapshot, owners: Collection[Ref]) -> Iterator[Ref]:
     for service in snapshot.services:
-        if (workload := snapshot.workload_behind(service)) and workload.ref in owners:
+        workload = snapshot.workload_behind(service)
+        if workload and workload.ref in owners:
             yield service.ref
 
 
-def _loses_all_pods(owner: Ref, nodes: Mapping[Ref, Sequence[str]], drill: Drill) -> bool:
+def _owners_that_lose_all_pods(nodes_by_owner: Mapping[Ref, Sequence[str]], drill: Drill) -> Iterator[Ref]:
+    """Yield, in sorted order, the owners whose pods are all deleted by the drill or run on its targets."""
     targets = {injection.target for injection in drill.injections}
-    # The longest name decides: main-db-pooler-x is not a pod of main-db.
-    deleted_from = [max((ref for ref in nodes if pod.startswith(f"{ref}-")), default=None) for pod in targets]
-    return deleted_from.count(owner) >= sum(node not in targets for node in nodes[owner])
+
+    # A pod's name starts with its owner's. The longest match decides: main-db-pooler-x is not a pod of main-db.
+    deleted_pods: Counter[Ref] = Counter()
+    for target in targets:
+        matches = [owner for owner in nodes_by_owner if target.startswith(f"{owner}-")]
+        if matches:
+            deleted_pods[max(matches)] += 1
+
+    for owner in sorted(nodes_by_owner):
+        pods_on_other_nodes = sum(node not in targets for node in nodes_by_owner[owner])
+        if deleted_pods[owner] >= pods_on_other_nodes:
+            yield owner

@@ -1,4 +1,9 @@
-"""Sampling of what PostgreSQL sessions wait for during a drill."""
+"""Sampling of what PostgreSQL sessions wait for during a drill.
+
+A probe that times out cannot tell a dead PostgreSQL server from one whose commits wait for a standby.
+``pg_stat_activity`` can, so it is queried on every instance once a second. A wait is recorded, with its duration, when
+it no longer appears there.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +14,7 @@ import threading
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from typing import Final
+from typing import Final, NamedTuple
 
 from drkit.cluster.kube import fields
 from drkit.cluster.sql.pod_client import PodClient
@@ -20,10 +25,12 @@ from drkit.drill.object_changes import ChangeWriter, ClusterChange
 from drkit.drill.probes.database import DATABASE
 
 _SILENCE_SECONDS: Final = 10.0
-"""A node that loses its power closes no connection."""
+"""Reconnect after this long without output, because a node that loses its power closes no connection."""
 _RETRY_SECONDS: Final = 3.0
-_POLL_SECONDS: Final = 0.2
+_POLL_MILLISECONDS: Final = 200
 _MAX_SAMPLE_BYTES: Final = 64 * 1024
+
+# A sample is one line of JSON, such as [{"clients": "probes", "event": "IPC:SyncRep", "seconds": 2.4}].
 # Applications may run long queries at any time, so only their waits for a standby count.
 _WAIT_EVENTS_QUERY: Final = f"""select coalesce(jsonb_agg(waits), '[]') from (
  select case when datname = '{DATABASE}' then '{record.PROBES}' else '{record.APPLICATIONS}' end as clients,
@@ -36,20 +43,22 @@ _WAIT_EVENTS_QUERY: Final = f"""select coalesce(jsonb_agg(waits), '[]') from (
 
 @contextmanager
 def sample_wait_events(recorder: record.Recorder, instances: Iterable[tuple[Ref, PodClient]]) -> Iterator[None]:
-    """Record what sessions wait for on these PostgreSQL instances, each given with its cluster's name.
+    """Record what sessions wait for while the block runs.
 
-    A probe that times out cannot tell a dead server from one whose commits wait for a standby; ``pg_stat_activity``
-    can. The sampler connects as superuser, so it gets a reserved slot when clients have used up the others.
+    The sampler connects as superuser, so it gets a reserved slot when clients have used up the others.
+
+    Args:
+        instances: for each PostgreSQL instance, the name of its cluster and a client for its pod.
     """
     stop = threading.Event()
-    threads = [
-        threading.Thread(
-            target=_WaitEventSampler(recorder, cluster, server, stop).run, name=f"waits {server.pod}", daemon=True
-        )
-        for cluster, server in instances
-    ]
+    threads: list[threading.Thread] = []
+    for cluster, instance in instances:
+        sampler = _WaitEventSampler(recorder, cluster, instance, stop)
+        threads.append(threading.Thread(target=sampler.run, name=f"waits {instance.pod}", daemon=True))
+
     for thread in threads:
         thread.start()
+
     try:
         yield
     finally:
@@ -58,59 +67,87 @@ def sample_wait_events(recorder: record.Recorder, instances: Iterable[tuple[Ref,
             thread.join(_RETRY_SECONDS)
 
 
+class _Wait(NamedTuple):
+    """Which sessions wait (``probes`` or ``applications``), and for what (such as ``IPC:SyncRep``)."""
+
+    clients: str
+    event: str
+
+
 class _WaitEventSampler:
-    def __init__(self, recorder: record.Recorder, cluster: Ref, server: PodClient, stop: threading.Event) -> None:
+    """Follows the waits on one PostgreSQL instance."""
+
+    def __init__(self, recorder: record.Recorder, cluster: Ref, instance: PodClient, stop: threading.Event) -> None:
         self._writer = ChangeWriter(recorder)
         self._cluster = cluster
-        self._server = server
+        self._instance = instance
         self._stop = stop
-        self._started: dict[tuple[str, str], float] = {}
-        self._sampled = False
+
+        self._has_sampled = False
+        self._waiting_since: dict[_Wait, float] = {}
+        """The monotonic start time of each wait in the last sample."""
 
     def run(self) -> None:
+        """Sample until stopped, and reconnect after each failure."""
         while not self._stop.is_set():
             try:
-                with self._server.poll(_WAIT_EVENTS_QUERY) as running:
-                    try:
-                        for line in self._lines(running.fileno()):
-                            self._sampled = True
-                            self._update(json.loads(line or b"[]"))
-                    finally:
-                        self._update([])
+                self._sample_until_disconnected()
             except (DrkitError, OSError, ValueError) as error:
                 # Failures after the first sample are caused by the fault.
-                if not self._sampled and not self._stop.is_set():
-                    self._writer.report_error(f"the wait events of {self._server.address}", str(error))
+                if not self._has_sampled and not self._stop.is_set():
+                    self._writer.report_error(f"the wait events of {self._instance.address}", str(error))
+
             self._stop.wait(_RETRY_SECONDS)
 
-    def _lines(self, fd: int) -> Iterator[bytes]:
-        poller = select.poll()
-        rest = b""
-        last_data = time.monotonic()
-        poller.register(fd, select.POLLIN)
-        while not self._stop.is_set() and time.monotonic() - last_data < _SILENCE_SECONDS:
-            if poller.poll(_POLL_SECONDS * 1000):
-                block = os.read(fd, _MAX_SAMPLE_BYTES)
-                last_data = time.monotonic()
-                if not block or len(rest) > _MAX_SAMPLE_BYTES:
-                    return
-                *lines, rest = (rest + block).split(b"\n")
-                yield from lines
+    def _sample_until_disconnected(self) -> None:
+        with self._instance.poll(_WAIT_EVENTS_QUERY) as running:
+            try:
+                for line in self._read_lines(running.fileno()):
+                    self._has_sampled = True
+                    sample = json.loads(line) if line else []  # an empty line means that the query failed
+                    self._apply_sample(sample)
+            finally:
+                self._apply_sample([])  # waits that can no longer be observed end here
 
-    def _update(self, sample: object) -> None:
+    def _read_lines(self, fd: int) -> Iterator[bytes]:
+        """Yield lines until the sampler is stopped, or the output ends, falls silent or has an oversized line."""
+        poller = select.poll()
+        poller.register(fd, select.POLLIN)
+
+        partial_line = b""
+        last_read = time.monotonic()
+        while not self._stop.is_set() and time.monotonic() - last_read < _SILENCE_SECONDS:
+            if not poller.poll(_POLL_MILLISECONDS):
+                continue
+
+            block = os.read(fd, _MAX_SAMPLE_BYTES)
+            last_read = time.monotonic()
+            if not block or len(partial_line) > _MAX_SAMPLE_BYTES:
+                return
+
+            *lines, partial_line = (partial_line + block).split(b"\n")
+            yield from lines
+
+    def _apply_sample(self, sample: object) -> None:
         now = time.monotonic()
-        current = {}
+
+        waiting_since: dict[_Wait, float] = {}
         for row in fields.items(sample):
-            key = fields.text(row, "clients"), fields.text(row, "event")
-            current[key] = self._started.get(key, now - (fields.number(row, "seconds") or 0))
-        for (clients, event), started in self._started.items():
-            if (clients, event) not in current:
-                details = {"instance": self._server.pod, "clients": clients, "event": event}
-                self._writer.write(
-                    [
-                        ClusterChange(
-                            record.WAIT_ENDED, str(self._cluster), {**details, "seconds": f"{now - started:.3f}"}
-                        )
-                    ]
-                )
-        self._started = current
+            wait = _Wait(clients=fields.text(row, "clients"), event=fields.text(row, "event"))
+            query_started = now - (fields.number(row, "seconds") or 0)
+            waiting_since[wait] = self._waiting_since.get(wait, query_started)
+
+        for wait, started in self._waiting_since.items():
+            if wait not in waiting_since:
+                self._record_end(wait, seconds=now - started)
+
+        self._waiting_since = waiting_since
+
+    def _record_end(self, wait: _Wait, seconds: float) -> None:
+        details = {
+            "instance": self._instance.pod,
+            "clients": wait.clients,
+            "event": wait.event,
+            "seconds": f"{seconds:.3f}",
+        }
+        self._writer.write([ClusterChange(record.WAIT_ENDED, str(self._cluster), details)])
