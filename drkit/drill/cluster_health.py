@@ -24,47 +24,53 @@ from drkit.common.text_format import join_truncated
 from drkit.common.waiting import poll
 from drkit.config.patch_section import ChartPatch, ObjectPatch
 from drkit.drill.record import PatchSurvival, Recorder
-from drkit.providers import base as provider
-from drkit.providers.base import TargetHealth
+from drkit.providers.base import HEALTHY, TargetHealth
 
 HEALTH_VIEWS = (NodeView, *WORKLOAD_VIEWS, PostgresView, PodView)
+"""The kinds of objects that ``find_problems`` looks at."""
+
 _SUBJECT_LABELS = {"Node": "node", "Pod": "pod", "Cluster": "PostgreSQL cluster"}
 _DELETION_SLACK = timedelta(seconds=15)
 """Allows for clock skew and cleanup time before a terminating pod counts as stuck."""
 _OBSERVE_SECONDS: Final = 20.0
 """Long enough for k3s to reapply its manifests, which it checks every 15 s (pkg/deploy/controller.go)."""
-_MAX_LISTED: Final = 3
+_MAX_LISTED_FIELDS: Final = 3
 
 
 def find_problems(
     cluster: ClusterView, now: datetime, *, targets: Iterable[TargetHealth] = (), expected: ClusterView | None = None
 ) -> tuple[Finding, ...]:
-    """Return the cluster's health problems, sorted.
+    """Return at most one health problem for each object, sorted by subject.
 
     Args:
+        cluster: a view with the kinds in ``HEALTH_VIEWS``. Kinds that were not read are not checked.
         targets: the load balancer's health checks.
         expected: an earlier view. Objects missing since then are problems too, except for pods.
     """
+    # A healthy object has an empty state, which distinguishes it from a missing one below.
     states = {health_subject(node): _node_problem(node) for node in cluster.nodes}
     states |= {health_subject(workload): _workload_problem(workload) for workload in cluster.workloads}
     states |= {health_subject(database): _postgres_problem(database) for database in cluster.postgres}
     states |= {health_subject(pod): _pod_problem(pod, now) for pod in cluster.pods}
+
     for health in targets:
-        if health.status != provider.HEALTHY:
+        if health.status != HEALTHY:
             states[f"the load balancer's target {health.target}:{health.port}"] = f"is {health.status}"
+
     if expected is not None:
         for view in (*expected.nodes, *expected.workloads, *expected.postgres):
             states.setdefault(health_subject(view), "no longer exists")
+
     return tuple(health_problem(subject, state) for subject, state in sorted(states.items()) if state)
 
 
 def health_problem(subject: str, state: str) -> Finding:
-    """Return a finding such as ``Deployment shop/web`` ``has 1 of 2 pods ready``."""
+    """Return the finding that a subject, such as ``node w1``, has a state, such as ``is not ready``."""
     return Finding(subject=subject, message=f"{subject} {state}")
 
 
 def health_subject(view: ObjectView) -> str:
-    """Return the name by which health problems refer to an object."""
+    """Return the name by which health problems refer to an object, such as ``node w1`` or ``Deployment shop/web``."""
     kind = view.resource.kind
     return f"{_SUBJECT_LABELS.get(kind, kind)} {view.ref}"
 
@@ -80,14 +86,24 @@ def _node_problem(node: NodeView) -> str:
         return "is not ready"
     if node.cordoned:
         return "is cordoned"
-    return "" if node.is_etcd_voter else "is not a voting member of etcd"
+    if not node.is_etcd_voter:
+        return "is not a voting member of etcd"
+
+    return ""
 
 
 def _pod_problem(pod: PodView, now: datetime) -> str:
-    deadline = pod.deletion_deadline
-    if not pod.terminating or (deadline and now - deadline <= _DELETION_SLACK):
+    """Describe a pod that is stuck in termination. Readiness is checked on the pod's owner."""
+    if not pod.terminating:
         return ""
-    return f"should have terminated at {format_timestamp(deadline) if deadline else 'an unknown time'}"
+
+    deadline = pod.deletion_deadline
+    if deadline is None:
+        return "should have terminated at an unknown time"
+    if now - deadline > _DELETION_SLACK:
+        return f"should have terminated at {format_timestamp(deadline)}"
+
+    return ""
 
 
 def _postgres_problem(cluster: PostgresView) -> str:
@@ -95,6 +111,7 @@ def _postgres_problem(cluster: PostgresView) -> str:
         return f"is not healthy: {cluster.phase or 'unknown'}, {cluster.readiness} ready"
     if cluster.current_primary != cluster.target_primary:
         return f"is switching its primary from {cluster.current_primary} to {cluster.target_primary}"
+
     return ""
 
 
@@ -105,22 +122,24 @@ def _workload_problem(workload: WorkloadView) -> str:
         return "has a change that its controller has not observed yet"
     if isinstance(workload, DeploymentView) and not workload.paused and workload.updated_replicas < workload.replicas:
         return f"is being rolled out: {workload.updated_replicas} of {workload.replicas} pods are new"
+
     return ""
 
 
 class HealthBaseline:
-    """Compares the cluster's health with its state before the drill.
+    """Compares the cluster's health with its state before the drill, which ``capture`` sets.
 
     Args:
-        targets: returns the load balancer's health checks, if available.
+        targets: returns the load balancer's health checks; None if they are not available.
     """
 
     def __init__(self, api: KubeApi, clock: Clock, targets: Callable[[], Iterable[TargetHealth]] | None = None) -> None:
         self._api = api
         self._clock = clock
         self._targets = targets
-        self._expected = ClusterView()
-        self._before: tuple[Finding, ...] = ()
+
+        self._objects_before = ClusterView()
+        self._problems_before: tuple[Finding, ...] = ()
 
     def capture(self, cluster: ClusterView) -> tuple[Finding, ...]:
         """Use these objects as the baseline and return the problems that already exist.
@@ -128,43 +147,60 @@ class HealthBaseline:
         Raises:
             DrkitError: the load balancer could not be queried.
         """
-        self._expected = cluster
-        self._before = find_problems(cluster, self._clock.now(), targets=self._targets() if self._targets else ())
-        return self._before
+        self._objects_before = cluster
+        self._problems_before = find_problems(cluster, self._clock.now(), targets=self._read_targets())
+        return self._problems_before
 
     def problems(self) -> list[str]:
-        """Describe the new problems. An unreachable API is returned as a problem, not raised."""
-        return self._problems(HEALTH_VIEWS, self._expected, self._targets or tuple)
-
-    def node_problems(self) -> list[str]:
-        """Describe the new problems of nodes only."""
-        return self._problems([NodeView], ClusterView(nodes=self._expected.nodes), tuple)
-
-    def _problems(
-        self, kinds: Iterable[type[ObjectView]], expected: ClusterView, targets: Callable[[], Iterable[TargetHealth]]
-    ) -> list[str]:
+        """Read the cluster again, and describe the new problems. A failure to read it is returned as a problem."""
         try:
-            cluster = ClusterView().read(self._api, kinds)
-            current = find_problems(cluster, self._clock.now(), targets=targets(), expected=expected)
+            cluster = ClusterView().read(self._api, HEALTH_VIEWS)
+            now = self._clock.now()
+            current = find_problems(cluster, now, targets=self._read_targets(), expected=self._objects_before)
         except DrkitError as error:
             return [error.message]
-        return [problem.message for problem in new_problems(current, self._before)]
+
+        return [problem.message for problem in new_problems(current, self._problems_before)]
+
+    def node_problems(self) -> tuple[Finding, ...]:
+        """Read only the nodes, and return their new problems. A failure to read them is a problem without a subject."""
+        nodes_before = ClusterView(nodes=self._objects_before.nodes)
+        try:
+            cluster = ClusterView().read(self._api, [NodeView])
+            current = find_problems(cluster, self._clock.now(), expected=nodes_before)
+        except DrkitError as error:
+            return (Finding(message=error.message),)
+
+        return new_problems(current, self._problems_before)
+
+    def _read_targets(self) -> Iterable[TargetHealth]:
+        return self._targets() if self._targets else ()
 
 
 def check_patch_survival(
     api: KubeApi, patches: Sequence[ObjectPatch | ChartPatch], before: Collection[int], recorder: Recorder
 ) -> PatchSurvival:
-    """Return which of the patches with the numbers ``before`` are lost now, or within ``_OBSERVE_SECONDS``."""
+    """Return a record entry with the patches that are lost now, or within ``_OBSERVE_SECONDS``.
+
+    Args:
+        before: the numbers of the patches that were in effect before the drill. Only these can be lost.
+    """
 
     def find_lost() -> list[PatchResult]:
         return [result for result in check_patches(api, patches) if result.number in before and not result.in_effect]
 
+    if not before:
+        return PatchSurvival(recorder.at(), declared=len(patches), before=0)
+
     try:
-        lost = poll(find_lost, seconds=_OBSERVE_SECONDS) if before else []
+        lost = poll(find_lost, seconds=_OBSERVE_SECONDS)
     except DrkitError as error:
-        return PatchSurvival(recorder.at(), len(patches), len(before), error=error.message)
-    return PatchSurvival(recorder.at(), len(patches), len(before), lost="; ".join(map(_describe_loss, lost)))
+        return PatchSurvival(recorder.at(), declared=len(patches), before=len(before), error=error.message)
+
+    description = "; ".join(map(_describe_loss, lost))
+    return PatchSurvival(recorder.at(), declared=len(patches), before=len(before), lost=description)
 
 
-def _describe_loss(status: PatchResult) -> str:
-    return f"{status.subject} ({join_truncated(status.fields, _MAX_LISTED) or status.reason or status.state})"
+def _describe_loss(patch: PatchResult) -> str:
+    details = join_truncated(patch.fields, _MAX_LISTED_FIELDS) or patch.reason or patch.state
+    return f"{patch.subject} ({details})"

@@ -1,7 +1,19 @@
-"""The fault phase of a drill: create, arm, inject, confirm and revert each fault, recording every step."""
+"""The fault phase of a drill: create, arm, inject, confirm and revert each fault, recording every step.
+
+Three rules protect the cluster:
+
+- No fault is injected until all are *armed*: each has a timer that reverts it even if drkit dies.
+- Every fault is reverted, whether or not its injection seemed to work, and even if the record cannot be written.
+- A fault does not start while a node still suffers from one that is *expired*, which means that its duration is over.
+  The safety checks in ``drkit.drill.refusals`` assumed that these two do not overlap.
+
+A fault's ``number`` is the index of its injection in the drill.
+"""
 
 from __future__ import annotations
 
+import logging
+import math
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -10,10 +22,8 @@ from contextlib import suppress
 from drkit.cluster.views.nodes import NodeView
 from drkit.common import process, shutdown
 from drkit.common.errors import DrkitError, FaultFailed, ProberFailed, UsageError
-from drkit.common.retries import (
-    Backoff,
-    retry,
-)
+from drkit.common.findings import Finding
+from drkit.common.retries import Backoff, retry
 from drkit.common.waiting import poll
 from drkit.drill.cluster_health import health_subject
 from drkit.drill.faults.base import Fault, FaultContext
@@ -37,17 +47,19 @@ from drkit.drill.record import (
 )
 from drkit.drill.resolved_scenario import Injection
 
+_log = logging.getLogger(__name__)
+
 CONFIRM_SECONDS = 30.0
-"""How long to wait for a fault's effect. Powering off a cloud server takes several seconds."""
-_POLL_SECONDS = 0.2
-_REVERT_ATTEMPTS = 3
-_RETRY_SECONDS = 3.0
-_REVERTED_EARLIER = "reverted by an earlier attempt whose response was lost"
+"""How long to wait for a fault's effect. A provider takes several seconds to power a machine off."""
 _RECOVERY_SECONDS = 60.0
 """How long a fault waits for recovery from earlier faults. Its timer allows this much for each of them."""
 TIMER_MARGIN_SECONDS = 30.0
 """The delay between drkit's own revert and the timer, which is only a fallback."""
+_POLL_SECONDS = 0.2
 
+_REVERT_ATTEMPTS = 3
+_RETRY_SECONDS = 3.0
+_REVERTED_EARLIER = "reverted by an earlier attempt whose response was lost"
 
 FACTORIES: Mapping[str, Callable[[Injection, FaultContext, int], Fault]] = {
     "power-off": PowerOff,
@@ -66,8 +78,27 @@ FACTORIES: Mapping[str, Callable[[Injection, FaultContext, int], Fault]] = {
 }
 
 
+def create_fault(injection: Injection, context: FaultContext, number: int = 0) -> Fault:
+    """Return the fault for an injection, without injecting it.
+
+    Args:
+        number: the index of the injection within its drill.
+
+    Raises:
+        UsageError: the fault kind is unknown.
+        PreflightFailed: the context is missing something that the fault needs.
+    """
+    factory = FACTORIES.get(injection.fault)
+    if factory is None:
+        raise UsageError(f"there is no fault {injection.fault!r}", f"there are: {', '.join(sorted(FACTORIES))}")
+
+    return factory(injection, context, number)
+
+
 class FaultInjector:
     """Runs each fault of a drill in its own thread, since faults may overlap.
+
+    Call ``start``, wait until ``done``, and always call ``stop``, even if ``start`` has failed.
 
     Args:
         faults: in the order of ``injections``.
@@ -79,19 +110,23 @@ class FaultInjector:
         faults: Sequence[Fault],
         injections: Sequence[Injection],
         recorder: Recorder,
-        node_problems: Callable[[], Sequence[str]],
+        node_problems: Callable[[], Sequence[Finding]],
     ) -> None:
         self._injections = tuple(injections)
         self._faults = tuple(faults)
         self._recorder = recorder
         self._node_problems = node_problems
+
         self._sent = [threading.Event() for _ in injections]
         self._reverted = [threading.Event() for _ in injections]
-        self._end_times = [float("inf")] * len(self._injections)
-        """When each fault is due to end, on the monotonic clock."""
+        self._end_times = [math.inf for _ in injections]
+        """When each fault expires, on the monotonic clock; infinite until it is sent."""
+
         self._stopping = threading.Event()
+        """Once this is set, no further fault starts, and the active ones are reverted."""
         self._errors: list[DrkitError] = []
         self._revert_errors: list[DrkitError] = []
+
         self._threads = [
             threading.Thread(target=self._run_fault, args=(number,), name=f"fault {number}", daemon=True)
             for number in range(len(self._injections))
@@ -119,11 +154,9 @@ class FaultInjector:
             DrkitError: a revert could not be armed. Nothing was injected.
         """
         for number, fault in enumerate(self._faults):
-            seconds = (
-                sum(injection.after for injection in self._injections[: number + 1]) + self._injections[number].duration
-            )
-            location = fault.arm(seconds + number * _RECOVERY_SECONDS + CONFIRM_SECONDS + TIMER_MARGIN_SECONDS)
+            location = fault.arm(self._timer_seconds(number))
             self._record_phase(number, ARMED, location)
+
         for thread in self._threads:
             thread.start()
 
@@ -131,25 +164,41 @@ class FaultInjector:
     def stop(self) -> None:
         """Stop injecting and wait until all faults are reverted, even if interrupted."""
         self._stopping.set()
+
         try:
             self._wait_for_reverts()
-        except KeyboardInterrupt:  # raised only once
+        except KeyboardInterrupt:
+            # drkit ignores further signals, so the second wait is not interrupted.
             self._wait_for_reverts()
             raise
 
+    def _timer_seconds(self, number: int) -> float:
+        """Return in how many seconds a fault's timer fires. That is after drkit itself should have reverted it."""
+        planned_start = sum(injection.after for injection in self._injections[: number + 1])
+        planned_end = planned_start + self._injections[number].duration
+        latest_end = planned_end + number * _RECOVERY_SECONDS + CONFIRM_SECONDS
+        return latest_end + TIMER_MARGIN_SECONDS
+
     def _wait_for_reverts(self) -> None:
+        # A thread that was started has an ident, and reverts its own fault.
         for thread in self._threads:
             if thread.ident is not None:
                 thread.join()
+
+        # The other faults may be armed already. Reverting them cancels their timers.
         for number, (thread, fault) in enumerate(zip(self._threads, self._faults, strict=True)):
-            if thread.ident is None:  # armed but never started
+            if thread.ident is None:
                 self._revert(number, fault)
 
     def _run_fault(self, number: int) -> None:
         injection = self._injections[number]
         fault = self._faults[number]
+
         try:
-            self._inject(number, injection, fault)
+            if self._wait_until_due(number) and self._wait_for_recovery(number):
+                self._inject_and_hold(number, injection, fault)
+            else:
+                _log.info("not injecting %s: the drill is stopping", self._describe(number))
         except DrkitError as error:
             self._errors.append(error)
             # Later faults are timed from this one, so they cannot run.
@@ -157,30 +206,22 @@ class FaultInjector:
         except KeyboardInterrupt:  # also raised in worker threads when drkit shuts down
             self._stopping.set()
         finally:
-            self._sent[number].set()
+            self._sent[number].set()  # the next fault's thread may still be waiting for this
             self._revert(number, fault)
 
-    def _inject(self, number: int, injection: Injection, fault: Fault) -> None:
-        while number and not self._sent[number - 1].wait(_POLL_SECONDS):
-            if self._stopping.is_set():
-                return
-        if self._stopping.wait(injection.after) or not self._wait_for_recovery(number):
-            return
-        self._record_phase(number, SENT)
-        sent = time.monotonic()
-        self._end_times[number] = sent + injection.duration
-        self._sent[number].set()
-        self._record_phase(number, ACKNOWLEDGED, fault.inject())
-        if self._confirm(number, fault):
-            self._stopping.wait(max(0.0, sent + injection.duration - time.monotonic()))
-        else:
-            # The run is already invalid, so skip the remaining faults.
-            self._stopping.set()
+    def _wait_until_due(self, number: int) -> bool:
+        """Wait until the previous fault is sent, and then for this one's delay. Return False if the drill stops."""
+        if number > 0:
+            previous_sent = self._sent[number - 1]
+            while not previous_sent.wait(_POLL_SECONDS):
+                if self._stopping.is_set():
+                    return False
+
+        is_stopping = self._stopping.wait(self._injections[number].after)
+        return not is_stopping
 
     def _wait_for_recovery(self, number: int) -> bool:
         """Wait for recovery from expired faults, and return False if the drill stops first.
-
-        The safety checks assumed that these faults do not overlap with this one.
 
         Raises:
             FaultFailed: the cluster did not recover in time.
@@ -191,58 +232,81 @@ class FaultInjector:
             seconds=_RECOVERY_SECONDS,
             interval=_POLL_SECONDS,
         )
+
         if self._stopping.is_set():
             return False
         if pending:
-            injection = self._injections[number]
             raise FaultFailed(
-                f"{injection.fault} of {injection.target} was not injected: {pending}",
+                f"{self._describe(number)} was not injected: {pending}",
                 "the cluster needs more time to recover from the previous fault",
             )
+
         return True
 
     def _pending_recovery(self, number: int) -> str:
-        """Describe expired faults that are not reverted, or nodes that have not recovered.
-
-        While another fault is still active, only the targets of expired faults must have recovered.
-        """
+        """Describe expired faults that are not reverted, or nodes that have not recovered; empty if there are none."""
         now = time.monotonic()
-        expired = [index for index in range(number) if self._end_times[index] <= now]
-        for index in expired:
-            if not self._reverted[index].is_set():
-                return f"{self._injections[index].fault} of {self._injections[index].target} is not reverted yet"
+        expired = [earlier for earlier in range(number) if self._end_times[earlier] <= now]
+        active = [earlier for earlier in range(number) if earlier not in expired]
         if not expired:
             return ""
+
+        for earlier in expired:
+            if not self._reverted[earlier].is_set():
+                return f"{self._describe(earlier)} is not reverted yet"
+
         problems = self._node_problems()
-        if len(expired) < number:
-            active = {self._injections[index].target for index in range(number) if index not in expired}
-            recovering = {self._injections[index].target for index in expired} - active
-            subjects = tuple(f"{health_subject(NodeView(name=node))} " for node in recovering)
-            problems = [problem for problem in problems if problem.startswith(subjects)]
-        return "; ".join(problems)
+        if active:
+            # An active fault causes problems of its own, so only the targets of expired faults must have recovered.
+            expired_targets = {self._injections[earlier].target for earlier in expired}
+            active_targets = {self._injections[earlier].target for earlier in active}
+            subjects = {health_subject(NodeView(name=node)) for node in expired_targets - active_targets}
+            problems = [problem for problem in problems if problem.subject in subjects]
+
+        return "; ".join(problem.message for problem in problems)
+
+    def _inject_and_hold(self, number: int, injection: Injection, fault: Fault) -> None:
+        """Inject a fault, and return when it is time to revert it."""
+        self._record_phase(number, SENT)
+        self._end_times[number] = time.monotonic() + injection.duration
+        self._sent[number].set()
+
+        description = fault.inject()
+        self._record_phase(number, ACKNOWLEDGED, description)
+
+        if self._confirm(number, fault):
+            remaining_seconds = max(0.0, self._end_times[number] - time.monotonic())
+            self._stopping.wait(remaining_seconds)
+        else:
+            # The run is already invalid, so the remaining faults would prove nothing.
+            self._stopping.set()
 
     def _confirm(self, number: int, fault: Fault) -> bool:
-        """Poll for the effect. The timeout starts after the injection, which is slow for a drain."""
+        """Return whether the fault's effect appears in time. The injection does not count, since a drain is slow."""
         started = time.monotonic()
-        reason = ""
+        error_suffix = ""
 
         def observe() -> str:
-            nonlocal reason
+            nonlocal error_suffix
             try:
                 return fault.confirm()
             except DrkitError as error:  # the target may be briefly unreachable
-                reason = f": {error.message}"
+                error_suffix = f": {error.message}"
                 return ""
 
         effect = poll(
-            observe, until=lambda seen: seen or self._stopping.is_set(), seconds=CONFIRM_SECONDS, interval=_POLL_SECONDS
+            observe,
+            until=lambda seen: seen or self._stopping.is_set(),
+            seconds=CONFIRM_SECONDS,
+            interval=_POLL_SECONDS,
         )
         if effect:
             self._record_phase(number, CONFIRMED, effect)
-        else:
-            waited = time.monotonic() - started
-            self._record_phase(number, UNCONFIRMED, f"its effect was not seen within {waited:.0f} s{reason}")
-        return bool(effect)
+            return True
+
+        waited = time.monotonic() - started
+        self._record_phase(number, UNCONFIRMED, f"its effect was not seen within {waited:.0f} s{error_suffix}")
+        return False
 
     def _revert(self, number: int, fault: Fault) -> None:
         """Revert unconditionally, since a fault can take effect without being acknowledged."""
@@ -259,6 +323,8 @@ class FaultInjector:
             return
 
         self._reverted[number].set()
+
+        # The judge would take NOTHING_TO_REVERT to mean that the fault ended before its time.
         if failures and message == NOTHING_TO_REVERT:
             message = _REVERTED_EARLIER
         with suppress(ProberFailed):
@@ -270,18 +336,6 @@ class FaultInjector:
         except OSError as error:
             raise ProberFailed(f"the drill's record cannot be written: {error.strerror}") from error
 
-
-def create_fault(injection: Injection, context: FaultContext, number: int = 0) -> Fault:
-    """Return the fault for an injection, without injecting it.
-
-    Args:
-        number: the index of the injection within its drill.
-
-    Raises:
-        UsageError: the fault kind is unknown.
-        PreflightFailed: the context is missing something that the fault needs.
-    """
-    factory = FACTORIES.get(injection.fault)
-    if factory is None:
-        raise UsageError(f"there is no fault {injection.fault!r}", f"there are: {', '.join(sorted(FACTORIES))}")
-    return factory(injection, context, number)
+    def _describe(self, number: int) -> str:
+        injection = self._injections[number]
+        return f"{injection.fault} of {injection.target}"

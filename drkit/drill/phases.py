@@ -1,11 +1,14 @@
 """The phases of one drill: steady state, faults, recovery and the final data check.
 
-Every observation goes into the record. The phases follow that record to learn whether the probes succeed.
+Every observation goes into the record. The prober is another process, so the phases read that record as it grows to
+learn whether the probes succeed. They track each *series* of requests: a probe has one over new connections, and may
+have a second over a long-lived session.
 """
 
 from __future__ import annotations
 
 import json
+import logging
 import os
 import subprocess
 import time
@@ -17,6 +20,7 @@ from typing import Protocol
 
 from drkit.common import process
 from drkit.common.errors import DrkitError, Interrupted
+from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
 from drkit.common.waiting import poll
 from drkit.drill.faults.base import Fault
@@ -45,17 +49,21 @@ from drkit.drill.record import (
 )
 from drkit.drill.resolved_scenario import Drill, series_name
 
+_log = logging.getLogger(__name__)
+
 _POLL_SECONDS = 0.25
+_BACKUP_TIMEOUT_SECONDS = 900.0
+
+# Reaching the steady state may take several times its length, because first connections are slow.
 _STEADY_TIMEOUT_FACTOR = 3
-"""Reaching the steady state may take several times its length, because first connections are slow."""
 _STEADY_EXTRA_SECONDS = 20.0
-_STALE_REQUESTS = 3
+
+# A series is stale if it has had no result for the slowest probe's timeout, plus this many intervals and seconds.
+_STALE_INTERVALS = 3
 _STALE_SECONDS = 1.0
 
 SeriesKey = tuple[str, bool]
 """A probe's name, and whether the series uses its long-lived session."""
-
-_BACKUP_TIMEOUT = 900.0
 
 
 class MeasurementGuard(Protocol):
@@ -73,16 +81,17 @@ class DrillComponents:
     Attributes:
         faults: in the order of the drill's injections.
         measurement: runs the probes and watchers for the duration of its context.
-        problems: returns the cluster's current health problems.
-        final_entries: returns the rows on every instance and other final observations.
+        problems: describes the health problems that are new since the drill was planned.
+        node_problems: returns those of the nodes only.
+        final_entries: returns the rows on every PostgreSQL instance, and other final observations.
         concurrent_job: runs a job, such as a backup, during the fault phase.
-        upgrade: takes the place of the faults on a copy of the cluster, and is not reverted.
+        upgrade: takes the place of the faults on a rehearsal cluster, and is not reverted.
     """
 
     faults: Sequence[Fault]
     measurement: Callable[[Recorder], AbstractContextManager[MeasurementGuard]]
     problems: Callable[[], Sequence[str]]
-    node_problems: Callable[[], Sequence[str]]
+    node_problems: Callable[[], Sequence[Finding]]
     final_entries: Callable[[Recorder], Iterable[RecordEntry]]
     concurrent_job: Callable[[Recorder], AbstractContextManager[None]]
     upgrade: Callable[[], None] | None = None
@@ -99,17 +108,18 @@ def run_phases(path: Path, begin: BeginEntry, components: DrillComponents, repor
     """
     recorder = Recorder(path, time.monotonic())
     recorder.write(begin, durably=True)
+
     runner = _PhaseRunner(recorder, begin.drill, components, reporter)
     try:
         runner.execute()
     except KeyboardInterrupt:
         recorder.write(EndEntry(recorder.at(), INTERRUPTED), durably=True)
-        raise Interrupted(
-            f"interrupted; {runner.revert_failures or 'the faults are reverted'} (record: {path})"
-        ) from None
+        state_of_faults = runner.revert_failures or "the faults are reverted"
+        raise Interrupted(f"interrupted; {state_of_faults} (record: {path})") from None
     except DrkitError as error:
         recorder.write(EndEntry(recorder.at(), BROKEN, error.message), durably=True)
         raise
+
     recorder.write(EndEntry(recorder.at(), DONE), durably=True)
 
 
@@ -119,12 +129,13 @@ class _PhaseRunner:
         self._drill = drill
         self._components = components
         self._reporter = reporter
-        series = [(probe.name, session) for probe in drill.probes for session in {False, probe.session}]
+        self._follower = RecordFollower(recorder.path, _expected_series(drill))
+
+        longest_gap = max((probe.timeout + _STALE_INTERVALS * probe.every for probe in drill.probes), default=0.0)
+        self._stale_seconds = _STALE_SECONDS + longest_gap
+
         self.revert_failures = ""
-        self._follower = RecordFollower(recorder.path, series)
-        self._stale_seconds = _STALE_SECONDS + max(
-            (probe.timeout + _STALE_REQUESTS * probe.every for probe in drill.probes), default=0.0
-        )
+        """A message about the faults that could not be reverted, if any."""
 
     def execute(self) -> None:
         with self._components.measurement(self._recorder) as guard:
@@ -134,23 +145,28 @@ class _PhaseRunner:
                 else:
                     self._inject_faults(guard)
                 self._wait_for_recovery(guard)
+            else:
+                _log.info("skipping the faults of %s: the steady state was not reached", self._drill.scenario)
+
         for entry in self._components.final_entries(self._recorder):
             self._recorder.write(entry, durably=True)
 
     def _wait_for_steady_state(self, guard: MeasurementGuard) -> bool:
-        """Wait until the cluster is healthy and every probe has succeeded for long enough."""
-        required = self._drill.steady_seconds
-        with self._reporter.task(f"steady state, {required:.0f} s"):
-            seconds = _STEADY_TIMEOUT_FACTOR * required + _STEADY_EXTRA_SECONDS
-            problems = self._remaining_problems(guard, lambda: self._unhealthy_probes(required), seconds)
-        return self._record_steady(BEFORE, problems)
+        """Wait until the cluster is healthy and every probe has succeeded for long enough; False on timeout."""
+        steady_seconds = self._drill.steady_seconds
+        timeout = _STEADY_TIMEOUT_FACTOR * steady_seconds + _STEADY_EXTRA_SECONDS
+
+        with self._reporter.task(f"steady state, {steady_seconds:.0f} s"):
+            problems = self._wait_until_healthy(guard, lambda: self._unhealthy_probes(steady_seconds), timeout)
+
+        self._record_steady_state(BEFORE, problems)
+        return not problems
 
     def _inject_faults(self, guard: MeasurementGuard) -> None:
-        drill = self._drill
-        injector = FaultInjector(
-            self._components.faults, drill.injections, self._recorder, self._components.node_problems
-        )
-        label = ", ".join(f"{injection.fault} {injection.target}" for injection in drill.injections)
+        injections = self._drill.injections
+        injector = FaultInjector(self._components.faults, injections, self._recorder, self._components.node_problems)
+        label = ", ".join(f"{injection.fault} {injection.target}" for injection in injections)
+
         with self._reporter.task(label), self._components.concurrent_job(self._recorder):
             try:
                 injector.start()
@@ -163,49 +179,53 @@ class _PhaseRunner:
                     f"NOT reverted: {failure}; wait for its timer or run drkit drill revert"
                     for failure in injector.revert_errors
                 )
+
         for error in injector.errors:
             self._reporter.warn(error.message)
         if injector.errors:
             raise injector.errors[0]
 
     def _run_upgrade(self, upgrade: Callable[[], None]) -> None:
-        """Record it as the drill's only fault, which ends when the upgrade does."""
+        """Run the upgrade, and record it as the drill's only fault, which ends when the upgrade does."""
         for phase in (SENT, ACKNOWLEDGED, CONFIRMED):
-            self._recorder.write(FaultPhase(self._recorder.at(), 0, phase))
+            self._recorder.write(FaultPhase(self._recorder.at(), injection=0, phase=phase))
+
         with self._reporter.task("upgrading the copy"):
             upgrade()
-        self._recorder.write(FaultPhase(self._recorder.at(), 0, REVERTED, "the upgrade has ended"))
+
+        end = FaultPhase(self._recorder.at(), injection=0, phase=REVERTED, message="the upgrade has ended")
+        self._recorder.write(end)
 
     def _wait_for_recovery(self, guard: MeasurementGuard) -> None:
-        with self._reporter.task("waiting until the cluster is healthy"):
-            seconds = self._drill.settle_seconds
-            problems = self._remaining_problems(
-                guard, lambda: self._unhealthy_probes(0.0) or self._unstable_probes(), seconds
-            )
-        self._record_steady(AFTER, problems)
+        def probe_problems() -> list[str]:
+            return self._unhealthy_probes(required_seconds=0.0) or self._unstable_probes()
 
-    def _remaining_problems(
+        with self._reporter.task("waiting until the cluster is healthy"):
+            problems = self._wait_until_healthy(guard, probe_problems, self._drill.settle_seconds)
+
+        self._record_steady_state(AFTER, problems)
+
+    def _wait_until_healthy(
         self, guard: MeasurementGuard, probe_problems: Callable[[], Sequence[str]], seconds: float
     ) -> Sequence[str]:
-        """Wait until the probes and the cluster are healthy, and return the problems that are left after that time."""
+        """Wait up to ``seconds`` until the probes and the cluster are healthy, and return the remaining problems."""
 
-        def is_healthy(problems: Sequence[str]) -> bool:
+        def find_problems() -> Sequence[str]:
+            # Reading the cluster can take seconds, so the probes are checked again afterwards.
+            problems = probe_problems() or self._components.problems() or probe_problems()
             if problems:
                 _check_can_continue(guard)
-            return not problems
 
-        return poll(
-            # Check the probes again at the end, since API requests can take seconds.
-            lambda: probe_problems() or self._components.problems() or probe_problems(),
-            until=is_healthy,
-            seconds=seconds,
-            interval=_POLL_SECONDS,
-        )
+            return problems
 
-    def _unhealthy_probes(self, seconds: float) -> list[str]:
-        return unhealthy_series(self._follower.poll().items(), self._recorder.at(), seconds, self._stale_seconds)
+        return poll(find_problems, until=lambda problems: not problems, seconds=seconds, interval=_POLL_SECONDS)
+
+    def _unhealthy_probes(self, required_seconds: float) -> list[str]:
+        statuses = self._follower.poll().items()
+        return unhealthy_series(statuses, now=self._recorder.at(), seconds=required_seconds, stale=self._stale_seconds)
 
     def _unstable_probes(self) -> list[str]:
+        """Describe each series that has too few successes in a row to end an outage."""
         required = self._drill.needed
         return [
             f"{name} has not succeeded {required} times in a row"
@@ -213,11 +233,16 @@ class _PhaseRunner:
             if status.consecutive_successes < required
         ]
 
-    def _record_steady(self, when: str, problems: Sequence[str]) -> bool:
-        self._recorder.write(
-            SteadyStateCheck(self._recorder.at(), when, healthy=not problems, message="; ".join(problems)), durably=True
-        )
-        return not problems
+    def _record_steady_state(self, when: str, problems: Sequence[str]) -> None:
+        check = SteadyStateCheck(self._recorder.at(), when, healthy=not problems, message="; ".join(problems))
+        self._recorder.write(check, durably=True)
+
+
+def _expected_series(drill: Drill) -> Iterator[SeriesKey]:
+    for probe in drill.probes:
+        yield probe.name, False
+        if probe.session:
+            yield probe.name, True
 
 
 def _check_can_continue(guard: MeasurementGuard) -> None:
@@ -227,7 +252,7 @@ def _check_can_continue(guard: MeasurementGuard) -> None:
 
 @dataclass(frozen=True)
 class SeriesStatus:
-    """The current status of one series of probe requests.
+    """The current status of one series of probe requests. Times are seconds since the start of the record.
 
     Attributes:
         healthy_since: when the current run of successes started; None after a failure.
@@ -241,11 +266,25 @@ class SeriesStatus:
     last_error: str = ""
 
     def with_result(self, result: ProbeResult) -> SeriesStatus:
+        """Return the status after one more request. Results may arrive in another order than they were due."""
         last_due = max(self.last_due, result.due)
+
         if result.outcome != OK:
-            return SeriesStatus(self.requests + 1, 0, None, last_due, result.message or result.outcome)
-        since = result.at if self.healthy_since is None else self.healthy_since
-        return SeriesStatus(self.requests + 1, self.consecutive_successes + 1, since, last_due, self.last_error)
+            return SeriesStatus(
+                requests=self.requests + 1,
+                consecutive_successes=0,
+                healthy_since=None,
+                last_due=last_due,
+                last_error=result.message or result.outcome,
+            )
+
+        return SeriesStatus(
+            requests=self.requests + 1,
+            consecutive_successes=self.consecutive_successes + 1,
+            healthy_since=result.at if self.healthy_since is None else self.healthy_since,
+            last_due=last_due,
+            last_error=self.last_error,
+        )
 
 
 def unhealthy_series(
@@ -260,14 +299,18 @@ def unhealthy_series(
     problems = []
     for (name, session), status in statuses:
         label = series_name(name, session=session)
+        silent_seconds = now - status.last_due
+
         if not status.requests:
             problems.append(f"{label} has not answered yet")
-        elif now - status.last_due > stale:
-            problems.append(f"{label} has had no answer for {now - status.last_due:.0f} s")
+        elif silent_seconds > stale:
+            problems.append(f"{label} has had no answer for {silent_seconds:.0f} s")
         elif status.healthy_since is None:
             problems.append(f"{label} fails: {status.last_error}")
         elif now - status.healthy_since < seconds:
-            problems.append(f"{label} has been healthy for only {max(0.0, now - status.healthy_since):.0f} s")
+            healthy_seconds = max(0.0, now - status.healthy_since)
+            problems.append(f"{label} has been healthy for only {healthy_seconds:.0f} s")
+
     return problems
 
 
@@ -276,20 +319,20 @@ class RecordFollower:
 
     def __init__(self, path: Path, expected: Iterable[SeriesKey]) -> None:
         self._journal = record_journal(path)
-        self._position = 0
-        self._statuses: dict[SeriesKey, SeriesStatus] = {key: SeriesStatus() for key in expected}
+        self._offset = 0
+        self._statuses = {series: SeriesStatus() for series in expected}
 
     def poll(self) -> dict[SeriesKey, SeriesStatus]:
         """Read the new entries and return the status of each series."""
-        entries, self._position = self._journal.read_after(self._position)
-        for entry in entries:
-            self._apply(entry)
-        return dict(self._statuses)
+        entries, self._offset = self._journal.read_after(self._offset)
+        results = (entry for entry in entries if isinstance(entry, ProbeResult))
 
-    def _apply(self, entry: RecordEntry) -> None:
-        if isinstance(entry, ProbeResult) and (entry.probe, entry.session) in self._statuses:
-            series = entry.probe, entry.session
-            self._statuses[series] = self._statuses[series].with_result(entry)
+        for result in results:
+            series = (result.probe, result.session)
+            if series in self._statuses:
+                self._statuses[series] = self._statuses[series].with_result(result)
+
+        return dict(self._statuses)
 
 
 @contextmanager
@@ -302,30 +345,32 @@ def run_concurrently(command: str, config_file: Path, recorder: Recorder) -> Ite
     if not command:
         yield
         return
+
     child = process.spawn(
         [*process.DRKIT_ARGV, command, "--json", "--config", str(config_file.absolute())],
         env=os.environ,  # the child is drkit, which may read secrets from the environment
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,
     )
+
     try:
         yield
         try:
-            output, _ = child.communicate(timeout=_BACKUP_TIMEOUT)
+            output, _ = child.communicate(timeout=_BACKUP_TIMEOUT_SECONDS)
         except subprocess.TimeoutExpired:
             output = b""
     finally:
         process.stop(child)
-    recorder.write(
-        ClusterEvent(recorder.at(), BACKUP_ENDED, command, _backup_details(output, child.returncode)), durably=True
-    )
+
+    details = {"status": str(child.returncode), "message": _backup_message(output)}
+    recorder.write(ClusterEvent(recorder.at(), BACKUP_ENDED, command, details), durably=True)
 
 
-def _backup_details(output: bytes, status: int) -> dict[str, str]:
-    """Return the exit status with the recovery point's id or the error message."""
+def _backup_message(output: bytes) -> str:
+    """Return the recovery point's id or else the error from ``drkit backup --json``; empty for any other output."""
     try:
         document = json.loads(output)
-        message = str(document.get("point", {}).get("id", "")) or str(document.get("error", {}).get("message", ""))
+        point_id = str(document.get("point", {}).get("id", ""))
+        return point_id or str(document.get("error", {}).get("message", ""))
     except (ValueError, AttributeError):
-        message = ""
-    return {"status": str(status), "message": message}
+        return ""

@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 
 from drkit.common.errors import NodeUnreachable, PreflightFailed, ProberFailed
+from drkit.common.findings import Finding
+from drkit.drill.cluster_health import health_problem
 from drkit.drill.inject_faults import FaultInjector
 from drkit.drill.record import NOTHING_TO_REVERT, FaultPhase, RecordEntry, Recorder, read_record
 from drkit.drill.resolved_scenario import Injection
@@ -24,7 +26,7 @@ def fast_retries(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("drkit.drill.inject_faults._RETRY_SECONDS", 0.2)
 
 
-def no_node_problems() -> list[str]:
+def no_node_problems() -> list[Finding]:
     return []
 
 
@@ -93,7 +95,7 @@ def test_failed_revert_blocks_next_fault(tmp_path: Path, monkeypatch: pytest.Mon
 def test_unrecovered_node_blocks_next_fault(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Losing a second server could cost etcd its quorum."""
     monkeypatch.setattr("drkit.drill.inject_faults._RECOVERY_SECONDS", 2.0)
-    problems = ["node w1 is not a voting member of etcd"]
+    problems = [health_problem("node w1", "is not a voting member of etcd")]
     second = Injection(fault="power-off", target="w2", after=0.3, duration=0.1)
     recorder = Recorder(tmp_path / "record", 0.0)
     injector = FaultInjector([FakeFault(), FakeFault()], [INJECTION, second], recorder, lambda: problems)
@@ -107,7 +109,7 @@ def test_unrecovered_node_is_detected_during_another_long_fault(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("drkit.drill.inject_faults._RECOVERY_SECONDS", 2.0)
-    problems = ["node w0 is not ready", "node w1 is not a voting member of etcd"]
+    problems = [health_problem("node w0", "is not ready"), health_problem("node w1", "is not a voting member of etcd")]
     injections = [
         Injection(fault="k3s-stop", target="w0", after=0, duration=600),
         Injection(fault="power-off", target="w1", after=0.1, duration=0.2),
@@ -129,9 +131,8 @@ def test_node_under_active_fault_need_not_be_healthy(tmp_path: Path) -> None:
     ]
     injections.append(Injection(fault="isolate", target="w1", after=0.5, duration=0.1))
     recorder = Recorder(tmp_path / "record", 0.0)
-    injector = FaultInjector(
-        [FakeFault(), FakeFault(), FakeFault()], injections, recorder, lambda: ["node w1 is cordoned"]
-    )
+    problems = [health_problem("node w1", "is cordoned")]
+    injector = FaultInjector([FakeFault(), FakeFault(), FakeFault()], injections, recorder, lambda: problems)
     injector.start()
     try:
         until(lambda: injector.errors or (2, ALL_PHASES[-1]) in phases(tmp_path / "record"))
@@ -142,7 +143,8 @@ def test_node_under_active_fault_need_not_be_healthy(tmp_path: Path) -> None:
 
 
 def test_next_fault_waits_for_previous_node_to_recover(tmp_path: Path) -> None:
-    polls = [["node w1 is not ready"], ["node w1 is not ready"], []]
+    not_ready = health_problem("node w1", "is not ready")
+    polls = [[not_ready], [not_ready], []]
     second = Injection(fault="power-off", target="w2", after=0.3, duration=0.1)
     recorder = Recorder(tmp_path / "record", 0.0)
     injector = FaultInjector(
