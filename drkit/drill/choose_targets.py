@@ -1,13 +1,16 @@
 """Resolution of a scenario against a cluster: the targets of its faults and the endpoints of its probes.
 
-The functions are pure and deterministic. Among several candidates, the first by name is chosen.
+A scenario names roles, such as "a worker" or "the pooler". The resulting ``Drill`` names nodes, pods and addresses.
+The functions read only a snapshot, and are deterministic: among several candidates, the first by name is chosen.
+
+A ``label`` starts each error message, and locates the cause in the scenario's file: ``faults.0 (power-off)``.
 """
 
 from __future__ import annotations
 
+import logging
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import TypeVar
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from urllib.parse import urlsplit
 
 from drkit.cluster.views.network import ServiceView
@@ -20,6 +23,7 @@ from drkit.drill.resolved_scenario import VIA_AFFECTED, Drill, Injection, Probe
 from drkit.drill.scenario_model import (
     EACH_SERVER,
     FAULT_KINDS,
+    NODE,
     PEERS,
     SERVERS,
     DnsProbeSpec,
@@ -37,9 +41,7 @@ from drkit.drill.scenario_model import (
 )
 from drkit.drill.snapshot import ClusterSnapshot, find_postgres, find_primary
 
-Item = TypeVar("Item")
-Resolved = TypeVar("Resolved")
-
+_log = logging.getLogger(__name__)
 
 _SELECTOR_DESCRIPTIONS = {
     "worker": "a worker (no control plane)",
@@ -49,6 +51,7 @@ _SELECTOR_DESCRIPTIONS = {
     "etcd": "a server with an etcd member",
     "any": "in the cluster",
 }
+_EXTERNAL_ETCD_FAULTS = frozenset({"kill-process", "restart-service"})
 _DNS_LABELS = {"k8s-app": "kube-dns"}
 _DNS_PORT = 53
 _MIN_SERVERS_FOR_FAILOVER = 2
@@ -61,23 +64,32 @@ def resolve_scenario(name: str, scenario: Scenario, snapshot: ClusterSnapshot) -
         PreflightFailed: targets or endpoints are missing. The message lists all of them, one per line.
     """
     problems: list[PreflightFailed] = []
-    injections = _resolve_all(
-        enumerate(scenario.faults), lambda numbered: _resolve_fault(*numbered, snapshot), problems
-    )
-    affected_nodes = frozenset(
-        injection.target for injection in injections if FAULT_KINDS[injection.fault].target_type == "node"
-    )
-    resolved_probes = _resolve_all(
-        scenario.probes, lambda spec: resolve_probes(spec, snapshot, affected_nodes), problems
-    )
+
+    injections: list[Injection] = []
+    for number, fault in enumerate(scenario.faults):
+        try:
+            injections += _resolve_fault(number, fault, snapshot)
+        except PreflightFailed as error:
+            problems.append(error)
+
+    affected_nodes = {injection.target for injection in injections if FAULT_KINDS[injection.fault].target_type == NODE}
+    probes: list[Probe] = []
+    for spec in scenario.probes:
+        try:
+            probes += resolve_probes(spec, snapshot, affected_nodes)
+        except PreflightFailed as error:
+            problems.append(error)
+
     if problems:
-        hints = list(dict.fromkeys(problem.hint for problem in problems if problem.hint))
-        raise PreflightFailed("\n".join(f"{name}: {problem.message}" for problem in problems), "; ".join(hints))
+        messages = [f"{name}: {problem.message}" for problem in problems]
+        distinct_hints = dict.fromkeys(problem.hint for problem in problems if problem.hint)
+        raise PreflightFailed("\n".join(messages), "; ".join(distinct_hints))
+
     return Drill(
         scenario=name,
         title=scenario.title,
         steady_seconds=scenario.steady.seconds,
-        probes=with_unique_names(resolved_probes),
+        probes=with_unique_names(probes),
         injections=tuple(injections),
         needed=scenario.needed,
         settle_seconds=scenario.settle,
@@ -88,20 +100,8 @@ def resolve_scenario(name: str, scenario: Scenario, snapshot: ClusterSnapshot) -
     )
 
 
-def _resolve_all(
-    items: Iterable[Item], resolve: Callable[[Item], Sequence[Resolved]], problems: list[PreflightFailed]
-) -> list[Resolved]:
-    """Resolve every item, appending failures to ``problems``."""
-    resolved: list[Resolved] = []
-    for item in items:
-        try:
-            resolved.extend(resolve(item))
-        except PreflightFailed as error:
-            problems.append(error)
-    return resolved
-
-
 def _resolve_fault(number: int, fault: FaultSpec, snapshot: ClusterSnapshot) -> list[Injection]:
+    """Return one injection for each node or pod that the fault selects."""
     label = f"faults.{number} ({fault.fault})"
     selector = fault.on
     if isinstance(selector, NodeSelector):
@@ -109,78 +109,100 @@ def _resolve_fault(number: int, fault: FaultSpec, snapshot: ClusterSnapshot) -> 
         targets = [(node.name, _discover_options(label, fault, node, snapshot)) for node in nodes]
     else:
         targets = [(str(pod.ref), {}) for pod in _select_pods(label, selector, snapshot)]
-    gap = 0.0 if selector.which == "all" else fault.duration + fault.after
+
+    # An injection is timed from the start of the previous one. Targets that take turns must also wait for its end.
+    seconds_between_targets = 0.0 if selector.which == "all" else fault.duration + fault.after
     options = fault.options.model_dump()
+
     return [
         Injection(
             fault=fault.fault,
             target=target,
-            after=gap if index else fault.after,
+            after=fault.after if index == 0 else seconds_between_targets,
             duration=fault.duration,
-            options={**options, **discovered},
+            options={**options, **discovered_options},
         )
-        for index, (target, discovered) in enumerate(targets)
+        for index, (target, discovered_options) in enumerate(targets)
     ]
 
 
 def _select_nodes(label: str, fault: FaultSpec, selector: NodeSelector, snapshot: ClusterSnapshot) -> list[NodeView]:
+    role = _SELECTOR_DESCRIPTIONS[selector.node]
     matching = _matching_nodes(label, selector, snapshot)
     if len(matching) < selector.of_at_least:
         raise PreflightFailed(
-            f"{label}: expected at least {selector.of_at_least} nodes "
-            f"that are {_SELECTOR_DESCRIPTIONS[selector.node]}; "
-            f"there {_describe_count(matching)}",
+            f"{label}: expected at least {selector.of_at_least} nodes that are {role}; {_describe_count(matching)}",
             "this scenario is for larger clusters; `drkit drill list` shows the others",
         )
-    if selector.node == "etcd" and snapshot.external_etcd and fault.fault not in {"kill-process", "restart-service"}:
+
+    if selector.node == "etcd" and snapshot.external_etcd and fault.fault not in _EXTERNAL_ETCD_FAULTS:
         raise PreflightFailed(f"{label}: the hosts of an external etcd take only kill-process and restart-service")
-    named = [node for node in matching if selector.name in {None, node.name}]
-    reasons = {node.name: _ineligibility_reason(fault, node, snapshot) for node in named}
-    eligible = [node for node in named if not reasons[node.name]]
+
+    candidates = [node for node in matching if selector.name is None or node.name == selector.name]
+    eligible: list[NodeView] = []
+    rejections: list[str] = []
+    for node in candidates:
+        if reason := _ineligibility_reason(fault, node, snapshot):
+            _log.info("%s: not targeting %s: it %s", label, node.name, reason)
+            rejections.append(f"{node.name} {reason}")
+        else:
+            eligible.append(node)
+
     if not eligible:
         name_filter = f" called {selector.name}" if selector.name else ""
-        details = ", ".join(f"{name} {reason}" for name, reason in reasons.items())
+        details = ", ".join(rejections) or _describe_count(matching)
         raise PreflightFailed(
-            f"{label}: no node that is {_SELECTOR_DESCRIPTIONS[selector.node]}{name_filter} can be targeted; "
-            f"{details or f'there {_describe_count(matching)}'}",
+            f"{label}: no node that is {role}{name_filter} can be targeted; {details}",
             "`kubectl get nodes` shows their roles and whether they are ready",
         )
-    return eligible if selector.which == "each" else eligible[:1]
+
+    if selector.which == "each":
+        return eligible
+
+    _log.info("%s: targeting %s, the first eligible node that is %s", label, eligible[0].name, role)
+    return [eligible[0]]
 
 
 def _describe_count(nodes: Sequence[NodeView]) -> str:
     match nodes:
         case []:
-            return "is none"
+            return "there is none"
         case [only]:
-            return f"is one: {only.name}"
+            return f"there is one: {only.name}"
         case _:
-            return f"are {len(nodes)}: {', '.join(node.name for node in nodes)}"
+            return f"there are {len(nodes)}: {', '.join(node.name for node in nodes)}"
 
 
 def _matching_nodes(label: str, selector: NodeSelector, snapshot: ClusterSnapshot) -> list[NodeView]:
-    """Return the nodes that match the selector, preferred ones first, whether eligible or not."""
-    by_name = _sorted_nodes(snapshot)
-    servers = [node for node in by_name if node.is_server]
-    workers = [node for node in by_name if not node.is_server]
+    """Return the nodes that have the selector's role, preferred ones first, whether eligible or not."""
+    nodes = _sorted_nodes(snapshot)
+    k3s_servers = [node for node in nodes if node.is_server]
+    workers = [node for node in nodes if not node.is_server]
+
     match selector.node:
         case "worker":
-            primaries = {pod.node for pod in map(snapshot.primary_pod, snapshot.databases) if pod}
-            return sorted(workers, key=lambda node: node.name in primaries)
+            # Workers without a PostgreSQL primary come first.
+            primary_nodes = {pod.node for pod in map(snapshot.primary_pod, snapshot.databases) if pod}
+            return sorted(workers, key=lambda node: node.name in primary_nodes)
+
         case "worker-with-primary" | "with-primary":
             pod = find_primary(label, selector.cluster, snapshot)
-            if selector.node == "worker-with-primary" and pod.node in {node.name for node in servers}:
+            is_on_k3s_server = any(node.name == pod.node for node in k3s_servers)
+            if selector.node == "worker-with-primary" and is_on_k3s_server:
                 raise PreflightFailed(
                     f"{label}: expected the PostgreSQL primary on a worker; {pod.ref} runs on {pod.node}, a server",
                     "`on: {node: with-primary}` selects the primary's node regardless of its role",
                 )
-            return [node for node in by_name if node.name == pod.node]
+            return [node for node in nodes if node.name == pod.node]
+
         case "control-plane":
-            return servers
+            return k3s_servers
+
         case "etcd":
             return sorted(snapshot.etcd_members, key=lambda node: node.name)
+
         case "any":
-            return [*servers, *workers]
+            return [*k3s_servers, *workers]
 
 
 def _sorted_nodes(snapshot: ClusterSnapshot) -> list[NodeView]:
@@ -188,8 +210,10 @@ def _sorted_nodes(snapshot: ClusterSnapshot) -> list[NodeView]:
 
 
 def _ineligibility_reason(fault: FaultSpec, node: NodeView, snapshot: ClusterSnapshot) -> str:
+    """Return why the fault cannot target a node, worded to follow its name, or an empty string."""
     if not node.ready:
         return "is not ready"
+
     match fault.fault:
         case "detach" if snapshot.targets is None:
             return "is not behind a known load balancer"
@@ -204,71 +228,108 @@ def _ineligibility_reason(fault: FaultSpec, node: NodeView, snapshot: ClusterSna
 
 
 def _discover_options(label: str, fault: FaultSpec, node: NodeView, snapshot: ClusterSnapshot) -> dict[str, object]:
-    """Return the fault options that come from the cluster; see ``drkit.drill.scenario_model``."""
+    """Return the fault options that come from the cluster. ``drkit.drill.scenario_model`` has examples."""
     options: dict[str, object] = {}
     for key in FAULT_KINDS[fault.fault].discovered:
         if key == PEERS:
-            others = [peer for peer in _sorted_nodes(snapshot) if peer.name != node.name]
-            options[key] = [address for peer in others for address in (*peer.ips, *peer.pod_ranges)]
+            peers = [peer for peer in _sorted_nodes(snapshot) if peer.name != node.name]
+            options[key] = [address for peer in peers for address in (*peer.ips, *peer.pod_ranges)]
         elif key == SERVERS:
             options[key] = _all_api_endpoints(snapshot)
         elif key == EACH_SERVER:
             options[key] = _api_endpoints_by_server(snapshot)
+
         if not options[key]:
-            raise PreflightFailed(
-                f"{label}: {node.name} has no {'other node' if key == PEERS else 'API server'} to be isolated from"
-            )
+            missing = "other node" if key == PEERS else "API server"
+            raise PreflightFailed(f"{label}: {node.name} has no {missing} to be isolated from")
+
     return options
 
 
 def _all_api_endpoints(snapshot: ClusterSnapshot) -> list[str]:
-    """Return the API endpoints on all server addresses, since an agent may have joined through any."""
-    others = {endpoint for endpoints in _api_endpoints_by_server(snapshot) for endpoint in endpoints}
-    return [*snapshot.api, *sorted(others - {*snapshot.api})]
+    """Return the API endpoints on all addresses of the k3s servers, since an agent may have joined through any."""
+    published = snapshot.api
+    on_any_address = {endpoint for endpoints in _api_endpoints_by_server(snapshot) for endpoint in endpoints}
+    return [*published, *sorted(on_any_address - set(published))]
 
 
 def _api_endpoints_by_server(snapshot: ClusterSnapshot) -> list[list[str]]:
-    ports = sorted({int(endpoint.rpartition(":")[2]) for endpoint in snapshot.api})
-    servers = [node for node in _sorted_nodes(snapshot) if node.is_server]
-    return [[join_host_port(address, port) for address in node.ips for port in ports] for node in servers]
+    ports = sorted({_port_of(endpoint) for endpoint in snapshot.api})
+
+    endpoints: list[list[str]] = []
+    for node in _sorted_nodes(snapshot):
+        if node.is_server:
+            endpoints.append([join_host_port(address, port) for address in node.ips for port in ports])
+
+    return endpoints
+
+
+def _host_of(endpoint: str) -> str:
+    host, _, _ = endpoint.rpartition(":")
+    return host.strip("[]")
+
+
+def _port_of(endpoint: str) -> int:
+    _, _, port = endpoint.rpartition(":")
+    return int(port)
 
 
 def _select_pods(label: str, selector: PodSelector, snapshot: ClusterSnapshot) -> list[PodView]:
-    matching = [
-        pod
-        for pod in _candidate_pods(label, selector, snapshot)
-        if selector.namespace in {None, pod.namespace} and selector.labels.items() <= pod.labels.items()
-        if not (pod.has_ended or pod.terminating)
-    ]
+    matching = [pod for pod in _candidate_pods(label, selector, snapshot) if _is_selected(pod, selector)]
     ready = [pod for pod in matching if pod.ready]
+
     if len(ready) < selector.of_at_least:
-        details = ", ".join(f"{pod.ref} {'is' if pod.ready else 'is not'} ready" for pod in matching)
+        noun = "pods" if selector.of_at_least > 1 else "pod"
+        states = [f"{pod.ref} is ready" if pod.ready else f"{pod.ref} is not ready" for pod in matching]
+        details = ", ".join(states) or "there is none"
         raise PreflightFailed(
-            f"{label}: expected at least {selector.of_at_least} ready pod{'s' * (selector.of_at_least > 1)}: "
-            f"{_describe_selector(selector)}; {details or 'there is none'}",
+            f"{label}: expected at least {selector.of_at_least} ready {noun}: "
+            f"{_describe_selector(selector)}; {details}",
             "`kubectl get pods --all-namespaces --show-labels` lists the pods",
         )
+
     return ready[:1] if selector.which == "first" else ready
 
 
-def _describe_selector(selector: PodSelector) -> str:
-    labels = ",".join(f"{key}={value}" for key, value in sorted(selector.labels.items()))
-    words = [selector.pod, labels and f"labelled {labels}", selector.namespace and f"in {selector.namespace}"]
-    return " ".join(word for word in words if word)
-
-
 def _candidate_pods(label: str, selector: PodSelector, snapshot: ClusterSnapshot) -> list[PodView]:
+    """Return the pods that have the selector's role."""
     if selector.pod == "coredns":
-        system = (pod for pod in snapshot.pods if pod.namespace == "kube-system")
-        return [pod for pod in system if _DNS_LABELS.items() <= pod.labels.items()]
+        return [pod for pod in snapshot.pods if pod.namespace == "kube-system" and _has_labels(pod, _DNS_LABELS)]
     if selector.pod == "any":
         return list(snapshot.pods)
     if selector.pod == "primary":
         return [find_primary(label, selector.cluster, snapshot)]
+
     cluster = find_postgres(label, selector.cluster, snapshot)
     if selector.pod == "pooler":
         return [pod for pooler in snapshot.poolers_of(cluster) for pod in snapshot.pods_of(pooler)]
-    return [pod for pod in snapshot.pods_of(cluster) if pod.name != cluster.primary]
+
+    replicas = [pod for pod in snapshot.pods_of(cluster) if pod.name != cluster.primary]
+    return replicas
+
+
+def _is_selected(pod: PodView, selector: PodSelector) -> bool:
+    if pod.has_ended or pod.terminating:
+        return False
+
+    is_in_namespace = selector.namespace is None or pod.namespace == selector.namespace
+    return is_in_namespace and _has_labels(pod, selector.labels)
+
+
+def _has_labels(view: PodView | ServiceView, labels: Mapping[str, str]) -> bool:
+    return labels.items() <= view.labels.items()
+
+
+def _describe_selector(selector: PodSelector) -> str:
+    """Return a text such as ``any labelled app=web in shop``."""
+    words: list[str] = [selector.pod]
+    if selector.labels:
+        labels = ",".join(f"{key}={value}" for key, value in sorted(selector.labels.items()))
+        words.append(f"labelled {labels}")
+    if selector.namespace:
+        words.append(f"in {selector.namespace}")
+
+    return " ".join(words)
 
 
 def resolve_probes(spec: ProbeSpec, snapshot: ClusterSnapshot, affected_nodes: Collection[str]) -> list[Probe]:
@@ -282,6 +343,9 @@ def resolve_probes(spec: ProbeSpec, snapshot: ClusterSnapshot, affected_nodes: C
       ``database``, and ``via`` (``unaffected`` or ``affected``: the node to tunnel through).
     - ``kube-api``: ``server``, such as ``https://10.0.0.2:6443``, and optionally ``via`` to force a tunnel.
     - ``dns``: ``service``, ``address`` and ``host`` (the name to look up).
+
+    Args:
+        affected_nodes: the names of the nodes that the drill's faults target.
 
     Raises:
         PreflightFailed: the cluster has no matching endpoint.
@@ -302,26 +366,38 @@ def resolve_probes(spec: ProbeSpec, snapshot: ClusterSnapshot, affected_nodes: C
 
 
 def with_unique_names(resolved: Iterable[Probe]) -> tuple[Probe, ...]:
-    """Return the probes with a number appended to duplicate names."""
-    all_probes = tuple(resolved)
-    totals = Counter(probe.name for probe in all_probes)
-    seen: Counter[str] = Counter()
-    named = []
-    for probe in all_probes:
-        seen[probe.name] += 1
-        named.append(probe if totals[probe.name] == 1 else probe.replace(name=f"{probe.name} #{seen[probe.name]}"))
-    return tuple(named)
+    """Return the probes, and number those that share a name: ``page/shop #1``, ``page/shop #2``."""
+    probes = tuple(resolved)
+    totals = Counter(probe.name for probe in probes)
+
+    numbers: Counter[str] = Counter()
+    unique: list[Probe] = []
+    for probe in probes:
+        if totals[probe.name] == 1:
+            unique.append(probe)
+        else:
+            numbers[probe.name] += 1
+            unique.append(probe.replace(name=f"{probe.name} #{numbers[probe.name]}"))
+
+    return tuple(unique)
 
 
 def _build_probe(
-    spec: ProbeSpec, label: str, endpoint: str, options: Mapping[str, str], *, several: bool = False
+    spec: ProbeSpec, options: Mapping[str, str], *, suffix: str, where: str, is_one_of_several: bool = False
 ) -> Probe:
-    prefix = "page" if spec.kind == "http" else spec.kind
-    name = f"{spec.name or prefix}/{label}" if several or not spec.name else spec.name
+    """Return a probe with the specification's timing. Its name ends in ``suffix``, unless the given name is enough."""
+    if not spec.name:
+        prefix = "page" if spec.kind == "http" else spec.kind
+        name = f"{prefix}/{suffix}"
+    elif is_one_of_several:
+        name = f"{spec.name}/{suffix}"
+    else:
+        name = spec.name
+
     return Probe(
         name=name,
         kind=spec.kind,
-        where=endpoint,
+        where=where,
         every=spec.every,
         timeout=spec.timeout,
         window=spec.window,
@@ -337,96 +413,129 @@ def _http_probes(spec: HttpProbeSpec, snapshot: ClusterSnapshot) -> list[Probe]:
             "probe http: no URL configured",
             'add `health: [{url: "https://docfast.example/health"}]` to drkit.yaml, or set the probe\'s `url:`',
         )
-    hosts = Counter(urlsplit(url).netloc for url in urls)
-    resolved = []
+
+    urls_per_host = Counter(urlsplit(url).netloc for url in urls)
+    probes: list[Probe] = []
     for url in urls:
         try:
             validate_url(url)
         except ValueError as error:
             raise PreflightFailed(f"probe http: invalid URL under health: {error}", "fix it in drkit.yaml") from None
+
         parts = urlsplit(url)
-        short = parts.netloc if hosts[parts.netloc] == 1 else f"{parts.netloc}{parts.path}"
-        options = {"url": url, **({"address": spec.address} if spec.address else {})}
-        endpoint = f"{url} at {spec.address}" if spec.address else url
-        resolved.append(_build_probe(spec, short, endpoint, options, several=len(urls) > 1))
-    return resolved
+        suffix = parts.netloc
+        if urls_per_host[parts.netloc] > 1:
+            suffix += parts.path
 
+        options = {"url": url}
+        where = url
+        if spec.address:
+            options["address"] = spec.address
+            where = f"{url} at {spec.address}"
 
-def _tcp_probe(spec: TcpProbeSpec, **extra: str) -> Probe:
-    settings = spec.model_dump(include={"address", "expect", "send", "proxy_protocol", "tls"})
-    options = {key: str(value) for key, value in settings.items() if value}
-    return _build_probe(spec, spec.address, spec.address, options | extra)
+        probes.append(_build_probe(spec, options, suffix=suffix, where=where, is_one_of_several=len(urls) > 1))
+
+    return probes
 
 
 def _tcp_health_probes(spec: HttpProbeSpec, snapshot: ClusterSnapshot) -> list[Probe]:
-    """Give the TCP services under ``health:`` the timing of the pages. They get no session: servers end idle ones."""
+    """Return probes for the TCP services under ``health:``, which an HTTP probe without a URL covers too.
+
+    They take over its timing but not its session, because such services close idle connections.
+    """
+    if spec.url:
+        return []
+
     timing = {"every": spec.every, "timeout": spec.timeout, "window": spec.window}
-    checks = () if spec.url else snapshot.tcp_health
-    return [_tcp_probe(TcpProbeSpec.of_health(check).model_copy(update=timing), is_health="True") for check in checks]
+    tcp_specs = (TcpProbeSpec.of_health(check).model_copy(update=timing) for check in snapshot.tcp_health)
+    return [_tcp_probe(tcp_spec, is_health=True) for tcp_spec in tcp_specs]
+
+
+def _tcp_probe(spec: TcpProbeSpec, *, is_health: bool = False) -> Probe:
+    settings = spec.model_dump(include={"address", "expect", "send", "proxy_protocol", "tls"})
+    options = {key: str(value) for key, value in settings.items() if value}
+    if is_health:
+        options["is_health"] = "True"
+
+    return _build_probe(spec, options, suffix=spec.address, where=spec.address)
 
 
 def _sql_probe(spec: SqlReadProbeSpec | SqlWriteProbeSpec, snapshot: ClusterSnapshot) -> Probe:
     label = f"probe {spec.kind}"
     cluster = find_postgres(label, spec.cluster, snapshot)
+
     poolers = [pooler for pooler in snapshot.poolers_of(cluster) if pooler.role == "rw"]
     if spec.through == "pooler" and not poolers:
         raise PreflightFailed(f"{label}: {cluster.ref} has no pooler of type rw", "remove `through: pooler`")
+
     if poolers and spec.through in {None, "pooler"}:
-        ref = poolers[0].ref
+        ref = poolers[0].ref  # a pooler's Service has the pooler's name
+    elif spec.through == "replicas":
+        ref = cluster.service("ro")
     else:
-        ref = cluster.service("ro" if spec.through == "replicas" else "rw")
+        ref = cluster.service("rw")
+
     service = snapshot.service(ref)
     if service is None or not service.cluster_ports:
         raise PreflightFailed(f"{label}: there is no service {ref}", f"kubectl get services -n {cluster.namespace}")
+
+    port = service.cluster_ports[0]
     options = {
         "cluster": str(cluster.ref),
         "service": str(service.ref),
-        "address": join_host_port(service.cluster_ip, service.cluster_ports[0]),
+        "address": join_host_port(service.cluster_ip, port),
         "database": DATABASE,
         "via": spec.via,
     }
-    return _build_probe(spec, ref.name, f"{ref}:{service.cluster_ports[0]}/{DATABASE}", options)
+    return _build_probe(spec, options, suffix=ref.name, where=f"{ref}:{port}/{DATABASE}")
 
 
 def _kube_api_probes(spec: KubeApiProbeSpec, snapshot: ClusterSnapshot, affected_nodes: Collection[str]) -> list[Probe]:
     if spec.at == "client":
         return [_agent_proxy_probe(spec, snapshot, affected_nodes)]
+
+    hint = ""
     if spec.at == "kubeconfig":
-        servers = snapshot.default_api
+        urls = snapshot.default_api
     elif spec.at == "each":
-        servers = [f"https://{endpoint}" for endpoint in snapshot.api]
+        urls = [f"https://{endpoint}" for endpoint in snapshot.api]
     else:
-        affected = {address for node in snapshot.nodes if node.name in affected_nodes for address in node.ips}
-        servers = [f"https://{endpoint}" for endpoint in snapshot.api if _host(endpoint) not in affected]
-    if not servers:
-        raise PreflightFailed(
-            f"probe kube-api: there is no server to probe ({spec.at})",
-            "`at: unaffected` needs a server that no fault of the scenario affects" if spec.at == "unaffected" else "",
-        )
+        affected = [node for node in snapshot.nodes if node.name in affected_nodes]
+        affected_addresses = {address for node in affected for address in node.ips}
+        urls = [f"https://{endpoint}" for endpoint in snapshot.api if _host_of(endpoint) not in affected_addresses]
+        hint = "`at: unaffected` needs a server that no fault of the scenario affects"
+
+    if not urls:
+        raise PreflightFailed(f"probe kube-api: there is no server to probe ({spec.at})", hint)
+
     return [
-        _build_probe(spec, urlsplit(server).netloc, f"{server}/readyz", {"server": server}, several=len(servers) > 1)
-        for server in servers
+        _build_probe(
+            spec,
+            {"server": url},
+            suffix=urlsplit(url).netloc,
+            where=f"{url}/readyz",
+            is_one_of_several=len(urls) > 1,
+        )
+        for url in urls
     ]
 
 
 def _agent_proxy_probe(spec: KubeApiProbeSpec, snapshot: ClusterSnapshot, affected_nodes: Collection[str]) -> Probe:
-    """Return a probe through the affected worker's local API proxy. Servers have no such proxy."""
-    clients = [node for node in snapshot.nodes if node.name in affected_nodes and not node.is_server]
-    if len(clients) != 1 or len(affected_nodes) != 1:
+    """Return a probe through the affected worker's local API proxy. A k3s server has no such proxy."""
+    workers = [node for node in snapshot.agents if node.name in affected_nodes]
+    if len(workers) != 1 or len(affected_nodes) != 1:
         raise PreflightFailed("probe kube-api: `at: client` needs a scenario that targets one node, a worker")
+
     if len(snapshot.api) < _MIN_SERVERS_FOR_FAILOVER:
         raise PreflightFailed(
             "probe kube-api (client): a worker's proxy needs several servers to fail over; there is one",
             "this scenario is for larger clusters; `drkit drill list` shows the others",
         )
-    server = f"https://{join_host_port('127.0.0.1', clients[0].client_port)}"
-    return _build_probe(
-        spec, f"by {clients[0].name}", f"{server}/readyz on {clients[0].name}", {"server": server, "via": VIA_AFFECTED}
-    )
 
-
-def _host(address: str) -> str:
-    return address.rpartition(":")[0].strip("[]")
+    worker = workers[0]
+    url = f"https://127.0.0.1:{worker.client_port}"
+    options = {"server": url, "via": VIA_AFFECTED}
+    return _build_probe(spec, options, suffix=f"by {worker.name}", where=f"{url}/readyz on {worker.name}")
 
 
 def _dns_probe(spec: DnsProbeSpec, snapshot: ClusterSnapshot) -> Probe:
@@ -436,10 +545,12 @@ def _dns_probe(spec: DnsProbeSpec, snapshot: ClusterSnapshot) -> Probe:
             "probe dns: there is no DNS service: kube-system, label k8s-app=kube-dns, port 53",
             "`kubectl get services -n kube-system --show-labels` lists the services",
         )
-    options = {"service": str(service.ref), "address": join_host_port(service.cluster_ip, _DNS_PORT), "host": spec.host}
-    return _build_probe(spec, spec.host.rstrip("."), f"{spec.host} at {options['address']}", options)
+
+    address = join_host_port(service.cluster_ip, _DNS_PORT)
+    options = {"service": str(service.ref), "address": address, "host": spec.host}
+    return _build_probe(spec, options, suffix=spec.host.rstrip("."), where=f"{spec.host} at {address}")
 
 
 def _is_dns(service: ServiceView) -> bool:
-    has_labels = _DNS_LABELS.items() <= service.labels.items()
-    return service.namespace == "kube-system" and has_labels and _DNS_PORT in service.cluster_ports
+    is_labelled_as_dns = service.namespace == "kube-system" and _has_labels(service, _DNS_LABELS)
+    return is_labelled_as_dns and _DNS_PORT in service.cluster_ports

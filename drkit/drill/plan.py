@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 from drkit.cluster.declared_patches import check_patches
 from drkit.cluster.lease import HeldLease
@@ -46,6 +47,25 @@ _SSH_SECONDS = 30.0
 
 
 @dataclass(frozen=True, kw_only=True)
+class DrillTask:
+    """A scenario to run.
+
+    Attributes:
+        name: the scenario's name.
+        database: the PostgreSQL cluster to drill, as ``namespace/name``; empty if none has to be chosen.
+        forced: the codes of the refusals to override.
+        may_move: whether a pod on another node takes the drill over if it would break the node that drkit runs on.
+    """
+
+    name: str
+    scenario: Scenario
+    database: str
+    goals: GoalPolicy
+    forced: Collection[str]
+    may_move: bool = False
+
+
+@dataclass(frozen=True, kw_only=True)
 class DrillPlan:
     """A drill that is ready to run, unless it is refused.
 
@@ -53,6 +73,8 @@ class DrillPlan:
         run: the drill's id.
         faults: in the order of the drill's injections, like ``assessments``.
         baseline: the cluster's health at planning time.
+        refusals: all reasons to refuse the drill, including forced ones, and the warnings.
+        paths: by probe name; empty if they could not be traced.
         breaks_own_node: whether a fault affects the node that drkit runs on.
         applied_patches: the numbers of the patches that must survive the drill.
     """
@@ -69,31 +91,34 @@ class DrillPlan:
     breaks_own_node: bool = False
 
 
-@dataclass(frozen=True, kw_only=True)
-class DrillTask:
-    """A scenario to run. ``database`` is the PostgreSQL cluster for it, and ``forced`` the refusals to override."""
+class TracedPaths(NamedTuple):
+    """The request path of each probe by name, or else a warning that says why there are none."""
 
-    name: str
-    scenario: Scenario
-    database: str
-    goals: GoalPolicy
-    forced: Collection[str]
-    may_move: bool = False
-    """Whether a pod on another node takes the drill over if it would break this node."""
+    paths: dict[str, RequestPath]
+    warnings: list[Finding]
 
 
 def plan_drill(cluster: DrillCluster, task: DrillTask, lease: HeldLease | None = None) -> DrillPlan:
-    """Return the plan for a scenario. ``lease`` is the cluster's lease, if this process holds it.
+    """Return the plan for a scenario. The caller must enforce its refusals.
+
+    Args:
+        lease: the cluster's lease, which this process holds for a real run; None for a preview.
 
     Raises:
-        PreflightFailed: the cluster is missing something that the scenario needs.
+        NotApplicable: the cluster is healthy, but is missing something that the scenario needs.
+        PreflightFailed: something is missing, and the cluster is unhealthy.
         SourceFailed: the API or a node does not respond.
     """
     clock = SystemClock()
     snapshot = _take_snapshot(cluster, task.database)
     baseline = HealthBaseline(cluster.fail_fast_api, clock, cluster.target_health)
     problems = baseline.capture(snapshot)
-    run = history.reserve_run_name(task.name, clock) if lease else history.run_name(task.name, clock.now())
+
+    if lease:
+        run = history.reserve_run_name(task.name, clock)
+    else:
+        run = history.run_name(task.name, clock.now())
+
     try:
         resolved = resolve_scenario(task.name, task.scenario, snapshot)
         drill = resolved.replace(probes=(*resolved.probes, CONTROL_PROBE), database=task.database)
@@ -102,11 +127,14 @@ def plan_drill(cluster: DrillCluster, task: DrillTask, lease: HeldLease | None =
         if problems:  # the target may be missing only because it is down
             raise
         raise NotApplicable(error.message, error.hint) from error
+
     assessments = tuple(fault.prepare() for fault in faults)
     paths, warnings = trace_paths(cluster, snapshot, drill)
+
     facts = _read_preconditions(cluster, snapshot, drill, assessments, problems, lease)
     facts = replace(facts, not_redundant=find_missing_redundancy(snapshot, paths.values()))
-    patches = check_patches(cluster.kube, cluster.config.all_patches) if PATCHES_KEPT in drill.invariants else ()
+    applied_patches = _patches_that_must_survive(cluster, drill)
+
     return DrillPlan(
         run=run,
         drill=with_windows(drill, paths, cluster.config, task.goals),
@@ -116,23 +144,21 @@ def plan_drill(cluster: DrillCluster, task: DrillTask, lease: HeldLease | None =
         assessments=assessments,
         baseline=baseline,
         refusals=(*find_refusals(drill, facts), *warnings),
-        applied_patches=frozenset(patch.number for patch in patches if patch.in_effect),
-        breaks_own_node=any(
-            facts.local_node in assessment.affected_nodes and injection.fault != DELETE_POD
-            for injection, assessment in zip(drill.injections, assessments, strict=True)
-        ),
+        applied_patches=applied_patches,
+        breaks_own_node=_breaks_own_node(drill, facts),
     )
 
 
-def trace_paths(
-    cluster: DrillCluster, snapshot: ClusterSnapshot, drill: Drill
-) -> tuple[dict[str, RequestPath], list[Finding]]:
-    """Return the path of each probe, or else a warning."""
+def trace_paths(cluster: DrillCluster, snapshot: ClusterSnapshot, drill: Drill) -> TracedPaths:
+    """Trace the requests of each probe. A failure is only a warning, because outages can be measured without paths."""
     try:
-        return trace_request_paths(cluster.kube, snapshot, drill), []
+        paths = trace_request_paths(cluster.kube, snapshot, drill)
     except DrkitError as error:
         message = f"outages may stay unexplained: cannot trace the requests of the probes: {error.message}"
-        return {}, [Finding(code="untraced", message=message, severity=Severity.WARNING)]
+        warning = Finding(code="untraced", message=message, severity=Severity.WARNING)
+        return TracedPaths(paths={}, warnings=[warning])
+
+    return TracedPaths(paths, warnings=[])
 
 
 def _take_snapshot(cluster: DrillCluster, database: str) -> ClusterSnapshot:
@@ -140,40 +166,51 @@ def _take_snapshot(cluster: DrillCluster, database: str) -> ClusterSnapshot:
     snapshot = ClusterSnapshot(
         health=tuple(check.url for check in config.health if not check.is_tcp),
         tcp_health=tuple(check for check in config.health if check.is_tcp),
-        # Over SSH, the kubeconfig points to the server's 127.0.0.1, which probes cannot use.
+        # Over SSH, the kubeconfig points to the k3s server's 127.0.0.1, which probes cannot use.
         kubeconfig_server="" if config.cluster.kubeconfig == "ssh" else cluster.access.server,
-        external_etcd=tuple(map(_describe_member, cluster.etcd_hosts.values())),
+        external_etcd=tuple(map(_etcd_member_view, cluster.etcd_machines.values())),
         only_database=Ref.parse(database) if database else None,
-    ).read(cluster.kube, SNAPSHOT_VIEWS)
-    return snapshot.with_balancer(cluster.target_health()) if cluster.target_health else snapshot
+    )
+
+    snapshot = snapshot.read(cluster.kube, SNAPSHOT_VIEWS)
+    if cluster.target_health:
+        snapshot = snapshot.with_balancer(cluster.target_health())
+
+    return snapshot
 
 
-def _describe_member(host: Node) -> NodeView:
-    """Return the host of an external etcd as a node that is ready while its service is."""
+def _etcd_member_view(machine: Node) -> NodeView:
+    """Present a machine of an external etcd as a node, which is ready while its etcd service is active."""
     try:
-        is_active = host.run(["systemctl", "is-active", "--quiet", "etcd"], deadline=_SSH_SECONDS).status == 0
+        result = machine.run(["systemctl", "is-active", "--quiet", "etcd"], deadline=_SSH_SECONDS)
+        is_active = result.status == 0
     except (NodeUnreachable, DeadlineExceeded):
         is_active = False
-    ready = {"type": "Ready", "status": str(is_active)}
-    return NodeView.of({"metadata": {"name": host.name}, "status": {"conditions": [ready]}})
+
+    condition = {"type": "Ready", "status": str(is_active)}
+    return NodeView.of({"metadata": {"name": machine.name}, "status": {"conditions": [condition]}})
 
 
 def _create_faults(
     cluster: DrillCluster, snapshot: ClusterSnapshot, drill: Drill, run: str, forced: Collection[str]
 ) -> tuple[Fault, ...]:
+    # The watchdog reverts a fault if drkit dies, so it must not run on a target.
     affected = affected_hosts(drill, cluster.config.drills.watchdog, snapshot.nodes)
+    watchdog = cluster.watchdog.avoiding(affected) if cluster.watchdog else None
+
     context = FaultContext(
         run=run,
         cluster=cluster.name,
-        nodes=cluster.hosts,
+        nodes=cluster.machines,
         servers=cluster.servers,
         kube=cluster.kube,
         power=cluster.power,
-        watchdog=cluster.watchdog and cluster.watchdog.avoiding(affected),
+        watchdog=watchdog,
         allow_unwatched=is_forced(NO_WATCHDOG, forced),
         k3s_binary=cluster.config.drills.k3s_binary,
         pod=cluster.own_pod,
     )
+
     return tuple(create_fault(injection, context, number) for number, injection in enumerate(drill.injections))
 
 
@@ -186,7 +223,7 @@ def _read_preconditions(
     lease: HeldLease | None,
 ) -> Preconditions:
     config = cluster.config
-    general = collect_preconditions(
+    cluster_facts = collect_preconditions(
         snapshot,
         config.drills,
         SystemClock().now(),
@@ -196,13 +233,31 @@ def _read_preconditions(
         configured_sources=backed_up_names(config),
         holder=lease.identity if lease else "",
     )
+
+    unaffected_nodes, affected_nodes = cluster.tunnel_nodes(assessments)
     return replace(
-        general,
+        cluster_facts,
         assessments=assessments,
         problems=(*problems, *replication_problems(cluster.kube, snapshot)),
         nodes=tuple(cluster.nodes),
         restores=(*running_restores(config.targets), *unfinished_restores(snapshot)),
         local_node=find_local_node(cluster.nodes, snapshot.pods, cluster.own_pod),
         mismatched_servers=find_mismatched_servers(cluster.power, drill, assessments, snapshot.nodes),
-        unreachable=unreachable_services(cluster.kube, snapshot, drill.probes, *cluster.tunnel_nodes(assessments)),
+        unreachable=unreachable_services(cluster.kube, snapshot, drill.probes, unaffected_nodes, affected_nodes),
+    )
+
+
+def _patches_that_must_survive(cluster: DrillCluster, drill: Drill) -> frozenset[int]:
+    if PATCHES_KEPT not in drill.invariants:
+        return frozenset()
+
+    patches = check_patches(cluster.kube, cluster.config.all_patches)
+    return frozenset(patch.number for patch in patches if patch.in_effect)
+
+
+def _breaks_own_node(drill: Drill, facts: Preconditions) -> bool:
+    """Return whether a fault affects the node that drkit runs on. Deleting a pod there does not count."""
+    return any(
+        facts.local_node in assessment.affected_nodes and injection.fault != DELETE_POD
+        for injection, assessment in zip(drill.injections, facts.assessments, strict=True)
     )

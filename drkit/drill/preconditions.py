@@ -1,7 +1,11 @@
-"""Read-only collection of the cluster, backup and replication state that the safety checks need."""
+"""Read-only collection of the cluster, backup and replication state that the safety checks need.
+
+The checks themselves are in ``drkit.drill.refusals``.
+"""
 
 from __future__ import annotations
 
+import logging
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
@@ -34,6 +38,8 @@ from drkit.vault.points import selection
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.model import Point
 
+_log = logging.getLogger(__name__)
+
 BACKUP_LIMIT = 26 * 3600.0
 """The default of ``drills.backup_limit`` in seconds: one day, plus two hours for the next backup."""
 _MAX_LISTED = 3
@@ -42,6 +48,8 @@ _MAX_LAG_BYTES = 16 * 1024 * 1024
 """One WAL segment."""
 _CATCH_UP_SECONDS = 20.0
 _POLL_SECONDS = 1.0
+
+# The replicas that stream from this PostgreSQL server, and are at most _MAX_LAG_BYTES behind it.
 _STREAMING_QUERY = f"""select application_name from pg_catalog.pg_stat_replication
  where state = 'streaming' and pg_catalog.pg_wal_lsn_diff(
  case when pg_catalog.pg_is_in_recovery() then pg_catalog.pg_last_wal_receive_lsn()
@@ -62,6 +70,7 @@ def collect_preconditions(
     """Return the preconditions that do not depend on the scenario.
 
     Args:
+        disposable: whether the cluster is only for practice. It then needs no backup, unless a limit is configured.
         read_catalog: called only if the age of the backup is limited.
         configured_sources: the sources that must have a backup.
         holder: this process's lease identity, if it already holds the lease.
@@ -70,17 +79,27 @@ def collect_preconditions(
         KubeUnreachable: the API does not respond.
         KubeRefused: access to the lease is denied.
     """
-    current = lease.read_holder(api)
-    limit = drills.backup_limit if drills.backup_limit is not None or disposable else BACKUP_LIMIT
+    other_holder = lease.read_holder(api)
+    if other_holder is not None and other_holder.holder == holder:
+        other_holder = None
+
+    if drills.backup_limit is not None:
+        backup = _read_backup_age(read_catalog, configured_sources, drills.backup_limit)
+    elif disposable:
+        _log.info("requiring no backup: the cluster is disposable, and drills.backup_limit is not set")
+        backup = BackupAge()
+    else:
+        backup = _read_backup_age(read_catalog, configured_sources, BACKUP_LIMIT)
+
     return Preconditions(
         now=now,
         disposable=disposable,
         allowed=tuple(drills.allow),
         members=tuple(snapshot.etcd_members),
-        lease_holder=None if current is not None and current.holder == holder else current,
+        lease_holder=other_holder,
         hours=drills.hours,
         watchdog=_node_name(drills.watchdog or "", snapshot.nodes),
-        backup=BackupAge() if limit is None else _read_backup_age(read_catalog, configured_sources, limit),
+        backup=backup,
         budgets=tuple(budget_status(budget, snapshot.pods) for budget in snapshot.budgets),
         asynchronous=asynchronous_clusters(snapshot),
     )
@@ -89,29 +108,46 @@ def collect_preconditions(
 def find_mismatched_servers(
     power: PowerControl | None, drill: Drill, assessments: Sequence[FaultAssessment], nodes: Iterable[NodeView]
 ) -> tuple[str, ...]:
-    """Describe the targeted provider servers that share no address with the node of the same name.
+    """Describe the provider's machines that have the name of a targeted node, but none of its addresses.
+
+    The provider finds a machine by its name, so a fault could otherwise hit one that belongs to another cluster.
 
     Raises:
         ProviderFailed: the provider does not respond.
     """
+    if power is None:
+        return ()
+
     addresses_by_node = {node.name: node.all_addresses for node in nodes}
-    mismatches = []
+    mismatches: list[str] = []
+
     for injection, assessment in zip(drill.injections, assessments, strict=True):
-        if power is None or assessment.obstacle or not assessment.needs_watchdog:
+        calls_provider = assessment.needs_watchdog and not assessment.obstacle
+        if not calls_provider:
             continue
+
         node_addresses = addresses_by_node.get(injection.target, set())
-        server_addresses = power.addresses(injection.target)
-        if not is_same_machine(node_addresses, server_addresses):
-            details = (
-                f"{', '.join(sorted(server_addresses)) or 'none'}, "
-                f"and the node {', '.join(sorted(node_addresses)) or 'none'}"
+        machine_addresses = power.addresses(injection.target)
+        if not is_same_machine(node_addresses, machine_addresses):
+            mismatches.append(
+                f"{injection.target} of {power.name} has the addresses {_join_addresses(machine_addresses)},"
+                f" and the node {_join_addresses(node_addresses)}"
             )
-            mismatches.append(f"{injection.target} of {power.name} has the addresses {details}")
+
     return tuple(mismatches)
 
 
+def _join_addresses(addresses: Iterable[str]) -> str:
+    return ", ".join(sorted(addresses)) or "none"
+
+
 def is_same_machine(node_addresses: Iterable[str], server_addresses: Iterable[str]) -> bool:
-    """Return whether one of a node's addresses lies in a server's addresses or ranges."""
+    """Return whether a node and a provider's machine have an address in common.
+
+    Args:
+        node_addresses: as Kubernetes reports them. Host names are ignored.
+        server_addresses: the machine's addresses or ranges, such as ``192.0.2.10`` or ``2001:db8::/64``.
+    """
     ranges = [ip_network(address, strict=False) for address in server_addresses]
     return any(_in_ranges(address, ranges) for address in node_addresses)
 
@@ -121,53 +157,77 @@ def _in_ranges(text: str, ranges: Iterable[IPv4Network | IPv6Network]) -> bool:
         address = ip_address(text)
     except ValueError:  # a node's addresses include its host name
         return False
+
     return any(address in network for network in ranges)
 
 
 def find_local_node(nodes: Mapping[str, Node], pods: Iterable[PodView], pod: str) -> str:
-    """Return the node that drkit runs on, directly or in the pod ``pod``, or an empty string."""
-    pod_nodes = (candidate.node for candidate in pods if pod and candidate.name == pod)
-    return next((name for name, node in nodes.items() if isinstance(node, LocalNode)), "") or next(pod_nodes, "")
+    """Return the name of the node that drkit runs on, or an empty string if it runs outside the cluster.
+
+    Args:
+        pod: the name of drkit's own pod; empty if drkit does not run in one.
+    """
+    for name, node in nodes.items():
+        if isinstance(node, LocalNode):
+            return name
+
+    if not pod:
+        return ""
+
+    return next((candidate.node for candidate in pods if candidate.name == pod), "")
 
 
 def unfinished_restores(cluster: ClusterView) -> tuple[str, ...]:
-    """Describe a running or interrupted restore, detected by the workloads that it suspended."""
+    """Return one message if a running or interrupted restore has suspended workloads or poolers, otherwise none."""
     owners = (*cluster.poolers, *cluster.workloads)
     suspended = [owner.subject for owner in owners if SUSPENDED_ANNOTATION in owner.annotations]
+    if not suspended:
+        return ()
+
     names = ", ".join(first_lines(suspended, _MAX_LISTED))
-    return (f"suspended until the remaining data is restored: {names}",) if suspended else ()
+    return (f"suspended until the remaining data is restored: {names}",)
 
 
 def find_missing_redundancy(cluster: ClusterView, paths: Collection[RequestPath]) -> tuple[str, ...]:
     """Describe the probed workloads whose pods share one node, and the databases that would lose every instance."""
-    lost = {ref for path in paths for ref in path.databases if ref in path.lost}
-    # Faults that follow each other may hit every instance without harm.
-    alone = [view for view in cluster.postgres if view.ref in lost and len(set(cluster.nodes_of(view))) == 1]
-    return (
-        *find_crowded(cluster, {ref for path in paths for ref in path.workloads}),
-        *(f"{health_subject(view)} has no instance on another node" for view in alone),
-    )
+    probed_workloads = {ref for path in paths for ref in path.workloads}
+    problems = list(find_crowded(cluster, probed_workloads))
+
+    for database in cluster.postgres:
+        all_instances_are_hit = any(database.ref in path.databases and database.ref in path.lost for path in paths)
+
+        # Instances on several nodes can all be hit without harm, by faults that follow each other.
+        if all_instances_are_hit and len(set(cluster.nodes_of(database))) == 1:
+            problems.append(f"{health_subject(database)} has no instance on another node")
+
+    return tuple(problems)
 
 
 def asynchronous_clusters(cluster: ClusterView) -> dict[Ref, str]:
     """Return the primary's node for each CloudNativePG cluster with asynchronous replicas."""
-    nodes = {pod.ref: pod.node for pod in cluster.pods}
-    return {
-        database.ref: node
-        for database in cluster.postgres
-        if database.has_asynchronous_replicas and (node := nodes.get(Ref(database.namespace, database.current_primary)))
-    }
+    node_by_pod = {pod.ref: pod.node for pod in cluster.pods}
+
+    primary_nodes: dict[Ref, str] = {}
+    for database in cluster.postgres:
+        node = node_by_pod.get(Ref(database.namespace, database.current_primary))
+        if node and database.has_asynchronous_replicas:
+            primary_nodes[database.ref] = node
+
+    return primary_nodes
+
+
+def affected_hosts(drill: Drill, watchdog: str | None, nodes: Iterable[NodeView]) -> frozenset[str]:
+    """Return the names of the drill's targets, and also the host ``watchdog`` if that is the address of a target."""
+    hosts = {injection.target for injection in drill.injections}
+    if watchdog and _node_name(watchdog, nodes) in hosts:
+        hosts.add(watchdog)
+
+    return frozenset(hosts)
 
 
 def _node_name(host: str, nodes: Iterable[NodeView]) -> str:
     """Return the name of the node with this address, or ``host`` if there is none."""
     return next((node.name for node in nodes if host in node.all_addresses), host)
-
-
-def affected_hosts(drill: Drill, watchdog: str | None, nodes: Iterable[NodeView]) -> frozenset[str]:
-    """Return the drill's targets, including the watchdog's configured name if it is one of them."""
-    targets = {injection.target for injection in drill.injections}
-    return frozenset(targets | {watchdog} if watchdog and _node_name(watchdog, nodes) in targets else targets)
 
 
 def budget_status(budget: BudgetView, pods: Iterable[PodView]) -> BudgetStatus:
@@ -187,54 +247,66 @@ def _read_backup_age(
 
 
 def verified_backup_age(catalog: Catalog, limit: float | None, configured_sources: Collection[str] = ()) -> BackupAge:
-    """Return the oldest among the newest verified backups of each source, since a drill risks them all.
+    """Return when the source with the stalest verified backup was stored. A drill puts every source at risk.
 
-    Databases and the cluster have separate recovery points. The current sources of a kind are therefore those that the
-    newest point of that kind stored or failed to store.
+    If a source has no verified backup in a reachable vault, the result has an error instead.
 
     Args:
+        limit: the maximum age in seconds, which is only passed on in the result.
         configured_sources: the sources and database servers to back up, to detect those that never were.
     """
     kind_by_source = {source.name: source.kind for point in catalog.points for source in point.summary.sources}
+    cause = f": {catalog.problems[0].message}" if catalog.problems else ""
+    if not kind_by_source:
+        return BackupAge(error=f"there is no recovery point{cause}", limit=limit)
+
+    for configured in sorted(configured_sources):
+        if not any(_belongs_to(stored, configured) for stored in kind_by_source):
+            return BackupAge(error=f"{configured} is not in any recovery point{cause}", limit=limit)
+
     kinds = set(kind_by_source.values())
-    missing = [name for name in configured_sources if not any(_belongs_to(stored, name) for stored in kind_by_source)]
-    if missing or not kinds:
-        reason = f"{min(missing)} is not in any recovery point" if kinds else "there is no recovery point"
-        cause = f": {catalog.problems[0].message}" if catalog.problems else ""
-        return BackupAge(error=reason + cause, limit=limit)
-    times = []
-    for name in sorted({name for kind in kinds for name in _current_sources(catalog.points, kind)}):
+    current_sources = {name for kind in kinds for name in _current_sources(catalog.points, kind)}
+
+    backup_times: list[datetime] = []
+    for name in sorted(current_sources):
         verified = [point for point in catalog.points if name in point.verification_times()]
+        if not verified:
+            return BackupAge(error=f"{name} has no verified recovery point (drkit verify)", limit=limit)
+
         newest = next((point for point in verified if _is_available(point, name)), None)
         if newest is None:
-            reason = "is not in a reachable vault" if verified else "has no verified recovery point (drkit verify)"
-            return BackupAge(error=f"{name} {reason}", limit=limit)
-        times.append(newest.created)
-    return BackupAge(min(times), limit=limit)
+            return BackupAge(error=f"{name} is not in a reachable vault", limit=limit)
+
+        backup_times.append(newest.created)
+
+    return BackupAge(created=min(backup_times), limit=limit)
 
 
 def _belongs_to(name: str, configured: str) -> bool:
-    """Return whether a source is the configured one or a database of the configured server."""
+    """Return whether a source is the configured one, or a database of the configured database server."""
     return name == configured or ("/" in configured and selection.belongs_to(name, configured))
 
 
 def _is_available(point: Point, name: str) -> bool:
-    return any(
-        source.name == name and source.vault not in point.unreachable_vaults for source in point.complete_sources
-    )
+    vaults = (source.vault for source in point.complete_sources if source.name == name)
+    return any(vault not in point.unreachable_vaults for vault in vaults)
 
 
-def _current_sources(points: Iterable[Point], kind: str) -> set[str]:
-    """Return the sources of a kind in the newest point that has any."""
-    for point in points:
+def _current_sources(newest_first: Iterable[Point], kind: str) -> set[str]:
+    """Return the sources of a kind that the newest point with that kind stored or failed to store.
+
+    The newest point of all is not enough, because databases and the cluster have separate recovery points.
+    """
+    for point in newest_first:
         names = {source.name for source in point.summary.sources if source.kind == kind}
         if names:
             return names
+
     return set()
 
 
 def replication_problems(kube: KubeClient, snapshot: ClusterSnapshot) -> Iterator[Finding]:
-    """Yield a problem for each cluster with lagging replicas, skipping clusters that cannot be queried.
+    """Yield a problem for each PostgreSQL cluster with lagging replicas, skipping those that cannot be queried.
 
     CloudNativePG reports a replica as ready even if it has stopped replicating. A failover to it would lose every write
     since then.
@@ -243,15 +315,17 @@ def replication_problems(kube: KubeClient, snapshot: ClusterSnapshot) -> Iterato
         replicas = [name for name in snapshot.instances(cluster) if name != cluster.primary]
         if not cluster.primary or not replicas:
             continue
+
         try:
-            lagging = lagging_replicas(PodClient(kube, cluster.namespace, cluster.primary, "postgres"), replicas)
+            primary = PodClient(kube, cluster.namespace, cluster.primary, "postgres")
+            lagging = lagging_replicas(primary, replicas)
         except (SourceFailed, StatementFailed):
+            _log.info("not checking the replication lag of %s: its primary cannot be queried", cluster.ref)
             continue
+
         if lagging:
-            message = (
-                f"has replicas that lag behind {cluster.primary}: {', '.join(lagging)}; a failover would lose data"
-            )
-            yield health_problem(health_subject(cluster), message)
+            state = f"has replicas that lag behind {cluster.primary}: {', '.join(lagging)}; a failover would lose data"
+            yield health_problem(health_subject(cluster), state)
 
 
 def lagging_replicas(primary: InstanceAccess, replicas: Sequence[str]) -> list[str]:
@@ -263,12 +337,13 @@ def lagging_replicas(primary: InstanceAccess, replicas: Sequence[str]) -> list[s
     """
     session = primary.connect()
     try:
-        streaming = poll(
+        caught_up = poll(
             lambda: {str(name) for (name,) in session.execute(_STREAMING_QUERY)},
             until=lambda names: names.issuperset(replicas),
             seconds=_CATCH_UP_SECONDS,
             interval=_POLL_SECONDS,
         )
-        return [replica for replica in replicas if replica not in streaming]
     finally:
         session.close()
+
+    return [replica for replica in replicas if replica not in caught_up]

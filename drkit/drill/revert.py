@@ -1,7 +1,13 @@
-"""Revert what interrupted drills left behind: on request, and before every drill."""
+"""Revert what interrupted drills left behind: on request, and before every drill.
+
+Such a *leftover* can keep the Kubernetes API down, and without the API drkit knows only the configured k3s servers.
+It then reverts what it can reach, waits for the API, connects to all nodes, and reverts again. That is why some
+functions return a new ``DrillCluster``.
+"""
 
 from __future__ import annotations
 
+import logging
 from contextlib import AbstractContextManager
 from pathlib import Path
 
@@ -18,32 +24,42 @@ from drkit.drill.side_effects import revert_side_effects
 from drkit.drill.target_cluster import DrillCluster, open_target_cluster
 from drkit.vault.points.archive_names import slug
 
+_log = logging.getLogger(__name__)
+
 _PING_PATH = "/api/v1/namespaces/kube-system"
-_API_TIMEOUT = 240.0
-"""Allows a server to boot and start etcd after it is powered on."""
+_API_WAIT_SECONDS = 240.0
+"""Allows a k3s server to boot and start etcd after it is powered on."""
 
 
 def undo_drills(config_file: Path | None, reporter: Reporter) -> CleanupResult:
     """Revert the faults of earlier drills, drop their databases, and spread the pods as before.
+
+    What cannot be reverted is listed in the result.
 
     Raises:
         ClusterBusy: a drill is running on this machine.
     """
     file = find_config(config_file)
     cluster = open_target_cluster(load_config(file), file, reporter)
+
     with lock_drills(cluster.name, "drill revert"):
         cluster, result = _revert_all(cluster, reporter)
+
         try:
             if api_is_up(cluster):
                 result.reverted += database.drop_leftovers(cluster.kube)
-                result.failed += [finding.message for finding in revert_side_effects(cluster) if finding.is_failure]
+                findings = revert_side_effects(cluster)
+                result.failed += [finding.message for finding in findings if finding.is_failure]
+            else:
+                _log.info("leaving databases and pods as they are: the API does not answer")
         except DrkitError as error:
             result.failed.append(f"could not clean up the drill's database: {error.message}")
+
     return result
 
 
 def lock_drills(cluster: str, operation: str) -> AbstractContextManager[None]:
-    """Return a local lock on the drills of a cluster.
+    """Return a lock on the drills of a cluster, for this machine. Others see ``operation`` as its holder.
 
     The cluster's lease is not enough. While a drill has the API down, a second process would mistake the active faults
     for leftovers and revert them.
@@ -58,16 +74,25 @@ def lock_drills(cluster: str, operation: str) -> AbstractContextManager[None]:
             "wait for it, or stop it with Ctrl-C, which reverts its faults; after a kill, run drkit drill revert",
         )
 
-    return state.exclusive_lock(f"drill-{slug(cluster)}", operation, 0.0, busy_error, lambda _: None)
+    return state.exclusive_lock(
+        f"drill-{slug(cluster)}",
+        activity=operation,
+        wait=0.0,
+        make_error=busy_error,
+        on_wait=lambda _: None,
+    )
 
 
 def recover_api(cluster: DrillCluster, reporter: Reporter) -> DrillCluster:
     """Revert leftovers if they may be keeping the API down, and return the connections to use from now on."""
-    if not api_is_up(cluster):
-        reporter.warn("the cluster's API does not answer: reverting any leftovers of earlier drills")
-        cluster, result = _revert_all(cluster, reporter)
-        for line in result.reverted:
-            reporter.note(line)
+    if api_is_up(cluster):
+        return cluster
+
+    reporter.warn("the cluster's API does not answer: reverting any leftovers of earlier drills")
+    cluster, result = _revert_all(cluster, reporter)
+    for line in result.reverted:
+        reporter.note(line)
+
     return cluster
 
 
@@ -75,40 +100,54 @@ def require_clean(cluster: DrillCluster, reporter: Reporter) -> DrillCluster:
     """Revert leftovers, and return the connections to use from now on.
 
     Raises:
-        FaultFailed: a leftover could not be reverted.
+        FaultFailed: a fault could not be reverted. Remaining side effects are only warnings.
     """
     with reporter.task("checking for leftovers of earlier drills"):
         cluster, result = _revert_all(cluster, reporter)
+
     for line in result.reverted:
         reporter.note(line)
     if result.failed:
         raise FaultFailed("\n".join(["cannot revert the leftovers of an earlier drill:", *result.failed]))
+
     for finding in revert_side_effects(cluster):
         reporter.warn(finding.message)
+
     return cluster
 
 
-def _revert_all(cluster: DrillCluster, reporter: Reporter) -> tuple[DrillCluster, CleanupResult]:
-    """If the API was down, connect again and repeat once it is back, because only the API lists all nodes."""
-    if api_is_up(cluster):
-        return cluster, _revert_once(cluster, cluster.kube)
-    first = _revert_once(cluster, None)
-    with reporter.task("waiting for the cluster's API"):
-        if not poll(lambda: api_is_up(cluster), seconds=_API_TIMEOUT):
-            return cluster, first
-    reconnected = open_target_cluster(cluster.config, cluster.config_file, reporter)
-    second = _revert_once(reconnected, reconnected.kube)
-    return reconnected, CleanupResult([*first.reverted, *second.reverted], second.failed)
-
-
-def _revert_once(cluster: DrillCluster, api: KubeApi | None) -> CleanupResult:
-    return revert_leftovers(cluster.name, cluster.hosts.values(), cluster.power, api, cluster.watchdog)
-
-
 def api_is_up(cluster: DrillCluster) -> bool:
-    """Return whether the API answers at once."""
+    """Return whether the API answers a request with short timeouts.
+
+    Raises:
+        KubeRefused: the API rejects the request.
+    """
     try:
         cluster.fail_fast_api.get(_PING_PATH)
     except KubeUnreachable:
         return False
+
     return True
+
+
+def _revert_all(cluster: DrillCluster, reporter: Reporter) -> tuple[DrillCluster, CleanupResult]:
+    """Revert leftover faults, in two passes if the API is down. Return the current connections and the result."""
+    if api_is_up(cluster):
+        return cluster, _revert_once(cluster, cluster.kube)
+
+    first_pass = _revert_once(cluster, api=None)
+    with reporter.task("waiting for the cluster's API"):
+        if not poll(lambda: api_is_up(cluster), seconds=_API_WAIT_SECONDS):
+            return cluster, first_pass
+
+    _log.info("looking for leftovers again: the API is back, and may list more nodes")
+    reconnected = open_target_cluster(cluster.config, cluster.config_file, reporter)
+    second_pass = _revert_once(reconnected, reconnected.kube)
+
+    # The second pass has retried whatever failed in the first.
+    result = CleanupResult(reverted=[*first_pass.reverted, *second_pass.reverted], failed=second_pass.failed)
+    return reconnected, result
+
+
+def _revert_once(cluster: DrillCluster, api: KubeApi | None) -> CleanupResult:
+    return revert_leftovers(cluster.name, cluster.machines.values(), cluster.power, api, cluster.watchdog)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import logging
 import socket
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from drkit.cluster.k3s import KUBECONFIG, api_port
@@ -17,6 +19,7 @@ from drkit.cluster.kube.kubeconfig import ApiAccess
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.inventory import cluster_machines, connect_machine, connect_node, etcd_machines, is_port_open
+from drkit.cluster.views.nodes import NodeView
 from drkit.common.errors import ConfigurationError, KubeUnreachable
 from drkit.common.progress import Reporter
 from drkit.common.text_format import join_host_port
@@ -31,6 +34,21 @@ from drkit.providers.hetzner.project import cloud_endpoint
 from drkit.providers.plugins import ProviderPlugin, find_plugin, is_disposable
 from drkit.providers.power_control import PowerControl, PowerControlSpec
 
+_log = logging.getLogger(__name__)
+
+
+class TunnelNodes(NamedTuple):
+    """The nodes that probes can tunnel through.
+
+    Attributes:
+        reachable: the nodes that keep SSH during all faults. Those without a fault come first, then by role: k3s
+            servers before agents.
+        affected: the nodes with a fault, for probes with ``via: affected``.
+    """
+
+    reachable: Sequence[Node]
+    affected: Sequence[Node]
+
 
 @dataclass(frozen=True, kw_only=True)
 class DrillCluster:
@@ -40,10 +58,13 @@ class DrillCluster:
         fail_fast_api: like ``kube``, with short timeouts.
         apis: one client per reachable API server, ``fail_fast_api`` first.
         access: the API's address and credentials.
-        nodes: by node name, servers first.
+        nodes: by node name, k3s servers first.
         servers: the names of the control plane nodes.
-        etcd_hosts: the members of an external etcd, by name.
-        power: the provider's control of server power and the load balancer, if configured.
+        etcd_machines: the members of an external etcd, by name.
+        power: the provider's control of the machines' power and of the load balancer, if configured.
+        watchdog: reverts the provider's faults if drkit dies; None unless ``drills.watchdog`` is set.
+        disposable: whether the cluster is only for practice, so that every scenario is allowed.
+        plugin: the plugin that ``drills.provider`` names, if it names one.
     """
 
     name: str
@@ -59,12 +80,12 @@ class DrillCluster:
     watchdog: RevertWatchdog | None
     disposable: bool
     plugin: ProviderPlugin | None = None
-    etcd_hosts: Mapping[str, Node] = field(default_factory=dict)
+    etcd_machines: Mapping[str, Node] = field(default_factory=dict)
 
     @property
-    def hosts(self) -> dict[str, Node]:
-        """All machines that a fault may be injected on."""
-        return {**self.nodes, **self.etcd_hosts}
+    def machines(self) -> dict[str, Node]:
+        """All machines that a fault may be injected on, by name."""
+        return {**self.nodes, **self.etcd_machines}
 
     @property
     def own_pod(self) -> str:
@@ -76,65 +97,72 @@ class DrillCluster:
         """A function that reads the load balancer's health checks, or None without a provider."""
         return None if self.power is None else partial(self.power.target_health, self.nodes.keys())
 
-    def tunnel_nodes(self, assessments: Sequence[FaultAssessment]) -> tuple[Sequence[Node], Sequence[Node]]:
-        """Return the nodes that stay reachable over SSH, preferred ones first, and the affected nodes."""
-        # If the configuration lists only some servers, there is no SSH access to the others.
-        affected = [name for assessment in assessments for name in assessment.affected_nodes if name in self.nodes]
-        disrupted = {
-            name
-            for assessment in assessments
-            if assessment.disrupts_ssh or assessment.powers_off
-            for name in assessment.affected_nodes
-        }
+    def tunnel_nodes(self, assessments: Sequence[FaultAssessment]) -> TunnelNodes:
+        """Return the nodes that probes can tunnel through while the assessed faults are active."""
+        affected: list[str] = []
+        disconnected: set[str] = set()
+        for assessment in assessments:
+            affected += assessment.affected_nodes
+            if assessment.disrupts_ssh or assessment.powers_off:
+                disconnected.update(assessment.affected_nodes)
+
         by_preference = sorted(self.nodes, key=lambda name: (name in affected, name not in self.servers))
-        reachable = [self.nodes[name] for name in by_preference if name not in disrupted]
-        return reachable, [self.nodes[name] for name in affected]
+
+        return TunnelNodes(
+            reachable=[self.nodes[name] for name in by_preference if name not in disconnected],
+            # If the configuration lists only some k3s servers, there is no SSH access to the others.
+            affected=[self.nodes[name] for name in affected if name in self.nodes],
+        )
 
 
 def open_target_cluster(config: Config, config_file: Path, reporter: Reporter) -> DrillCluster:
     """Connect to the configured cluster and discover its nodes.
 
+    If the API cannot list the nodes, the result has only the k3s servers in the configuration.
+
     Raises:
-        ConfigurationError: no cluster is configured.
+        ConfigurationError: no cluster is configured, or it is wrongly declared disposable.
         SourceFailed: the API does not respond.
         PreflightFailed: the provider does not respond.
     """
     cluster = config.cluster
-    connected = connect_cluster(cluster)
-    if connected is None:
+    kube = connect_cluster(cluster)
+    if kube is None:
         raise ConfigurationError(
             "cluster.kubeconfig: a drill needs the cluster's API", "set the path of a kubeconfig, or kubeconfig: ssh"
         )
-    machines = cluster_machines(cluster, connected)
+
+    machines = cluster_machines(cluster, kube)
     nodes = {machine.name: connect_machine(cluster, machine) for machine in machines}
-    servers = tuple(machine.name for machine in machines if machine.is_server)
-    hosts = [nodes[name] for name in servers]
+    k3s_servers = [machine for machine in machines if machine.is_server]
+    server_connections = [nodes[server.name] for server in k3s_servers]
+
     power = _connect_provider(config, reporter)
-    if is_disposable(config.drills.provider) and power is not None:
+    disposable = is_disposable(config.drills.provider)
+    if disposable and power is not None:
         require_own_nodes(cluster.name, nodes, power)
-    access = _api_access(config, hosts)
-    through_ssh = cluster.kubeconfig == "ssh"
-    fail_fast_api = (
-        connect.connect_over_ssh(hosts, FAIL_FAST_LIMITS) if through_ssh else client.connect(access, FAIL_FAST_LIMITS)
-    )
-    addresses = [(machine.address, machine.api_port) for machine in machines if machine.is_server]
+
+    access = _api_access(config, server_connections)
+    if cluster.kubeconfig == "ssh":
+        fail_fast_api = connect.connect_over_ssh(server_connections, FAIL_FAST_LIMITS)
+    else:
+        fail_fast_api = client.connect(access, FAIL_FAST_LIMITS)
+
     return DrillCluster(
         name=cluster.name,
         config=config,
         config_file=config_file,
-        kube=connected,
+        kube=kube,
         fail_fast_api=fail_fast_api,
-        apis=(fail_fast_api, *_other_api_clients(access, addresses)),
+        apis=(fail_fast_api, *_other_api_clients(access, k3s_servers)),
         access=access,
         nodes=nodes,
-        servers=servers,
+        servers=tuple(server.name for server in k3s_servers),
         power=power,
         watchdog=_create_watchdog(config, nodes),
-        disposable=is_disposable(config.drills.provider),
+        disposable=disposable,
         plugin=find_plugin(config.drills.provider),
-        etcd_hosts={
-            host.name: nodes.get(host.name) or connect_machine(cluster, host) for host in etcd_machines(cluster)
-        },
+        etcd_machines=_connect_external_etcd(config, nodes),
     )
 
 
@@ -152,37 +180,50 @@ def require_own_nodes(name: str, nodes: Iterable[str], power: PowerControl) -> N
         )
 
 
-def _other_api_clients(access: ApiAccess, servers: Sequence[tuple[str, int]]) -> list[HttpApi]:
-    """Return clients for the reachable servers that the kubeconfig does not name."""
-    return [
-        client.connect(replace(access, server=f"https://{join_host_port(host, port)}"), FAIL_FAST_LIMITS)
-        for host, port in servers
-        if host != urlsplit(access.server).hostname and is_port_open(host, port)
-    ]
-
-
-def _api_access(config: Config, servers: list[Node]) -> ApiAccess:
-    """Return the API credentials. With ``kubeconfig: ssh``, read a server's admin kubeconfig."""
+def _api_access(config: Config, k3s_servers: Sequence[Node]) -> ApiAccess:
+    """Return the API credentials. With ``kubeconfig: ssh``, read the admin kubeconfig of a k3s server."""
     if isinstance(config.cluster.kubeconfig, Path):
         return kubeconfig.load_kubeconfig(config.cluster.kubeconfig)
     if config.is_in_pod:
         return kubeconfig.load_in_cluster_access()
-    for node in servers:
+
+    for node in k3s_servers:
         content = node.read(KUBECONFIG)
         if content is not None:
-            return kubeconfig.parse_remote_kubeconfig(
-                Path(KUBECONFIG), content, f"https://{join_host_port('127.0.0.1', api_port(content))}"
-            )
+            url = f"https://127.0.0.1:{api_port(content)}"
+            return kubeconfig.parse_remote_kubeconfig(Path(KUBECONFIG), content, url)
+
     raise KubeUnreachable(f"no server has a {KUBECONFIG}", "see cluster.servers in drkit.yaml")
+
+
+def _other_api_clients(access: ApiAccess, k3s_servers: Sequence[NodeView]) -> list[HttpApi]:
+    """Return clients for the reachable API servers that the kubeconfig does not name."""
+    clients: list[HttpApi] = []
+
+    for server in k3s_servers:
+        if server.address == urlsplit(access.server).hostname:
+            continue
+        if not is_port_open(server.address, server.api_port):
+            _log.info("not watching the API server on %s directly: this machine cannot reach its port", server.name)
+            continue
+
+        url = f"https://{join_host_port(server.address, server.api_port)}"
+        clients.append(client.connect(replace(access, server=url), FAIL_FAST_LIMITS))
+
+    return clients
 
 
 def _connect_provider(config: Config, reporter: Reporter) -> PowerControl | None:
     if plugin := find_plugin(config.drills.provider):
         return plugin.create_power_control(config.cluster.name)
+
     if config.drills.token is None:
+        _log.info("using no provider for power and the load balancer: drills.token is not set")
         return None
+
     token = secrets.fetch(config.drills.token, "drills.token")
-    return create_power_control(PowerControlSpec("hetzner", {"token": token, "endpoint": cloud_endpoint()}), reporter)
+    spec = PowerControlSpec("hetzner", {"token": token, "endpoint": cloud_endpoint()})
+    return create_power_control(spec, reporter)
 
 
 def _create_watchdog(config: Config, nodes: Mapping[str, Node]) -> RevertWatchdog | None:
@@ -191,5 +232,15 @@ def _create_watchdog(config: Config, nodes: Mapping[str, Node]) -> RevertWatchdo
         return None
     if host == LOCAL_WATCHDOG:
         return LocalWatchdog()
-    node = nodes.get(host) or connect_node(host, host, config.cluster.ssh)
-    return HostWatchdog(node, [other for other in nodes.values() if other is not node])
+
+    machine = nodes.get(host) or connect_node(host, host, config.cluster.ssh)
+    other_nodes = [node for node in nodes.values() if node is not machine]
+    return HostWatchdog(machine, other_nodes)
+
+
+def _connect_external_etcd(config: Config, nodes: Mapping[str, Node]) -> dict[str, Node]:
+    """Return the machines of an external etcd by name. One that is also a node shares that node's connection."""
+    return {
+        machine.name: nodes.get(machine.name) or connect_machine(config.cluster, machine)
+        for machine in etcd_machines(config.cluster)
+    }
