@@ -19,6 +19,7 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import IO, Any, NamedTuple, TypeVar
 
+from drkit.borg_internals import guard
 from drkit.cluster import host_keys
 from drkit.common import errors, process, state, watchdog
 from drkit.common.redaction import register_secret
@@ -32,7 +33,7 @@ from drkit.config import secrets
 from drkit.config.model import Config
 from drkit.config.sections import VaultConfig
 from drkit.config.volume_section import volume_repositories_url
-from drkit.vault import borg_command, borg_locks, gate, guard
+from drkit.vault import borg_command, borg_locks, gate
 from drkit.vault.base import Archive, ArchiveInput, ConfiguredVaults, StoredArchive, StoredFiles, VaultReader
 from drkit.vault.borg_command import Repository
 from drkit.vault.borg_create import ArchiveCreation, ArchiveImport, ArchiveProcess, SshDelay, write_tar

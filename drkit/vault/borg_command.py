@@ -14,11 +14,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from drkit.borg_internals import guard
 from drkit.cluster import host_keys
 from drkit.common import errors
 from drkit.common.process import tail
 from drkit.config.sections import VaultSsh
-from drkit.vault import guard
 
 CONNECT_SECONDS = 15
 ALIVE_SECONDS = 15
@@ -31,7 +31,7 @@ MAX_ARCHIVES_PER_CALL = 400
 WARNING_STATUSES = range(100, 128)
 GENERIC_ERROR_STATUS = 2
 DAMAGE_HINT = "keep a copy of the vault, then: drkit runbook verification-failed"
-
+UNSUPPORTED_BORG_HINT = "install the version of borgbackup that drkit's requirements.lock names, or upgrade drkit"
 
 _SHA256_FLAGS = frozenset({"sha_ni", "sha2"})
 """The names on x86 and Arm."""
@@ -194,7 +194,7 @@ class BorgPaths:
     base: Path
     cache: Path
     id_file: Path | None
-    """None for a linked repository; see ``drkit.vault.guard``."""
+    """None for a linked repository; see ``drkit.borg_internals.guard``."""
     key_file: Path | None = None
     temporary_security: Path | None = None
 
@@ -275,6 +275,12 @@ class _Rule:
 
 
 _RULES = (
+    _Rule(
+        errors.PreflightFailed,
+        "was not opened, because drkit cannot use the installed Borg",
+        UNSUPPORTED_BORG_HINT,
+        frozenset({guard.UNSUPPORTED_BORG_STATUS}),
+    ),
     _Rule(
         errors.VerificationFailed,
         "was replaced: it holds another repository than the one that this machine has used",

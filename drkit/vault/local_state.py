@@ -13,19 +13,19 @@ from contextlib import contextmanager, suppress
 from datetime import datetime
 from pathlib import Path
 
+from drkit.borg_internals.guard import NONCES_PER_SECOND
 from drkit.common import state
 from drkit.common.errors import NoRepository, VaultLocked
 from drkit.common.progress import Reporter
 from drkit.vault.base import Vault
 from drkit.vault.borg_command import BorgPaths
-from drkit.vault.guard import NONCES_PER_SECOND
 
 _NONCE = "nonce"
 _TIMESTAMP = "manifest-timestamp"
 
 
 def repository_id_file(identity: str) -> Path:
-    """Return the file in which ``drkit.vault.guard`` records the id of the repository at a vault's address."""
+    """Return the file in which ``drkit.borg_internals.guard`` records the id of the repository at a vault's address."""
     return state.state_dir() / "vaults" / f"{identity}.repository"
 
 

@@ -16,7 +16,7 @@ from drkit.backup.create_point import create_point
 from drkit.common.clock import SystemClock
 from drkit.common.errors import RestoreFailed, SourceFailed, VerificationFailed, WrongKey
 from drkit.common.progress import PlainReporter
-from drkit.sources.volumes.agent.protocol import encode_frame
+from drkit.sources.volumes.agent.protocol import Failure, Progress, Result, Sign, Signature, encode_frame
 from drkit.sources.volumes.files import unpack_files
 from drkit.sources.volumes.job import VolumeMounts, build_job
 from drkit.sources.volumes.repository_routes import RelayedRoute
@@ -141,12 +141,14 @@ def test_crafted_archive_writes_nothing_outside_its_directory(site: VolumeSite) 
     "output",
     [
         b"\1\xff\xff\xff\xff",
-        encode_frame({"result": {"archive": "../cluster"}}),
-        encode_frame({"error": {"name": "SourceFailed", "message": "\x1b[2J" * 10_000}}),
-        encode_frame({"error": {"name": "KeyboardInterrupt"}}),
-        encode_frame({"sign": "AAAA"}),
+        encode_frame(Result({"archive": "../cluster"})),
+        encode_frame(Failure("SourceFailed", "\x1b[2J" * 10_000)),
+        encode_frame(Failure("KeyboardInterrupt", "")),  # type: ignore[arg-type]
+        encode_frame(Sign("AAAA")),
+        encode_frame(Progress("much")),  # type: ignore[arg-type]
+        encode_frame(Signature("AAAA")),
     ],
-    ids=["huge frame", "forged result", "terminal codes", "unknown error", "signature"],
+    ids=["huge frame", "forged result", "terminal codes", "unknown error", "signature", "wrong type", "wrong side"],
 )
 def test_lying_agent_costs_only_its_volume(site: VolumeSite, output: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
     (site.directory / "lie").write_bytes(output)

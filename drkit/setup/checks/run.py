@@ -28,6 +28,7 @@ from drkit.setup.checks.credentials import local_credential_checks, ssh_key_chec
 from drkit.setup.checks.volume_keys import volume_key_checks
 from drkit.sources.postgres.checks import database_checks, replication_checks, scratch_checks
 from drkit.vault.borg import BORG
+from drkit.vault.borg_command import UNSUPPORTED_BORG_HINT
 from drkit.vault.points import signing
 from drkit.vault.site import open_site
 
@@ -163,7 +164,7 @@ def _check_borg() -> str:
     """Return Borg's version. This also runs Borg's self-test, which other commands skip to save 0.1 s."""
     result = process.run([*BORG, "--version"], deadline=_SELF_TEST_SECONDS, env=process.clean_environment())
     if result.status != 0:
-        raise PreflightFailed(f"borg does not work: {process.tail(result.stderr)}", "reinstall borgbackup")
+        raise PreflightFailed(f"borg does not work: {process.tail(result.stderr)}", UNSUPPORTED_BORG_HINT)
     return result.stdout.decode().strip()
 
 

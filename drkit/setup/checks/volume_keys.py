@@ -7,6 +7,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from urllib.parse import urlsplit
 
+from drkit.borg_internals import guard
 from drkit.common import process
 from drkit.common.check_runner import CheckSpec, passed, skipped, warning
 from drkit.common.errors import PreflightFailed, VaultUnreachable
@@ -17,7 +18,7 @@ from drkit.config.volume_section import volume_repositories_url
 from drkit.setup.checks.credentials import SSH_FAILED, has_file_access, with_key
 from drkit.setup.checks.vaults import run_remote
 from drkit.setup.vault_keys import VOLUME_KEY_FILE, vault_key_options, volume_key_options
-from drkit.vault import borg_command, guard
+from drkit.vault import borg_command
 from drkit.vault.borg import BORG
 
 _CHECK_SECONDS = 180.0

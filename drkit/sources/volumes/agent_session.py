@@ -11,13 +11,16 @@ import select
 import sys
 import threading
 import zipfile
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, closing, suppress
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, suppress
 from dataclasses import asdict, dataclass
 from functools import cache
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
+from pydantic import TypeAdapter
+
+from drkit import borg_internals
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common import errors, process, watchdog
 from drkit.common.progress import Task
@@ -25,20 +28,20 @@ from drkit.common.text_format import printable_name, shorten
 from drkit.common.values import Value
 from drkit.common.watchdog import Watchdog
 from drkit.sources.volumes import agent
-from drkit.sources.volumes.agent.protocol import BLOCK_BYTES, Message, encode_frame, read_frames
+from drkit.sources.volumes.agent import protocol
+from drkit.sources.volumes.agent.protocol import BLOCK_BYTES, Fields, Frame, encode_frame, read_frames
 from drkit.sources.volumes.repository_routes import LocalRoute, Route
-from drkit.vault import guard
 from drkit.vault.base import STALL_SECONDS
 from drkit.vault.borg import BorgVault
+from drkit.vault.borg_command import UNSUPPORTED_BORG_HINT
 
 R = TypeVar("R", bound=Value)
 _POLL_SECONDS = 0.2
 _MAX_REPORT_SECONDS = 30.0
-_AGENT_ERRORS = {
-    error.__name__: error
-    for error in (errors.SourceFailed, errors.SourceInterrupted, errors.TargetNotEmpty, errors.VerificationFailed)
-}
-# The code arrives on stdin and stays in memory. Borg would import pytest if it is installed.
+_NODE_BORG_HINT = "set volume_image in drkit.yaml to this version's image, or install another Borg 1.2 or 1.4 there"
+
+# The program that starts the agent. It reads a zip file of the given size from stdin into memory, and imports from it.
+# For a faster start, it turns the garbage collector off and hides pytest, which Borg imports if it is installed.
 _BOOTSTRAP = """
 import gc, os, sys
 gc.disable()
@@ -53,8 +56,6 @@ while size:
 sys.path.insert(0, f"/proc/self/fd/{bundle}")
 sys.modules["pytest"] = None
 from drkit.sources.volumes.agent.entry_point import main
-gc.freeze()
-gc.enable()
 main()
 """
 
@@ -62,18 +63,25 @@ main()
 class AgentProcess(Protocol):
     """A running agent, on a node or in a pod."""
 
-    def fileno(self) -> int: ...
+    def fileno(self) -> int:
+        """Return the file descriptor from which its stdout is read."""
+        ...
 
-    def write(self, data: bytes) -> None: ...
+    def write(self, data: bytes) -> None:
+        """Write to its stdin, or raise ``SourceFailed``."""
+        ...
 
-    def finish(self) -> None: ...
+    def finish(self) -> None:
+        """Wait for its end, and raise ``SourceFailed`` unless it has succeeded."""
+        ...
 
 
 @dataclass(frozen=True, kw_only=True)
-class AgentHost:
-    """A place where the agent can run.
+class AgentLocation:
+    """Where the agent runs: on a node, in the pod of a Job, or on this machine.
 
     Attributes:
+        name: the name of the machine, for messages.
         start: starts the Python interpreter that has Borg, with these arguments.
         directory: the volume's path there.
         cache: the directory for Borg's cache of the volume's repository.
@@ -105,12 +113,14 @@ class AgentTask:
 def run_here(repository: BorgVault, task: AgentTask, result: type[R], directory: Path = Path("/")) -> R:
     """Run a task on this machine. Raises as ``run_agent`` does."""
     node = LocalNode("this machine")
-    host = AgentHost(name=node.name, start=lambda argv: node.attach([sys.executable, *argv]), directory=str(directory))
-    return run_agent(host, LocalRoute(repository), task, result)
+    location = AgentLocation(
+        name=node.name, start=lambda argv: node.attach([sys.executable, *argv]), directory=str(directory), is_local=True
+    )
+    return run_agent(location, LocalRoute(repository), task, result)
 
 
-def run_agent(host: AgentHost, route: Route, task: AgentTask, result: type[R]) -> R:
-    """Run a task until it ends or stalls.
+def run_agent(location: AgentLocation, route: Route, task: AgentTask, result: type[R]) -> R:
+    """Run a task until it ends or stalls, and return its result as the model ``result``.
 
     Raises:
         SourceInterrupted: the connection to the agent was lost.
@@ -119,112 +129,157 @@ def run_agent(host: AgentHost, route: Route, task: AgentTask, result: type[R]) -
     """
 
     def run() -> R:
-        with ExitStack() as stack:
-            request = {
-                "task": task.function,
-                "arguments": task.arguments,
-                "directory": host.directory,
-                "access": asdict(stack.enter_context(route.open())),
-                "report_seconds": min(_MAX_REPORT_SECONDS, task.stall_seconds / 4),
-            }
-            running = stack.enter_context(host.start(["-I", "-X", "utf8", "-c", _BOOTSTRAP, str(len(_bundle()))]))
-            session = stack.enter_context(closing(_Session(host.name, running, route, task)))
-            try:
-                return result.model_validate(session.serve(request))
-            except (ValueError, TypeError, LookupError, RecursionError) as error:
-                raise errors.SourceFailed(f"{host.name} sent an invalid message") from error
+        with route.open() as access:
+            request = protocol.Request(
+                task=task.function,
+                arguments=dict(task.arguments),
+                directory=location.directory,
+                access=asdict(access),
+                report_seconds=min(_MAX_REPORT_SECONDS, task.stall_seconds / 4),
+            )
+            python_arguments = ["-I", "-X", "utf8", "-c", _BOOTSTRAP, str(len(_bundle()))]
+
+            with location.start(python_arguments) as running:
+                session = _Session(location, running, route, task)
+                try:
+                    return result.model_validate(session.serve(request))
+                except (ValueError, TypeError, LookupError, RecursionError) as error:
+                    raise errors.SourceFailed(f"{location.name} sent an invalid message") from error
+                finally:
+                    route.disconnect()
 
     return Watchdog(task.stall_seconds).run(run)
 
 
 @cache
 def _bundle() -> bytes:
-    """Return the agent's modules as a zip file, in packages that are otherwise empty."""
-    package = Path(agent.__file__).parent
-    root = package.parents[len(agent.__name__.split(".")) - 1]
+    """Return the agent's code as a zip file. The packages above it are included, but empty."""
+    files: dict[Path, bytes] = {}
+    for package in (agent, borg_internals):
+        directory = Path(*package.__name__.split("."))
+        for parent in directory.parents[:-1]:
+            files[parent / "__init__.py"] = b""
+        for module in Path(str(package.__file__)).parent.glob("*.py"):
+            files[directory / module.name] = module.read_bytes()
+
     buffer = io.BytesIO()
-    modules = [file.relative_to(root) for file in (*package.glob("*.py"), Path(guard.__file__))]
     with zipfile.ZipFile(buffer, "w", zipfile.ZIP_DEFLATED) as bundle:
-        for module in modules:
-            bundle.writestr(str(module), (root / module).read_bytes())
-        for parent in {parent / "__init__.py" for module in modules for parent in module.parents[:-1]} - {*modules}:
-            bundle.writestr(str(parent), b"")
+        for path, content in files.items():
+            bundle.writestr(str(path), content)
+
     return buffer.getvalue()
 
 
 class _Session:
-    def __init__(self, host: str, running: AgentProcess, route: Route, task: AgentTask) -> None:
-        self._host = host
+    """drkit's side of the conversation that ``agent/protocol.py`` describes."""
+
+    def __init__(self, location: AgentLocation, running: AgentProcess, route: Route, task: AgentTask) -> None:
+        self._location = location
         self._running = running
         self._route = route
         self._task = task
-        self._lock = threading.Lock()
-        self._total = task.total
-        self._has_started = False
 
-    def serve(self, request: Message) -> object:
+        self._total_bytes = task.total
+        self._received = bytearray()
+        self._send_lock = threading.Lock()  # a relay sends from a thread of its own
+
+    def serve(self, request: protocol.Request) -> Fields:
+        """Send the code and the request, answer the agent until it ends, and return its result."""
         with suppress(errors.SourceFailed):  # the exit status gives the reason
             self._running.write(_bundle() + encode_frame(request))
-        for frame in self._frames():
-            self._has_started = True
-            if isinstance(frame, dict) and "result" in frame:
-                return frame["result"]
-            if isinstance(frame, dict) and "error" in frame:
-                raise self._translate(frame["error"])
+
+        has_started = False
+        for frame in map(_validate, read_frames(self._read)):
+            has_started = True
+            if isinstance(frame, protocol.Result):
+                return frame.fields
+            if isinstance(frame, protocol.Failure | protocol.BorgFailure | protocol.BorgRefused):
+                raise self._error_for(frame)
             self._handle(frame)
-        reason = ""
+
+        # The agent reports its own errors. So either it never started, or it was killed or lost its connection.
+        message = f"lost the connection to {self._location.name}"
         try:
             self._running.finish()
         except errors.SourceFailed as error:
-            if not self._has_started:
+            if not has_started:
                 raise
-            reason = f": {error.message}"  # the agent reports its own errors, so it was killed or cut off
-        raise errors.SourceInterrupted(f"lost the connection to {self._host}{reason}", "run it again to continue")
+            message += f": {error.message}"
 
-    def close(self) -> None:
-        self._route.disconnect()
+        raise errors.SourceInterrupted(message, "run it again to continue")
 
-    def _handle(self, frame: Message | bytes) -> None:
-        if isinstance(frame, bytes):
-            (self._task.on_bytes or self._route.forward)(frame)
-        elif "total" in frame:
-            self._total = int(frame["total"])
-        elif "progress" in frame:
-            watchdog.note_progress()
-            if self._task.progress:
-                self._task.progress.update(int(frame["progress"]), self._total)
-        elif "rows" in frame:
-            self._task.on_rows(frame["rows"])
-        elif "sign" in frame:
-            self._send({"signature": self._route.sign(frame["sign"])})
-        elif "connect" in frame:
-            self._route.connect(self._send)
-        else:
-            self._route.disconnect()
+    def _handle(self, frame: Frame) -> None:
+        match frame:
+            case bytes():
+                receive = self._task.on_bytes or self._route.forward
+                receive(frame)
+            case protocol.Rows(rows):
+                self._task.on_rows(rows)
 
-    def _send(self, content: Message | bytes) -> None:
-        with self._lock, suppress(errors.SourceFailed):  # the reader notices the lost connection
-            self._running.write(encode_frame(content))
+            case protocol.Total(total_bytes):
+                self._total_bytes = total_bytes
+            case protocol.Progress(done_bytes):
+                watchdog.note_progress()
+                if self._task.progress:
+                    self._task.progress.update(done_bytes, self._total_bytes)
 
-    def _frames(self) -> Iterator[Message | bytes]:
-        buffer = bytearray()
+            case protocol.Sign(data):
+                self._send(protocol.Signature(self._route.sign(data)))
+            case protocol.Connect():
+                self._route.connect(self._send)
+            case protocol.Disconnect():
+                self._route.disconnect()
+            case _:
+                raise ValueError("a message that only drkit sends")
 
-        def read(size: int) -> bytes:
-            while len(buffer) < size:
-                process.pause(0)  # ends on a shutdown or a cancellation
-                if select.select([self._running], [], [], _POLL_SECONDS)[0]:
-                    if not (block := os.read(self._running.fileno(), BLOCK_BYTES)):
-                        break
-                    buffer.extend(block)
-            data = bytes(buffer[:size])
-            del buffer[:size]
-            return data
+    def _error_for(self, failure: protocol.Failure | protocol.BorgFailure | protocol.BorgRefused) -> errors.DrkitError:
+        if isinstance(failure, protocol.BorgFailure):
+            log = "\n".join(printable_name(line) for line in failure.log.splitlines())
+            return self._route.explain(failure.status, log)
 
-        return read_frames(read)
+        if isinstance(failure, protocol.BorgRefused):
+            message = f"cannot use the Borg of {self._location.name}: {_safe_text(failure.reason)}"
+            hint = UNSUPPORTED_BORG_HINT if self._location.is_local else _NODE_BORG_HINT
+            return errors.SourceFailed(message, hint, final=True)
 
-    def _translate(self, report: Message) -> errors.DrkitError:
-        if "status" in report:
-            log = "\n".join(map(printable_name, str(report["message"]).splitlines()))
-            return self._route.explain(int(report["status"]), log)
-        message, hint = (shorten(printable_name(str(report.get(key, "")))) for key in ("message", "hint"))
-        return _AGENT_ERRORS[report["name"]](message, hint)
+        error_class: type[errors.DrkitError] = getattr(errors, failure.error)  # validated to be an ``ErrorName``
+        return error_class(_safe_text(failure.message), _safe_text(failure.hint))
+
+    def _send(self, frame: Frame) -> None:
+        with self._send_lock, suppress(errors.SourceFailed):  # the reader notices the lost connection
+            self._running.write(encode_frame(frame))
+
+    def _read(self, size: int) -> bytes:
+        """Return the next bytes of the agent's output. They are fewer than ``size`` only at its end."""
+        while len(self._received) < size:
+            process.pause(0)  # raises an error on a shutdown or a cancellation
+            readable, _, _ = select.select([self._running], [], [], _POLL_SECONDS)
+            if not readable:
+                continue
+
+            block = os.read(self._running.fileno(), BLOCK_BYTES)
+            if not block:
+                break
+            self._received.extend(block)
+
+        data = bytes(self._received[:size])
+        del self._received[:size]
+        return data
+
+
+def _validate(frame: Frame) -> Frame:
+    """Return a frame whose fields have their declared types, or raise ``ValueError``."""
+    if isinstance(frame, bytes):
+        return frame
+
+    message_class: type = type(frame)
+    return _validator(message_class).validate_python(frame._asdict())
+
+
+@cache
+def _validator(message_class: type) -> TypeAdapter[protocol.Message]:
+    return TypeAdapter(message_class)
+
+
+def _safe_text(text: str) -> str:
+    return shorten(printable_name(text))

@@ -1,7 +1,13 @@
-"""The agent on a volume's node: in a Job if drkit's image is configured, or else over SSH with the node's Borg."""
+"""Starting the agent on a volume's node, and choosing its route to the repository.
+
+The agent runs in a Job if drkit's image is configured, and otherwise over SSH with the node's own Borg. The node
+connects to the vault itself if the vault has a key for volumes, and otherwise its data passes through drkit. If a Job
+or a direct connection does not work, drkit warns and uses the alternative.
+"""
 
 from __future__ import annotations
 
+import logging
 import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -9,6 +15,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import TypeVar
 
+from drkit.borg_internals.required_names import SUPPORTED_VERSIONS
 from drkit.cluster.kube.api import KubeClient
 from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.inventory import LocalNode
@@ -16,11 +23,13 @@ from drkit.common import process, watchdog
 from drkit.common.errors import HostKeyError, SourceFailed, VaultUnreachable
 from drkit.common.values import Value
 from drkit.config.model import Config
-from drkit.sources.volumes import job as volume_job
-from drkit.sources.volumes.agent_session import AgentHost, AgentTask, run_agent
+from drkit.sources.volumes.agent_session import AgentLocation, AgentTask, run_agent
 from drkit.sources.volumes.claims import VolumeDirectory
+from drkit.sources.volumes.job import CACHE_PATH, VOLUME_PATH, JobNotStarted, VolumeMounts, start_job, uses_jobs
 from drkit.sources.volumes.repository_routes import DirectRoute, LocalRoute, RelayedRoute
 from drkit.vault.borg import BorgVault
+
+_log = logging.getLogger(__name__)
 
 R = TypeVar("R", bound=Value)
 NODE_CACHE = "/var/cache/drkit"
@@ -28,19 +37,22 @@ INSTALL_HINT = "on that node: apt-get install borgbackup; or set volume_image in
 _PROBE_SECONDS = 60.0
 _INSTALL_SECONDS = 900.0
 
-# A standalone binary of Borg has no interpreter that the agent could use.
+# Runs the interpreter that the first line of the borg script names. A standalone binary of Borg has none.
 _PYTHON_OF_BORG = f"""
 python=$(head -c 200 "$(command -v borg)" 2>/dev/null | sed -n '1s/^#! *//p')
 case $python in *python*) exec $python "$@" ;; esac
 echo "Borg's package is not installed ({INSTALL_HINT})" >&2
 exit 1
 """
+
 _INSTALL_SCRIPT = """
 command -v borg >/dev/null || ! command -v apt-get >/dev/null || flock /run/drkit-install.lock sh -c '
     export DEBIAN_FRONTEND=noninteractive
     apt-get update; apt-get -o DPkg::Lock::Timeout=600 install --yes --no-install-recommends borgbackup' >&2
 """
-# A running pod could replace a directory with a symlink, and make root write anywhere on the node.
+
+# Runs a command with the volume $1 mounted so that the kernel follows no symlink in it. Otherwise a running pod could
+# replace a directory with a symlink, and make root write anywhere on the node.
 _NO_SYMLINKS_SCRIPT = r"""
 [ ! -L "$1" ] && mount --bind -- "$1" "$1" && mount -o remount,bind,nodev,nosymfollow -- "$1" || exit 1
 if ! findmnt --noheadings --output VFS-OPTIONS --mountpoint "$1" | tail -n 1 | grep -q nosymfollow; then
@@ -72,54 +84,83 @@ class NodeAgent:
 
     @property
     def _cache(self) -> str:
-        return f"{NODE_CACHE}/{self.repository.repository.url.rpartition('/')[2]}"
+        """The directory on the node for Borg's cache of this repository."""
+        _, _, repository_name = self.repository.repository.url.rpartition("/")
+        return f"{NODE_CACHE}/{repository_name}"
 
-    def run(self, create_task: Callable[[AgentHost], AgentTask], result: type[R]) -> R:
+    def run(self, create_task: Callable[[AgentLocation], AgentTask], result: type[R]) -> R:
         """Run a task in the volume. Raises as ``run_agent`` does."""
-        ssh = self.repository.repository.ssh
-        with self._open_host() as host:
-            task = create_task(host)
-            if host.is_local:
-                return run_agent(host, LocalRoute(self.repository), task, result)
-            if ssh.volume_key and not ssh.jump and self.repository.repository.url.startswith("ssh://"):
+        with self._open_location() as location:
+            task = create_task(location)
+            if location.is_local:
+                return run_agent(location, LocalRoute(self.repository), task, result)
+
+            if direct_route := self._direct_route():
                 try:
-                    return run_agent(host, DirectRoute(self.repository, ssh.volume_key), task, result)
+                    return run_agent(location, direct_route, task, result)
                 except VaultUnreachable as error:
+                    # The other subclasses, such as a lost connection, do not mean that the node has no access.
                     if type(error) not in {VaultUnreachable, HostKeyError}:
                         raise
-                    self.warn(f"{host.name} cannot use the vault, so the data passes through drkit: {error.message}")
-            return run_agent(host, RelayedRoute(self.repository), task, result)
+                    problem = f"{location.name} cannot use the vault, so the data passes through drkit"
+                    self.warn(f"{problem}: {error.message}")
+
+            return run_agent(location, RelayedRoute(self.repository), task, result)
+
+    def _direct_route(self) -> DirectRoute | None:
+        """Return the route on which the node logs in to the vault's host, or None if the vault allows none."""
+        settings = self.repository.repository
+        if not settings.url.startswith("ssh://"):
+            reason = "is on this machine"
+        elif settings.ssh.jump:
+            reason = "is behind a jump host"
+        elif not settings.ssh.volume_key:
+            reason = "has no ssh.volume_key"
+        else:
+            return DirectRoute(self.repository, settings.ssh.volume_key)
+
+        _log.info("relaying the data of %s: vault %s %s", self.directory.node.name, self.repository.name, reason)
+        return None
 
     @contextmanager
-    def _open_host(self) -> Iterator[AgentHost]:
+    def _open_location(self) -> Iterator[AgentLocation]:
         with ExitStack() as stack:
-            host = self._start_job(stack) if volume_job.uses_jobs(self.api, self.config) else None
-            yield host or self._over_ssh()
+            in_job = self._start_job(stack) if uses_jobs(self.api, self.config) else None
+            yield in_job or self._over_ssh()
 
-    def _start_job(self, stack: ExitStack) -> AgentHost | None:
+    def _start_job(self, stack: ExitStack) -> AgentLocation | None:
+        """Start a Job on the volume's node, which ends with ``stack``. Return None if it does not start."""
         name = self.directory.node.name
         path = self.directory.path
-        mounts = volume_job.VolumeMounts(node=name, volume=path, cache=self._cache, writable=self.writable)
+
+        mounts = VolumeMounts(node=name, volume=path, cache=self._cache, writable=self.writable)
         try:
-            job = stack.enter_context(volume_job.start_job(self.api, self.config, mounts))
-        except volume_job.JobNotStarted as error:
-            if not self.is_new_node:  # a new node gets an image without a registry only from the adoption
+            job = stack.enter_context(start_job(self.api, self.config, mounts))
+        except JobNotStarted as error:
+            if self.is_new_node:
+                # This is expected: an image that is in no registry reaches a new node only with `drkit adopt`.
+                _log.info("using the Borg of the new node %s: the Job did not start", name)
+            else:
                 self.warn(f"{error.message}; using the Borg of {name} instead")
             return None
-        return AgentHost(
-            name=name, start=job.start_python, directory=volume_job.VOLUME_PATH, cache=volume_job.CACHE_PATH
-        )
 
-    def _over_ssh(self) -> AgentHost:
+        return AgentLocation(name=name, start=job.start_python, directory=VOLUME_PATH, cache=CACHE_PATH)
+
+    def _over_ssh(self) -> AgentLocation:
         node = self.directory.node
         path = self.directory.path
         is_local = isinstance(node, LocalNode)
         if self.is_new_node and not is_local:
             install_borg(node)
-        confine = ["unshare", "--mount", "sh", "-c", _NO_SYMLINKS_SCRIPT, "sh", path] if self.writable else []
+
+        confine: list[str] = []
+        if self.writable:
+            confine = ["unshare", "--mount", "sh", "-c", _NO_SYMLINKS_SCRIPT, "sh", path]
         if self.is_new_node and node.run([*confine, "true"], deadline=_PROBE_SECONDS).status != 0:
+            _log.info("filling a volume without nosymfollow: the new node %s does not support it", node.name)
             confine = []
-        return AgentHost(
+
+        return AgentLocation(
             name=node.name,
             start=lambda arguments: node.attach([*confine, *_python_of_borg(node), *arguments]),
             directory=path,
@@ -141,12 +182,12 @@ def install_borg(node: Node) -> None:
 
 
 def has_borg(node: Node) -> bool:
-    """Return whether the agent can use the node's Borg."""
+    """Return whether the node has a package of Borg 1.2 or 1.4. The agent checks the rest at the start of each task."""
     return bool(_borg_version(node))
 
 
 def require_borg(node: Node) -> str:
-    """Return the version of the node's Borg, or raise ``SourceFailed`` if the agent cannot use it."""
+    """Return the version of the node's Borg, such as ``1.2.4``, or raise ``SourceFailed`` unless ``has_borg``."""
     if version := _borg_version(node):
         return version
     raise SourceFailed(f"{node.name} has a volume, but no package of Borg 1.2 or 1.4", INSTALL_HINT)
@@ -154,5 +195,9 @@ def require_borg(node: Node) -> str:
 
 def _borg_version(node: Node) -> str:
     argv = [*_python_of_borg(node), "-I", "-c", "import borg; print(borg.__version__)"]
-    version = re.match(r"1\.[24]\.\d+", node.run(argv, deadline=_PROBE_SECONDS).stdout.decode(errors="replace"))
-    return version[0] if version else ""
+    output = node.run(argv, deadline=_PROBE_SECONDS).stdout.decode(errors="replace")
+
+    version = re.match(r"\d+\.\d+\.\d+", output)
+    if version is None or not output.startswith(SUPPORTED_VERSIONS):
+        return ""
+    return version.group()

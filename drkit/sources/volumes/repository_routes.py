@@ -19,11 +19,11 @@ from drkit.common import process
 from drkit.common.errors import ConfigurationError, DrkitError, SourceFailed
 from drkit.common.streams import widen_pipe, write_all
 from drkit.config.sections import VaultSsh
-from drkit.sources.volumes.agent.protocol import BLOCK_BYTES, Message, RepositoryAccess
+from drkit.sources.volumes.agent.protocol import BLOCK_BYTES, Disconnected, Frame, RepositoryAccess
 from drkit.vault import borg_command, borg_locks
 from drkit.vault.borg import BORG, BorgVault
 
-Send = Callable[[Message | bytes], None]
+Send = Callable[[Frame], None]
 _MAX_REQUEST_BYTES = 32 * 1024**2
 """Borg's largest object has 20 MiB."""
 _EXIT_SECONDS = 30.0
@@ -197,7 +197,7 @@ def _relay_responses(responses: int, send: Send) -> None:
     while block := os.read(responses, BLOCK_BYTES):
         send(block)
     os.close(responses)
-    send({"closed": True})
+    send(Disconnected())
 
 
 def restrict_request(request: Any, path: str) -> object:

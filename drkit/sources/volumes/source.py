@@ -20,7 +20,7 @@ from drkit.interfaces.source import Source, UnavailableSource
 from drkit.sources.commands.source import CommandSource
 from drkit.sources.postgres.cnpg_databases import CnpgDatabaseSource, FailedSource
 from drkit.sources.volumes import claims as volume_claims
-from drkit.sources.volumes.agent_session import AgentHost, AgentTask
+from drkit.sources.volumes.agent_session import AgentLocation, AgentTask
 from drkit.sources.volumes.claims import ClaimAccess, VolumeDirectory
 from drkit.sources.volumes.details import VolumeDetails
 from drkit.sources.volumes.disk import require_disk
@@ -116,13 +116,13 @@ class ClaimSource(LinkedSource):
     def _store(
         self, call: TransferCall, directory: VolumeDirectory, previous: LastBackup | None, warn: Callable[[str], None]
     ) -> StoredVolume:
-        def create_task(host: AgentHost) -> AgentTask:
+        def create_task(location: AgentLocation) -> AgentTask:
             arguments = {
                 "archive": new_point_id(call.clock.now()),
                 "previous": previous and previous.stored.model_dump(include={"archive", "archive_id", "listing"}),
                 "exclude": list(self.exclude),
                 "compression": call.repository.repository.compression,
-                "cache": host.cache,
+                "cache": location.cache,
             }
             stall = call.config.stall_timeout
             return AgentTask(function="create:back_up", arguments=arguments, progress=call.task, stall_seconds=stall)

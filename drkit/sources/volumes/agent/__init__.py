@@ -1,6 +1,21 @@
-"""The agent: the program that runs Borg where a volume's files are. ``agent_session.py`` sends it there for each task.
+"""The agent: the program that runs Borg where a volume's files are, so that unchanged data never leaves the node.
 
-It runs in the interpreter of that machine's Borg, so it must work with Python 3.10 and with Borg 1.2 and 1.4, and may
-import nothing else but ``drkit.vault.guard``. It calls Borg's modules because the command line can neither select an
-archive by its id, nor compare files with an archive without downloading it.
+It is not installed. For each task, ``agent_session.py`` starts the Python interpreter of that machine's Borg, and
+sends it this package and ``drkit.borg_internals``. So the agent must work with Python 3.10, and may import nothing else
+but the standard library. It uses Borg as a library because the command line can neither select an archive by its id,
+nor compare files with an archive without downloading it.
+
+``protocol.py`` describes the conversation with drkit, and ``entry_point.py`` runs one of these tasks:
+
+- ``create.py`` backs up a volume.
+- ``extract.py`` fills an empty volume, or a directory on drkit's machine.
+- ``merge.py`` restores into a volume that has files, through ``staging.py``.
+- ``read.py`` lists and verifies archives, and ``export_repository.py`` packs one for a locked copy.
+
+Three rules hold for all tasks:
+
+- The volume is the working directory, and all paths are relative to it. An *entry* is a file, directory, link or
+  device in the volume. An *item* is Borg's record of an entry in an archive.
+- A task can be interrupted at any time, and running it again completes it.
+- An archive is untrusted, because a worker has written it. ``repository.py`` checks every item before a task sees it.
 """

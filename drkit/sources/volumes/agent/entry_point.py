@@ -1,47 +1,110 @@
-"""The agent's start: read one request, do its task in the volume, and report the result."""
+"""The agent's start: read one request, check Borg, do the task in the volume, and report the outcome."""
 
 from __future__ import annotations
 
+import gc
 import io
 import os
 import signal
 import sys
 import tempfile
 import traceback
+from functools import partial
 from pathlib import Path
 from pkgutil import resolve_name
 
-from borg.helpers import Error
-from borg.logger import setup_logging
-
+from drkit.borg_internals import required_names
+from drkit.borg_internals.errors import error_message, exit_status
+from drkit.borg_internals.required_names import UnsupportedBorg, require_names
 from drkit.sources.volumes.agent.controller import STOPPED, Controller, begin_stopping
-from drkit.sources.volumes.agent.protocol import Message, RepositoryAccess, TaskFailed
-from drkit.sources.volumes.agent.repository import VolumeRepository, borg_error_name, missing_file
+from drkit.sources.volumes.agent.protocol import (
+    BorgFailure,
+    BorgRefused,
+    Failure,
+    Fields,
+    Outcome,
+    RepositoryAccess,
+    Request,
+    Result,
+    TaskFailed,
+)
 
 _LOG_CHARACTERS = 16_000
-_BORG_STATUSES = {
-    "CheckNeeded": 12,
-    "DoesNotExist": 13,
-    "InsufficientFreeSpaceError": 14,
-    "InvalidRepository": 15,
-    "ObjectNotFound": 17,
-    "StorageQuotaExceeded": 20,
-    "NoManifestError": 26,
-    "PassphraseWrong": 52,
-    "CacheInitAbortedError": 60,
-    "LockTimeout": 73,
-    "ConnectionClosed": 80,
-    "ConnectionClosedWithHint": 81,
-    "BrokenPipeError": 80,
-    "PathNotAllowed": 83,
-    "IntegrityError": 90,
-    "DecompressionError": 92,
-}
-"""The exit statuses of Borg 1.4, which Borg 1.2 does not have."""
+
+
+def main() -> None:
+    """Serve one request, and end the process."""
+    sys.stderr = _LogTail()
+    signal.signal(signal.SIGTERM, _stop)
+    controller = Controller()
+
+    outcome: Outcome
+    try:
+        request = controller.start()
+        _load_borg(request)
+        outcome = Result(_run_task(request, controller))
+    except UnsupportedBorg as error:
+        outcome = BorgRefused(str(error))
+    except TaskFailed as error:
+        outcome = error.failure
+    except SystemExit as error:
+        outcome = _describe_exit(error)
+    except Exception as error:  # noqa: BLE001 - drkit reports it
+        outcome = _describe_error(error)
+
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    controller.send(outcome)
+    os._exit(0)  # the threads still read stdin
+
+
+def _load_borg(request: Request) -> None:
+    """Import the parts of Borg that the task needs, or raise ``UnsupportedBorg``."""
+    require_names(*required_names.AGENT)
+    if request.task.startswith("create:"):
+        require_names(*required_names.GUARD, *required_names.AGENT_BACKUP)
+
+    # The bootstrap code has turned the garbage collector off, which makes the imports faster.
+    gc.freeze()
+    gc.enable()
+
+
+def _run_task(request: Request, controller: Controller) -> Fields:
+    from drkit.sources.volumes.agent.repository import VolumeRepository  # noqa: PLC0415 - only after Borg was checked
+
+    directory = Path(request.directory)
+    if directory.is_symlink() or not directory.is_dir():
+        raise TaskFailed("SourceFailed", f"{directory} is not a readable directory")
+    os.chdir(directory)
+    os.umask(0o077)
+
+    task = resolve_name(f"{__package__}.{request.task}")
+    with tempfile.TemporaryDirectory(prefix="drkit-") as scratch:
+        repository = VolumeRepository(RepositoryAccess(**request.access), controller, Path(scratch))
+        return repository.repeat_after_compaction(partial(task, repository, **request.arguments))
+
+
+def _stop(*_: object) -> None:
+    begin_stopping()
+    raise SystemExit(STOPPED)
+
+
+def _describe_exit(error: SystemExit) -> Outcome:
+    if isinstance(error.code, int):  # a refusal of the guard, which has logged its reason
+        return BorgFailure(error.code, log=str(sys.stderr))
+    return Failure("SourceInterrupted", str(error))
+
+
+def _describe_error(error: Exception) -> Outcome:
+    status = exit_status(error)
+    if status is not None:
+        return BorgFailure(status, log=f"{sys.stderr}\n{error_message(error)}")
+
+    innermost_call = traceback.extract_tb(error.__traceback__)[-1]
+    return Failure("SourceFailed", f"{type(error).__name__} in {innermost_call.name}: {error}")
 
 
 class _LogTail(io.TextIOBase):
-    """Takes the place of stderr, and keeps the end of Borg's log."""
+    """Takes the place of stderr, so that ``str(sys.stderr)`` is the end of Borg's log."""
 
     _text = ""
 
@@ -51,59 +114,3 @@ class _LogTail(io.TextIOBase):
 
     def __str__(self) -> str:
         return self._text
-
-
-def main() -> None:
-    """Serve one request: ``task`` is ``MODULE:FUNCTION`` in this package, and runs in ``directory``."""
-    sys.stderr = _LogTail()
-    setup_logging(level="warning")
-    signal.signal(signal.SIGTERM, _stop)
-    controller = Controller()
-    try:
-        outcome = {"result": _run_task(controller.start(), controller)}
-    except TaskFailed as error:
-        outcome = {"error": {"name": error.error, "message": str(error), "hint": error.hint}}
-    except (Exception, SystemExit) as error:  # noqa: BLE001 - drkit reports it
-        outcome = {"error": _describe(error)}
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    controller.send(outcome)
-    os._exit(0)  # the threads still read stdin
-
-
-def _run_task(request: Message, controller: Controller) -> Message:
-    directory = Path(request["directory"])
-    if directory.is_symlink() or not directory.is_dir():
-        raise TaskFailed("SourceFailed", f"{directory} is not a readable directory")
-    os.chdir(directory)
-    os.umask(0o077)
-    task = resolve_name(f"{__package__}.{request['task']}")
-    with tempfile.TemporaryDirectory(prefix="drkit-") as scratch:
-        repository = VolumeRepository(RepositoryAccess(**request["access"]), controller, Path(scratch))
-        missing = {""}
-        while True:
-            try:
-                return dict(task(repository, **request["arguments"]))
-            except Exception as error:
-                if missing_file(error) in missing:
-                    raise
-                missing.add(missing_file(error))
-            repository.wait_for_compaction()
-
-
-def _stop(*_: object) -> None:
-    begin_stopping()
-    raise SystemExit(STOPPED)
-
-
-def _describe(error: BaseException) -> Message:
-    name = "ObjectNotFound" if missing_file(error) else borg_error_name(error)
-    if isinstance(error, Error) or hasattr(error, "exception_class") or name in _BORG_STATUSES:
-        reason = error.get_message() if hasattr(error, "get_message") else str(error)
-        status = getattr(error, "exit_mcode", None) or 2
-        return {"status": _BORG_STATUSES.get(name, status), "message": f"{sys.stderr}\n{reason}"}
-    if isinstance(error, SystemExit) and isinstance(error.code, int):  # a refusal of the guard
-        return {"status": error.code, "message": str(sys.stderr)}
-    if isinstance(error, SystemExit):
-        return {"name": "SourceInterrupted", "message": str(error)}
-    place = traceback.extract_tb(error.__traceback__)[-1]
-    return {"name": "SourceFailed", "message": f"{name} in {place.name}: {error}"}

@@ -1,4 +1,11 @@
-"""Extracting an archive into the working directory, and reading each file back. An interrupted extraction continues."""
+"""Extracting an archive into the working directory, and reading each file back.
+
+Each entry is compared with its item right after it is written, so a file counts as restored only if the file system
+returns it. An entry that the file system refuses costs only itself, unless the error would affect all files.
+
+An interrupted extraction keeps no state. The next one removes what does not belong to its archive, skips the files that
+are complete, and continues a large file after its last intact chunk.
+"""
 
 from __future__ import annotations
 
@@ -9,27 +16,73 @@ import shutil
 import stat
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from itertools import takewhile
 from pathlib import Path, PurePosixPath
 
-from borg.archive import BackupOSError
-
+from drkit.borg_internals.errors import missing_file
+from drkit.borg_internals.items import Chunks, Item, chunks_of, drop_extended_metadata, is_hard_link, may_have_links
 from drkit.sources.volumes.agent import compare
-from drkit.sources.volumes.agent.protocol import Message, TaskFailed, format_names
-from drkit.sources.volumes.agent.repository import (
-    Chunks,
-    Item,
-    VolumeArchive,
-    VolumeRepository,
-    is_hard_link,
-    may_have_links,
-    missing_file,
-)
-from drkit.sources.volumes.agent.scan import NEVER_BACKED_UP, Walk, find
+from drkit.sources.volumes.agent.protocol import Fields, TaskFailed, format_names
+from drkit.sources.volumes.agent.repository import VolumeArchive, VolumeRepository
+from drkit.sources.volumes.agent.scan import NEVER_BACKED_UP, Walk, status_of
 
 _AFFECTS_ALL_FILES = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS, errno.ESTALE, errno.ENOMEM})
 _CONTINUED_BYTES = 8 * 1024**2
 """A smaller file that is incomplete is downloaded again."""
+_MAX_NAME_CHARACTERS = 200
+
+
+def load(repository: VolumeRepository, *, archive: str, archive_id: str) -> Fields:
+    """Fill a volume that is empty, or that an interrupted attempt has begun to fill."""
+    with repository.open() as opened:
+        extraction = VolumeExtraction(opened.archive(archive, archive_id))
+        extraction.run()
+
+    return {"files": extraction.files, "problems": extraction.describe_problems()}
+
+
+def is_loaded(repository: VolumeRepository, *, archive: str, archive_id: str) -> Fields:
+    """Compare a volume with an archive, without changing it."""
+    with repository.open() as opened:
+        only_in_volume = {path for path, _ in Walk(repository.controller).below()}
+
+        all_match = True
+        for item, chunks in opened.archive(archive, archive_id).contents():
+            only_in_volume.discard(item.path)
+            all_match = all_match and compare.is_equal(opened, item, chunks)
+
+    return {"is_equal": all_match and not only_in_volume}
+
+
+def unpack(repository: VolumeRepository, *, archive: str, archive_id: str, paths: Sequence[str]) -> Fields:
+    """Extract only files, directories and symlinks, for this user alone: a pod's files are untrusted."""
+    is_requested = selection(paths)
+    missing_paths = set(paths)
+
+    def select(item: Item) -> bool:
+        missing_paths.discard(item.path)
+        if stat.S_IFMT(item.mode) not in {stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK}:
+            return False
+
+        _make_private(item)
+        return is_requested(item.path)
+
+    with repository.open() as opened:
+        extraction = VolumeExtraction(opened.archive(archive, archive_id), select)
+        extraction.run()
+
+    found_paths = list(set(paths) - missing_paths)
+    return {"files": extraction.files, "problems": extraction.describe_problems(), "found": found_paths}
+
+
+def _make_private(item: Item) -> None:
+    item.uid = os.geteuid()
+    item.gid = os.getegid()
+    drop_extended_metadata(item)
+
+    if not stat.S_ISLNK(item.mode):
+        is_executable = stat.S_ISDIR(item.mode) or item.mode & stat.S_IXUSR
+        permissions = 0o700 if is_executable else 0o600
+        item.mode = stat.S_IFMT(item.mode) | permissions
 
 
 class VolumeExtraction:
@@ -48,15 +101,19 @@ class VolumeExtraction:
         self.files = 0
         self.refused: dict[str, str] = {}
         self.inexact: list[str] = []
+
         self._archive = archive
         self._repository = archive.repository
         self._is_wanted = select
+        self._is_continued = has_files()
+
+        self._done_bytes = 0
         self._differing: dict[str, Chunks] = {}
+        """The expected content of each entry that was read back with another one."""
         self._link_sources: dict[str, str] = {}
         """For each item that has hard links, the first of its names that was selected."""
-        self._unread: list[bytes] = []
-        self._done = 0
-        self._is_continued = has_files()
+        self._unread_ids: list[bytes] = []
+        """The chunks of the current file, until Borg starts to read them."""
 
     def run(self) -> None:
         """Extract, verify and flush the files.
@@ -64,120 +121,159 @@ class VolumeExtraction:
         Raises:
             TaskFailed: the file system is full or broken, or returns other data than it was given.
         """
-        borg = self._archive.borg
-        borg.cwd = "."
-        self._repository.controller.done = lambda: self._done
+        self._repository.controller.done_bytes = lambda: self._done_bytes
         if self._is_continued:
             self._remove_others()
         with suppress(OSError):
             os.removexattr(".", "system.posix_acl_default")  # new files would inherit it
-        fetch_many = borg.pipeline.fetch_many
-        borg.pipeline.fetch_many = lambda ids, is_preloaded=False: (self._download if is_preloaded else fetch_many)(ids)
+
+        self._archive.borg.prepare_extraction(self._download)
         directories = []
-        for item in self._archive.download(self._select):
+        for item in self._archive.download(self._needs_extraction):
             if stat.S_ISDIR(item.mode):
                 directories.append(item)
-                self._create(item, restore_attrs=False)
-            elif self._create(item, sparse=True):
+                self._create(item, with_metadata=False)
+            elif self._create(item, with_metadata=True):
                 self._read_back(item)
+
+        # Directories get their metadata last, because each new entry changes their time.
         for item in reversed(directories):
-            if item.path not in self.refused and self._create(item):
+            if item.path not in self.refused and self._create(item, with_metadata=True):
                 self._read_back(item)
+
         self._require_equal_content()
         flush()
 
     def _remove_others(self) -> None:
         """Remove what an extraction of another archive has left."""
-        types = {item.path: stat.S_IFMT(item.mode) for item, _ in self._archive.items() if self._is_wanted(item)}
+        types = {item.path: stat.S_IFMT(item.mode) for item, _ in self._archive.contents() if self._is_wanted(item)}
         for path, status in Walk(self._repository.controller).below():
             if types.get(path) != stat.S_IFMT(status.st_mode):
                 remove(path)
 
-    def _select(self, item: Item, chunks: Chunks) -> bool:
+    def _needs_extraction(self, item: Item, chunks: Chunks) -> bool:
+        """Prepare an item, and return whether Borg has to extract it."""
         if not self._is_wanted(item):
             return False
         if "xattrs" in item:
-            item.xattrs.pop(compare.HOST_LABEL, None)
+            item.xattrs.pop(compare.SELINUX_LABEL, None)
+
         if is_hard_link(item):
             item.source = self._link_sources.setdefault(item.source, item.path)
             if item.source != item.path:
                 return True
+
+            # No earlier name of this file was selected, so this name gets the content.
             del item.source
             item.chunks = chunks
         elif may_have_links(item):
             self._link_sources[item.path] = item.path
-        return not (self._is_continued and stat.S_ISREG(item.mode) and self._continue_file(item))
 
-    def _continue_file(self, item: Item) -> bool:
-        """Complete a file that an earlier attempt has begun, and return whether that was worthwhile."""
-        status = find(item.path)
-        if status is None:
-            return False
-        intact = sum(takewhile(bool, compare.compare_chunks(self._repository, item.path, item.chunks)))
-        size = sum(chunk.size for chunk in item.chunks[:intact])
-        is_complete = intact == len(item.chunks) and status.st_size == size and compare.has_metadata(item, status)
-        if not is_complete and size < _CONTINUED_BYTES:
-            return False
-        self._done += size
-        if is_complete:
-            self.files += 1
-            return True
-        with os.fdopen(os.open(item.path, os.O_WRONLY | os.O_NOFOLLOW), "wb") as file:
-            file.truncate(file.seek(size))
-            for data in self._repository.read_chunks([chunk.id for chunk in item.chunks[intact:]]):
-                self._done += len(data)
-                _ = file.write(data) if data.strip(b"\0") else file.seek(len(data), os.SEEK_CUR)
-            file.truncate()
-            self._archive.borg.restore_attrs(item.path, item, fd=file.fileno())
-        self._read_back(item)
+        if self._is_continued and stat.S_ISREG(item.mode):
+            return not self._continue_file(item)
         return True
 
+    def _continue_file(self, item: Item) -> bool:
+        """Complete a file that an earlier attempt has begun. Return False if it must be extracted from its start."""
+        status = status_of(item.path)
+        if status is None:
+            return False
+
+        intact_chunks = 0
+        for is_intact in compare.compare_chunks(self._repository, item.path, item.chunks):
+            if not is_intact:
+                break
+            intact_chunks += 1
+        intact_bytes = sum(chunk.size for chunk in item.chunks[:intact_chunks])
+        remaining = item.chunks[intact_chunks:]
+
+        is_complete = not remaining and status.st_size == intact_bytes and compare.has_metadata(item, status)
+        if not is_complete and intact_bytes < _CONTINUED_BYTES:
+            return False
+
+        self._done_bytes += intact_bytes
+        if is_complete:
+            self.files += 1
+        else:
+            self._write_rest(item, remaining, offset=intact_bytes)
+            self._read_back(item)
+        return True
+
+    def _write_rest(self, item: Item, chunks: Chunks, *, offset: int) -> None:
+        with os.fdopen(os.open(item.path, os.O_WRONLY | os.O_NOFOLLOW), "wb") as file:
+            file.seek(offset)
+            file.truncate()
+
+            for data in self._repository.read_chunks([chunk.id for chunk in chunks]):
+                self._done_bytes += len(data)
+                is_hole = not data.strip(b"\0")
+                if is_hole:
+                    file.seek(len(data), os.SEEK_CUR)
+                else:
+                    file.write(data)
+
+            file.truncate()  # sets the size of a file that ends with a hole
+            self._archive.borg.restore_metadata(item, file.fileno())
+
     def _download(self, ids: list[bytes]) -> Iterator[bytes]:
-        """Yield the chunks of a file. They are hashed only once, when the file is read back."""
-        last_id = b""
+        """Yield the chunks of a file. Their ids are not checked here, because reading the file back does that."""
+        borg = self._repository.borg
+        decrypted_id = b""
         data = b""
-        for count, encrypted in enumerate(self._repository.objects.get_many(ids, is_preloaded=True)):
-            if ids[count] != last_id:
-                last_id = ids[count]
-                data = self._repository.key.decrypt(None, encrypted)
-            self._done += len(data)
-            self._unread.clear()
+
+        for chunk_id, encrypted in zip(ids, borg.read_encrypted(ids, is_preloaded=True), strict=True):
+            if chunk_id != decrypted_id:  # a hole consists of equal chunks, and is decrypted only once
+                decrypted_id = chunk_id
+                data = borg.decrypt(encrypted, expected_id=None)
+
+            self._done_bytes += len(data)
+            self._unread_ids.clear()
             yield data
 
-    def _create(self, item: Item, **options: bool) -> bool:
-        self._unread = [chunk.id for chunk in item.get("chunks", ())]
+    def _create(self, item: Item, *, with_metadata: bool) -> bool:
+        """Extract an item, and return whether the file system has accepted it."""
+        self._unread_ids = [chunk.id for chunk in chunks_of(item)]
         try:
-            self._archive.borg.extract_item(item, **options)
-        except (BackupOSError, OSError) as error:
+            self._archive.borg.extract(item, with_metadata=with_metadata)
+        except OSError as error:
             if missing_file(error):
                 raise
             if error.errno in _AFFECTS_ALL_FILES:
-                raise TaskFailed("SourceFailed", f"{error.strerror}: cannot write {item.path[:200]}") from error
+                message = f"{error.strerror}: cannot write {item.path[:_MAX_NAME_CHARACTERS]}"
+                raise TaskFailed("SourceFailed", message) from error
+
             self.refused[item.path] = str(error.strerror)
-            for _ in self._download(list(self._unread)):  # Borg would keep the requested chunks in memory
-                pass
+            for _ in self._download(list(self._unread_ids)):
+                pass  # Borg would keep the requested chunks in memory
             return False
+
         return True
 
     def _read_back(self, item: Item) -> None:
-        status = find(item.path)
-        chunks = item.get("chunks", [])
-        self.files += not stat.S_ISDIR(item.mode)
+        if not stat.S_ISDIR(item.mode):
+            self.files += 1
+
+        status = status_of(item.path)
+        chunks = chunks_of(item)
         if is_hard_link(item):
-            source = find(item.source)
-            has_content = status is not None and source is not None and os.path.samestat(status, source)
-        else:
-            has_content = status is not None and compare.has_content(self._repository, item, chunks, status)
-        if status is None or not has_content:
+            # The content and the metadata were compared under the file's first name.
+            source = status_of(item.source)
+            if status is None or source is None or not os.path.samestat(status, source):
+                self._differing[item.path] = chunks
+        elif status is None or not compare.has_content(self._repository, item, chunks, status):
             self._differing[item.path] = chunks
-        elif not is_hard_link(item) and not compare.has_metadata(item, status):
+        elif not compare.has_metadata(item, status):
             self.inexact.append(item.path)
 
     def _require_equal_content(self) -> None:
         if not self._differing:
             return
-        for _ in self._repository.read_chunks([chunk.id for chunk in next(iter(self._differing.values()))]):
-            pass  # raises an error if the archive is at fault
+
+        # Either the archive or the file system is at fault. Reading with all checks raises an error for the former.
+        first_file = next(iter(self._differing.values()))
+        for _ in self._repository.read_chunks([chunk.id for chunk in first_file]):
+            pass
+
         names = format_names(list(self._differing))
         raise TaskFailed("SourceFailed", f"restored files differ from the backup: {names}", "check what writes to them")
 
@@ -185,57 +281,18 @@ class VolumeExtraction:
         """Return a line for each reason why entries are not as in the backup."""
         by_reason: dict[str, list[str]] = {}
         for name, reason in self.refused.items():
-            by_reason.setdefault(f"not restored ({reason})", []).append(name[:200])
+            by_reason.setdefault(f"not restored ({reason})", []).append(name[:_MAX_NAME_CHARACTERS])
         by_reason["restored without some of their owners, times or attributes"] = self.inexact
+
         return [f"{reason}: {format_names(names)}" for reason, names in by_reason.items() if names]
-
-
-def load(repository: VolumeRepository, *, archive: str, archive_id: str) -> Message:
-    """Fill a volume that is empty, or that an interrupted attempt has begun to fill."""
-    with repository.open() as opened:
-        extraction = VolumeExtraction(opened.archive(archive, archive_id))
-        extraction.run()
-    return {"files": extraction.files, "problems": extraction.describe_problems()}
-
-
-def is_loaded(repository: VolumeRepository, *, archive: str, archive_id: str) -> Message:
-    """Compare a volume with an archive, without changing it."""
-    with repository.open() as opened:
-        others = {path for path, _ in Walk(repository.controller).below()}
-        is_equal = True
-        for item, chunks in opened.archive(archive, archive_id).items():
-            others.discard(item.path)
-            is_equal = is_equal and compare.is_equal(opened, item, chunks)
-    return {"is_equal": is_equal and not others}
-
-
-def unpack(repository: VolumeRepository, *, archive: str, archive_id: str, paths: Sequence[str]) -> Message:
-    """Extract only files, directories and symlinks, for this user alone: a pod's files are untrusted."""
-    is_requested = selection(paths)
-    missing = set(paths)
-
-    def select(item: Item) -> bool:
-        missing.discard(item.path)
-        if stat.S_ISDIR(item.mode) or stat.S_ISREG(item.mode):
-            item.mode = stat.S_IFMT(item.mode) | (0o700 if stat.S_ISDIR(item.mode) or item.mode & 0o100 else 0o600)
-        elif not stat.S_ISLNK(item.mode):
-            return False
-        item.uid = os.geteuid()
-        item.gid = os.getegid()
-        for name in ("xattrs", "acl_access", "acl_default", "bsdflags"):
-            if name in item:
-                delattr(item, name)
-        return is_requested(item.path)
-
-    with repository.open() as opened:
-        extraction = VolumeExtraction(opened.archive(archive, archive_id), select)
-        extraction.run()
-    return {"files": extraction.files, "problems": extraction.describe_problems(), "found": [*set(paths) - missing]}
 
 
 def selection(paths: Sequence[str]) -> Callable[[str], bool]:
     """Return a test for the names at or below the paths, and for the directories above them."""
-    names = {*paths, *(parent for path in paths for parent in parents(path))}
+    names = set(paths)
+    for path in paths:
+        names.update(parents(path))
+
     prefixes = tuple("" if path == "." else f"{path}/" for path in paths)
     return lambda name: name in names or name.startswith(prefixes)
 
@@ -252,8 +309,14 @@ def has_files() -> bool:
 
 def remove(path: str) -> None:
     """Remove a file or a tree, if it exists."""
-    if status := find(path):
-        (shutil.rmtree if stat.S_ISDIR(status.st_mode) else os.unlink)(path)
+    status = status_of(path)
+    if status is None:
+        return
+
+    if stat.S_ISDIR(status.st_mode):
+        shutil.rmtree(path)
+    else:
+        Path(path).unlink()
 
 
 def flush() -> None:

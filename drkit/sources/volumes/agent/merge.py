@@ -1,6 +1,10 @@
-"""The task ``merge``: restore into a volume that may be in use. Extract beside its files, then replace all or none.
+"""The task ``merge``: restore into a volume that may be in use.
 
-An SQLite database and its logs count as one file. A log from another time would change or corrupt the database.
+It compares both sides, decides what to write and what to remove, extracts into a staging directory, and then renames
+all of it into place or none. Whatever it refuses, it refuses before the first change.
+
+An SQLite database and its *logs* (``NAME-wal``, ``NAME-shm`` and ``NAME-journal``) count as one file: they all come
+from the backup, or they all stay. A log from another time would change or corrupt the database when it is next opened.
 """
 
 from __future__ import annotations
@@ -10,35 +14,56 @@ import stat
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from os.path import basename, dirname
+from typing import NamedTuple
 
+from drkit.borg_internals.items import Chunks, Item
 from drkit.sources.volumes.agent import compare
 from drkit.sources.volumes.agent.extract import parents, selection
-from drkit.sources.volumes.agent.protocol import Message, TaskFailed, format_names
-from drkit.sources.volumes.agent.repository import Item, VolumeArchive, VolumeRepository
-from drkit.sources.volumes.agent.scan import STAGING, Walk, find
-from drkit.sources.volumes.agent.staging import open_staging
+from drkit.sources.volumes.agent.protocol import Fields, TaskFailed, format_names
+from drkit.sources.volumes.agent.repository import VolumeArchive, VolumeRepository
+from drkit.sources.volumes.agent.scan import STAGING, Walk, status_of
+from drkit.sources.volumes.agent.staging import fill_staging, open_staging, publish_staged
 
 _LOG_SUFFIXES = ("-wal", "-shm", "-journal")
-_SQLITE_HEADERS = (b"SQLite format 3\0", *map(bytes.fromhex, ("377f0682", "377f0683", "d9d505f920a163d7")))
-"""The first bytes of a database, a write-ahead log and a rollback journal (sqlite.org/fileformat.html)."""
+_SQLITE_HEADERS = (
+    b"SQLite format 3\0",  # a database
+    bytes.fromhex("377f0682"),  # a write-ahead log with little-endian checksums
+    bytes.fromhex("377f0683"),  # the same with big-endian checksums
+    bytes.fromhex("d9d505f920a163d7"),  # a rollback journal
+)
+"""The first bytes of SQLite's files (sqlite.org/fileformat.html)."""
+_HEADER_BYTES = 16
 
 
 @dataclass
 class Sides:
-    """The selected entries of the backup and of the volume.
+    """The selected entries of the backup and of the volume, by path.
 
     Attributes:
-        backup: whether each entry is a directory.
-        equal: the names that need no restore.
+        backup: the ``st_mode`` of each entry in the backup, in the archive's order.
+        volume: the status of each entry in the volume.
+        equal: the paths that need no restore.
         directories: those of the backup that exist with another owner, mode or attributes.
-        logs: the database of each SQLite log on either side.
+        logs: the database of each SQLite log on either side, such as ``{"app.db-wal": "app.db"}``.
     """
 
-    backup: dict[str, bool] = field(default_factory=dict)
-    current: dict[str, os.stat_result] = field(default_factory=dict)
+    backup: dict[str, int] = field(default_factory=dict)
+    volume: dict[str, os.stat_result] = field(default_factory=dict)
     equal: set[str] = field(default_factory=set)
     directories: list[Item] = field(default_factory=list)
     logs: dict[str, str] = field(default_factory=dict)
+
+    def main_file(self, name: str) -> str:
+        """Return the database of an SQLite log. Any other entry is its own main file."""
+        return self.logs.get(name, name)
+
+
+class Changes(NamedTuple):
+    """The paths to restore from the backup, and those to remove from the volume before that."""
+
+    writes: list[str]
+    removals: list[str]
 
 
 def merge(
@@ -50,151 +75,223 @@ def merge(
     exclude: Sequence[str],
     prefer: str,
     exact: bool,
-) -> Message:
-    """Restore and verify the files under the paths. Idempotent.
+) -> Fields:
+    """Restore and verify the files under the paths, and return the fields of ``RestoredFiles``.
 
     Args:
         exclude: the backup's patterns. What they match is left alone.
-        prefer: the side that wins if files differ: ``backup``, ``existing``, or none if empty.
+        prefer: the side that wins if files differ: ``backup`` or ``existing``. If it is empty, they are refused.
         exact: delete what the backup does not have. Otherwise only stale logs of SQLite are deleted.
     """
     with repository.open() as opened:
         stored = opened.archive(archive, archive_id)
         sides = _read_sides(stored, paths, Walk(repository.controller, exclude))
-        writes, stale = select_changes(sides, prefer=prefer)
-        added = sides.current.keys() - sides.backup.keys() - {*stale}
+        writes, removals = select_changes(sides, prefer=prefer)
+        kept = sides.volume.keys() - sides.equal - {*writes, *removals}
+
         if exact:
-            stale += sorted(name for name in added if parents(name)[0] not in added)
+            added = sides.volume.keys() - sides.backup.keys() - set(removals)
+            topmost = [name for name in added if (dirname(name) or ".") not in added]
+            removals += sorted(topmost)
+            kept -= added
+
         files = 0
-        problems = []
-        if writes or stale or find(STAGING):
-            with open_staging() as staging:
-                extraction = staging.fill(stored, writes)
-                staging.publish([name for name in writes if name not in extraction.refused], stale, last=sides.logs)
+        problems: list[str] = []
+        was_interrupted = status_of(STAGING) is not None
+        if writes or removals or was_interrupted:
+            with open_staging():
+                extraction = fill_staging(stored, writes)
+                staged = [name for name in writes if name not in extraction.refused]
+                publish_staged(staged, removals, logs=sides.logs)
             files = extraction.files
             problems = extraction.describe_problems()
+
         if prefer == "backup":
             problems += _restore_directories(stored, sides.directories, paths)
-    kept = sides.current.keys() - sides.equal - {*writes, *stale} - (added if exact else set())
+
     return {"files": files, "problems": problems, "kept": format_names(sorted(kept))}
 
 
+# Comparing both sides
+
+
 def _read_sides(archive: VolumeArchive, paths: Sequence[str], walk: Walk) -> Sides:
-    sides = Sides()
     is_requested = selection(paths)
-    first_chunks = {}
-    companions = {_database_of(path) + suffix for path in paths for suffix in ("", *_LOG_SUFFIXES)}
-    for item, chunks in archive.items():
+    # Any requested path may turn out to be a database or a log, so the files that would go with it are read too.
+    companions = {_without_log_suffix(path) + suffix for path in paths for suffix in ("", *_LOG_SUFFIXES)}
+
+    sides = Sides()
+    first_chunks: dict[str, Chunks] = {}
+    for item, chunks in archive.contents():
         if is_requested(item.path) or item.path in companions:
-            sides.backup[item.path] = stat.S_ISDIR(item.mode)
+            _add_item(sides, archive, item, chunks)
             first_chunks[item.path] = chunks[:1]
-            if status := find(item.path):
-                sides.current[item.path] = status
-                are_directories = sides.backup[item.path] and stat.S_ISDIR(status.st_mode)
-                if are_directories or compare.is_equal(archive.repository, item, chunks):
-                    sides.equal.add(item.path)
-                if are_directories and not _has_permissions(item, status):
-                    sides.directories.append(item)
-    sides.current |= {name: status for name in (*paths, *companions) if (status := find(name))}
-    sides.current |= {name: status for path in paths for name, status in walk.below(path)}
-    sides.current = {name: status for name, status in sides.current.items() if not stat.S_ISSOCK(status.st_mode)}
 
-    def is_sqlite(name: str) -> bool:
-        stored = archive.repository.read_chunks([chunk.id for chunk in first_chunks.get(name, ())])
-        return any(head.startswith(_SQLITE_HEADERS) for head in (_read_head(name), *stored))
+    for name in (*paths, *companions):
+        if status := status_of(name):
+            sides.volume[name] = status
+    for path in paths:
+        sides.volume.update(walk.below(path))
+    # No backup has sockets.
+    sides.volume = {name: status for name, status in sides.volume.items() if not stat.S_ISSOCK(status.st_mode)}
 
-    # An encrypted database is recognized by its log.
-    candidates = {name: _database_of(name) for name in {*sides.backup, *sides.current} if _database_of(name) != name}
-    databases = {database for log, database in candidates.items() if is_sqlite(log) or is_sqlite(database)}
-    sides.logs = {log: database for log, database in candidates.items() if database in databases}
-    for name in companions:
-        if not is_requested(name) and not is_requested(sides.logs.get(name, name)):
-            sides.backup.pop(name, None)
-            if name not in databases:
-                sides.current.pop(name, None)
-            sides.equal.add(name)
+    sides.logs = _find_logs({*sides.backup, *sides.volume}, archive, first_chunks)
+    unrelated = [name for name in companions if not is_requested(name) and not is_requested(sides.main_file(name))]
+    _leave_alone(sides, unrelated)
     return sides
 
 
-def _has_permissions(directory: Item, status: os.stat_result) -> bool:
-    directory.mtime = status.st_mtime_ns  # it follows the entries, of which some may be newer than the backup
-    return compare.has_metadata(directory, status)
+def _add_item(sides: Sides, archive: VolumeArchive, item: Item, chunks: Chunks) -> None:
+    sides.backup[item.path] = item.mode
+    status = status_of(item.path)
+    if status is None:
+        return
+
+    sides.volume[item.path] = status
+    if stat.S_ISDIR(item.mode) and stat.S_ISDIR(status.st_mode):
+        sides.equal.add(item.path)
+
+        # A directory's time follows its entries, of which some may be newer than the backup.
+        item.mtime = status.st_mtime_ns
+        if not compare.has_metadata(item, status):
+            sides.directories.append(item)
+    elif compare.is_equal(archive.repository, item, chunks):
+        sides.equal.add(item.path)
 
 
-def _restore_directories(archive: VolumeArchive, directories: Sequence[Item], paths: Sequence[str]) -> list[str]:
-    """Restore the owners, modes and attributes of the directories at or below the paths, and return the problems."""
-    failed = []
-    requested = set(paths)
-    for item in directories:
-        if requested.isdisjoint((item.path, *parents(item.path))):
-            continue
-        item.get("xattrs", {}).pop(compare.HOST_LABEL, None)
-        handle = os.open(item.path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
-        try:
-            item.mtime = os.fstat(handle).st_mtime_ns
-            archive.borg.restore_attrs(item.path, item, fd=handle)
-            status = os.fstat(handle)
-        finally:
-            os.close(handle)
-        if (status.st_mode, status.st_uid, status.st_gid) != (item.mode, item.uid, item.gid):
-            failed.append(item.path)
-    return [f"restored without their owners or modes: {format_names(failed)}"] if failed else []
+def _find_logs(names: Iterable[str], archive: VolumeArchive, first_chunks: Mapping[str, Chunks]) -> dict[str, str]:
+    """Return ``Sides.logs``. A log's name is not enough: it or its database must have SQLite's header on one side."""
+
+    def has_header(name: str) -> bool:
+        stored_heads = archive.repository.read_chunks([chunk.id for chunk in first_chunks.get(name, ())])
+        return any(head.startswith(_SQLITE_HEADERS) for head in (_read_head(name), *stored_heads))
+
+    candidates = {name: _without_log_suffix(name) for name in names if _without_log_suffix(name) != name}
+
+    # An encrypted database has no header, and is recognized by that of a log.
+    databases = {database for log, database in candidates.items() if has_header(log) or has_header(database)}
+    return {log: database for log, database in candidates.items() if database in databases}
+
+
+def _leave_alone(sides: Sides, names: Iterable[str]) -> None:
+    """Take entries out of the comparison. A database stays visible, so that its log is not restored without it."""
+    databases = set(sides.logs.values())
+    for name in names:
+        sides.backup.pop(name, None)
+        sides.equal.add(name)
+        if name not in databases:
+            sides.volume.pop(name, None)
 
 
 def _read_head(name: str) -> bytes:
     with suppress(OSError), os.fdopen(os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
-        return file.read(16) if stat.S_ISREG(os.fstat(file.fileno()).st_mode) else b""
+        if stat.S_ISREG(os.fstat(file.fileno()).st_mode):
+            return file.read(_HEADER_BYTES)
     return b""
 
 
-def _database_of(name: str) -> str:
-    stem = name.rpartition("-")[0]
-    return stem if name.endswith(_LOG_SUFFIXES) and stem.rpartition("/")[2].strip(".") else name
+def _without_log_suffix(name: str) -> str:
+    if not name.endswith(_LOG_SUFFIXES):
+        return name
+
+    stem, _, _ = name.rpartition("-")
+    is_file_name = bool(basename(stem).strip("."))  # not so for "-wal" and "..-wal"
+    return stem if is_file_name else name
 
 
-def select_changes(sides: Sides, *, prefer: str) -> tuple[list[str], list[str]]:
+# Deciding what to change
+
+
+def select_changes(sides: Sides, *, prefer: str) -> Changes:
     """Return the entries to write, and the logs to remove first.
 
     Raises:
         TaskFailed: files differ and the user has not chosen a side, only one side is a directory, or a database
             would get a log from another time.
     """
-    backup = sides.backup
-    current = sides.current
-    logs = sides.logs
-    writes = [name for name in backup if name not in sides.equal]
-    conflicts = [name for name in writes if name in current]
-    _refuse(
-        [name for name in conflicts if backup[name] or stat.S_ISDIR(current[name].st_mode)],
-        "a directory in only one of the volume and the backup",
-        "rename these entries in the volume, then restore again",
-    )
-    _refuse(
-        [name for name in writes if name in logs and logs[name] in current and logs[name] not in backup],
-        "an SQLite log without its database",
-        "select the database file itself, which restores its logs too",
-    )
-    foreign = sorted(log for log in logs if logs[log] in backup and log in current and log not in sides.equal)
-    conflicts += [log for log in foreign if log not in backup and current[log].st_size and not log.endswith("-shm")]
+    writes = [name for name in sides.backup if name not in sides.equal]
+    conflicts = [name for name in writes if name in sides.volume]
+    _require_replaceable(sides, writes, conflicts)
+
+    # A log that only the volume has is a conflict too, if it can hold transactions. "-shm" is only an index.
+    foreign_logs = _find_foreign_logs(sides)
+    for log in foreign_logs:
+        has_data = sides.volume[log].st_size > 0 and not log.endswith("-shm")
+        if has_data and log not in sides.backup:
+            conflicts.append(log)
+
     if prefer == "existing":
-        _refuse(
-            [name for name in conflicts if logs.get(name, name) not in current],
+        _refuse_any(
+            [name for name in conflicts if sides.main_file(name) not in sides.volume],
             "the log of a missing SQLite database differs from the backup",
             "move the log away, or restore again with --volumes backup",
         )
-        kept = _databases(conflicts, logs)
-        return [name for name in writes if logs.get(name, name) not in kept], []
+        kept = {sides.main_file(name) for name in conflicts}
+        return Changes([name for name in writes if sides.main_file(name) not in kept], removals=[])
+
     if prefer != "backup":
         hint = "restore again with --volumes backup to overwrite them, or with --volumes existing to keep them"
-        _refuse(conflicts, "files exist and differ from the backup", hint)
-    replaced = _databases((*writes, *conflicts), logs)
-    return writes, [log for log in foreign if logs[log] in replaced]
+        _refuse_any(conflicts, "files exist and differ from the backup", hint)
+
+    replaced = {sides.main_file(name) for name in (*writes, *conflicts)}
+    return Changes(writes, removals=[log for log in foreign_logs if sides.main_file(log) in replaced])
 
 
-def _databases(names: Iterable[str], logs: Mapping[str, str]) -> set[str]:
-    return {logs.get(name, name) for name in names}
+def _require_replaceable(sides: Sides, writes: Sequence[str], conflicts: Sequence[str]) -> None:
+    """Refuse what is unsafe whichever side the user prefers."""
+    _refuse_any(
+        [name for name in conflicts if stat.S_ISDIR(sides.backup[name]) or stat.S_ISDIR(sides.volume[name].st_mode)],
+        "a directory in only one of the volume and the backup",
+        "rename these entries in the volume, then restore again",
+    )
+
+    staying_databases = {name for name in sides.logs.values() if name in sides.volume and name not in sides.backup}
+    _refuse_any(
+        [name for name in writes if sides.logs.get(name) in staying_databases],
+        "an SQLite log without its database",
+        "select the database file itself, which restores its logs too",
+    )
 
 
-def _refuse(names: list[str], problem: str, hint: str) -> None:
+def _find_foreign_logs(sides: Sides) -> list[str]:
+    """Return the logs in the volume that belong to a database of the backup, but are from another time."""
+    differing = [log for log in sides.logs if log in sides.volume and log not in sides.equal]
+    return sorted(log for log in differing if sides.main_file(log) in sides.backup)
+
+
+def _refuse_any(names: list[str], problem: str, hint: str) -> None:
     if names:
         raise TaskFailed("TargetNotEmpty", f"{problem}: {format_names(names)}; nothing was changed", hint)
+
+
+# Existing directories, which are changed in place
+
+
+def _restore_directories(archive: VolumeArchive, directories: Sequence[Item], paths: Sequence[str]) -> list[str]:
+    """Restore the owners, modes and attributes of the directories at or below the paths, and return the problems."""
+    requested = set(paths)
+    failed = []
+    for item in directories:
+        is_requested = not requested.isdisjoint((item.path, *parents(item.path)))
+        if is_requested and not _restore_directory(archive, item):
+            failed.append(item.path)
+
+    if failed:
+        return [f"restored without their owners or modes: {format_names(failed)}"]
+    return []
+
+
+def _restore_directory(archive: VolumeArchive, item: Item) -> bool:
+    """Restore a directory's metadata except for its time, and return whether it has its owner and mode now."""
+    if "xattrs" in item:
+        item.xattrs.pop(compare.SELINUX_LABEL, None)
+
+    handle = os.open(item.path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+    try:
+        item.mtime = os.fstat(handle).st_mtime_ns
+        archive.borg.restore_metadata(item, handle)
+        status = os.fstat(handle)
+    finally:
+        os.close(handle)
+
+    return (status.st_mode, status.st_uid, status.st_gid) == (item.mode, item.uid, item.gid)

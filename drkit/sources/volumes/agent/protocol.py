@@ -1,4 +1,18 @@
-"""What drkit and its agent exchange: JSON messages, and the bytes of a relayed connection to the repository."""
+"""What drkit and its agent exchange over the agent's stdin and stdout.
+
+Both directions carry frames. A frame is either one of the messages below as JSON, or raw bytes::
+
+    drkit                     agent
+    Request               ->
+                          <-  Total, Progress, Rows         while the task runs
+                          <-  Sign                          if the node logs in to the vault's host itself
+    Signature             ->
+                          <-  Connect, bytes, Disconnect    if drkit relays the connection to the repository
+    bytes, Disconnected   ->
+                          <-  Result, Failure, BorgFailure or BorgRefused; then the agent exits
+
+drkit sends the agent's code with each request, so both sides always have the same version of this module.
+"""
 
 from __future__ import annotations
 
@@ -6,9 +20,13 @@ import json
 import struct
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Literal, NamedTuple, get_args
 
-Message = dict[str, Any]
+Fields = dict[str, Any]
+ErrorName = Literal["SourceFailed", "SourceInterrupted", "TargetNotEmpty", "VerificationFailed"]
+"""The classes of ``drkit.common.errors`` that the agent can have drkit raise."""
+
+_MAX_SHOWN_NAMES = 5
 MAX_FRAME_BYTES = 4 * 1024**2
 BLOCK_BYTES = 256 * 1024
 _HEADER = struct.Struct("!?I")
@@ -33,38 +51,153 @@ class RepositoryAccess:
     login: tuple[str, str] | None = None
 
 
+class Request(NamedTuple):
+    """The one task of this agent.
+
+    Attributes:
+        task: ``MODULE:FUNCTION`` in this package. The function gets a ``VolumeRepository`` and the ``arguments``.
+        directory: the task's working directory.
+        access: the fields of a ``RepositoryAccess``.
+        report_seconds: the longest interval between two ``Progress`` messages while the task advances.
+    """
+
+    task: str
+    arguments: Fields
+    directory: str
+    access: Fields
+    report_seconds: float
+
+
+class Total(NamedTuple):
+    """How much the task has to process."""
+
+    total_bytes: int
+
+
+class Progress(NamedTuple):
+    """A sign that the task has not stalled, and how much it has processed so far."""
+
+    done_bytes: int
+
+
+class Rows(NamedTuple):
+    """A part of an answer that is too long for one ``Result``. Each task defines its rows."""
+
+    rows: list[Any]
+
+
+class Sign(NamedTuple):
+    """Asks drkit to sign an SSH login, given in base64, with the key for volumes."""
+
+    data: str
+
+
+class Signature(NamedTuple):
+    """The answer to ``Sign``, in base64."""
+
+    data: str
+
+
+class Connect(NamedTuple):
+    """Asks drkit to start ``borg serve``, and to relay raw bytes to and from it."""
+
+
+class Disconnect(NamedTuple):
+    """Asks drkit to end that ``borg serve``."""
+
+
+class Disconnected(NamedTuple):
+    """Reports that ``borg serve`` has ended."""
+
+
+class Result(NamedTuple):
+    """What the task's function has returned. drkit validates it with a model for that task."""
+
+    fields: Fields
+
+
+class Failure(NamedTuple):
+    """The error that drkit is to raise."""
+
+    error: ErrorName
+    message: str
+    hint: str = ""
+
+
+class BorgFailure(NamedTuple):
+    """An error of Borg as its command line would report it, so that drkit can explain both in the same way."""
+
+    status: int
+    log: str
+
+
+class BorgRefused(NamedTuple):
+    """The agent cannot use this machine's Borg, and has done nothing."""
+
+    reason: str
+
+
+Outcome = Result | Failure | BorgFailure | BorgRefused
+Message = Request | Total | Progress | Rows | Sign | Signature | Connect | Disconnect | Disconnected | Outcome
+Frame = Message | bytes
+_MESSAGE_CLASSES = {message_class.__name__: message_class for message_class in get_args(Message)}
+
+
 class TaskFailed(Exception):
-    """A task cannot be done. ``error`` names a class of ``drkit.common.errors``."""
+    """Ends a task with a ``Failure``."""
 
-    def __init__(self, error: str, message: str, hint: str = "") -> None:
+    def __init__(self, error: ErrorName, message: str, hint: str = "") -> None:
         super().__init__(message)
-        self.error = error
-        self.hint = hint
+        self.failure = Failure(error, message, hint)
 
 
-def encode_frame(content: Message | bytes) -> bytes:
-    """Return a message or a block of relayed bytes with its header."""
-    payload = content if isinstance(content, bytes) else json.dumps(content).encode()
-    return _HEADER.pack(not isinstance(content, bytes), len(payload)) + payload
+def encode_frame(frame: Frame) -> bytes:
+    """Return a frame with its header. A message becomes JSON such as ``["Progress", {"done_bytes": 5}]``."""
+    if isinstance(frame, bytes):
+        is_message = False
+        payload = frame
+    else:
+        is_message = True
+        payload = json.dumps([type(frame).__name__, frame._asdict()]).encode()
+
+    return _HEADER.pack(is_message, len(payload)) + payload
 
 
-def read_frames(read: Callable[[int], bytes]) -> Iterator[Message | bytes]:
-    """Yield messages and relayed bytes until the input ends. ``read`` returns fewer bytes only at the end.
+def read_frames(read: Callable[[int], bytes]) -> Iterator[Frame]:
+    """Yield frames until the input ends. The types of a message's fields are not checked.
+
+    Args:
+        read: returns as many bytes as requested, and fewer only at the end.
 
     Raises:
         ValueError: a frame is too large or malformed.
     """
-    while len(header := read(_HEADER.size)) == _HEADER.size:
+    while True:
+        header = read(_HEADER.size)
+        if len(header) < _HEADER.size:
+            return
+
         is_message, size = _HEADER.unpack(header)
         if size > MAX_FRAME_BYTES:
             raise ValueError(f"a frame of {size} bytes")
-        if len(payload := read(size)) < size:
+
+        payload = read(size)
+        if len(payload) < size:
             return
-        yield dict(json.loads(payload)) if is_message else payload
+        yield _decode_message(payload) if is_message else payload
+
+
+def _decode_message(payload: bytes) -> Message:
+    try:
+        class_name, fields = json.loads(payload)
+        message: Message = _MESSAGE_CLASSES[class_name](**fields)
+    except (KeyError, TypeError) as error:
+        raise ValueError("an unknown message") from error
+    return message
 
 
 def format_names(names: list[str]) -> str:
     """Return the first few names for a message, and the number of the others."""
-    shown = names[:5]
-    others = names[5:]
-    return ", ".join(shown) + (f" and {len(others)} more" if others else "")
+    shown = ", ".join(names[:_MAX_SHOWN_NAMES])
+    others = len(names) - _MAX_SHOWN_NAMES
+    return f"{shown} and {others} more" if others > 0 else shown

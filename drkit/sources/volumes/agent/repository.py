@@ -1,194 +1,181 @@
-"""Opening a volume's repository and its archives. An archive is untrusted: a worker has written it."""
+"""Opening a volume's repository and its archives. An archive is untrusted, because a worker has written it.
+
+Readers take no lock, since a reader and a backup would block each other. A backup cannot disturb them: it only
+appends. A compaction moves data to other files, and a reader that then misses a file starts again.
+"""
 
 from __future__ import annotations
 
 import os
-import re
-import shlex
 import stat
-from argparse import Namespace
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
 
-from borg import archive as borg_archive
-from borg import remote
-from borg.helpers import Location, Manifest
-from borg.repository import Repository
-
-from drkit.sources.volumes.agent.batching import BatchingRepository
+from drkit.borg_internals import reading
+from drkit.borg_internals.errors import missing_file
+from drkit.borg_internals.items import Chunks, Item, chunks_of, is_hard_link, may_have_links, was_repaired
+from drkit.borg_internals.reading import BorgArchive, BorgRepository
 from drkit.sources.volumes.agent.controller import Controller
-from drkit.sources.volumes.agent.protocol import RepositoryAccess, TaskFailed
-
-Item = Any
-"""Borg's record of a file: ``path``, ``mode``, ``uid``, ``gid``, ``mtime``, and ``chunks`` or ``source``."""
-Chunks = list[Any]
-"""The ``id`` and ``size`` of each chunk of a file. The id is a keyed hash of its content."""
-_REPOSITORY_FILE = re.compile(r"No such file.*/[0-9a-f]{32}/(data/\d+/\d+|index\.\d+)\b")
+from drkit.sources.volumes.agent.protocol import Fields, RepositoryAccess, TaskFailed
+from drkit.sources.volumes.agent.ssh_login import prepare_login
 
 
 class VolumeRepository:
-    """The repository of one task.
+    """The repository of one task. Creating this object sets up Borg and its environment for the whole process.
 
     Args:
         scratch: a private directory that lasts as long as the task.
     """
 
     def __init__(self, access: RepositoryAccess, controller: Controller, scratch: Path) -> None:
-        self.access = access
+        self.url = access.url
+        self.lock_wait = max(1, round(access.lock_wait))  # Borg takes whole seconds
         self.controller = controller
-        shell = access.shell
+        self._passphrase = access.passphrase
+        reading.set_up_borg()
+
+        ssh = access.shell
         if access.login:
             public_key, known_hosts = access.login
-            (scratch / "known_hosts").write_text(known_hosts, encoding="utf-8")
-            controller.serve_ssh_agent(str(scratch / "agent"), public_key)
-            files = {"IdentityAgent": "agent", "IdentityFile": "none", "UserKnownHostsFile": "known_hosts"}
-            options = [f"-o{option}={scratch / name}" for option, name in files.items()]
-            shell = f"{shell} -F /dev/null -oGlobalKnownHostsFile=/dev/null {shlex.join(options)}"
-        if not shell:
-            remote.Popen = controller.connect_relay
+            options = prepare_login(scratch, public_key=public_key, known_hosts=known_hosts, sign=controller.sign)
+            ssh = f"{ssh} {options}"
+        elif not ssh:
+            reading.replace_ssh(controller.connect_relay)
+
         # In a session of its own, ssh outlives the signal that stops the task, and carries Borg's last checkpoint.
-        os.environ.update(access.environment, BORG_RSH=f"setsid {shell}", BORG_BASE_DIR=str(scratch))
+        os.environ.update(access.environment, BORG_RSH=f"setsid {ssh}", BORG_BASE_DIR=str(scratch))
         os.environ.setdefault("USER", str(os.geteuid()))  # Borg records it, and fails if no account has this id
-        borg_archive.safe_ns = lambda nanoseconds: nanoseconds  # Borg would limit times to the years 1970 to 2038
 
     def provide_passphrase(self) -> None:
-        """Let Borg read the passphrase once."""
+        """Let Borg read the passphrase once, from a pipe."""
         read_end, write_end = os.pipe()
         with os.fdopen(write_end, "w") as pipe:
-            pipe.write(self.access.passphrase)
+            pipe.write(self._passphrase)
         os.environ["BORG_PASSPHRASE_FD"] = str(read_end)
 
     @contextmanager
     def open(self) -> Iterator[OpenRepository]:
-        """Open the repository's last commit for reading, without a lock: a reader and a backup would block each other.
-
-        A backup only appends. A compaction moves data, which ``missing_file`` recognizes.
-        """
-        with self._connect(lock=False) as repository:
-            self.provide_passphrase()
-            manifest, key = Manifest.load(repository, (Manifest.Operation.READ,))
-            if not key.logically_encrypted:
+        """Open the repository's last commit for reading."""
+        self.provide_passphrase()
+        with reading.open_without_lock(self.url, self.lock_wait) as borg:
+            if not borg.is_encrypted:
                 raise TaskFailed("VerificationFailed", "its repository was replaced by one that is not encrypted")
-            yield OpenRepository(repository, manifest, key, self.controller)
+            yield OpenRepository(borg, self.controller)
 
-    def wait_for_compaction(self) -> None:
-        """Wait until no writer has the lock, for at most ``lock_wait``."""
-        with suppress(Exception), self._connect(lock=True):  # the next read reports what is wrong
-            pass
+    def repeat_after_compaction(self, task: Callable[[], Fields]) -> Fields:
+        """Run a task, and again whenever it misses a file of the repository. A file that it misses twice is lost."""
+        missed_files: set[str] = set()
+        while True:
+            try:
+                return task()
+            except Exception as error:
+                file = missing_file(error)
+                if not file or file in missed_files:
+                    raise
+                missed_files.add(file)
 
-    def _connect(self, *, lock: bool) -> Any:
-        location = Location(self.access.url)
-        wait = max(1, round(self.access.lock_wait))
-        if location.proto != "ssh":
-            return Repository(location.path, lock_wait=wait, lock=lock)
-        return BatchingRepository(location, lock_wait=wait, lock=lock, args=ParsedOptions(debug_topics=[]))
-
-
-class ParsedOptions(Namespace):
-    """Borg's command line, on which no further option was given."""
-
-    def __getattr__(self, name: str) -> None:
-        return None
-
-
-def borg_error_name(error: BaseException) -> str:
-    """Return the class of an error, or of the server's error that it stands for."""
-    return str(getattr(error, "exception_class", type(error).__name__))
-
-
-def missing_file(error: BaseException) -> str:
-    """Return the file of the repository that an error reports as missing, if any. It was compacted, or is lost."""
-    found = _REPOSITORY_FILE.search(str(getattr(error, "exception_full", error)))
-    return found[1] if found else ""
+            with suppress(Exception):  # the next attempt reports what is wrong
+                reading.wait_for_writers(self.url, self.lock_wait)
 
 
 class OpenRepository:
-    """A repository with its key."""
+    """A repository whose archives are opened by name and id, and whose reads count as progress."""
 
-    def __init__(self, objects: Any, manifest: Any, key: Any, controller: Controller) -> None:
-        self.objects = objects
-        self.key = key
+    def __init__(self, borg: BorgRepository, controller: Controller) -> None:
+        self.borg = borg
         self.controller = controller
-        self._manifest = manifest
 
-    def has(self, name: str, archive_id: str) -> bool:
-        archive = self._manifest.archives.get(name)
-        return archive is not None and archive.id.hex() == archive_id
+    def has_archive(self, name: str, archive_id: str) -> bool:
+        return self.borg.archive_id(name) == archive_id
 
     def archive(self, name: str, archive_id: str) -> VolumeArchive:
         """Return an archive. Its id, which the descriptor signs, is a hash of all its content and metadata."""
-        if not self.has(name, archive_id):
+        if not self.has_archive(name, archive_id):
             raise TaskFailed("VerificationFailed", f"the archive {name} is missing or was replaced")
-        return VolumeArchive(borg_archive.Archive(self.objects, self.key, self._manifest, name, numeric_ids=True), self)
+        return VolumeArchive(self.borg.open_archive(name), self)
 
     def read_chunks(self, ids: list[bytes]) -> Iterator[bytes]:
         """Yield the authenticated contents of chunks."""
-        for chunk_id, encrypted in zip(ids, self.objects.get_many(ids), strict=True):
+        for chunk_id, encrypted in zip(ids, self.borg.read_encrypted(ids), strict=True):
             self.controller.steps += 1
-            yield self.key.decrypt(chunk_id, encrypted)
+            yield self.borg.decrypt(encrypted, expected_id=chunk_id)
 
 
 class VolumeArchive:
-    """The files of one backup."""
+    """The items of one backup. Reading an unsafe or damaged one raises ``TaskFailed``."""
 
-    def __init__(self, borg: Any, repository: OpenRepository) -> None:
+    def __init__(self, borg: BorgArchive, repository: OpenRepository) -> None:
         self.borg = borg
         self.repository = repository
 
-    def items(self) -> Iterator[tuple[Item, Chunks]]:
+    def contents(self) -> Iterator[tuple[Item, Chunks]]:
         """Yield each item with its content, which for a hard link is that of an earlier item."""
-        tree = _Tree()
-        for item in self.borg.iter_items():
+        tree = _CheckedTree()
+        for item in self.borg.items():
             self.repository.controller.steps += 1
             yield item, tree.add(item)
+
+    def chunk_ids(self) -> Iterator[bytes]:
+        """Yield the ids of the chunks of all files. An id is repeated if its content is."""
+        for _, chunks in self.contents():
+            for chunk in chunks:
+                yield chunk.id
 
     def download(self, select: Callable[[Item, Chunks], bool]) -> Iterator[Item]:
         """Yield the selected items, whose ``chunks`` are already on their way and must be read.
 
         ``select`` may change an item and read other chunks.
         """
-        tree = _Tree()
+        tree = _CheckedTree()
 
         def is_selected(item: Item) -> bool:
             self.repository.controller.steps += 1
             return select(item, tree.add(item))
 
-        yield from self.borg.iter_items(is_selected, preload=True)
+        return self.borg.preloaded_items(is_selected)
 
 
-class _Tree:
-    """Refuses items that would lead a restore out of its directory, as Borg 1.2 does not."""
+class _CheckedTree:
+    """Refuses items that would lead a restore out of its directory, which Borg 1.2 does not do.
+
+    Each item must be in a directory that an earlier item has created, and nothing else may take a directory's name.
+    So no path leads through a symlink. A hard link must refer to an earlier item.
+    """
 
     def __init__(self) -> None:
         self._directories = {"", "."}
         self._link_targets: dict[str, Chunks] = {}
 
     def add(self, item: Item) -> Chunks:
+        """Check the next item of the archive, and return its content."""
         path = item.path
         is_directory = stat.S_ISDIR(item.mode)
-        parent, slash, name = path.rpartition("/")
-        is_inside = parent in self._directories and name not in {"", ".", ".."} and not (slash and parent in {"", "."})
-        is_valid = (is_inside or path == ".") and "\0" not in name and (is_directory or path not in self._directories)
-        if not is_valid or (is_hard_link(item) and item.source not in self._link_targets):
+        is_link = is_hard_link(item)
+
+        replaces_directory = not is_directory and path in self._directories
+        links_elsewhere = is_link and item.source not in self._link_targets
+        if replaces_directory or links_elsewhere or not self._is_inside(path):
             raise TaskFailed("VerificationFailed", f"the archive has the unsafe entry {path}")
-        if "chunks_healthy" in item:
+        if was_repaired(item):
             raise TaskFailed("VerificationFailed", f"borg check --repair has replaced a part of {path} with zeros")
+
         if is_directory:
             self._directories.add(path)
-        elif is_hard_link(item):
+        elif is_link:
             return self._link_targets[item.source]
         elif may_have_links(item):
-            self._link_targets[path] = item.get("chunks", [])
-        return list(item.get("chunks", ()))
+            self._link_targets[path] = list(chunks_of(item))
 
+        return list(chunks_of(item))
 
-def is_hard_link(item: Item) -> bool:
-    """Return whether an item is a further name of an earlier one, its ``source``."""
-    return "source" in item and not stat.S_ISLNK(item.mode)
+    def _is_inside(self, path: str) -> bool:
+        if path == ".":
+            return True
 
+        parent, slash, name = path.rpartition("/")
+        if slash and parent in {"", "."}:  # "/name" is absolute, and "./name" would be a second spelling of "name"
+            return False
 
-def may_have_links(item: Item) -> bool:
-    """Return whether later items may be hard links to this one."""
-    return not (stat.S_ISDIR(item.mode) or "source" in item) and bool(item.get("hardlink_master", True))
+        is_plain_name = name not in {"", ".", ".."} and "\0" not in name
+        return is_plain_name and parent in self._directories

@@ -9,16 +9,15 @@ import stat
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import chain, islice
+from os.path import basename, dirname
 
-from borg.constants import CACHE_TAG_NAME
-from borg.helpers.fs import dir_is_cachedir
-from borg.patterns import parse_pattern
-
+from drkit.borg_internals.local_files import CACHE_TAG, compile_pattern, is_cache_directory
 from drkit.sources.volumes.agent.controller import Controller
 
 STAGING = ".drkit-restore"
 NEVER_BACKED_UP = ("lost+found", STAGING)
-"""Names in the volume's root. A new ext4 file system has the first."""
+"""Names in the volume's root. Even a new ext4 file system has ``lost+found``."""
+
 _OPEN_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 _MAX_RESTORABLE_BYTES = 4000
 """Linux limits a path to 4,096 bytes, and a restore may prefix it with its staging directory."""
@@ -27,6 +26,7 @@ _MARSHAL_VERSION = 2
 """Later versions encode equal values differently, depending on their references."""
 
 Entry = tuple[str, os.stat_result]
+"""A path and its status."""
 
 
 class Walk:
@@ -40,40 +40,48 @@ class Walk:
     def __init__(self, controller: Controller, exclude: Sequence[str] = ()) -> None:
         self.mounts: list[str] = []
         self.caches: list[str] = []
+
         self._controller = controller
-        self._patterns = [parse_pattern(f"sh:{pattern}") for pattern in exclude]
+        self._exclusions = [compile_pattern(pattern) for pattern in exclude]
         self._device = os.lstat(".").st_dev
 
     def below(self, path: str = ".") -> Iterator[Entry]:
         """Yield all entries below a directory, each directory before its contents."""
-        return self._enter(path, path, None)
+        return self._enter(path, name=path, parent=None)
 
     def _enter(self, path: str, name: str, parent: int | None) -> Iterator[Entry]:
+        """Walk the directory ``path``. It is opened by its ``name`` in the open ``parent``, to follow no symlink."""
         try:
             handle = os.open(name, _OPEN_DIRECTORY, dir_fd=parent)
         except OSError:  # it was removed, or else Borg reports it
             return
+
         try:
             entries = self._list(path, handle)
             yield from entries
+
             for child, status in entries:
-                if stat.S_ISDIR(status.st_mode) and status.st_dev != self._device:
+                if not stat.S_ISDIR(status.st_mode):
+                    continue
+                if status.st_dev != self._device:
                     self.mounts.append(child)
-                elif stat.S_ISDIR(status.st_mode):
-                    yield from self._enter(child, child.rpartition("/")[2], handle)
+                else:
+                    yield from self._enter(child, name=basename(child), parent=handle)
         finally:
             os.close(handle)
 
     def _list(self, path: str, handle: int) -> list[Entry]:
         names = os.listdir(handle)
         prefix = "" if path == "." else f"{path}/"
-        if CACHE_TAG_NAME in names and dir_is_cachedir(path):
+
+        if CACHE_TAG in names and is_cache_directory(path):
             self.caches.append(path)
-            names = [CACHE_TAG_NAME]
+            names = [CACHE_TAG]
         if not prefix:
             names = [name for name in names if name not in NEVER_BACKED_UP]
-        for pattern in self._patterns:
-            names = [name for name in names if not pattern.match(prefix + name)]
+        for is_excluded in self._exclusions:
+            names = [name for name in names if not is_excluded(prefix + name)]
+
         entries = []
         for name in names:
             self._controller.steps += 1
@@ -81,13 +89,19 @@ class Walk:
                 entries.append((prefix + name, os.lstat(name, dir_fd=handle)))
             except OSError:
                 pass
+
         return entries
 
 
 class Listing:
     """What one walk has found.
 
+    Args:
+        since: the start of the backup, in nanoseconds since 1970.
+
     Attributes:
+        files: the number of regular files.
+        bytes: their total size.
         digest: a hash of all names, inodes, sizes and times. Every change to a file or its metadata moves its ctime.
         changed_at: the newest ctime, in nanoseconds.
         changed: the files with a ctime after ``since``.
@@ -97,11 +111,14 @@ class Listing:
     """
 
     def __init__(self, walk: Walk, since: int) -> None:
-        self.files = self.bytes = self.changed_at = 0
+        self.files = 0
+        self.bytes = 0
+        self.changed_at = 0
         self.changed: list[str] = []
         self.directories: dict[int, str] = {}
         self.too_long: list[str] = []
         self.has_postgres = False
+
         hasher = hashlib.sha256()
         entries = chain([(".", os.lstat("."))], walk.below())
         while batch := list(islice(entries, _BATCH_ENTRIES)):
@@ -110,22 +127,26 @@ class Listing:
             ]
             hasher.update(marshal.dumps(states, _MARSHAL_VERSION))
             self._add(batch, since)
+
         self.digest = hasher.hexdigest()
         self.mounts = walk.mounts
         self.caches = walk.caches
 
     def _add(self, entries: list[Entry], since: int) -> None:
         sizes = [status.st_size for _, status in entries if stat.S_ISREG(status.st_mode)]
-        self.files = self.files + len(sizes)
-        self.bytes = self.bytes + sum(sizes)
+        self.files += len(sizes)
+        self.bytes += sum(sizes)
         self.changed_at = max(self.changed_at, *[status.st_ctime_ns for _, status in entries])
+
         for path, status in entries:
             if stat.S_ISDIR(status.st_mode):
                 self._add_directory(path, status)
                 continue
+
             if status.st_ctime_ns >= since:
                 self.changed.append(path)
-            self.has_postgres |= path.endswith("postmaster.pid")
+            if path.endswith("postmaster.pid"):
+                self.has_postgres = True
 
     def _add_directory(self, path: str, status: os.stat_result) -> None:
         self.directories[status.st_ino] = path
@@ -135,11 +156,11 @@ class Listing:
     def moved_since(self, earlier: Listing) -> list[str]:
         """Return the topmost directories that had another path in an earlier listing."""
         moved = {path for inode, path in self.directories.items() if earlier.directories.get(inode, path) != path}
-        return sorted(path for path in moved if path.rpartition("/")[0] not in moved)
+        return sorted(path for path in moved if dirname(path) not in moved)
 
 
-def find(path: str) -> os.stat_result | None:
-    """Return the status of an entry, if there is one."""
+def status_of(path: str) -> os.stat_result | None:
+    """Return the status of an entry without following a symlink, or None if it is missing or out of reach."""
     with suppress(OSError):
         return os.lstat(path)
     return None

@@ -1,6 +1,9 @@
 """Borg's connection to a remote repository, with the requests for small files sent together.
 
 Borg writes each request by itself. That wakes ssh, sshd and the server for every file, which costs more than the file.
+
+Borg keeps unsent requests in the queue ``to_send``, and matches each response to its request by a message id. This
+subclass adds to that queue without sending it, and notes the message ids where Borg itself would.
 """
 
 from __future__ import annotations
@@ -20,30 +23,45 @@ _PIPE_BYTES = 1024**2
 class BatchingRepository(remote.RemoteRepository):  # type: ignore[misc]
     """Queues the requests whose responses Borg does not wait for. Any other request sends the queue before itself."""
 
+    ignore_responses: set[int]
+    """Borg's record of the requests whose responses matter only if they are errors."""
+    chunkid_to_msgids: dict[bytes, list[int]]
+    """Borg's record of the chunks that were requested ahead."""
+
     def __enter__(self) -> Any:
         with suppress(OSError):  # the kernel limits the size of all pipes of a user
             for pipe in (self.stdin_fd, self.stdout_fd):
                 fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
+
         return super().__enter__()
 
     def put(self, chunk_id: bytes, data: bytes, *, wait: bool = True) -> None:
-        if wait or len(self.to_send) + len(data) >= _BATCH_BYTES:
+        """Store an object. A small one waits in the queue until the batch is full."""
+        fills_batch = len(self.to_send) + len(data) >= _BATCH_BYTES
+        if wait or fills_batch:
             super().put(chunk_id, data, wait=wait)
-        else:
-            self.ignore_responses.add(self._queue("put", id=chunk_id, data=data))
+            return
+
+        message_id = self._queue("put", id=chunk_id, data=data)
+        self.ignore_responses.add(message_id)
 
     def async_response(self, *, wait: bool = True) -> Any:
         """Raise the error of an earlier ``put``. Borg asks after each one, which would send the queue."""
-        return super().async_response(wait=wait) if wait or self.async_responses else None
+        if wait or self.async_responses:
+            return super().async_response(wait=wait)
+        return None
 
     def preload(self, ids: list[bytes]) -> None:
+        """Request chunks ahead. Once any of them is left to Borg, the later ones are too, which keeps their order."""
         for chunk_id in ids:
             if self.preload_ids or len(self.to_send) >= _BATCH_BYTES:
                 super().preload([chunk_id])
             else:
-                self.chunkid_to_msgids.setdefault(chunk_id, []).append(self._queue("get", id=chunk_id))
+                message_id = self._queue("get", id=chunk_id)
+                self.chunkid_to_msgids.setdefault(chunk_id, []).append(message_id)
 
     def _queue(self, method: str, **arguments: bytes) -> int:
         self.msgid += 1
-        self.to_send.push_back(msgpack.packb({remote.MSGID: self.msgid, remote.MSG: method, remote.ARGS: arguments}))
+        request = {remote.MSGID: self.msgid, remote.MSG: method, remote.ARGS: arguments}
+        self.to_send.push_back(msgpack.packb(request))
         return int(self.msgid)

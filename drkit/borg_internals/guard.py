@@ -10,10 +10,10 @@ connection differently, so the check must run inside the process that reads or w
 A linked repository has no recorded id and no replay check. Only its own passphrase opens it, and the vault's signed
 descriptors name its archives, so a swap or a replay shows as missing archives.
 
-It also reads a full or read-only repository without a lock, frees the space of an archive that did not fit, and
-rebuilds a damaged cache.
+The guard also advances the encryption counter with the clock, reads a full or read-only repository without a lock,
+frees the space of an archive that did not fit, and rebuilds a damaged cache.
 
-Borg has no option for this, so the program wraps methods of Borg 1.2 and 1.4. If one is missing, every call fails.
+Borg has no option for any of this, so the program wraps its methods. It first checks that they all exist.
 """
 
 import gc
@@ -23,43 +23,101 @@ import shutil
 import sys
 import tempfile
 import time
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NoReturn
 
+from drkit.borg_internals.required_names import GUARD, UnsupportedBorg, require_names
+
 ID_FILE_VARIABLE = "DRKIT_REPOSITORY_ID_FILE"
+"""Names the file with the repository's recorded id. It is not set for a linked repository."""
+
+# The exit statuses of the guard's refusals. Borg 1.4 uses none of them.
+UNSUPPORTED_BORG_STATUS = 67
 OTHER_REPOSITORY_STATUS = 68
 FORGED_ID_STATUS = 69
-"""Borg 1.4 uses neither exit status."""
+
 NONCES_PER_SECOND = 2**31
 """More than Borg can use: it reserves 2**28 for each run and each 4 GiB."""
 _MAX_CLOCK_NONCE = 2**63
 """The year 2106. A wrong clock must not use up the 64 bits."""
 
-
 _MAX_PENDING_ERRORS = 1000
+_UNUSED_OBJECT_ID = bytes([255]) * 32
 _READING_COMMANDS = frozenset({"list", "extract"})
 _NOT_WRITABLE = re.compile(r"No space left on device|Dis[ck] quota exceeded|Read-only file system|Permission denied")
 
 
+def main() -> None:
+    """Run Borg's command line with the checks."""
+    # Borg starts faster without the garbage collector, and without pytest, which it imports if it is installed.
+    sys.modules["pytest"] = None  # type: ignore[assignment]
+    gc.disable()
+    try:
+        require_names(*GUARD)
+    except UnsupportedBorg as error:
+        _refuse(UNSUPPORTED_BORG_STATUS, str(error))
+
+    from borg import archiver  # noqa: PLC0415 - drkit imports only the constants
+
+    gc.freeze()
+    gc.enable()
+
+    del sys.argv[0]  # what remains is "borg COMMAND …"
+    with suppress(OSError):
+        Path("/proc/self/comm").write_bytes(b"borg")  # the name in ps and top
+
+    install_checks(command=sys.argv[1])
+    archiver.main()
+
+
+def install_checks(command: str) -> None:
+    """Wrap Borg's methods for one of its commands, such as ``create``."""
+    from borg import cache, locking, remote, repository  # noqa: PLC0415 - drkit imports only the constants
+
+    is_linked = ID_FILE_VARIABLE not in os.environ
+    if not is_linked:
+        _check_when_opened(repository.Repository)
+        _check_when_opened(remote.RemoteRepository)
+
+    _check_when_unlocked(cache.SecurityManager, is_linked=is_linked)
+    _rebuild_damaged_cache(cache.LocalCache, cache.CacheConfig, (locking.LockError, locking.LockErrorT))
+
+    if command in _READING_COMMANDS:
+        _read_without_lock_if_unwritable(repository.Repository)
+        _read_without_lock_if_unwritable(remote.RemoteRepository)
+    elif command in {"create", "import-tar"}:
+        _free_space_after_failure(remote.RemoteRepository, repository.Repository.ObjectNotFound)
+    elif command in {"delete", "compact"}:
+        _use_reserved_space(repository.Repository)
+
+
 def _refuse(status: int, reason: str) -> NoReturn:
-    sys.stderr.write(f"{reason}\n")
+    print(reason, file=sys.stderr)  # noqa: T201 - drkit reads it with Borg's log
     sys.exit(status)
 
 
-def _require_recorded_id(found: str) -> None:
+# The repository's identity
+
+
+def _require_recorded_id(actual_id: str) -> None:
     file = Path(os.environ[ID_FILE_VARIABLE])
-    if file.exists() and (recorded := file.read_text(encoding="ascii")) != found:
-        _refuse(OTHER_REPOSITORY_STATUS, f"expected the id {recorded}, found {found}")
+    if not file.exists():
+        return
+
+    recorded_id = file.read_text(encoding="ascii")
+    if recorded_id != actual_id:
+        _refuse(OTHER_REPOSITORY_STATUS, f"expected the id {recorded_id}, found {actual_id}")
 
 
-def _record_first_id(found: str) -> None:
+def _record_first_id(actual_id: str) -> None:
     file = Path(os.environ[ID_FILE_VARIABLE])
     if file.exists():
         return
+
     file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     with tempfile.NamedTemporaryFile(dir=file.parent, prefix=".", buffering=0) as temporary:
-        temporary.write(found.encode())
+        temporary.write(actual_id.encode())
         os.fsync(temporary.fileno())
         with suppress(FileExistsError):  # of two first calls, only one may decide
             os.link(temporary.name, file)
@@ -71,10 +129,12 @@ def _check_when_opened(repository_class: Any) -> None:
 
     def enter(repository: Any) -> Any:
         original(repository)
-        with ExitStack() as unlock:
-            unlock.callback(repository.close)
+        try:
             _require_recorded_id(repository.id_str)
-            unlock.pop_all()
+        except BaseException:
+            repository.close()  # releases the lock, because __exit__ will not be called
+            raise
+
         return repository
 
     repository_class.__enter__ = enter
@@ -85,13 +145,17 @@ def _check_when_unlocked(security_class: Any, *, is_linked: bool) -> None:
     original = security_class.assert_secure
 
     def assert_secure(security: Any, manifest: Any, key: Any, **options: Any) -> None:
-        found = security.repository.id_str
-        if key.logically_encrypted and key.repository_id.hex() != found:  # Borg refuses the other keys
-            _refuse(FORGED_ID_STATUS, f"its key has the id {key.repository_id.hex()}, its config file has {found}")
+        actual_id = security.repository.id_str
+        if key.logically_encrypted:  # Borg itself refuses the other keys
+            id_in_key = bytes(key.repository_id).hex()
+            if id_in_key != actual_id:
+                _refuse(FORGED_ID_STATUS, f"its key has the id {id_in_key}, its config file has {actual_id}")
+
         original(security, manifest, key, **options)
+
         if not is_linked:
-            _record_first_id(found)
-            _require_recorded_id(found)
+            _record_first_id(actual_id)
+            _require_recorded_id(actual_id)  # another process may have been first
         _skip_past_nonces(key.nonce_manager)
 
     security_class.assert_secure = assert_secure
@@ -100,9 +164,15 @@ def _check_when_unlocked(security_class: Any, *, is_linked: bool) -> None:
 
 
 def _skip_past_nonces(nonces: Any) -> None:
-    """Let the counter follow the clock: after a replay, nothing else shows how far other machines have counted."""
+    """Let the encryption counter follow the clock, so that none of its values is used twice.
+
+    After the storage has replayed an old state, nothing else shows how far other machines have counted.
+    """
     by_clock = min(int(time.time() * NONCES_PER_SECOND), _MAX_CLOCK_NONCE)
     nonces.manifest_nonce = max(nonces.manifest_nonce, by_clock)
+
+
+# Full disks and damaged caches
 
 
 def _read_without_lock_if_unwritable(repository_class: Any) -> None:
@@ -113,8 +183,9 @@ def _read_without_lock_if_unwritable(repository_class: Any) -> None:
         try:
             return original(repository, *arguments, **options)
         except Exception as error:
-            if not is_unwritable(error):
+            if not _is_unwritable(error):
                 raise
+
         return original(repository, *arguments, **{**options, "lock": False})
 
     repository_class.open = open_repository
@@ -127,15 +198,19 @@ def _free_space_after_failure(remote_class: Any, not_found: type[Exception]) -> 
     """
     original = remote_class.__exit__
 
-    def leave(repository: Any, error_class: Any, error: Any, traceback: Any) -> Any:
-        for _ in range(_MAX_PENDING_ERRORS if error and is_unwritable(error) else 0):
+    def discard_transaction(repository: Any) -> None:
+        for _ in range(_MAX_PENDING_ERRORS):
             try:
                 repository.rollback()
-                repository.delete(bytes([255]) * 32)
+                repository.delete(_UNUSED_OBJECT_ID)
             except remote_class.RPCError:
                 continue  # the late answer to an earlier write
             except not_found:
-                break
+                return
+
+    def leave(repository: Any, error_class: Any, error: Any, traceback: Any) -> Any:
+        if error and _is_unwritable(error):
+            discard_transaction(repository)
         return original(repository, error_class, error, traceback)
 
     remote_class.__exit__ = leave
@@ -152,7 +227,7 @@ def _use_reserved_space(repository_class: Any) -> None:
     repository_class.check_free_space = check_free_space
 
 
-def is_unwritable(error: Exception) -> bool:
+def _is_unwritable(error: Exception) -> bool:
     """Return whether an error of Borg, or of its server, means that the disk is full or read-only."""
     return bool(_NOT_WRITABLE.search(str(getattr(error, "exception_full", error))))
 
@@ -162,7 +237,7 @@ def _rebuild_damaged_cache(cache_class: Any, config_class: Any, lock_errors: tup
     original_open = cache_class.open
 
     def exists(config: Any) -> bool:
-        """Readers use only the cache's config file, and do without it."""
+        """Treat a damaged config file as missing. It is all that a reader uses of the cache, and is optional."""
         with suppress(Exception):
             config.load()
             return True
@@ -172,8 +247,9 @@ def _rebuild_damaged_cache(cache_class: Any, config_class: Any, lock_errors: tup
         try:
             original_open(cache)
         except Exception as error:
-            if isinstance(error, lock_errors) or is_unwritable(error):
+            if isinstance(error, lock_errors) or _is_unwritable(error):
                 raise
+
             cache.cache_config.close()
             shutil.rmtree(cache.path)
             cache.create()
@@ -181,41 +257,6 @@ def _rebuild_damaged_cache(cache_class: Any, config_class: Any, lock_errors: tup
 
     cache_class.open = open_cache
     config_class.exists = exists
-
-
-def install_checks(command: str) -> None:
-    """Wrap Borg's methods for one of its commands. Without ``ID_FILE_VARIABLE``, the repository is a linked one."""
-    from borg import cache, locking, remote, repository  # noqa: PLC0415 - drkit imports only the constants
-
-    is_linked = ID_FILE_VARIABLE not in os.environ
-    if not is_linked:
-        _check_when_opened(repository.Repository)
-        _check_when_opened(remote.RemoteRepository)
-    _check_when_unlocked(cache.SecurityManager, is_linked=is_linked)
-    _rebuild_damaged_cache(cache.LocalCache, cache.CacheConfig, (locking.LockError, locking.LockErrorT))
-    if command in _READING_COMMANDS:
-        _read_without_lock_if_unwritable(repository.Repository)
-        _read_without_lock_if_unwritable(remote.RemoteRepository)
-    elif command in {"create", "import-tar"}:
-        _free_space_after_failure(remote.RemoteRepository, repository.Repository.ObjectNotFound)
-    elif command in {"delete", "compact"}:
-        _use_reserved_space(repository.Repository)
-
-
-def main() -> None:
-    """Run Borg's command line with the checks."""
-    # Borg starts faster without the garbage collector, and without pytest, which it imports if it is installed.
-    sys.modules["pytest"] = None  # type: ignore[assignment]
-    gc.disable()
-    from borg import archiver  # noqa: PLC0415 - drkit imports only the constants
-
-    gc.freeze()
-    gc.enable()
-    del sys.argv[0]
-    install_checks(sys.argv[1])
-    with suppress(OSError):
-        Path("/proc/self/comm").write_bytes(b"borg")  # the name in ps and top
-    archiver.main()
 
 
 if __name__ == "__main__":

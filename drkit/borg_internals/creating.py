@@ -1,0 +1,124 @@
+"""``borg create`` inside this process, patched for the backup of a volume."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+from borg import archiver
+from borg.archive import FilesystemObjectProcessors
+from borg.chunker import get_chunker
+from borg.helpers import sig_int
+
+from drkit.borg_internals import guard
+from drkit.borg_internals.batching import BatchingRepository
+
+_SPARSE_BLOCK_BYTES = 2 * 1024**2
+_STAT_BLOCK_BYTES = 512
+"""The unit of ``st_blocks`` (inode(7))."""
+
+
+class BorgCreate:
+    """One run of ``borg create``.
+
+    Args:
+        on_file: is called after each entry with its status letter and its path (``borg help create``, "Item flags").
+        on_stop: is called on SIGTERM, before Borg writes a checkpoint and ends.
+    """
+
+    def __init__(self, *, on_file: Callable[[str | None, str], None], on_stop: Callable[[], None]) -> None:
+        self._on_file = on_file
+        self._on_stop = on_stop
+
+        # Borg creates these during the run.
+        self._archive: Any = None
+        self._processors: Any = None
+
+    def run(self, arguments: Sequence[str]) -> None:
+        """Run the command with the guard's checks. ``arguments`` are those after ``borg create``."""
+        guard.install_checks("create")
+        archiver.RemoteRepository = BatchingRepository
+        archiver.FilesystemObjectProcessors = self._new_processors
+        borg = archiver.Archiver(prog="borg")
+        borg.print_file_status = self._on_file
+
+        with sig_int, self._checkpoint_on_sigterm():
+            borg.run(borg.parse_args(["create", *arguments]))
+
+    @property
+    def was_interrupted(self) -> bool:
+        return bool(sig_int)
+
+    @property
+    def archive_id(self) -> str | None:
+        """The id of the new archive in hex, or None if Borg has stored none."""
+        archive_id: bytes | None = getattr(self._archive, "id", None)
+        return None if archive_id is None else archive_id.hex()
+
+    def processed_bytes(self) -> int:
+        """Return the size of the files that Borg has processed so far. Any thread may call this during the run."""
+        return 0 if self._processors is None else int(self._processors.stats.osize)
+
+    def added_bytes(self) -> int:
+        """Return how much of the stored archive was new to the repository."""
+        added = int(self._archive.stats.usize)
+        if hasattr(self._archive, "meta_stats"):  # Borg 1.4 counts metadata separately
+            added += self._archive.meta_stats.usize
+        return added
+
+    def _new_processors(self, **arguments: Any) -> Any:
+        """Create the object with which Borg reads files, and adapt it."""
+        processors = FilesystemObjectProcessors(**arguments)
+        processors.chunker = _SparseAwareChunker(processors.chunker)
+        # The files cache has absolute paths, and the path of a mounted volume changes with each pod.
+        processors.cwd = "/"
+
+        # Borg keeps the new archive in a local variable, but passes one of its bound methods to the processors.
+        self._archive = processors.add_item.__self__
+        self._processors = processors
+        return processors
+
+    @contextmanager
+    def _checkpoint_on_sigterm(self) -> Iterator[None]:
+        """Turn SIGTERM into SIGINT, on which Borg writes a checkpoint before it ends."""
+
+        def interrupt(*_: object) -> None:
+            self._on_stop()
+            signal.raise_signal(signal.SIGINT)
+
+        earlier_handler = signal.signal(signal.SIGTERM, interrupt)
+        try:
+            yield
+        finally:
+            if not self.was_interrupted:
+                signal.signal(signal.SIGTERM, earlier_handler)
+
+
+class _SparseAwareChunker:
+    """Gives a file with large holes to Borg's fixed chunker, the only one that does not read them."""
+
+    def __init__(self, default: Any) -> None:
+        self._default = default
+        self._sparse = get_chunker("fixed", _SPARSE_BLOCK_BYTES, 0, sparse=True)
+
+    def chunkify(self, file: None, handle: int) -> Any:
+        chunker = self._sparse if _has_large_holes(handle) else self._default
+        return chunker.chunkify(file, handle)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._default, name)
+
+
+def _has_large_holes(handle: int) -> bool:
+    status = os.fstat(handle)
+    unallocated_bytes = status.st_size - _STAT_BLOCK_BYTES * status.st_blocks
+    if unallocated_bytes <= _SPARSE_BLOCK_BYTES:
+        return False
+
+    # A file system that compresses also allocates less, so look for an actual hole.
+    first_hole = os.lseek(handle, 0, os.SEEK_HOLE)
+    os.lseek(handle, 0, os.SEEK_SET)
+    return first_hole < status.st_size
