@@ -2,18 +2,13 @@
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Never, Protocol, TypeVar
 
 from drkit.common.errors import ConfigurationError
-from drkit.common.retries import (
-    RESTART_SECONDS,
-    retry,
-    while_unreachable,
-)
+from drkit.common.retries import RESTART_SECONDS, retry, while_unreachable
 from drkit.common.streams import MemoryStream
 
 V = TypeVar("V")
@@ -32,7 +27,13 @@ class Archive:
 
 @dataclass(frozen=True)
 class StoredArchive:
-    """A new archive, the size and SHA-256 (hex) of its stream, and the bytes added to the vault."""
+    """A new archive with one file.
+
+    Attributes:
+        size: the bytes in its stream.
+        sha256: the checksum of that stream, in hex.
+        added: the bytes by which the vault has grown, after compression and deduplication.
+    """
 
     archive: Archive
     size: int
@@ -185,11 +186,14 @@ class Vault(Protocol):
 
 def store_record(vault: Vault, name: str, content: bytes, *, file_name: str, comment: str) -> StoredArchive:
     """Store a small archive under a new name, and try again while the vault is unreachable."""
-    attempts = itertools.count(1)
+    is_retry = False
 
     def store() -> StoredArchive:
-        if next(attempts) > 1:
+        nonlocal is_retry
+        if is_retry:
             vault.delete([name])  # the connection may have been lost after the commit
+        is_retry = True
+
         with MemoryStream(content) as stream:
             return vault.store(name, stream, file_name=file_name, comment=comment)
 
@@ -213,7 +217,7 @@ def unconfigured_vault_error(vault: str, contents: str) -> ConfigurationError:
 
 @dataclass(frozen=True)
 class VaultListing:
-    """A vault's archives, and the comments of its descriptors and signed records."""
+    """A vault's archives, and the comments of its descriptors and signed records by the names of their archives."""
 
     vault: str
     archives: Sequence[Archive]

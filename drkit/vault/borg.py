@@ -1,4 +1,12 @@
-"""The Borg implementation of ``Vault``. Every Borg call goes through this module."""
+"""The Borg implementation of ``Vault``.
+
+Each operation starts one Borg process, through the guard (``drkit.borg_internals.guard``). ``borg_command.py`` builds
+its arguments and explains its failures. ``borg_create.py`` and ``borg_extract.py`` look after the processes that
+stream an archive. Starting Borg takes almost a second over SSH, so ``prepare`` and ``prefetch`` start it early.
+
+Where the code tests ``type(error) is …``, it excludes subclasses on purpose. A plain ``DrkitError`` means that the
+failure was not recognized.
+"""
 
 from __future__ import annotations
 
@@ -23,11 +31,7 @@ from drkit.borg_internals import guard
 from drkit.cluster import host_keys
 from drkit.common import errors, process, state, watchdog
 from drkit.common.redaction import register_secret
-from drkit.common.retries import (
-    Backoff,
-    retry,
-    while_unreachable,
-)
+from drkit.common.retries import Backoff, retry, while_unreachable
 from drkit.common.streams import new_memory_file
 from drkit.config import secrets
 from drkit.config.model import Config
@@ -42,26 +46,32 @@ from drkit.vault.local_state import borg_cache_dir, missing_repository_error, re
 from drkit.vault.ssh_multiplexer import shared_connection
 
 _log = logging.getLogger(__name__)
+
+_T = TypeVar("_T")
 _Writer = TypeVar("_Writer", bound=ArchiveProcess)
 
 BORG = (sys.executable, "-P", guard.__file__, "borg")
+"""The start of each command line that runs Borg on this machine."""
+
 _SHORT_SECONDS = 600.0
 """The timeout for calls that transfer little, but may have to rebuild Borg's cache first."""
-_OUTAGE_SECONDS = 15.0
-"""Short, because a restore may have another vault or a copy to turn to."""
-_T = TypeVar("_T")
 _LONG_SECONDS = 24 * 3600.0
+"""The timeout for calls that may go through the whole repository."""
+_OUTAGE_SECONDS = 15.0
+"""How long an unreachable vault is retried. This is short, because a restore may have another vault or a copy."""
+
 _MAYBE_NOT_FOUND = (errors.NoSuchPoint, errors.DrkitError)
 """Borg reports a missing archive on delete with either a specific or a generic exit status."""
 _KEY_ITERATIONS = 100_000
-"""As in Borg, so that neither the cache nor a derived passphrase is a faster way to guess the passphrase."""
+"""Rounds of PBKDF2. As many as in Borg, so that a derived key offers no faster way to guess the passphrase."""
+
 _FREE_SPACE_DIVISOR = 50
 """Reserves 2 % of a local disk, up to the limit below, so that a full vault can still be pruned."""
 _MAX_FREE_SPACE_BYTES = 2 * 1024**3
 _MIN_FREE_SPACE_BYTES = 10**7
 """Borg refuses a smaller reserve."""
 _NEARLY_FULL_BYTES = 64 * 1024**2
-"""Not zero: Borg removes its temporary files when a write fails."""
+"""A disk with less free space counts as full. Some is always left: Borg removes its temporary files after a failure."""
 
 
 def find_borg() -> str:
@@ -71,7 +81,10 @@ def find_borg() -> str:
         PreflightFailed: Borg is not installed.
     """
     bundled = Path(sys.executable).parent / "borg"
-    path = str(bundled) if bundled.exists() else shutil.which("borg")
+    if bundled.exists():
+        return str(bundled)
+
+    path = shutil.which("borg")
     if path is None:
         raise errors.PreflightFailed(
             "borg is not installed", "install borgbackup 1.4 (it comes with drkit's own dependencies)"
@@ -92,12 +105,15 @@ def require_creatable(url: str) -> None:
     """Raise ``PreflightFailed`` if this user cannot create or write to a repository at a local path."""
     if url.startswith("ssh://"):
         return
-    existing = next(path for path in (Path(url), *Path(url).parents) if os.path.lexists(path))
-    if not os.path.isdir(existing):  # noqa: PTH112 - Path.is_dir raises PermissionError
-        raise errors.PreflightFailed(f"cannot create {url}: {existing} is not a directory", "choose another path")
-    if not os.access(existing, os.W_OK | os.X_OK):
+
+    nearest_existing = next(path for path in (Path(url), *Path(url).parents) if os.path.lexists(path))
+    if not os.path.isdir(nearest_existing):  # noqa: PTH112 - Path.is_dir raises PermissionError
         raise errors.PreflightFailed(
-            f"cannot use {url}: no permission to write to {existing}",
+            f"cannot create {url}: {nearest_existing} is not a directory", "choose another path"
+        )
+    if not os.access(nearest_existing, os.W_OK | os.X_OK):
+        raise errors.PreflightFailed(
+            f"cannot use {url}: no permission to write to {nearest_existing}",
             f"choose another path, or run: sudo install -d -m 700 -o {os.geteuid()} {shlex.quote(url)}",
         )
 
@@ -119,22 +135,25 @@ class BorgVault:
 
     def __init__(self, name: str, repository: borg_command.Repository, passphrase: str) -> None:
         self.name = name
+        self.repository = repository
+        self.passphrase = passphrase
         self.outage_seconds = _OUTAGE_SECONDS
         """How long a call is retried. It is 0 after a failure, so that a dead vault delays a command only once."""
-        self.repository = repository
+
         self.identity = borg_command.vault_identity(repository.url)
-        self.passphrase = passphrase
         self.paths = borg_command.BorgPaths(
-            state.state_dir() / "borg",
-            borg_cache_dir(self.identity),
-            repository_id_file(self.identity),
-            repository.key_file,
+            base=state.state_dir() / "borg",
+            cache=borg_cache_dir(self.identity),
+            id_file=repository_id_file(self.identity),
+            key_file=repository.key_file,
         )
+        self._writers = borg_locks.WriterSignal(self.paths.cache)
         self._ssh = shared_connection(repository.url, repository.ssh) if repository.url.startswith("ssh://") else None
+
+        # The Borg processes that were started early: writers by archive, and readers by archive and path.
         self._creations: dict[str, ArchiveCreation] = {}
         self._imports: dict[str, ArchiveImport] = {}
         self._prefetched: dict[tuple[str, str], ResumableRead] = {}
-        self._writers = borg_locks.WriterSignal(self.paths.cache)
 
     @property
     def _label(self) -> str:
@@ -147,7 +166,8 @@ class BorgVault:
 
     def linked_name(self, cluster: str, source: str) -> str:
         if not self.is_recorded:
-            self.info()
+            self.info()  # the guard records the id when it first opens the repository
+
         repository_id = repository_id_file(self.identity).read_text(encoding="ascii")
         return hashlib.sha256(f"{repository_id} {cluster} {source}".encode()).hexdigest()[:32]
 
@@ -155,6 +175,7 @@ class BorgVault:
         url = f"{volume_repositories_url(self.repository.url)}/{name}"
         passphrase = hashlib.pbkdf2_hmac("sha256", self.passphrase.encode(), name.encode(), _KEY_ITERATIONS).hex()
         register_secret(passphrase)
+
         vault = BorgVault(self.name, replace(self.repository, url=url, key_file=None), passphrase)
         vault.paths = replace(vault.paths, id_file=None)
         vault.outage_seconds = self.outage_seconds
@@ -169,12 +190,17 @@ class BorgVault:
         return hashlib.pbkdf2_hmac("sha256", self.passphrase.encode(), self.identity.encode(), _KEY_ITERATIONS)
 
     def with_state_in(self, directory: Path) -> BorgVault:
-        """Return a view without Borg's state. Read ``drkit.vault.local_state`` before writing through it."""
+        """Return the same vault with Borg's cache and security records in another directory.
+
+        Borg then notices no rollback, and does not know which encryption counters this machine has used. Before
+        writing through the result, call ``local_state.skip_used_nonces``.
+        """
         view = copy.copy(self)
         view.paths = replace(self.paths, cache=directory / "cache", temporary_security=directory / "security")
         return view
 
     def connect_in_background(self) -> None:
+        """Start opening the shared SSH connection, so that it is ready for the first call."""
         if self._ssh is not None:
             with suppress(FileNotFoundError):  # ssh is missing, which matters only once this vault is used
                 self._ssh.connect()
@@ -185,24 +211,33 @@ class BorgVault:
             self._ssh.close()
 
     def create(self) -> bool:
-        """Create the repository if needed. A local one reserves space (Borg, "additional_free_space")."""
+        """Create the repository unless it exists, and return whether it was created.
+
+        Raises:
+            NoRepository: a repository that this machine has used is missing. A new one would hide that loss.
+        """
         if self.is_recorded:
             try:
                 self.info()
             except errors.NoRepository as error:
                 raise missing_repository_error(self, error) from error
             return False
+
         require_creatable(self.repository.url)
         try:
             self._call(borg_command.create_repository(self.repository, default_encryption()))
         except errors.RepositoryExists:
             return False
+
         if not self.repository.url.startswith("ssh://"):
-            total = shutil.disk_usage(self.repository.url).total
-            spare = min(total // _FREE_SPACE_DIVISOR, _MAX_FREE_SPACE_BYTES)
-            if spare >= _MIN_FREE_SPACE_BYTES:
-                self._call(borg_command.set_additional_free_space(self.repository, spare))
+            self._reserve_space_for_pruning()
         return True
+
+    def _reserve_space_for_pruning(self) -> None:
+        disk_bytes = shutil.disk_usage(self.repository.url).total
+        reserved_bytes = min(disk_bytes // _FREE_SPACE_DIVISOR, _MAX_FREE_SPACE_BYTES)
+        if reserved_bytes >= _MIN_FREE_SPACE_BYTES:
+            self._call(borg_command.set_additional_free_space(self.repository, reserved_bytes))
 
     def archives(self) -> tuple[Archive, ...]:
         listed = self._call_json(borg_command.list_archives(self.repository))
@@ -212,6 +247,7 @@ class BorgVault:
         requested = set(names)
         if not requested:
             return {}
+
         listed = self._call_json(borg_command.list_comments(self.repository, narrowest_glob(requested)))
         return {
             str(entry["name"]): str(entry.get("comment", ""))
@@ -219,10 +255,12 @@ class BorgVault:
             if entry["name"] in requested
         }
 
+    # Writing archives
+
     def prepare(self, name: str, *, file_name: str) -> None:
         """Start Borg and ``borg serve`` early, without locking. Local repositories do not need this."""
         if self._ssh is not None and name not in self._creations:
-            self._creations[name] = self._start_creation(name, file_name, "", self._ssh.new_delay())
+            self._creations[name] = self._start_creation(name, file_name, comment="", delay=self._ssh.new_delay())
 
     def prepare_files(self, name: str) -> None:
         if self._ssh is not None and name not in self._imports:
@@ -239,9 +277,10 @@ class BorgVault:
         progress: Callable[[int], None] = lambda _: None,
     ) -> StoredArchive:
         """Store a stream; see ``drkit.vault.gate`` for why an unfinished one is never committed."""
-        creation = _take_alive(self._creations, name) or self._start_creation(name, file_name, comment, None)
+        creation = _take_alive(self._creations, name) or self._start_creation(name, file_name, comment, delay=None)
         with self._writing(creation):
             transfer, stdout = creation.feed(head, stream, progress, self.repository.lock_wait)
+
         stored = self._parse_result(name, creation, stdout, started=transfer.started)
         return StoredArchive(stored.archive, transfer.size, transfer.sha256, stored.added)
 
@@ -249,13 +288,16 @@ class BorgVault:
         prepared = _take_alive(self._imports, name)
         tar = prepared.tar if prepared else new_memory_file()
         write_tar(tar, files)
-        tar_import = prepared or self._start_import(name, tar, None)
+
+        tar_import = prepared or self._start_import(name, tar, delay=None)
         with self._writing(tar_import):
             started, stdout = tar_import.finish(self.repository.lock_wait)
+
         return self._parse_result(name, tar_import, stdout, started=started)
 
     @contextmanager
     def _writing(self, writer: ArchiveProcess) -> Iterator[None]:
+        """Ask idle readers to give way, and stop the writer's Borg at the end."""
         try:
             with self._writers.raised():
                 yield
@@ -265,6 +307,7 @@ class BorgVault:
             writer.close()
 
     def _parse_result(self, name: str, writer: ArchiveProcess, stdout: bytes, *, started: bool) -> StoredFiles:
+        """Return what a Borg that has ended stored, or raise its error. ``started`` is whether it had read any data."""
         if not borg_command.succeeded(writer.borg.returncode):
             error = self.error_for(writer.borg.returncode, writer.stderr.text())
             if started and type(error) is errors.VaultUnreachable:
@@ -273,14 +316,17 @@ class BorgVault:
                     "check the network, then run it again",
                 )
             raise error
+
         document = json.loads(stdout)
         record_size(self.identity, int(document["cache"]["stats"]["unique_csize"]))
-        result = document["archive"]
-        return StoredFiles(Archive(name, str(result["id"])), int(result["stats"]["deduplicated_size"]))
+
+        created = document["archive"]
+        return StoredFiles(Archive(name, str(created["id"])), added=int(created["stats"]["deduplicated_size"]))
 
     def _start_import(self, name: str, tar: IO[bytes], delay: SshDelay | None) -> ArchiveImport:
         argv = borg_command.import_tar(self.repository, name)
-        return ArchiveImport(*self._start(argv, stdin=tar.fileno(), delay=delay), tar, delay)
+        borg, stderr = self._start(argv, stdin=tar.fileno(), delay=delay)
+        return ArchiveImport(borg, stderr, tar, delay)
 
     def _start_creation(self, name: str, file_name: str, comment: str, delay: SshDelay | None) -> ArchiveCreation:
         argv = borg_command.create_archive(
@@ -290,14 +336,18 @@ class BorgVault:
             comment=comment,
             command=[sys.executable, "-I", "-S", gate.__file__],
         )
-        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        with theirs:
+
+        control, gate_stdin = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with gate_stdin:
             try:
-                borg, stderr = self._start(argv, stdin=theirs.fileno(), delay=delay)
+                borg, stderr = self._start(argv, stdin=gate_stdin.fileno(), delay=delay)
             except BaseException:
-                ours.close()
+                control.close()
                 raise
-        return ArchiveCreation(borg, stderr, ours, delay)
+
+        return ArchiveCreation(borg, stderr, control, delay)
+
+    # Reading archives
 
     def prefetch(self, name: str, path: str = "") -> None:
         if (name, path) not in self._prefetched:
@@ -306,7 +356,8 @@ class BorgVault:
     def drop_prepared(self) -> None:
         for started in (self._creations, self._imports, self._prefetched):
             while started:
-                started.popitem()[1].close()
+                _, unused = started.popitem()
+                unused.close()
 
     @contextmanager
     def open(self, name: str, path: str = "") -> Iterator[VaultReader]:
@@ -318,38 +369,31 @@ class BorgVault:
         start = partial(self._start_extraction, name, path)
         return ResumableRead(start, self._writers, lock_wait=self.repository.lock_wait, policy=self._backoff_for)
 
-    def _backoff_for(self, error: errors.DrkitError) -> Backoff | None:
-        return while_unreachable(self.outage_seconds)(error) if self.outage_seconds else None
-
-    def _retry(self, call: Callable[[], _T]) -> _T:
-        try:
-            result = retry(call, self._backoff_for)
-        except errors.VaultUnreachable as error:
-            if error.transient:
-                self.outage_seconds = 0
-            raise
-
-        self.outage_seconds = _OUTAGE_SECONDS
-        return result
-
     def _start_extraction(self, name: str, path: str) -> Extraction:
         borg, stderr = self._start(borg_command.extract(self.repository, name, path))
         return Extraction(borg, stderr, vault=self.name, lock_wait=self.repository.lock_wait, error_for=self.error_for)
 
+    # Maintenance and keys
+
     def delete(self, names: Sequence[str]) -> None:
         for start in range(0, len(names), borg_command.MAX_ARCHIVES_PER_CALL):
-            batch = names[start : start + borg_command.MAX_ARCHIVES_PER_CALL]
-            try:
-                self._write(borg_command.delete(self.repository, batch))
-            except errors.DrkitError as error:
-                if type(error) not in _MAYBE_NOT_FOUND:
-                    raise
-                present = {archive.name for archive in self.archives()}
-                remaining = [name for name in batch if name in present]
-                if len(remaining) == len(batch):
-                    raise
-                if remaining:
-                    self._write(borg_command.delete(self.repository, remaining))
+            self._delete_batch(names[start : start + borg_command.MAX_ARCHIVES_PER_CALL])
+
+    def _delete_batch(self, names: Sequence[str]) -> None:
+        try:
+            self._write(borg_command.delete(self.repository, names))
+        except errors.DrkitError as error:
+            if type(error) not in _MAYBE_NOT_FOUND:
+                raise
+
+            present = {archive.name for archive in self.archives()}
+            remaining = [name for name in names if name in present]
+            if len(remaining) == len(names):  # no archive is missing, so the error has another cause
+                raise
+
+            _log.info("vault %s: skipping %d archives that are deleted already", self.name, len(names) - len(remaining))
+            if remaining:
+                self._write(borg_command.delete(self.repository, remaining))
 
     def compact(self) -> None:
         self._write(borg_command.compact(self.repository), deadline=_LONG_SECONDS)
@@ -365,17 +409,19 @@ class BorgVault:
                 borg.wait(_LONG_SECONDS)
         finally:
             process.stop(borg)
-        if borg.returncode != 0:
-            error = self.error_for(borg.returncode, stderr.text())
-            if type(error) is errors.DrkitError:
-                log = borg_command.read_log(stderr.text())
-                _log.info("borg check of vault %s:\n%s", self.name, log)
-                findings = borg_command.summarize_log(log)
-                raise errors.VerificationFailed(
-                    f"{self._label} is damaged: borg check found errors\n{findings}",
-                    "keep a copy of it, restore what you need, then read: borg check --help (--repair)",
-                )
+
+        if borg.returncode == 0:
+            return
+        error = self.error_for(borg.returncode, stderr.text())
+        if type(error) is not errors.DrkitError:
             raise error
+
+        log = borg_command.read_log(stderr.text())
+        _log.info("borg check of vault %s:\n%s", self.name, log)
+        raise errors.VerificationFailed(
+            f"{self._label} is damaged: borg check found errors\n{borg_command.summarize_log(log)}",
+            "keep a copy of it, restore what you need, then read: borg check --help (--repair)",
+        )
 
     def info(self) -> RepositoryInfo:
         """Open the repository and return its id and encryption mode.
@@ -401,6 +447,7 @@ class BorgVault:
         """
         if "\n" in self.passphrase + new:
             raise errors.ConfigurationError(f"{self._label}: expected a passphrase of one line")
+
         pipe = _secret_pipe(f"{self.passphrase}\n{new}\n")
         try:
             passcommand = borg_command.passcommand_environment(Path(f"/proc/{os.getpid()}/fd/{pipe}"))
@@ -409,21 +456,26 @@ class BorgVault:
         finally:
             os.close(pipe)
 
+    # Running Borg
+
     @contextmanager
     def _environment(self, delay: SshDelay | None = None) -> Iterator[tuple[dict[str, str], list[int]]]:
         """Yield Borg's environment and the file descriptors that it inherits: the passphrase and locks."""
         shell = "ssh" if self._ssh is None else self._ssh.shell(delay)
-        secret = _secret_pipe(self.passphrase)
+
+        passphrase_fd = _secret_pipe(self.passphrase)
         try:
             inherited = process.clean_environment() | borg_locks.host_environment()
             with borg_locks.ownership_locks(self.paths.cache, self.repository.url) as locks:
-                yield borg_command.environment(inherited, shell, self.paths, secret), [secret, *locks]
+                env = borg_command.environment(inherited, shell, self.paths, passphrase_fd)
+                yield env, [passphrase_fd, *locks]
         finally:
-            os.close(secret)
+            os.close(passphrase_fd)
 
     def _start(
         self, arguments: Sequence[str], stdin: int = subprocess.DEVNULL, delay: SshDelay | None = None
     ) -> tuple[subprocess.Popen[bytes], process.TailReader]:
+        """Start Borg without waiting for it, and return the process and the reader of its log."""
         try:
             with self._environment(delay) as (env, fds):
                 borg = process.spawn([*BORG, *arguments], name="borg", env=env, pass_fds=fds, stdin=stdin)
@@ -431,6 +483,7 @@ class BorgVault:
             if delay is not None:
                 delay.close()
             raise
+
         assert borg.stderr is not None  # noqa: S101 - spawn's default is a pipe
         return borg, process.TailReader(borg.stderr)
 
@@ -442,6 +495,25 @@ class BorgVault:
                 return self._run(arguments, env, fds, deadline)
 
         return self._retry(call_once)
+
+    def _retry(self, call: Callable[[], _T]) -> _T:
+        try:
+            result = retry(call, self._backoff_for)
+        except errors.VaultUnreachable as error:
+            if error.transient:
+                _log.info("vault %s is unreachable, so further calls are not retried until one succeeds", self.name)
+                self.outage_seconds = 0
+            raise
+
+        self.outage_seconds = _OUTAGE_SECONDS
+        return result
+
+    def _backoff_for(self, error: errors.DrkitError) -> Backoff | None:
+        if not self.outage_seconds:
+            return None
+
+        policy = while_unreachable(self.outage_seconds)
+        return policy(error)
 
     def _write(self, arguments: Sequence[str], deadline: float = _SHORT_SECONDS) -> None:
         with self._writers.raised():
@@ -456,6 +528,7 @@ class BorgVault:
             raise errors.VaultUnreachable(
                 f"{self._label}: {error}", "check the network, then: drkit check", final=True
             ) from error
+
         if not borg_command.succeeded(result.status):
             raise self.error_for(result.status, result.stderr)
         return result.stdout
@@ -466,37 +539,44 @@ class BorgVault:
 
     def error_for(self, status: int, stderr: str) -> errors.DrkitError:
         """Return the error for the exit status and the log of a Borg that has used this repository."""
-        error = borg_command.translate_error(
-            self.name, self.repository.url, status, stderr, local_disk_full=_is_full(state.state_dir())
-        )
+        url = self.repository.url
+        is_disk_full = _is_full(state.state_dir())
+        error = borg_command.translate_error(self.name, url, status, stderr, local_disk_full=is_disk_full)
+
+        # Borg may have exited before it read why ssh has failed. Another connection can give the reason.
         if type(error) is errors.VaultConnectionLost and self._ssh is not None and not process.is_stopping():
             ssh_error = self._ssh.connection_error()
-            error = (
-                borg_command.translate_error(self.name, self.repository.url, status, ssh_error) if ssh_error else error
-            )
+            if ssh_error:
+                error = borg_command.translate_error(self.name, url, status, ssh_error)
+
         if isinstance(error, errors.HostKeyError):
-            return host_keys.host_key_error(self.name, self.repository.url, self.repository.ssh)
+            return host_keys.host_key_error(self.name, url, self.repository.ssh)
         return error
 
 
 def _is_full(directory: Path) -> bool:
     disk = os.statvfs(directory)
-    return disk.f_bavail * disk.f_frsize < _NEARLY_FULL_BYTES or (disk.f_files > 0 and disk.f_favail == 0)
+    free_bytes = disk.f_bavail * disk.f_frsize
+    is_out_of_inodes = disk.f_files > 0 and disk.f_favail == 0
+    return free_bytes < _NEARLY_FULL_BYTES or is_out_of_inodes
 
 
 def narrowest_glob(names: set[str]) -> str:
     """Return a ``--glob-archives`` pattern that matches all ``names`` and little else.
 
-    drkit's archive names contain no glob characters.
+    For ``db-1.dump`` and ``db-2.dump`` it is ``db-*.dump``. drkit's archive names contain no glob characters.
     """
     if len(names) == 1:
         return next(iter(names))
+
     prefix = os.path.commonprefix(sorted(names))
-    suffix = os.path.commonprefix([name[len(prefix) :][::-1] for name in names])[::-1]
+    reversed_rests = [name.removeprefix(prefix)[::-1] for name in names]
+    suffix = os.path.commonprefix(reversed_rests)[::-1]
     return f"{prefix}*{suffix}"
 
 
 def _take_alive(prepared: dict[str, _Writer], name: str) -> _Writer | None:
+    """Take the writer that was prepared for an archive. Return None if there is none, or if it has ended meanwhile."""
     writer = prepared.pop(name, None)
     if writer is not None and not writer.is_alive():  # lost its connection; a new one may succeed
         writer.close()
@@ -517,7 +597,15 @@ def repository_from_config(vault: VaultConfig, *, pruning: bool = False) -> Repo
     ssh = vault.ssh
     if pruning and ssh.prune_key is not None:
         ssh = ssh.model_copy(update={"key": ssh.prune_key})
-    return Repository(vault.url, ssh, vault.remote_path, vault.compression, vault.lock_wait, vault.key_file)
+
+    return Repository(
+        url=vault.url,
+        ssh=ssh,
+        remote_path=vault.remote_path,
+        compression=vault.compression,
+        lock_wait=vault.lock_wait,
+        key_file=vault.key_file,
+    )
 
 
 def open_vaults(config: Config, *, pruning: bool = False) -> ConfiguredVaults[BorgVault]:
@@ -530,6 +618,7 @@ def open_vaults(config: Config, *, pruning: bool = False) -> ConfiguredVaults[Bo
     for name, settings in config.vaults.items():
         passphrase = secrets.fetch(settings.passphrase, f"vaults.{name}.passphrase")
         opened[name] = BorgVault(name, repository_from_config(settings, pruning=pruning), passphrase)
+
     for vault in opened.values():
         vault.connect_in_background()
     return opened

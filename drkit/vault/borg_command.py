@@ -34,14 +34,19 @@ DAMAGE_HINT = "keep a copy of the vault, then: drkit runbook verification-failed
 UNSUPPORTED_BORG_HINT = "install the version of borgbackup that drkit's requirements.lock names, or upgrade drkit"
 
 _SHA256_FLAGS = frozenset({"sha_ni", "sha2"})
-"""The names on x86 and Arm."""
+"""The flags in ``/proc/cpuinfo`` of processors with instructions for SHA-256, on x86 and on Arm."""
+
 _LOCAL_DISK_FULL = re.compile(r"(No space left on device|Errno 28\]?)[^\n]*'[^'\n]*/drkit/borg/")
 """A failed write to Borg's local cache, which does not mean that the vault is full."""
 _NO_SPACE = re.compile(r"^(?!Remote:).*(No space left on device|Errno 28|Disk quota exceeded)", re.MULTILINE)
+"""A line about a full disk that does not come from ssh."""
 _CRASH_REPORT = re.compile(
-    r"^(Traceback \(|During handling |The above exception |  |"
-    r"(Borg server: )?(Platform|Linux|Borg|PID|sys\.argv|SSH_\w+):).*",
-    re.MULTILINE,
+    r"""^(
+        Traceback[ ]\( | During[ ]handling[ ] | The[ ]above[ ]exception[ ]  # the headings of a traceback
+        | [ ]{2}                                                            # its indented lines
+        | (Borg[ ]server:[ ])? (Platform|Linux|Borg|PID|sys\.argv|SSH_\w+):
+    ).*""",
+    re.MULTILINE | re.VERBOSE,
 )
 """The stack and system information that Borg prints around the reason for an error."""
 _CHECK_DETAIL = re.compile(r"(Remote: )?(ID: |Starting |[Ff]inished |(committed|rebuilt) index: )")
@@ -55,7 +60,15 @@ def vault_identity(url: str) -> str:
 
 @dataclass(frozen=True)
 class Repository:
-    """The address and connection settings of a Borg repository."""
+    """The address and connection settings of a Borg repository.
+
+    Attributes:
+        url: ``ssh://…`` or a local path.
+        remote_path: the name of Borg's program on the vault's host; None for ``borg``.
+        compression: as for Borg's option, such as ``zstd,3``.
+        lock_wait: the seconds for which Borg waits for the repository's lock.
+        key_file: the Borg key, if the repository does not hold it.
+    """
 
     url: str
     ssh: VaultSsh
@@ -76,7 +89,8 @@ def escape(text: str) -> str:
 
 
 def _common_options(repository: Repository) -> list[str]:
-    common = ["--log-json", "--lock-wait", str(max(1, round(repository.lock_wait)))]
+    whole_seconds = max(1, round(repository.lock_wait))
+    common = ["--log-json", "--lock-wait", str(whole_seconds)]
     if repository.remote_path is not None:
         common += ["--remote-path", repository.remote_path]
     return common
@@ -87,7 +101,8 @@ def fastest_encryption(cpuinfo: str) -> str:
 
     Borg hashes all data twice. SHA-256 beats BLAKE2b only with instructions made for it (``borg help init``).
     """
-    return "repokey-blake2" if _SHA256_FLAGS.isdisjoint(cpuinfo.split()) else "repokey"
+    has_fast_sha256 = not _SHA256_FLAGS.isdisjoint(cpuinfo.split())
+    return "repokey" if has_fast_sha256 else "repokey-blake2"
 
 
 def create_repository(repository: Repository, encryption: str) -> list[str]:
@@ -116,24 +131,11 @@ def create_archive(
     repository: Repository, name: str, *, file_name: str, comment: str, command: Sequence[str]
 ) -> list[str]:
     """Build ``borg create`` to store the output of ``command``, but only if it exits with 0."""
-    return [
-        "create",
-        *_common_options(repository),
-        "--json",
-        "--compression",
-        repository.compression,
-        # The files cache cannot help with a stream.
-        "--files-cache",
-        "disabled",
-        "--stdin-name",
-        file_name,
-        "--comment",
-        escape(comment),
-        "--content-from-command",
-        _archive(repository, name),
-        "--",
-        *command,
-    ]
+    options = ["--json", "--compression", repository.compression]
+    options += ["--files-cache", "disabled"]  # it cannot help with a stream
+    options += ["--stdin-name", file_name, "--comment", escape(comment), "--content-from-command"]
+
+    return ["create", *_common_options(repository), *options, _archive(repository, name), "--", *command]
 
 
 def import_tar(repository: Repository, name: str) -> list[str]:
@@ -150,7 +152,8 @@ def extract(repository: Repository, name: str, path: str = "") -> list[str]:
 
 def delete(repository: Repository, names: Sequence[str]) -> list[str]:
     """Build ``borg delete`` for the archives in this order."""
-    return ["delete", *_common_options(repository), _archive(repository, names[0]), *map(escape, names[1:])]
+    first, *others = names
+    return ["delete", *_common_options(repository), _archive(repository, first), *map(escape, others)]
 
 
 def compact(repository: Repository) -> list[str]:
@@ -180,7 +183,8 @@ def passcommand_environment(pipe: Path) -> dict[str, str]:
     would expose the secret. The shell reads byte by byte, leaving the second line for the second call. A missing line
     is an error, never an empty passphrase.
     """
-    return {"BORG_PASSCOMMAND": shlex.join(["sh", "-c", 'IFS= read -r line <"$0" && printf %s "$line"', str(pipe)])}
+    print_next_line = 'IFS= read -r line <"$0" && printf %s "$line"'
+    return {"BORG_PASSCOMMAND": shlex.join(["sh", "-c", print_next_line, str(pipe)])}
 
 
 def _archive(repository: Repository, name: str) -> str:
@@ -224,17 +228,22 @@ def environment(inherited: Mapping[str, str], shell: str, paths: BorgPaths, pass
 
     Borg's local files are kept separate from those of a Borg that the user runs by hand.
     """
-    return {
+    variables = {
         **inherited,
         **SETTINGS,
-        **({} if paths.key_file is None else {"BORG_KEY_FILE": str(paths.key_file)}),
-        **({} if paths.id_file is None else {guard.ID_FILE_VARIABLE: str(paths.id_file)}),
         "BORG_BASE_DIR": str(paths.base),
         "BORG_CACHE_DIR": str(paths.cache),
         "BORG_SECURITY_DIR": str(paths.security),
         "BORG_PASSPHRASE_FD": str(passphrase_fd),
         "BORG_RSH": shell,
     }
+
+    if paths.key_file is not None:
+        variables["BORG_KEY_FILE"] = str(paths.key_file)
+    if paths.id_file is not None:
+        variables[guard.ID_FILE_VARIABLE] = str(paths.id_file)
+
+    return variables
 
 
 def remote_shell(ssh: VaultSsh) -> str:
@@ -251,17 +260,25 @@ def remote_shell(ssh: VaultSsh) -> str:
         "Ciphers=^aes128-gcm@openssh.com",
         *host_keys.trust_options(ssh),
     ]
+
     argv = ["ssh"]
     for option in options:
         argv += ["-o", option]
     if ssh.jump is not None:
         argv += ["-J", ssh.jump]
+
     return shlex.join(argv)
 
 
 @dataclass(frozen=True)
 class _Rule:
-    """The error for a set of exit statuses or of regular expressions in stderr."""
+    """One known failure of Borg. It is recognized by any of the exit statuses, or any of the patterns in the log.
+
+    Attributes:
+        message: continues the sentence "vault NAME (URL) …".
+        hint: may have ``{vault}`` for the vault's name.
+        final: whether a retry would be useless or harmful.
+    """
 
     error: type[errors.DrkitError]
     message: str
@@ -279,27 +296,27 @@ _RULES = (
         errors.PreflightFailed,
         "was not opened, because drkit cannot use the installed Borg",
         UNSUPPORTED_BORG_HINT,
-        frozenset({guard.UNSUPPORTED_BORG_STATUS}),
+        statuses=frozenset({guard.UNSUPPORTED_BORG_STATUS}),
     ),
     _Rule(
         errors.VerificationFailed,
         "was replaced: it holds another repository than the one that this machine has used",
         "restore the right directory; if you recreated the vault yourself: drkit accept replaced/{vault}",
-        frozenset({guard.OTHER_REPOSITORY_STATUS}),
+        statuses=frozenset({guard.OTHER_REPOSITORY_STATUS}),
     ),
     _Rule(
         errors.VerificationFailed,
         "has a repository id that was changed, which can hide a rollback",
         "check who has access to the storage, then: drkit runbook vault-rolled-back",
-        frozenset({guard.FORGED_ID_STATUS}),
+        statuses=frozenset({guard.FORGED_ID_STATUS}),
     ),
     # This rule precedes Borg's statuses because the server reports a full disk with an arbitrary status.
     _Rule(
         errors.VaultFull,
         "is full",
         "restores still work; enlarge the storage, or free space: drkit runbook vault-does-not-open",
-        frozenset({14, 20}),
-        (
+        statuses=frozenset({14, 20}),
+        patterns=(
             "No space left on device",
             "Errno 28",
             "Disk quota exceeded",
@@ -318,19 +335,19 @@ _RULES = (
         errors.WrongKey,
         "rejected the passphrase or key",
         "check the vault's passphrase in drkit.yaml; if a rotation was interrupted, run it again",
-        frozenset({40, 41, 42, 43, 44, 45, 47, 50, 51, 52, 53}),
+        statuses=frozenset({40, 41, 42, 43, 44, 45, 47, 50, 51, 52, 53}),
     ),
     _Rule(
         errors.VaultReadOnly,
         "is read-only",
         "make it writable; restores work without that",
-        frozenset({72}),
+        statuses=frozenset({72}),
     ),
     _Rule(
         errors.VaultLocked,
         "is locked by another process",
         "wait for it, or raise lock_wait; if you are sure that the process is dead: drkit runbook vault-does-not-open",
-        frozenset({70, 71, 73}),
+        statuses=frozenset({70, 71, 73}),
     ),
     _Rule(
         errors.VaultUnreachable,
@@ -358,53 +375,53 @@ _RULES = (
         errors.VaultUnreachable,
         "is outside the paths that the SSH key may use",
         "compare the key's line in the server's authorized_keys with the one that drkit init has written",
-        frozenset({83}),
+        statuses=frozenset({83}),
         final=True,
     ),
     _Rule(
         errors.VaultConnectionLost,
         "lost the connection",
         "check the network, then run it again",
-        frozenset({80, 81, 87}),
-        ("Connection closed by remote host",),
+        statuses=frozenset({80, 81, 87}),
+        patterns=("Connection closed by remote host",),
     ),
     _Rule(
         errors.NoSuchPoint,
         "is missing an expected archive",
         "list the points: drkit points; check the vault: drkit verify",
-        frozenset({31}),
+        statuses=frozenset({31}),
     ),
     _Rule(
         errors.NoRepository,
         "holds no Borg repository",
         "check the path; the first `drkit backup` creates the repository",
-        frozenset({13, 15, 18}),
-        ("is not a valid repository",),  # over SSH, Borg 1.4.0 exits with 2 (borgbackup/borg#8631)
+        statuses=frozenset({13, 15, 18}),
+        patterns=("is not a valid repository",),  # over SSH, Borg 1.4.0 exits with 2 (borgbackup/borg#8631)
     ),
     _Rule(
         errors.RepositoryExists,
         "holds a Borg repository already",
         "it can be used: drkit backup",
-        frozenset({10}),
+        statuses=frozenset({10}),
     ),
     _Rule(
         errors.VaultRolledBack,
         "was rolled back to an older state; if you restored it from a snapshot: drkit accept rollback",
         "otherwise an attacker may be hiding newer backups: drkit runbook vault-rolled-back",
-        frozenset({64}),
+        statuses=frozenset({64}),
     ),
     _Rule(
         errors.VerificationFailed,
         "is not encrypted as expected: the repository was replaced, or was created without encryption",
         "nothing was sent to it; check the vault's url, and who has access to the storage",
-        frozenset({60, 61}),
+        statuses=frozenset({60, 61}),
     ),
     _Rule(
         errors.VerificationFailed,
         "is damaged",
         DAMAGE_HINT,
-        frozenset({12, 17, 26, 27, 48, *range(90, 100)}),
-        ("MAC Authentication failed", "IntegrityError"),
+        statuses=frozenset({12, 17, 26, 27, 48, *range(90, 100)}),
+        patterns=("MAC Authentication failed", "IntegrityError"),
     ),
 )
 """The first matching rule wins."""
@@ -422,22 +439,33 @@ def read_log(stderr: str, *, with_ids: bool = True) -> str:
         except ValueError:
             lines.append(line)
             continue
-        if isinstance(record, dict) and str(record.get("type", "")).startswith("log_message"):
-            message_id = record.get("msgid") if with_ids else None
-            lines += [str(message_id or ""), *str(record.get("message", "")).splitlines()]
+
+        is_message = isinstance(record, dict) and str(record.get("type", "")).startswith("log_message")
+        if not is_message:
+            continue
+
+        if with_ids and record.get("msgid"):
+            lines.append(str(record["msgid"]))
+        lines += str(record.get("message", "")).splitlines()
+
     return "\n".join(line for line in lines if line)
 
 
 def summarize_log(log: str) -> str:
-    """Return the last lines that explain a failure. Borg repeats an error as its class, its message and both."""
-    lines = tail("\n".join(line for line in _CRASH_REPORT.sub("", log).splitlines() if not _CHECK_DETAIL.match(line)))
-    unique = list(dict.fromkeys(lines.splitlines()))
-    repeated = set()
-    for line in unique:
+    """Return the last lines that explain a failure, without tracebacks, progress and repetitions."""
+    without_crash_report = _CRASH_REPORT.sub("", log)
+    relevant = [line for line in without_crash_report.splitlines() if not _CHECK_DETAIL.match(line)]
+    last_lines = dict.fromkeys(tail("\n".join(relevant)).splitlines())
+
+    # Borg logs an error three times: "CLASS", "MESSAGE" and "borg.MODULE.CLASS: MESSAGE". The message is enough.
+    repetitions = set()
+    for line in last_lines:
         exception, _, message = line.partition(": ")
-        if exception.startswith("borg.") and message in unique:
-            repeated |= {line, exception.rpartition(".")[2]}
-    return "\n".join(line for line in unique if line not in repeated)
+        if exception.startswith("borg.") and message in last_lines:
+            _, _, class_name = exception.rpartition(".")
+            repetitions |= {line, class_name}
+
+    return "\n".join(line for line in last_lines if line not in repetitions)
 
 
 def succeeded(status: int) -> bool:
@@ -454,14 +482,18 @@ def translate_error(
     """
     log = read_log(stderr)
     last_lines = summarize_log(read_log(stderr, with_ids=False))
-    # A failed write() names no file. Borg calls an error local if it did not come from the server.
+
+    # A full disk may be this machine's or the vault's, and a failed write() names no file. Borg logs "Local Exception"
+    # for an error that did not come from ``borg serve``.
     is_local = local_disk_full or (url.startswith("ssh://") and "Local Exception" in log)
     if _LOCAL_DISK_FULL.search(log) or (is_local and _NO_SPACE.search(log)):
         return errors.PreflightFailed(
             f"this machine's disk is full, so Borg cannot write its cache\n{last_lines}", "free some space: df -h"
         )
+
     for rule in _RULES:
         if rule.applies(status, log):
             message = f"vault {vault} ({url}) {rule.message}\n{last_lines}".rstrip()
             return rule.error(message, rule.hint.format(vault=vault), final=rule.final)
+
     return errors.DrkitError(f"vault {vault} ({url}): borg exited with status {status}\n{last_lines}")

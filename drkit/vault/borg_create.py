@@ -1,7 +1,7 @@
 """One Borg process that writes an archive: optionally started early, fed, then committed or aborted.
 
-``borg create`` gets a stream through the gate. ``borg import-tar`` needs no gate: its input is a file in memory that is
-complete before Borg opens the repository.
+``borg create`` gets a stream through the gate (``gate.py``), which keeps Borg from storing a truncated one.
+``borg import-tar`` needs no gate: its input is a file in memory that is complete before Borg opens the repository.
 """
 
 from __future__ import annotations
@@ -24,6 +24,9 @@ from drkit.common.tar import TarEntry, TarWriter
 from drkit.vault import gate
 from drkit.vault.base import STALL_SECONDS, ArchiveInput
 from drkit.vault.borg_command import EXIT_SECONDS
+
+_POLL_SECONDS = 0.2
+_MAX_REPORT_BYTES = 256
 
 
 class SshDelay:
@@ -79,8 +82,11 @@ class ArchiveProcess:
             self._delay.release()
 
     def _await_result(self, timeout: float) -> bytes:
-        if not select.select([self._stdout], [], [], timeout)[0]:
+        """Return the JSON that Borg prints when it has committed, or no bytes if it has failed."""
+        readable, _, _ = select.select([self._stdout], [], [], timeout)
+        if not readable:
             raise VaultConnectionLost(f"made no progress for {timeout:.0f} s")
+
         stdout = self._stdout.read()
         with suppress(subprocess.TimeoutExpired):
             self.borg.wait(EXIT_SECONDS)
@@ -104,7 +110,9 @@ class ArchiveImport(ArchiveProcess):
         """
         self._release()
         stdout = self._await_result(lock_wait + STALL_SECONDS)
-        return os.lseek(self.tar.fileno(), 0, os.SEEK_CUR) > 0, stdout  # Borg shares the file's position
+
+        has_started = os.lseek(self.tar.fileno(), 0, os.SEEK_CUR) > 0  # Borg shares the file's position
+        return has_started, stdout
 
     def close(self) -> None:
         super().close()
@@ -117,6 +125,7 @@ def write_tar(file: IO[bytes], contents: Mapping[str, bytes]) -> None:
     for path, content in contents.items():
         tar.add(TarEntry(path), content)
     tar.close()
+
     file.flush()
     os.lseek(file.fileno(), 0, os.SEEK_SET)
 
@@ -146,6 +155,7 @@ class ArchiveCreation(ArchiveProcess):
         with MemoryStream(head) as beginning, suppress(ConnectionError):
             socket.send_fds(self._control, [b"fd"], [beginning.fileno(), stream.fileno()])
         self._release()
+
         transfer = self._await_transfer(stream, progress, lock_wait)
         return transfer, self._await_result(STALL_SECONDS)
 
@@ -156,34 +166,44 @@ class ArchiveCreation(ArchiveProcess):
     def _await_transfer(
         self, stream: ArchiveInput, progress: Callable[[int], None], lock_wait: float
     ) -> TransferResult:
-        timeout = lock_wait + STALL_SECONDS
+        """Follow the gate's reports, and confirm the last one if the stream is complete."""
         started = False
         with suppress(ConnectionError):
-            while True:
-                report = self._next_report(stream if started else None, timeout)
-                if not report:  # Borg and the gate have exited
-                    break
-                timeout = STALL_SECONDS
+            # The gate starts only when Borg has the repository's lock.
+            report = self._next_report(stream=None, timeout=lock_wait + STALL_SECONDS)
+
+            while report:
                 started = True
-                count, _, digest = report.decode().partition(" ")
-                progress(int(count))
-                if digest:
+                size, _, sha256 = report.decode().partition(" ")
+                progress(int(size))
+
+                if sha256:
                     stream.finish()
                     self._control.send(gate.COMMIT)
-                    return TransferResult(int(count), digest, started=True)
-        return TransferResult(0, "", started=started)
+                    return TransferResult(size=int(size), sha256=sha256, started=True)
+                report = self._next_report(stream, timeout=STALL_SECONDS)
+
+        # Borg and the gate have exited early. Borg's exit status gives the reason.
+        return TransferResult(size=0, sha256="", started=started)
 
     def _next_report(self, stream: ArchiveInput | None, timeout: float) -> bytes:
-        """Wait for the gate. While the stream has no data, the source's deadline applies instead of the vault's."""
+        """Return the gate's next report, or no bytes if it has exited.
+
+        A stall is blamed on the side that causes it. While the stream has no data, the source's watchdog applies.
+        Otherwise ``timeout`` applies to the vault.
+        """
         deadline = time.monotonic() + timeout
         while time.monotonic() < deadline:
-            if stream and watchdog.is_watched() and not _is_readable(stream.fileno(), seconds=0):
+            waits_for_source = stream and watchdog.is_watched() and not _is_readable(stream.fileno(), seconds=0)
+            if waits_for_source:
                 watchdog.current_watchdog().require_progress()
                 deadline = time.monotonic() + timeout
             else:
                 watchdog.note_progress()
-            if _is_readable(self._control.fileno(), seconds=0.2):
-                return self._control.recv(256)
+
+            if _is_readable(self._control.fileno(), seconds=_POLL_SECONDS):
+                return self._control.recv(_MAX_REPORT_BYTES)
+
         raise VaultConnectionLost(f"made no progress for {timeout:.0f} s")
 
 

@@ -6,6 +6,7 @@ way to a writer: its Borg is stopped, and another one continues later. A lost co
 
 from __future__ import annotations
 
+import logging
 import math
 import subprocess
 import threading
@@ -19,6 +20,8 @@ from drkit.common.waiting import poll
 from drkit.vault import borg_command
 from drkit.vault.base import STALL_SECONDS
 from drkit.vault.borg_locks import WriterSignal
+
+_log = logging.getLogger(__name__)
 
 _POLL_SECONDS = 0.2
 _SKIPPED_BLOCK_BYTES = 256 * 1024
@@ -47,16 +50,19 @@ class Extraction:
         self._stderr = stderr
         self._vault = vault
         self._error_for = error_for
+
         self._output = ReadAhead(borg.stdout.fileno())
         self._timeout = lock_wait + STALL_SECONDS
 
     def read(self, size: int) -> bytes:
+        """Return up to ``size`` bytes, or no bytes at the end. Only the first call allows for the wait for the lock."""
         try:
             with watchdog.own_deadline():
                 block = self._output.read(size, timeout=self._timeout)
         except TimeoutError as timeout:
             message = f"vault {self._vault}: no data received for {self._timeout:.0f} s"
             raise errors.VaultConnectionLost(message, final=True) from timeout
+
         self._timeout = STALL_SECONDS
         if not block:
             self._require_success()
@@ -74,6 +80,7 @@ class Extraction:
         status = self._borg.wait(borg_command.EXIT_SECONDS)
         if borg_command.succeeded(status):
             return
+
         error = self._error_for(status, self._stderr.text())
         if type(error) is errors.DrkitError and status == borg_command.GENERIC_ERROR_STATUS:
             # A missing segment file or an I/O error has no status of its own.
@@ -105,6 +112,7 @@ class ResumableRead:
         self._idle_since = time.monotonic()
         self._in_use = threading.Lock()
         self._closed = threading.Event()
+
         threading.Thread(target=self._give_way_to_writers, name="idle read", daemon=True).start()
 
     def read(self, size: int) -> bytes:
@@ -127,6 +135,7 @@ class ResumableRead:
             raise
 
     def _resume(self) -> Extraction:
+        """Wait until the writers are done, start a new Borg, and skip what the consumer has already received."""
         # The writer has deadlines of its own.
         poll(lambda: not self._writers.is_raised(), seconds=math.inf, interval=_POLL_SECONDS)
         if self._closed.is_set():
@@ -147,6 +156,7 @@ class ResumableRead:
         while not self._closed.wait(_POLL_SECONDS):
             with self._in_use:
                 if self._holds_lock_in_vain() and self._writers.is_raised():
+                    _log.info("pausing an idle read after %d bytes: a writer needs the vault's lock", self._delivered)
                     self._stop_borg()
 
     def _holds_lock_in_vain(self) -> bool:
@@ -155,8 +165,8 @@ class ResumableRead:
             return False
 
         # Resuming costs as much as was delivered, so a short pause of the consumer is no reason for it.
-        tolerated = self._lock_wait / 4 if self._delivered else 0.0
-        return time.monotonic() - self._idle_since >= tolerated
+        tolerated_seconds = self._lock_wait / 4 if self._delivered else 0.0
+        return time.monotonic() - self._idle_since >= tolerated_seconds
 
     def _stop_borg(self) -> None:
         if extraction := self._extraction:

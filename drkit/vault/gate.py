@@ -22,6 +22,48 @@ BLOCK = 1024 * 1024
 PIPE_BYTES = 1024 * 1024
 """The largest pipe buffer that Linux gives an unprivileged process (pipe(7))."""
 
+STDIN = 0
+STDOUT = 1
+MAX_MESSAGE_BYTES = 16
+
+
+def main() -> int:
+    """Copy the stream and wait for confirmation. Only exit status 0 commits the archive."""
+    control = socket.socket(fileno=STDIN)
+    _, fds, _, _ = socket.recv_fds(control, MAX_MESSAGE_BYTES, maxfds=2)
+    if not fds:
+        return 1
+
+    head, rest = fds
+    widen_pipe(rest)
+    widen_pipe(STDOUT)
+    copy_to_borg([head, rest], control)
+
+    is_confirmed = control.recv(MAX_MESSAGE_BYTES) == COMMIT
+    return 0 if is_confirmed else 1
+
+
+def copy_to_borg(sources: list[int], control: socket.socket) -> None:
+    """Copy the sources to stdout. Report ``SIZE`` at the start and from time to time, and at last ``SIZE SHA256``."""
+    digest = hashlib.sha256()
+    size = 0
+    reported_at = time.monotonic()
+    control.send(b"0")
+
+    buffer = memoryview(bytearray(BLOCK))
+    for source in sources:
+        while count := os.readv(source, [buffer]):
+            block = buffer[:count]
+            write_all(STDOUT, block)
+            digest.update(block)
+            size += count
+
+            if time.monotonic() - reported_at > REPORT_SECONDS:
+                control.send(b"%d" % size)
+                reported_at = time.monotonic()
+
+    control.send(b"%d %s" % (size, digest.hexdigest().encode()))
+
 
 def widen_pipe(fd: int) -> None:
     """Enlarge a pipe's buffer to reduce context switches. Do nothing if that is not possible."""
@@ -34,35 +76,8 @@ def widen_pipe(fd: int) -> None:
 def write_all(fd: int, block: memoryview) -> None:
     """Write the entire block, continuing after short writes."""
     while block:
-        block = block[os.write(fd, block) :]
-
-
-def main() -> int:
-    """Copy the stream and wait for confirmation. Only exit status 0 commits the archive."""
-    control = socket.socket(fileno=0)
-    _, fds, _, _ = socket.recv_fds(control, 16, 2)
-    if not fds:
-        return 1
-    head, rest = fds
-    widen_pipe(rest)
-    widen_pipe(1)
-    digest = hashlib.sha256()
-    size = 0
-    reported = time.monotonic()
-    control.send(b"0")
-    buffer = bytearray(BLOCK)
-    view = memoryview(buffer)
-    for source in (head, rest):
-        while count := os.readv(source, [buffer]):
-            block = view[:count]
-            write_all(1, block)
-            digest.update(block)
-            size += count
-            if time.monotonic() - reported > REPORT_SECONDS:
-                control.send(b"%d" % size)
-                reported = time.monotonic()
-    control.send(b"%d %s" % (size, digest.hexdigest().encode()))
-    return 0 if control.recv(16) == COMMIT else 1
+        written = os.write(fd, block)
+        block = block[written:]
 
 
 if __name__ == "__main__":

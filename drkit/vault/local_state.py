@@ -20,6 +20,7 @@ from drkit.common.progress import Reporter
 from drkit.vault.base import Vault
 from drkit.vault.borg_command import BorgPaths
 
+# Files in Borg's security directory: the next free counter value in hex, and the time of the newest known manifest.
 _NONCE = "nonce"
 _TIMESTAMP = "manifest-timestamp"
 
@@ -63,22 +64,37 @@ def missing_repository_error(vault: Vault, error: NoRepository) -> NoRepository:
 
 
 def skip_used_nonces(permanent: BorgPaths, temporary: BorgPaths, repository_id: str, now: datetime) -> None:
-    """Move both counters beyond every value that any machine can have used, earlier rollbacks included."""
-    file = permanent.security / repository_id / _NONCE
-    unused = max(int(_read(file) or "0", 16), int(now.timestamp() * NONCES_PER_SECOND))
-    state.write_durably(file, f"{unused + NONCES_PER_SECOND:016x}")
-    state.write_durably(temporary.security / repository_id / _NONCE, f"{unused:016x}")
+    """Move both counters beyond every value that any machine can have used, earlier rollbacks included.
+
+    Args:
+        permanent: Borg's usual state for the vault.
+        temporary: the state of ``BorgVault.with_state_in``, through which the repository is about to be written.
+    """
+    permanent_file = permanent.security / repository_id / _NONCE
+    temporary_file = temporary.security / repository_id / _NONCE
+
+    # The guard lets the counter of every machine follow the clock.
+    recorded = int(_read(permanent_file) or "0", 16)
+    by_clock = int(now.timestamp() * NONCES_PER_SECOND)
+    first_unused = max(recorded, by_clock)
+
+    # The values between the two are for the writes through the temporary state.
+    state.write_durably(permanent_file, f"{first_unused + NONCES_PER_SECOND:016x}")
+    state.write_durably(temporary_file, f"{first_unused:016x}")
 
 
 def adopt_state(permanent: BorgPaths, temporary: BorgPaths, repository_id: str) -> None:
     """Take the state that was seen through ``temporary`` as the newest. Anything older is still refused."""
-    shutil.rmtree(permanent.cache / repository_id, ignore_errors=True)
+    old_cache = permanent.cache / repository_id
+    new_cache = temporary.cache / repository_id
+
+    shutil.rmtree(old_cache, ignore_errors=True)
     permanent.cache.mkdir(parents=True, exist_ok=True)
-    if (temporary.cache / repository_id).exists():
-        shutil.move(temporary.cache / repository_id, permanent.cache / repository_id)
-    state.write_durably(
-        permanent.security / repository_id / _TIMESTAMP, _read(temporary.security / repository_id / _TIMESTAMP)
-    )
+    if new_cache.exists():
+        shutil.move(new_cache, old_cache)
+
+    timestamp = _read(temporary.security / repository_id / _TIMESTAMP)
+    state.write_durably(permanent.security / repository_id / _TIMESTAMP, timestamp)
 
 
 def _read(file: Path) -> str:
@@ -92,15 +108,14 @@ def acquire_vault_lock(vault: Vault, purpose: str, wait: float, reporter: Report
     Raises:
         VaultLocked: another process still holds the lock after ``wait`` seconds.
     """
-    with state.exclusive_lock(
-        f"vault-{vault.identity}",
-        purpose,
-        wait,
-        lambda holder: VaultLocked(
-            f"vault {vault.name} is in use by {holder}", "wait for it to finish, or raise lock_wait"
-        ),
-        lambda holder: reporter.note(f"waiting for vault {vault.name}, which is in use by {holder}"),
-    ):
+
+    def locked_error(holder: str) -> VaultLocked:
+        return VaultLocked(f"vault {vault.name} is in use by {holder}", "wait for it to finish, or raise lock_wait")
+
+    def report_wait(holder: str) -> None:
+        reporter.note(f"waiting for vault {vault.name}, which is in use by {holder}")
+
+    with state.exclusive_lock(f"vault-{vault.identity}", purpose, wait, locked_error, report_wait):
         yield
 
 

@@ -47,7 +47,7 @@ class Site:
     verifier: Verifier
     file: Path
     started: float = field(default_factory=time.monotonic, compare=False)
-    """When the command started, which is where the RTO of a restore begins."""
+    """When the command started (monotonic), which is where the RTO of a restore begins."""
     _read_ahead: dict[str, Future[ListedBackups]] = field(default_factory=dict, init=False, compare=False)
 
     def vault(self, name: str) -> BorgVault:
@@ -87,21 +87,21 @@ class Site:
         """Read the catalog, and classify missing archives as pruned or lost.
 
         Args:
-            from_vault: use only this vault's copy of the sources that are backed up to it.
+            from_vault: for the sources that are backed up to this vault, ignore their duplicates in other vaults.
         """
         if from_vault:
             self.vault(from_vault).archives()  # its error must not be hidden by a vault that answers
         return self._read_catalog(self.vaults, from_vault)
 
     def _read_catalog(self, vaults: Mapping[str, Vault], from_vault: str = "") -> Catalog:
-        listing = read_catalog(self.config.cluster.name, vaults, self.verifier)
-        listing = explain_missing_archives(
-            listing, self.config.retention, read_all_recorded_archives(self.vaults, self.config.cluster.name)
-        )
-        return listing.from_vault(from_vault) if from_vault else listing
+        catalog = read_catalog(self.config.cluster.name, vaults, self.verifier)
+
+        recorded = read_all_recorded_archives(self.vaults, self.config.cluster.name)
+        catalog = explain_missing_archives(catalog, self.config.retention, recorded)
+        return catalog.from_vault(from_vault) if from_vault else catalog
 
     def list_backups(self, from_vault: str) -> ListedBackups:
-        """Return what a restore can use. ``from_vault`` may also name a locked copy."""
+        """Return what a restore can use. ``from_vault`` names a vault or a locked copy, or is empty for all of them."""
         listing = self._read_ahead.pop(from_vault, None)
         return listing.result() if listing else self._list_backups(from_vault)
 
@@ -116,44 +116,60 @@ class Site:
     def _list_backups(self, from_vault: str) -> ListedBackups:
         if from_vault in self.copies:
             return self._list_copy(from_vault)
-        # Before the vaults are listed: a backup that ends in between would look missing.
+
+        # Read the records before the vaults. In the other order, a backup that ends in between would look missing.
         recorded = read_all_recorded_archives(self.vaults, self.config.cluster.name)
+
         vaults: Mapping[str, Vault] = self.vaults
         if from_vault or not self.copies:
             catalog = self.read_catalog(from_vault=from_vault)
         else:
-            catalog, vaults = self._list_with_copies({name: record.removed for name, record in recorded.items()})
+            pruned = {name: record.removed for name, record in recorded.items()}
+            catalog, vaults = self._list_with_copies(pruned)
+
         missing = missing_points(self.config.cluster.name, catalog, recorded, self.verifier)
         has_records = any(record.archives for record in recorded.values())
         return ListedBackups(replace(catalog, missing=missing), vaults, has_records)
 
     def _list_with_copies(self, pruned: Mapping[str, Collection[str]]) -> tuple[Catalog, Mapping[str, Vault]]:
+        """List the vaults, with the locked copies filling in what is missing there but was not pruned."""
         contents = read_contents(self.copies.values(), self.verifier)
         vaults = {
             name: CopiedVault(vault, contents, self.config, fall_back=True, pruned=pruned[name])
             for name, vault in self.vaults.items()
         }
+
         try:
             catalog = with_copy_facts(self._read_catalog(as_vaults(vaults)), vaults)
         except DrkitError as error:
             error.replace_message("\n".join(item.message for item in (error, *contents.problems)))
             raise
+
         return replace(catalog, problems=(*catalog.problems, *contents.problems)), as_vaults(vaults)
 
     def _list_copy(self, name: str) -> ListedBackups:
+        """List one locked copy alone, as if the vaults were lost."""
         contents = read_contents([self.copies[name]], self.verifier)
         vaults = {
             vault.name: CopiedVault(vault, contents, self.config, fall_back=False) for vault in self.vaults.values()
         }
+
         catalog = with_copy_facts(read_catalog(self.config.cluster.name, as_vaults(vaults), self.verifier), vaults)
         catalog = replace(catalog, problems=(*contents.problems, *catalog.problems))
-        if not catalog.points:
-            raise next(iter(catalog.problems), NoSuchPoint(f"copy {name} has no recovery point", "run: drkit copy"))
-        return ListedBackups(catalog, as_vaults(vaults))
+        if catalog.points:
+            return ListedBackups(catalog, as_vaults(vaults))
+
+        if catalog.problems:
+            raise catalog.problems[0]
+        raise NoSuchPoint(f"copy {name} has no recovery point", "run: drkit copy")
 
 
 def read_own_config(config_file: Path | None, *, claim_name: bool = False) -> tuple[Config, Path]:
-    """Return the configuration and its file, for a command that uses the records under ``cluster.name``."""
+    """Return the configuration and its file, for a command that uses this machine's records about the cluster.
+
+    The records are filed under ``cluster.name``, so a name that another setup on this machine owns is refused. With
+    ``claim_name``, this setup becomes the owner of the name.
+    """
     file = find_config(config_file)
     config = load_config(file)
     require_own_name(config, file, claim=claim_name)
@@ -179,11 +195,17 @@ def open_site(
     """
     started = time.monotonic()
     file = find_config(config_file)
-    config = read_own_config(file, claim_name=claim_name)[0] if uses_records or claim_name else load_config(file)
+    if uses_records or claim_name:
+        config, _ = read_own_config(file, claim_name=claim_name)
+    else:
+        config = load_config(file)
+
     if lock_wait is not None:
         capped = {
             name: vault.model_copy(update={"lock_wait": min(vault.lock_wait, lock_wait)})
             for name, vault in config.vaults.items()
         }
         config = config.model_copy(update={"vaults": capped})
-    return Site(config, open_vaults(config, pruning=pruning), load_verifier(config), file, started)
+
+    vaults = open_vaults(config, pruning=pruning)
+    return Site(config=config, vaults=vaults, verifier=load_verifier(config), file=file, started=started)
