@@ -3,7 +3,7 @@
 A *window* is the longest outage that a probe may have in a drill. It is the first of these that exists:
 
 1. The value in ``drills.windows`` of drkit.yaml.
-2. The *baseline*: the longest outage in the runs that the user accepted with ``drkit drill accept``, plus a margin.
+2. The *baseline*: the longest outage in the runs that the user chose with ``drkit drill baseline``, plus a margin.
 3. The *goal*, which is the window in the scenario's file.
 
 A ``GoalPolicy`` can put the goal first, or leave it out. All times are in seconds.

@@ -298,7 +298,7 @@ def test_statements_of_a_dump_cannot_drive_psql(new_server: CaseServer, tmp_path
 
 @both_routes
 @pytest.mark.parametrize(
-    "limit", ["cluster.sql.sql_session.MAX_OUTPUT_BYTES", "sources.postgres.dump_format._MAX_TOC_BYTES"]
+    "limit", ["cluster.sql.session.MAX_OUTPUT_BYTES", "sources.postgres.dump_format._MAX_TOC_BYTES"]
 )
 def test_errors_and_toc_are_bounded(
     old_server: CaseServer,
