@@ -34,8 +34,13 @@ if TYPE_CHECKING:
 
 
 CUSTOM_FORMAT = "pg_dump-custom"
+"""The output of ``pg_dump --format=custom``, which is streamed without touching a disk."""
 DIRECTORY_FORMAT = "pg_dump-directory-tar"
-_JOBS = 2
+"""A tar archive of the output of ``pg_dump --format=directory``, the format that parallel jobs can write."""
+
+_PARALLEL_JOBS = 2
+_REPRODUCIBLE_TAR_OPTIONS = ("--sort=name", "--mtime=@0", "--owner=0", "--group=0", "--numeric-owner")
+"""With these, an unchanged database gives the same tar archive, which the vault can deduplicate."""
 
 
 class DumpProcess(Protocol):
@@ -59,8 +64,11 @@ class DumpSource(Protocol):
     def display_name(self) -> str: ...
 
     @property
+    def database(self) -> str: ...
+
+    @property
     def address(self) -> str:
-        """Identifies the server if its system identifier is unreadable."""
+        """A text that identifies the PostgreSQL server if its system identifier is unreadable."""
         ...
 
     @property
@@ -75,6 +83,9 @@ class DumpSource(Protocol):
     def dump(self, major: int, arguments: Sequence[str]) -> AbstractContextManager[DumpProcess]:
         """Start pg_dump with additional arguments. Leaving the block terminates pg_dump.
 
+        Args:
+            major: the major version of the PostgreSQL server.
+
         Raises:
             SourceFailed: pg_dump failed or cannot be started.
             PreflightFailed: no pg_dump supports this major version.
@@ -82,8 +93,225 @@ class DumpSource(Protocol):
         ...
 
 
+class DatabaseServer(Protocol):
+    """A running PostgreSQL server and a database to restore into, which need not exist yet.
+
+    In all methods, ``major`` is the higher of the server's and pg_dump's major version.
+    """
+
+    @property
+    def display_name(self) -> str: ...
+
+    @property
+    def database(self) -> str: ...
+
+    @property
+    def application(self) -> str:
+        """The ``application_name`` by which a restore recognizes its own sessions."""
+        ...
+
+    @property
+    def maintenance_databases(self) -> tuple[str, ...]:
+        """The databases to try, in order, for server-wide queries."""
+        ...
+
+    def with_database(self, database: str) -> DatabaseServer:
+        """Return access to another database of the same server."""
+        ...
+
+    def with_login(self, login: Login) -> DatabaseServer:
+        """Return access to the same database as another role."""
+        ...
+
+    def connect(self) -> ManagedSession:
+        """Open a session. Raises ``SourceFailed``."""
+        ...
+
+    def check_can_load(self, major: int, dump_format: str, disk_bytes: int | None) -> None:
+        """Check for the required programs and disk space, without changing anything.
+
+        Args:
+            disk_bytes: the size of the original database, if known.
+
+        Raises:
+            PreflightFailed: a requirement is not met.
+        """
+        ...
+
+    def pg_restore(self, major: int) -> PgRestore:
+        """Return the program that loads into this database. Raises ``PreflightFailed`` if none is installed."""
+        ...
+
+    def has_failed_over(self, error: DrkitError) -> bool:
+        """Return whether the server was lost or replaced, so that the work can restart on its successor."""
+        ...
+
+
+class RestoreDestination(Protocol):
+    """A target database, whose server may change during a restore."""
+
+    @property
+    def display_name(self) -> str: ...
+
+    @property
+    def database(self) -> str: ...
+
+    def server(self) -> DatabaseServer:
+        """Return the current server. Raises ``SourceFailed`` if there is none."""
+        ...
+
+
+@dataclass(frozen=True)
+class NetworkDatabase:
+    """A database that the client programs on this machine reach through a connection string.
+
+    It implements ``DumpSource``, ``DatabaseServer`` and ``RestoreDestination``.
+    """
+
+    dsn: Dsn
+    staging: Path | None
+    """The directory for a parallel dump. With ``None``, nothing is written to disk."""
+    bin_dirs: tuple[Path, ...]
+    """The directories that are searched first for client programs."""
+
+    @property
+    def display_name(self) -> str:
+        return self.dsn.display_name
+
+    @property
+    def address(self) -> str:
+        parameters = self.dsn.parameters
+        host = parameters.get("host") or parameters.get("hostaddr") or ""
+        port = parameters.get("port", "5432")
+        return f"{host}:{port}"
+
+    @property
+    def dump_format(self) -> str:
+        return CUSTOM_FORMAT if self.staging is None else DIRECTORY_FORMAT
+
+    def connect(self) -> PsycopgSession:
+        import psycopg  # noqa: PLC0415 - slow import
+
+        try:
+            return PsycopgSession(self.dsn.connect())
+        except psycopg.Error as error:
+            reason = process.tail(str(error))
+            may_be_restarting = indicates_closed_port(reason) or indicates_server_loss(reason)
+            raise SourceFailed(
+                f"{self.display_name}: {reason}", "check the dsn, then run: drkit check", transient=may_be_restarting
+            ) from error
+
+    @contextmanager
+    def dump(self, major: int, arguments: Sequence[str]) -> Iterator[LocalDumpProcess]:
+        program = programs.find_client("pg_dump", major, self.bin_dirs)
+
+        with ExitStack() as stack:
+            directory = None
+            if self.staging is None:
+                running = self._spawn([program, "--format=custom", "--compress=0", *arguments])
+            else:
+                directory = stack.enter_context(workspace(self.staging)) / "dump"
+                self._dump_to_directory(program, directory, arguments)
+                running = _stream_as_tar(directory)
+
+            stack.callback(process.stop, running)
+            yield LocalDumpProcess(running, label=self.display_name, name=Path(program).name, directory=directory)
+
+    @property
+    def database(self) -> str:
+        return self.dsn.database
+
+    @property
+    def application(self) -> str:
+        return self.dsn.application
+
+    @property
+    def maintenance_databases(self) -> tuple[str, ...]:
+        return (self.database, "postgres", "template1")
+
+    def server(self) -> NetworkDatabase:
+        return self
+
+    def with_database(self, database: str) -> NetworkDatabase:
+        return replace(self, dsn=self.dsn.with_database(database))
+
+    def with_login(self, login: Login) -> NetworkDatabase:
+        return replace(self, dsn=self.dsn.with_login(login))
+
+    def check_can_load(self, major: int, dump_format: str, disk_bytes: int | None) -> None:  # noqa: ARG002 - all formats work, and free space is unknown
+        """Check only that pg_restore is installed."""
+        self.pg_restore(major)
+
+    def pg_restore(self, major: int) -> PgRestore:
+        program = programs.find_client("pg_restore", major, self.bin_dirs)
+        return LocalPgRestore([program], self.dsn)
+
+    def has_failed_over(self, error: DrkitError) -> bool:  # noqa: ARG002 - required by the protocol
+        """Return false: a connection string does not identify the server behind it."""
+        return False
+
+    def _spawn(self, argv: list[str]) -> subprocess.Popen[bytes]:
+        with libpq_environment(self.dsn) as (env, fds):
+            return process.spawn(argv, env=env, pass_fds=fds, large_buffers=True)
+
+    def _dump_to_directory(self, program: str, directory: Path, arguments: Sequence[str]) -> None:
+        """Run a parallel pg_dump to its end. The growth of its files shows the watchdog that it makes progress."""
+
+        def written_bytes() -> int:
+            return sum(file.stat().st_size for file in directory.glob("*"))
+
+        options = ["--format=directory", f"--jobs={_PARALLEL_JOBS}", "--compress=0", f"--file={directory}"]
+        child = self._spawn([program, *options, *arguments])
+        try:
+            with watchdog.measured_by(written_bytes):
+                LocalDumpProcess(child, label=self.display_name, name=Path(program).name).finish()
+        finally:
+            process.stop(child)
+
+
+def _stream_as_tar(directory: Path) -> subprocess.Popen[bytes]:
+    argv = ["tar", "--create", "--file=-", *_REPRODUCIBLE_TAR_OPTIONS, f"--directory={directory}", "."]
+    return process.spawn(argv, env=process.clean_environment())
+
+
+class LocalDumpProcess:
+    """A ``DumpProcess`` on this machine.
+
+    Args:
+        label: what error messages call the database.
+        name: what error messages call the program.
+    """
+
+    def __init__(self, child: subprocess.Popen[bytes], label: str, name: str, directory: Path | None = None) -> None:
+        self.directory = directory
+        """Where the files of a directory dump are. None for a dump in the custom format."""
+        self._child = child
+        self._label = label
+        self._name = name
+
+        assert child.stderr is not None  # noqa: S101 - spawn's default is a pipe
+        self._stderr = process.TailReader(child.stderr)
+
+    def fileno(self) -> int:
+        assert self._child.stdout is not None  # noqa: S101 - spawn's default is a pipe
+        return self._child.stdout.fileno()
+
+    def abort(self) -> None:
+        self._child.kill()
+
+    def finish(self) -> None:
+        status = self._child.wait()
+        if status == 0:
+            return
+
+        outcome = "was killed" if status < 0 else f"ended with status {status}"
+        # Redact before taking the tail: a quoted query may have so many lines that it displaces the server's reason.
+        reasons = process.tail(public_messages(self._stderr.text()))
+        raise SourceFailed(f"{self._label}: {self._name} {outcome}\n{reasons}")
+
+
 class PsycopgSession:
-    """A session over libpq."""
+    """A ``ManagedSession`` over a psycopg connection. It turns psycopg's errors into ``StatementFailed``."""
 
     def __init__(self, connection: psycopg.Connection[tuple[Any, ...]]) -> None:
         self._connection = connection
@@ -127,12 +355,15 @@ def _scan(libpq: psycopg.pq.abc.PGconn, scan: TableScan) -> None:
     libpq.send_query(scan.statement.encode())
     while libpq.flush():
         wait(select.POLLOUT)
+
     while True:
         while libpq.is_busy():
             wait(select.POLLIN)
+
         result = libpq.get_result()
         if result is None:
             return
+
         if result.status == pq.ExecStatus.COPY_OUT:
             while _add_received_rows(libpq, scan):
                 wait(select.POLLIN)
@@ -144,194 +375,12 @@ def _scan(libpq: psycopg.pq.abc.PGconn, scan: TableScan) -> None:
 
 def _add_received_rows(libpq: psycopg.pq.abc.PGconn, scan: TableScan) -> bool:
     """Add the rows in libpq's buffer to the totals, and return whether more will come."""
-    lines = []
-    while (received := libpq.get_copy_data(1))[0] > 0:
-        lines.append(received[1])
-    scan.add(lines)
-    return received[0] == 0
+    # PQgetCopyData returns the size of a row, 0 if no complete row has arrived yet, and -1 after the last row.
+    lines: list[memoryview] = []
+    while True:
+        size, line = libpq.get_copy_data(1)  # 1 means: do not wait
+        if size <= 0:
+            scan.add(lines)
+            return size == 0
 
-
-@dataclass(frozen=True)
-class NetworkDatabase:
-    """A database that local client programs dump or restore through a connection string."""
-
-    dsn: Dsn
-    staging: Path | None
-    """The directory for a parallel dump. With ``None``, nothing is written to disk."""
-    bin_dirs: tuple[Path, ...]
-
-    @property
-    def display_name(self) -> str:
-        return self.dsn.display_name
-
-    @property
-    def address(self) -> str:
-        parameters = self.dsn.parameters
-        return f"{parameters.get('host') or parameters.get('hostaddr') or ''}:{parameters.get('port', '5432')}"
-
-    @property
-    def dump_format(self) -> str:
-        return CUSTOM_FORMAT if self.staging is None else DIRECTORY_FORMAT
-
-    def connect(self) -> PsycopgSession:
-        import psycopg  # noqa: PLC0415 - slow import
-
-        try:
-            return PsycopgSession(self.dsn.connect())
-        except psycopg.Error as error:
-            reason = process.tail(str(error))
-            may_be_restarting = indicates_closed_port(reason) or indicates_server_loss(reason)
-            raise SourceFailed(
-                f"{self.display_name}: {reason}", "check the dsn, then run: drkit check", transient=may_be_restarting
-            ) from error
-
-    @contextmanager
-    def dump(self, major: int, arguments: Sequence[str]) -> Iterator[LocalDumpProcess]:
-        program = programs.find_client("pg_dump", major, self.bin_dirs)
-        with ExitStack() as stack:
-            dump = None
-            if self.staging is None:
-                running = self._spawn([program, "--format=custom", "--compress=0", *arguments])
-            else:
-                dump = stack.enter_context(workspace(self.staging)) / "dump"
-                running = self._stage(program, dump, arguments)
-            stack.callback(process.stop, running)
-            yield LocalDumpProcess(running, self.display_name, Path(program).name, dump)
-
-    @property
-    def database(self) -> str:
-        return self.dsn.database
-
-    @property
-    def application(self) -> str:
-        return self.dsn.application
-
-    @property
-    def maintenance_databases(self) -> tuple[str, ...]:
-        return (self.database, "postgres", "template1")
-
-    def server(self) -> NetworkDatabase:
-        return self
-
-    def with_database(self, database: str) -> NetworkDatabase:
-        return replace(self, dsn=self.dsn.with_database(database))
-
-    def with_login(self, login: Login) -> NetworkDatabase:
-        return replace(self, dsn=self.dsn.with_login(login))
-
-    def check_can_load(self, major: int, dump_format: str, disk_bytes: int | None) -> None:  # noqa: ARG002 - all formats work, and free space is unknown
-        self.pg_restore(major)
-
-    def pg_restore(self, major: int) -> PgRestore:
-        return LocalPgRestore([programs.find_client("pg_restore", major, self.bin_dirs)], self.dsn)
-
-    def has_failed_over(self, error: DrkitError) -> bool:  # noqa: ARG002 - required by the protocol
-        """Return false: a connection string does not identify the server behind it."""
-        return False
-
-    def _spawn(self, argv: list[str]) -> subprocess.Popen[bytes]:
-        with libpq_environment(self.dsn) as (env, fds):
-            return process.spawn(argv, env=env, pass_fds=fds, large_buffers=True)
-
-    def _stage(self, program: str, dump: Path, arguments: Sequence[str]) -> subprocess.Popen[bytes]:
-        """Write a parallel directory dump to disk, then stream it as a tar."""
-        argv = [program, "--format=directory", f"--jobs={_JOBS}", "--compress=0", f"--file={dump}", *arguments]
-        child = self._spawn(argv)
-        try:
-            with watchdog.measured_by(lambda: sum(file.stat().st_size for file in dump.glob("*"))):
-                LocalDumpProcess(child, self.display_name, Path(program).name).finish()
-        finally:
-            process.stop(child)
-        # A reproducible archive lets the vault deduplicate an unchanged database.
-        tar = ["tar", "--create", "--file=-", "--sort=name", "--mtime=@0", "--owner=0", "--group=0", "--numeric-owner"]
-        return process.spawn([*tar, f"--directory={dump}", "."], env=process.clean_environment())
-
-
-class LocalDumpProcess:
-    """A ``DumpProcess`` on this machine."""
-
-    def __init__(self, child: subprocess.Popen[bytes], label: str, name: str, directory: Path | None = None) -> None:
-        self.directory = directory
-        """The files of a directory dump."""
-        self._child = child
-        self._label = label
-        self._name = name
-        assert child.stderr is not None  # noqa: S101 - spawn's default is a pipe
-        self._stderr = process.TailReader(child.stderr)
-
-    def fileno(self) -> int:
-        assert self._child.stdout is not None  # noqa: S101 - spawn's default is a pipe
-        return self._child.stdout.fileno()
-
-    def abort(self) -> None:
-        self._child.kill()
-
-    def finish(self) -> None:
-        status = self._child.wait()
-        if status != 0:
-            outcome = "was killed" if status < 0 else f"ended with status {status}"
-            # A quoted query may have so many lines that it would displace the server's reason.
-            reasons = process.tail(public_messages(self._stderr.text()))
-            raise SourceFailed(f"{self._label}: {self._name} {outcome}\n{reasons}")
-
-
-class DatabaseServer(Protocol):
-    """A running server and a database to restore into, which need not exist yet.
-
-    In all methods, ``major`` is the higher of the server's and pg_dump's major version.
-    """
-
-    @property
-    def display_name(self) -> str: ...
-
-    @property
-    def database(self) -> str: ...
-
-    @property
-    def application(self) -> str:
-        """The ``application_name`` by which a restore recognizes its own sessions."""
-        ...
-
-    @property
-    def maintenance_databases(self) -> tuple[str, ...]:
-        """The databases to try, in order, for server-wide queries."""
-        ...
-
-    def with_database(self, database: str) -> DatabaseServer: ...
-
-    def with_login(self, login: Login) -> DatabaseServer: ...
-
-    def connect(self) -> ManagedSession:
-        """Open a session. Raises ``SourceFailed``."""
-        ...
-
-    def check_can_load(self, major: int, dump_format: str, disk_bytes: int | None) -> None:
-        """Check for the required programs and disk space, without changing anything.
-
-        Args:
-            disk_bytes: the size of the original database, if known.
-
-        Raises:
-            PreflightFailed: a requirement is not met.
-        """
-        ...
-
-    def pg_restore(self, major: int) -> PgRestore: ...
-
-    def has_failed_over(self, error: DrkitError) -> bool:
-        """Return whether the server was lost or replaced, so that the work can restart on its successor."""
-        ...
-
-
-class RestoreDestination(Protocol):
-    """A target database, whose server may change during a restore."""
-
-    @property
-    def display_name(self) -> str: ...
-
-    @property
-    def database(self) -> str: ...
-
-    def server(self) -> DatabaseServer:
-        """Return the current server. Raises ``SourceFailed`` if there is none."""
-        ...
+        lines.append(line)

@@ -31,14 +31,18 @@ from drkit.sources.postgres.load.pg_restore import (
 )
 from drkit.sources.postgres.role_script import RoleDump, read_role_script
 
-_BLOCK = 64 * 1024
+_BLOCK_BYTES = 64 * 1024
+_DF_AVAILABLE_COLUMN = 3
+"""POSIX gives df the columns "Filesystem 1024-blocks Used Available Capacity Mounted on". Only the last has spaces."""
+
+# The two wrapper scripts of PodPgRestore. The first passes the archive through a pipe.
 _STDIN_SCRIPT = """size=$1 marker=$2; shift 2
 errors=$(head -c "$size" | "$@" 2>&1 >/dev/null); status=$?
 printf '%s%s\\n%s%s' "$marker" "$status" "$errors" "$marker" &
 cat >/dev/null
 wait
 """
-# The file is unlinked before it is written, so no data is left behind.
+# The second passes the archive as a file. It unlinks the file before writing it, so no data is left behind.
 _FILE_SCRIPT = """size=$1 marker=$2 dir=$3; shift 3
 umask 077
 file=$(mktemp "$dir/drkit.XXXXXX") && exec 5>"$file" 6<"$file" && rm "$file" || exit 1
@@ -51,86 +55,25 @@ wait
 """
 
 
-@dataclass(frozen=True, kw_only=True)
-class PodPgRestore:
-    """A ``PgRestore`` in a pod.
-
-    EOF on stdin terminates the program, so a wrapper script passes on a fixed number of bytes instead. The script
-    prints the exit status and stderr between two markers. It then drains stdin, because an early exit would close the
-    connection and lose the error message.
-    """
-
-    start: Callable[[Sequence[str]], AbstractContextManager[PodProcess]]
-    program: Sequence[str]
-    label: str
-
-    def run(self, options: Sequence[str], blocks: Iterable[bytes], size: int, *, as_file: bool) -> tuple[int, bytes]:
-        marker = secrets.token_hex(16)
-        script, extra = (_FILE_SCRIPT, [SOCKET_DIRECTORY]) if as_file else (_STDIN_SCRIPT, [])
-        argv = terminate_on_eof(["sh", "-c", script, "load", str(size), marker, *extra, *self.program, *options])
-        try:
-            with self.start(argv) as running:
-                _feed(running, blocks)
-                status, _, stderr = self._read_trailer(running, marker.encode()).partition(b"\n")
-        except SourceFailed as error:
-            raise RestoreFailed(error.message, error.hint, transient=error.transient) from error
-        return int(status), indent_imitations(stderr)
-
-    def _read_trailer(self, running: PodProcess, marker: bytes) -> bytes:
-        output = bytearray()
-        while marker not in output[-2 * _BLOCK :] or output.count(marker) < 2:  # noqa: PLR2004 - markers enclose the trailer
-            if len(output) > session.MAX_OUTPUT_BYTES:
-                raise RestoreFailed(f"{self.label} printed more than {session.MAX_OUTPUT_BYTES} bytes of errors")
-            block = os.read(running.fileno(), _BLOCK)
-            if not block:
-                running.finish()
-                # The wrapper exits cleanly without a trailer only if its stdin closed early.
-                message = f"lost the connection to {self.label} before its exit status arrived"
-                raise RestoreFailed(message, transient=True)
-            output += block
-        return bytes(output.split(marker)[1])
-
-
-def _feed(running: PodProcess, blocks: Iterable[bytes]) -> None:
-    """Write blocks until the program has ended."""
-    ended = select.poll()
-    ended.register(running.fileno(), select.POLLIN)
-    for block in blocks:
-        if ended.poll(0):
-            return
-        try:
-            running.write(block)
-        except SourceFailed:  # the exit status may have arrived already
-            return
-
-
-def parse_free_bytes(df: str) -> int | None:
-    """Return the available bytes from the output of ``df -Pk``, or ``None`` if the output is malformed."""
-    fields = df.strip().rpartition("\n")[2].split()
-    # "Filesystem 1024-blocks Used Available Capacity Mounted on" (POSIX, df); only the last may have spaces in it.
-    available = fields[3] if len(fields) > 3 else ""  # noqa: PLR2004 - see above
-    return int(available) * 1024 if available.isdecimal() else None
-
-
 @dataclass(frozen=True)
 class PodDatabase(PodClient):
-    """A database in a pod. Implements ``DumpSource`` and ``DatabaseServer``."""
+    """A database in a pod. It implements ``DumpSource`` and ``DatabaseServer``."""
 
     dump_format: str = CUSTOM_FORMAT
 
     def dump(self, major: int, arguments: Sequence[str]) -> AbstractContextManager[PodProcess]:
-        return self._execute(
-            self._client_command("pg_dump", "--format=custom", "--compress=0", *arguments, major=major)
-        )
+        argv = self._client_command("pg_dump", "--format=custom", "--compress=0", *arguments, major=major)
+        return self._execute(argv)
 
     def globals(self) -> RoleDump:
-        """Dump the server's roles, including password hashes."""
+        """Dump the roles of the PostgreSQL server, including password hashes. Raises ``SourceFailed``."""
         argv = self._client_command(
             "pg_dumpall", "--globals-only", "--no-tablespaces", "--no-password", PGDATESTYLE="ISO"
         )
         with self._execute(argv) as running:
             roles = read_role_script(running.fileno(), passwords=True)
             running.finish()
+
         return roles
 
     @property
@@ -149,10 +92,12 @@ class PodDatabase(PodClient):
                 f"{self.display_name}: a dump created in a staging directory cannot be restored inside a pod",
                 "restore it through a connection string: targets.….databases",
             )
+
         try:
             free = self.free_bytes()
         except SourceFailed as error:
             raise PreflightFailed(error.message, error.hint, transient=error.transient) from error
+
         if free is not None and disk_bytes is not None and free < disk_bytes:
             raise PreflightFailed(
                 f"{self.display_name}: {free} bytes are free on the data volume; the database needs {disk_bytes}",
@@ -160,24 +105,116 @@ class PodDatabase(PodClient):
             )
 
     def free_bytes(self, subdirectory: str = "") -> int | None:
-        """Return the free space in the data directory or a subdirectory, which may be on a volume of its own."""
+        """Return the free space in the data directory, or None if the output of ``df`` is malformed.
+
+        Args:
+            subdirectory: a path such as ``/pg_wal/``, which may be on a volume of its own. It reaches a shell unquoted.
+
+        Raises:
+            SourceFailed: ``df`` could not be run in the pod.
+        """
         with self._execute(["sh", "-c", f'df -Pk "$PGDATA"{subdirectory}']) as running:
-            output = os.read(running.fileno(), _BLOCK).decode(errors="replace")
+            output = os.read(running.fileno(), _BLOCK_BYTES).decode(errors="replace")
             running.finish()
+
         return parse_free_bytes(output)
 
     def pg_restore(self, major: int) -> PodPgRestore:  # noqa: ARG002 - the pod has one version
-        return PodPgRestore(
-            start=self._start_client,
-            program=self._client_command(
-                *pg_restore_command(["pg_restore"], self.database),
-                options=SESSION_OPTIONS,
-                major=UNKNOWN_MAJOR,
-                **MESSAGE_ENVIRONMENT,
-            ),
-            label=f"pg_restore in {self.address}",
+        program = self._client_command(
+            *pg_restore_command(["pg_restore"], self.database),
+            options=SESSION_OPTIONS,
+            major=UNKNOWN_MAJOR,
+            **MESSAGE_ENVIRONMENT,
         )
+        return PodPgRestore(start=self._start_client, program=program, label=f"pg_restore in {self.address}")
 
     def has_failed_over(self, error: DrkitError) -> bool:  # noqa: ARG002 - required by the protocol
         """Return false: detecting a failover is up to ``drkit.sources.postgres.restore.target_database``."""
         return False
+
+
+def parse_free_bytes(df: str) -> int | None:
+    """Return the available bytes from the output of ``df -Pk``, or ``None`` if the output is malformed."""
+    _, _, last_line = df.strip().rpartition("\n")
+    columns = last_line.split()
+    if len(columns) <= _DF_AVAILABLE_COLUMN:
+        return None
+
+    kibibytes = columns[_DF_AVAILABLE_COLUMN]
+    return int(kibibytes) * 1024 if kibibytes.isdecimal() else None
+
+
+@dataclass(frozen=True, kw_only=True)
+class PodPgRestore:
+    """A ``PgRestore`` in a pod.
+
+    EOF on stdin terminates the program in the pod, so it cannot also mark the end of the archive. Instead, a wrapper
+    script passes a fixed number of bytes on to pg_restore.
+
+    The script then prints a *trailer* between two random markers: pg_restore's exit status on one line, followed by its
+    stderr. Finally it drains stdin, because an early exit would close the connection and lose the trailer.
+    """
+
+    start: Callable[[Sequence[str]], AbstractContextManager[PodProcess]]
+    """Starts a command in the pod."""
+    program: Sequence[str]
+    """The command for pg_restore, to which ``run`` appends its options."""
+    label: str
+    """What error messages call the program."""
+
+    def run(self, options: Sequence[str], blocks: Iterable[bytes], size: int, *, as_file: bool) -> tuple[int, bytes]:
+        marker = secrets.token_hex(16)
+        if as_file:
+            wrapper = ["sh", "-c", _FILE_SCRIPT, "load", str(size), marker, SOCKET_DIRECTORY]
+        else:
+            wrapper = ["sh", "-c", _STDIN_SCRIPT, "load", str(size), marker]
+        argv = terminate_on_eof([*wrapper, *self.program, *options])
+
+        try:
+            with self.start(argv) as running:
+                _feed(running, blocks)
+                trailer = self._read_trailer(running, marker.encode())
+        except SourceFailed as error:
+            raise RestoreFailed(error.message, error.hint, transient=error.transient) from error
+
+        status, _, stderr = trailer.partition(b"\n")
+        return int(status), indent_imitations(stderr)
+
+    def _read_trailer(self, running: PodProcess, marker: bytes) -> bytes:
+        output = bytearray()
+        while not _has_trailer(output, marker):
+            if len(output) > session.MAX_OUTPUT_BYTES:
+                raise RestoreFailed(f"{self.label} printed more than {session.MAX_OUTPUT_BYTES} bytes of errors")
+
+            block = os.read(running.fileno(), _BLOCK_BYTES)
+            if not block:
+                running.finish()
+                # The wrapper exits cleanly without a trailer only if its stdin closed early.
+                message = f"lost the connection to {self.label} before its exit status arrived"
+                raise RestoreFailed(message, transient=True)
+
+            output += block
+
+        _, trailer, *_ = output.split(marker)
+        return bytes(trailer)
+
+
+def _has_trailer(output: bytearray, marker: bytes) -> bool:
+    # Looking at the newest bytes first avoids searching the entire output after each block.
+    has_new_marker = marker in output[-2 * _BLOCK_BYTES :]
+    return has_new_marker and output.count(marker) > 1
+
+
+def _feed(running: PodProcess, blocks: Iterable[bytes]) -> None:
+    """Write the blocks, but stop as soon as the wrapper prints something, which means that pg_restore has ended."""
+    output = select.poll()
+    output.register(running.fileno(), select.POLLIN)
+
+    for block in blocks:
+        if output.poll(0):
+            return
+
+        try:
+            running.write(block)
+        except SourceFailed:  # the exit status may have arrived already
+            return

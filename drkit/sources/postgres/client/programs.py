@@ -1,4 +1,8 @@
-"""Find PostgreSQL's programs by version, and help start a local server."""
+"""Find PostgreSQL's programs by version, and help start a PostgreSQL server on this machine.
+
+Programs are searched in the ``extra`` directories (``postgresql.bin_dirs`` in ``drkit.yaml``), then where packages
+usually install them, and then on ``PATH``. For each major version, the first match is used.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +11,7 @@ import os
 import pwd
 import re
 import subprocess
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from pathlib import Path
 
 from drkit.cluster.sql.connection import Dsn
@@ -22,22 +26,39 @@ _BIN_DIR_PATTERNS = (
     "/opt/homebrew/opt/postgresql@*/bin",
     "/usr/local/pgsql/bin",
 )
-_VERSION = re.compile(r"\(PostgreSQL\) (\d+)")
+_DEBIAN_PROGRAM = re.compile(r"/usr/lib/postgresql/(?P<major>\d+)/bin/[^/]+")
+_VERSION_OUTPUT = re.compile(r"\(PostgreSQL\) (?P<major>\d+)")
+_RELEASE = re.compile(r"(?P<major>\d+)\.(?P<minor>\d+)")
 
 START_SECONDS = 60.0
+"""How long an empty PostgreSQL server may take to accept connections."""
 
 
 def major_version(version: str) -> int:
-    """Return the major version of ``17.2`` or ``18beta1``."""
-    return int(re.split(r"\D", version)[0] or 0)
+    """Return the major version of ``17.2`` or ``18beta1``, or 0 if the text does not start with a digit."""
+    leading_digits = re.split(r"\D", version)[0]
+    return int(leading_digits or 0)
 
 
 def describe_outdated_dump(client: str, server: str) -> str:
-    """Return a warning if pg_dump is an older minor release than the server, given texts such as ``17.2 (Debian)``."""
-    ours, theirs = (re.search(r"(\d+)\.(\d+)", version) for version in (client, server))
-    if not ours or not theirs or ours[1] != theirs[1] or int(ours[2]) >= int(theirs[2]):
+    """Return a warning if pg_dump is an older minor release than the PostgreSQL server, or else an empty string.
+
+    Both arguments are texts that contain a version, such as ``17.2 (Debian)``.
+    """
+    client_release = _RELEASE.search(client)
+    server_release = _RELEASE.search(server)
+    if client_release is None or server_release is None:
         return ""
-    return f"pg_dump {ours[0]} is older than the server ({theirs[0]}); update it (Debian: postgresql-client-{ours[1]})"
+
+    major = client_release["major"]
+    is_outdated = major == server_release["major"] and int(client_release["minor"]) < int(server_release["minor"])
+    if not is_outdated:
+        return ""
+
+    return (
+        f"pg_dump {client_release.group()} is older than the server ({server_release.group()});"
+        f" update it (Debian: postgresql-client-{major})"
+    )
 
 
 def client_major(details: DumpDetails) -> int:
@@ -53,62 +74,69 @@ def find_client(program: str, server_major: int, extra: Iterable[Path] = ()) -> 
     Raises:
         PreflightFailed: no compatible version is installed.
     """
-    compatible = {version: path for version, path in _find_installed(program, tuple(extra)) if version >= server_major}
-    if not compatible:
-        available = ", ".join(str(version) for version, _ in _find_installed(program, tuple(extra))) or "none"
-        raise PreflightFailed(
-            f"{program} of PostgreSQL {server_major} or newer is missing (found: {available})",
-            f"install it (Debian: postgresql-client-{server_major}) or add its directory to postgresql.bin_dirs",
-        )
-    return compatible[min(compatible)]
+    installed = _find_installed(program, tuple(extra))
+    compatible = [major for major in installed if major >= server_major]
+    if compatible:
+        return installed[min(compatible)]
+
+    available = ", ".join(map(str, installed)) or "none"
+    raise PreflightFailed(
+        f"{program} of PostgreSQL {server_major} or newer is missing (found: {available})",
+        f"install it (Debian: postgresql-client-{server_major}) or add its directory to postgresql.bin_dirs",
+    )
 
 
 def missing_clients(major: int, extra: Iterable[Path] = ()) -> list[str]:
     """Return the programs for backup and restore that are not installed in exactly this major version."""
-    return [name for name in ("pg_dump", "pg_restore") if major not in dict(_find_installed(name, tuple(extra)))]
+    return [name for name in ("pg_dump", "pg_restore") if major not in _find_installed(name, tuple(extra))]
 
 
 def find_server_bin_dir(major: int, extra: Iterable[Path] = ()) -> Path | None:
     """Return the directory with the server programs of exactly this major version, if installed."""
-    for version, path in _find_installed("initdb", tuple(extra)):
-        directory = Path(path).parent
-        if version == major and (directory / "postgres").exists():
-            return directory
-    return None
+    initdb = _find_installed("initdb", tuple(extra)).get(major)
+    if initdb is None:
+        return None
+
+    directory = Path(initdb).parent
+    return directory if (directory / "postgres").exists() else None
 
 
 def installed_server_versions(extra: Iterable[Path] = ()) -> list[int]:
-    """Return the major versions whose server programs are installed."""
+    """Return the major versions whose server programs are installed, oldest first."""
     bin_dirs = tuple(extra)
-    return sorted(
-        {major for major, _ in _find_installed("initdb", bin_dirs) if find_server_bin_dir(major, bin_dirs) is not None}
-    )
+    return [major for major in _find_installed("initdb", bin_dirs) if find_server_bin_dir(major, bin_dirs) is not None]
 
 
-def _find_installed(program: str, extra: tuple[Path, ...]) -> Sequence[tuple[int, str]]:
-    """Return the preferred path of ``program`` for each installed major version."""
+def _find_installed(program: str, extra: tuple[Path, ...]) -> dict[int, str]:
+    """Return the preferred path of ``program`` for each installed major version, oldest first."""
     candidates = [directory / program for directory in extra]
     for pattern in _BIN_DIR_PATTERNS:
         candidates += sorted(Path("/").glob(f"{pattern.lstrip('/')}/{program}"))
     candidates += [Path(part) / program for part in os.environ.get("PATH", "").split(os.pathsep) if part]
+
     by_version: dict[int, str] = {}
     for path in candidates:
         if os.access(path, os.X_OK) and path.is_file():  # is_file() raises in a directory that cannot be entered
             version = _installed_version(path)
             if version is not None:
                 by_version.setdefault(version, str(path))
-    return sorted(by_version.items())
+
+    return dict(sorted(by_version.items()))
 
 
 @functools.cache
 def _installed_version(path: Path) -> int | None:
-    directory = re.fullmatch(r"/usr/lib/postgresql/(\d+)/bin/[^/]+", str(path))
-    if directory:  # Debian's path contains the version, which saves 0.1 s
-        return int(directory[1])
-    if path.resolve().name == "pg_wrapper":  # Debian's wrapper for the same programs
+    """Return a program's major version, or None if the program is to be ignored."""
+    # Debian's path contains the version. Not running the program saves 0.1 s.
+    if debian := _DEBIAN_PROGRAM.fullmatch(str(path)):
+        return int(debian["major"])
+
+    # Debian's wrapper only starts one of those same programs.
+    if path.resolve().name == "pg_wrapper":
         return None
-    match = _VERSION.search(version_output(path))
-    return int(match[1]) if match else None
+
+    printed = _VERSION_OUTPUT.search(version_output(path))
+    return int(printed["major"]) if printed else None
 
 
 def version_output(path: Path) -> str:
@@ -117,6 +145,7 @@ def version_output(path: Path) -> str:
         result = process.run([str(path), "--version"], deadline=10, env=process.clean_environment())
     except (OSError, process.DeadlineExceeded):
         return ""
+
     return result.stdout.decode(errors="replace")
 
 
@@ -124,6 +153,7 @@ def unprivileged_user() -> str | None:
     """Return the user to run PostgreSQL as if drkit is root, which PostgreSQL refuses; otherwise ``None``."""
     if os.geteuid() != 0:
         return None
+
     try:
         return pwd.getpwnam("postgres").pw_name
     except KeyError:
@@ -131,7 +161,7 @@ def unprivileged_user() -> str | None:
 
 
 def wait_until_ready(dsn: Dsn, server: subprocess.Popen[bytes], log: Path) -> None:
-    """Wait until the server accepts connections.
+    """Wait up to ``START_SECONDS`` until the PostgreSQL server accepts connections.
 
     Raises:
         DrkitError: the server exited or timed out. The message includes the end of its log.
@@ -145,11 +175,10 @@ def wait_until_ready(dsn: Dsn, server: subprocess.Popen[bytes], log: Path) -> No
             return error
         return None
 
-    last = poll(
-        connection_error,
-        until=lambda error: error is None or server.poll() is not None,
-        seconds=START_SECONDS,
-        interval=0.05,
-    )
-    if last is not None:
-        raise DrkitError(f"PostgreSQL did not start\n{process.tail(log.read_text(errors='replace'))}") from last
+    def is_ready_or_exited(error: Exception | None) -> bool:
+        return error is None or server.poll() is not None
+
+    last_error = poll(connection_error, until=is_ready_or_exited, seconds=START_SECONDS, interval=0.05)
+    if last_error is not None:
+        end_of_log = process.tail(log.read_text(errors="replace"))
+        raise DrkitError(f"PostgreSQL did not start\n{end_of_log}") from last_error
