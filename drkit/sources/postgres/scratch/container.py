@@ -15,6 +15,7 @@ import shlex
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 from drkit.common import process
@@ -42,9 +43,10 @@ from drkit.sources.postgres.scratch.server import (
 
 _log = logging.getLogger(__name__)
 
-_MAX_PARENT_LENGTH = 107 - len("/drkit-1234567-abcdefgh/server/.s.PGSQL.5432")
+_MAX_SOCKET_PATH_BYTES = 107  # unix(7)
+_MAX_PARENT_BYTES = _MAX_SOCKET_PATH_BYTES - len("/drkit-1234567-abcdefgh/server/.s.PGSQL.5432")
 
-_DATA = f"{VOLUME}/data"
+_DATA_DIRECTORY = f"{VOLUME}/data"
 
 # PostgreSQL is PID 1, and a background job stops it at EOF on stdin. The job loops because PID 1 ignores signals until
 # it has installed a handler.
@@ -79,7 +81,8 @@ def start_container_server(
 
     Args:
         image: needs ``sh``, a user ``postgres``, and PostgreSQL's programs on PATH. Pulled if missing.
-        parent: the directory for the socket and unpacked dumps; defaults to the temporary directory.
+        parent: the directory for the socket and unpacked dumps. The default is the temporary directory.
+        seed: a base backup to recover, or the settings of an empty server.
 
     Raises:
         PreflightFailed: the engine or image is unavailable, or the image has another version.
@@ -87,17 +90,21 @@ def start_container_server(
     docker = docker_cli(os.environ)
     _require_engine(docker, major)
     _require_image(major, image, reporter)
+
     with scratch_workspace(_workspace_parent(parent)) as root:
         remove_orphaned_containers(docker, root.parent)
+
         # The workspace is private. Its contents are open, because the engine may map the server's user to any UID.
-        directory = root / "server"
-        directory.mkdir()
-        directory.chmod(0o777)
-        dumps = root / "dumps"
-        dumps.mkdir()
-        dumps.chmod(0o755)
+        directory = _make_directory(root / "server", mode=0o777)
+        dumps = _make_directory(root / "dumps", mode=0o755)
+
+        start: EmptySeed | str
+        if isinstance(seed, EmptySeed):
+            start = seed
+        else:
+            start = seed.prepare(dumps / "seed", directory, copy_to=_DATA_DIRECTORY)
+
         log = root / LOG
-        start = seed if isinstance(seed, EmptySeed) else seed.prepare(dumps / "seed", directory, copy_to=_DATA)
         with log.open("wb") as output:
             running = process.spawn(
                 [*docker.command, *run_arguments(root.name, image, directory, dumps, start)],
@@ -106,47 +113,64 @@ def start_container_server(
                 stdout=output,
                 stderr=output,
             )
+
         try:
-            scratch = ScratchServer(
-                major, directory, dumps, lambda program: _client_command(docker, root.name, program)
-            )
-            if not isinstance(seed, EmptySeed):
+            scratch = ScratchServer(major, directory, dumps, client=partial(_client_command, docker, root.name))
+
+            # The socket moves into ``dumps``, because the container cannot write there.
+            if isinstance(seed, EmptySeed):
+                _require_server(scratch, image, running, log)
+                _log.info("the scratch PostgreSQL %s runs in a container of %s", major, image)
+                yield scratch.move_socket(dumps)
+            else:
                 yield seed.wait(scratch, dumps, running, log)
-                return
-            _require_server(scratch, image, running, log)
-            _log.info("the scratch PostgreSQL %s runs in a container of %s", major, image)
-            yield scratch.move_socket(dumps)
         finally:
             stop_container(docker, root.name, running)
 
 
 def _workspace_parent(parent: Path | None) -> Path:
-    """Return ``parent``, unless the socket path would exceed the 107 bytes of unix(7)."""
-    if parent is not None and len(os.fsencode(parent.absolute())) <= _MAX_PARENT_LENGTH:
-        return parent.absolute()
+    """Return ``parent``, unless the path of a socket below it would be too long."""
+    if parent is not None:
+        if len(os.fsencode(parent.absolute())) <= _MAX_PARENT_BYTES:
+            return parent.absolute()
+        _log.info("not using %s for the scratch PostgreSQL: the path is too long for a socket", parent)
+
     return find_scratch_directory(None)
+
+
+def _make_directory(path: Path, *, mode: int) -> Path:
+    path.mkdir()
+    path.chmod(mode)  # unlike mkdir, chmod ignores the umask
+    return path
 
 
 def run_arguments(name: str, image: str, directory: Path, dumps: Path, start: EmptySeed | str = EMPTY) -> list[str]:
     """Return the arguments for a container without network, privileges or logs.
 
-    ``directory`` (for the socket) and ``dumps`` (read-only) are mounted at the same paths as on the host.
-    ``start`` describes an empty server, or is a script that starts one on a base backup.
+    Args:
+        directory: where the server creates its socket. It has the same path in the container as on this machine.
+        dumps: mounted in the same way, but read-only.
+        start: the settings of an empty server, or a script that starts a server on a base backup.
     """
     options = run_options(name, "postgres", write=directory, read=dumps)
+
     if isinstance(start, EmptySeed):
-        initdb = initdb_command("initdb", _DATA)
-        server = postgres_command("postgres", _DATA, directory, start.settings)
+        initdb = initdb_command("initdb", _DATA_DIRECTORY)
+        server = postgres_command("postgres", _DATA_DIRECTORY, directory, start.settings)
     else:
         initdb = []
         server = ["sh", "-c", start]
+
     script = _SCRIPT.format(initdb=shlex.join(initdb), postgres=shlex.join(server))
     return [*options, image, "-c", script]
 
 
 def _client_command(docker: DockerCli, name: str, program: str) -> list[str]:
-    """Return the image's own client: clients read the untrusted dump and talk to the untrusted server."""
-    env_options = [argument for variable in _FORWARDED_VARIABLES for argument in ("--env", variable)]
+    """Return the command for a client inside the container, because it handles an untrusted dump and server."""
+    env_options = []
+    for variable in _FORWARDED_VARIABLES:
+        env_options += ["--env", variable]
+
     return [*docker.command, "exec", "--interactive", *env_options, name, program]
 
 
@@ -155,12 +179,10 @@ def _require_engine(docker: DockerCli, major: int) -> None:
         result = docker.run("version", "--format", "{{.Server.Version}}")
     except FileNotFoundError as error:
         raise _unavailable_error(major, "the docker command was not found", "install Docker") from error
+
     if result.status != 0:
-        raise _unavailable_error(
-            major,
-            f"the Docker engine is unreachable\n{process.tail(result.stderr)}",
-            "start a Docker engine that this user may use",
-        )
+        reason = f"the Docker engine is unreachable\n{process.tail(result.stderr)}"
+        raise _unavailable_error(major, reason, "start a Docker engine that this user may use")
 
 
 def _require_image(major: int, image: str, reporter: Reporter) -> None:
@@ -171,15 +193,17 @@ def _require_image(major: int, image: str, reporter: Reporter) -> None:
 
 
 def _require_server(scratch: ScratchServer, image: str, running: subprocess.Popen[bytes], log: Path) -> None:
+    """Wait for the server in the container, and check that it has the requested major version."""
     remedy = "set another image in postgresql.scratch_image"
     try:
         wait_until_ready(scratch.dsn("postgres"), running, log)
     except DrkitError as error:
-        raise _unavailable_error(
-            scratch.major, f"a container of {image} failed to start it: {error.message}", remedy
-        ) from error
+        reason = f"a container of {image} failed to start it: {error.message}"
+        raise _unavailable_error(scratch.major, reason, remedy) from error
+
     with scratch.dsn("postgres").connect() as connection:
         actual_major = connection.info.server_version // 10000
+
     if actual_major != scratch.major:
         raise _unavailable_error(scratch.major, f"the image {image} has PostgreSQL {actual_major}", remedy)
 

@@ -1,4 +1,8 @@
-"""The settings, commands, address and initial content that local and container scratch servers share."""
+"""What a scratch server in a sandbox and one in a container share: settings, commands, address and seed.
+
+A *scratch server* is a disposable PostgreSQL server. Its *seed* is what it starts from: an empty data directory
+(``EmptySeed``), or a base backup and the WAL to replay on it (``ScratchSeed``).
+"""
 
 from __future__ import annotations
 
@@ -7,6 +11,7 @@ import subprocess
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from enum import Enum, auto
 from pathlib import Path
 
 from drkit.cluster.sql.connection import Dsn
@@ -18,9 +23,14 @@ from drkit.common.tar import EntryType, TarInput, read_tar
 from drkit.common.waiting import poll
 from drkit.sources.postgres.scratch.locales import prepare_substitutes
 
-_USER = "drkit"
 SOCKET = ".s.PGSQL.5432"
-_RECOVERED_OPTIONS = "-c role=none -c session_preload_libraries= -c default_transaction_read_only=off"
+
+# The directories of a ScratchSeed: the full base backup, an incremental one on top of it, and the WAL segments.
+FULL = "full"
+INCREMENTAL = "incremental"
+SEGMENTS = "segments"
+
+_USER = "drkit"
 _SETTINGS = {
     "listen_addresses": "",
     # The data is disposable, so durability is off.
@@ -37,14 +47,6 @@ _SETTINGS = {
     # Avoid /dev/shm, where other processes of this user keep secrets.
     "dynamic_shared_memory_type": "mmap",
 }
-
-
-FULL = "full"
-INCREMENTAL = "incremental"
-SEGMENTS = "segments"
-_IGNORED_FILES = frozenset(
-    {"postgresql.auto.conf", "standby.signal", "recovery.signal", "recovery.conf", "postmaster.pid", "tablespace_map"}
-)
 _RECOVERY_SETTINGS = {
     # A hot standby would need the primary's limits, and would answer before the recovery has ended.
     "hot_standby": "off",
@@ -56,8 +58,14 @@ _RECOVERY_SETTINGS = {
     "ident_file": "/dev/null",
     "config_file": "/dev/null",
 }
+_RECOVERED_OPTIONS = "-c role=none -c session_preload_libraries= -c default_transaction_read_only=off"
+"""Session options that override what the databases and roles of a recovered server may have set."""
+_IGNORED_FILES = frozenset(
+    {"postgresql.auto.conf", "standby.signal", "recovery.signal", "recovery.conf", "postmaster.pid", "tablespace_map"}
+)
+"""The files of a base backup that would configure the server."""
 _LOG_BYTES = 16 * 1024
-_BLOCK = 1024 * 1024
+_BLOCK_BYTES = 1024 * 1024
 
 
 @dataclass(frozen=True)
@@ -72,14 +80,20 @@ class ScratchServer:
     client: Callable[[str], Sequence[str]]
     """Returns the command for a client such as ``pg_restore``, or raises ``PreflightFailed``."""
     user: str = ""
-    """The superuser of a recovered server, whose databases and roles may have any settings."""
+    """The superuser of a recovered server, whose databases and roles may have any settings. Empty for a new server."""
 
     def dsn(self, database: str) -> Dsn:
+        """Return a connection string for the superuser, who needs no password."""
         parameters = {"host": str(self.directory), "user": _USER, "dbname": database, "port": "5432"}
-        if self.user:
-            parameters |= {"user": self.user, "options": f"{startup_options(self.major)} {_RECOVERED_OPTIONS}"}
+
+        is_recovered = bool(self.user)
+        if is_recovered:
+            parameters["user"] = self.user
+            parameters["options"] = f"{startup_options(self.major)} {_RECOVERED_OPTIONS}"
+
         # Otherwise libpq would answer a subverted server's request with PGPASSWORD or a password from ~/.pgpass.
-        return Dsn({**parameters, "require_auth": "none"}, None, trust_settings=not self.user)
+        parameters["require_auth"] = "none"
+        return Dsn(parameters, None, trust_settings=not is_recovered)
 
     def move_socket(self, directory: Path) -> ScratchServer:
         """Move the socket to a directory that the server cannot write to, before the server runs untrusted code.
@@ -97,10 +111,14 @@ def initdb_command(program: str, data: str) -> list[str]:
 
 
 def postgres_command(program: str, data: str, directory: Path, extra: Mapping[str, str] | None = None) -> list[str]:
-    """Return the command that starts the server with its socket in ``directory``."""
+    """Return the command that starts the server with its socket in ``directory``, and with ``extra`` settings."""
     settings = {**_SETTINGS, **(extra or {})}
-    options = [argument for name, value in settings.items() for argument in ("-c", f"{name}={value}")]
-    return [program, "-D", data, "-k", str(directory), *options]
+
+    argv = [program, "-D", data, "-k", str(directory)]
+    for name, value in settings.items():
+        argv += ["-c", f"{name}={value}"]
+
+    return argv
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -111,6 +129,14 @@ class EmptySeed:
 
 
 EMPTY = EmptySeed(settings={})
+
+
+class _Recovery(Enum):
+    """How far a server is with the recovery of its seed."""
+
+    RUNNING = auto()
+    FINISHED = auto()
+    FAILED = auto()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -128,30 +154,48 @@ class ScratchSeed:
     seconds: float
     """How long the replay may take."""
     locales: Sequence[str] = ()
+    """The locales that the recovered databases need. Missing ones get substitutes."""
 
     def prepare(self, directory: Path, sockets: Path, *, copy_to: str = "") -> str:
-        """Fetch the files into a new directory, and return the script that starts the server on them or a copy."""
+        """Fetch the files into a new directory, and return the shell script that starts the server on them.
+
+        Args:
+            sockets: where the server creates its socket.
+            copy_to: the data directory inside a container, which cannot write to ``directory``.
+        """
         directory.mkdir()
         self.fetch(directory)
-        locales = prepare_substitutes(self.locales, directory / "locales")
+        locale_commands = prepare_substitutes(self.locales, directory / "locales")
         (directory / "hba").write_text("local all all trust\nlocal replication all trust\n", encoding="ascii")
+
+        # A container's user is unknown, so all users may read the files. The parent directory is private.
+        mode = 0o755 if copy_to else 0o700
         for path in (directory, *directory.rglob("*")):
-            path.chmod(0o755 if copy_to else 0o700)  # a container's user is unknown, and the parent is private
-        full = str(directory / FULL)
-        data = copy_to or full
-        commands = [["cp", "-R", full, copy_to]] if copy_to else []
-        if (directory / INCREMENTAL).exists():
-            data = copy_to or str(directory / "combined")
-            commands = [["pg_combinebackup", "--no-sync", "-o", data, full, str(directory / INCREMENTAL)]]
-        settings = {**self.settings, **_RECOVERY_SETTINGS, "hba_file": str(directory / "hba"), "data_directory": data}
-        settings["restore_command"] = f"cat {shlex.quote(str(directory / SEGMENTS)).replace('%', '%%')}/%f >%p"
-        options = [f"--{name}={value}" for name, value in settings.items()]
-        commands += [["chmod", "700", data], ["cp", "/dev/null", f"{data}/recovery.signal"]]
-        server = shlex.join([*postgres_command("postgres", data, sockets), *options])
-        return "\n".join(["set -e", *map(shlex.join, commands), *locales, f'exec {server} "$@"'])
+            path.chmod(mode)
+
+        data, data_commands = _plan_data_directory(directory, copy_to)
+        server = shlex.join([*postgres_command("postgres", data, sockets), *self._recovery_options(directory, data)])
+
+        # The locale commands may put one more option into "$@".
+        return "\n".join(["set -e", *map(shlex.join, data_commands), *locale_commands, f'exec {server} "$@"'])
+
+    def _recovery_options(self, directory: Path, data: str) -> list[str]:
+        segments = shlex.quote(str(directory / SEGMENTS)).replace("%", "%%")
+        settings = {
+            **self.settings,
+            **_RECOVERY_SETTINGS,
+            "hba_file": str(directory / "hba"),
+            "data_directory": data,
+            "restore_command": f"cat {segments}/%f >%p",
+        }
+
+        return [f"--{name}={value}" for name, value in settings.items()]
 
     def wait(self, scratch: ScratchServer, sockets: Path, running: subprocess.Popen[bytes], log: Path) -> ScratchServer:
         """Move the socket out of the server's reach before the first connection, and wait for the end of the recovery.
+
+        Args:
+            sockets: the directory to move the socket to.
 
         Raises:
             VerificationFailed: the recovery failed. The message ends with the server's log.
@@ -161,33 +205,71 @@ class ScratchSeed:
 
         address = conninfo.make_conninfo(host=str(sockets), port=5432, connect_timeout=10, require_auth="none")
 
-        def is_ready() -> bool | None:
-            """Return None while the server may still become ready."""
+        def check_recovery() -> _Recovery:
             nonlocal scratch
             if running.poll() is not None:
-                return False
-            if scratch.directory != sockets:
-                # The server needs the path until it has set the socket's mode.
-                if "listening on Unix socket" in _read_log(log, 0):
-                    with suppress(FileNotFoundError):  # a server that has failed removes it just before it exits
-                        scratch = scratch.move_socket(sockets)
-                return None
-            if (sockets / SOCKET).is_symlink():
-                return False
-            return True if pq.PGconn.ping(address.encode()) == pq.Ping.OK else None
+                return _Recovery.FAILED
 
-        ready = poll(is_ready, until=lambda ready: ready is not None, seconds=self.seconds, interval=0.05)
-        if ready is None:
+            if scratch.directory != sockets:
+                scratch = _move_socket_if_listening(scratch, sockets, log)
+                return _Recovery.RUNNING
+
+            # A symbolic link could lead to another server.
+            if (sockets / SOCKET).is_symlink():
+                return _Recovery.FAILED
+
+            accepts_connections = pq.PGconn.ping(address.encode()) == pq.Ping.OK
+            return _Recovery.FINISHED if accepts_connections else _Recovery.RUNNING
+
+        recovery = poll(
+            check_recovery, until=lambda state: state is not _Recovery.RUNNING, seconds=self.seconds, interval=0.05
+        )
+        if recovery is _Recovery.RUNNING:
             raise PreflightFailed(
                 f"the recovery did not end within {self.seconds:.0f} s", "raise stall_timeout in drkit.yaml"
             )
-        if ready:
-            return replace(scratch, user=self.superuser)
-        lines = _read_log(log, max(0, log.stat().st_size - _LOG_BYTES)).splitlines()
-        reason = "\n".join(line for line in lines if "the database system is" not in line and "DETAIL" not in line)
-        raise VerificationFailed(
-            f"PostgreSQL could not recover the base backup\n{process.tail(public_messages(reason))}"
-        )
+        if recovery is _Recovery.FAILED:
+            raise VerificationFailed(f"PostgreSQL could not recover the base backup\n{_read_failure(log)}")
+
+        return replace(scratch, user=self.superuser)
+
+
+def _plan_data_directory(directory: Path, copy_to: str) -> tuple[str, list[list[str]]]:
+    """Return the path of the data directory, and the commands that build it from the files of a seed."""
+    full = str(directory / FULL)
+    incremental = directory / INCREMENTAL
+
+    commands = []
+    if incremental.exists():
+        data = copy_to or str(directory / "combined")
+        commands.append(["pg_combinebackup", "--no-sync", "-o", data, full, str(incremental)])
+    elif copy_to:
+        data = copy_to
+        commands.append(["cp", "-R", full, data])
+    else:
+        data = full
+
+    commands.append(["chmod", "700", data])
+    commands.append(["cp", "/dev/null", f"{data}/recovery.signal"])
+    return data, commands
+
+
+def _move_socket_if_listening(scratch: ScratchServer, sockets: Path, log: Path) -> ScratchServer:
+    # The server needs the original path until it has set the socket's mode. It logs this message after that.
+    if "listening on Unix socket" in _read_log(log, 0):
+        with suppress(FileNotFoundError):  # a server that has failed removes its socket just before it exits
+            return scratch.move_socket(sockets)
+
+    return scratch
+
+
+def _read_failure(log: Path) -> str:
+    """Return the redacted end of the log, without the lines that each ping during the recovery has added."""
+    offset = max(0, log.stat().st_size - _LOG_BYTES)
+    lines = _read_log(log, offset).splitlines()
+
+    relevant = [line for line in lines if "the database system is" not in line and "DETAIL" not in line]
+    return process.tail(public_messages("\n".join(relevant)))
 
 
 def _read_log(log: Path, offset: int) -> str:
@@ -197,16 +279,21 @@ def _read_log(log: Path, offset: int) -> str:
 
 
 def unpack_base_backup(source: TarInput, directory: Path) -> None:
-    """Unpack directories and regular files, except those that would configure the server."""
+    """Unpack directories and regular files, except those that would configure the server.
+
+    Raises:
+        VerificationFailed: an entry collides with an earlier one, or is nested too deeply.
+    """
     for entry, content in read_tar(source):
         path = directory / entry.name
+
         try:
             if entry.kind is EntryType.DIRECTORY:
                 path.mkdir(parents=True, exist_ok=True)
             elif entry.kind is EntryType.FILE and entry.name not in _IGNORED_FILES:
                 path.parent.mkdir(parents=True, exist_ok=True)
                 with path.open("xb") as file:
-                    while block := content.read(_BLOCK):
+                    while block := content.read(_BLOCK_BYTES):
                         file.write(block)
         except (FileExistsError, NotADirectoryError, RecursionError) as error:
             raise VerificationFailed(f"the base backup has an invalid entry: {entry.name[:100]!r}") from error

@@ -6,6 +6,7 @@ drkit treats the server as hostile: it uses no path that the server can change, 
 
 from __future__ import annotations
 
+import logging
 import os
 import pwd
 import shlex
@@ -32,6 +33,8 @@ from drkit.sources.postgres.scratch.server import (
     postgres_command,
 )
 
+_log = logging.getLogger(__name__)
+
 WITH_TIMESCALEDB = EmptySeed(
     settings={
         "shared_preload_libraries": "timescaledb",
@@ -40,6 +43,64 @@ WITH_TIMESCALEDB = EmptySeed(
     }
 )
 _DICTIONARIES = Path("/var/cache/postgresql")
+"""Where Debian keeps the dictionaries for text search."""
+
+
+@contextmanager
+def start_for_extensions(
+    major: int, config: PostgresqlConfig, parent: Path | None, reporter: Reporter, extensions: Collection[str]
+) -> Iterator[ScratchServer]:
+    """Start an empty scratch server that preloads the libraries which these extensions need.
+
+    If that server does not start, as when a library is not installed, start one without them. See
+    ``start_scratch_server`` for the other arguments and the errors.
+    """
+    seed = WITH_TIMESCALEDB if "timescaledb" in extensions else EMPTY
+
+    with ExitStack() as stack:
+        try:
+            scratch = stack.enter_context(start_scratch_server(major, config, parent, reporter, seed))
+        except DrkitError:
+            if seed is EMPTY:
+                raise
+
+            _log.info("starting the scratch PostgreSQL %s without TimescaleDB: it did not start with it", major)
+            scratch = stack.enter_context(start_scratch_server(major, config, parent, reporter))
+
+        yield scratch
+
+
+def start_scratch_server(
+    major: int, config: PostgresqlConfig, parent: Path | None, reporter: Reporter, seed: ScratchSeed | EmptySeed = EMPTY
+) -> AbstractContextManager[ScratchServer]:
+    """Start a scratch server in a sandbox if possible, else in a container. Leaving the block deletes it.
+
+    Args:
+        major: the exact major version, since a restore into another version would not verify this one.
+        parent: the staging directory, if configured.
+        seed: a base backup to recover, or the settings of an empty server.
+
+    Raises:
+        PreflightFailed: neither sandboxed programs nor a container are available for this version.
+    """
+    bin_dirs = tuple(config.bin_dirs)
+    bin_dir = programs.find_server_bin_dir(major, bin_dirs)
+
+    if bin_dir is None:
+        _log.info("using a container for the scratch PostgreSQL %s: its server programs are not installed", major)
+    else:
+        try:
+            sandbox = command.find_sandbox()
+            return start_local_server(major, bin_dir, bin_dirs, parent, sandbox, seed)
+        except PreflightFailed as error:
+            if not docker_client.engine_version():
+                raise PreflightFailed(
+                    f"cannot start a scratch PostgreSQL: dumps can run code, and {error.message}", error.hint
+                ) from error
+            _log.info("using a container for the scratch PostgreSQL %s: this machine has no sandbox", major)
+
+    image = config.scratch_image_for(major)
+    return container.start_container_server(major, image, parent, reporter, seed)
 
 
 @contextmanager
@@ -61,26 +122,30 @@ def start_local_server(
         PreflightFailed: the server's user can enter no directory, or initdb failed.
     """
     bin_dir = bin_dir.resolve()
+
     with scratch_workspace(find_scratch_directory(parent, sandbox.user)) as root:
         directory, sockets, dumps = make_directories(root, sandbox.user)
-        log = root / LOG
 
-        def client(program: str) -> list[str]:
+        def sandboxed_client(program: str) -> list[str]:
             path = Path(programs.find_client(program, major, (bin_dir, *bin_dirs))).resolve()
-            return [*sandbox.prefix(read=[*_installation_dirs(path.parent), dumps], socket=sockets), str(path)]
+            prefix = sandbox.prefix(read=[*_installation_dirs(path.parent), dumps], socket=sockets)
+            return [*prefix, str(path)]
 
         argv = sandbox.prefix(read=[*_installation_dirs(bin_dir), _DICTIONARIES], write=[directory])
         argv += _prepare_data(bin_dir, directory, sandbox.user, seed)
+
+        log = root / LOG
         log.touch(mode=0o600)
         with log.open("wb") as output:
             running = process.spawn(argv, stdout=output, stderr=output)
+
         try:
-            scratch = ScratchServer(major, directory, dumps, client)
-            if not isinstance(seed, EmptySeed):
+            scratch = ScratchServer(major, directory, dumps, client=sandboxed_client)
+            if isinstance(seed, EmptySeed):
+                wait_until_ready(scratch.dsn("postgres"), running, log)
+                yield scratch.move_socket(sockets)
+            else:
                 yield seed.wait(scratch, sockets, running, log)
-                return
-            wait_until_ready(scratch.dsn("postgres"), running, log)
-            yield scratch.move_socket(sockets)
         finally:
             process.stop(running, grace_period=START_SECONDS)
 
@@ -91,17 +156,21 @@ def _prepare_data(bin_dir: Path, directory: Path, user: str | None, seed: Scratc
     if isinstance(seed, EmptySeed):
         _run_initdb(bin_dir, data, user)
         return postgres_command(str(bin_dir / "postgres"), str(data), directory, seed.settings)
-    os.chown(directory, os.geteuid(), -1)  # no other process may change paths while drkit writes
+
+    # drkit owns the directory while it writes, so that no process of the server's user can change a path in it.
+    os.chown(directory, os.geteuid(), -1)
     script = seed.prepare(data, directory)
+
     if user is not None:
         uid = pwd.getpwnam(user).pw_uid
         for path in (*directory.rglob("*"), directory):
             os.chown(path, uid, -1)
+
     return ["/bin/sh", "-c", f"PATH={shlex.quote(str(bin_dir))}:$PATH\n{script}"]
 
 
 def _installation_dirs(bin_dir: Path) -> list[Path]:
-    """Return PostgreSQL's own directories. Their parent may be a home directory."""
+    """Return PostgreSQL's own directories. A sandbox must not get their parent, which may be a home directory."""
     return [bin_dir, *(bin_dir.with_name(name) for name in ("lib", "lib64", "share"))]
 
 
@@ -110,47 +179,3 @@ def _run_initdb(bin_dir: Path, data: Path, user: str | None) -> None:
     result = process.run(argv, deadline=START_SECONDS, env=process.clean_environment(), user=user)
     if result.status != 0:
         raise PreflightFailed(f"the scratch PostgreSQL could not be initialized\n{process.tail(result.stderr)}")
-
-
-def start_scratch_server(
-    major: int, config: PostgresqlConfig, parent: Path | None, reporter: Reporter, seed: ScratchSeed | EmptySeed = EMPTY
-) -> AbstractContextManager[ScratchServer]:
-    """Start a scratch server in a sandbox if possible, else in a container. Leaving the block deletes it.
-
-    Args:
-        major: the exact major version, since a restore into another version would not verify this one.
-        parent: the staging directory, if configured.
-        seed: a base backup to recover, or the settings of an empty server.
-
-    Raises:
-        PreflightFailed: neither sandboxed programs nor a container are available for this version.
-    """
-    bin_dirs = tuple(config.bin_dirs)
-    bin_dir = programs.find_server_bin_dir(major, bin_dirs)
-    if bin_dir is not None:
-        try:
-            sandbox = command.find_sandbox()
-            return start_local_server(major, bin_dir, bin_dirs, parent, sandbox, seed)
-        except PreflightFailed as error:
-            if not docker_client.engine_version():
-                raise PreflightFailed(
-                    f"cannot start a scratch PostgreSQL: dumps can run code, and {error.message}", error.hint
-                ) from error
-    image = config.scratch_image_for(major)
-    return container.start_container_server(major, image, parent, reporter, seed)
-
-
-@contextmanager
-def start_for_extensions(
-    major: int, config: PostgresqlConfig, parent: Path | None, reporter: Reporter, extensions: Collection[str]
-) -> Iterator[ScratchServer]:
-    """Start an empty scratch server that preloads what these extensions need, if it is installed."""
-    with ExitStack() as stack:
-        seed = WITH_TIMESCALEDB if "timescaledb" in extensions else EMPTY
-        try:
-            scratch = stack.enter_context(start_scratch_server(major, config, parent, reporter, seed))
-        except DrkitError:
-            if seed is EMPTY:
-                raise
-            scratch = stack.enter_context(start_scratch_server(major, config, parent, reporter))
-        yield scratch
