@@ -28,10 +28,15 @@ _ROOM_FOR_LONG_STATEMENTS = MAX_SCRIPT_BYTES // 8
 _BLOCK_BYTES = 64 * 1024
 _SHOWN_BYTES = 200
 _MAX_LISTED = 10
+
 _COMMENT_STARTS = (b"-", b"\\")
-# pg_dumpall doubles a quote inside quotes, also in E'…'.
-_QUOTED = re.compile(rb"""(?>[^'"]++|'[^']*+'|"[^"]*+")*+(?P<open>['"]?)""")
-_SUBJECT = re.compile(rb"""(?:"[^"]*"|[^'"])*""")
+"""The first character of a comment or of a psql meta-command. A quote in such a line opens nothing."""
+_UNCLOSED_QUOTE = re.compile(rb"""(?>[^'"]++|'[^']*+'|"[^"]*+")*+(?P<open>['"]?)""")
+"""Skips plain text and pairs of quotes, and captures the quote that stays open, if any.
+
+Escapes need no handling, because pg_dumpall doubles a quote inside quotes, also in ``E'…'``.
+"""
+_BEFORE_FIRST_STRING = re.compile(rb"""(?:"[^"]*"|[^'"])*""")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -70,15 +75,22 @@ def read_role_script(fd: int, *, passwords: bool) -> RoleDump:
         if len(statement) <= limit:
             script += statement
         else:
-            subject = _SUBJECT.findall(statement[:_SHOWN_BYTES])[0]
-            left_out.append(f"{subject.decode(errors='replace').removesuffix('E').strip()} …")
+            left_out.append(_describe_without_value(statement))
 
-        if len(script) + len(left_out) * _SHOWN_BYTES > MAX_SCRIPT_BYTES:
+        used_bytes = len(script) + len(left_out) * _SHOWN_BYTES
+        if used_bytes > MAX_SCRIPT_BYTES:
             raise SourceFailed(
                 f"pg_dumpall printed more than {MAX_SCRIPT_BYTES} bytes of roles", "drop the roles that are not needed"
             )
 
     return RoleDump(sql=bytes(script), passwords=passwords, left_out=tuple(left_out))
+
+
+def _describe_without_value(statement: bytes) -> str:
+    """Return the start of a statement, such as ``ALTER ROLE app SET search_path TO …``."""
+    subject = _BEFORE_FIRST_STRING.findall(statement[:_SHOWN_BYTES])[0]
+    text = subject.decode(errors="replace").removesuffix("E")  # the start of E'…'
+    return f"{text.strip()} …"
 
 
 def _read_blocks(fd: int) -> Iterator[bytes]:
@@ -106,14 +118,16 @@ def _statements(blocks: Iterable[bytes]) -> Iterator[bytes]:
     open_quote = b""
 
     for block in blocks:
-        is_inside_value = open_quote and open_quote not in block
+        # No statement can end in a block that lies entirely inside quotes, so its lines do not matter.
+        is_inside_value = bool(open_quote) and open_quote not in block
         pieces = [block] if is_inside_value else block.splitlines(keepends=True)
 
         for piece in pieces:
             if len(statement) <= MAX_SETTING_BYTES:
                 statement += piece
             if not statement.startswith(_COMMENT_STARTS):
-                open_quote = next(_QUOTED.finditer(open_quote + piece))["open"]
+                quotes = next(_UNCLOSED_QUOTE.finditer(open_quote + piece))  # the pattern matches any text
+                open_quote = quotes["open"]
 
             if piece.endswith(b"\n") and not open_quote:
                 yield bytes(statement)

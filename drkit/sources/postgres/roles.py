@@ -1,8 +1,18 @@
-"""Dump a server's roles with pg_dumpall, and select the statements of that script for a restore."""
+"""Dump a PostgreSQL server's roles with pg_dumpall, and select the statements of that script for a restore.
+
+The script has statements such as these::
+
+    CREATE ROLE app;
+    ALTER ROLE app WITH NOSUPERUSER INHERIT LOGIN PASSWORD '…';
+    ALTER ROLE app SET work_mem TO '64MB';
+    GRANT readers TO app GRANTED BY postgres;
+    GRANT SET ON PARAMETER log_statement TO app;
+"""
 
 from __future__ import annotations
 
 import hashlib
+import logging
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
@@ -16,11 +26,14 @@ from drkit.sources.postgres import system_catalog
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.role_script import RoleDump, read_role_script
 
+_log = logging.getLogger(__name__)
+
 # pg_dumpall quotes every name but the plainest (PostgreSQL, fmtId).
-_IDENTIFIER = r'("(?:[^"]|"")+"|[a-z_][a-z0-9_$]*)'
-_ROLE_STATEMENT = re.compile(rf"\s*(?:CREATE|ALTER|COMMENT ON) (?:ROLE|USER) {_IDENTIFIER}(?P<rest>[\s\S]*)")
-_MEMBERSHIP = re.compile(rf"\s*GRANT {_IDENTIFIER} TO {_IDENTIFIER}(?P<rest>[\s\S]*)")
-_PARAMETER_GRANT = re.compile(rf"\s*GRANT [A-Z, ]+ ON PARAMETER {_IDENTIFIER} TO {_IDENTIFIER}")
+_IDENTIFIER = r'(?:"(?:[^"]|"")+"|[a-z_][a-z0-9_$]*)'
+_ROLE_STATEMENT = re.compile(rf"\s*(?:CREATE|ALTER|COMMENT ON) (?:ROLE|USER) (?P<role>{_IDENTIFIER})(?P<rest>[\s\S]*)")
+_MEMBERSHIP = re.compile(rf"\s*GRANT (?P<group>{_IDENTIFIER}) TO (?P<member>{_IDENTIFIER})(?P<rest>[\s\S]*)")
+_PARAMETER_GRANT = re.compile(rf"\s*GRANT [A-Z, ]+ ON PARAMETER {_IDENTIFIER} TO (?P<grantee>{_IDENTIFIER})")
+
 _CREATOR_OPTIONS = " WITH ADMIN OPTION, INHERIT FALSE, SET FALSE"
 """Since version 16, the user who creates a role gets this membership, and cannot grant it again."""
 _GRANTED_BY = re.compile(rf"\s+GRANTED BY {_IDENTIFIER}\s*$")
@@ -47,12 +60,13 @@ def dump_globals(dsn: Dsn, bin_dirs: Iterable[Path]) -> RoleDump:
         "--globals-only",
         "--no-tablespaces",
         "--no-password",
-        # Otherwise the database's own settings choose both. SQL_ASCII means no conversion.
+        # Without these two options, the database's own settings would choose the role and the encoding.
         f"--role={role}",
-        "--encoding=SQL_ASCII",
+        "--encoding=SQL_ASCII",  # no conversion
         f"--database=dbname={_quote_conninfo(dsn.database)}",
     ]
     if not may_read_passwords:
+        _log.info("dumping roles without passwords: the user of database %s may not read pg_authid", dsn.database)
         argv.append("--no-role-passwords")
 
     return _run_dumpall(dsn, argv, passwords=may_read_passwords)
@@ -66,6 +80,7 @@ def _run_dumpall(dsn: Dsn, argv: Sequence[str], *, passwords: bool) -> RoleDump:
     assert child.stdout is not None  # noqa: S101 - spawn's default is a pipe
     assert child.stderr is not None  # noqa: S101 - as above
     errors = process.TailReader(child.stderr)
+
     try:
         roles = read_role_script(child.stdout.fileno(), passwords=passwords)
         status = child.wait()
@@ -77,55 +92,74 @@ def _run_dumpall(dsn: Dsn, argv: Sequence[str], *, passwords: bool) -> RoleDump:
     if status != 0:
         reason = process.tail(public_messages(errors.text()))
         raise SourceFailed(f"{dsn.display_name}: pg_dumpall ended with status {status}\n{reason}")
+
     return roles
 
 
 def _quote_conninfo(value: str) -> str:
-    return "'" + value.replace("\\", "\\\\").replace("'", "\\'") + "'"
-
-
-def split_statements(sql: str) -> Iterator[str]:
-    """Yield the statements of a script, without comments and psql meta-commands."""
-    start = position = 0
-    while position < len(sql):
-        character = sql[position]
-        if character in "'\"":
-            position = _skip_quoted(sql, position)
-        elif sql.startswith("--", position) or (character == "\\" and not sql[start:position].strip()):
-            end = sql.find("\n", position)
-            end = len(sql) if end < 0 else end
-            sql = sql[:position] + sql[end:]
-        elif character == ";":
-            yield sql[start:position].strip()
-            start = position = position + 1
-        else:
-            position += 1
+    """Quote a value for libpq's ``keyword=value`` connection strings."""
+    escaped = value.replace("\\", "\\\\").replace("'", "\\'")
+    return f"'{escaped}'"
 
 
 def script_digest(sql: bytes) -> str:
     r"""Return the hex SHA-256 of the statements, ignoring the script's random ``\restrict`` token."""
-    return hashlib.sha256("\n".join(split_statements(sql.decode(errors="replace"))).encode()).hexdigest()
+    statements = split_statements(sql.decode(errors="replace"))
+    return hashlib.sha256("\n".join(statements).encode()).hexdigest()
+
+
+def split_statements(sql: str) -> Iterator[str]:
+    """Yield the statements of a script, without their semicolons, and without comments and psql meta-commands."""
+    start = 0
+    position = 0
+
+    while position < len(sql):
+        character = sql[position]
+        starts_meta_command = character == "\\" and not sql[start:position].strip()
+
+        if character in "'\"":
+            position = _skip_quoted(sql, position)
+        elif starts_meta_command or sql.startswith("--", position):
+            sql = _without_rest_of_line(sql, position)
+        elif character == ";":
+            yield sql[start:position].strip()
+            position += 1
+            start = position
+        else:
+            position += 1
+
+
+def _without_rest_of_line(sql: str, position: int) -> str:
+    line_end = sql.find("\n", position)
+    if line_end < 0:
+        return sql[:position]
+    return sql[:position] + sql[line_end:]
 
 
 def _skip_quoted(sql: str, position: int) -> int:
     """Return the position after the quoted text. Backslashes are escapes only in ``E'…'`` strings."""
     quote = sql[position]
-    escapes = quote == "'" and position > 0 and sql[position - 1] in "Ee"
+    has_escapes = quote == "'" and position > 0 and sql[position - 1] in "Ee"
+
     position += 1
     while position < len(sql):
-        if escapes and sql[position] == "\\":
+        if has_escapes and sql[position] == "\\":
             position += 2
         elif sql[position] == quote:
-            if sql[position + 1 : position + 2] != quote:
+            is_doubled = sql.startswith(quote, position + 1)
+            if not is_doubled:
                 return position + 1
             position += 2
         else:
             position += 1
+
     return position
 
 
 def _unquote(identifier: str) -> str:
-    return identifier[1:-1].replace('""', '"') if identifier.startswith('"') else identifier
+    if identifier.startswith('"'):
+        return identifier[1:-1].replace('""', '"')
+    return identifier
 
 
 def missing_role_statements(sql: str, existing: Iterable[str], only: Iterable[str] | None = None) -> list[str]:
@@ -138,25 +172,59 @@ def missing_role_statements(sql: str, existing: Iterable[str], only: Iterable[st
     """
     present = set(existing)
     script = list(split_statements(sql))
-    missing = {
-        _unquote(match[1])
-        for statement in script
-        if (match := _ROLE_STATEMENT.match(statement)) and statement.lstrip().startswith("CREATE")
-    } - present
+
+    missing = set(created_roles(script)) - present
     if only is not None:
         missing &= set(only)
+
     selected = []
     for statement in script:
-        definition = _ROLE_STATEMENT.match(statement)
-        # Per-database settings are restored with their database.
-        if definition and _unquote(definition[1]) in missing and not definition["rest"].startswith(" IN DATABASE "):
-            rest = definition["rest"]
-            rest = _DEFAULT_ATTRIBUTE.sub("", rest) if rest.startswith(" WITH ") else rest
-            selected.append(statement[: definition.start("rest")] + rest)
-        if _is_grant_of_missing_role(statement, missing, present):
+        if definition := _definition_of_missing_role(statement, missing):
+            selected.append(definition)
+        elif _is_grant_of_missing_role(statement, missing, present):
             # The original grantor may not exist, so the restoring user becomes the grantor.
             selected.append(_GRANTED_BY.sub("", statement))
+
     return selected
+
+
+def _definition_of_missing_role(statement: str, missing: AbstractSet[str]) -> str | None:
+    """Return the form in which to run a statement that defines a missing role, or None for any other statement."""
+    definition = _ROLE_STATEMENT.match(statement)
+    if definition is None or _unquote(definition["role"]) not in missing:
+        return None
+
+    # Per-database settings are restored with their database.
+    if definition["rest"].startswith(" IN DATABASE "):
+        return None
+
+    if definition["rest"].startswith(" WITH "):
+        return _without_attributes(definition, _DEFAULT_ATTRIBUTE)
+    return statement
+
+
+def _without_attributes(definition: re.Match[str], attributes: re.Pattern[str]) -> str:
+    """Return a matched ``ALTER ROLE … WITH`` without some attributes. The role's name stays, whatever it contains."""
+    command_and_name = definition.string[: definition.start("rest")]
+    return command_and_name + attributes.sub("", definition["rest"])
+
+
+def _is_grant_of_missing_role(statement: str, missing: AbstractSet[str], present: AbstractSet[str]) -> bool:
+    """Return whether a statement grants something to a missing role, or a missing role to a present one."""
+    if parameter := _PARAMETER_GRANT.match(statement):
+        return _unquote(parameter["grantee"]) in missing
+
+    membership = _MEMBERSHIP.match(statement)
+    if membership is None:
+        return False
+
+    group = _unquote(membership["group"])
+    member = _unquote(membership["member"])
+    if member in missing:
+        return group in present or group in missing
+
+    is_creator = membership["rest"].startswith(_CREATOR_OPTIONS)
+    return member in present and group in missing and not is_creator
 
 
 def existing_role_statements(
@@ -169,28 +237,17 @@ def existing_role_statements(
         keep_passwords: the roles whose password stays as it is.
     """
     defined = names & set(created_roles(split_statements(sql)))
+
+    # Select the statements as if these roles were missing, and then leave out their creation.
     statements = []
-    for statement in missing_role_statements(sql, existing - defined, defined):
+    for statement in missing_role_statements(sql, existing - defined, only=defined):
         definition = _ROLE_STATEMENT.match(statement)
-        if definition and definition["rest"].startswith(" WITH ") and _unquote(definition[1]) in keep_passwords:
-            statements.append(statement[: definition.start("rest")] + _PASSWORD.sub("", definition["rest"]))
+        if definition and definition["rest"].startswith(" WITH ") and _unquote(definition["role"]) in keep_passwords:
+            statements.append(_without_attributes(definition, _PASSWORD))
         elif not statement.startswith("CREATE"):
             statements.append(statement)
+
     return statements
-
-
-def _is_grant_of_missing_role(statement: str, missing: AbstractSet[str], present: AbstractSet[str]) -> bool:
-    """Return whether a statement grants something to a missing role, or a missing role to a present one."""
-    if parameter := _PARAMETER_GRANT.match(statement):
-        return _unquote(parameter[2]) in missing
-    membership = _MEMBERSHIP.match(statement)
-    if membership is None:
-        return False
-    group = _unquote(membership[1])
-    member = _unquote(membership[2])
-    if member in missing:
-        return group in present or group in missing
-    return member in present and group in missing and not membership["rest"].startswith(_CREATOR_OPTIONS)
 
 
 def preloaded_libraries(statement: str) -> list[str]:
@@ -198,21 +255,34 @@ def preloaded_libraries(statement: str) -> list[str]:
     match = _ROLE_STATEMENT.match(statement)
     if match is None or not match["rest"].startswith(" SET session_preload_libraries TO "):
         return []
+
     return re.findall(r"'([^']*)'", match["rest"])
 
 
 def describe_joined_groups(statements_to_run: Sequence[str]) -> list[str]:
     """Return a warning for each membership that the statements give to a role which they do not create."""
     created = set(created_roles(statements_to_run))
-    memberships = (match for text in statements_to_run if (match := _MEMBERSHIP.match(text)))
-    return [
-        f"the existing role {match[2]} is now a member of the new role {match[1]}, as on the source"
-        for match in memberships
-        if _unquote(match[2]) not in created
-    ]
+
+    warnings = []
+    for statement in statements_to_run:
+        membership = _MEMBERSHIP.match(statement)
+        if membership is None:
+            continue
+
+        member = membership["member"]
+        group = membership["group"]
+        if _unquote(member) not in created:
+            warnings.append(f"the existing role {member} is now a member of the new role {group}, as on the source")
+
+    return warnings
 
 
 def created_roles(statements_to_run: Iterable[str]) -> list[str]:
-    """Return the names of the roles that the statements create."""
-    matches = (_ROLE_STATEMENT.match(text) for text in statements_to_run if text.lstrip().startswith("CREATE"))
-    return [_unquote(match[1]) for match in matches if match]
+    """Return the unquoted names of the roles that the statements create."""
+    names = []
+    for statement in statements_to_run:
+        definition = _ROLE_STATEMENT.match(statement)
+        if definition and statement.lstrip().startswith("CREATE"):
+            names.append(_unquote(definition["role"]))
+
+    return names
