@@ -13,7 +13,10 @@ from drkit.sources.postgres.dump_format import python_codec
 from drkit.sources.postgres.role_script import MAX_SETTING_BYTES
 
 _MAX_TOTAL_BYTES = 4 * MAX_SETTING_BYTES
-# Short settings are counted first, so that they cannot be displaced. The cast to bytea does not check the encoding.
+
+# Each NAME=VALUE comes as hex digits, or as null if it exceeds a limit. Short settings count toward the total first,
+# so that long ones cannot displace them. The cast to bytea does not check the encoding, but needs each backslash
+# (character 92) doubled.
 _SETTINGS = f"""
 select rolname, setdatabase <> 0, split_part(setting, '=', 1),
        case when octet_length(setting) <= {MAX_SETTING_BYTES}
@@ -42,8 +45,7 @@ def read_stored_settings(session: SqlSession) -> list[StoredSetting]:
     """Return the server-wide settings of the roles that own relations, and then all settings of this database."""
     settings = []
     for role, is_for_database, name, hex_digits in session.execute(_SETTINGS).fetchall():
-        assignment = _decode(session, bytes.fromhex(hex_digits)) if hex_digits else None
-        value = None if assignment is None else assignment.partition("=")[2]
+        value = _decode_value(session, hex_digits) if hex_digits else None
         settings.append(StoredSetting(role=role, is_for_database=is_for_database, name=name, value=value))
 
     return settings
@@ -51,19 +53,26 @@ def read_stored_settings(session: SqlSession) -> list[StoredSetting]:
 
 def describe_unreadable_settings(session: SqlSession) -> list[str]:
     """Name each setting of this database that a backup leaves out."""
-    return [
-        f"{setting.name} of role {setting.role}" if setting.role else setting.name
-        for setting in read_stored_settings(session)
-        if setting.is_for_database and setting.value is None
-    ]
+    descriptions = []
+    for setting in read_stored_settings(session):
+        if setting.is_for_database and setting.value is None:
+            descriptions.append(f"{setting.name} of role {setting.role}" if setting.role else setting.name)
+
+    return descriptions
 
 
-def _decode(session: SqlSession, text: bytes) -> str | None:
-    if text.isascii():
-        return text.decode()
+def _decode_value(session: SqlSession, hex_digits: str) -> str | None:
+    """Return the value of an encoded ``NAME=VALUE``, or None if the text is invalid in the database's encoding."""
+    assignment = bytes.fromhex(hex_digits)
+    if assignment.isascii():
+        codec = "ascii"
+    else:
+        ((encoding,),) = session.execute("select getdatabaseencoding()")
+        codec = python_codec(encoding)
 
-    ((encoding,),) = session.execute("select getdatabaseencoding()")
     try:
-        return text.decode(python_codec(encoding))
+        _, _, value = assignment.decode(codec).partition("=")
     except UnicodeDecodeError:
         return None
+
+    return value

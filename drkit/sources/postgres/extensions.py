@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from typing import NamedTuple
 
 from drkit.cluster.sql.session import SqlSession, quote_identifier, quote_literal, split_identifiers
 from drkit.sources.postgres.details import DumpDetails, ExtensionUse
 
-# A default, a check or an index can be left out. A column type, a parent table or a generated column cannot.
+# The extensions without which some table cannot be loaded. A load can leave out a default, a check or an index that
+# needs an extension. It cannot leave out a column type, a parent table or a generated column.
 _NEEDED_FOR_ROWS = """
 with recursive dependent (extension, classid, objid) as (
     select extname, tableoid, oid from pg_extension
@@ -20,11 +22,21 @@ select extension from dependent where classid = 'pg_class'::regclass
        select d.oid from pg_attrdef d join pg_attribute on (attrelid, attnum) = (adrelid, adnum)
         where attgenerated <> '')
  group by 1 order by 1"""
+
 _SCHEMAS = "select extname, nspname from pg_extension join pg_namespace n on n.oid = extnamespace order by 1"
+
+# The tables that belong to an extension. pg_dump leaves it to CREATE EXTENSION to create them.
 _MEMBER_TABLES = """
 select c.oid::regclass::text, extname from pg_class c
   join pg_depend on (classid, objid, deptype) = ('pg_class'::regclass, c.oid, 'e')
   join pg_extension e on e.oid = refobjid where relkind = 'r' order by 1"""
+
+
+class MemberTable(NamedTuple):
+    """A table that belongs to an extension."""
+
+    table: str
+    extension: str
 
 
 def read_extension_facts(session: SqlSession) -> ExtensionUse:
@@ -43,13 +55,19 @@ def installed_versions(session: SqlSession) -> dict[str, str]:
 
 
 def list_missing(session: SqlSession, details: DumpDetails, needed: Iterable[str]) -> list[str]:
-    """Return those of the needed extensions that are not installed on the server."""
+    """Return those of the needed extensions that are not installed on the PostgreSQL server.
+
+    TimescaleDB must have exactly the dump's version. Otherwise the result has ``timescaledb in version VERSION``.
+    """
     available = {name for (name,) in session.execute("select name from pg_catalog.pg_available_extensions")}
     missing = set(needed) - available
-    if version := details.versions.extensions.get("timescaledb"):
+
+    version = details.versions.extensions.get("timescaledb")
+    if version and "timescaledb" in available:
         query = "select 1 from pg_available_extension_versions where name = 'timescaledb' and version = "
-        if "timescaledb" in available and not session.execute(query + quote_literal(version)).fetchall():
+        if not session.execute(query + quote_literal(version)).fetchall():
             missing.add(f"timescaledb in version {version}")
+
     return sorted(missing)
 
 
@@ -59,33 +77,49 @@ def describe_changed_versions(session: SqlSession, details: DumpDetails) -> list
     return [
         f"extension {name} has version {version}, had {original[name]}"
         for name, version in installed_versions(session).items()
-        if original.get(name, version) != version
+        if name in original and original[name] != version
     ]
 
 
 def move_statement(session: SqlSession, name: str, definition: str) -> str:
-    """Return the statement, if any, that moves an existing extension into the schema that its definition names."""
-    schema = definition.strip().removesuffix(";").rpartition(" WITH SCHEMA ")[2]
+    """Return the statement that moves an existing extension into the dump's schema, or "" if it is there already.
+
+    Args:
+        definition: the dump's statement, such as ``CREATE EXTENSION IF NOT EXISTS hstore WITH SCHEMA public;``.
+    """
+    _, _, schema = definition.strip().removesuffix(";").rpartition(" WITH SCHEMA ")
+
     query = "select nspname from pg_extension join pg_namespace n on n.oid = extnamespace where extname = "
-    if split_identifiers(schema) in map(tuple, session.execute(query + quote_literal(name))):
-        return ""
+    for (current_schema,) in session.execute(query + quote_literal(name)):
+        if split_identifiers(schema) == (current_schema,):
+            return ""
+
     return f"ALTER EXTENSION {quote_identifier(name)} SET SCHEMA {schema};"
 
 
-def list_lost_tables(session: SqlSession, details: DumpDetails) -> list[tuple[str, str]]:
-    """Return the tables that were added to an extension by hand, and that extension. No dump has them."""
+def list_lost_tables(session: SqlSession, details: DumpDetails) -> list[MemberTable]:
+    """Return the tables that were added to an extension by hand. Neither the dump nor CREATE EXTENSION has them.
+
+    Only extensions in their original version count, because another version may have other tables.
+    """
     if not details.extensions.tables:
         return []
-    unchanged = dict(installed_versions(session).items() & details.versions.extensions.items())
+
+    original = details.versions.extensions
+    same_version = {name for name, version in installed_versions(session).items() if original.get(name) == version}
     created = {table for table, _ in session.execute(_MEMBER_TABLES)}
+
     return [
-        (table, name) for table, name in details.extensions.tables.items() if name in unchanged and table not in created
+        MemberTable(table, extension)
+        for table, extension in details.extensions.tables.items()
+        if extension in same_version and table not in created
     ]
 
 
 def require_tables_statement(details: DumpDetails) -> str:
     """Return a statement that fails if a table of an extension is missing."""
-    return f"select {', '.join(f'{quote_literal(table)}::pg_catalog.regclass' for table in details.extensions.tables)};"
+    lookups = ", ".join(f"{quote_literal(table)}::pg_catalog.regclass" for table in details.extensions.tables)
+    return f"select {lookups};"
 
 
 def delete_initial_rows_statement(table: Sequence[str], *, keep: Iterable[str]) -> str:
@@ -96,9 +130,12 @@ def delete_initial_rows_statement(table: Sequence[str], *, keep: Iterable[str]) 
         keep: the extensions that an administrator has prepared, whose rows stay.
     """
     name = quote_literal(".".join(map(quote_identifier, table)))
+    kept_extensions = ", ".join(map(quote_literal, keep))
+
+    # extcondition has the WHERE clause by which pg_dump has selected the rows of each table in extconfig.
     body = f"""declare condition text; begin
         select c into strict condition from pg_extension, unnest(extconfig, extcondition) as config (t, c)
-         where t = {name}::regclass and extname <> all (array[{", ".join(map(quote_literal, keep))}]::name[]);
+         where t = {name}::regclass and extname <> all (array[{kept_extensions}]::name[]);
         execute 'delete from only ' || {name} || ' ' || condition;
     exception when no_data_found or insufficient_privilege or foreign_key_violation then null; end"""  # noqa: S608 - quoted
     return f"do {quote_literal(body)};"

@@ -16,6 +16,8 @@ from drkit.sources.postgres.system_catalog import parse_list_setting
 SourceSettings = dict[str, dict[str, str]]
 """The database's settings under the key ``""``, and under each role's name those that the role overrides."""
 
+_ALL_ROLES = ""
+
 PARSER_SETTINGS = {
     "array_nulls": "on",
     "transform_null_equals": "off",
@@ -23,10 +25,21 @@ PARSER_SETTINGS = {
     "xmloption": "content",
 }
 """The values that a dump's statements and rows need. Only the refresh of a view can have those of the source."""
+
 _RECORDED_SETTINGS = (
     *PARSER_SETTINGS,
-    *("timezone", "timezone_abbreviations", "datestyle", "intervalstyle", "extra_float_digits", "bytea_output"),
-    *("xmlbinary", "lc_monetary", "lc_numeric", "lc_time", "default_text_search_config", "search_path"),
+    "timezone",
+    "timezone_abbreviations",
+    "datestyle",
+    "intervalstyle",
+    "extra_float_digits",
+    "bytea_output",
+    "xmlbinary",
+    "lc_monetary",
+    "lc_numeric",
+    "lc_time",
+    "default_text_search_config",
+    "search_path",
 )
 
 NEUTRAL_SETTINGS = {
@@ -46,6 +59,7 @@ NEUTRAL_SETTINGS = {
     "lc_messages": "C",
 }
 """Overrides for the target's settings that could stop a load or change its meaning."""
+
 _RAISE_STACK_DEPTH = """do $$ begin
     if pg_size_bytes(current_setting('max_stack_depth')) < pg_size_bytes('7MB') then
         set max_stack_depth = '7MB';
@@ -59,14 +73,18 @@ def read_source_settings(session: SqlSession) -> SourceSettings:
     """Return the settings that new sessions get, including custom ones such as ``app.currency``."""
     names = ", ".join(map(quote_literal, _RECORDED_SETTINGS))
     rows = session.execute(f"select lower(name), reset_val from pg_settings where lower(name) in ({names})")  # noqa: S608 - constants
-    settings = {"": {str(name): str(value) for name, value in rows}}
+    settings = {_ALL_ROLES: {str(name): str(value) for name, value in rows}}
     owners = {name for (name,) in session.execute("select distinct pg_get_userbyid(relowner) from pg_class")}
 
     for setting in read_stored_settings(session):
         name = setting.name.lower()
-        is_relevant = name in _RECORDED_SETTINGS or "." in name
-        if is_relevant and setting.value is not None and setting.role in {None, *owners}:
-            settings.setdefault(setting.role or "", {})[name] = setting.value
+        is_custom = "." in name
+        is_relevant = is_custom or name in _RECORDED_SETTINGS
+        applies_to_an_owner = setting.role is None or setting.role in owners
+
+        if is_relevant and applies_to_an_owner and setting.value is not None:
+            role_settings = settings.setdefault(setting.role or _ALL_ROLES, {})
+            role_settings[name] = setting.value
 
     return settings
 
@@ -77,15 +95,18 @@ def owner_settings(details: DumpDetails, *, owner: str, schema: str, parser: boo
     Args:
         parser: include the source's values of ``PARSER_SETTINGS``.
     """
-    merged = {**details.settings.get("", {}), **details.settings.get(owner, {})}
-    path = [owner if name == "$user" else name for name in parse_list_setting(merged.get("search_path", ""))]
-    # Dumps do not qualify built-in names, so pg_catalog comes first. Applications often set their own schema, and
-    # those of extensions.
-    path = ["pg_catalog", *path, schema, *details.extensions.schemas]
-    return {
-        **{name: value for name, value in merged.items() if parser or name not in PARSER_SETTINGS},
-        "search_path": ", ".join(quote_identifier(name) for name in path if name),
-    }
+    settings = {**details.settings.get(_ALL_ROLES, {}), **details.settings.get(owner, {})}
+    if not parser:
+        settings = {name: value for name, value in settings.items() if name not in PARSER_SETTINGS}
+
+    recorded_path = parse_list_setting(settings.get("search_path", ""))
+    owner_path = [owner if name == "$user" else name for name in recorded_path]
+
+    # Dumps do not qualify built-in names, so pg_catalog comes first. The object's schema and those of the extensions
+    # are added, because applications often put them on the path themselves.
+    path = ["pg_catalog", *owner_path, schema, *details.extensions.schemas]
+    settings["search_path"] = ", ".join(quote_identifier(name) for name in path if name)
+    return settings
 
 
 def set_statement(settings: Mapping[str, str], *, local: bool) -> str:
@@ -94,12 +115,13 @@ def set_statement(settings: Mapping[str, str], *, local: bool) -> str:
     Args:
         local: apply them only until the end of the transaction.
     """
-    blocks = "".join(
-        f"begin perform pg_catalog.set_config({quote_literal(name)}, {quote_literal(value)}, {local});"
-        " exception when others then null; end; "
-        for name, value in settings.items()
-    )
-    return f"do {quote_literal(f'begin {blocks}end')};\n"
+    blocks = []
+    for name, value in settings.items():
+        call = f"pg_catalog.set_config({quote_literal(name)}, {quote_literal(value)}, {local})"
+        blocks.append(f"begin perform {call}; exception when others then null; end; ")
+
+    body = f"begin {''.join(blocks)}end"
+    return f"do {quote_literal(body)};\n"
 
 
 def neutral_script() -> str:
@@ -109,5 +131,5 @@ def neutral_script() -> str:
 
 def neutralize_session(session: SqlSession) -> None:
     """Apply ``NEUTRAL_SETTINGS`` to a session of a restore."""
-    session.execute("set statement_timeout = 0")
+    session.execute("set statement_timeout = 0")  # first, so that a short timeout cannot cancel the script
     session.execute(neutral_script())

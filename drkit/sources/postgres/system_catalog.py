@@ -1,7 +1,16 @@
-"""Read a database's system catalog, and restore the database-level properties that pg_dump omits."""
+"""Read a database's system catalog, and restore the database-level properties that pg_dump omits.
+
+The queries rely on these facts from PostgreSQL's chapter "System Catalogs":
+
+- ``relkind`` is ``r`` for an ordinary table or a partition, ``p`` for a partitioned table, and ``S`` for a sequence.
+- ``relpersistence`` is ``p`` for a permanent relation, ``u`` for an unlogged one, and ``t`` for a temporary one.
+- A row in ``pg_depend`` with the ``deptype`` ``e`` makes an object a member of an extension.
+- An object with an OID above 16383 was created after initdb. The role with the OID 10 is the bootstrap superuser.
+"""
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -12,12 +21,16 @@ from drkit.sources.postgres.database_settings import read_stored_settings
 from drkit.sources.postgres.details import PUBLIC_PROPERTIES
 from drkit.sources.postgres.extensions import installed_versions
 
+_log = logging.getLogger(__name__)
+
 HAS_PLANNED_CODE = """(
     exists (select from pg_index where indrelid = c.oid and (indexprs is not null or indpred is not null))
     or exists (select from pg_statistic_ext where stxrelid = c.oid))"""
 """Whether planning a query on the relation ``c`` evaluates expressions of its owner."""
 
 # Ordinary tables and partitions that belong to no extension. Keep in step with pg_dump's selectDumpableTable.
+# Each row is a CatalogTable. ``unchecked_type`` has the types whose text a restore can change, and all domains, arrays
+# and row types that contain one of them.
 _TABLES = f"""
 with recursive container (item, oid) as materialized (
     select typbasetype, oid from pg_type union all select typelem, oid from pg_type
@@ -110,11 +123,16 @@ Properties = dict[str, Any]
 """The result of ``read_properties``."""
 
 READ_ONLY = "default_transaction_read_only"
-FINAL_SETTINGS = {f"{READ_ONLY}=tRUe": "", f"{READ_ONLY}=TRuE": f"{READ_ONLY}=off"}
-"""The spellings that ``drkit backup --final`` uses, and the setting of the user that each has replaced."""
+READ_ONLY_ADDED = "tRUe"
+"""How ``drkit backup --final`` spells "true" where the user had not set ``READ_ONLY``."""
+READ_ONLY_REPLACED = "TRuE"
+"""How ``drkit backup --final`` spells "true" where the user had turned ``READ_ONLY`` off."""
+
 _LOCALE_PROVIDERS = {"i": "icu", "b": "builtin"}
 _FIRST_MAJOR_WITH_PROVIDERS = 15
+_NO_CONNECTION_LIMIT = -1
 _DEFAULT_GRANTS = [[None, "CONNECT", False], [None, "TEMPORARY", False]]
+_PRIVILEGE_KEYWORDS = {"CONNECT": "connect", "CREATE": "create", "TEMPORARY": "temporary"}
 _LIST_SETTINGS = frozenset(
     {
         "search_path",
@@ -125,8 +143,22 @@ _LIST_SETTINGS = frozenset(
     }
 )
 """Settings whose value is a list of names (PostgreSQL, GUC_LIST_QUOTE)."""
-_LIST_ITEM = re.compile(r'\s*(?:"((?:[^"]|"")*)"|([^",]+))\s*(?:,|$)')
-_ALTERABLE_PROPERTIES = ("is_template", "connection_limit", "comment", "privileges", "settings")
+_LIST_ITEM = re.compile(r'\s*(?:"(?P<quoted>(?:[^"]|"")*)"|(?P<plain>[^",]+))\s*(?:,|$)')
+"""One name in a list such as ``"$user", public``."""
+_COMPARED_PROPERTIES = (
+    "owner",
+    "provider",
+    "collate",
+    "ctype",
+    "locale",
+    "icu_rules",
+    "tablespace",
+    "is_template",
+    "connection_limit",
+    "comment",
+    "privileges",
+    "settings",
+)
 
 
 class CatalogTable(NamedTuple):
@@ -142,7 +174,9 @@ class CatalogTable(NamedTuple):
     partition_of: list[str]
     """The partitioned tables above this one. The root is last."""
     unlogged_on_standby: bool
+    """If true, the rows cannot be read: a standby does not have those of an unlogged table."""
     has_planned_code: bool
+    """Whether planning a query on the table evaluates expressions of its owner."""
     nullable: list[str]
     """The columns that allow nulls although a parent's do not. pg_dump leaves that out."""
     unchecked: list[str]
@@ -152,16 +186,27 @@ class CatalogTable(NamedTuple):
     """
 
 
+class CatalogSequence(NamedTuple):
+    """A sequence whose position belongs in a dump."""
+
+    name: str
+    """Qualified and quoted."""
+    increment: int
+    oid: int
+
+
 @dataclass(frozen=True)
 class ServerFacts:
-    """Facts about a server and one of its databases."""
+    """Facts about a PostgreSQL server and one of its databases."""
 
     version: str
+    """Such as ``17.2``, without the packager's suffix."""
     major: int
     encoding: str
     disk_bytes: int
     """The size of the database on disk."""
     extensions: dict[str, str]
+    """The version of each extension in the database."""
     identity: str
     """The system identifier, or empty if the user may not read it."""
     clock_offset_seconds: float
@@ -176,6 +221,7 @@ def read_server_facts(session: SqlSession, now: float) -> ServerFacts:
                   extract(epoch from clock_timestamp())::float8, pg_catalog.pg_database_size(oid)
              from pg_catalog.pg_database where datname = current_database()"""
     )
+
     return ServerFacts(
         version=str(server_version).split()[0],
         major=int(major),
@@ -187,10 +233,21 @@ def read_server_facts(session: SqlSession, now: float) -> ServerFacts:
     )
 
 
+def _system_identifier(session: SqlSession) -> str:
+    try:
+        row = session.execute("select system_identifier::text from pg_catalog.pg_control_system()").fetchone()
+    except StatementFailed:
+        return ""
+
+    return str(row[0]) if row else ""
+
+
 def read_output_settings(session: SqlSession) -> dict[str, str]:
     """Return the settings that affect a dump's text and that pg_dump does not set itself."""
     names = ("bytea_output", "xmlbinary", "lc_monetary")
-    (row,) = session.execute("select " + ", ".join(f"current_setting('{name}')" for name in names))
+    columns = ", ".join(f"current_setting('{name}')" for name in names)
+
+    (row,) = session.execute(f"select {columns}")
     return dict(zip(names, map(str, row), strict=True))
 
 
@@ -207,22 +264,18 @@ def may_read_passwords(session: SqlSession) -> bool:
 
 
 def find_table(session: SqlSession, name: str) -> str | None:
-    """Return the qualified name of the table that applications get for ``name``, through their search path."""
+    """Return the qualified name of the table that applications get for ``name`` through their search path, or None.
+
+    Call it outside a transaction. The name has no schema if the session's own search path finds the table too.
+    """
     session.execute("begin")
     session.execute("set local search_path to default")
     ((oid,),) = session.execute(f"select pg_catalog.to_regclass({quote_literal(name)})::pg_catalog.oid")
     session.execute("rollback")
+
     query = f"select oid::regclass::text from pg_class where relkind in ('r', 'p') and oid = {int(oid or 0)}"  # noqa: S608 - a number
     row = session.execute(query).fetchone()
     return None if row is None else str(row[0])
-
-
-def _system_identifier(session: SqlSession) -> str:
-    try:
-        row = session.execute("select system_identifier::text from pg_catalog.pg_control_system()").fetchone()
-    except StatementFailed:
-        return ""
-    return str(row and row[0])
 
 
 def list_tables(session: SqlSession) -> list[CatalogTable]:
@@ -247,6 +300,7 @@ def count_free_connections(session: SqlSession) -> int:
                             nullif(datconnlimit, -1) - (select count(*) from client where datid = d.oid)) end)
              from pg_roles r, pg_database d where rolname = session_user and datname = current_database()"""
     )
+
     return int(free)
 
 
@@ -271,13 +325,14 @@ def list_rewritten_tables(session: SqlSession) -> list[str]:
     return [str(name) for (name,) in rows]
 
 
-def list_sequences(session: SqlSession) -> list[tuple[str, int, int]]:
-    """Return the quoted name, increment and OID of all dumped sequences that do not cycle."""
-    return [(str(name), int(step), int(oid)) for name, step, oid in session.execute(_SEQUENCES)]
+def list_sequences(session: SqlSession) -> list[CatalogSequence]:
+    """Return all dumped sequences that do not cycle."""
+    rows = session.execute(_SEQUENCES)
+    return [CatalogSequence(str(name), int(increment), int(oid)) for name, increment, oid in rows]
 
 
 def list_user_objects(session: SqlSession) -> list[tuple[str, str]]:
-    """Return the kind and quoted name of every object that an empty database would not have."""
+    """Return every object that an empty database would not have, such as ``("table", 'public."Orders"')``."""
     return [(str(kind), str(name)) for kind, name in session.execute(_USER_OBJECTS)]
 
 
@@ -293,6 +348,9 @@ def list_required_roles(session: SqlSession) -> list[str]:
     such as ``pg_read_all_data``. The bootstrap superuser is always included, because PostgreSQL records no
     dependencies on it. If a column can hold roles, all are included.
     """
+    # needed: the roles that the database refers to, and their members.
+    # parent: these roles, and all groups above them.
+    # privileged: the predefined roles, and their members. A group above is required only if it is one of these.
     rows = session.execute(
         """with recursive needed (oid) as (
                select oid from pg_catalog.pg_roles
@@ -318,6 +376,7 @@ def list_required_roles(session: SqlSession) -> list[str]:
            select rolname from pg_catalog.pg_roles where rolname !~ '^pg_'
               and oid in (table needed union (table parent intersect table privileged)) order by 1"""
     )
+
     return [str(name) for (name,) in rows]
 
 
@@ -332,17 +391,27 @@ def list_owners(session: SqlSession) -> list[str]:
                   union select oprowner from pg_operator) as owners (id)
             where datname = current_database() and id <> 10 order by 1"""
     )
+
     return [str(name) for (name,) in rows]
 
 
 def read_properties(session: SqlSession) -> Properties:
-    """Return the current database's properties. Uses JSON because the catalog's columns vary by version."""
+    """Return the current database's properties, as JSON data that a recovery point stores.
+
+    Two of them are lists, in which the role None stands for all roles:
+
+    - ``privileges`` has items such as ``["app", "CONNECT", False]``, whose last value is the grant option. It is None
+      for PostgreSQL's defaults, and empty if all privileges were revoked.
+    - ``settings`` has items such as ``["app", ["work_mem=64MB"]]``, as they were before ``drkit backup --final``.
+    """
+    # The row of pg_database is read as JSON, because its columns vary by version.
     ((catalog, owner, comment, tablespace),) = session.execute(
         """select to_jsonb(d), pg_catalog.pg_get_userbyid(d.datdba),
                   pg_catalog.shobj_description(d.oid, 'pg_database'), t.spcname
              from pg_catalog.pg_database d join pg_catalog.pg_tablespace t on t.oid = d.dattablespace
             where d.datname = current_database()"""
     )
+
     privileges = session.execute(
         """select case a.grantee when 0 then null else pg_catalog.pg_get_userbyid(a.grantee) end,
                   a.privilege_type, a.is_grantable
@@ -350,11 +419,7 @@ def read_properties(session: SqlSession) -> Properties:
             where d.datname = current_database() and a.grantee <> d.datdba order by 1 nulls first, 2"""
     ).fetchall()
     grants = [list(grant) for grant in privileges]
-
-    settings: dict[str | None, list[str]] = {}
-    for setting in read_stored_settings(session):
-        if setting.is_for_database and setting.value is not None:
-            settings.setdefault(setting.role, []).append(f"{setting.name}={setting.value}")
+    has_default_privileges = catalog["datacl"] is None or grants == _DEFAULT_GRANTS
 
     return {
         "owner": owner,
@@ -367,29 +432,53 @@ def read_properties(session: SqlSession) -> Properties:
         "is_template": catalog["datistemplate"],
         "connection_limit": catalog["datconnlimit"],
         "comment": comment,
-        # None means PostgreSQL's defaults; an empty list means that all privileges were revoked.
-        "privileges": None if catalog["datacl"] is None or grants == _DEFAULT_GRANTS else grants,
-        "settings": [[role, own] for role, values in settings.items() if (own := _before_final_backup(values))],
+        "privileges": None if has_default_privileges else grants,
+        "settings": _read_settings_property(session),
     }
 
 
-def _before_final_backup(settings: list[str]) -> list[str]:
-    return sorted({FINAL_SETTINGS.get(setting, setting) for setting in settings} - {""})
+def _read_settings_property(session: SqlSession) -> list[list[Any]]:
+    by_role: dict[str | None, set[str]] = {}
+    for setting in read_stored_settings(session):
+        if not setting.is_for_database or setting.value is None:
+            continue
+
+        value = _before_final_backup(setting.name, setting.value)
+        if value is not None:
+            by_role.setdefault(setting.role, set()).add(f"{setting.name}={value}")
+
+    return [[role, sorted(assignments)] for role, assignments in by_role.items()]
+
+
+def _before_final_backup(name: str, value: str) -> str | None:
+    """Return the value that a setting had before ``drkit backup --final``, or None if that command has added it."""
+    if name == READ_ONLY and value == READ_ONLY_ADDED:
+        return None
+    if name == READ_ONLY and value == READ_ONLY_REPLACED:
+        return "off"
+    return value
 
 
 def create_database_statement(session: SqlSession, name: str, encoding: str, original: Mapping[str, Any]) -> str:
-    """Return a ``CREATE DATABASE`` statement for the session's server, with the original encoding and locale."""
+    """Return a ``CREATE DATABASE`` statement for the session's server, with the original encoding and locale.
+
+    Args:
+        original: the result of ``read_properties`` for the original database.
+    """
     statement = (
         f"create database {quote_identifier(name)} template template0 encoding {quote_literal(encoding)}"
         f" lc_collate {quote_literal(original['collate'])} lc_ctype {quote_literal(original['ctype'])}"
     )
+
     provider = original["provider"]
     if provider != "libc" and original["locale"]:
         statement += f" locale_provider {provider} {provider}_locale {quote_literal(original['locale'])}"
     elif server_major(session) >= _FIRST_MAJOR_WITH_PROVIDERS:  # the template may have another one
         statement += " locale_provider libc"
+
     if original.get("icu_rules"):
         statement += f" icu_rules {quote_literal(original['icu_rules'])}"
+
     return statement
 
 
@@ -399,23 +488,49 @@ def property_statements(
     """Return the statements that restore the original properties, except those already set in the target.
 
     Args:
+        name: the unquoted name of the target database.
+        original: the result of ``read_properties`` at the time of the backup.
+        current: the result of ``read_properties`` for the target database.
         resumed: treat a subset of the original properties as the work of an interrupted attempt, and complete it.
     """
     database = quote_identifier(name)
-    queries = []
-    if original["connection_limit"] != -1 and current["connection_limit"] == -1:
-        queries.append(f"alter database {database} connection limit {quote_literal(original['connection_limit'])}")
-    if original.get("is_template") and not current["is_template"]:
-        queries.append(f"alter database {database} is_template true")
-    if original["comment"] and not current["comment"]:
-        queries.append(f"comment on database {database} is {quote_literal(original['comment'])}")
-    grants = original["privileges"]
-    existing = current["privileges"]
-    if grants is not None and (existing is None or (resumed and all(grant in grants for grant in existing))):
-        queries.append(f"revoke all on database {database} from public")
-        queries += [_grant_statement(database, *grant) for grant in grants]
+    statements = []
 
-    return queries + _setting_statements(database, original, current)
+    limit = original["connection_limit"]
+    if limit != _NO_CONNECTION_LIMIT and current["connection_limit"] == _NO_CONNECTION_LIMIT:
+        statements.append(f"alter database {database} connection limit {quote_literal(limit)}")
+
+    if original.get("is_template") and not current["is_template"]:
+        statements.append(f"alter database {database} is_template true")
+
+    if original["comment"] and not current["comment"]:
+        statements.append(f"comment on database {database} is {quote_literal(original['comment'])}")
+
+    statements += _privilege_statements(database, original["privileges"], current["privileges"], resumed=resumed)
+    statements += _setting_statements(database, original, current)
+    return statements
+
+
+def _privilege_statements(
+    database: str, original: list[list[Any]] | None, current: list[list[Any]] | None, *, resumed: bool
+) -> list[str]:
+    """Restore the original grants, unless the target has its own. None stands for PostgreSQL's defaults."""
+    if original is None:
+        return []
+
+    if current is not None:
+        is_partly_restored = resumed and all(grant in original for grant in current)
+        if not is_partly_restored:
+            _log.info("keeping the privileges of database %s: the target has its own", database)
+            return []
+
+    statements = [f"revoke all on database {database} from public"]
+    for grantee, privilege, is_grantable in original:
+        recipient = "public" if grantee is None else quote_identifier(grantee)
+        option = " with grant option" if is_grantable else ""
+        statements.append(f"grant {_PRIVILEGE_KEYWORDS[privilege]} on database {database} to {recipient}{option}")
+
+    return statements
 
 
 def _setting_statements(database: str, original: Mapping[str, Any], current: Mapping[str, Any]) -> list[str]:
@@ -423,45 +538,54 @@ def _setting_statements(database: str, original: Mapping[str, Any], current: Map
 
     The search path is always restored, because it names the dump's schemas. PostGIS sets its own in a new database.
     """
-    own = {(role, value.partition("=")[0]) for role, value in _setting_pairs(current) - _setting_pairs(original)}
-    statements = []
+    only_in_target = _setting_pairs(current) - _setting_pairs(original)
+    overridden = {(role, _setting_name(assignment)) for role, assignment in only_in_target}
 
-    for role, values in original["settings"]:
-        for value in values:
-            name = value.partition("=")[0]
-            if name == "search_path" or (role, name) not in own:
-                statements.append(setting_statement(database, role, value))
+    statements = []
+    for role, assignments in original["settings"]:
+        for assignment in assignments:
+            name = _setting_name(assignment)
+            if name == "search_path" or (role, name) not in overridden:
+                statements.append(setting_statement(database, role, assignment))
+            else:
+                _log.info("keeping the setting %s of database %s: the target has its own value", name, database)
 
     return statements
 
 
 def _setting_pairs(properties: Mapping[str, Any]) -> set[tuple[str | None, str]]:
-    return {(role, value) for role, values in properties["settings"] for value in values}
+    """Return each setting as its role and its ``NAME=VALUE``."""
+    return {(role, assignment) for role, assignments in properties["settings"] for assignment in assignments}
 
 
-def _grant_statement(database: str, grantee: str | None, privilege: str, grantable: bool) -> str:  # noqa: FBT001 - a row
-    recipient = "public" if grantee is None else quote_identifier(grantee)
-    keywords = {"CONNECT": "connect", "CREATE": "create", "TEMPORARY": "temporary"}
-    return f"grant {keywords[privilege]} on database {database} to {recipient}" + (
-        " with grant option" if grantable else ""
-    )
+def _setting_name(assignment: str) -> str:
+    name, _, _ = assignment.partition("=")
+    return name
 
 
 def setting_statement(database: str, role: str | None, value: str) -> str:
     """Return the statement that stores ``NAME=VALUE`` for a quoted database, and for one role in it or for all."""
-    key, _, text = value.partition("=")
-    items = parse_list_setting(text) if key in _LIST_SETTINGS else [text]
+    name, _, text = value.partition("=")
+    items = parse_list_setting(text) if name in _LIST_SETTINGS else [text]
+
+    if role is None:
+        alter = f"alter database {database}"
+    else:
+        alter = f"alter role {quote_identifier(role)} in database {database}"
+
     # Custom settings of extensions and applications have dotted names.
-    quoted_key = ".".join(map(quote_identifier, key.split(".")))
-    prefix = (
-        f"alter database {database}" if role is None else f"alter role {quote_identifier(role)} in database {database}"
-    )
-    statement = f"{prefix} set {quoted_key} to {', '.join(map(quote_literal, items))}"
-    if key not in ("session_preload_libraries", "local_preload_libraries"):
-        return statement
-    if key == "local_preload_libraries":  # any owner can set it, so a superuser must not load from another directory
-        items = [f"$libdir/plugins/{item.rpartition('/')[2]}" for item in items if item]
-    return if_libraries_load(items, statement)
+    quoted_name = ".".join(map(quote_identifier, name.split(".")))
+    statement = f"{alter} set {quoted_name} to {', '.join(map(quote_literal, items))}"
+
+    if name == "session_preload_libraries":
+        return if_libraries_load(items, statement)
+
+    if name == "local_preload_libraries":
+        # Any owner can set this one, so a superuser who tries the libraries must not load from another directory.
+        file_names = [item.split("/")[-1] for item in items if item]
+        return if_libraries_load([f"$libdir/plugins/{file_name}" for file_name in file_names], statement)
+
+    return statement
 
 
 def if_libraries_load(libraries: Iterable[str], statement: str) -> str:
@@ -476,7 +600,10 @@ def if_libraries_load(libraries: Iterable[str], statement: str) -> str:
 
 def parse_list_setting(text: str) -> list[str]:
     """Return the unquoted names in a list setting. As in PostgreSQL, an empty list is one empty name."""
-    names = [quoted.replace('""', '"') if quoted else plain.strip() for quoted, plain in _LIST_ITEM.findall(text)]
+    names = []
+    for quoted, plain in _LIST_ITEM.findall(text):
+        names.append(quoted.replace('""', '"') if quoted else plain.strip())
+
     return names or [""]
 
 
@@ -492,19 +619,26 @@ def _normalize_locale(name: str) -> str:
 
 
 def diff_properties(original: Mapping[str, Any], current: Mapping[str, Any]) -> list[str]:
-    """Describe the properties of a restored database that differ from the original."""
-    compared = ("owner", "provider", "collate", "ctype", "locale", "icu_rules", "tablespace", *_ALTERABLE_PROPERTIES)
-    changed = [
-        name for name in compared if name in original and not is_same_property(name, original[name], current[name])
-    ]
-    public = {name: value for name, value in original.items() if name in PUBLIC_PROPERTIES}
-    differences = [
-        f"{name} is {current[name]!r}, was {original[name]!r}" if name in public else f"{name} differs"
-        for name in changed
-        if name != "settings"
-    ]
-    if "settings" in changed:
-        pairs = _setting_pairs(original) ^ _setting_pairs(current)
-        names = {value.partition("=")[0] + (f" of role {role}" if role else "") for role, value in pairs}
-        differences.append(f"these settings differ: {', '.join(sorted(names))}")
+    """Describe the properties of a restored database that differ from the original, without possibly secret values."""
+    differences = []
+    for name in _COMPARED_PROPERTIES:
+        if name not in original or is_same_property(name, original[name], current[name]):
+            continue
+
+        if name == "settings":
+            differences.append(_describe_changed_settings(original, current))
+        elif name in PUBLIC_PROPERTIES:
+            differences.append(f"{name} is {current[name]!r}, was {original[name]!r}")
+        else:
+            differences.append(f"{name} differs")
+
     return differences
+
+
+def _describe_changed_settings(original: Mapping[str, Any], current: Mapping[str, Any]) -> str:
+    names = set()
+    for role, assignment in _setting_pairs(original) ^ _setting_pairs(current):
+        name = _setting_name(assignment)
+        names.add(f"{name} of role {role}" if role else name)
+
+    return f"these settings differ: {', '.join(sorted(names))}"
