@@ -37,7 +37,6 @@ def database_checks(config: Config) -> list[CheckSpec]:
 
 
 def _check_database(config: Config, database: DsnDatabase) -> Finding:
-
     dsn = read_dsn(database, "databases")
     try:
         with dsn.connect() as connection:
@@ -46,13 +45,18 @@ def _check_database(config: Config, database: DsnDatabase) -> Finding:
         raise SourceFailed(
             f"{dsn.display_name}: {process.tail(str(error))}", "check the dsn, the server and its pg_hba.conf"
         ) from None
+
     program = programs.find_client("pg_dump", major, config.postgresql.bin_dirs)
     summary = f"{dsn.display_name}: PostgreSQL {major}, dumped with {program}"
+
     if missing := programs.missing_clients(major, config.postgresql.bin_dirs):
         hint = f"install them (Debian: postgresql-client-{major}) or add their directory to postgresql.bin_dirs"
         return warning(f"{summary}; missing in version {major}: {', '.join(missing)}", hint)
-    if outdated := programs.describe_outdated_dump(programs.version_output(Path(program)), f"{major}.{minor}"):
+
+    client_version = programs.version_output(Path(program))
+    if outdated := programs.describe_outdated_dump(client_version, f"{major}.{minor}"):
         return warning(summary, outdated)
+
     return with_scratch_warning(config, summary, [major])
 
 
@@ -61,40 +65,51 @@ def with_scratch_warning(config: Config, summary: str, majors: Iterable[int]) ->
     for major in majors:
         if programs.find_server_bin_dir(major, tuple(config.postgresql.bin_dirs)) is not None:
             continue
+
         image = config.postgresql.scratch_image_for(major)
-        if not (docker_client.engine_version() and docker_client.has_image(image)):
+        can_use_container = bool(docker_client.engine_version()) and docker_client.has_image(image)
+        if not can_use_container:
             return warning(
                 f"{summary}; verify --deep needs PostgreSQL {major}, which is not installed on this machine",
                 f"install postgresql-{major} (no service is needed), or run: docker pull {image}",
             )
+
     return passed(summary)
 
 
 def scratch_checks(config: Config) -> list[CheckSpec]:
     """Return the check that ``verify --deep`` can start a scratch PostgreSQL server."""
-    return [CheckSpec("scratch PostgreSQL", lambda: _check_scratch_server(config))]
+    return [CheckSpec("scratch PostgreSQL", partial(_check_scratch_server, config))]
 
 
 def _check_scratch_server(config: Config) -> Finding:
+    """Describe where a scratch server would run: in a sandbox, in a container, or nowhere."""
     majors = programs.installed_server_versions(tuple(config.postgresql.bin_dirs))
     engine = docker_client.engine_version()
+
     if not majors:
         if engine:
             return passed(f"no server programs; all versions in containers (Docker {engine})")
         return warning("no server programs, and no container engine", _SCRATCH_HINT)
+
     try:
         sandbox = command.find_sandbox()
     except PreflightFailed as error:
         if engine:
             return passed(f"all versions in containers (Docker {engine}), because {error.message}")
         return warning(f"verify --deep will refuse to run: {error.message}", error.hint)
+
     installed = f"server programs of {', '.join(map(str, majors))}, sandboxed with {sandbox.mechanism} and seccomp"
     if not sandbox.contains_signals:
         return warning(
             f"{installed}; code in a dump could kill other processes of this user",
             "install bubblewrap and allow user namespaces, or upgrade to Linux 6.12 or newer",
         )
-    others = f"other versions in containers (Docker {engine})" if engine else "no container engine for other versions"
+
+    if engine:
+        others = f"other versions in containers (Docker {engine})"
+    else:
+        others = "no container engine for other versions"
     return passed(f"{installed}; {others}")
 
 
@@ -107,15 +122,16 @@ def replication_checks(config: Config) -> list[CheckSpec]:
 
 
 def _check_wal_stream(stream: WalStream) -> str | Finding:
-
     with stream.connect() as primary, primary.session() as session:
         primary.require_safe_settings(session)
         primary.identify(session)
         server = primary.profile(session)
         received = primary.received_lsn(session)
+
     for program in ("pg_receivewal", "pg_basebackup"):
-        programs.find_client(program, server.major, primary.bin_dirs)
+        programs.find_client(program, server.major, primary.bin_dirs)  # raises an error if it is missing
     require_recoverable(stream.config, server)
+
     if received is None:
         return warning("no archiver is connected", "start it: drkit schedule run")
     return f"streaming through the slot {primary.slot}"
@@ -123,15 +139,18 @@ def _check_wal_stream(stream: WalStream) -> str | Finding:
 
 def cnpg_checks(config: Config, api: KubeClient) -> list[CheckSpec]:
     """Return the check that the databases of CloudNativePG can be listed."""
-    return [CheckSpec("databases in the cluster", partial(_check_databases, config, api), cnpg.WAIT_SECONDS + 30.0)]
+    action = partial(_check_cnpg_databases, config, api)
+    return [CheckSpec("databases in the cluster", action, timeout=cnpg.WAIT_SECONDS + 30.0)]
 
 
-def _check_databases(config: Config, api: KubeClient) -> Finding:
+def _check_cnpg_databases(config: Config, api: KubeClient) -> Finding:
     clusters = cnpg.list_clusters(api)
     summary = "; ".join(_describe_databases(api, cluster) for cluster in clusters) or "no CloudNativePG cluster"
+
     majors = {cnpg_databases.query_major_version(api, cluster) for cluster in clusters}
     return with_scratch_warning(config, summary, sorted(majors))
 
 
 def _describe_databases(api: KubeClient, cluster: Ref) -> str:
-    return f"{cluster}: {', '.join(cnpg_databases.list_databases(api, cluster))}"
+    names = ", ".join(cnpg_databases.list_databases(api, cluster))
+    return f"{cluster}: {names}"

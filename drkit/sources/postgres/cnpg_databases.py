@@ -1,12 +1,19 @@
-"""Sources of CloudNativePG clusters: their databases and roles, read inside the pods of their instances."""
+"""Sources of CloudNativePG clusters: their databases and roles, read inside the pods of their instances.
+
+An *instance* is one PostgreSQL server of such a cluster: the primary or a replica. The operator can restart or replace
+it at any time. A dump therefore counts only if its instance still runs when the dump ends. A failure that the loss of
+the instance explains is raised as ``SourceInterrupted``, so that the backup tries again.
+"""
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
-from dataclasses import KW_ONLY, dataclass, field, replace
+from dataclasses import KW_ONLY, dataclass, field
 from functools import partial
+from http import HTTPStatus
 from typing import Any
 
 from drkit.cluster import cnpg
@@ -16,10 +23,7 @@ from drkit.cluster.sql.session import ManagedSession, StatementFailed, indicates
 from drkit.common import process
 from drkit.common.errors import KubeRefused, SourceFailed, SourceInterrupted
 from drkit.common.isolated_work import run_isolated
-from drkit.common.retries import (
-    INTERRUPTION,
-    retry,
-)
+from drkit.common.retries import INTERRUPTION, retry
 from drkit.common.streams import MemoryStream
 from drkit.common.values import Ref
 from drkit.common.watchdog import Watchdog
@@ -32,16 +36,21 @@ from drkit.sources.postgres.details import GlobalsDetails
 from drkit.sources.postgres.dsn_databases import open_dump
 from drkit.sources.postgres.dump import DatabaseDump
 
+_log = logging.getLogger(__name__)
+
 _MAINTENANCE_DATABASE = "postgres"
 _MAX_WORKERS = 4
 _WATCH_SECONDS = 15.0
-_FORBIDDEN = 403
+"""How often a running dump checks that its instance has not been replaced."""
 _CATCH_UP_POLLS = 50
 """How often a replica's replay position is polled, 0.1 s apart."""
+_RECOVERY_CONFLICT = "due to conflict with recovery"
+
 _PRIMARY_STATE_QUERY = """select pg_catalog.pg_current_wal_lsn()::text,
  exists (select from pg_catalog.pg_class where relpersistence = 'u')"""
-_CONFLICT = "due to conflict with recovery"
-# Skips the staging databases of restores and the probe databases of drills. User-made templates may hold data.
+
+# The name of each database to back up, and whether it accepts connections. The staging databases of restores and the
+# probe databases of drills are skipped. A user's own templates are not, because they may hold data.
 # An interrupted DROP DATABASE leaves a connection limit of -2, which blocks all connections.
 LIST_DATABASES = r"""select datname, datallowconn from pg_catalog.pg_database
  where datconnlimit <> -2 and datname not in ('template0', 'template1')
@@ -56,6 +65,116 @@ class ReplicaCancelled(SourceInterrupted):
     """A replica canceled the dump to replay WAL, and would do so again (PostgreSQL, "Query Conflicts")."""
 
 
+def cnpg_sources(config: Config, kube: KubeClient) -> list[Source]:
+    """Return the database and role sources of all CloudNativePG clusters.
+
+    Without permission to list all namespaces, only the configured clusters are used. A cluster that cannot be queried
+    becomes a ``FailedSource``.
+    """
+    entries = {entry.cluster: entry for entry in config.databases if isinstance(entry, CnpgDatabase)}
+    try:
+        listed = _list_clusters(kube, entries)
+    except SourceFailed as error:
+        return _unlisted_sources(config, entries, error)
+
+    clusters = sorted({*listed, *entries})
+    checksums = config.fingerprints == "content"
+
+    def discover(cluster: Ref) -> list[Source]:
+        entry = entries.get(cluster)
+        try:
+            connectable = run_isolated(Watchdog(config.stall_timeout), partial(list_databases, kube, cluster))
+        except SourceFailed as error:
+            return [FailedSource(f"database/{cluster}", cluster, error, vaults=_vaults(entry))]
+
+        return _cluster_sources(kube, cluster, entry, connectable, checksums=checksums)
+
+    sources: list[Source] = []
+    with process.thread_pool(_MAX_WORKERS, "find databases") as pool:
+        for cluster_sources in pool.map(discover, clusters):
+            sources.extend(cluster_sources)
+
+    return sources
+
+
+def _list_clusters(kube: KubeClient, configured: Collection[Ref]) -> list[Ref]:
+    try:
+        return cnpg.list_clusters(kube)
+    except KubeRefused as error:
+        if error.status == HTTPStatus.FORBIDDEN and configured:
+            _log.info("using only the configured CloudNativePG clusters: the API server forbids listing all")
+            return []
+        raise
+
+
+def _unlisted_sources(config: Config, entries: Mapping[Ref, CnpgDatabase], error: SourceFailed) -> list[Source]:
+    """Return the placeholders that report why the clusters could not be listed."""
+    if entries:
+        return [
+            FailedSource(f"database/{cluster}", cluster, error, vaults=_vaults(entry))
+            for cluster, entry in entries.items()
+        ]
+
+    if DATABASES in config.vaults:
+        return [FailedSource("database", cluster=None, error=error)]
+
+    # No databases are expected without a vault for them. The manifests source reports the API error.
+    return []
+
+
+def _cluster_sources(
+    kube: KubeClient, cluster: Ref, entry: CnpgDatabase | None, connectable: Mapping[str, bool], *, checksums: bool
+) -> list[Source]:
+    """Return a source for each selected database of a cluster, followed by the source of its roles.
+
+    Args:
+        entry: the cluster's entry in ``drkit.yaml``, if it has one.
+        connectable: the result of ``list_databases``.
+    """
+    selected = list(connectable) if entry is None or entry.databases is None else entry.databases
+    read_from: Role = "primary" if entry is None else entry.read_from
+    continuous = entry is not None and entry.continuous
+    vaults = _vaults(entry)
+
+    sources: list[Source] = []
+    for database in selected:
+        name = f"database/{cluster}/{database}"
+        if not connectable.get(database):
+            error = _unavailable_error(cluster, database, connectable)
+            sources.append(FailedSource(name, cluster, error, vaults=vaults))
+            continue
+
+        sources.append(
+            CnpgDatabaseSource(
+                name=name,
+                kube=kube,
+                cluster=cluster,
+                database=database,
+                read_from=read_from,
+                content_checksums=checksums,
+                continuous=continuous,
+                vaults=vaults,
+            )
+        )
+
+    sources.append(CnpgGlobalsSource(f"globals/{cluster}", kube, cluster, vaults=vaults))
+    return sources
+
+
+def _unavailable_error(cluster: Ref, name: str, connectable: Mapping[str, bool]) -> SourceFailed:
+    if name not in connectable:
+        return SourceFailed(f"{cluster} has no database {name}")
+
+    return SourceFailed(
+        f"{cluster}: the database {name} does not accept connections (allow_connections is false)",
+        f"allow connections, or exclude it: databases: [{{cnpg: {cluster}, databases: [the others]}}]",
+    )
+
+
+def _vaults(entry: CnpgDatabase | None) -> tuple[str, ...]:
+    return (DATABASES,) if entry is None else tuple(entry.vaults)
+
+
 @dataclass(frozen=True)
 class CnpgDatabaseSource:
     """One database of a cluster."""
@@ -65,9 +184,12 @@ class CnpgDatabaseSource:
     cluster: Ref
     database: str
     read_from: Role
+    """The preferred instance. The primary is read instead of a replica that cannot give a complete, current dump."""
     _: KW_ONLY
     content_checksums: bool
+    """Whether the fingerprint has a checksum of each table, in addition to its row count."""
     continuous: bool = False
+    """Whether the cluster's WAL is archived too."""
     kind: str = "database"
     vaults: Sequence[str] = ("databases",)
     file_name: str = "database.dump"
@@ -76,15 +198,17 @@ class CnpgDatabaseSource:
 
     @contextmanager
     def open(self) -> Iterator[SourceStream]:
-        preferred = cnpg.wait_for_instance(
-            self.kube, self.cluster, "primary" if self.cancelled.is_set() else self.read_from
-        )
+        role: Role = "primary" if self.cancelled.is_set() else self.read_from
+        preferred = cnpg.wait_for_instance(self.kube, self.cluster, role)
         with _classify_errors(self.kube, preferred):
             instance = _choose_instance(self.kube, preferred, self.database)
-        server = PodDatabase(self.kube, self.cluster.namespace, instance.pod, self.database)
+
+        # The dump is entered by hand, so that errors in the caller's block are not blamed on the instance.
+        access = PodDatabase(self.kube, self.cluster.namespace, instance.pod, self.database)
         with _classify_errors(self.kube, instance):
-            context = open_dump(server, checksums=self.content_checksums)
+            context = open_dump(access, checksums=self.content_checksums)
             stream = context.__enter__()
+
         finished = threading.Event()
         threading.Thread(
             target=_watch_instance,
@@ -92,6 +216,7 @@ class CnpgDatabaseSource:
             name=f"watch {instance.pod}",
             daemon=True,
         ).start()
+
         try:
             yield _InstanceStream(stream, self.kube, instance, self.cancelled, continuous=self.continuous)
         finally:
@@ -114,11 +239,13 @@ class CnpgGlobalsSource:
     def open(self) -> Iterator[SourceStream]:
         instance = cnpg.wait_for_instance(self.kube, self.cluster, "primary")
         with _classify_errors(self.kube, instance):
-            dump = PodDatabase(self.kube, self.cluster.namespace, instance.pod, _MAINTENANCE_DATABASE).globals()
+            access = PodDatabase(self.kube, self.cluster.namespace, instance.pod, _MAINTENANCE_DATABASE)
+            dump = access.globals()
+
         details = GlobalsDetails(
             passwords=dump.passwords, digest=roles.script_digest(dump.sql), warnings=dump.describe_gaps(self.name)
-        ).document()
-        with MemoryStream(dump.sql, details) as stream:
+        )
+        with MemoryStream(dump.sql, details.document()) as stream:
             yield stream
 
 
@@ -160,7 +287,8 @@ class _InstanceStream:
         except ReplicaCancelled:
             self.cancelled.set()
             raise
-        # A partitioned primary keeps answering, but misses the writes made on the new primary.
+
+        # A primary behind a network partition keeps answering, but misses the writes made on the new primary.
         if not cnpg.is_still_running(self.kube, self.instance):
             raise _instance_lost(self.instance)
 
@@ -197,13 +325,15 @@ def _classify_errors(kube: KubeClient, instance: PostgresInstance) -> Iterator[N
     except SourceInterrupted:
         raise
     except SourceFailed as error:
-        if instance.role == "replica" and _CONFLICT in error.message:
+        if instance.role == "replica" and _RECOVERY_CONFLICT in error.message:
             message = f"{instance.pod}, a replica, cancelled the dump to keep up; the primary is read instead"
             raise ReplicaCancelled(message) from error
+
         try:
             is_lost = indicates_server_loss(error.message) or not cnpg.is_still_ready(kube, instance)
         except SourceFailed:  # the instance's state is unknown, so report the original error
             raise error from None
+
         if is_lost:
             raise _instance_lost(instance) from error
         raise
@@ -216,22 +346,37 @@ def _choose_instance(kube: KubeClient, instance: PostgresInstance, database: str
     """
     if instance.role == "primary":
         return instance
+
     primary = cnpg.wait_for_instance(kube, instance.cluster, "primary")
     try:
         with _session(kube, primary, database) as on_primary, _session(kube, instance) as on_replica:
-            position = on_primary.execute(_PRIMARY_STATE_QUERY).fetchone()
-            assert position is not None  # noqa: S101 - a function call has one row
-            if position[1]:
-                return primary
-            for _ in range(_CATCH_UP_POLLS):
-                caught_up = on_replica.execute(
-                    f"select pg_catalog.pg_last_wal_replay_lsn() >= '{position[0]}', pg_catalog.pg_sleep(0.1)"
-                ).fetchone()
-                if caught_up and caught_up[0]:
-                    return instance
+            state = on_primary.execute(_PRIMARY_STATE_QUERY).fetchone()
+            assert state is not None  # noqa: S101 - a function call has one row
+            wal_position, has_unlogged_tables, *_ = state
+
+            if has_unlogged_tables:
+                reason = "a replica has no rows of unlogged tables"
+            elif _wait_for_replay(on_replica, wal_position):
+                return instance
+            else:
+                reason = "the replica has not caught up"
     except StatementFailed:
-        return primary
+        reason = "the replica's lag could not be queried"
+
+    _log.info("reading database %s from %s instead of %s: %s", database, primary.pod, instance.pod, reason)
     return primary
+
+
+def _wait_for_replay(replica: ManagedSession, wal_position: str) -> bool:
+    """Return whether the replica replays the WAL up to this position within ``_CATCH_UP_POLLS`` queries."""
+    query = f"select pg_catalog.pg_last_wal_replay_lsn() >= '{wal_position}', pg_catalog.pg_sleep(0.1)"
+
+    for _ in range(_CATCH_UP_POLLS):
+        row = replica.execute(query).fetchone()
+        if row and row[0]:
+            return True
+
+    return False
 
 
 def _session(
@@ -266,6 +411,7 @@ def query_major_version(kube: KubeClient, cluster: Ref) -> int:
 @contextmanager
 def _primary_session(kube: KubeClient, cluster: Ref) -> Iterator[ManagedSession]:
     instance = cnpg.wait_for_instance(kube, cluster, "primary")
+
     with _classify_errors(kube, instance):
         try:
             with _session(kube, instance) as session:
@@ -276,75 +422,3 @@ def _primary_session(kube: KubeClient, cluster: Ref) -> Iterator[ManagedSession]
             # The namespace's administrator controls psql, and must not be able to fail other namespaces' backups.
             message = f"{cluster}: psql in {instance.pod} printed a malformed answer"
             raise SourceFailed(message, "check the image of that pod") from error
-
-
-def cnpg_sources(config: Config, kube: KubeClient) -> list[Source]:
-    """Return the database and role sources of all CloudNativePG clusters.
-
-    Without permission to list all namespaces, only the configured clusters are used. A cluster that cannot be queried
-    becomes a ``FailedSource``.
-    """
-    entries = {entry.cluster: entry for entry in config.databases if isinstance(entry, CnpgDatabase)}
-    try:
-        listed = _list_clusters(kube, entries)
-    except SourceFailed as error:
-        failed: list[Source] = [
-            FailedSource(f"database/{cluster}", cluster, error, vaults=_vaults(entry))
-            for cluster, entry in entries.items()
-        ]
-        # No databases are expected without a vault for them. The manifests source reports the API error.
-        return failed or ([FailedSource("database", None, error)] if DATABASES in config.vaults else [])
-    clusters = sorted({*listed, *entries})
-    checksums = config.fingerprints == "content"
-
-    def discover(cluster: Ref) -> list[Source]:
-        entry = entries.get(cluster)
-        try:
-            connectable = run_isolated(Watchdog(config.stall_timeout), partial(list_databases, kube, cluster))
-        except SourceFailed as error:
-            return [FailedSource(f"database/{cluster}", cluster, error, vaults=_vaults(entry))]
-        return _cluster_sources(kube, cluster, entry, connectable, checksums=checksums)
-
-    with process.thread_pool(_MAX_WORKERS, "find databases") as pool:
-        return [source for group in pool.map(discover, clusters) for source in group]
-
-
-def _list_clusters(kube: KubeClient, entries: Collection[Ref]) -> list[Ref]:
-    try:
-        return cnpg.list_clusters(kube)
-    except KubeRefused as error:
-        if error.status == _FORBIDDEN and entries:
-            return []
-        raise
-
-
-def _cluster_sources(
-    kube: KubeClient, cluster: Ref, entry: CnpgDatabase | None, connectable: Mapping[str, bool], *, checksums: bool
-) -> list[Source]:
-    names = [*connectable] if entry is None or entry.databases is None else entry.databases
-    read_from: Role = "primary" if entry is None else entry.read_from
-    vaults = _vaults(entry)
-    dumps: list[Source] = []
-    for database in names:
-        name = f"database/{cluster}/{database}"
-        if connectable.get(database):
-            source = CnpgDatabaseSource(
-                name, kube, cluster, database, read_from, content_checksums=checksums, vaults=vaults
-            )
-            dumps.append(replace(source, continuous=bool(entry and entry.continuous)))
-        else:
-            dumps.append(FailedSource(name, cluster, _unavailable_error(cluster, database, connectable), vaults=vaults))
-    return [*dumps, CnpgGlobalsSource(f"globals/{cluster}", kube, cluster, vaults=vaults)]
-
-
-def _unavailable_error(cluster: Ref, name: str, connectable: Mapping[str, bool]) -> SourceFailed:
-    if name not in connectable:
-        return SourceFailed(f"{cluster} has no database {name}")
-    return SourceFailed(
-        f"{cluster}: the database {name} does not accept connections (allow_connections is false)",
-        f"allow connections, or exclude it: databases: [{{cnpg: {cluster}, databases: [the others]}}]",
-    )
-
-
-def _vaults(entry: CnpgDatabase | None) -> tuple[str, ...]:
-    return (DATABASES,) if entry is None else tuple(entry.vaults)

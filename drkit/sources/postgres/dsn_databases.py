@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
@@ -24,41 +25,90 @@ from drkit.sources.postgres.client.database_access import DumpSource, NetworkDat
 from drkit.sources.postgres.details import GlobalsDetails
 from drkit.sources.postgres.role_script import RoleDump
 
+_log = logging.getLogger(__name__)
 
-@contextmanager
-def _classify_errors(server_reached: Event) -> Iterator[None]:
-    """Raise ``SourceInterrupted`` for a failure that a restart or failover of the server causes.
 
-    A refused connection counts only if the server was reached before, because the address may be wrong.
+def dsn_sources(config: Config) -> list[Source]:
+    """Return the databases that have a connection string, and the roles of their servers.
+
+    A database whose connection string cannot be read becomes an ``UnavailableSource``.
+
+    Raises:
+        ConfigurationError: no connection string can be read, and there is nothing else to back up.
     """
-    try:
-        yield
-    except SourceFailed as error:
-        is_down = indicates_closed_port(error.message)
-        if indicates_server_loss(error.message) or (server_reached.is_set() and is_down):
-            server_reached.set()
-            raise SourceInterrupted(error.message, error.hint) from error
-        error.transient |= is_down
-        raise
-    server_reached.set()
+    reached: defaultdict[ServerAddress, Event] = defaultdict(Event)
+    databases = []
+    unavailable = []
+
+    for entry in config.databases:
+        if not isinstance(entry, DsnDatabase):
+            continue
+
+        name = f"database/{entry.name}"
+        try:
+            dsn = read_dsn(entry, "databases")
+        except ConfigurationError as error:
+            failure = SourceFailed(error.message, error.hint)
+            unavailable.append(UnavailableSource(name, failure, tuple(entry.vaults)))
+            continue
+
+        databases.append(
+            DatabaseSource(
+                name=name,
+                dsn=dsn,
+                content_checksums=config.fingerprints == "content",
+                continuous=entry.continuous,
+                staging=config.staging,
+                bin_dirs=tuple(config.postgresql.bin_dirs),
+                vaults=tuple(entry.vaults),
+                server_reached=reached[dsn.server_address],
+            )
+        )
+
+    has_other_sources = bool(databases or config.cluster.kubeconfig or config.cluster.servers)
+    if unavailable and not has_other_sources:
+        message = "\n".join(source.error.message for source in unavailable)
+        raise ConfigurationError(message, unavailable[0].error.hint)
+
+    return [*unavailable, *databases, *_globals_sources(databases)]
 
 
-@dataclass(frozen=True)
-class _NetworkStream:
-    stream: SourceStream
-    server_reached: Event
-    _: KW_ONLY
-    continuous: bool
+def read_dsn(database: DsnDatabase, section: str) -> Dsn:
+    """Return the parsed connection string of a configured database.
 
-    def fileno(self) -> int:
-        return self.stream.fileno()
+    Args:
+        section: where the database is listed in ``drkit.yaml``, such as ``databases``. Error messages name it.
 
-    def finish(self) -> None:
-        with _classify_errors(self.server_reached):
-            self.stream.finish()
+    Raises:
+        ConfigurationError: the secret is missing or invalid.
+    """
+    setting = f"{section}.{database.name}.dsn"
+    return parse_dsn(secrets.fetch(database.dsn, setting), setting)
 
-    def details(self) -> dict[str, Any]:
-        return {**self.stream.details(), "continuous": self.continuous}
+
+def _globals_sources(databases: Sequence[DatabaseSource]) -> list[GlobalsSource]:
+    """Return one source for each distinct server address, named after the first database on that server."""
+    by_server: dict[ServerAddress, list[DatabaseSource]] = {}
+    for database in databases:
+        by_server.setdefault(database.dsn.server_address, []).append(database)
+
+    sources = []
+    for group in by_server.values():
+        first = group[0]
+        distinct_vaults = dict.fromkeys(vault for database in group for vault in database.vaults)
+
+        sources.append(
+            GlobalsSource(
+                name=f"globals/{first.name.removeprefix('database/')}",
+                dsns=tuple(database.dsn for database in group),
+                bin_dirs=first.bin_dirs,
+                databases=tuple(database.name for database in group),
+                vaults=tuple(distinct_vaults),
+                server_reached=first.server_reached,
+            )
+        )
+
+    return sources
 
 
 @dataclass(frozen=True)
@@ -69,9 +119,12 @@ class DatabaseSource:
     dsn: Dsn
     _: KW_ONLY
     content_checksums: bool
+    """Whether the fingerprint has a checksum of each table, in addition to its row count."""
     staging: Path | None
+    """The directory for a parallel dump. With ``None``, nothing is written to disk."""
     bin_dirs: tuple[Path, ...]
     continuous: bool = False
+    """Whether the PostgreSQL server's WAL is archived too."""
     kind: str = "database"
     vaults: Sequence[str] = ("databases",)
     server_reached: Event = field(default_factory=Event, repr=False, compare=False)
@@ -88,12 +141,13 @@ class DatabaseSource:
         with ExitStack() as stack:
             with _classify_errors(self.server_reached):
                 stream = stack.enter_context(open_dump(access, checksums=self.content_checksums))
+
             yield _NetworkStream(stream, self.server_reached, continuous=self.continuous)
 
 
 @contextmanager
 def open_dump(access: DumpSource, *, checksums: bool) -> Iterator[dump.DatabaseDump]:
-    """Start a dump and stop it on exit. See ``drkit.sources.postgres.dump`` for the errors."""
+    """Start a dump and stop it on exit. See ``dump.start_dump`` for the arguments and errors."""
     with closing(dump.start_dump(access, checksums=checksums)) as running:
         yield running
 
@@ -115,11 +169,14 @@ class GlobalsSource:
     @contextmanager
     def open(self) -> Iterator[SourceStream]:
         with _classify_errors(self.server_reached):
-            result = self._dump()
-        digest = roles.script_digest(result.sql)
-        details = GlobalsDetails(passwords=result.passwords, digest=digest, databases=list(self.databases))
-        details = details.replace(warnings=result.describe_gaps(self.name))
-        with MemoryStream(result.sql, details.document()) as stream:
+            script = self._dump()
+
+        details = GlobalsDetails(
+            passwords=script.passwords, digest=roles.script_digest(script.sql), databases=list(self.databases)
+        )
+        details = details.replace(warnings=script.describe_gaps(self.name))
+
+        with MemoryStream(script.sql, details.document()) as stream:
             yield stream
 
     def _dump(self) -> RoleDump:
@@ -133,65 +190,49 @@ class GlobalsSource:
                 message = f"{dsn.display_name}: {tail(str(error))}"
             except SourceFailed as error:  # the owner of one database must not block the roles of all
                 message = error.message
+
+            _log.info("%s: could not read the roles through database %s", self.name, dsn.database)
+
         raise SourceFailed(message, "check the dsn, then: drkit check")
 
 
-def dsn_sources(config: Config) -> list[Source]:
-    """Return the databases that have a connection string, and the roles of their servers.
+@dataclass(frozen=True)
+class _NetworkStream:
+    """A dump that can be retried if a restart of the PostgreSQL server interrupts it."""
 
-    Raises:
-        ConfigurationError: no connection string can be read, and there is nothing else to back up.
+    stream: SourceStream
+    server_reached: Event
+    _: KW_ONLY
+    continuous: bool
+
+    def fileno(self) -> int:
+        return self.stream.fileno()
+
+    def finish(self) -> None:
+        with _classify_errors(self.server_reached):
+            self.stream.finish()
+
+    def details(self) -> dict[str, Any]:
+        return {**self.stream.details(), "continuous": self.continuous}
+
+
+@contextmanager
+def _classify_errors(server_reached: Event) -> Iterator[None]:
+    """Raise ``SourceInterrupted`` for a failure that a restart or failover of the server causes.
+
+    A refused connection counts only if the server was reached before, because the address may be wrong.
     """
-    reached: defaultdict[ServerAddress, Event] = defaultdict(Event)
-    entries = []
-    unavailable = []
-    for entry in (entry for entry in config.databases if isinstance(entry, DsnDatabase)):
-        try:
-            entries.append((entry, read_dsn(entry, "databases")))
-        except ConfigurationError as error:
-            failure = SourceFailed(error.message, error.hint)
-            unavailable.append(UnavailableSource(f"database/{entry.name}", failure, tuple(entry.vaults)))
-    if unavailable and not (entries or config.cluster.kubeconfig or config.cluster.servers):
-        raise ConfigurationError("\n".join(source.error.message for source in unavailable), unavailable[0].error.hint)
-    databases = [
-        DatabaseSource(
-            f"database/{entry.name}",
-            dsn,
-            content_checksums=config.fingerprints == "content",
-            continuous=entry.continuous,
-            staging=config.staging,
-            bin_dirs=tuple(config.postgresql.bin_dirs),
-            vaults=tuple(entry.vaults),
-            server_reached=reached[dsn.server_address],
-        )
-        for entry, dsn in entries
-    ]
-    return [*unavailable, *databases, *_globals_sources(databases)]
+    try:
+        yield
+    except SourceFailed as error:
+        is_down = indicates_closed_port(error.message)
+        went_down = is_down and server_reached.is_set()
+        if went_down or indicates_server_loss(error.message):
+            server_reached.set()
+            raise SourceInterrupted(error.message, error.hint) from error
 
+        if is_down:
+            error.transient = True
+        raise
 
-def read_dsn(database: DsnDatabase, section: str) -> Dsn:
-    """Return the parsed connection string of a configured database.
-
-    Raises:
-        ConfigurationError: the secret is missing or invalid.
-    """
-    setting = f"{section}.{database.name}.dsn"
-    return parse_dsn(secrets.fetch(database.dsn, setting), setting)
-
-
-def _globals_sources(databases: Sequence[DatabaseSource]) -> list[GlobalsSource]:
-    """Return one source per distinct server address."""
-    servers: dict[ServerAddress, list[DatabaseSource]] = {}
-    for database in databases:
-        servers.setdefault(database.dsn.server_address, []).append(database)
-    return [
-        GlobalsSource(
-            f"globals/{group[0].name.partition('/')[2]}",
-            tuple(source.dsn for source in group),
-            group[0].bin_dirs,
-            tuple(source.name for source in group),
-            vaults=tuple(dict.fromkeys(vault for source in group for vault in source.vaults)),
-            server_reached=group[0].server_reached,
-        )
-        for group in servers.values()
-    ]
+    server_reached.set()

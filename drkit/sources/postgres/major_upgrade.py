@@ -5,8 +5,8 @@ A load alone does not show all of it: pg_restore neither checks the bodies of fu
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 
 from drkit.cluster.sql.redaction import public_reason
 from drkit.cluster.sql.session import quote_literal, try_statement
@@ -18,18 +18,26 @@ from drkit.sources.postgres.client.database_access import PsycopgSession
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.verify_dump import restored_database, roles_major, verify_roles
 
+_log = logging.getLogger(__name__)
+
 _FUNCTIONS = """select p.oid::regprocedure::text, format('select %s(%s)', l.lanvalidator::regproc, p.oid)
   from pg_proc p join pg_language l on l.oid = p.prolang
  where p.oid >= 16384 and l.lanname in ('sql', 'plpgsql')
    and not exists (select from pg_depend where classid = 'pg_proc'::regclass and objid = p.oid and deptype = 'e')
  order by 1"""
 """The users' functions, each with the call that CREATE FUNCTION makes to check it. For PL/pgSQL, that is the syntax."""
-_ALL_SCHEMAS = """select set_config('search_path', string_agg(quote_ident(nspname), ',' order by oid), false)
+
+_SEARCH_ALL_SCHEMAS = """select set_config('search_path', string_agg(quote_ident(nspname), ',' order by oid), false)
   from pg_namespace where nspname !~ '^pg_|^information_schema$'"""
 
 
 def check_database(call: VerifyCall, major: int) -> list[Finding]:
-    """Return the objects, rows, functions and settings of a database that fail in this version."""
+    """Return the objects, rows, functions and settings of a database that an upgrade to this version would break.
+
+    Raises:
+        PreflightFailed: the version is older than the dump's, or this machine cannot test the database in it.
+        VerificationFailed: the archive cannot be read.
+    """
     details = DumpDetails.of(call.entry)
 
     def find_problems(version: int) -> list[str]:
@@ -38,36 +46,49 @@ def check_database(call: VerifyCall, major: int) -> list[Finding]:
             refused = [finding.message for finding in findings]
             return [*refused, *_broken_functions(session), *_refused_settings(session, details)]
 
-    return _new_problems(find_problems, programs.client_major(details), major)
+    return _new_problems(find_problems, current=programs.client_major(details), upgraded=major)
 
 
 def check_roles(call: VerifyCall, major: int) -> list[Finding]:
-    """Return the roles and their settings that fail in this version."""
-    return _new_problems(
-        lambda version: [item.message for item in verify_roles(call, version)], roles_major(call), major
-    )
+    """Return the roles and their settings that an upgrade to this version would break. See ``check_database``."""
+
+    def find_problems(version: int) -> list[str]:
+        return [finding.message for finding in verify_roles(call, version)]
+
+    return _new_problems(find_problems, current=roles_major(call), upgraded=major)
 
 
-def _new_problems(find_problems: Callable[[int], list[str]], current: int, major: int) -> list[Finding]:
-    """Leave out what fails in the current version too, if this machine has that version."""
-    if major < current:
+def _new_problems(find_problems: Callable[[int], list[str]], *, current: int, upgraded: int) -> list[Finding]:
+    """Return the problems in the upgraded major version, except those that are found in the current one too."""
+    if upgraded < current:
         raise PreflightFailed(f"its dump needs PostgreSQL {current} or newer", "name a newer version with --postgres")
+
     try:
-        problems = find_problems(major)
+        problems = find_problems(upgraded)
     except VerificationFailed as error:
         if error.unreadable:
             raise
         return [Finding(message=error.message)]
-    with suppress(PreflightFailed):
-        known = set(find_problems(current) if problems else ())
-        problems = [problem for problem in problems if problem not in known]
-    return [Finding(message=problem) for problem in problems]
+
+    if not problems:
+        return []
+
+    try:
+        old_problems = set(find_problems(current))
+    except PreflightFailed:
+        _log.info("reporting all problems as new: this machine cannot test PostgreSQL %s for comparison", current)
+        old_problems = set()
+
+    return [Finding(message=problem) for problem in problems if problem not in old_problems]
 
 
 def _broken_functions(session: PsycopgSession) -> Iterator[str]:
+    # With an empty search path, PostgreSQL prints each name with its schema.
     session.execute("set search_path = ''")
     functions = session.execute(_FUNCTIONS).fetchall()
-    session.execute(_ALL_SCHEMAS)
+
+    # A function's body may rely on its caller's search path.
+    session.execute(_SEARCH_ALL_SCHEMAS)
     for name, validation in functions:
         if error := try_statement(session, validation):
             yield f"function {name}: {public_reason(error)}"
@@ -75,8 +96,10 @@ def _broken_functions(session: PsycopgSession) -> Iterator[str]:
 
 def _refused_settings(session: PsycopgSession, details: DumpDetails) -> Iterator[str]:
     for role, settings in details.properties.get("settings", ()):
-        for name, _, value in (setting.partition("=") for setting in settings):
-            if error := try_statement(
-                session, f"select set_config({quote_literal(name)}, {quote_literal(value)}, true)"
-            ):
-                yield f"setting {name} of {f'role {role}' if role else 'the database'}: {public_reason(error)}"
+        scope = f"role {role}" if role else "the database"
+
+        for setting in settings:
+            name, _, value = setting.partition("=")
+            statement = f"select set_config({quote_literal(name)}, {quote_literal(value)}, true)"
+            if error := try_statement(session, statement):
+                yield f"setting {name} of {scope}: {public_reason(error)}"

@@ -1,4 +1,4 @@
-"""Reading dumps and role scripts from a vault."""
+"""Read dumps and role scripts from a vault."""
 
 from __future__ import annotations
 
@@ -28,7 +28,9 @@ def open_stored_dump(vault: Vault, source: SourceEntry, parent: Path, task: Task
         if DumpDetails.of(source).dump_format == CUSTOM_FORMAT:
             dump = StoredDump(lambda: checked_blocks(vault, source, task), source.size)
         else:
-            dump = StoredDump(stack.enter_context(unpack_dump(vault, source, parent, task)), source.size)
+            directory = stack.enter_context(unpack_dump(vault, source, parent, task))
+            dump = StoredDump(directory, source.size)
+
         yield stack.enter_context(closing(dump))
 
 
@@ -43,14 +45,17 @@ def unpack_dump(vault: Vault, source: SourceEntry, parent: Path, task: Task | No
         archive = directory / "dump.tar"
         with archive.open("wb") as file:
             stream_archive(vault, source, file.write, task)
+
         dump = directory / "dump"
         dump.mkdir(mode=0o700)
+
         # The checksum is verified by now, and GNU tar does not let ".." or absolute names escape the directory.
         argv = ["tar", "--extract", f"--file={archive}", f"--directory={dump}"]
         argv += ["--no-same-owner", "--no-same-permissions"]
         result = process.run(argv, deadline=_UNPACK_SECONDS, env=process.clean_environment())
         if result.status != 0:
             raise VerificationFailed(f"{source.name}: cannot unpack the tar archive: {process.tail(result.stderr)}")
+
         archive.unlink()
         yield dump
 
@@ -63,7 +68,9 @@ def read_globals(vault: Vault, source: SourceEntry) -> str:
     """
     if source.size > MAX_SCRIPT_BYTES:
         raise VerificationFailed(f"{source.name} has {source.size} bytes, which is too large for a roles script")
+
     blocks: list[bytes] = []
     stream_archive(vault, source, blocks.append)
-    # Any role can store bytes of another encoding in its own settings; that must not block the restore of all.
+
+    # Any role can store bytes of another encoding in its own settings. That must not block the restore of all roles.
     return b"".join(blocks).decode(errors="replace")
