@@ -11,7 +11,6 @@ import re
 import secrets
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
-from secrets import token_hex
 
 from drkit.cluster.views.nodes import NodeView
 from drkit.common.errors import ConfigurationError, UsageError
@@ -21,10 +20,10 @@ from drkit.setup.discover import (
     PLACEHOLDER_VAULT_URL,
     TOKEN_FILE,
     DiscoveredCluster,
-    DiscoveredProject,
     ProbedUrl,
     SshLogin,
 )
+from drkit.setup.hetzner_project import DiscoveredProject
 from drkit.setup.vault_keys import make_vault_keys, vault_login
 from drkit.vault.points.archive_names import slug
 
@@ -57,24 +56,20 @@ _RANDOM_BYTES = 32
 
 
 def render_config(discovery: DiscoveredCluster) -> str:
-    """Return the text of a valid ``drkit.yaml`` for the discovered cluster."""
-    sections = (
+    """Return the text of a valid ``drkit.yaml`` for the discovered cluster, or for a single database."""
+    sections = [
         _header(discovery),
         _cluster_section(discovery),
         _vaults_section(discovery),
         _signing_section(),
         _databases_section(discovery),
-        *(
-            ()
-            if discovery.database
-            else (_volumes_section(), _health_section(discovery.health_urls), _drills_section(discovery))
-        ),
-        _escrow_section(),
-        _notify_section(),
-        _metrics_section(),
-        _clusters_section(discovery),
-    )
-    return "\n\n".join("\n".join(section) for section in sections) + "\n"
+    ]
+    if not discovery.database:
+        sections += [_volumes_section(), _health_section(discovery.health_urls), _drills_section(discovery)]
+    sections += [_escrow_section(), _notify_section(), _metrics_section(), _targets_section(discovery)]
+
+    paragraphs = ["\n".join(lines) for lines in sections]
+    return "\n\n".join(paragraphs) + "\n"
 
 
 def _line(text: str, comment: str) -> str:
@@ -82,11 +77,14 @@ def _line(text: str, comment: str) -> str:
     line = f"{text.ljust(_COMMENT_COLUMN)}  # {_one_line(comment)}"
     if len(line) <= _WIDTH:
         return line
+
     setting = text.removeprefix("# ")
-    return f"{yaml_comment(comment, len(setting) - len(setting.lstrip()))}\n{text}"
+    indent = len(setting) - len(setting.lstrip())
+    return f"{yaml_comment(comment, indent)}\n{text}"
 
 
 def _disabled(text: str, comment: str) -> str:
+    """Return a setting that is commented out, for the user to enable."""
     return _line(f"# {text}", comment)
 
 
@@ -99,25 +97,38 @@ def _header(discovery: DiscoveredCluster) -> Iterator[str]:
     yield "# drkit configuration, written by `drkit init`. Test it with `drkit check`."
     yield "# Refer to secrets as {file: PATH} (relative to this file, mode 0600),"
     yield "# {env: NAME} or {command: COMMAND}."
+
     if discovery.missing:
         yield "#"
         yield "# Not found:"
     for item in discovery.missing:
-        yield yaml_comment(f"- {item.subject}: {item.message}" + (f" ({item.hint})" if item.hint else ""))
+        hint = f" ({item.hint})" if item.hint else ""
+        yield yaml_comment(f"- {item.subject}: {item.message}{hint}")
 
 
 def _cluster_section(discovery: DiscoveredCluster) -> Iterator[str]:
+    name = discovery.name[:_MAX_NAME_LENGTH] or "k3s"
     yield _line("cluster:", "the name of this setup" if discovery.database else "the cluster to back up")
-    yield _line(
-        f"  name: {yaml_scalar(discovery.name[:_MAX_NAME_LENGTH] or 'k3s')}", "part of archive names: do not change it"
-    )
+    yield _line(f"  name: {yaml_scalar(name)}", "part of archive names: do not change it")
     if discovery.database:
         return
+
     if discovery.kubeconfig is not None:
         yield _line(f"  kubeconfig: {yaml_scalar(discovery.kubeconfig)}", "permissions: drkit/cluster/rbac*.yaml")
     else:
         yield _disabled("  kubeconfig: kubeconfig", "a file, or `ssh` to use a server's admin account")
+
     yield _line(f"  ssh: {_format_login(discovery.login)}", "root login for all nodes")
+    yield from _node_entries(discovery)
+
+    comment = "Hetzner Cloud API token; read-only is enough"
+    if discovery.project is not None:
+        yield _line(f"  token: {_TOKEN}", comment)
+    else:
+        yield _disabled(f"  token: {_TOKEN}", comment)
+
+
+def _node_entries(discovery: DiscoveredCluster) -> Iterator[str]:
     servers = [node for node in discovery.machines if node.is_server]
     if servers:
         yield _line("  servers:", "control plane nodes; agents are discovered through the API")
@@ -125,41 +136,47 @@ def _cluster_section(discovery: DiscoveredCluster) -> Iterator[str]:
             yield _line(f"    - {_format_node(node)}", discovery.ssh_error(node) or "SSH works")
     else:
         yield _disabled("  servers: [{name: k3s-1, address: 192.0.2.1}]", "control plane nodes")
+
     agents = [node for node in discovery.machines if not node.is_server]
     for node in agents:
-        yield yaml_comment(f"agent {node.name} at {node.address}: {discovery.ssh_error(node) or 'SSH works'}", 2)
-    if discovery.project is not None:
-        yield _line(f"  token: {_TOKEN}", "Hetzner Cloud API token; read-only is enough")
-    else:
-        yield _disabled(f"  token: {_TOKEN}", "Hetzner Cloud API token; read-only is enough")
+        login = discovery.ssh_error(node) or "SSH works"
+        yield yaml_comment(f"agent {node.name} at {node.address}: {login}", indent=2)
 
 
 def _format_login(login: SshLogin) -> str:
-    parts = [("user", login.user), ("key", login.key), ("known_hosts", login.known_hosts)]
-    entries = [f"{key}: {yaml_scalar(value)}" for key, value in parts if value]
-    return "{" + ", ".join([*entries, *([f"port: {login.port}"] if login.port else [])]) + "}"
+    settings = {"user": login.user, "key": login.key, "known_hosts": login.known_hosts}
+    entries = [f"{key}: {yaml_scalar(value)}" for key, value in settings.items() if value]
+    if login.port:
+        entries.append(f"port: {login.port}")
+
+    return "{" + ", ".join(entries) + "}"
 
 
-def _format_node(machine: NodeView) -> str:
-    return f"{{name: {yaml_scalar(machine.name)}, address: {yaml_scalar(machine.address)}}}"
+def _format_node(node: NodeView) -> str:
+    return f"{{name: {yaml_scalar(node.name)}, address: {yaml_scalar(node.address)}}}"
 
 
 def _vaults_section(discovery: DiscoveredCluster) -> Iterator[str]:
-    address = discovery.vault
-    remote = (address or PLACEHOLDER_VAULT_URL).startswith("ssh://")
+    location = discovery.vault or PLACEHOLDER_VAULT_URL
+    remote = location.startswith("ssh://")
+    base = location.rstrip("/")
+
     yield _line("vaults:", "where backups are stored")
-    if not address:
-        yield yaml_comment(_CHANGE_VAULTS_NOTE, 2)
-    yield yaml_comment(_CREDENTIALS_NOTE, 2)
+    if not discovery.vault:
+        yield yaml_comment(_CHANGE_VAULTS_NOTE, indent=2)
+    yield yaml_comment(_CREDENTIALS_NOTE, indent=2)
     if remote:
-        yield yaml_comment(_AUTHORIZED_KEYS_NOTE, 2)
-    base = (address or PLACEHOLDER_VAULT_URL).rstrip("/")
-    cluster = _vault_settings(base, "cluster")
-    if discovery.kubeconfig is not None or discovery.machines:
-        yield from _vault_entry("cluster", "datastore, servers' files, objects, topology", cluster, remote=remote)
+        yield yaml_comment(_AUTHORIZED_KEYS_NOTE, indent=2)
+
+    settings = _vault_settings(base, "cluster")
+    has_cluster = discovery.kubeconfig is not None or bool(discovery.machines)
+    if has_cluster:
+        yield from _vault_entry("cluster", "datastore, servers' files, objects, topology", settings, remote=remote)
     elif not discovery.database:
         yield _disabled("  cluster:", "needed once you set cluster.kubeconfig")
-        yield from (f"#     {setting}" for setting in cluster)
+        for setting in settings:
+            yield f"#     {setting}"
+
     yield from _vault_entry("databases", "PostgreSQL", _vault_settings(base, "databases"), remote=remote)
 
 
@@ -171,6 +188,7 @@ def _vault_settings(base: str, name: str) -> dict[str, str]:
         "keep: {daily: 7, weekly: 4}": "how many recovery points `drkit prune` keeps",
         f'schedule: "{BACKUP_SCHEDULES[name]}"': "backup times for `drkit schedule run`, in UTC",
     }
+
     if base.startswith("ssh://"):
         settings["ssh:"] = "append-only keys for this vault"
         settings |= {f"  {key}: {file}": _LOGIN_COMMENTS[key] for key, file in vault_login(name).items()}
@@ -180,6 +198,7 @@ def _vault_settings(base: str, name: str) -> dict[str, str]:
 def _vault_entry(name: str, contents: str, settings: dict[str, str], *, remote: bool) -> Iterator[str]:
     yield _line(f"  {name}:", contents)
     yield from (_line(f"    {setting}", comment) for setting, comment in settings.items())
+
     if remote:
         yield _disabled("    remote_path: borg-1.4", "remote Borg program; a Storage Box has several")
         yield _disabled("    storage_box: {token: {file: storage-box.token}}", "read-only: fill level, snapshot plan")
@@ -197,10 +216,12 @@ def _databases_section(discovery: DiscoveredCluster) -> Iterator[str]:
     for cluster, databases in discovery.postgres.items():
         description = f"{cluster}: {', '.join(databases)}" if databases else str(cluster)
         yield yaml_comment(f"- {description}")
+
     yield _line("databases:", "those outside the cluster; options for those inside")
     if discovery.database:
         entry = f"name: {yaml_scalar(discovery.database)}, dsn: {{file: {yaml_scalar(dsn_file(discovery.database))}}}"
         yield _line(f"  - {{{entry}}}", "the file has the connection string")
+
     yield _disabled("  - {name: billing, dsn: {env: BILLING_DSN}}", "any PostgreSQL by its connection string")
     if not discovery.database:
         yield _disabled("  - {cnpg: postgres/main-db, read_from: replica}", "add databases: [a, b] to select a subset")
@@ -218,22 +239,25 @@ def _volumes_section() -> Iterator[str]:
 
 
 def _health_section(probes: Iterable[ProbedUrl]) -> Iterator[str]:
-    ordered = sorted(probes, key=lambda probe: not probe.healthy)
+    healthy_first = sorted(probes, key=lambda probe: not probe.healthy)
     yield _line("health:", "URLs that must respond after a restore and during drills")
-    for probe in ordered:
+
+    for probe in healthy_first:
         entry = f"  - {{url: {yaml_scalar(probe.url)}}}"
         if probe.healthy:
             yield _line(entry, probe.message)
         else:
             # Line breaks in the URL are already escaped, so they cannot end the comment.
             yield _disabled(entry, f"guessed from an Ingress; {probe.message}")
-    if not ordered:
+
+    if not healthy_first:
         yield _disabled("  - {url: https://example.org/health}", "ideally one that also tests the database")
 
 
 def _drills_section(discovery: DiscoveredCluster) -> Iterator[str]:
     yield _line("drills:", "fault injection with `drkit drill`")
     yield _line("  allow: []", "scenarios allowed on this cluster; see `drkit drill list`")
+
     project = discovery.project
     if project is None:
         yield _disabled("  provider: hetzner", "powers servers off and on; needs a token")
@@ -245,16 +269,18 @@ def _drills_section(discovery: DiscoveredCluster) -> Iterator[str]:
             yield _disabled(
                 f"  address: {yaml_scalar(project.balancer_address)}", "send HTTP probes here, bypassing DNS"
             )
+
     yield _disabled("  watchdog: admin-host", "reverts faults on other hosts; `local` for this machine")
     yield _disabled("  hours: 01:00-05:00 Europe/Berlin", "when drills may start")
+
     clusters = [str(cluster) for cluster in discovery.postgres]
-    if len(clusters) == 1 and _is_cnpg(clusters[0]):
+    if len(clusters) == 1 and _is_namespaced_name(clusters[0]):
         yield _line(f"  database: {yaml_scalar(clusters[0])}", "where probes read and write")
     else:
         yield _disabled("  database: postgres/main-db", "where probes read and write, if there are several")
 
 
-def _is_cnpg(name: str) -> bool:
+def _is_namespaced_name(name: str) -> bool:
     namespace, slash, cluster = name.partition("/")
     return bool(namespace and slash and cluster and "/" not in cluster)
 
@@ -274,21 +300,24 @@ def _metrics_section() -> Iterator[str]:
     )
 
 
-def _clusters_section(discovery: DiscoveredCluster) -> Iterator[str]:
+def _targets_section(discovery: DiscoveredCluster) -> Iterator[str]:
     """Yield the restore targets. Nodes have no addresses, because a restore replaces them."""
     servers = [node.name for node in discovery.machines if node.is_server]
     agents = [node.name for node in discovery.machines if not node.is_server]
+
     yield _line("targets:", "restore targets: clusters, or single databases")
     entry = f"{{name: {yaml_scalar(discovery.database or 'billing')}, dsn: {{env: SPARE_DSN}}}}"
     yield _disabled(f"  spare: {{databases: [{entry}]}}", "a new or empty database: `drkit restore --to spare`")
     if discovery.database:
         return
+
     if discovery.project is None or not servers:
         yield _disabled("  new-cluster:", "any name: `drkit restore --to new-cluster`")
         yield _disabled("    provider: ssh", "existing hosts; `hetzner` creates them and needs a token")
         yield _disabled("    servers: [{name: k3s-1, address: 198.51.100.1}]", "control plane nodes")
         yield _disabled("    agents: []", "worker nodes")
         return
+
     yield _line("  new-cluster:", "any name: `drkit restore --to new-cluster`")
     yield from _hetzner_target(discovery.project, servers, agents)
     if not discovery.login.key:
@@ -298,20 +327,25 @@ def _clusters_section(discovery: DiscoveredCluster) -> Iterator[str]:
 def _hetzner_target(project: DiscoveredProject, servers: list[str], agents: list[str]) -> Iterator[str]:
     yield _line("    provider: hetzner", "creates servers, network, firewall and load balancer")
     yield _line(f"    token: {_TOKEN}", "needs Read & Write")
-    yield yaml_comment("Without the next four, the new servers are like those in the backup.", 4)
+
+    yield yaml_comment("Without the next four, the new servers are like those in the backup.", indent=4)
     yield _disabled(f"    server_type: {yaml_scalar(project.server_type)}", "one type for all")
     yield _disabled(f"    location: {yaml_scalar(project.location)}", "one location for all")
     yield _disabled(f"    servers: {_flow_list(servers)}", "control plane nodes")
     yield _disabled(f"    agents: {_flow_list(agents)}", "worker nodes")
-    for key, value, comment in (
-        ("image", project.image, "operating system; same as now"),
-        ("load_balancer", project.load_balancer, "reused if it exists, otherwise recreated"),
-        ("network", project.network, "reused if it exists, otherwise recreated"),
-    ):
-        if value:
-            yield _line(f"    {key}: {yaml_scalar(value)}", comment)
+
+    if project.image:
+        yield _line(f"    image: {yaml_scalar(project.image)}", "operating system; same as now")
+    else:
+        yield _disabled("    image: …", "operating system")
+
+    comment = "reused if it exists, otherwise recreated"
+    for key, name in (("load_balancer", project.load_balancer), ("network", project.network)):
+        if name:
+            yield _line(f"    {key}: {yaml_scalar(name)}", comment)
         else:
-            yield _disabled(f"    {key}: …", comment.partition(";")[0])
+            yield _disabled(f"    {key}: …", comment)
+
     yield _disabled("    alternatives: [{location: fsn1}]", "fallbacks if the server type is sold out")
     yield _disabled(f"    dns: {_flow_list(project.dns)}", "DNS names to point at the new cluster as the last step")
 
@@ -321,20 +355,26 @@ def yaml_scalar(text: object) -> str:
     plain = str(text)
     if _PLAIN_SCALAR.fullmatch(plain) and plain.lower() not in _YAML_KEYWORDS:
         return plain
-    return f'"{"".join(map(_escape, plain))}"'
+
+    escaped = "".join(map(_escape, plain))
+    return f'"{escaped}"'
 
 
 def _escape(character: str) -> str:
     if character in _ESCAPES:
         return _ESCAPES[character]
+
     code = ord(character)
     if code in _SURROGATES:
         return "\N{REPLACEMENT CHARACTER}"
     if character.isprintable():
         return character
+
     if code <= _ONE_BYTE:
         return f"\\x{code:02x}"
-    return f"\\u{code:04x}" if code <= _TWO_BYTES else f"\\U{code:08x}"
+    if code <= _TWO_BYTES:
+        return f"\\u{code:04x}"
+    return f"\\U{code:08x}"
 
 
 def yaml_comment(text: str, indent: int = 0) -> str:
@@ -356,7 +396,8 @@ def write_config(path: Path, text: str, *, force: bool) -> None:
     """
     if not force and (path.exists() or path.is_symlink()):
         raise file_exists_error(path)
-    temporary = path.with_name(f".{path.name}.{token_hex(8)}")
+
+    temporary = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
     try:
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -385,7 +426,8 @@ def make_credentials(directory: Path, url: str, vaults: Sequence[str]) -> dict[P
         Each file, and whether it was created. Existing credentials are kept.
     """
     passphrases = [directory / PASSPHRASE_FILE.format(vault=vault) for vault in vaults]
-    return {path: make_passphrase(path) for path in passphrases} | make_vault_keys(directory, url, vaults)
+    is_new = {path: make_passphrase(path) for path in passphrases}
+    return is_new | make_vault_keys(directory, url, vaults)
 
 
 def make_passphrase(path: Path) -> bool:
@@ -401,6 +443,7 @@ def make_passphrase(path: Path) -> bool:
         return False
     except OSError as error:
         raise ConfigurationError(f"{path}: cannot be written: {error.strerror}") from error
+
     with os.fdopen(fd, "w", encoding="ascii") as file:
         file.write(secrets.token_urlsafe(_RANDOM_BYTES) + "\n")
         file.flush()

@@ -7,15 +7,13 @@ contains no secrets. The field names of the result are the keys of ``drkit init 
 from __future__ import annotations
 
 import os
-from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import KW_ONLY, dataclass, field, replace
-from fnmatch import fnmatchcase
 from functools import partial
 from itertools import repeat
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import urllib3
 from pydantic import field_serializer
@@ -24,7 +22,7 @@ from urllib3.exceptions import HTTPError
 from drkit.cluster import cnpg
 from drkit.cluster.cnpg import current_primary
 from drkit.cluster.k3s import KUBECONFIG
-from drkit.cluster.kube import client, fields, kubeconfig
+from drkit.cluster.kube import client, kubeconfig
 from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.transport import RequestLimits
 from drkit.cluster.nodes import inventory
@@ -40,18 +38,25 @@ from drkit.common.redaction import register_secret
 from drkit.common.values import Ref, Value
 from drkit.config.sections import SshConfig
 from drkit.providers.hetzner import project
+from drkit.setup.hetzner_project import (
+    DiscoveredProject,
+    match_project,
+)
 
 T = TypeVar("T")
 
 
 TOKEN_VARIABLE = "HCLOUD_TOKEN"  # noqa: S105 - the variable that the hcloud CLI uses, not a token
 READ_TOKEN_VARIABLE = "HCLOUD_READ_TOKEN"  # noqa: S105 - a name
+
+# The files that drkit init creates beside the configuration.
 PASSPHRASE_FILE = "{vault}.passphrase"  # noqa: S105 - the name of a file
 SSH_KEY_FILE = "{vault}.ssh-key"
 AUTHORIZED_KEYS_FILE = "vault-keys.pub"
 """ssh-copy-id requires this suffix."""
 TOKEN_FILE = "hcloud.token"  # noqa: S105 - a name
 PLACEHOLDER_VAULT_URL = "ssh://u0-sub1@u0-sub1.your-storagebox.de:23/./drkit"
+"""Is in the configuration until the user names a place for the vaults."""
 
 NO_NODES = "no-nodes"
 """The code of a finding that explains why the nodes could not be listed."""
@@ -89,20 +94,6 @@ class ProbedUrl:
     message: str
 
 
-@dataclass(frozen=True)
-class DiscoveredProject:
-    """The cluster's Hetzner Cloud resources. Missing or ambiguous values are empty."""
-
-    server_type: str = ""
-    location: str = ""
-    image: str = ""
-    load_balancer: str = ""
-    balancer_address: str = ""
-    network: str = ""
-    dns: tuple[str, ...] = ()
-    """The names in the project's zones through which clients reach the cluster."""
-
-
 class DiscoveredCluster(Value):
     """The result of discovery. ``vault`` is the parent location of the vaults, if the user gave one."""
 
@@ -110,12 +101,14 @@ class DiscoveredCluster(Value):
     kubeconfig: Path | None = None
     login: SshLogin = SshLogin()
     machines: tuple[NodeView, ...] = ()
+    """The cluster's nodes."""
     postgres: Mapping[Ref, tuple[str, ...]] = {}
     """The CloudNativePG clusters, each with its databases if they could be listed."""
     health_urls: tuple[ProbedUrl, ...] = ()
     project: DiscoveredProject | None = None
     vault: str = ""
     missing: tuple[Finding, ...] = ()
+    """What was looked for and not found, each with the reason."""
     database: str = ""
     """The name of the only database, in a setup without a cluster."""
 
@@ -169,34 +162,47 @@ def discover_cluster(options: InitOptions) -> DiscoveredCluster:
     """Discover everything that can be found, and record the rest as missing."""
     search = _Search()
     file, kube = _find_api(options, search)
-    nodes: list[NodeView] = search.attempt("nodes", lambda: NodeView.read_all(kube), [], code=NO_NODES) if kube else []
-    machines = inventory.merge_members((), nodes)
+
+    listed: list[NodeView] = []
+    if kube:
+        listed = search.attempt("nodes", partial(NodeView.read_all, kube), [], code=NO_NODES)
+    nodes = inventory.merge_members((), listed)
+
     login = options.login
-    reached = _find_reachable(machines, login, search)
-    if machines and login.key is None:
+    reached = _find_reachable(nodes, login, search)
+    if nodes and login.key is None:
         login = replace(login, key=_find_key_file(reached, login, search))
+
+    hetzner_project = _discover_project(options, nodes, search)
+    postgres = _discover_postgres(kube, search) if kube else {}
+    health_urls = _discover_health_urls(kube, search) if kube else ()
+
     return DiscoveredCluster(
         name=options.name,
         kubeconfig=file,
         login=login,
-        machines=machines,
-        project=_discover_project(options, machines, search),
-        postgres=_discover_postgres(kube, search) if kube else {},
-        health_urls=_discover_health_urls(kube, search) if kube else (),
+        machines=nodes,
+        project=hetzner_project,
+        postgres=postgres,
+        health_urls=health_urls,
         vault=options.vault,
         missing=tuple(search.missing),
     )
 
 
 def kubeconfig_candidates(options: InitOptions) -> tuple[Path, ...]:
-    """Return the paths to search for a kubeconfig, in order."""
+    """Return the paths to search for a kubeconfig: the option's, or $KUBECONFIG's, or kubectl's and k3s's defaults."""
     if options.kubeconfig is not None:
         return (options.kubeconfig,)
+
     paths = options.environment.get(_KUBECONFIG_VARIABLE, "")
     if paths:
         return tuple(Path(path) for path in paths.split(os.pathsep) if path)
+
     home = options.environment.get("HOME", "")
-    return (*((Path(home) / ".kube/config",) if home else ()), Path(KUBECONFIG))
+    if home:
+        return (Path(home) / ".kube/config", Path(KUBECONFIG))
+    return (Path(KUBECONFIG),)
 
 
 def _find_api(options: InitOptions, search: _Search) -> tuple[Path | None, HttpApi | None]:
@@ -207,10 +213,12 @@ def _find_api(options: InitOptions, search: _Search) -> tuple[Path | None, HttpA
         hint = "copy /etc/rancher/k3s/k3s.yaml from a server, mode 0600, and put the server's address into it"
         search.missing.append(Finding(code=NO_NODES, subject="kubeconfig", message=f"looked for {searched}", hint=hint))
         return None, None
+
     for file in existing:
         kube = search.attempt(f"kubeconfig {file}", partial(_connect, file), None, code=NO_NODES)
         if kube is not None:
             return file.absolute(), kube
+
     return existing[0].absolute(), None
 
 
@@ -220,12 +228,13 @@ def _connect(file: Path) -> HttpApi:
     return kube
 
 
-def _find_reachable(machines: Sequence[NodeView], login: SshLogin, search: _Search) -> list[NodeView]:
+def _find_reachable(nodes: Sequence[NodeView], login: SshLogin, search: _Search) -> list[NodeView]:
     """Return the nodes on which the login as root works."""
     with ThreadPoolExecutor(_MAX_WORKERS, "discover") as pool:
-        problems = list(pool.map(_test_login, machines, repeat(login)))
-    search.missing += filter(None, problems)
-    return [node for node, problem in zip(machines, problems, strict=True) if problem is None]
+        problems = list(pool.map(_test_login, nodes, repeat(login)))
+
+    search.missing += [problem for problem in problems if problem is not None]
+    return [node for node, problem in zip(nodes, problems, strict=True) if problem is None]
 
 
 def _login_subject(node: NodeView) -> str:
@@ -234,21 +243,25 @@ def _login_subject(node: NodeView) -> str:
 
 def _find_key_file(reached: Sequence[NodeView], login: SshLogin, search: _Search) -> Path | None:
     """Return the file in ``~/.ssh`` that logs in to all reached nodes. The escrow bundle needs a named file."""
-    with ThreadPoolExecutor(_MAX_WORKERS, "discover") as pool:
-        for file in default_key_files() if reached else ():
-            if not any(pool.map(_test_login, reached, repeat(replace(login, key=file)))):
-                return file
+    if reached:
+        with ThreadPoolExecutor(_MAX_WORKERS, "discover") as pool:
+            for file in default_key_files():
+                login_with_key = replace(login, key=file)
+                if not any(pool.map(_test_login, reached, repeat(login_with_key))):
+                    return file
+
+    message = "no default key in ~/.ssh logs in to the nodes"
     hint = "the escrow bundle needs cluster.ssh.key: drkit init --ssh-key FILE"
-    search.missing.append(
-        Finding(subject="SSH key", message="no default key in ~/.ssh logs in to the nodes", hint=hint)
-    )
+    search.missing.append(Finding(subject="SSH key", message=message, hint=hint))
     return None
 
 
 def _test_login(member: NodeView, login: SshLogin) -> Finding | None:
+    """Return why the login as root fails, or None if it works."""
     subject = _login_subject(member)
     ssh = SshConfig(user=login.user or None, key=login.key, known_hosts=login.known_hosts, port=login.port)
     node = connect_node(member.name, member.address, ssh)
+
     try:
         result = node.run(["id", "-u"], deadline=_LOGIN_SECONDS)
     except DrkitError as error:
@@ -258,6 +271,7 @@ def _test_login(member: NodeView, login: SshLogin) -> Finding | None:
     finally:
         if isinstance(node, SshNode):
             node.close()
+
     if result.stdout.strip() != b"0":
         return Finding(subject=subject, message="the SSH user is not root", hint="log in as root: --ssh-user root")
     return None
@@ -265,8 +279,10 @@ def _test_login(member: NodeView, login: SshLogin) -> Finding | None:
 
 def _discover_postgres(kube: HttpApi, search: _Search) -> dict[Ref, tuple[str, ...]]:
     clusters: list[Ref] = search.attempt("CloudNativePG", lambda: cnpg.list_clusters(kube), [])
+
     with ThreadPoolExecutor(_MAX_WORKERS, "discover") as pool:
-        return dict(pool.map(lambda cluster: (cluster, _discover_databases(kube, cluster, search)), clusters))
+        databases = pool.map(lambda cluster: _discover_databases(kube, cluster, search), clusters)
+        return dict(zip(clusters, databases, strict=True))
 
 
 def _discover_databases(kube: HttpApi, cluster: Ref, search: _Search) -> tuple[str, ...]:
@@ -286,39 +302,42 @@ def _discover_health_urls(kube: HttpApi, search: _Search) -> tuple[ProbedUrl, ..
     return probe_ingresses(ingresses)
 
 
-def _discover_project(options: InitOptions, machines: Sequence[NodeView], search: _Search) -> DiscoveredProject | None:
+def _discover_project(options: InitOptions, nodes: Sequence[NodeView], search: _Search) -> DiscoveredProject | None:
+    subject = "Hetzner Cloud project"
     token = options.environment.get(TOKEN_VARIABLE, "")
     if not token:
+        message = f"${TOKEN_VARIABLE} is not set"
         hint = f"if the servers are at Hetzner: export {TOKEN_VARIABLE}=…, and run it again"
-        search.missing.append(
-            Finding(code=NO_TOKEN, subject="Hetzner Cloud project", message=f"${TOKEN_VARIABLE} is not set", hint=hint)
-        )
+        search.missing.append(Finding(code=NO_TOKEN, subject=subject, message=message, hint=hint))
         return None
+
     register_secret(token)
-    resources = search.attempt(
-        "Hetzner Cloud project", lambda: project.read_project(token, project.cloud_endpoint()), None
-    )
-    matched = None if resources is None else match_project(resources, machines)
-    if resources is not None and matched is None:
-        search.missing.append(
-            Finding(
-                subject="Hetzner Cloud project",
-                message="none of its servers belongs to the cluster",
-                hint="check the token",
-            )
-        )
+    resources = search.attempt(subject, lambda: project.read_project(token, project.cloud_endpoint()), None)
+    if resources is None:
+        return None
+
+    matched = match_project(resources, nodes)
+    if matched is None:
+        message = "none of its servers belongs to the cluster"
+        search.missing.append(Finding(subject=subject, message=message, hint="check the token"))
     return matched
 
 
 def ingress_urls(ingresses: Iterable[IngressView]) -> tuple[str, ...]:
-    """Return a sorted URL for each Ingress host, skipping wildcards and invalid names."""
-    addresses = set()
+    """Return the sorted URLs of the Ingress hosts, skipping wildcards and invalid names."""
+    urls = set()
     for ingress in ingresses:
         tls_hosts = {host for entry in ingress.tls for host in entry.hosts}
-        for host in (rule.host for rule in ingress.rules):
-            if host and all(part.replace("-", "").isalnum() and part.isascii() for part in host.split(".")):
-                addresses.add(f"{'https' if host in tls_hosts else 'http'}://{host}/")
-    return tuple(sorted(addresses))
+        for rule in ingress.rules:
+            if rule.host and _is_plain_host_name(rule.host):
+                scheme = "https" if rule.host in tls_hosts else "http"
+                urls.add(f"{scheme}://{rule.host}/")
+
+    return tuple(sorted(urls))
+
+
+def _is_plain_host_name(host: str) -> bool:
+    return host.isascii() and all(label.replace("-", "").isalnum() for label in host.split("."))
 
 
 def probe_ingresses(ingresses: Iterable[IngressView]) -> tuple[ProbedUrl, ...]:
@@ -334,72 +353,5 @@ def probe_url(url: str) -> ProbedUrl:
             status = pool.request("GET", url, redirect=False, preload_content=False).status
     except (HTTPError, OSError, ValueError) as error:
         return ProbedUrl(url, healthy=False, message=f"no response ({type(error).__name__})")
+
     return ProbedUrl(url, healthy=status in _HEALTHY_STATUSES, message=f"HTTP {status}")
-
-
-def match_project(
-    resources: project.ProjectResources, machines: Sequence[NodeView], hosts: Sequence[str] = ()
-) -> DiscoveredProject | None:
-    """Return the resources of a Hetzner project that the cluster uses, or None if no server matches a node.
-
-    Servers are matched by name or public address. Malformed API fields count as missing. ``hosts`` are those
-    of the Ingresses.
-    """
-    names = {node.name for node in machines}
-    addresses = {node.address for node in machines}
-    servers = [
-        server
-        for server in resources.get("servers", [])
-        if fields.text(server, "name") in names or fields.text(server, "public_net", "ipv4", "ip") in addresses
-    ]
-    if not servers:
-        return None
-    ids = {fields.integer(server, "id") for server in servers}
-    balancer = _single_or_none([item for item in resources.get("load_balancers", []) if ids & _target_ids(item)])
-    networks = {fields.integer(net, "network") for server in servers for net in fields.items(server, "private_net")}
-    network = _single_or_none(
-        [item for item in resources.get("networks", []) if fields.integer(item, "id") in networks]
-    )
-    return DiscoveredProject(
-        server_type=_most_common(fields.text(server, "server_type", "name") for server in servers),
-        location=_most_common(project.server_location(server) for server in servers),
-        image=_most_common(fields.text(server, "image", "name") for server in servers),
-        load_balancer=fields.text(balancer, "name"),
-        balancer_address=fields.text(balancer, "public_net", "ipv4", "ip"),
-        network=fields.text(network, "name"),
-        dns=_find_dns_names(resources.get("zones", []), balancer, servers, hosts),
-    )
-
-
-def _find_dns_names(zones: Iterable[Any], balancer: Any, servers: list[Any], hosts: Sequence[str]) -> tuple[str, ...]:
-    """Return the names of the load balancer, and those of servers that an Ingress serves.
-
-    Any namespace can claim a host, so a name that points elsewhere is never included.
-    """
-    entry, *nodes = (fields.text(owner, "public_net", "ipv4", "ip") for owner in (balancer, *servers))
-    names = set()
-    for zone in zones:
-        for record_set in fields.items(zone, "rrsets"):
-            name = f"{fields.text(record_set, 'name')}.{fields.text(zone, 'name')}".removeprefix("@.")
-            values = {fields.text(record, "value") for record in fields.items(record_set, "records")}
-            is_served = any(fnmatchcase(host, name) for host in hosts)
-            if values and values <= {entry, *(nodes if is_served else ())}:
-                names.add(name)
-    return tuple(sorted(names))
-
-
-def _target_ids(balancer: Any) -> set[int]:
-    """Return the ids of a load balancer's target servers, including those selected by label."""
-    targets = [
-        target for entry in fields.items(balancer, "targets") for target in (entry, *fields.items(entry, "targets"))
-    ]
-    return {fields.integer(entry, "server", "id") for entry in targets} - {0}
-
-
-def _single_or_none(candidates: list[Any]) -> Any:
-    return candidates[0] if len(candidates) == 1 else None
-
-
-def _most_common(names: Iterable[str]) -> str:
-    counts = Counter(name for name in names if name)
-    return counts.most_common(1)[0][0] if counts else ""

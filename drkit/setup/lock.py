@@ -13,8 +13,13 @@ from drkit.common.progress import Reporter
 
 
 def lock_setup(file: Path, command: str, reporter: Reporter) -> AbstractContextManager[None]:
-    """Wait for another such command. Both can be repeated, so the second one does what is left."""
-    name = f"setup-{hashlib.sha256(bytes(file.resolve().parent)).hexdigest()[:12]}"
-    return state.exclusive_lock(
-        name, command, math.inf, PreflightFailed, lambda holder: reporter.note(f"waiting for {holder}")
-    )
+    """Lock the directory of a configuration file, which also holds its keys.
+
+    Wait without a limit. Both commands can be repeated, so the one that has waited does only what is left.
+    """
+
+    def report_waiting(holder: str) -> None:
+        reporter.note(f"waiting for {holder}")
+
+    digest = hashlib.sha256(bytes(file.resolve().parent)).hexdigest()
+    return state.exclusive_lock(f"setup-{digest[:12]}", command, math.inf, PreflightFailed, report_waiting)

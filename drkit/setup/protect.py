@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -38,9 +39,12 @@ from drkit.setup.start_jobs import start_jobs
 from drkit.vault.site import Site, open_site
 from drkit.verify.run import VerifyRequest, verify
 
+_log = logging.getLogger(__name__)
+
 SOURCES = "sources"
 """The subject of the findings about added sources."""
-_FIXED_BY_A_BACKUP = ("points", "source/", "vault", "volume/", "wal/", "deep-verification", "restore to ")
+_FIXED_BY_A_BACKUP = ("points", "source/", "vault", "volume/", "deep-verification", "restore to ")
+"""Prefixes of the keys of those findings of the status that a verified backup can fix."""
 
 
 def complete_config(file: Path, choices: SetupChoices, ask: Ask) -> Iterator[Finding]:
@@ -49,23 +53,35 @@ def complete_config(file: Path, choices: SetupChoices, ask: Ask) -> Iterator[Fin
     yield from _attempt("notification", add_notification(file, choices))
     yield from _attempt(SOURCES, add_sources(file, ask))
     yield from _attempt("nodes", install_programs(file, ask))
-    target = list(_attempt("target", add_target(file, choices)))
-    yield from target
+
+    target_steps = list(_attempt("target", add_target(file, choices)))
+    yield from target_steps
     yield from _attempt("token", add_read_token(file, choices.read_token))
+
     if load_config(file).kubernetes:
         yield from _attempt("chart", add_chart_settings(file))
         yield from _attempt("chart", link_values(file, Path.cwd()))
-    if choices.token and not any(step.is_failure for step in target) and file.with_name(TOKEN_FILE).exists():
-        config = load_config(file)
-        yield check_token_scope(config, choices.token, f"stored: {TOKEN_FILE}").replace(subject="token")
-        if config.cluster.token == Secret(file=file.with_name(TOKEN_FILE)):
-            message = "backups use it too, but need only a read-only one"
-            hint = f"{READ_TOKEN_VARIABLE}=… drkit init"
-            yield Finding(severity=Severity.NOTE, subject="token", message=message, hint=hint)
+
+    target_failed = any(step.is_failure for step in target_steps)
+    if choices.token and not target_failed and file.with_name(TOKEN_FILE).exists():
+        yield from _describe_stored_token(file, choices.token)
+
+
+def _describe_stored_token(file: Path, token: str) -> Iterator[Finding]:
+    config = load_config(file)
+    yield check_token_scope(config, token, f"stored: {TOKEN_FILE}").replace(subject="token")
+
+    if config.cluster.token == Secret(file=file.with_name(TOKEN_FILE)):
+        message = "backups use it too, but need only a read-only one"
+        hint = f"{READ_TOKEN_VARIABLE}=… drkit init"
+        yield Finding(severity=Severity.NOTE, subject="token", message=message, hint=hint)
 
 
 def protect(file: Path, reporter: Reporter, *, has_new_sources: bool, may_ask: bool) -> Iterator[Finding]:
     """Back up, test a restore, export a bundle, test the notification and start the schedule, each if it is due.
+
+    Args:
+        may_ask: whether sudo may ask for a password.
 
     Raises:
         ConfigurationError: the Helm chart would have no dead man's switch.
@@ -74,32 +90,48 @@ def protect(file: Path, reporter: Reporter, *, has_new_sources: bool, may_ask: b
     site = open_site(file, claim_name=True)
     if site.config.kubernetes:
         require_dead_mans_switch(site.config)
-        if site.config.wal_databases:  # the archiver would create it only after the bundle was exported without its key
+        if site.config.wal_databases:
+            # The bundle needs this vault's key. The archiver in the cluster would create it only after the export.
             site.vaults[WAL].create()
+
     if has_new_sources or _needs_backup(site, reporter):
-        report = backup(site, BackupRequest(), lambda _: None, reporter)
-        if report.has_failures:
-            yield Finding(subject="backup", message="the backup is incomplete", hint="drkit check")
-        else:
-            yield Finding(severity=Severity.OK, subject="backup", message=f"backed up as {report.id}")
+        yield _back_up(site, reporter)
         site = open_site(file)  # the first backup has created the signing key
         yield from _attempt("verification", _verify(site, reporter))
+    else:
+        _log.info("skipping the backup: no source is new, and the status has no problem that it would fix")
+
     yield from _attempt("escrow", _export_bundle(site))
     yield from _attempt("copies", _make_first_copies(site, reporter))
     yield from _attempt("notification", _send_test(site, reporter))
+
     for step in start_jobs(file, reporter, may_ask=may_ask):
-        # A host without systemd can still run the scheduler in another way.
-        yield step.replace(severity=Severity.WARNING) if step.is_failure and not site.config.kubernetes else step
+        if step.is_failure and not site.config.kubernetes:
+            # A machine without systemd can still run the scheduler in another way.
+            yield step.replace(severity=Severity.WARNING)
+        else:
+            yield step
 
 
 def _needs_backup(site: Site, reporter: Reporter) -> bool:
+    prefixes: tuple[str, ...] = _FIXED_BY_A_BACKUP
+    if not site.config.kubernetes:  # with the chart, only the cluster archives WAL
+        prefixes += ("wal/",)
+
     status, _ = read_status(site, reporter)
-    # With the chart, only the cluster archives WAL.
-    fixed = tuple(subject for subject in _FIXED_BY_A_BACKUP if subject != "wal/" or not site.config.kubernetes)
-    return any(finding.is_failure and finding.subject.startswith(fixed) for finding in status.findings)
+    return any(finding.is_failure and finding.subject.startswith(prefixes) for finding in status.findings)
+
+
+def _back_up(site: Site, reporter: Reporter) -> Finding:
+    report = backup(site, BackupRequest(), lambda _: None, reporter)  # only a final backup needs a confirmation
+    if report.has_failures:
+        return Finding(subject="backup", message="the backup is incomplete", hint="drkit check")
+
+    return Finding(severity=Severity.OK, subject="backup", message=f"backed up as {report.id}")
 
 
 def _attempt(subject: str, messages: Iterator[str]) -> Iterator[Finding]:
+    """Run a step, which is a generator of what it has done. Yield a finding for each message, and for an error."""
     try:
         for message in messages:
             yield Finding(severity=Severity.OK, subject=subject, message=message)
@@ -114,33 +146,53 @@ def _verify(site: Site, reporter: Reporter) -> Iterator[str]:
     report = verify(site, VerifyRequest(deep=True), reporter)
     if report.error:
         raise report.error
-    for failure in report.failures[:1]:
+    if report.failures:
+        failure = report.failures[0]
         raise VerificationFailed(f"{failure.subject}: {failure.message}", "drkit verify --deep")
+
     if report.verified:
         yield "the backup was restored in a test"
 
 
 def _export_bundle(site: Site) -> Iterator[str]:
+    """Export a bundle if the last one is missing or outdated, or was never opened although the key is still here."""
     config = site.config
-    key = generated_key_path(site.config, site.file)
-    identity = read_identity(key) if key.exists() else None
-    last = last_export(config.cluster.name).read()
-    if (identity and last and not last.opened) or compare_escrow(config, read_config_text(site.file)).is_failure:
-        bundle = site.file.parent / default_bundle_path(config)
-        renew_bundle(config, site.file, bundle, identity)
-        yield f"escrow bundle{', opened in a test' if identity else ''}: {bundle}"
+    key_file = generated_key_path(config, site.file)
+    identity = read_identity(key_file) if key_file.exists() else None
+
+    export = last_export(config.cluster.name).read()
+    needs_test = bool(identity) and export is not None and not export.opened
+    if not needs_test and not compare_escrow(config, read_config_text(site.file)).is_failure:
+        _log.info("keeping the escrow bundle: it is up to date")
+        return
+
+    bundle = site.file.parent / default_bundle_path(config)
+    renew_bundle(config, site.file, bundle, identity)
+    if identity:
+        yield f"escrow bundle, opened in a test: {bundle}"
+    else:
+        yield f"escrow bundle: {bundle}"
 
 
 def _make_first_copies(site: Site, reporter: Reporter) -> Iterator[str]:
-    if due := [copy.name for copy in read_copy_facts(site) if not copy.points]:
-        for error in copy_backups(site, CopyRequest(names=due), SystemClock(), reporter).errors[:1]:
-            raise error
-        yield f"copied to {', '.join(due)}, under a lock"
+    empty_copies = [copy.name for copy in read_copy_facts(site) if not copy.points]
+    if not empty_copies:
+        return
+
+    report = copy_backups(site, CopyRequest(names=empty_copies), SystemClock(), reporter)
+    if report.errors:
+        raise report.errors[0]
+
+    yield f"copied to {', '.join(empty_copies)}, under a lock"
 
 
 def _send_test(site: Site, reporter: Reporter) -> Iterator[str]:
     config = site.config
+    if not config.notify.urls:
+        return
+
     clock = SystemClock()
-    if config.notify.urls and any(assess_deliveries(config, clock.now())):
+    delivery_is_in_doubt = any(assess_deliveries(config, clock.now()))
+    if delivery_is_in_doubt:
         Notifier(config, clock, reporter).send_test()
         yield "sent a test message: make sure that it has arrived"

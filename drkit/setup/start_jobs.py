@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -16,6 +17,8 @@ from drkit.setup.chart.node_image import is_pushed, restore_image
 from drkit.setup.chart.secrets import update_secrets
 from drkit.vault.site import Site, open_site
 
+_log = logging.getLogger(__name__)
+
 _SUBJECT = "schedule"
 
 
@@ -29,12 +32,15 @@ def start_jobs(file: Path, reporter: Reporter, *, may_ask: bool = True) -> Itera
     if site.config.kubernetes is None:
         yield install_schedule(site.config, file, reporter if may_ask else None)
         return
+
     try:
         for message in _start_pods(site, reporter):
             yield Finding(severity=Severity.OK, subject=_SUBJECT, message=message)
     except DrkitError as error:
         yield Finding.from_error(error, _SUBJECT)
-    if state.lock_holder(lock_name(site.config.cluster.name)):
+
+    local_scheduler = state.lock_holder(lock_name(site.config.cluster.name))
+    if local_scheduler:
         message = "this machine runs the jobs too"
         hint = "after helm install: sudo systemctl disable --now drkit"
         yield Finding(severity=Severity.WARNING, subject=_SUBJECT, message=message, hint=hint)
@@ -44,11 +50,19 @@ def _start_pods(site: Site, reporter: Reporter) -> Iterator[str]:
     release = ChartRelease.of(site.config)
     if update_secrets(site.file):
         yield f"stored: the Secrets in the namespace {release.namespace}"
-    if not (image := release.installed_image()):
+
+    image = release.installed_image()
+    if not image:
+        _log.info("not waiting for drkit's pod: the chart is not installed yet")
         return
-    if is_pushed(image) and (nodes := restore_image(site, image, reporter).nodes):
-        yield f"imported drkit's image on {', '.join(nodes)}"
-        release.restart_waiting_pods()
+
+    # An image that drkit has pushed to the nodes is in no registry, so new nodes cannot pull it.
+    if is_pushed(image):
+        nodes = restore_image(site, image, reporter).nodes
+        if nodes:
+            yield f"imported drkit's image on {', '.join(nodes)}"
+            release.restart_waiting_pods()
+
     with reporter.task("waiting for drkit's pod"):
         release.wait_for_service()
     yield "the jobs run in the cluster"

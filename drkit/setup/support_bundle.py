@@ -40,17 +40,27 @@ class SupportBundle(Value):
     sections: list[str]
 
 
-def write_support_bundle(config_file: Path | None, to: Path) -> SupportBundle:
-    """Write the bundle. Raise ``UsageError`` if ``to`` cannot be written or is another kind of file."""
-    sections = {"versions": "\n".join(_versions()), "configuration": _describe_config(config_file), **dict(_records())}
+def write_support_bundle(config_file: Path | None, output: Path) -> SupportBundle:
+    """Write the bundle, even without a valid configuration. Only an earlier bundle is overwritten.
+
+    Raises:
+        UsageError: ``output`` cannot be written, or is another kind of file.
+    """
+    sections = {"versions": "\n".join(_versions())}
+    # The configuration comes before the records, because reading it registers the secrets to mask in them.
+    sections["configuration"] = _describe_config(config_file)
+    sections.update(_records())
     text = "".join(f"\n===== {name} =====\n{content.rstrip()}\n" for name, content in sections.items())
+
+    hint = "choose another file with --output"
     try:
-        if to.exists() and not _is_bundle(to):
-            raise UsageError(f"{to} exists and is not a support bundle", "choose another file with --output")
-        state.write_durably(to, _HEADING + printable_lines(mask_credentials(text)))
+        if output.exists() and not _is_bundle(output):
+            raise UsageError(f"{output} exists and is not a support bundle", hint)
+        state.write_durably(output, _HEADING + printable_lines(mask_credentials(text)))
     except OSError as error:
-        raise UsageError(f"cannot write {to}: {error.strerror}", "choose another file with --output") from error
-    return SupportBundle(written=to, sections=list(sections))
+        raise UsageError(f"cannot write {output}: {error.strerror}", hint) from error
+
+    return SupportBundle(written=output, sections=list(sections))
 
 
 def _is_bundle(path: Path) -> bool:
@@ -62,6 +72,7 @@ def _is_bundle(path: Path) -> bool:
 
 def _versions() -> Iterator[str]:
     yield f"drkit {__version__}, Python {platform.python_version()}, {platform.platform()}"
+
     for argv in _PROGRAMS:
         try:
             result = process.run(argv, deadline=30)
@@ -69,7 +80,9 @@ def _versions() -> Iterator[str]:
             yield str(error)
         else:
             yield f"{argv[0]}: {result.stdout.decode(errors='replace')}{result.stderr}".strip()
-    yield ", ".join(sorted(f"{package.name} {package.version}" for package in metadata.distributions()))
+
+    packages = [f"{package.name} {package.version}" for package in metadata.distributions()]
+    yield ", ".join(sorted(packages))
 
 
 def _describe_config(config_file: Path | None) -> str:
@@ -78,30 +91,39 @@ def _describe_config(config_file: Path | None) -> str:
         config = load_config(find_config(config_file))
     except DrkitError as error:
         return error.message
+
     _register_secrets(config)
-    return json.dumps(_redact(config.model_dump(mode="json", exclude_defaults=True)), indent=2, ensure_ascii=False)
+    settings = config.model_dump(mode="json", exclude_defaults=True)
+    return json.dumps(_redact(settings), indent=2, ensure_ascii=False)
 
 
 def _register_secrets(config: Config) -> None:
     """Make the secrets in files and variables known for masking. Commands are not run: they may prompt or hang."""
     for reference in find_secret_references(config):
-        if not isinstance(reference.value, Path) and reference.value.command is None:
-            with suppress(DrkitError):
-                value = secrets.fetch(reference.value, reference.name)
-                if reference.config_path[-1] == "dsn":
-                    parse_dsn(value, reference.name)
+        if isinstance(reference.value, Path) or reference.value.command is not None:
+            continue
+
+        with suppress(DrkitError):
+            value = secrets.fetch(reference.value, reference.name)
+            if reference.config_path[-1] == "dsn":
+                parse_dsn(value, reference.name)  # registers the password on its own
 
 
 def _redact(value: Any) -> Any:
     if isinstance(value, dict):
         return {key: "***" if _FREE_FORM_KEY.fullmatch(key) else _redact(item) for key, item in value.items()}
-    return list(map(_redact, value)) if isinstance(value, list) else value
+    if isinstance(value, list):
+        return [_redact(item) for item in value]
+    return value
 
 
 def _records() -> Iterator[tuple[str, str]]:
+    """Yield the name and the end of each record. Mask before cutting, because half a secret is not recognized."""
     directory = state.state_dir()
+
     for pattern, count in _RECORDS.items():
-        for path in sorted(directory.glob(pattern), key=lambda path: path.name)[-count:]:
+        oldest_first = sorted(directory.glob(pattern), key=lambda path: path.name)
+        for path in oldest_first[-count:]:
             try:
                 text = mask_credentials(path.read_text(encoding="utf-8", errors="replace"))
             except OSError as error:

@@ -21,7 +21,12 @@ from drkit.vault.ssh_multiplexer import shared_connection
 
 
 def connect_vaults(file: Path, fingerprint: str, ask: Callable[[str], bool], *, upload: bool) -> None:
-    """Return once every remote vault accepts its key. ``ask`` must answer no without a terminal.
+    """Return once every remote vault accepts its key.
+
+    Args:
+        fingerprint: the host key that the user trusts. If it is empty, the user is asked about an unknown one.
+        ask: must answer no without a terminal.
+        upload: add drkit's keys to the account without asking, if it refuses them.
 
     Raises:
         VaultUnreachable: the host key is not trusted, or the login fails.
@@ -30,18 +35,23 @@ def connect_vaults(file: Path, fingerprint: str, ask: Callable[[str], bool], *, 
     remote = {
         name: vault for name, vault in config.vaults.items() if vault.is_remote and name not in config.derived_vaults
     }
+
     for name, vault in remote.items():
         if not host_keys.known_host_keys(vault.url, vault.ssh):
-            host_keys.accept_host_key(vault.url, vault.ssh, fingerprint or _confirm_host_key(vault, ask))
-        if vault.ssh.key == file.with_name(SSH_KEY_FILE.format(vault=name)) and _is_refused(vault):
+            trusted = fingerprint or _confirm_host_key(vault, ask)
+            host_keys.accept_host_key(vault.url, vault.ssh, trusted)
+
+        has_generated_key = vault.ssh.key == file.with_name(SSH_KEY_FILE.format(vault=name))
+        if has_generated_key and _is_refused(vault):
             account = urlsplit(vault.url).netloc
             if not (upload or ask(f"Log in to {account}, and add drkit's append-only keys?")):
                 hint = "add drkit's keys with your own login: drkit init --upload-keys"
                 raise VaultUnreachable(f"{account} refused the login", hint)
             _upload_keys(vault, file.with_name(AUTHORIZED_KEYS_FILE))
+
     site = open_site(file)
     for name in remote:
-        with suppress(NoRepository):
+        with suppress(NoRepository):  # the login has worked, and the first backup creates the repository
             site.vaults[name].info()
 
 
@@ -54,26 +64,37 @@ def _confirm_host_key(vault: VaultConfig, ask: Callable[[str], bool]) -> str:
     keys = host_keys.scan_host_keys(vault.url)
     if not keys:
         raise VaultUnreachable(f"{vault.url} cannot be reached", "check address, port and network")
-    fingerprint = min(keys, key=lambda key: key.kind != "ssh-ed25519").fingerprint
+
+    preferred = next((key for key in keys if key.kind == "ssh-ed25519"), keys[0])
+    fingerprint = preferred.fingerprint
     offer = f"{urlsplit(vault.url).hostname} has the host key {fingerprint}"
     if not ask(f"{offer}. Is that the one that its provider shows?"):
         hint = f"if its provider shows the same: drkit init --trust-host-key {fingerprint} --upload-keys"
         raise HostKeyError(f"{offer}, which is unknown", hint)
+
     return fingerprint
 
 
 def _upload_keys(vault: VaultConfig, keys: Path) -> None:
     """Append over SFTP, because a Storage Box has no shell. OpenSSH asks for the password on the user's terminal."""
     url = urlsplit(vault.url)
-    options = ["StrictHostKeyChecking=yes", *host_keys.trust_options(vault.ssh.model_copy(update={"key": None}))]
-    argv = ["ssh-copy-id", "-s", "-f", "-i", str(keys), "-p", str(url.port or host_keys.SSH_PORT)]
-    argv += [word for option in options for word in ("-o", option)]
-    argv.append("@".join(filter(None, (url.username, url.hostname))))
+    port = url.port or host_keys.SSH_PORT
+    host = url.hostname or ""
+    # This login uses the user's own key or password, because drkit's key does not work yet.
+    users_login = vault.ssh.model_copy(update={"key": None})
+
+    # -s selects SFTP. -f skips the test of whether the keys are installed, which would need their private halves.
+    argv = ["ssh-copy-id", "-s", "-f", "-i", str(keys), "-p", str(port)]
+    for option in ("StrictHostKeyChecking=yes", *host_keys.trust_options(users_login)):
+        argv += ["-o", option]
+    argv.append(f"{url.username}@{host}" if url.username else host)
+
     # The script puts a socket below $HOME, whose path may be too long for one. OpenSSH itself ignores the variable.
     with TemporaryDirectory() as home:
         Path(home, ".ssh").mkdir()
         env = os.environ | {"HOME": home}
         result = subprocess.run(argv, env=env, capture_output=True, text=True, errors="replace", check=False)
+
     if result.returncode:
         raise VaultUnreachable(
             f"cannot upload the keys to {url.netloc}\n{process.tail(result.stderr)}",

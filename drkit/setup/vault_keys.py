@@ -1,10 +1,16 @@
-"""Create the SSH keys of the vaults, and the lines of authorized_keys that let each key only append."""
+"""Create the SSH keys of the vaults, and the lines of authorized_keys that let each key only append.
+
+Such a line forces one command (see sshd(8), AUTHORIZED_KEYS FILE FORMAT), for example::
+
+    restrict,command="borg serve --append-only --restrict-to-repository drkit/offsite" ssh-ed25519 AAAA…
+"""
 
 from __future__ import annotations
 
 import shlex
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from drkit.common import process, state
@@ -18,10 +24,20 @@ VOLUME_KEY_FILE = "{vault}.volume-key"
 _STORAGE_BOX_PORT = 23
 
 
+class _VaultKey(NamedTuple):
+    file_name: str
+    comment: str
+    restrictions: str
+    """The start of its line in authorized_keys."""
+
+
 def vault_login(vault: str) -> dict[str, str]:
     """Return the section ``ssh`` of a vault whose keys ``make_vault_keys`` creates."""
-    volume_key = {"volume_key": VOLUME_KEY_FILE.format(vault=vault)} if vault == CLUSTER else {}
-    return {"key": SSH_KEY_FILE.format(vault=vault), **volume_key, "known_hosts": "known_hosts"}
+    login = {"key": SSH_KEY_FILE.format(vault=vault)}
+    if vault == CLUSTER:
+        login["volume_key"] = VOLUME_KEY_FILE.format(vault=vault)
+    login["known_hosts"] = "known_hosts"
+    return login
 
 
 def make_vault_keys(directory: Path, url: str, vaults: Sequence[str]) -> dict[Path, bool]:
@@ -30,30 +46,43 @@ def make_vault_keys(directory: Path, url: str, vaults: Sequence[str]) -> dict[Pa
     Returns:
         Each file, and whether it was created. Existing keys are kept.
     """
-    files: dict[Path, bool] = {}
     if not url.startswith("ssh://"):
-        return files
+        return {}
+
+    is_new = {}
     lines = []
+    for key in _needed_keys(url, vaults):
+        path = directory / key.file_name
+        is_new[path] = not path.exists()
+        if is_new[path]:
+            _ssh_keygen(path, "-q", "-t", "ed25519", "-N", "", "-C", key.comment)
+
+        public_key = _ssh_keygen(path, "-y", "-P", "").strip()
+        lines.append(f"{key.restrictions} {public_key}\n")
+
+    authorized_keys = directory / AUTHORIZED_KEYS_FILE
+    state.write_durably(authorized_keys, "".join(lines))
+    return is_new | {authorized_keys: True}
+
+
+def _needed_keys(parent_url: str, vaults: Sequence[str]) -> Iterator[_VaultKey]:
     for vault in vaults:
-        address = f"{url.rstrip('/')}/{vault}"
+        url = f"{parent_url.rstrip('/')}/{vault}"
         login = vault_login(vault)
-        keys = [(login["key"], vault, vault_key_options(address, with_volumes="volume_key" in login))]
-        if "volume_key" in login:
-            keys.append((login["volume_key"], f"{vault}-volumes", volume_key_options(address)))
-        for name, comment, options in keys:
-            key = directory / name
-            files[key] = not key.exists()
-            if files[key]:
-                _ssh_keygen(key, "-q", "-t", "ed25519", "-N", "", "-C", f"drkit-{comment}")
-            lines.append(f"{options} {_ssh_keygen(key, '-y', '-P', '').strip()}\n")
-    state.write_durably(directory / AUTHORIZED_KEYS_FILE, "".join(lines))
-    return files | {directory / AUTHORIZED_KEYS_FILE: True}
+        has_volumes = "volume_key" in login
+
+        yield _VaultKey(login["key"], f"drkit-{vault}", vault_key_options(url, with_volumes=has_volumes))
+        if has_volumes:
+            yield _VaultKey(login["volume_key"], f"drkit-{vault}-volumes", volume_key_options(url))
 
 
 def vault_key_options(url: str, *, with_volumes: bool) -> str:
     """Return the start of the line for a vault's own key, which also reaches the repositories of WAL and volumes."""
     path = _remote_path(url)
-    paths = [path, default_wal_url(path)] if Path(path).name == DATABASES else [path]
+    paths = [path]
+    if Path(path).name == DATABASES:
+        paths.append(default_wal_url(path))
+
     if with_volumes:
         # Borg would require a repository to match both options, so they cannot be mixed.
         return _append_only(url, "--restrict-to-path", [*paths, volume_repositories_url(path)])
@@ -70,9 +99,14 @@ def _remote_path(url: str) -> str:
 
 
 def _append_only(url: str, option: str, paths: Sequence[str]) -> str:
+    # A Storage Box has several versions of Borg.
     program = "borg-1.4" if urlsplit(url).port == _STORAGE_BOX_PORT else "borg"
-    allowed = (word for path in paths for word in (option, path))
-    command = shlex.join([program, "serve", "--append-only", *allowed]).replace('"', '\\"')
+
+    argv = [program, "serve", "--append-only"]
+    for path in paths:
+        argv += [option, path]
+
+    command = shlex.join(argv).replace('"', '\\"')
     return f'restrict,command="{command}"'
 
 

@@ -44,7 +44,8 @@ def write_setup(request: SetupRequest) -> SetupResult:
     """Write the credentials, the JSON schema and the configuration.
 
     Raises:
-        ConfigurationError: a file exists or cannot be written.
+        UsageError: a file exists, and ``force`` is not set.
+        ConfigurationError: a file cannot be written.
     """
     try:
         credentials = _write_credentials(request)
@@ -53,8 +54,10 @@ def write_setup(request: SetupRequest) -> SetupResult:
         raise ConfigurationError(
             f"cannot set up {request.to}: {error}", "choose another place with --config"
         ) from error
+
     # Last, so that a failed run can be repeated without --force.
     config_file.write_config(request.to, config_file.render_config(request.found), force=request.force)
+
     return SetupResult(
         written=request.to,
         created=[path for path, is_new in credentials.items() if is_new],
@@ -77,27 +80,47 @@ def update_schema(config_path: Path) -> None:
 def _write_credentials(request: SetupRequest) -> dict[Path, bool]:
     """Return each credential file, and whether it is new."""
     directory = request.to.parent
-    found = request.found
+    discovery = request.found
+
+    # The user has given at most one secret: the token for a cluster, or the connection string for a database.
+    if discovery.project:
+        secret = request.token
+        path = directory / TOKEN_FILE
+    else:
+        secret = request.dsn
+        path = directory / config_file.dsn_file(discovery.database)
+
     files = {}
-    if secret := request.token if found.project else request.dsn:
-        path = directory / (TOKEN_FILE if found.project else config_file.dsn_file(found.database))
-        if path.exists() and path.read_text(encoding="utf-8").strip() != secret and not request.force:
+    if secret:
+        holds_other_secret = path.exists() and path.read_text(encoding="utf-8").strip() != secret
+        if holds_other_secret and not request.force:
             raise config_file.file_exists_error(path)
         state.write_durably(path, f"{secret}\n")
         files[path] = True
-    vaults = (DATABASES,) if found.database else SOURCE_GROUPS
-    return files | config_file.make_credentials(directory, found.vault or PLACEHOLDER_VAULT_URL, vaults)
+
+    vaults = (DATABASES,) if discovery.database else SOURCE_GROUPS
+    return files | config_file.make_credentials(directory, discovery.vault or PLACEHOLDER_VAULT_URL, vaults)
 
 
 def parse_vault_location(text: str) -> str:
-    """Validate the vaults' parent location, and make a directory absolute."""
+    """Validate the vaults' parent location, and make a directory absolute. An empty text stays empty.
+
+    Raises:
+        UsageError: it is neither an ssh:// URL nor a path.
+    """
     if not text:
         return ""
-    if "://" not in text and ":" in text.partition("/")[0]:  # USER@HOST:DIR would become a local directory
+
+    # scp's notation, USER@HOST:DIR, would be taken for a local directory.
+    first_component, _, _ = text.partition("/")
+    if "://" not in text and ":" in first_component:
         raise UsageError("--vault: expected ssh://USER@HOST:PORT/./PATH or a local path")
+
     try:
         vault = VaultConfig(url=text, passphrase=Secret(env="UNUSED"))
     except ValidationError as error:
+        reason = error.errors()[0]["msg"].removeprefix("Value error, ")
         # The cause quotes the address, which may contain a password.
-        raise UsageError(f"--vault: {error.errors()[0]['msg'].removeprefix('Value error, ')}") from None
+        raise UsageError(f"--vault: {reason}") from None
+
     return text if vault.is_remote else str(Path(text).expanduser().absolute())

@@ -5,7 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from drkit.common.values import Ref
-from drkit.setup.discover import DiscoveredCluster, DiscoveredProject, ProbedUrl, SshLogin
+from drkit.setup.discover import DiscoveredCluster, ProbedUrl, SshLogin
+from drkit.setup.hetzner_project import DiscoveredProject
 from tests.support.cluster_views import make_node
 
 REFERENCE = DiscoveredCluster(

@@ -29,7 +29,7 @@ def create_clients(address: str, pinned: bytes) -> dict[str, Callable[[], object
     from drkit.drill.probes.client import create_tls_context
     from drkit.providers.hetzner.cloud_api import HetznerApi
     from drkit.service.monitor.alerts import Notification
-    from drkit.service.monitor.notifier import AppriseServices, PingClient
+    from drkit.service.monitor.channels import AppriseServices, PingClient
     from drkit.sources.k3s.network import tailscale
     from drkit.vault.copies.bucket import LockedBucket
 

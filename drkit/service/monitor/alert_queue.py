@@ -1,4 +1,8 @@
-"""The queue of alerts that could not be delivered."""
+"""The queue of alerts that could not be delivered.
+
+The event of a job occurs only once. If the outage that made a backup fail also blocks the message, and the next backup
+succeeds, the user would never hear of it without this queue.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ from uuid import uuid4
 from drkit.common.findings import Finding
 from drkit.common.state_files import StateFile
 from drkit.common.values import Timestamp
-from drkit.service.monitor.alerts import SentAlert, SentAlerts
+from drkit.service.monitor.alerts import Observation, SentAlert, SentAlerts
 
 
 @dataclass(frozen=True)
@@ -21,27 +25,33 @@ class UndeliveredAlerts:
     Attributes:
         alerts: the latest version of each alert, by key.
         first_seen: the first occurrence of each alert, including resolved alerts.
+        files: the files that these were read from.
     """
 
     alerts: dict[str, Finding] = field(default_factory=dict)
     first_seen: SentAlerts = field(default_factory=dict)
     files: tuple[Path, ...] = ()
 
-    def merge(
-        self, sent: SentAlerts, alerts: Iterable[Finding], resolved_keys: Iterable[str], *, notify_recovery: bool
-    ) -> tuple[SentAlerts, list[Finding], tuple[str, ...]]:
-        """Merge the queue into the reported alerts, active alerts and resolved keys, for ``select_changes``.
+    def merge(self, sent: SentAlerts, current: Observation, *, notify_recovery: bool) -> tuple[SentAlerts, Observation]:
+        """Return the reported alerts and the current observation, both with the queue added.
 
-        A queued alert that has ended is reported as resolved. If recovery notifications are disabled, it is reported as
-        the original alert.
+        A queued alert that has ended counts as reported and resolved, so that the user gets one message about it. If
+        recovery notifications are disabled, it is sent as the original alert.
         """
-        active = list(alerts)
-        ended_keys = set(resolved_keys)
-        active_keys = {alert.subject for alert in active}
-        resolved = {key: entry for key, entry in self.first_seen.items() if key in ended_keys or key not in self.alerts}
-        resolved = {key: entry for key, entry in resolved.items() if key not in active_keys and notify_recovery}
-        active += [alert for key, alert in self.alerts.items() if key not in active_keys and key not in resolved]
-        return {**resolved, **sent}, active, tuple({*ended_keys, *resolved} - {alert.subject for alert in active})
+        current_keys = {alert.subject for alert in current.active}
+
+        ended: SentAlerts = {}
+        if notify_recovery:
+            for key, first in self.first_seen.items():
+                has_ended = key in current.resolved_keys or key not in self.alerts
+                if has_ended and key not in current_keys:
+                    ended[key] = first
+
+        still_queued = [alert for key, alert in self.alerts.items() if key not in current_keys and key not in ended]
+        active = [*current.active, *still_queued]
+        resolved_keys = {*current.resolved_keys, *ended} - {alert.subject for alert in active}
+
+        return ended | sent, Observation(active, list(resolved_keys))
 
 
 @dataclass(frozen=True)
@@ -59,15 +69,18 @@ def read_undelivered(directory: Path) -> UndeliveredAlerts:
     """Read the queue. Unreadable files are skipped, and later deleted with the others."""
     files = tuple(sorted(directory.glob("*.json"), key=lambda path: path.name))
     queued = UndeliveredAlerts(files=files)
+
     for path in files:
         entry = _queue_file(path).read()
         if entry is None:
             continue
+
         for key, first in entry.first_seen.items():
             queued.first_seen.setdefault(key, first)
         for alert in entry.active:
             queued.alerts[alert.subject] = alert
             queued.first_seen.setdefault(alert.subject, SentAlert(alert.message, entry.at, entry.at))
+
     return queued
 
 

@@ -6,10 +6,11 @@ while it continues, and when it is resolved.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from drkit.backup.shrinkage import SHRINKAGE_KEY_PREFIX
 from drkit.common.errors import EXIT_CODES
@@ -40,6 +41,7 @@ _HINTS = {
     "drills": "drkit drill list --last",
     "rehearsal": "drkit status",
 }
+"""What to do after a failure, by the kind of the job."""
 
 
 @dataclass(frozen=True)
@@ -53,6 +55,13 @@ class SentAlert:
 
 SentAlerts = dict[str, SentAlert]
 """Reported alerts that are not yet resolved, by key."""
+
+
+class Observation(NamedTuple):
+    """What a job's event or a status says about the alerts. An alert that it does not mention stays as it is."""
+
+    active: list[Finding]
+    resolved_keys: list[str]
 
 
 @dataclass(frozen=True)
@@ -91,19 +100,23 @@ def select_changes(
     Args:
         remind_after: seconds between reminders.
     """
+    latest_by_key = {alert.subject: alert for alert in alerts}
+
     new = []
     reminders = []
-    for alert in {alert.subject: alert for alert in alerts}.values():
+    for alert in latest_by_key.values():
         if _kind(alert) not in enabled_kinds:
             continue
+
         previous = sent.get(alert.subject)
         if previous is None:
             new.append(alert)
         elif _seconds_since(previous.at, now) >= remind_after * _REMINDER_TOLERANCE:
             reminders.append(alert)
+
     resolved = {key: sent[key] for key in resolved_keys if key in sent}
     if "recovery" not in enabled_kinds:
-        return AlertChanges(tuple(new), tuple(reminders), {}, frozenset(resolved))
+        return AlertChanges(tuple(new), tuple(reminders), resolved_silently=frozenset(resolved))
     return AlertChanges(tuple(new), tuple(reminders), resolved)
 
 
@@ -113,44 +126,59 @@ def _kind(alert: Finding) -> NotificationKind:
 
 def _seconds_since(moment: datetime, now: datetime) -> float:
     """Treat a future time as long ago: a duplicate notification is better than none."""
-    return (now - moment).total_seconds() if moment <= now else float("inf")
+    return (now - moment).total_seconds() if moment <= now else math.inf
 
 
 def record_sent(sent: SentAlerts, changes: AlertChanges, now: datetime) -> SentAlerts:
     """Return the reported alerts as they are after the changes have been sent."""
-    updated = {
-        key: value
-        for key, value in sent.items()
-        if key not in changes.resolved and key not in changes.resolved_silently
-    }
+    ended = {*changes.resolved, *changes.resolved_silently}
+    updated = {key: alert for key, alert in sent.items() if key not in ended}
+
     for alert in (*changes.new, *changes.reminders):
-        updated[alert.subject] = SentAlert(
-            sanitize_line(alert.message), sent[alert.subject].since if alert.subject in sent else now, now
-        )
+        previous = sent.get(alert.subject)
+        since = previous.since if previous else now
+        updated[alert.subject] = SentAlert(text=sanitize_line(alert.message), since=since, at=now)
+
     return updated
 
 
 def compose_notification(cluster: str, changes: AlertChanges, sent: SentAlerts, now: datetime) -> Notification:
     """Compose a short message with next steps and masked secrets. ``changes`` must not be empty."""
-    alerts = (*changes.new, *changes.reminders)
-    kind: NotificationKind = "recovery"
-    if alerts:
-        kind = "failure" if any(_kind(alert) == "failure" for alert in alerts) else "missed"
     lines = [_format_alert(alert) for alert in changes.new]
-    lines += [
-        f"{_format_alert(alert)} (for {_format_duration(sent[alert.subject], now)})" for alert in changes.reminders
-    ]
-    lines += [f"resolved after {_format_duration(alert, now)}: {alert.text}" for alert in changes.resolved.values()]
-    hints = [f"next: {hint}" for hint in dict.fromkeys(alert.hint for alert in alerts if alert.hint)]
-    body = "\n".join([*_limit_lines(lines), *_limit_lines(hints)])
-    return Notification(kind, sanitize_line(f"{cluster}: {_format_title(alerts, changes)}"), mask(body))
+    for alert in changes.reminders:
+        lines.append(f"{_format_alert(alert)} (for {_format_duration(sent[alert.subject], now)})")
+    for resolved in changes.resolved.values():
+        lines.append(f"resolved after {_format_duration(resolved, now)}: {resolved.text}")
+
+    active = (*changes.new, *changes.reminders)
+    distinct_hints = dict.fromkeys(alert.hint for alert in active if alert.hint)
+    next_steps = [f"next: {hint}" for hint in distinct_hints]
+
+    return Notification(
+        kind=_most_severe_kind(active),
+        title=sanitize_line(f"{cluster}: {_format_title(active, changes)}"),
+        body=mask("\n".join([*_limit_lines(lines), *_limit_lines(next_steps)])),
+    )
 
 
-def _format_title(alerts: Sequence[Finding], changes: AlertChanges) -> str:
-    if not alerts:
-        first = next(iter(changes.resolved.values()))
-        return f"resolved: {first.text}" if len(changes.resolved) == 1 else f"{len(changes.resolved)} problems resolved"
-    return alerts[0].message if len(alerts) == 1 else f"{len(alerts)} problems: {alerts[0].message}"
+def _most_severe_kind(active: Sequence[Finding]) -> NotificationKind:
+    if not active:
+        return "recovery"
+    if any(_kind(alert) == "failure" for alert in active):
+        return "failure"
+    return "missed"
+
+
+def _format_title(active: Sequence[Finding], changes: AlertChanges) -> str:
+    if len(active) == 1:
+        return active[0].message
+    if active:
+        return f"{len(active)} problems: {active[0].message}"
+
+    resolved = list(changes.resolved.values())
+    if len(resolved) == 1:
+        return f"resolved: {resolved[0].text}"
+    return f"{len(resolved)} problems resolved"
 
 
 def _format_alert(alert: Finding) -> str:
@@ -159,13 +187,16 @@ def _format_alert(alert: Finding) -> str:
 
 def _format_duration(alert: SentAlert, now: datetime) -> str:
     seconds = _seconds_since(alert.since, now)
-    return "an unknown time" if seconds == float("inf") else format_age(seconds)
+    return "an unknown time" if seconds == math.inf else format_age(seconds)
 
 
 def _limit_lines(lines: Sequence[str]) -> list[str]:
     shown = count_shown(len(lines), _MAX_LINES)
-    more = [f"and {len(lines) - shown} more: drkit status"] if len(lines) > shown else []
-    return [sanitize_line(line) for line in lines[:shown]] + more
+    limited = [sanitize_line(line) for line in lines[:shown]]
+
+    if len(lines) > shown:
+        limited.append(f"and {len(lines) - shown} more: drkit status")
+    return limited
 
 
 def sanitize_line(text: str) -> str:
@@ -175,52 +206,61 @@ def sanitize_line(text: str) -> str:
     return line if len(line) <= _MAX_LINE_LENGTH else f"{line[: _MAX_LINE_LENGTH - 1]}…"
 
 
-def alerts_from_event(event: JobEvent, reported: Iterable[str] = ()) -> tuple[list[Finding], list[str]]:
+def alerts_from_event(event: JobEvent, reported: Iterable[str] = ()) -> Observation:
     """Return an event's alerts and the keys that it resolves. ``reported`` holds the keys of open alerts."""
-    alerts, resolved = _job_alerts(event)
-    alerts += event.shrinkage
+    active, resolved_keys = _job_alerts(event)
+    active += event.shrinkage
+
+    # A successful backup reports every shrinkage that is still open. But the job backup/GROUP has seen only the vaults
+    # of its own group, so it resolves no others.
     if event.kind == BACKUP and event.exit_code == 0:
-        # The job backup/GROUP has seen the vaults of its own group only.
-        prefix = SHRINKAGE_KEY_PREFIX + event.job.partition("/")[2]
-        remaining = {notice.subject for notice in event.shrinkage}
-        resolved += [key for key in reported if key.startswith(prefix) and key not in remaining]
-    return alerts, resolved
+        _, _, group = event.job.partition("/")
+        prefix = SHRINKAGE_KEY_PREFIX + group
+        still_open = {finding.subject for finding in event.shrinkage}
+        resolved_keys += [key for key in reported if key.startswith(prefix) and key not in still_open]
+
+    return Observation(active, resolved_keys)
 
 
-def _job_alerts(event: JobEvent) -> tuple[list[Finding], list[str]]:
-    failing, missed = _job_keys(event.job)
-    if event.change is JobChange.MISSED:
-        count = f"{event.missed} runs" if event.missed > 1 else "a run"
-        text = f"the job {event.job} missed {count}"
-        hint = f"check that the scheduler is running: {_SHOW_SCHEDULE}"
-        return [Finding(code=OVERDUE, subject=missed, message=text, hint=hint)], []
+def _job_alerts(event: JobEvent) -> Observation:
+    # The status uses the same keys, so that a problem is reported only once.
+    failing_key = f"job/{event.job}"
+    missed_key = f"job/{event.job}/missed"
+
     if event.change in {JobChange.SUCCESS, JobChange.RECOVERY}:
-        return [], [failing, missed]
+        return Observation(active=[], resolved_keys=[failing_key, missed_key])
     if event.change is JobChange.INTERRUPTED:
-        return [], []
-    code = "" if event.exit_code is None else f" ({event.exit_code}: {EXIT_CODES.get(event.exit_code, 'ended')})"
-    text = f"the job {event.job} failed{code}: {event.summary}"
-    return [Finding(subject=failing, message=text, hint=_HINTS.get(event.kind, _SHOW_SCHEDULE))], []
+        return Observation(active=[], resolved_keys=[])
+
+    if event.change is JobChange.MISSED:
+        runs = f"{event.missed} runs" if event.missed > 1 else "a run"
+        hint = f"check that the scheduler is running: {_SHOW_SCHEDULE}"
+        alert = Finding(code=OVERDUE, subject=missed_key, message=f"the job {event.job} missed {runs}", hint=hint)
+    else:
+        failure = f"the job {event.job} failed"
+        if event.exit_code is not None:
+            failure += f" ({event.exit_code}: {EXIT_CODES.get(event.exit_code, 'ended')})"
+        hint = _HINTS.get(event.kind, _SHOW_SCHEDULE)
+        alert = Finding(subject=failing_key, message=f"{failure}: {event.summary}", hint=hint)
+
+    return Observation(active=[alert], resolved_keys=[])
 
 
-def _job_keys(job: str) -> tuple[str, str]:
-    """Use the same keys as status findings, so that a problem is reported only once."""
-    return f"job/{job}", f"job/{job}/missed"
+def alerts_from_status(status: ClusterStatus, reported: Iterable[str]) -> Observation:
+    """Return the alerts of a status, and which of the ``reported`` keys it resolves."""
+    active = [finding for finding in status.findings if finding.is_failure and finding.subject != VAULTS_BUSY]
+    active_keys = {alert.subject for alert in active}
+
+    resolved_keys = [key for key in reported if key not in active_keys and _was_checked(key, status)]
+    return Observation(active, resolved_keys)
 
 
-def alerts_from_status(status: ClusterStatus, reported: Iterable[str]) -> tuple[list[Finding], list[str]]:
-    """Return the alerts of a status and the reported keys that are resolved.
+def _was_checked(key: str, status: ClusterStatus) -> bool:
+    """Return whether the status would have an alert if its problem still existed."""
+    if key.startswith("job/"):
+        return bool(status.jobs)
+    if key.startswith("vault"):
+        return True
 
-    While a vault is unreachable, alerts that depend on vault contents stay open.
-    """
-    alerts = [finding for finding in status.findings if finding.is_failure and finding.subject != VAULTS_BUSY]
-    active = {alert.subject for alert in alerts}
-    vault_unreachable = any(not vault.reachable for vault in status.vaults)
-    resolved = []
-    for key in reported:
-        was_checked = not vault_unreachable or key.startswith("vault")
-        if key.startswith("job/"):
-            was_checked = bool(status.jobs)
-        if was_checked and key not in active:
-            resolved.append(key)
-    return alerts, resolved
+    # Any other alert may be about the contents of a vault.
+    return all(vault.reachable for vault in status.vaults)

@@ -33,6 +33,7 @@ class Delivery(Value):
 
     at: Timestamp
     url_sha256: str
+    """Shows whether the URL has changed since. The URL itself is a secret."""
     accepted: bool
 
 
@@ -48,10 +49,18 @@ def record_delivery(cluster: str, setting: str, url: str, now: datetime, *, acce
 
 
 def backup_switches(config: Config) -> list[str]:
-    """Return the keys of ``notify.ping`` that a backup job uses."""
-    jobs = (f"{BACKUP}/{name}" for name in SOURCE_GROUPS if name in config.vaults.keys() - config.unused_vaults)
-    names = dict.fromkeys(job if job in config.notify.ping else BACKUP for job in jobs)
-    return [name for name in names if name in config.notify.ping]
+    """Return the keys of ``notify.ping`` that a backup job uses: its own name, or else the shared ``backup``."""
+    switches = []
+    for group in SOURCE_GROUPS:
+        if group not in config.vaults or group in config.unused_vaults:
+            continue
+
+        job = f"{BACKUP}/{group}"
+        key = job if job in config.notify.ping else BACKUP
+        if key in config.notify.ping and key not in switches:
+            switches.append(key)
+
+    return switches
 
 
 def assess_deliveries(config: Config, now: datetime) -> Iterator[Finding]:
@@ -62,7 +71,9 @@ def assess_deliveries(config: Config, now: datetime) -> Iterator[Finding]:
     else:
         message = "no notification is set up: you would not hear of a failed backup"
         yield Finding(subject=NOTIFICATION, message=message, hint="NOTIFY_URL=ntfys://… drkit init")
-    if pings := {f"notify.ping.{name}": config.notify.ping[name] for name in backup_switches(config)}:
+
+    pings = {f"notify.ping.{name}": config.notify.ping[name] for name in backup_switches(config)}
+    if pings:
         yield from _require_delivery(config, SWITCH, pings, now)
     else:
         message = "there is no dead man's switch: you would not notice if this machine stops"
@@ -70,6 +81,7 @@ def assess_deliveries(config: Config, now: datetime) -> Iterator[Finding]:
 
 
 def _require_delivery(config: Config, subject: str, urls: Mapping[str, Secret], now: datetime) -> Iterator[Finding]:
+    """Yield a finding unless at least one of the URLs is known to work."""
     problems = {setting: _find_problem(config, setting, secret, now) for setting, secret in urls.items()}
     if all(problems.values()):
         reasons = "; ".join(f"{setting} {problem}" for setting, problem in problems.items())
@@ -77,17 +89,22 @@ def _require_delivery(config: Config, subject: str, urls: Mapping[str, Secret], 
 
 
 def _find_problem(config: Config, setting: str, secret: Secret, now: datetime) -> str:
+    """Return why a URL may not work, or an empty string."""
     last = last_delivery(config.cluster.name, setting).read()
     if last is None:
         return "was never tested"
+
     try:
         if not secret.command and _digest(secrets.fetch(secret, setting)) != last.url_sha256:
             return "has changed since its test"
     except ConfigurationError:
         if secret.file:  # a variable may be set only for the scheduler
             return "cannot be read"
+
     if not last.accepted:
         return "failed at the last attempt"
+
+    # A switch is reached only once for each backup, which may be less often than weekly.
     intervals = (longest_interval(vault.schedule) for vault in config.vaults.values() if vault.schedule)
     limit = max([_MAX_AGE_SECONDS, *(max_age(interval, 0) for interval in intervals)])
     age = (now - last.at).total_seconds()

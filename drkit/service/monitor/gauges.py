@@ -33,24 +33,28 @@ class MetricSample(Value):
 
 @dataclass(frozen=True)
 class _Gauges:
+    """A collection of samples, and the labels that each new one gets."""
+
     labels: dict[str, str]
     samples: dict[tuple[str, ...], MetricSample] = field(default_factory=dict)
     """By name and label values: shortened labels can collide, and a duplicate would invalidate the scrape."""
 
-    def of(self, **labels: str) -> _Gauges:
-        more = {name: printable(value)[:_MAX_LABEL_LENGTH] for name, value in labels.items()}
-        return _Gauges(self.labels | more, self.samples)
+    def labelled(self, **labels: str) -> _Gauges:
+        """Return a view of the same collection that adds further labels."""
+        added = {name: printable(value)[:_MAX_LABEL_LENGTH] for name, value in labels.items()}
+        return _Gauges(self.labels | added, self.samples)
 
-    def set(self, name: str, value: float | datetime | None, text: str) -> None:
+    def set(self, name: str, value: float | datetime | None, help_text: str) -> None:
         """Add a sample, unless its value is unknown."""
         if value is not None:
             number = value.timestamp() if isinstance(value, datetime) else float(value)
-            sample = MetricSample(name=f"drkit_{name}", labels=self.labels, value=number, help=text)
+            sample = MetricSample(name=f"drkit_{name}", labels=self.labels, value=number, help=help_text)
             self.samples.setdefault((name, *self.labels.values()), sample)
 
-    def set_state(self, name: str, label: str, states: Iterable[str], current: str, text: str) -> None:
+    def set_state(self, name: str, label: str, states: Iterable[str], current: str, help_text: str) -> None:
+        """Add a sample for each state: 1 for the current one, and 0 for the others."""
         for state in states:
-            self.of(**{label: state}).set(name, state == current, text)
+            self.labelled(**{label: state}).set(name, state == current, help_text)
 
 
 def build_samples(status: ClusterStatus) -> list[MetricSample]:
@@ -59,34 +63,40 @@ def build_samples(status: ClusterStatus) -> list[MetricSample]:
     _set_summary(gauges, status)
     if any(vault.reachable for vault in status.vaults):  # otherwise 0 would claim that there are no points
         _set_points(gauges, status)
+
     for vault in status.vaults:
-        _set_vault(gauges.of(vault=vault.name), vault)
+        _set_vault(gauges.labelled(vault=vault.name), vault)
     for source in status.sources:
         if not source.removed and not source.unknown:
-            _set_source(gauges.of(source=source.source, kind=source.kind, vault=source.vault), source)
+            _set_source(gauges.labelled(source=source.source, kind=source.kind, vault=source.vault), source)
+
     for stream in status.continuous:
-        wal = gauges.of(source=stream.source)
+        wal = gauges.labelled(source=stream.source)
         wal.set("wal_healthy", not stream.problem, "Whether the archived WAL is current and intact.")
         wal.set("wal_lag_seconds", stream.lag_seconds, "Age of the newest recoverable state at collection.")
+
     for restore in status.restores:
-        _set_restore(gauges.of(target=restore.target), restore)
+        _set_restore(gauges.labelled(target=restore.target), restore)
     for restore in status.full_restores:
-        _set_rto(gauges.of(target=restore.target), restore)
+        _set_rto(gauges.labelled(target=restore.target), restore)
     for drill in status.drills:
-        _set_drill(gauges.of(scenario=drill.scenario), drill)
+        _set_drill(gauges.labelled(scenario=drill.scenario), drill)
     for job in status.jobs:
-        _set_job(gauges.of(job_name=job.name, kind=job.kind), job)  # Prometheus reserves the label job
+        _set_job(gauges.labelled(job_name=job.name, kind=job.kind), job)  # Prometheus reserves the label job
+
     return list(gauges.samples.values())
 
 
 def _set_summary(gauges: _Gauges, status: ClusterStatus) -> None:
-    gauges.of(version=__version__).set("build_info", 1, "Version of drkit; always 1.")
+    gauges.labelled(version=__version__).set("build_info", 1, "Version of drkit; always 1.")
     gauges.set("collected_timestamp_seconds", status.at, "When these metrics were collected.")
+
     gauges.set_state("status", "verdict", VERDICTS, status.verdict, "1 for the current status.")
     for severity, verdict in VERDICT_BY_SEVERITY.items():
         count = sum(finding.severity is severity for finding in status.findings)
-        gauges.of(severity=verdict).set("findings", count, "Number of status findings by severity.")
+        gauges.labelled(severity=verdict).set("findings", count, "Number of status findings by severity.")
     gauges.set("uncovered_volumes", len(status.volumes), "Number of volumes that are not backed up.")
+
     if escrow := status.escrow:
         outdated = bool(escrow.outdated_keys or escrow.missing)
         gauges.set("escrow_timestamp_seconds", escrow.exported_at or 0, "Export of the escrow bundle; 0 if never.")
@@ -97,11 +107,14 @@ def _set_points(gauges: _Gauges, status: ClusterStatus) -> None:
     points = status.recovery_points
     gauges.set("points", len(points), "Number of recovery points in all vaults.")
     gauges.set("points_incomplete", sum(not point.complete for point in points), "Points with a missing source.")
+
     if points:
-        gauges.set("point_newest_timestamp_seconds", points[0].created, "Start of the newest recovery point.")
-        gauges.set("point_newest_complete", points[0].complete, "Whether the newest recovery point is complete.")
+        newest = points[0]
+        gauges.set("point_newest_timestamp_seconds", newest.created, "Start of the newest recovery point.")
+        gauges.set("point_newest_complete", newest.complete, "Whether the newest recovery point is complete.")
+
     for name, last in (("any", status.verified), (RESTORED, status.verified_by_a_restore)):
-        level = gauges.of(level=name)
+        level = gauges.labelled(level=name)
         level.set("verification_timestamp_seconds", last.at if last else 0, "Last verification; 0 if never.")
         if last:
             level.set("point_verified_timestamp_seconds", last.created, "Start of the newest verified point.")
@@ -110,6 +123,7 @@ def _set_points(gauges: _Gauges, status: ClusterStatus) -> None:
 
 def _set_vault(gauges: _Gauges, vault: VaultFacts) -> None:
     gauges.set("vault_up", vault.reachable or vault.busy, "Whether the vault is reachable, even if locked.")
+
     if vault.reachable:
         gauges.set("vault_points", vault.points, "Recovery points whose descriptor is in the vault.")
         gauges.set("vault_shrunk_sources", vault.shrunk_sources, "Sources with a loss that the user has not accepted.")
@@ -124,9 +138,11 @@ def _set_source(gauges: _Gauges, source: AssessedSource) -> None:
     gauges.set("source_copies", source.copies, "Number of recovery points with a complete backup of the source.")
     gauges.set("source_verified_timestamp_seconds", source.verified_at or 0, "Last deep verification; 0 if never.")
     gauges.set("source_duration_seconds", source.seconds, "Duration of the newest complete backup.")
+
     if source.point is not None:
         gauges.set("source_size_bytes", source.size, "Original size of the newest complete backup.")
         gauges.set("source_added_bytes", source.added, "Bytes that the newest backup added; estimated for small ones.")
+
     if source.result:
         gauges.set_state("source_result", "result", (OK, PARTIAL, FAILED), source.result, "1 for the last result.")
 
@@ -145,8 +161,9 @@ def _set_drill(gauges: _Gauges, drill: DrillFacts) -> None:
     gauges.set("drill_timestamp_seconds", drill.started, "Start of the scenario's last drill.")
     gauges.set_state("drill_outcome", "outcome", EXIT_CODES, drill.outcome, "1 for the verdict of the last drill.")
     gauges.set("drill_lost_writes", drill.lost_writes, "Writes that were acknowledged and are missing.")
+
     for name, window in drill.windows.items():
-        probe = gauges.of(probe=name)
+        probe = gauges.labelled(probe=name)
         probe.set("drill_window_seconds", window, "How long the probe was allowed to fail.")
         probe.set("drill_outage_seconds", drill.outages[name], "Longest outage of the probe.")
 

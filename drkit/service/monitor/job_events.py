@@ -8,21 +8,21 @@ from typing import Protocol
 from drkit.common.findings import Finding
 from drkit.common.values import Timestamp, Value
 
-BACKUP, VERIFY, VERIFY_DEEP, PRUNE, HARDEN, REAP, CHECK, DRILLS, REHEARSAL, WAL_LAG, NOTIFY, COPY, COPY_WAL = KINDS = (
-    "backup",
-    "verify",
-    "verify-deep",
-    "prune",
-    "harden",
-    "reap",
-    "check",
-    "drills",
-    "rehearsal",
-    "wal-lag",
-    "notify",
-    "copy",
-    "copy-wal",
-)
+# The kinds of jobs.
+BACKUP = "backup"
+VERIFY = "verify"
+VERIFY_DEEP = "verify-deep"
+PRUNE = "prune"
+HARDEN = "harden"
+REAP = "reap"  # removes expired rehearsals
+CHECK = "check"  # tests that Hetzner can provide the targets' servers
+DRILLS = "drills"
+REHEARSAL = "rehearsal"
+WAL_LAG = "wal-lag"
+NOTIFY = "notify"
+COPY = "copy"
+COPY_WAL = "copy-wal"
+KINDS = (BACKUP, VERIFY, VERIFY_DEEP, PRUNE, HARDEN, REAP, CHECK, DRILLS, REHEARSAL, WAL_LAG, NOTIFY, COPY, COPY_WAL)
 
 
 class JobOutcome(StrEnum):
@@ -75,6 +75,7 @@ class JobEvent(Value):
         exit_code: see ``drkit.common.errors.EXIT_CODES``; negative for a signal.
         summary: one line without secrets.
         failures: the number of consecutive failures, including this run.
+        missed: for ``MISSED``, the number of runs that did not start.
         last_success: the end of the last successful run, which may be this one.
         shrinkage: the unaccepted losses that a backup reported.
     """
@@ -114,9 +115,11 @@ def classify_change(outcome: JobOutcome, previous: JobHealth) -> JobChange:
     """Return how a run's outcome changes the status of its job."""
     if outcome is JobOutcome.INTERRUPTED:
         return JobChange.INTERRUPTED
+
+    was_failing = previous is JobHealth.FAILING
     if outcome is JobOutcome.DONE:
-        return JobChange.RECOVERY if previous is JobHealth.FAILING else JobChange.SUCCESS
-    return JobChange.STILL_FAILING if previous is JobHealth.FAILING else JobChange.FAILURE
+        return JobChange.RECOVERY if was_failing else JobChange.SUCCESS
+    return JobChange.STILL_FAILING if was_failing else JobChange.FAILURE
 
 
 def health_after(outcome: JobOutcome, previous: JobHealth) -> JobHealth:

@@ -1,35 +1,21 @@
-"""Delivery of notifications through Apprise and of pings over HTTP, with a queue for undelivered alerts.
+"""Notify the user of failed jobs and of changes in the status, and ping the dead man's switches.
 
-URLs contain tokens, so they never appear in error messages.
+An alert is recorded as sent only after a service has accepted it, and a file of the queue is deleted only after its
+alerts were sent or queued again. So a crash in between repeats a message instead of losing it.
 """
 
 from __future__ import annotations
 
 import logging
-import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
-from contextvars import ContextVar
+from collections.abc import Callable
+from datetime import datetime
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
-from urllib.parse import urlsplit, urlunsplit
 
-import urllib3
-
-from drkit.common import process, state
-from drkit.common.certificate_authorities import certificate_hint
+from drkit.common import state
 from drkit.common.clock import Clock
 from drkit.common.errors import ConfigurationError, DeliveryFailed, DrkitError
-from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
-from drkit.common.redaction import mask, register_secret
-from drkit.common.retries import (
-    Backoff,
-    if_transient,
-    is_transient_status,
-    retry,
-)
 from drkit.common.state_files import StateFile
 from drkit.config import secrets
 from drkit.config.model import Config
@@ -37,12 +23,18 @@ from drkit.service.monitor import alerts
 from drkit.service.monitor.alert_queue import UndeliveredAlerts, delete_undelivered, queue_undelivered, read_undelivered
 from drkit.service.monitor.alerts import (
     Notification,
-    SentAlert,
+    Observation,
     SentAlerts,
     compose_notification,
     record_sent,
     sanitize_line,
     select_changes,
+)
+from drkit.service.monitor.channels import (
+    AppriseServices,
+    PingClient,
+    PingSignal,
+    register_url_secrets,
 )
 from drkit.service.monitor.deliveries import (
     NOTIFICATION,
@@ -56,19 +48,7 @@ from drkit.service.monitor.shared_switch import find_hidden_problems
 from drkit.service.status.model import ClusterStatus
 from drkit.vault.points.archive_names import slug
 
-if TYPE_CHECKING:
-    import apprise
-
-
-PingSignal = Literal["start", "success", "fail"]
-_TIMEOUT_SECONDS = 10.0
-_ATTEMPTS = 3
-_PAUSE_SECONDS = 0.5
-_MIN_TOKEN_LENGTH = 16
-"""Shorter URL components are ordinary words, such as ``services``."""
-_SUFFIXES: dict[PingSignal, str] = {"start": "/start", "success": "", "fail": "/fail"}
-_FIRST_ERROR_STATUS = 300
-"""Redirects are not followed: they indicate a wrong URL."""
+_log = logging.getLogger(__name__)
 
 
 _LOCK_WAIT_SECONDS = 60.0
@@ -78,142 +58,6 @@ _PING_SIGNALS: dict[JobChange, PingSignal] = {
     JobChange.FAILURE: "fail",
     JobChange.STILL_FAILING: "fail",
 }
-
-
-class _CertificateProblems(logging.Handler):
-    """Drops Apprise's log. Apprise returns no reason for a failure, but logs while it handles the exception."""
-
-    hints = ContextVar[set[str]]("certificate_hints")
-    """Those of the current delivery. Apprise works in a copy of the context, so the value must be mutable."""
-
-    def emit(self, _record: logging.LogRecord) -> None:
-        if (error := sys.exception()) and (hint := certificate_hint(error)):
-            self.hints.get(set()).add(hint)
-
-
-_APPRISE_LOG = _CertificateProblems()
-
-
-def _delivery_backoff() -> Backoff:
-    return Backoff(attempts=_ATTEMPTS, first_pause=_PAUSE_SECONDS)
-
-
-class AppriseServices:
-    """Notification services, configured by Apprise URLs.
-
-    Args:
-        variable: where the user gave the URL, if not in ``notify.urls``.
-
-    Raises:
-        ConfigurationError: Apprise is not installed or does not support a URL.
-    """
-
-    def __init__(self, urls: Sequence[str], *, variable: str = "") -> None:
-        try:
-            import apprise  # noqa: PLC0415 - optional and slow to import
-        except ImportError as error:
-            raise ConfigurationError(
-                "notify.urls: messages are sent through Apprise, which is not installed",
-                "pip install 'drkit[notify]', or use only notify.ping",
-            ) from error
-        # Apprise logs messages and URLs, even if logging is not configured.
-        logger = logging.getLogger("apprise")
-        logger.handlers = [_APPRISE_LOG]
-        logger.propagate = False
-        self.urls = urls
-        self._services: list[apprise.Apprise] = []
-        asset = apprise.AppriseAsset(app_id="drkit", app_desc="drkit", app_url="", async_mode=False)
-        self._kinds: dict[str, apprise.NotifyType] = {
-            "failure": apprise.NotifyType.FAILURE,
-            "missed": apprise.NotifyType.WARNING,
-            "recovery": apprise.NotifyType.SUCCESS,
-        }
-        for number, url in enumerate(urls):
-            service = apprise.Apprise(asset=asset)
-            if not service.add(url):
-                origin = variable or f"notify.urls.{number}"
-                raise ConfigurationError(
-                    f"{origin}: not a valid Apprise URL",
-                    "for e-mail, use mailtos://USER:PASSWORD@DOMAIN; the Apprise documentation has the other services",
-                )
-            self._services.append(service)
-
-    def send(self, message: Notification) -> dict[int, str]:
-        """Send to all services, with retries. Return the reason of each failure, by the index of its service."""
-        pending = dict.fromkeys(range(len(self._services)), "")
-
-        def deliver_pending() -> None:
-            for number in list(pending):
-                hints: set[str] = set()
-                _APPRISE_LOG.hints.set(hints)
-                if self._deliver(self._services[number], message):
-                    del pending[number]
-                else:
-                    pending[number] = DeliveryFailed("delivery failed", "; ".join(hints)).message_with_hint
-            if pending:
-                raise DeliveryFailed("a notification was not delivered", transient=True)
-
-        with suppress(DeliveryFailed):
-            retry(deliver_pending, if_transient(_delivery_backoff()))
-        return pending
-
-    def _deliver(self, service: apprise.Apprise, message: Notification) -> bool:
-        import apprise  # noqa: PLC0415 - see __init__
-
-        return bool(
-            service.notify(
-                body=message.body,
-                title=message.title,
-                notify_type=self._kinds[message.kind],
-                body_format=apprise.NotifyFormat.TEXT,
-            )
-        )
-
-    def __len__(self) -> int:
-        return len(self._services)
-
-
-class PingClient:
-    """A client for dead man's switches, which raise an alarm when success pings stop arriving."""
-
-    def __init__(self) -> None:
-        self._pool = urllib3.PoolManager(timeout=_TIMEOUT_SECONDS, retries=False)
-
-    def ping(self, url: str, signal: PingSignal, body: str = "") -> str:
-        """Signal the start, success or failure of a job. Return an error message, or an empty string.
-
-        Args:
-            url: a healthchecks.io-style URL; ``/start`` or ``/fail`` is appended to its path.
-        """
-        parts = urlsplit(url)
-        address = urlunsplit(parts._replace(path=parts.path.rstrip("/") + _SUFFIXES[signal]))
-        try:
-            with process.cleaning_up():  # the failure of an interrupted job is reported during the shutdown
-                retry(partial(self._post, address, body), if_transient(_delivery_backoff()))
-        except DeliveryFailed as error:
-            return error.message_with_hint
-        return ""
-
-    def _post(self, address: str, body: str) -> None:
-        try:
-            response = self._pool.request("POST", address, body=mask(body).encode(), redirect=False)
-        except (urllib3.exceptions.HTTPError, ValueError) as error:
-            hint = certificate_hint(error)
-            raise DeliveryFailed(f"no response ({type(error).__name__})", hint, transient=not hint) from error
-
-        if response.status >= _FIRST_ERROR_STATUS:
-            raise DeliveryFailed(
-                f"ping failed with HTTP {response.status}", transient=is_transient_status(response.status)
-            )
-
-
-def register_url_secrets(url: str) -> str:
-    """Register the URL components that may be tokens for masking, and return the URL."""
-    parts = urlsplit(url)
-    for part in (parts.password, parts.username, parts.path.strip("/"), *parts.path.split("/"), parts.query):
-        if part and len(part) >= _MIN_TOKEN_LENGTH:
-            register_secret(part)
-    return url
 
 
 class Notifier:
@@ -227,13 +71,14 @@ class Notifier:
     """
 
     def __init__(self, config: Config, clock: Clock, reporter: Reporter) -> None:
+        self._config = config
         self._cluster = config.cluster.name
         self._notify = config.notify
         self._clock = clock
         self._reporter = reporter
+
         self._services: AppriseServices | None = None
         self._ping_urls: dict[str, str] = {}
-        self._config = config
         self._switches = backup_switches(config)
         self._ping_client = PingClient()
         self._load_urls()
@@ -248,6 +93,7 @@ class Notifier:
             register_url_secrets(secrets.fetch(secret, f"notify.urls.{number}"))
             for number, secret in enumerate(self._notify.urls)
         ]
+
         ping_urls = {
             name: register_url_secrets(secrets.fetch(secret, f"notify.ping.{name}"))
             for name, secret in self._notify.ping.items()
@@ -255,6 +101,7 @@ class Notifier:
         for name, url in ping_urls.items():
             if not url.startswith(("http://", "https://")):
                 raise ConfigurationError(f"notify.ping.{name}: expected a URL that starts with https://")
+
         self._services = AppriseServices(urls) if urls else None
         self._ping_urls = ping_urls
 
@@ -264,10 +111,12 @@ class Notifier:
             self._load_urls()
         except DrkitError as error:
             self._reporter.warn(f"{error.message}; continuing with the previous notification URLs")
+
         if event.change in _PING_SIGNALS:
             self._ping(event.job, event.kind, _PING_SIGNALS[event.change], sanitize_line(event.summary))
+
         try:
-            self._send_changes(lambda sent: alerts.alerts_from_event(event, sent), queue_on_failure=True)
+            self._send_changes(partial(alerts.alerts_from_event, event), queue_on_failure=True)
             self._retest()
         except DrkitError as error:
             self._reporter.warn(error.message)
@@ -277,6 +126,7 @@ class Notifier:
         self._ping(job, kind, "start", "")
 
     def _ping(self, job: str, kind: str, signal: PingSignal, body: str) -> None:
+        """Ping the job's own switch, or else that of its kind."""
         name = job if job in self._ping_urls else kind
         if name not in self._ping_urls:
             return
@@ -286,6 +136,7 @@ class Notifier:
         if is_shared and signal == "success":
             problems = find_hidden_problems(self._config, job, self._clock.now())
             if problems:
+                _log.info("pinging a failure after %s: another backup job fails or is overdue", job)
                 signal = "fail"
                 body = "; ".join(problems)
 
@@ -293,12 +144,14 @@ class Notifier:
             self._reporter.warn(error)
 
     def _send_ping(self, name: str, signal: PingSignal, body: str) -> str:
+        """Return an error message, or an empty string."""
         setting = f"notify.ping.{name}"
         url = self._ping_urls[name]
         error = self._ping_client.ping(url, signal, body)
         if signal == "success":  # some switches know no other signal
             record_delivery(self._cluster, setting, url, self._clock.now(), accepted=not error)
-        return error and f"{setting}: {error}"
+
+        return f"{setting}: {error}" if error else ""
 
     def notify_status(self, status: ClusterStatus) -> Notification | None:
         """Send the changes in the cluster's status. Return the notification, or None if nothing changed.
@@ -308,16 +161,26 @@ class Notifier:
             DeliveryFailed: no service accepted the notification; the next call retries.
         """
         self._require_services()
+
         # A message cannot report that messages do not arrive.
         status = status.replace(findings=tuple(item for item in status.findings if item.subject != NOTIFICATION))
-        return self._send_changes(lambda sent: alerts.alerts_from_status(status, sent)) or self._retest()
+
+        notification = self._send_changes(partial(alerts.alerts_from_status, status))
+        return notification or self._retest()
 
     def _retest(self) -> Notification | None:
         """Send a test message after a quiet week, so that a revoked token is noticed before it matters."""
-        last = last_delivery(self._cluster, "notify.urls.0").read() if self._services else None
+        if self._services is None:
+            return None
+
+        # Every message goes to all URLs, so the record of the first one has the time of the last message.
+        last = last_delivery(self._cluster, "notify.urls.0").read()
         if last is None or (self._clock.now() - last.at).total_seconds() < RETEST_SECONDS:
             return None
-        return self._test_message if self._deliver(self._test_message) else None
+
+        _log.info("sending a test message: the last message was at %s", last.at)
+        was_accepted = self._deliver(self._test_message)
+        return self._test_message if was_accepted else None
 
     @property
     def _test_message(self) -> Notification:
@@ -332,8 +195,13 @@ class Notifier:
             DeliveryFailed: a service did not accept the notification.
         """
         notification = self._test_message
-        errors = [error for name in self._switches if (error := self._send_ping(name, "success", notification.body))]
+
+        errors = []
+        for name in self._switches:
+            if error := self._send_ping(name, "success", notification.body):
+                errors.append(error)
         errors += self._send(notification)
+
         if errors:
             raise DeliveryFailed("\n".join(errors), "check that the URL is correct and reachable from this machine")
         return notification
@@ -347,51 +215,58 @@ class Notifier:
         return self._services
 
     def _send_changes(
-        self,
-        find_alerts: Callable[[SentAlerts], tuple[Iterable[Finding], Iterable[str]]],
-        *,
-        queue_on_failure: bool = False,
+        self, observe: Callable[[SentAlerts], Observation], *, queue_on_failure: bool = False
     ) -> Notification | None:
-        """Send new, repeated and resolved alerts, and record them once a service has accepted them.
+        """Send new, repeated and resolved alerts. Return None if there are none.
 
         Args:
-            find_alerts: returns the active alerts and the resolved keys, given the reported alerts.
+            observe: gets the alerts that were reported so far, which can be read only under the lock.
             queue_on_failure: store undelivered alerts. Job events need this because they occur only once.
         """
         if self._services is None:
             return None
         now = self._clock.now()
 
-        def enqueue(active: Iterable[Finding], first_seen: Mapping[str, SentAlert]) -> None:
+        def give_up_waiting(_holder: str) -> DeliveryFailed:
             if queue_on_failure:
-                queue_undelivered(self._queue_directory, active, first_seen, now)
-
-        def busy_error(_: str) -> DeliveryFailed:
-            enqueue(find_alerts({})[0], {})
+                queue_undelivered(self._queue_directory, observe({}).active, {}, now)
             message = "timed out waiting for another drkit process to send notifications"
             return DeliveryFailed(message, "the next run retries")
 
         lock_name = f"notify-{slug(self._cluster)}"
-        with state.exclusive_lock(lock_name, "drkit notify", _LOCK_WAIT_SECONDS, busy_error, lambda _: None):
+        with state.exclusive_lock(lock_name, "drkit notify", _LOCK_WAIT_SECONDS, give_up_waiting, lambda _: None):
             sent = self._state_file.read()
-            queued = read_undelivered(self._queue_directory) if queue_on_failure else UndeliveredAlerts()
-            reported, active, resolved_keys = queued.merge(
-                sent, *find_alerts(sent), notify_recovery="recovery" in self._notify.events
-            )
-            changes = select_changes(reported, active, resolved_keys, now, self._notify.events, self._notify.remind)
-            notification = compose_notification(self._cluster, changes, reported, now) if changes else None
-            earlier = {
-                new.subject: queued.first_seen[new.subject] for new in changes.new if new.subject in queued.first_seen
-            }
-            if notification is not None and not self._deliver(notification):
-                enqueue((*changes.new, *changes.reminders), {**earlier, **changes.resolved})
-                delete_undelivered(queued)
-                raise DeliveryFailed(
-                    "no service accepted the notification; the next run retries", "drkit notify --test"
-                )
-            if changes or changes.resolved_silently:
-                self._state_file.write(record_sent(earlier | sent, changes, now))
+            return self._send_and_record(sent, observe(sent), now, queue_on_failure=queue_on_failure)
+
+    def _send_and_record(
+        self, sent: SentAlerts, current: Observation, now: datetime, *, queue_on_failure: bool
+    ) -> Notification | None:
+        """Send what has changed since ``sent``. The caller holds the lock."""
+        events = self._notify.events
+        queued = read_undelivered(self._queue_directory) if queue_on_failure else UndeliveredAlerts()
+        reported, merged = queued.merge(sent, current, notify_recovery="recovery" in events)
+        changes = select_changes(reported, merged.active, merged.resolved_keys, now, events, self._notify.remind)
+
+        # An alert from the queue is new to the user, but its duration counts from its first occurrence.
+        new_keys = [alert.subject for alert in changes.new]
+        first_seen = {key: queued.first_seen[key] for key in new_keys if key in queued.first_seen}
+
+        notification = None
+        if changes:
+            notification = compose_notification(self._cluster, changes, reported, now)
+        else:
+            _log.info("sending no alert: none is new, resolved or due for a reminder")
+
+        if notification is not None and not self._deliver(notification):
+            if queue_on_failure:
+                active = (*changes.new, *changes.reminders)
+                queue_undelivered(self._queue_directory, active, {**first_seen, **changes.resolved}, now)
             delete_undelivered(queued)
+            raise DeliveryFailed("no service accepted the notification; the next run retries", "drkit notify --test")
+
+        if changes or changes.resolved_silently:
+            self._state_file.write(record_sent(first_seen | sent, changes, now))
+        delete_undelivered(queued)
         return notification
 
     def _deliver(self, notification: Notification) -> bool:
@@ -400,14 +275,18 @@ class Notifier:
         errors = self._send(notification)
         for error in errors:
             self._reporter.warn(error)
+
         return len(errors) < len(services)
 
     def _send(self, notification: Notification) -> list[str]:
+        """Send to all services, record each attempt, and return a message for each failure."""
         services = self._require_services()
         failed = services.send(notification)
+
         now = self._clock.now()
         for number, url in enumerate(services.urls):
             record_delivery(self._cluster, f"notify.urls.{number}", url, now, accepted=number not in failed)
+
         return [f"notify.urls.{number}: {reason}" for number, reason in failed.items()]
 
     @property

@@ -21,9 +21,12 @@ from drkit.service.status.model import ClusterStatus
 
 _PUSH_TIMEOUT_SECONDS = 30.0
 JOB = "drkit"
+"""The label ``job`` of pushed metrics."""
 
 
 class _SampleCollector(Collector):
+    """Groups the samples of the status by name, as the text format requires."""
+
     def __init__(self, get_status: Callable[[], ClusterStatus]) -> None:
         self._get_status = get_status
 
@@ -37,9 +40,9 @@ class _SampleCollector(Collector):
 
 def status_registry(get_status: Callable[[], ClusterStatus]) -> CollectorRegistry:
     """Return a registry that calls ``get_status`` on every collection."""
-    result = CollectorRegistry(auto_describe=False)
-    result.register(_SampleCollector(get_status))
-    return result
+    registry = CollectorRegistry(auto_describe=False)
+    registry.register(_SampleCollector(get_status))
+    return registry
 
 
 def render_metrics(status: ClusterStatus) -> str:
@@ -55,6 +58,7 @@ def write_textfile(status: ClusterStatus, path: Path) -> None:
         DeliveryFailed: the file cannot be written.
     """
     check_textfile_path(path)
+
     try:
         state.write_durably(path, render_metrics(status), mode=0o644)
     except OSError as error:
@@ -90,10 +94,10 @@ def push_metrics(status: ClusterStatus, url: str) -> None:
         validate_gateway_url(url)
     except ValueError as error:
         raise UsageError(f"--push: {error}") from None
+
     registry = status_registry(lambda: status)
-    key = {"cluster": status.cluster}
     try:
-        push_to_gateway(url, JOB, registry, grouping_key=key, timeout=_PUSH_TIMEOUT_SECONDS)
+        push_to_gateway(url, JOB, registry, grouping_key={"cluster": status.cluster}, timeout=_PUSH_TIMEOUT_SECONDS)
     except (URLError, OSError, ValueError) as error:
         address = urlsplit(url)
         raise DeliveryFailed(
@@ -117,6 +121,7 @@ def serve_metrics(get_status: Callable[[], ClusterStatus], address: str, port: i
         server, thread = start_http_server(port, address, status_registry(get_status))
     except (OSError, OverflowError) as error:
         raise UsageError(f"--serve: cannot listen on {address} port {port}: {error}") from error
+
     try:
         yield server.server_port
     finally:

@@ -20,7 +20,8 @@ from drkit.common.values import Ref
 from drkit.config.loader import load_config
 from drkit.config.model import Config, config_schema
 from drkit.setup.config_file import make_passphrase, render_config, write_config
-from drkit.setup.discover import DiscoveredCluster, DiscoveredProject, ProbedUrl, SshLogin, ingress_urls, match_project
+from drkit.setup.discover import DiscoveredCluster, ProbedUrl, SshLogin, ingress_urls
+from drkit.setup.hetzner_project import DiscoveredProject, match_project
 from tests.support import ROOT
 from tests.support.cluster_views import make_node
 from tests.support.discovered_cluster import REFERENCE

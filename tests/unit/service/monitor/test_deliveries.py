@@ -29,7 +29,7 @@ def test_evidence_ages_is_renewed_and_belongs_to_one_url(monkeypatch: pytest.Mon
     def risks() -> list[str]:
         return [finding.subject for finding in assess_deliveries(config, clock.now())]
 
-    monkeypatch.setattr("drkit.service.monitor.notifier._PAUSE_SECONDS", 0.0)
+    monkeypatch.setattr("drkit.service.monitor.channels._PAUSE_SECONDS", 0.0)
     with sink() as receiver:
         monkeypatch.setenv("NOTIFY_URL", f"json://{receiver.address}/message")
         monkeypatch.setenv("PING_URL", f"http://{receiver.address}/ping")

@@ -24,8 +24,9 @@ from drkit.service.monitor.alerts import (
     record_sent,
     select_changes,
 )
+from drkit.service.monitor.channels import PingClient
 from drkit.service.monitor.job_events import JobChange, JobHealth
-from drkit.service.monitor.notifier import Notifier, PingClient
+from drkit.service.monitor.notifier import Notifier
 from drkit.service.schedule.job_records import JobRecord, JobStore
 from drkit.service.status.assess import assess_status
 from drkit.service.status.facts import JobFacts, VaultFacts
@@ -43,7 +44,7 @@ SECRET = "hunter2hunter2"
 
 @pytest.fixture(autouse=True)
 def _retry_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("drkit.service.monitor.notifier._PAUSE_SECONDS", 0.0)
+    monkeypatch.setattr("drkit.service.monitor.channels._PAUSE_SECONDS", 0.0)
 
 
 @pytest.fixture

@@ -1,0 +1,113 @@
+"""Find the cluster's own resources among all those of a Hetzner Cloud project."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from typing import Any
+
+from drkit.cluster.kube import fields
+from drkit.cluster.views.nodes import NodeView
+from drkit.providers.hetzner import project
+
+
+@dataclass(frozen=True)
+class DiscoveredProject:
+    """The cluster's Hetzner Cloud resources. Missing or ambiguous values are empty."""
+
+    server_type: str = ""
+    location: str = ""
+    image: str = ""
+    load_balancer: str = ""
+    balancer_address: str = ""
+    network: str = ""
+    dns: tuple[str, ...] = ()
+    """The names in the project's zones through which clients reach the cluster."""
+
+
+def match_project(
+    resources: project.ProjectResources, nodes: Sequence[NodeView], hosts: Sequence[str] = ()
+) -> DiscoveredProject | None:
+    """Return the resources of a Hetzner project that the cluster uses, or None if no Hetzner server matches a node.
+
+    Hetzner servers are matched by name or public address. Malformed API fields count as missing.
+
+    Args:
+        hosts: those of the Ingresses.
+    """
+    names = {node.name for node in nodes}
+    addresses = {node.address for node in nodes}
+    servers = [
+        server
+        for server in resources.get("servers", [])
+        if fields.text(server, "name") in names or _public_address(server) in addresses
+    ]
+    if not servers:
+        return None
+
+    server_ids = {fields.integer(server, "id") for server in servers}
+    balancers = [item for item in resources.get("load_balancers", []) if server_ids & _target_ids(item)]
+    balancer = _single_or_none(balancers)
+
+    network_ids = {fields.integer(net, "network") for server in servers for net in fields.items(server, "private_net")}
+    networks = [item for item in resources.get("networks", []) if fields.integer(item, "id") in network_ids]
+    network = _single_or_none(networks)
+
+    return DiscoveredProject(
+        server_type=_most_common(fields.text(server, "server_type", "name") for server in servers),
+        location=_most_common(project.server_location(server) for server in servers),
+        image=_most_common(fields.text(server, "image", "name") for server in servers),
+        load_balancer=fields.text(balancer, "name"),
+        balancer_address=_public_address(balancer),
+        network=fields.text(network, "name"),
+        dns=_find_dns_names(resources.get("zones", []), balancer, servers, hosts),
+    )
+
+
+def _public_address(resource: Any) -> str:
+    return fields.text(resource, "public_net", "ipv4", "ip")
+
+
+def _find_dns_names(zones: Iterable[Any], balancer: Any, servers: list[Any], hosts: Sequence[str]) -> tuple[str, ...]:
+    """Return the names that point at the load balancer, and those that point at nodes and have an Ingress.
+
+    Any namespace can claim a host in an Ingress, so a name that points elsewhere is never included.
+    """
+    balancer_addresses = {_public_address(balancer)}
+    cluster_addresses = balancer_addresses | {_public_address(server) for server in servers}
+
+    names = set()
+    for zone in zones:
+        for record_set in fields.items(zone, "rrsets"):
+            # The name @ is the zone itself.
+            name = f"{fields.text(record_set, 'name')}.{fields.text(zone, 'name')}".removeprefix("@.")
+            addresses = {fields.text(record, "value") for record in fields.items(record_set, "records")}
+
+            has_ingress = any(fnmatchcase(host, name) for host in hosts)  # the record may be a wildcard
+            allowed = cluster_addresses if has_ingress else balancer_addresses
+            if addresses and addresses <= allowed:
+                names.add(name)
+
+    return tuple(sorted(names))
+
+
+def _target_ids(balancer: Any) -> set[int]:
+    """Return the ids of the Hetzner servers behind a load balancer, including those selected by label."""
+    targets = []
+    for target in fields.items(balancer, "targets"):
+        selected_by_label = fields.items(target, "targets")
+        targets += [target, *selected_by_label]
+
+    ids = {fields.integer(target, "server", "id") for target in targets}
+    return ids - {0}  # a label selector has no id itself
+
+
+def _single_or_none(candidates: list[Any]) -> Any:
+    return candidates[0] if len(candidates) == 1 else None
+
+
+def _most_common(names: Iterable[str]) -> str:
+    counts = Counter(name for name in names if name)
+    return max(counts, key=lambda name: counts[name], default="")
