@@ -21,9 +21,7 @@ from drkit.common.certificate_authorities import certificate_hint
 from drkit.common.errors import ConfigurationError, DeliveryFailed
 from drkit.common.redaction import mask, register_secret
 from drkit.common.retries import Backoff, if_transient, is_transient_status, retry
-from drkit.service.monitor.alerts import (
-    Notification,
-)
+from drkit.service.monitor.alerts import Notification
 
 if TYPE_CHECKING:
     import apprise

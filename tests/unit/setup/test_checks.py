@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from drkit.common.check_runner import CheckRunner, CheckSpec
+from drkit.common.check_runner import CheckRunner, CheckSpec, run_check
+from drkit.common.errors import HostKeyError
+from drkit.setup.checks.run import _without_repeated_causes
 from drkit.setup.checks.vaults import DiskSpace, compute_skew, parse_df
 
 DF = "Filesystem 1024-blocks Used Available Capacity Mounted on\n/dev/sda1 1000000 {used} {free} 91% /home\n"
@@ -47,3 +49,18 @@ def test_bug_in_a_check_is_its_result() -> None:
     assert (result.severity, result.exit_code) == ("error", 1)
     assert result.message == "unexpected error: ZeroDivisionError: division by zero"
     assert working.wait().severity == "ok"
+
+
+def test_untrusted_host_key_is_reported_once_whatever_its_wording() -> None:
+    def refuse() -> str:
+        raise HostKeyError("unknown", "any advice")
+
+    checks = [
+        CheckSpec("first vault", refuse),
+        CheckSpec("second vault", refuse),
+        CheckSpec("its storage", lambda: "not measured", depends_on="second vault"),
+        CheckSpec("database", lambda: "reachable"),
+    ]
+
+    results = _without_repeated_causes([run_check(check) for check in checks], checks)
+    assert [result.subject for result in results] == ["first vault", "database"]
