@@ -24,13 +24,23 @@ from drkit.common.state import workspace
 from drkit.common.tar import TarInput
 
 _BOOTSTRAP = "import sys; sys.path.append(sys.argv.pop(1)); from drkit.common.sqlite_sandbox import main; main()"
+"""Runs ``main`` in the child. Its first argument is the directory from which drkit can be imported."""
 _SYSCALLS = "read pread64 lseek fstat newfstatat write close brk mmap mremap munmap futex rt_sigreturn exit_group"
-_SECONDS = 3600
-_BLOCK = 1024 * 1024
-_MEMORY_BYTES = 2048 * _BLOCK
-_RESERVED_BYTES = 64 * _BLOCK
-"""The disk space that is left for the other sources of a backup."""
 _NO_SANDBOX = 3
+"""The exit status of a child that cannot confine itself."""
+
+_TIMEOUT_SECONDS = 3600
+_MEBIBYTE = 1024 * 1024
+_MEMORY_BYTES = 2048 * _MEBIBYTE
+_RESERVED_BYTES = 64 * _MEBIBYTE
+"""The disk space that is left for the other sources of a backup."""
+_MAX_ROWS = 2**63 - 1
+
+_BUILT_IN_COLLATIONS = frozenset({"BINARY", "NOCASE", "RTRIM"})
+_NEEDS_APPLICATION = re.compile(r"no such|unknown function|unsafe use")
+"""SQLite's errors for a schema that needs the application's own functions."""
+_VIOLATED_CONSTRAINT = re.compile(r"CHECK constraint failed|[\w-]+ value in ")
+"""The verdicts of ``quick_check`` about a row, such as "NULL value in users.name"."""
 
 
 def count_sqlite_rows(source: TarInput, parent: Path) -> dict[str, int]:
@@ -38,92 +48,148 @@ def count_sqlite_rows(source: TarInput, parent: Path) -> dict[str, int]:
 
     Raises:
         VerificationFailed: the database is damaged.
-        SourceFailed: this machine has no room for the copy, or no sandbox.
+        SourceFailed: this machine has no room for the temporary file, or no sandbox.
     """
-    counts = _read_in_child(source, parent, ())
-    if not isinstance(counts, dict) or not all(isinstance(rows, int) and 0 <= rows < 2**63 for rows in counts.values()):
+    counts = _read_in_child(source, parent, queries=())
+    if not isinstance(counts, dict) or not all(map(_is_row_count, counts.values())):
         raise VerificationFailed("the SQLite database is damaged: its row counts are invalid")
     return counts
 
 
 def query_sqlite(source: TarInput, parent: Path, queries: Sequence[str]) -> list[str]:
-    """Return the first value of each query. Raises as ``count_sqlite_rows`` does."""
+    """Return the first column of the first row of each query, as text. Raises as ``count_sqlite_rows`` does."""
     values = _read_in_child(source, parent, queries)
     if not isinstance(values, list) or len(values) != len(queries):
         raise VerificationFailed("the SQLite database is damaged: its results are invalid")
     return list(map(str, values))
 
 
+def _is_row_count(value: object) -> bool:
+    return isinstance(value, int) and 0 <= value <= _MAX_ROWS
+
+
 def _read_in_child(source: TarInput, parent: Path, queries: Sequence[str]) -> Any:
+    """Return the JSON data that ``main`` prints for a database. The caller must check its shape."""
     with workspace(parent) as directory:
         path = directory.absolute() / "database"
-        with path.open("wb") as file:
-            while block := source.read(_BLOCK):
-                if shutil.disk_usage(directory).free < _RESERVED_BYTES:
-                    raise SourceFailed(
-                        f"no room in {parent} to check the SQLite database", "set TMPDIR to a larger disk"
-                    )
-                file.write(block)
-        argv = [sys.executable, "-I", "-S", "-c", _BOOTSTRAP, str(Path(__file__).parents[2]), path.as_uri(), *queries]
-        try:
-            result = process.run(argv, deadline=_SECONDS, env=process.clean_environment())
-        except process.DeadlineExceeded as error:
-            raise VerificationFailed(f"the SQLite database was not checked within {_SECONDS} s") from error
+        _write_database(source, path, parent)
+        result = _run_child(path, queries)
+
     reason = process.tail(result.stderr) or f"exit status {result.status}"
     if result.status == _NO_SANDBOX:
         raise SourceFailed(f"cannot start the sandbox for an SQLite database: {reason}", "install libseccomp2")
+
+    damaged = f"the SQLite database is damaged: {reason}"
+    if result.status != 0:
+        raise VerificationFailed(damaged)
+
     try:
-        return json.loads(result.stdout if result.status == 0 else b"")
+        return json.loads(result.stdout)
     except (ValueError, RecursionError) as error:
-        raise VerificationFailed(f"the SQLite database is damaged: {reason}") from error
+        raise VerificationFailed(damaged) from error
+
+
+def _write_database(source: TarInput, path: Path, parent: Path) -> None:
+    """Write the stream to ``path``, but fail before the disk is full. The error names the directory ``parent``."""
+    with path.open("wb") as file:
+        while block := source.read(_MEBIBYTE):
+            if shutil.disk_usage(path.parent).free < _RESERVED_BYTES:
+                raise SourceFailed(f"no room in {parent} to check the SQLite database", "set TMPDIR to a larger disk")
+            file.write(block)
+
+
+def _run_child(path: Path, queries: Sequence[str]) -> process.Completed:
+    import_root = Path(__file__).parents[2]
+    argv = [sys.executable, "-I", "-S", "-c", _BOOTSTRAP, str(import_root), path.as_uri(), *queries]
+
+    try:
+        return process.run(argv, deadline=_TIMEOUT_SECONDS, env=process.clean_environment())
+    except process.DeadlineExceeded as error:
+        raise VerificationFailed(f"the SQLite database was not checked within {_TIMEOUT_SECONDS} s") from error
+
+
+# Everything below runs in the child.
 
 
 def main() -> None:
     """Print as JSON the results of ``URI QUERY…`` from the command line, or without queries the row counts."""
     uri, *queries = sys.argv[1:]
-    database = sqlite3.connect(f"{uri}?mode=ro&immutable=1", uri=True)  # SQLite parses nothing before the first query
+
+    # Opening the file outside the sandbox is safe, because SQLite parses nothing before the first query.
+    database = sqlite3.connect(f"{uri}?mode=ro&immutable=1", uri=True)
     try:
         confine()
     except OSError as error:
         sys.stderr.write(str(error))
         sys.exit(_NO_SANDBOX)
+
     try:
         database.executescript("PRAGMA trusted_schema = OFF; PRAGMA cell_size_check = ON; PRAGMA temp_store = MEMORY")
-        json.dump([str(database.execute(query).fetchone()[0]) for query in queries] or _count(database), sys.stdout)
+        if queries:
+            json.dump([str(_first_value(database, query)) for query in queries], sys.stdout)
+        else:
+            json.dump(_check_and_count(database), sys.stdout)
     except (sqlite3.Error, UnicodeError, MemoryError) as error:
         sys.exit(str(error) or "out of memory")
 
 
 def confine() -> None:
     """Limit this process to computing and to the files that it has open, or raise ``OSError``."""
-    for kind, limit in ((resource.RLIMIT_AS, _MEMORY_BYTES), (resource.RLIMIT_CORE, 0)):
-        if not 0 <= resource.getrlimit(kind)[0] <= limit:
-            resource.setrlimit(kind, (limit, limit))
+    _lower_limit(resource.RLIMIT_AS, _MEMORY_BYTES)
+    _lower_limit(resource.RLIMIT_CORE, 0)
+
     rules = SeccompFilter(ERRNO | errno.EPERM)
     for call in _SYSCALLS.split():
         rules.add(ALLOW, call)
     rules.load()
 
 
-def _count(database: sqlite3.Connection) -> dict[str, int]:
-    """Count rows without views and virtual tables."""
+def _lower_limit(kind: int, limit: int) -> None:
+    soft_limit, _ = resource.getrlimit(kind)
+    is_unlimited = soft_limit < 0
+    if is_unlimited or soft_limit > limit:
+        resource.setrlimit(kind, (limit, limit))
+
+
+def _check_and_count(database: sqlite3.Connection) -> dict[str, int]:
+    """Check the database, and return its rows by table. Views and virtual tables are left out."""
     tables = database.execute("SELECT name FROM sqlite_master WHERE type = 'table' AND rootpage > 0").fetchall()
-    # quick_check and count(*) need the application's collations to exist, but not their order.
-    for _, name in database.execute("PRAGMA collation_list").fetchall():
-        if name.upper() not in {"BINARY", "NOCASE", "RTRIM"}:
-            database.create_collation(name, lambda *_: -1)
-    try:
-        # A row that violates a constraint is data, not damage. The pages are checked before the rows.
-        (verdict,) = database.execute("PRAGMA quick_check(1)").fetchone()
-    except sqlite3.OperationalError as error:
-        if not re.search("no such|unknown function|unsafe use", str(error)):
-            raise
-        verdict = "ok"  # the schema needs the application's own functions; counting still walks every table
-    if not re.match(r"ok$|CHECK constraint failed|[\w-]+ value in ", verdict):
-        raise sqlite3.DatabaseError(verdict)
+
+    _define_missing_collations(database)
+    _require_intact_pages(database)
+
     counts = {}
     for (name,) in tables:
         quoted = str(name).replace('"', '""')
         query = f'SELECT count(*) FROM "{quoted}" NOT INDEXED'  # noqa: S608 - quoted above
-        counts[str(name)] = database.execute(query).fetchone()[0]
+        counts[str(name)] = _first_value(database, query)
     return counts
+
+
+def _define_missing_collations(database: sqlite3.Connection) -> None:
+    """Define the application's collations. Checking and counting need them to exist, but do not need their order."""
+    for _, name in database.execute("PRAGMA collation_list").fetchall():
+        if name.upper() not in _BUILT_IN_COLLATIONS:
+            database.create_collation(name, lambda *_: -1)
+
+
+def _require_intact_pages(database: sqlite3.Connection) -> None:
+    """Raise ``sqlite3.DatabaseError`` if ``quick_check`` finds damage.
+
+    A row that violates a constraint is data, not damage. SQLite checks the pages before the rows, so they are intact
+    if the first problem is such a row.
+    """
+    try:
+        verdict = _first_value(database, "PRAGMA quick_check(1)")
+    except sqlite3.OperationalError as error:
+        if _NEEDS_APPLICATION.search(str(error)):
+            return  # the check cannot run, but counting still walks every table
+        raise
+
+    if verdict != "ok" and not _VIOLATED_CONSTRAINT.match(verdict):
+        raise sqlite3.DatabaseError(verdict)
+
+
+def _first_value(database: sqlite3.Connection, query: str) -> Any:
+    row = database.execute(query).fetchone()
+    return row[0]

@@ -15,16 +15,17 @@ _SYS_PIDFD_OPEN = 434
 
 
 def memfd_create(name: str) -> int:
-    """Return the descriptor of a new file in memory, which children do not inherit."""
+    """Return the file descriptor of a new file in memory, which children do not inherit."""
     return _checked(_LIBC.memfd_create(name.encode(), _MFD_CLOEXEC))
 
 
 def pidfd_open(pid: int) -> int:
-    """Return a descriptor that becomes readable when the process exits."""
+    """Return a file descriptor that becomes readable when the process exits."""
     return _checked(_LIBC.syscall(ctypes.c_long(_SYS_PIDFD_OPEN), ctypes.c_long(pid), ctypes.c_long(0)))
 
 
 def _checked(result: int) -> int:
+    """Return the result of a C function, or raise the ``OSError`` for its ``errno``."""
     if result < 0:
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number))

@@ -10,6 +10,7 @@ forbid; there Landlock restricts the files instead. Both get the same seccomp fi
 from __future__ import annotations
 
 import json
+import logging
 import os
 import sys
 from collections.abc import Iterable
@@ -24,12 +25,22 @@ SANDBOX_HINT = (
     "install libseccomp2 and bubblewrap and allow user namespaces, or use a kernel with Landlock (5.13 or newer), "
     "or start a Docker engine that this user may use"
 )
-_SYSTEM_PATHS = (
-    *("/bin", "/lib", "/lib64", "/usr/bin", "/usr/lib", "/usr/lib64", "/usr/local/lib", "/usr/share"),
-    *("/etc/alternatives", "/etc/group", "/etc/ld.so.cache", "/etc/localtime", "/etc/nsswitch.conf", "/etc/passwd"),
+
+_SYSTEM_PROGRAMS = ("/bin", "/lib", "/lib64", "/usr/bin", "/usr/lib", "/usr/lib64", "/usr/local/lib", "/usr/share")
+_SYSTEM_SETTINGS = (
+    "/etc/alternatives",
+    "/etc/group",
+    "/etc/ld.so.cache",
+    "/etc/localtime",
+    "/etc/nsswitch.conf",
+    "/etc/passwd",
 )
+
 _BOOTSTRAP = "import sys; sys.path.append(sys.argv.pop(1)); from drkit.common.sandbox.supervisor import main; main()"
+"""Starts the supervisor. Its first argument is the directory from which drkit can be imported."""
 _PROBE_SECONDS = 60.0
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -37,10 +48,14 @@ class Sandbox:
     """A mechanism that confines programs."""
 
     mechanism: str
+    """``BUBBLEWRAP`` or ``LANDLOCK``."""
 
     @property
     def user(self) -> str | None:
-        """The user that programs run as if drkit is root. Not ``postgres``, who may own a live server here."""
+        """The user that programs run as if drkit is root. With None, they run as drkit's own user.
+
+        It is not ``postgres``, because that user may own a live PostgreSQL server on this machine.
+        """
         return "nobody" if os.geteuid() == 0 else None
 
     @property
@@ -59,20 +74,14 @@ class Sandbox:
         policy = SandboxPolicy(
             mechanism=self.mechanism,
             user=self.user,
-            read=[*_SYSTEM_PATHS, *map(str, read)],
+            read=[*_SYSTEM_PROGRAMS, *_SYSTEM_SETTINGS, *map(str, read)],
             write=list(map(str, write)),
             sockets=[str(socket)] if socket else [],
         )
+        import_root = Path(__file__).parents[3]
+
         # Without site-packages (-S), Python starts several times faster.
-        return [
-            sys.executable,
-            "-I",
-            "-S",
-            "-c",
-            _BOOTSTRAP,
-            str(Path(__file__).parents[3]),
-            json.dumps(policy._asdict()),
-        ]
+        return [sys.executable, "-I", "-S", "-c", _BOOTSTRAP, str(import_root), json.dumps(policy._asdict())]
 
 
 def find_sandbox() -> Sandbox:
@@ -86,5 +95,9 @@ def find_sandbox() -> Sandbox:
         result = process.run([*sandbox.prefix(), "/bin/sh", "-c", ":"], deadline=_PROBE_SECONDS)
         if result.status == 0:
             return sandbox
-        reasons.append(f"{sandbox.mechanism}: {process.tail(result.stderr) or f'exit status {result.status}'}")
+
+        _log.info("not using %s as the sandbox: its test exited with status %d", sandbox.mechanism, result.status)
+        reason = process.tail(result.stderr) or f"exit status {result.status}"
+        reasons.append(f"{sandbox.mechanism}: {reason}")
+
     raise PreflightFailed(f"no sandbox is available ({'; '.join(reasons)})", SANDBOX_HINT)

@@ -1,7 +1,13 @@
-"""The user's Docker engine, for scratch servers whose programs are not installed."""
+"""The user's Docker engine, for scratch servers whose programs are not installed.
+
+Each container belongs to a workspace, a temporary directory of ``drkit.common.state``. The container's name up to the
+first dot is the name of the workspace, and its label identifies the parent directory. So a later run can find the
+containers that a killed drkit process has left.
+"""
 
 from __future__ import annotations
 
+import logging
 import os
 import subprocess
 from collections.abc import Mapping
@@ -14,12 +20,16 @@ from drkit.common.errors import PreflightFailed
 from drkit.common.progress import Reporter
 
 LABEL = "dev.drkit.scratch"
-"""The label of scratch containers. Its value identifies the directory with the workspace of the same name."""
+"""The label of scratch containers. Its value identifies the parent directory of their workspace."""
 VOLUME = "/var/tmp"  # noqa: S108 - in the container
 """An anonymous volume. This directory is world-writable in every image, and a new volume inherits its mode."""
+
+_OPTIONS_BY_VARIABLE = {"DOCKER_CONFIG": "--config", "DOCKER_CONTEXT": "--context", "DOCKER_HOST": "--host"}
 _COMMAND_SECONDS = 30.0
 _PULL_SECONDS = 3600.0
 _STOP_SECONDS = 15.0
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -29,7 +39,7 @@ class DockerCli:
     command: tuple[str, ...]
 
     def run(self, *arguments: str, deadline: float = _COMMAND_SECONDS) -> process.Completed:
-        """Run a docker subcommand.
+        """Run a docker subcommand and return its result, whatever the exit status.
 
         Raises:
             FileNotFoundError: docker is not installed.
@@ -43,9 +53,12 @@ class DockerCli:
 
 def docker_cli(environment: Mapping[str, str]) -> DockerCli:
     """Turn ``DOCKER_*`` variables into options, because child processes get a clean environment."""
-    options = {"DOCKER_CONFIG": "--config", "DOCKER_CONTEXT": "--context", "DOCKER_HOST": "--host"}
-    pairs = [(option, environment[name]) for name, option in options.items() if environment.get(name)]
-    return DockerCli(("docker", *(part for pair in pairs for part in pair)))
+    command = ["docker"]
+    for variable, option in _OPTIONS_BY_VARIABLE.items():
+        if value := environment.get(variable):
+            command += [option, value]
+
+    return DockerCli(tuple(command))
 
 
 def engine_version() -> str:
@@ -54,18 +67,24 @@ def engine_version() -> str:
         result = docker_cli(os.environ).run("version", "--format", "{{.Server.Version}}")
     except (FileNotFoundError, PreflightFailed):
         return ""
-    return result.stdout.decode(errors="replace").strip() if result.status == 0 else ""
+
+    if result.status != 0:
+        return ""
+    return result.stdout.decode(errors="replace").strip()
 
 
 def has_image(image: str) -> bool:
     """Return whether the user's running Docker engine can start ``image`` without pulling it."""
-    return docker_cli(os.environ).run("image", "inspect", "--format", "{{.Id}}", image).status == 0
+    result = docker_cli(os.environ).run("image", "inspect", "--format", "{{.Id}}", image)
+    return result.status == 0
 
 
 def pull_image(image: str, reporter: Reporter) -> None:
     """Pull an image unless the engine has it, or raise ``PreflightFailed``."""
     if has_image(image):
+        _log.info("not pulling the image %s: the Docker engine has it", image)
         return
+
     with reporter.task(f"pulling {image}"):
         result = docker_cli(os.environ).run("pull", "--quiet", image, deadline=_PULL_SECONDS)
         if result.status != 0:
@@ -77,20 +96,30 @@ def pull_image(image: str, reporter: Reporter) -> None:
 def run_options(name: str, user: str, *, write: Path, read: Path) -> list[str]:
     """Return the arguments that run ``sh`` without network, privileges or logs, up to the name of the image.
 
-    Both directories are in one workspace, and are mounted at the same paths as on the host.
+    The directories ``write`` and ``read`` are in one workspace, and are mounted at the same paths as on this machine.
     """
-    writable, readable = (str(mount).replace('"', '""') for mount in (write, read))  # --mount is CSV
-    label = _label(write.parent.parent)
-    options = ["run", "--rm", "--interactive", "--pull", "never", "--name", name, "--label", label]
-    options += ["--network", "none", "--log-driver", "none", "--user", user, "--read-only", "--cap-drop", "ALL"]
-    options += ["--security-opt", "no-new-privileges", "--shm-size", "1g", "--volume", VOLUME]
-    options += ["--mount", f'type=bind,"source={writable}","target={writable}"']
-    return [*options, "--mount", f'type=bind,"source={readable}","target={readable}",readonly', "--entrypoint", "sh"]
+    workspace = write.parent
+    identity = ["--name", name, "--label", _label(workspace.parent)]
+
+    confinement = ["--network", "none", "--log-driver", "none", "--user", user, "--read-only"]
+    confinement += ["--cap-drop", "ALL", "--security-opt", "no-new-privileges"]
+
+    storage = ["--shm-size", "1g", "--volume", VOLUME]
+    storage += ["--mount", _bind_mount(write)]
+    storage += ["--mount", f"{_bind_mount(read)},readonly"]
+
+    return ["run", "--rm", "--interactive", "--pull", "never", *identity, *confinement, *storage, "--entrypoint", "sh"]
+
+
+def _bind_mount(directory: Path) -> str:
+    path = str(directory).replace('"', '""')  # the value of --mount is a line of CSV
+    return f'type=bind,"source={path}","target={path}"'
 
 
 def stop_container(docker: DockerCli, name: str, running: subprocess.Popen[bytes]) -> None:
-    """Close the stdin of a container, which ends it, and remove it."""
+    """End a container by closing the stdin of ``running``, its ``docker run``. Then remove it with its volume."""
     assert running.stdin is not None  # noqa: S101 - spawned with a pipe
+
     try:
         running.stdin.close()
         with suppress(subprocess.TimeoutExpired):
@@ -104,12 +133,18 @@ def stop_container(docker: DockerCli, name: str, running: subprocess.Popen[bytes
 def remove_orphaned_containers(docker: DockerCli, parent: Path) -> None:
     """Remove the containers whose workspace under ``parent`` was removed because no process locked it."""
     result = docker.run("ps", "--all", "--filter", f"label={_label(parent)}", "--format", "{{.Names}}")
+
     for name in result.stdout.decode().split():
-        if not (parent / name.partition(".")[0]).exists():
+        workspace_name, _, _ = name.partition(".")
+        if not (parent / workspace_name).exists():
+            _log.info("removing the container %s: its workspace no longer exists", name)
             docker.run("rm", "--force", "--volumes", name)
 
 
 def _label(parent: Path) -> str:
-    """Identify a directory by its inode, because containers that share the engine have different files at one path."""
+    """Return the label for the containers whose workspaces are under ``parent``.
+
+    It has the inode instead of the path, because containers that share the engine have different files at one path.
+    """
     status = parent.stat()
     return f"{LABEL}={status.st_dev}.{status.st_ino}"

@@ -1,7 +1,12 @@
-"""The directory of a scratch server, and how to tell a fault of this machine from a fault of the backup."""
+"""The directory of a scratch server, and how to tell a fault of this machine from a fault of the backup.
+
+A scratch server is a temporary database server into which drkit loads a backup. If it runs out of disk space or
+memory, that says nothing about the backup. Such a *shortage* is therefore reported as ``PreflightFailed``.
+"""
 
 from __future__ import annotations
 
+import logging
 import os
 import pwd
 import re
@@ -10,6 +15,7 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import NamedTuple
 
 from drkit.common import process
 from drkit.common.errors import DrkitError, PreflightFailed
@@ -24,35 +30,67 @@ _SHORTAGE = re.compile(
     r"|[Oo]ut [Oo]f (?:shared )?[Mm]emory|Cannot allocate memory|terminated by signal 9"
 )
 _SYSTEM_TEMPORARY = ("/var/tmp", "/tmp")  # noqa: S108 - a workspace in it is private
-"""The second one is often in memory."""
+"""In the order of preference: ``/tmp`` is often in memory."""
 _RESERVED_BYTES = 16 * 1024 * 1024
 _LOG_BYTES = 64 * 1024
 _TEST_SECONDS = 60.0
+_UNCHANGED = -1
+"""As a user or group id for ``os.chown``."""
+
+_log = logging.getLogger(__name__)
+
+
+class ScratchDirectories(NamedTuple):
+    """The directories in a workspace for a scratch server's own files, its socket and unpacked dumps."""
+
+    server: Path
+    sockets: Path
+    dumps: Path
 
 
 def find_shortage(text: str) -> str:
     """Return the words with which a program reports that this machine has run out of a resource, if any."""
     match = _SHORTAGE.search(text)
-    return match[0] if match else ""
+    return match.group() if match else ""
 
 
 def require_room(directory: Path, needed: int = 0) -> None:
     """Raise ``PreflightFailed`` unless the directory's file system has ``needed`` bytes free, and a reserve."""
     free = shutil.disk_usage(directory).free
-    if free < needed + _RESERVED_BYTES:
-        demand = f", and it needs about {format_size(needed + _RESERVED_BYTES)}" if needed else ""
-        raise PreflightFailed(
-            f"no room for a scratch server in {directory}: {format_size(free)} are free{demand}", ROOM_HINT
-        )
+    required = needed + _RESERVED_BYTES
+    if free >= required:
+        return
+
+    message = f"no room for a scratch server in {directory}: {format_size(free)} are free"
+    if needed:
+        message += f", and it needs about {format_size(required)}"
+    raise PreflightFailed(message, ROOM_HINT)
 
 
 def find_scratch_directory(preferred: Path | None, user: str | None = None) -> Path:
-    """Return the first temporary directory that drkit can write to and ``user`` can enter."""
+    """Return the first temporary directory that drkit can write to and ``user`` can enter.
+
+    The order is ``preferred``, which is created if necessary, ``TMPDIR``, ``/var/tmp`` and ``/tmp``.
+
+    Raises:
+        PreflightFailed: none of them can be used.
+    """
+    candidates: list[Path] = []
     if preferred is not None:
         preferred.mkdir(mode=0o700, parents=True, exist_ok=True)
-    for candidate in (preferred, os.environ.get("TMPDIR") and tempfile.gettempdir(), *_SYSTEM_TEMPORARY):
-        if candidate and os.access(candidate, os.W_OK) and can_enter(user, Path(candidate)):
-            return Path(candidate).resolve()
+        candidates.append(preferred)
+    if os.environ.get("TMPDIR"):
+        candidates.append(Path(tempfile.gettempdir()))
+    candidates.extend(map(Path, _SYSTEM_TEMPORARY))
+
+    for candidate in candidates:
+        if not os.access(candidate, os.W_OK):
+            _log.info("not using %s for a scratch server: drkit cannot write to it", candidate)
+        elif not can_enter(user, candidate):
+            _log.info("not using %s for a scratch server: the server's user cannot enter it", candidate)
+        else:
+            return candidate.resolve()
+
     raise PreflightFailed(
         f"no directory for a scratch server that the user {user or 'of drkit'} can enter",
         "set TMPDIR or staging to such a directory",
@@ -60,8 +98,9 @@ def find_scratch_directory(preferred: Path | None, user: str | None = None) -> P
 
 
 def can_enter(user: str | None, directory: Path) -> bool:
-    """Return whether a user, by default drkit's own, can reach the files in a directory."""
-    return process.run(["test", "-x", str(directory)], deadline=_TEST_SECONDS, user=user).status == 0
+    """Return whether a user can reach the files in a directory. None stands for drkit's own user."""
+    result = process.run(["test", "-x", str(directory)], deadline=_TEST_SECONDS, user=user)
+    return result.status == 0
 
 
 @contextmanager
@@ -74,41 +113,52 @@ def scratch_workspace(parent: Path) -> Iterator[Path]:
         try:
             yield root
         except (DrkitError, OSError) as error:
-            if isinstance(error, PreflightFailed) or getattr(error, "unreadable", None):
-                raise
-            require_no_shortage(root, str(error))
+            is_unreadable_backup = getattr(error, "unreadable", None)
+            has_known_cause = isinstance(error, PreflightFailed) or is_unreadable_backup
+            if not has_known_cause:
+                require_no_shortage(root, str(error))
             raise
 
 
 def require_no_shortage(root: Path, message: str = "") -> None:
     """Raise ``PreflightFailed`` if the disk, the log or a message shows that a scratch server has run out of room."""
     require_room(root.parent)
-    if shortage := find_shortage(f"{message}\n{read_log_end(root / LOG)}"):
+
+    log_end = read_log_end(root / LOG)
+    if shortage := find_shortage(f"{message}\n{log_end}"):
         raise PreflightFailed(f"the scratch server in {root.parent} failed: {shortage}", ROOM_HINT)
 
 
 def read_log_end(log: Path) -> str:
-    """Return the last part of a log of any size, or nothing if there is no log."""
+    """Return the last 64 KiB of a log of any size, or an empty string if there is no log."""
     if not log.exists():
         return ""
+
     with log.open("rb") as file:
         file.seek(max(0, log.stat().st_size - _LOG_BYTES))
         return file.read(_LOG_BYTES).decode(errors="replace")
 
 
-def make_directories(root: Path, user: str | None) -> tuple[Path, Path, Path]:
-    """Create the directories for the server, its socket and unpacked dumps, all closed to other local users."""
-    directory = root / "server"
-    sockets = root / "socket"
-    dumps = root / "dumps"
-    for path in (directory, sockets, dumps):
-        path.mkdir(mode=0o700)
-    if user is not None:
-        # drkit keeps owning the workspace, so that a later run may remove it.
-        root.chmod(0o711)
-        account = pwd.getpwnam(user)
-        os.chown(directory, account.pw_uid, -1)
-        os.chown(sockets, account.pw_uid, -1)
-        os.chown(dumps, -1, account.pw_gid)
-        dumps.chmod(0o750)
-    return directory, sockets, dumps
+def make_directories(root: Path, user: str | None) -> ScratchDirectories:
+    """Create a scratch server's directories in the workspace ``root``, all closed to other local users.
+
+    Args:
+        user: the user that the scratch server runs as, unless that is drkit's own. It may only read the dumps.
+    """
+    directories = ScratchDirectories(server=root / "server", sockets=root / "socket", dumps=root / "dumps")
+    for directory in directories:
+        directory.mkdir(mode=0o700)
+
+    if user is None:
+        return directories
+
+    # drkit keeps owning the workspace, so that a later run may remove it.
+    root.chmod(0o711)
+
+    account = pwd.getpwnam(user)
+    os.chown(directories.server, account.pw_uid, _UNCHANGED)
+    os.chown(directories.sockets, account.pw_uid, _UNCHANGED)
+
+    os.chown(directories.dumps, _UNCHANGED, account.pw_gid)
+    directories.dumps.chmod(0o750)
+    return directories
