@@ -15,14 +15,14 @@ from drkit.common.findings import Finding, Severity
 from drkit.common.progress import unexpected_error
 
 DEFAULT_TIMEOUT = 60.0
+"""In seconds."""
 UNTRUSTED_HOST_KEY = "untrusted-host-key"
 """The code of a check that met an unknown or changed host key."""
 
 _MAX_CONCURRENT = 12
 _TIMEOUT_HINT = "check the host, the network connection and this machine's load, then try again"
 
-
-_logger = logging.getLogger(__name__)
+_log = logging.getLogger(__name__)
 
 
 def passed(message: str, hint: str = "") -> Finding:
@@ -45,7 +45,9 @@ class CheckSpec:
     """A named check whose ``action`` returns a finding or the message of a success, or raises an error.
 
     Attributes:
-        timeout: in seconds.
+        name: becomes the subject of the finding.
+        timeout: in seconds, without the time that the check waits for its turn.
+        timeout_exit_code: the exit code in the finding of a check that has timed out.
         warn_only: whether a failure is reported as a warning.
     """
 
@@ -73,13 +75,18 @@ class RunningCheck:
     def wait(self) -> Finding:
         """Wait for the result. After a timeout, the thread is abandoned and runs until drkit exits."""
         self.running.wait()
-        self.done.wait(max(0.0, self.started_at + self.check.timeout - time.monotonic()))
+
+        deadline = self.started_at + self.check.timeout
+        self.done.wait(max(0.0, deadline - time.monotonic()))
         if self.result is not None:
             return self.result
-        message = f"no answer within {self.check.timeout:.0f} s"
-        return _name_finding(
-            self.check, Finding(message=message, hint=_TIMEOUT_HINT, exit_code=self.check.timeout_exit_code)
+
+        timed_out = Finding(
+            message=f"no answer within {self.check.timeout:.0f} s",
+            hint=_TIMEOUT_HINT,
+            exit_code=self.check.timeout_exit_code,
         )
+        return _as_result_of(self.check, timed_out)
 
 
 class CheckRunner:
@@ -89,29 +96,34 @@ class CheckRunner:
         self._slots = threading.Semaphore(_MAX_CONCURRENT)
 
     def start(self, checks: Iterable[CheckSpec]) -> list[RunningCheck]:
-        started = [RunningCheck(check) for check in checks]
-        for check in started:
-            threading.Thread(target=self._run, args=(check,), name=check.check.name, daemon=True).start()
-        return started
+        """Submit the checks, and return them in the same order without waiting for their results."""
+        tasks = [RunningCheck(check) for check in checks]
+        for task in tasks:
+            threading.Thread(target=self._run, args=(task,), name=task.check.name, daemon=True).start()
+        return tasks
 
     def _run(self, task: RunningCheck) -> None:
         with self._slots:
             task.started_at = time.monotonic()
             task.running.set()
-            # A hanging check releases its slot when it times out.
-            timer = threading.Timer(task.check.timeout, self._slots.release)
-            timer.daemon = True
-            timer.start()
+
+            # A check that hangs must not hold up the others, so it releases its slot when it times out.
+            release_timer = threading.Timer(task.check.timeout, self._slots.release)
+            release_timer.daemon = True
+            release_timer.start()
+
             task.result = run_check(task.check)
             task.done.set()
-            if timer.is_alive():
-                timer.cancel()
+
+            if release_timer.is_alive():
+                release_timer.cancel()
             else:
+                # The timer has released the slot, and leaving this block will release it once more.
                 self._slots.acquire()
 
 
 def run_check(check: CheckSpec) -> Finding:
-    """Run a check in the current thread and convert any error to a result."""
+    """Run a check in the current thread, without its timeout, and convert any error to a finding."""
     try:
         result = check.action()
     except HostKeyError as error:
@@ -119,17 +131,20 @@ def run_check(check: CheckSpec) -> Finding:
     except DrkitError as error:
         result = Finding.from_error(error)
     except process.DeadlineExceeded as error:
-        _logger.info("%s", error)  # it names a helper program, which means nothing to the user
+        _log.info("%s", error)  # it names a helper program, which means nothing to the user
         result = Finding(message="no answer in time", hint=_TIMEOUT_HINT, exit_code=check.timeout_exit_code)
     except OSError as error:
         result = Finding.from_error(DrkitError(str(error)))
     except Exception as error:  # noqa: BLE001 - the thread would end without a result
-        _logger.info("%s", traceback.format_exc().rstrip())
+        _log.info("%s", traceback.format_exc().rstrip())
         result = Finding.from_error(unexpected_error(error))
-    return _name_finding(check, passed(result) if isinstance(result, str) else result)
+
+    finding = passed(result) if isinstance(result, str) else result
+    return _as_result_of(check, finding)
 
 
-def _name_finding(check: CheckSpec, finding: Finding) -> Finding:
+def _as_result_of(check: CheckSpec, finding: Finding) -> Finding:
+    """Name a finding after its check, and turn a failure into a warning if the check only warns."""
     if check.warn_only and finding.is_failure:
         finding = warning(finding.message, finding.hint).replace(code=finding.code)
     return finding.replace(subject=check.name)

@@ -13,13 +13,20 @@ from drkit.common.watchdog import Watchdog
 
 T = TypeVar("T")
 
+_MAX_MESSAGE_LENGTH = 8000
+
 
 def run_isolated(watchdog: Watchdog, work: Callable[[], T]) -> T:
-    """Do the work of one source. Whatever the source does, this returns or raises a short ``DrkitError``."""
+    """Do the work of one source under a watchdog, and return its result.
+
+    Raises:
+        DrkitError: the work has failed or stalled. Every other ``Exception`` becomes ``SourceFailed``, which is final
+            if it comes from a bug in drkit. The message has a limited length, whatever the source has printed.
+    """
     try:
         return watchdog.run(work)
     except DrkitError as error:
-        error.replace_message(shorten(error.message, 8000))
+        error.replace_message(shorten(error.message, _MAX_MESSAGE_LENGTH))
         raise
     except (OSError, DeadlineExceeded) as error:
         raise SourceFailed(shorten(str(error))) from error

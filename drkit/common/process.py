@@ -2,6 +2,10 @@
 
 Linux kills a child with its parent only if the child has set PR_SET_PDEATHSIG (``prctl(2)``). A threaded Python program
 cannot do that safely between fork and exec, so children are started through util-linux's ``setpriv``.
+
+This module also knows whether drkit is shutting down. After a signal, ``stop_all`` ends every child and connection.
+From then on, ``spawn`` and ``pause`` raise ``KeyboardInterrupt``, which is how the signal reaches the worker threads.
+Code that still has to revert a change uses ``cleaning_up`` or ``allow_spawning``.
 """
 
 from __future__ import annotations
@@ -26,7 +30,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import groupby
 from pathlib import Path
-from typing import IO
+from typing import IO, NamedTuple
 from weakref import WeakKeyDictionary
 
 from drkit.common import watchdog
@@ -39,24 +43,39 @@ DRKIT_ARGV = (sys.executable, "-P", "-m", "drkit")
 """Runs drkit with the current interpreter. ``-P`` prevents imports from the working directory."""
 TAIL_LINES = 12
 """The number of trailing output lines in an error message."""
+
 _BUFFERED_LINES = 200
 _MAX_LOGGED_ARGUMENT = 250
+_SHORTENED_ARGUMENT = 40
+"""The number of characters that are logged of an argument that is too long."""
 _CANCEL_SECONDS = 1.0
 _STOP_SECONDS = 5.0
 
 _INHERITED = ("PATH", "HOME", "USER", "LOGNAME", "TMPDIR", "SSH_AUTH_SOCK", "XDG_RUNTIME_DIR", *TRUST_VARIABLES)
+"""The environment variables that children get from drkit."""
 
-_logger = logging.getLogger(__name__)
-_starts: WeakKeyDictionary[subprocess.Popen[bytes], tuple[str, float]] = WeakKeyDictionary()
-"""The program and monotonic start time of each child whose exit was not logged yet."""
+_log = logging.getLogger(__name__)
+
+
+class _ChildStart(NamedTuple):
+    program: str
+    monotonic_time: float
+
+
+_spawner = ThreadPoolExecutor(max_workers=1, thread_name_prefix="spawner")
+_starts: WeakKeyDictionary[subprocess.Popen[bytes], _ChildStart] = WeakKeyDictionary()
+"""The children whose exit was not logged yet."""
+
 _children: set[subprocess.Popen[bytes]] = set()
 _stop_handlers: set[Callable[[], None]] = set()
-_waits: dict[object, Callable[[], None]] = {}
 _children_lock = threading.Lock()
+"""Guards both sets. A new member is either refused, or added before ``stop_all`` reads the set."""
+_waits: dict[object, Callable[[], None]] = {}
+"""The function that cancels each open ``cancel_on_stop`` block."""
+
 _stopping = threading.Event()
 _cleaning_up = ContextVar("cleaning_up", default=False)
 _interrupted = threading.Event()
-_spawner = ThreadPoolExecutor(max_workers=1, thread_name_prefix="spawner")
 
 
 class DeadlineExceeded(Exception):
@@ -68,6 +87,7 @@ class Completed:
     """The exit status and output of a finished program."""
 
     status: int
+    """The negated number of the signal, if one has killed the program."""
     stdout: bytes
     stderr: str
 
@@ -80,8 +100,9 @@ def clean_environment() -> dict[str, str]:
 
 def tail(text: str) -> str:
     """Return the last lines of ``text`` for an error message, without repeats and with secrets masked."""
-    lines = [line for line, _ in groupby(line for line in text.splitlines() if line.strip())]
-    return mask("\n".join(lines[-TAIL_LINES:]))
+    lines = (line for line in text.splitlines() if line.strip())
+    without_repeats = [line for line, _ in groupby(lines)]
+    return mask("\n".join(without_repeats[-TAIL_LINES:]))
 
 
 def spawn(  # noqa: PLR0913 - the options of Popen
@@ -101,6 +122,7 @@ def spawn(  # noqa: PLR0913 - the options of Popen
     """Start ``argv`` as a child that the kernel kills if drkit dies.
 
     One long-lived thread starts all children, because the kernel kills a child when the thread that forked it exits.
+    The caller must pass the child to ``stop``, or wait for it and call ``untrack``.
     Arguments not listed here are those of ``subprocess.Popen``.
 
     Args:
@@ -118,14 +140,16 @@ def spawn(  # noqa: PLR0913 - the options of Popen
     environment = clean_environment() if env is None else dict(env)
     if shutil.which(argv[0], path=environment.get("PATH")) is None:
         raise FileNotFoundError(f"program not found: {argv[0]}")
+
     prefix = setpriv_prefix(user)
-    if large_buffers and (stdbuf := shutil.which("stdbuf")):
-        prefix += [stdbuf, "-i256K", "-o256K"]
+    if large_buffers:
+        prefix += _stdbuf_prefix()
 
     def start() -> subprocess.Popen[bytes]:
         with _children_lock:
             if _stopping.is_set():
                 raise KeyboardInterrupt
+
             child = subprocess.Popen(
                 [*prefix, *argv],
                 env=environment,
@@ -143,21 +167,47 @@ def spawn(  # noqa: PLR0913 - the options of Popen
     watchdog.raise_if_canceled()
     child = _spawner.submit(start).result()
     watchdog.current_watchdog().handlers[child] = partial(_terminate, child, _STOP_SECONDS)
-    _starts[child] = name or argv[0].rpartition("/")[2], time.monotonic()
-    # Mask first: a quoted or shortened secret would no longer match.
-    words = (word if len(word) <= _MAX_LOGGED_ARGUMENT else f"{word[:40]}…" for word in map(mask_credentials, argv))
-    _logger.info("process %d: %s", child.pid, shlex.join(words) if log_arguments else f"{argv[0]} …")
+
+    _, _, file_name = argv[0].rpartition("/")
+    _starts[child] = _ChildStart(program=name or file_name, monotonic_time=time.monotonic())
+
+    command_line = _loggable_command(argv) if log_arguments else f"{argv[0]} …"
+    _log.info("process %d: %s", child.pid, command_line)
     return child
+
+
+def _loggable_command(argv: Sequence[str]) -> str:
+    """Return a command line with its secrets masked and its long arguments shortened."""
+    words = []
+    for argument in argv:
+        # Mask first: a quoted or shortened secret would no longer match.
+        word = mask_credentials(argument)
+        if len(word) > _MAX_LOGGED_ARGUMENT:
+            word = f"{word[:_SHORTENED_ARGUMENT]}…"
+        words.append(word)
+
+    return shlex.join(words)
+
+
+def _stdbuf_prefix() -> list[str]:
+    """Return the command prefix that enlarges a C program's buffers, or nothing if ``stdbuf`` is not installed."""
+    stdbuf = shutil.which("stdbuf")
+    if stdbuf is None:
+        return []
+    return [stdbuf, "-i256K", "-o256K"]
 
 
 def setpriv_prefix(user: str | None) -> list[str]:
     """Return the command prefix that makes a program die with its parent, and optionally run as ``user``."""
-    switch_user = [] if user is None else ["--reuid", user, "--regid", _primary_group(user), "--clear-groups"]
-    return ["setpriv", "--pdeathsig", "KILL", *switch_user, "--"]
+    options = ["--pdeathsig", "KILL"]
+    if user is not None:
+        options += ["--reuid", user, "--regid", _primary_group(user), "--clear-groups"]
+    return ["setpriv", *options, "--"]
 
 
 def _primary_group(user: str) -> str:
-    return grp.getgrgid(pwd.getpwnam(user).pw_gid).gr_name
+    account = pwd.getpwnam(user)
+    return grp.getgrgid(account.pw_gid).gr_name
 
 
 def untrack(child: subprocess.Popen[bytes]) -> None:
@@ -165,33 +215,43 @@ def untrack(child: subprocess.Popen[bytes]) -> None:
     with _children_lock:
         _children.discard(child)
     watchdog.current_watchdog().handlers.pop(child, None)
+
     if start := _starts.pop(child, None):
-        program = start[0]
-        seconds = time.monotonic() - start[1]
-        _logger.info("process %d: %s exited with %s after %.2f s", child.pid, program, child.returncode, seconds)
+        seconds = time.monotonic() - start.monotonic_time
+        _log.info("process %d: %s exited with %s after %.2f s", child.pid, start.program, child.returncode, seconds)
 
 
 def stop(child: subprocess.Popen[bytes], grace_period: float = 5.0) -> None:
-    """Send SIGTERM so that ``child`` can release its locks, then SIGKILL after ``grace_period`` seconds."""
+    """End a child if it still runs, close its pipes, and stop tracking it.
+
+    The child gets SIGTERM so that it can release its locks, and SIGKILL after ``grace_period`` seconds.
+    """
     _terminate(child, grace_period)
+
     for stream in (child.stdin, child.stdout, child.stderr):
         if stream is not None:
             with suppress(OSError):
                 stream.close()
+
     untrack(child)
 
 
 def _terminate(child: subprocess.Popen[bytes], grace_period: float) -> None:
-    if child.poll() is None:
-        # Signal the process group to reach grandchildren such as ssh.
-        with suppress(ProcessLookupError):
-            os.killpg(child.pid, signal.SIGTERM)
-        try:
-            child.wait(grace_period)
-        except subprocess.TimeoutExpired:
-            with suppress(ProcessLookupError):
-                os.killpg(child.pid, signal.SIGKILL)
-            child.wait()
+    if child.poll() is not None:
+        return
+
+    _signal_group(child, signal.SIGTERM)
+    try:
+        child.wait(grace_period)
+    except subprocess.TimeoutExpired:
+        _signal_group(child, signal.SIGKILL)
+        child.wait()
+
+
+def _signal_group(child: subprocess.Popen[bytes], number: signal.Signals) -> None:
+    """Signal the child's process group, to reach grandchildren such as ssh."""
+    with suppress(ProcessLookupError):
+        os.killpg(child.pid, number)
 
 
 def add_stop_handler(handler: Callable[[], None]) -> None:
@@ -212,9 +272,11 @@ def remove_stop_handler(handler: Callable[[], None]) -> None:
 def cancel_on_stop(cancel: Callable[[], None]) -> Iterator[None]:
     """Call ``cancel`` if the block outlasts ``stop_all`` by a second, or if its watchdog cancels the work.
 
-    A block that starts after ``stop_all`` may be a cleanup.
+    A block that starts after ``stop_all`` is not canceled by it, because it may be a cleanup.
+    A block that ends without an error counts as progress for the watchdog.
     """
     watchdog.raise_if_canceled()
+
     token = object()
     try:
         _waits[token] = cancel
@@ -225,38 +287,51 @@ def cancel_on_stop(cancel: Callable[[], None]) -> Iterator[None]:
         _waits.pop(token, None)
 
 
+def stop_all() -> None:
+    """Stop all children and SSH connections, and refuse to start new ones. Used for shutdown after a signal."""
+    _stopping.set()
+
+    for token in _waits.copy():
+        threading.Thread(target=_cancel_soon, args=(token,), name="cancel", daemon=True).start()
+
+    with _children_lock:
+        children = list(_children)
+        handlers = list(_stop_handlers)
+
+    for handler in handlers:
+        handler()
+    _terminate_together(children)
+
+
 def _cancel_soon(token: object) -> None:
+    """Cancel a ``cancel_on_stop`` block, unless it ends by itself in a moment."""
     time.sleep(_CANCEL_SECONDS)
     if cancel := _waits.get(token):
         cancel()
 
 
-def stop_all() -> None:
-    """Stop all children and SSH connections, and refuse to start new ones. Used for shutdown after a signal."""
-    _stopping.set()
-    for token in _waits.copy():
-        threading.Thread(target=_cancel_soon, args=(token,), name="cancel", daemon=True).start()
-    with _children_lock:
-        children = list(_children)
-        handlers = list(_stop_handlers)
-    for handler in handlers:
-        handler()
+def _terminate_together(children: Sequence[subprocess.Popen[bytes]]) -> None:
+    """Send SIGTERM to all children, and kill those that still run after one common grace period."""
     for child in children:
         with suppress(ProcessLookupError):
             child.terminate()
+
     deadline = time.monotonic() + _STOP_SECONDS
     for child in children:
         with suppress(subprocess.TimeoutExpired):
             child.wait(max(0.0, deadline - time.monotonic()))
         if child.poll() is None:
-            with suppress(ProcessLookupError):
-                os.killpg(child.pid, signal.SIGKILL)
+            _signal_group(child, signal.SIGKILL)
 
 
 @contextmanager
 def thread_pool(workers: int, name: str) -> Iterator[ThreadPoolExecutor]:
-    """Yield a pool whose tasks run programs. An interrupt in the block stops them, because the pool waits for them."""
-    with ThreadPoolExecutor(workers, name, watchdog.current_watchdog().adopt_thread) as pool:
+    """Yield a pool for tasks that run programs. Its threads share the caller's watchdog.
+
+    Leaving the block waits for all tasks. So an interrupt in the block calls ``stop_all``, which ends their programs.
+    """
+    adopt_thread = watchdog.current_watchdog().adopt_thread
+    with ThreadPoolExecutor(workers, thread_name_prefix=name, initializer=adopt_thread) as pool:
         try:
             yield pool
         except KeyboardInterrupt:
@@ -271,7 +346,10 @@ def is_stopping() -> bool:
 
 @contextmanager
 def cleaning_up() -> Iterator[None]:
-    """Let this thread wait and send API requests during a shutdown, to revert a change. The deadline still holds."""
+    """Let this thread wait and send API requests during a shutdown, to revert a change.
+
+    ``drkit.common.shutdown`` still ends the process at its deadline.
+    """
     token = _cleaning_up.set(True)
     try:
         yield
@@ -297,11 +375,17 @@ def clear_interrupt() -> None:
 
 
 def pause(seconds: float) -> None:
-    """Sleep, but raise ``KeyboardInterrupt`` as soon as drkit shuts down."""
+    """Sleep, but no longer than until drkit shuts down.
+
+    Raises:
+        KeyboardInterrupt: drkit is shutting down, and this thread is not ``cleaning_up``.
+        WorkCanceled: the watchdog has canceled this thread's work. This is noticed only after the sleep.
+    """
     if _cleaning_up.get():
         time.sleep(seconds)
     elif _stopping.wait(seconds):
         raise KeyboardInterrupt
+
     watchdog.raise_if_canceled()
 
 
@@ -330,14 +414,23 @@ def run(
         DeadlineExceeded: the program timed out.
         FileNotFoundError: the program does not exist.
     """
-    feed = subprocess.DEVNULL if stdin is None else subprocess.PIPE
-    child = spawn(argv, name=name, env=env, stdin=feed, pass_fds=pass_fds, user=user, log_arguments=log_arguments)
+    child = spawn(
+        argv,
+        name=name,
+        env=env,
+        stdin=subprocess.DEVNULL if stdin is None else subprocess.PIPE,
+        pass_fds=pass_fds,
+        user=user,
+        log_arguments=log_arguments,
+    )
+
     try:
         stdout, stderr = child.communicate(stdin, timeout=deadline)
     except subprocess.TimeoutExpired:
         raise DeadlineExceeded(f"{name or argv[0]} did not finish within {deadline:.0f} s and was stopped") from None
     finally:
         stop(child)
+
     return Completed(child.returncode, stdout, stderr.decode(errors="replace"))
 
 
@@ -346,8 +439,9 @@ class TailReader:
 
     def __init__(self, stream: IO[bytes]) -> None:
         self._lines: deque[str] = deque(maxlen=_BUFFERED_LINES)
-        # Use a duplicate: closing a stream blocks while another thread reads from it.
+        # The thread gets its own file descriptor, because closing a stream blocks while another thread reads from it.
         self._stream = os.fdopen(os.dup(stream.fileno()), "rb")
+
         self._thread = threading.Thread(target=self._read, daemon=True)
         self._thread.start()
 
@@ -363,7 +457,12 @@ class TailReader:
 
 
 class PipedProcess:
-    """A program that reads an archive from stdin. ``name`` replaces ``argv[0]`` in error messages."""
+    """A program that reads an archive from stdin. It starts at once, and the caller must ``stop`` it in the end.
+
+    Args:
+        output: whether the caller reads ``child.stdout``. Otherwise the output is discarded.
+        name: replaces ``argv[0]`` in error messages.
+    """
 
     def __init__(self, argv: Sequence[str], env: Mapping[str, str], *, output: bool = False, name: str = "") -> None:
         self._program = name or Path(argv[0]).name
@@ -375,6 +474,7 @@ class PipedProcess:
         )
         assert self.child.stdin is not None  # noqa: S101 - opened above
         assert self.child.stderr is not None  # noqa: S101 - spawn's default is a pipe
+
         self._stdin: IO[bytes] = self.child.stdin
         widen_pipe(self._stdin.fileno())
         self._stderr_tail = TailReader(self.child.stderr)
@@ -400,9 +500,11 @@ class PipedProcess:
         if self.child.wait() != 0:
             raise self._exit_error()
 
+    def stop(self) -> None:
+        """End the program if it still runs, and close its pipes."""
+        stop(self.child)
+
     def _exit_error(self) -> RestoreFailed:
         status = self.child.wait()
-        return RestoreFailed(f"{self._program} exited with status {status}\n{tail(self._stderr_tail.text())}")
-
-    def stop(self) -> None:
-        stop(self.child)
+        last_lines = tail(self._stderr_tail.text())
+        return RestoreFailed(f"{self._program} exited with status {status}\n{last_lines}")

@@ -23,7 +23,10 @@ OUTAGE_VARIABLE = "DRKIT_RETRY_SECONDS"
 RESTART_SECONDS = 45.0
 """How long a pod, a database server or a store may take to come back."""
 
-_logger = logging.getLogger(__name__)
+_MAX_DOUBLINGS = 64
+"""Keeps the pause from overflowing a float after very many failures."""
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -46,7 +49,7 @@ class Backoff:
 
     def pause_after(self, failures: int) -> float:
         """Return the pause after this many failures in a row."""
-        doublings = min(failures - 1, 64)  # a float would overflow at last
+        doublings = min(failures - 1, _MAX_DOUBLINGS)
         return min(self.first_pause * 2.0**doublings, self.longest_pause)
 
 
@@ -78,7 +81,13 @@ Policy = Callable[[DrkitError], Backoff | None]
 
 def if_transient(backoff: Backoff) -> Policy:
     """Return the policy that repeats work only after errors that are transient and not final."""
-    return lambda error: backoff if error.transient and not error.final else None
+
+    def choose(error: DrkitError) -> Backoff | None:
+        if error.transient and not error.final:
+            return backoff
+        return None
+
+    return choose
 
 
 def is_outage(error: DrkitError) -> bool:
@@ -104,13 +113,15 @@ def retry(
     work: Callable[[], T],
     policy: Policy,
     *,
-    report: Callable[[str], None] = _logger.info,
+    report: Callable[[str], None] = _log.info,
     progress: Callable[[], object] = lambda: None,
     pause: Callable[[float], None] | None = None,
 ) -> T:
     """Return the result of ``work``, which must be safe to repeat after it has raised a ``DrkitError``.
 
     Args:
+        policy: chooses the backoff for each error. Each backoff counts its own attempts, because one fault often
+            follows another. The time since the first failure and the growth of the pauses are common to all.
         report: receives the reason before each pause.
         progress: measures work that continues where it stopped. The backoff starts again when the value has changed.
         pause: replaces ``process.pause``.
@@ -118,7 +129,7 @@ def retry(
     Raises:
         DrkitError: the error of the last attempt.
     """
-    failures = Counter[Backoff]()  # one fault often follows another, and each has its own attempts
+    failures = Counter[Backoff]()
     failing_since = 0.0
 
     while True:
@@ -126,15 +137,20 @@ def retry(
         try:
             return work()
         except DrkitError as error:
-            backoff = None if process.is_stopping() else policy(error)
+            if process.is_stopping():
+                raise
+
+            backoff = policy(error)
             if backoff is None:
                 raise
 
-            if not failures or progress() != progress_before:
+            starts_new_series = not failures or progress() != progress_before
+            if starts_new_series:
                 failures.clear()
                 failing_since = time.monotonic()
+
             failures[backoff] += 1
-            if backoff.is_exhausted(failures[backoff], time.monotonic() - failing_since):
+            if backoff.is_exhausted(attempts=failures[backoff], seconds=time.monotonic() - failing_since):
                 raise
 
             seconds = backoff.pause_after(failures.total())
@@ -142,8 +158,9 @@ def retry(
                 seconds = min(error.retry_after, backoff.longest_pause)
             report(f"{error.message}; retrying in {seconds:g} s")
 
+        sleep = pause or process.pause
         with watchdog.own_deadline():
-            (pause or process.pause)(seconds)
+            sleep(seconds)
 
 
 def parse_retry_after(header: str) -> float | None:

@@ -18,15 +18,21 @@ from contextlib import contextmanager
 from drkit.common.errors import DrkitError, Interrupted
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+
+# The three stages after a signal: the command cleans up, its children are stopped, and the last message is printed.
 _CLEANUP_SECONDS = 6.0
 _STOP_SECONDS = 2.5
 _REPORT_SECONDS = 0.5
+
 _MAX_REVERT_SECONDS = 100.0
 _POLL_SECONDS = 0.05
 
 _reverts: set[object] = set()
+"""One token for each open ``reverting`` block."""
 _reporters: list[Callable[[Interrupted], None]] = []
+"""One function for each open ``interruptible`` block, the innermost last."""
 _overdue = threading.Event()
+"""Set when the time for the command's own cleanup has passed."""
 
 
 def start_watchdog() -> None:
@@ -35,6 +41,7 @@ def start_watchdog() -> None:
     read_fd, write_fd = os.pipe()
     os.set_blocking(write_fd, False)
     signal.set_wakeup_fd(write_fd, warn_on_full_buffer=False)
+
     threading.Thread(target=_watch, args=(read_fd,), name="shutdown", daemon=True).start()
 
 
@@ -43,6 +50,7 @@ def interruptible(report: Callable[[Interrupted], None]) -> Iterator[None]:
     """Turn signals into ``KeyboardInterrupt``. The watchdog calls ``report`` if it ends the process in the block."""
     _set_handler(_interrupt)
     _reporters.append(report)
+
     try:
         yield
     except DrkitError as error:
@@ -66,53 +74,67 @@ def reverting() -> Iterator[None]:
 
 def _set_handler(handler: Callable[[int, object], None]) -> None:
     for number in _SIGNALS:
-        if signal.getsignal(number) is not signal.SIG_IGN:  # as nohup leaves it
+        if signal.getsignal(number) is not signal.SIG_IGN:  # an ignored signal, as under nohup, stays ignored
             signal.signal(number, handler)
 
 
 def _interrupt(*_: object) -> None:
-    # A second signal must not interrupt the cleanup. Child processes would inherit SIG_IGN.
+    """Handle the first signal, in the main thread."""
+    # A second signal must not interrupt the cleanup. The handler is not SIG_IGN, which child processes would inherit.
     _set_handler(lambda *_: None)
-    if "drkit.common.process" in sys.modules:  # otherwise nothing could swallow the exception yet
+
+    # Python discards an exception that is raised in a finalizer, so the signal is also recorded.
+    # Until the process module is imported, nothing runs that could swallow the exception.
+    if "drkit.common.process" in sys.modules:
         sys.modules["drkit.common.process"].note_interrupt()
+
     raise KeyboardInterrupt
 
 
-def _watch(signals: int) -> None:
-    while (number := os.read(signals, 1)[0]) not in _SIGNALS:
-        pass
-    limit = time.monotonic() + _MAX_REVERT_SECONDS
+def _watch(wakeup_fd: int) -> None:
+    """Wait for a signal, and then end the process in stages. A command that exits in time takes this thread with it."""
+    number = _wait_for_signal(wakeup_fd)
+    revert_deadline = time.monotonic() + _MAX_REVERT_SECONDS
+
     try:
         _wake_main_thread(number)
-        _wait(_CLEANUP_SECONDS, limit)
+        _wait(_CLEANUP_SECONDS, revert_deadline)
+
         _overdue.set()
         threading.Thread(target=_stop_all, daemon=True).start()
-        _wait(_STOP_SECONDS, limit)
-        error = Interrupted(
-            "interrupted; the cleanup did not finish in time",
-            "continue a restore with --resume; revert a drill with drkit drill revert, "
-            "and a final backup with --reopen",
-        )
-        for report in _reporters[-1:]:  # in a thread, because printing can block too
-            printing = threading.Thread(target=report, args=(error,), daemon=True)
-            printing.start()
-            printing.join(_REPORT_SECONDS)
+        _wait(_STOP_SECONDS, revert_deadline)
+
+        _report_unfinished_cleanup()
     finally:
         os._exit(Interrupted.exit_code)
 
 
+def _wait_for_signal(wakeup_fd: int) -> int:
+    """Return the number of the first signal that ends drkit. Python writes each number to the pipe as one byte."""
+    while True:
+        number = ord(os.read(wakeup_fd, 1))
+        if number in _SIGNALS:
+            return number
+
+
 def _wake_main_thread(number: int) -> None:
-    """Repeat a signal that was not handled. If another thread received it, the main thread's system call continues."""
+    """Send the signal again, to the main thread, unless that has handled it.
+
+    If another thread has received the signal, the main thread stays in its system call and runs no handler.
+    """
     time.sleep(_POLL_SECONDS)
-    if signal.getsignal(number) is _interrupt and (main := threading.main_thread().ident):
-        signal.pthread_kill(main, number)
+
+    is_unhandled = signal.getsignal(number) is _interrupt  # the handler replaces itself
+    main_thread_id = threading.main_thread().ident
+    if is_unhandled and main_thread_id:
+        signal.pthread_kill(main_thread_id, number)
 
 
-def _wait(seconds: float, revert_limit: float) -> None:
-    """Return after ``seconds`` without a revert."""
+def _wait(seconds: float, revert_deadline: float) -> None:
+    """Wait until no ``reverting`` block has been open for ``seconds``. After ``revert_deadline``, they are ignored."""
     deadline = time.monotonic() + seconds
     while (now := time.monotonic()) < deadline:
-        if _reverts and now < revert_limit:
+        if _reverts and now < revert_deadline:
             deadline = now + seconds
         time.sleep(_POLL_SECONDS)
 
@@ -121,3 +143,19 @@ def _stop_all() -> None:
     from drkit.common import process  # noqa: PLC0415 - slow import
 
     process.stop_all()
+
+
+def _report_unfinished_cleanup() -> None:
+    reporters = _reporters.copy()  # the main thread may leave its block at any moment
+    if not reporters:
+        return
+
+    error = Interrupted(
+        "interrupted; the cleanup did not finish in time",
+        "continue a restore with --resume; revert a drill with drkit drill revert, and a final backup with --reopen",
+    )
+
+    # Printing can block too, so it gets a thread.
+    printing = threading.Thread(target=reporters[-1], args=(error,), daemon=True)
+    printing.start()
+    printing.join(_REPORT_SECONDS)

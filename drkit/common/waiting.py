@@ -12,10 +12,12 @@ from drkit.common.errors import DrkitError
 
 T = TypeVar("T")
 C = TypeVar("C", bound=Sized)
+
+# The pauses of poll_with_backoff, in seconds.
 _FIRST_INTERVAL = 0.1
 _MAX_INTERVAL = 5.0
 
-_logger = logging.getLogger(__name__)
+_log = logging.getLogger(__name__)
 
 
 class NotReady(Exception):
@@ -35,17 +37,19 @@ def wait_for(
 
     Args:
         subject: completes "waiting for", such as "a ready pod of shop/web".
-        error: the class of the timeout, whose message names the subject, the time and the last reason.
+        interval: the seconds between two attempts.
+        error: the class of the error that is raised after ``seconds``. It gets ``hint``, and a message that names the
+            subject, the time and the last reason.
     """
-    reasons: set[str] = set()
+    logged_reasons: set[str] = set()
 
     def try_once() -> T | NotReady:
         try:
             return attempt()
         except NotReady as reason:
-            if str(reason) not in reasons:
-                reasons.add(str(reason))
-                _logger.info("waiting for %s", _describe(subject, reason))
+            if str(reason) not in logged_reasons:
+                logged_reasons.add(str(reason))
+                _log.info("waiting for %s", _describe(subject, reason))
             return reason
 
     result = poll(try_once, until=lambda value: not isinstance(value, NotReady), seconds=seconds, interval=interval)
@@ -54,37 +58,53 @@ def wait_for(
     return result
 
 
+def _describe(subject: str, reason: NotReady) -> str:
+    return f"{subject}: {reason}" if str(reason) else subject
+
+
 def poll(read: Callable[[], T], *, until: Callable[[T], object] = bool, seconds: float, interval: float = 1.0) -> T:
     """Return the first result of ``read`` that satisfies ``until``, or the last one after ``seconds``.
 
     This is ``wait_for`` for a caller that continues after a timeout. ``read`` is called at least once.
     """
     deadline = time.monotonic() + seconds
-    while not until(value := read()) and (remaining := deadline - time.monotonic()) > 0:
+
+    while True:
+        value = read()
+        if until(value):
+            return value
+
+        remaining = deadline - time.monotonic()
+        if remaining <= 0:
+            return value
+
         with watchdog.own_deadline():
             process.pause(min(interval, remaining))
-    return value
-
-
-def _describe(subject: str, reason: NotReady) -> str:
-    return f"{subject}: {reason}" if str(reason) else subject
 
 
 def poll_with_backoff(read_pending: Callable[[], C], *, seconds: float, items: int | None = None) -> C:
-    """Repeat an expensive call at growing intervals until nothing is pending, and return its last result.
+    """Repeat an expensive call at growing intervals until nothing is pending, or until ``seconds`` have passed.
 
     Args:
         items: how many are pending at first. If given, ``seconds`` start again whenever that number changes.
+
+    Returns:
+        The last result of ``read_pending``, which is empty unless the time has run out.
     """
     deadline = time.monotonic() + seconds
     interval = _FIRST_INTERVAL
+
     while pending := read_pending():
-        if items is not None and items != len(pending):
+        has_changed = items is not None and items != len(pending)
+        if has_changed:
             deadline = time.monotonic() + seconds
             interval = _FIRST_INTERVAL
             items = len(pending)
         elif time.monotonic() >= deadline:
             break
-        process.pause(min(interval, max(deadline - time.monotonic(), _FIRST_INTERVAL)))
+
+        remaining = max(deadline - time.monotonic(), _FIRST_INTERVAL)
+        process.pause(min(interval, remaining))
         interval = min(2 * interval, _MAX_INTERVAL)
+
     return pending

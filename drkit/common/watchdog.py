@@ -1,12 +1,18 @@
 """A deadline for making progress, so that a source that hangs costs only itself.
 
 The work runs in a thread, while its caller watches. The code for processes, SQL, pods, nodes and archives finds the
-watchdog of its thread, reports progress to it, and registers how to cancel what it waits for. Work that does not end
-after its cancellation is left behind, and can start no further program, statement or request.
+watchdog of its thread, reports progress to it, and registers how to cancel what it waits for.
+
+Python cannot kill a thread, so work without progress is ended in two stages:
+
+1. It is *canceled*: its handlers end what it waits for. It may still clean up after the error that this causes.
+2. If it does not end in time, it is *abandoned*: the caller continues without it, and the thread can start no further
+   program, statement or request.
 """
 
 from __future__ import annotations
 
+import logging
 import sys
 import threading
 import time
@@ -19,15 +25,20 @@ from typing import TypeVar
 from drkit.common.errors import Stalled
 
 T = TypeVar("T")
+
 _PROGRESS_BYTES = 16 * 1024
 """Less data is no progress: a program that hangs may still print a line now and then."""
 _POLL_SECONDS = 0.2
 _CLEANUP_SECONDS = 30.0
+"""The longest time between the cancellation and the abandonment of work."""
+_STALL_HINT = "look for a lock or a program that hangs; if it only needs more time, raise stall_timeout in drkit.yaml"
+
+_log = logging.getLogger(__name__)
 _current: ContextVar[Watchdog | None] = ContextVar("watchdog", default=None)
 
 
 class WorkCanceled(BaseException):
-    """Ends canceled work. Like ``KeyboardInterrupt``, it passes the handlers that would try again."""
+    """Ends canceled work. Like ``KeyboardInterrupt``, it is not caught by the code that retries after errors."""
 
 
 class Watchdog:
@@ -39,12 +50,18 @@ class Watchdog:
         """The functions that end what the work has started."""
         self.gauges: set[Callable[[], bool]] = set()
         """Functions that tell whether the work has advanced since their last call."""
-        self.is_canceled = self.is_abandoned = False
+
+        self.is_canceled = False
+        self.is_abandoned = False
         self._progress_at = time.monotonic()
-        self._bytes = 0
+        self._bytes_since_progress = 0
 
     def run(self, work: Callable[[], T]) -> T:
-        """Return the result of ``work``. Raise its error, or ``Stalled``."""
+        """Run ``work`` in a new thread, and return its result or raise its error.
+
+        Raises:
+            Stalled: the work has made no progress, or was canceled. Its thread may still be running.
+        """
         result: Future[T] = Future()
         ended = threading.Event()
 
@@ -58,20 +75,35 @@ class Watchdog:
 
         self.note_progress()
         threading.Thread(target=run_work, name="watched work", daemon=True).start()
+
         try:
-            with ExitStack() as outer:
-                if _current.get() is not self:
-                    outer.enter_context(own_deadline())
-                    outer.enter_context(on_cancel(self.cancel))
-                while not ended.wait(_POLL_SECONDS):
-                    self.require_progress()
+            self._watch_until(ended)
         except BaseException:
-            self.cancel()
-            if not ended.wait(min(self.seconds, _CLEANUP_SECONDS)):
-                self.is_abandoned = True
-                self.cancel()
+            self._cancel_or_abandon(ended)
             raise
+
         return result.result()
+
+    def _watch_until(self, ended: threading.Event) -> None:
+        with ExitStack() as stack:
+            # If another watchdog watches the caller, that one suspends its deadline and passes its cancellation on.
+            if _current.get() is not self:
+                stack.enter_context(own_deadline())
+                stack.enter_context(on_cancel(self.cancel))
+
+            while not ended.wait(_POLL_SECONDS):
+                self.require_progress()
+
+    def _cancel_or_abandon(self, ended: threading.Event) -> None:
+        self.cancel()
+
+        cleanup_seconds = min(self.seconds, _CLEANUP_SECONDS)
+        if ended.wait(cleanup_seconds):
+            return
+
+        self.is_abandoned = True
+        self.cancel()  # again, for what the cleanup has started
+        _log.info("abandoning canceled work: it has not ended within %.0f s", cleanup_seconds)
 
     def adopt_thread(self) -> None:
         """Count what the calling thread does from now on as part of the work."""
@@ -89,20 +121,19 @@ class Watchdog:
             _current.reset(token)
 
     def note_progress(self, size: int = _PROGRESS_BYTES) -> None:
-        self._bytes += size
-        if self._bytes >= _PROGRESS_BYTES:
+        """Start the deadline again: at once, or with a ``size`` in bytes when the sizes add up to 16 KiB."""
+        self._bytes_since_progress += size
+        if self._bytes_since_progress >= _PROGRESS_BYTES:
             self._progress_at = time.monotonic()
-            self._bytes = 0
+            self._bytes_since_progress = 0
 
     def require_progress(self) -> None:
         """Raise ``Stalled`` if the deadline has passed, or the work was canceled."""
         if self._is_overdue() and any(has_advanced() for has_advanced in self.gauges.copy()):
             self.note_progress()
+
         if self.is_canceled or self._is_overdue():
-            hint = (
-                "look for a lock or a program that hangs; if it only needs more time, raise stall_timeout in drkit.yaml"
-            )
-            raise Stalled(f"no progress for {self.seconds:.0f} s", hint)
+            raise Stalled(f"no progress for {self.seconds:.0f} s", _STALL_HINT)
 
     def _is_overdue(self) -> bool:
         return time.monotonic() - self._progress_at > self.seconds
@@ -115,12 +146,12 @@ class Watchdog:
 
 
 def _call_handler(handler: Callable[[], object]) -> None:
-    with suppress(Exception):  # its subject has ended in the meantime
+    with suppress(Exception):  # what the handler cancels may have ended in the meantime
         handler()
 
 
 def current_watchdog() -> Watchdog:
-    """Return the watchdog of this thread's work, or one that nothing watches."""
+    """Return the watchdog of this thread's work. Unwatched work gets a new one, which has no effect."""
     return _current.get() or Watchdog(float("inf"))
 
 
@@ -136,9 +167,16 @@ def note_progress(size: int = _PROGRESS_BYTES) -> None:
 
 
 def raise_if_canceled() -> None:
-    """Keep canceled work from starting anything, except to clean up after an error while its caller still waits."""
+    """Raise ``WorkCanceled`` to keep canceled work from starting anything.
+
+    Work that is handling an exception may continue its cleanup, until it is abandoned.
+    """
     watchdog = _current.get()
-    if watchdog and watchdog.is_canceled and (watchdog.is_abandoned or sys.exception() is None):
+    if watchdog is None or not watchdog.is_canceled:
+        return
+
+    is_cleaning_up = sys.exception() is not None
+    if watchdog.is_abandoned or not is_cleaning_up:
         raise WorkCanceled
 
 
@@ -156,15 +194,18 @@ def on_cancel(handler: Callable[[], object]) -> Iterator[None]:
 
 @contextmanager
 def measured_by(gauge: Callable[[], object]) -> Iterator[None]:
-    """Count a change of the gauge as progress during the block. It is read only when the deadline has passed."""
+    """Count a change of the gauge's value as progress during the block. The end of the block is progress too.
+
+    The gauge is read at the start, and then only when the deadline has passed.
+    """
     watchdog = current_watchdog()
-    last = gauge()
+    reading = gauge()
 
     def has_advanced() -> bool:
-        nonlocal last
-        before = last
-        last = gauge()
-        return last != before
+        nonlocal reading
+        previous_reading = reading
+        reading = gauge()
+        return reading != previous_reading
 
     watchdog.gauges.add(has_advanced)
     try:
@@ -177,5 +218,5 @@ def measured_by(gauge: Callable[[], object]) -> Iterator[None]:
 @contextmanager
 def own_deadline() -> Iterator[None]:
     """Suspend the deadline for a wait that has its own, or that is not the fault of the source."""
-    with measured_by(time.monotonic):
+    with measured_by(time.monotonic):  # a gauge that always advances
         yield
