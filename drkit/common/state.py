@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import json
+import logging
 import os
 import re
 import shutil
@@ -14,12 +15,24 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, TypedDict
 
 from drkit.common.waiting import poll
 
 _WORKSPACE_NAME = re.compile(r"drkit-\d{1,9}-.+")
-"""The process id is only a hint for the user."""
+"""Such as ``drkit-4711-x8k2m0qa``. The process id is only a hint for the user: a lock shows whether it is in use."""
+_MEMORY_FILE_SYSTEMS = frozenset({"tmpfs", "ramfs", "devtmpfs"})
+_LOCK_POLL_SECONDS = 0.1
+
+_log = logging.getLogger(__name__)
+
+
+class _LockHolder(TypedDict):
+    """The JSON in a lock file. It serves only for messages, and remains after the lock is released."""
+
+    pid: int
+    activity: str
+    since: str
 
 
 def state_dir() -> Path:
@@ -33,8 +46,10 @@ def cache_dir() -> Path:
 
 
 def _xdg_dir(variable: str, default: str) -> Path:
-    value = os.environ.get(variable, "")
-    return Path(value) if value.startswith("/") else Path.home() / default
+    configured = os.environ.get(variable, "")
+    if configured.startswith("/"):  # the XDG Base Directory Specification ignores relative paths
+        return Path(configured)
+    return Path.home() / default
 
 
 def _ensure_private_dir(path: Path) -> Path:
@@ -45,12 +60,27 @@ def _ensure_private_dir(path: Path) -> Path:
 def is_in_memory(path: Path) -> bool:
     """Return whether a path, which need not exist, is on a file system that a reboot empties."""
     resolved = path.resolve()
-    file_system = ""
-    with suppress(OSError):
-        mounts = map(str.split, os.fsdecode(Path("/proc/self/mounts").read_bytes()).splitlines())
-        types = {Path(fields[1].replace("\\040", " ")): fields[2] for fields in mounts}
-        file_system = next((types[place] for place in (resolved, *resolved.parents) if place in types), "")
-    return file_system in {"tmpfs", "ramfs", "devtmpfs"}
+    try:
+        file_systems = _read_mounts()
+    except OSError:
+        return False
+
+    for nearest in (resolved, *resolved.parents):
+        if nearest in file_systems:
+            return file_systems[nearest] in _MEMORY_FILE_SYSTEMS
+    return False
+
+
+def _read_mounts() -> dict[Path, str]:
+    """Return the type of the file system at each mount point."""
+    table = os.fsdecode(Path("/proc/self/mounts").read_bytes())
+
+    file_systems = {}
+    for line in table.splitlines():
+        _device, escaped_path, file_system, *_ = line.split()
+        mount_point = Path(escaped_path.replace("\\040", " "))
+        file_systems[mount_point] = file_system
+    return file_systems
 
 
 def write_durably(path: Path, text: str, *, mode: int = 0o600, like: Path | None = None) -> None:
@@ -62,21 +92,26 @@ def write_durably(path: Path, text: str, *, mode: int = 0o600, like: Path | None
     """
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     handle, temporary = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
+
     try:
         with os.fdopen(handle, "w", encoding="utf-8") as file:
             if like is not None:
                 template = like.stat()
                 mode = stat.S_IMODE(template.st_mode)
-                if (template.st_uid, template.st_gid) != (os.geteuid(), os.getegid()):
+                has_other_owner = template.st_uid != os.geteuid() or template.st_gid != os.getegid()
+                if has_other_owner:
                     os.fchown(handle, template.st_uid, template.st_gid)
+
             file.write(text)
             file.flush()
             os.fchmod(handle, mode)
             os.fsync(handle)
+
         Path(temporary).replace(path)
     except BaseException:
         Path(temporary).unlink(missing_ok=True)
         raise
+
     sync_directory(path.parent)
 
 
@@ -111,20 +146,15 @@ def exclusive_lock(
     directory = _ensure_private_dir((shared or state_dir()) / "locks")
     with (directory / f"{name}.lock").open("a+", encoding="utf-8") as file:
         _acquire(file, wait, make_error, on_wait)
-        file.seek(0)
-        file.truncate()
-        json.dump(
-            {"pid": os.getpid(), "activity": activity, "since": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())},
-            file,
-        )
-        file.flush()
+        _record_holder(file, activity)
         yield
 
 
 @contextmanager
 def shared_lock(name: str) -> Iterator[None]:
     """Hold the machine-wide lock ``name`` together with any number of processes. ``exclusive_lock`` waits for all."""
-    with (_ensure_private_dir(state_dir() / "locks") / f"{name}.lock").open("ab") as file:
+    directory = _ensure_private_dir(state_dir() / "locks")
+    with (directory / f"{name}.lock").open("ab") as file:
         fcntl.flock(file, fcntl.LOCK_SH)
         yield
 
@@ -135,25 +165,29 @@ def lock_holder(name: str) -> str | None:
         file = (state_dir() / "locks" / f"{name}.lock").open(encoding="utf-8")
     except FileNotFoundError:
         return None
+
     with file:
         try:
             # A shared lock, so that two concurrent queries do not mistake each other for the holder.
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except BlockingIOError:
             return _describe_holder(file)
+
     return None
 
 
 def _acquire(
     file: IO[str], wait: float, make_error: Callable[[str], Exception], on_wait: Callable[[str], None]
 ) -> None:
-    # Poll, because flock has no timeout and a blocking call in a thread cannot be canceled.
     if try_lock(file.fileno()):
         return
+
     if wait > 0:
         on_wait(_describe_holder(file))
+
     # Poll, because flock has no timeout and a blocking call in a thread cannot be canceled.
-    if not poll(lambda: try_lock(file.fileno()), seconds=wait, interval=0.1):
+    is_acquired = poll(lambda: try_lock(file.fileno()), seconds=wait, interval=_LOCK_POLL_SECONDS)
+    if not is_acquired:
         raise make_error(_describe_holder(file))
 
 
@@ -166,11 +200,21 @@ def try_lock(handle: int) -> bool:
     return True
 
 
+def _record_holder(file: IO[str], activity: str) -> None:
+    now = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+    holder = _LockHolder(pid=os.getpid(), activity=activity, since=now)
+
+    file.seek(0)
+    file.truncate()
+    json.dump(holder, file)
+    file.flush()
+
+
 def _describe_holder(file: IO[str]) -> str:
     file.seek(0)
     try:
-        record: dict[str, Any] = json.load(file)
-        return f"process {record['pid']} ({record['activity']}, since {record['since']})"
+        holder: _LockHolder = json.load(file)
+        return f"process {holder['pid']} ({holder['activity']}, since {holder['since']})"
     except (ValueError, KeyError, TypeError):
         return "another process"
 
@@ -179,6 +223,7 @@ def _describe_holder(file: IO[str]) -> str:
 def workspace(parent: Path) -> Iterator[Path]:
     """Yield a private temporary directory under ``parent``, after removing those left by dead processes."""
     remove_orphans(parent)
+
     with owned_directory(parent, f"drkit-{os.getpid()}-") as directory:
         try:
             yield directory
@@ -188,14 +233,21 @@ def workspace(parent: Path) -> Iterator[Path]:
 
 @contextmanager
 def owned_directory(parent: Path, prefix: str) -> Iterator[Path]:
-    """Create a private directory, and lock it during the block. Unlike a process id, a lock holds among containers."""
+    """Create a private directory, and lock it during the block. The directory remains afterwards.
+
+    The lock tells ``remove_unlocked`` that the directory is in use. Unlike a process id, it holds among containers.
+    """
     _ensure_private_dir(parent)
+
     with ExitStack() as stack:
+        # Until the new directory is locked, another process can take it for an orphan and remove it.
         while True:
             directory = Path(tempfile.mkdtemp(prefix=prefix, dir=parent))
-            with suppress(FileNotFoundError):  # another process can remove it until it is locked
-                if try_lock(stack.enter_context(open_directory(directory))) and directory.exists():
+            with suppress(FileNotFoundError):
+                handle = stack.enter_context(open_directory(directory))
+                if try_lock(handle) and directory.exists():
                     break
+
         yield directory
 
 
@@ -218,7 +270,9 @@ def remove_unlocked(directories: Iterable[Path]) -> None:
     """Remove the directories that belong to this user and that ``owned_directory`` no longer locks."""
     for directory in directories:
         with suppress(OSError), open_directory(directory) as handle:
-            if os.fstat(handle).st_uid == os.geteuid() and try_lock(handle):
+            belongs_to_user = os.fstat(handle).st_uid == os.geteuid()
+            if belongs_to_user and try_lock(handle):
+                _log.info("removing the directory %s: no process uses it any more", directory)
                 _remove_tree(directory)
 
 

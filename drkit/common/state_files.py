@@ -6,6 +6,7 @@ Only drkit writes these files, so they are trusted. They survive a crash at any 
 from __future__ import annotations
 
 import json
+import logging
 import os
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
@@ -19,10 +20,12 @@ from drkit.common.values import from_document, to_document
 
 T = TypeVar("T")
 
+_log = logging.getLogger(__name__)
+
 
 @dataclass(frozen=True)
 class StateFile(Generic[T]):
-    """A JSON file with one value of the ``declared`` type."""
+    """A JSON file with one value of the ``declared`` type: ``StateFile(path, dict[str, int], default={})``."""
 
     path: Path
     declared: Any
@@ -32,26 +35,34 @@ class StateFile(Generic[T]):
         """Return the stored value, or the default if the file is missing, unreadable or has another format."""
         try:
             return self._load()
+        except FileNotFoundError:
+            return self.default
         except (OSError, ValueError):
+            _log.info("ignoring the state file %s: it is unreadable or has another format", self.path.name)
             return self.default
 
     def is_unreadable(self) -> bool:
         """Return whether ``read`` gives the default although the file exists."""
         try:
             self._load()
-        except (OSError, ValueError) as error:
-            return not isinstance(error, FileNotFoundError)
+        except FileNotFoundError:
+            return False
+        except (OSError, ValueError):
+            return True
         return False
 
     def write(self, value: T) -> None:
         """Replace the value atomically, and sync it to disk."""
-        write_durably(self.path, json.dumps(to_document(value, self.declared)))
+        document = to_document(value, self.declared)
+        write_durably(self.path, json.dumps(document))
 
     def remove(self) -> None:
+        """Delete the file if it exists, so that ``read`` gives the default again."""
         self.path.unlink(missing_ok=True)
 
     def _load(self) -> T:
-        value: T = from_document(self.declared, json.loads(self.path.read_bytes()))
+        document = json.loads(self.path.read_bytes())
+        value: T = from_document(self.declared, document)
         return value
 
 
@@ -72,21 +83,27 @@ class Journal(Generic[T]):
         self.extend([entry], sync=sync)
 
     def extend(self, entries: Iterable[T], *, sync: bool = True) -> None:
-        """Add several entries with one write."""
-        documents = map(self.redact, to_document(list(entries), GenericAlias(list, self.declared)))
-        data = "".join(json.dumps(document, separators=(",", ":")) + "\n" for document in documents).encode()
+        """Add several entries with one write. The file is created if necessary, but its directory must exist."""
+        data = self._serialize(entries)
+
         handle = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o600)
         try:
-            size = os.fstat(handle).st_size
-            if size and os.pread(handle, 1, size - 1) != b"\n":
-                data = b"\n" + data  # a crash truncated the last entry
+            # If a crash has truncated the last entry, the new ones must not continue its line.
+            size_before = os.fstat(handle).st_size
+            ends_within_line = size_before > 0 and os.pread(handle, 1, size_before - 1) != b"\n"
+            if ends_within_line:
+                data = b"\n" + data
+
             while data:  # after a short write, the next one reports the full disk
-                data = data[os.write(handle, data) :]
+                written = os.write(handle, data)
+                data = data[written:]
+
             if sync:
                 os.fsync(handle)
         finally:
             os.close(handle)
-        if not size:
+
+        if size_before == 0:  # the file is new, and its name must survive a power cut too
             sync_directory(self.path.parent)
 
     def read(self) -> Iterator[T]:
@@ -104,17 +121,28 @@ class Journal(Generic[T]):
         with self.path.open("rb") as file:
             file.seek(offset)
             data = file.read()
-        end = data.rfind(b"\n") + 1
-        return list(self._parse(data[:end].splitlines())), offset + end
+
+        complete_bytes = data.rfind(b"\n") + 1
+        entries = list(self._parse(data[:complete_bytes].splitlines()))
+        return entries, offset + complete_bytes
 
     def last(self) -> T | None:
-        """Return the last complete entry, without parsing the others."""
-        return next(self._parse(reversed(self.path.read_bytes().splitlines())), None)
+        """Return the last complete entry without parsing the others, or None if there is none. Raises as ``read``."""
+        lines = self.path.read_bytes().splitlines()
+        newest_first = self._parse(reversed(lines))
+        return next(newest_first, None)
+
+    def _serialize(self, entries: Iterable[T]) -> bytes:
+        list_of_declared = GenericAlias(list, self.declared)
+        documents = to_document(list(entries), list_of_declared)
+
+        lines = (json.dumps(self.redact(document), separators=(",", ":")) + "\n" for document in documents)
+        return "".join(lines).encode()
 
     def _parse(self, lines: Iterable[bytes]) -> Iterator[T]:
         for line in lines:
             try:
                 document = json.loads(line)
-            except ValueError:
+            except ValueError:  # a crash has truncated this entry
                 continue
             yield from_document(self.declared, document)

@@ -1,4 +1,12 @@
-"""Byte streams over file descriptors, including filters that inspect data on its way to a vault."""
+"""Byte streams over file descriptors, including filters that inspect data on its way to a vault.
+
+A filter runs in a thread between two pipes::
+
+    program -> pipe -> filter -> pipe -> consumer
+
+A pipe ends in the same way whether its writer has succeeded or failed. So the consumer reads a stream's ``fileno`` to
+its end and then calls ``finish``, which raises an error unless the data is complete.
+"""
 
 from __future__ import annotations
 
@@ -17,10 +25,13 @@ from drkit.common.system_calls import memfd_create
 from drkit.common.tar import TarInput
 
 Write = Callable[[bytes], None]
+"""Writes an entire block."""
 Work = Callable[[Write], dict[str, Any]]
+"""Writes the bytes of a stream, and returns their metadata."""
 Prepared = Callable[["PipeReader", Write], dict[str, Any]]
+"""A filter: reads a program's output, writes the bytes of a stream, and returns their metadata."""
 Prepare = Callable[["ProcessOutput"], Prepared]
-
+"""May read a header from a program's output, and returns the filter for the rest."""
 
 _BLOCK = 256 * 1024
 _READ_AHEAD_BLOCKS = 64
@@ -49,7 +60,7 @@ class ProcessOutput(Protocol):
 
 
 class PipeReader:
-    """A reader for a program's output."""
+    """Reads a program's output, and reports the progress to the watchdog of the thread that created the reader."""
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
@@ -71,16 +82,28 @@ class ReadAhead:
 
     def __init__(self, fd: int) -> None:
         widen_pipe(fd)
+
+        # The thread takes a slot for each block that it queues. An empty block marks the end.
         self._blocks: queue.SimpleQueue[bytes] = queue.SimpleQueue()
         self._free_slots = threading.Semaphore(_READ_AHEAD_BLOCKS)
         self._closed = False
+
+        # The block that the caller is reading, and the position in it.
         self._block = b""
         self._offset = 0
+
         threading.Thread(target=self._fill, args=[os.dup(fd)], name="read ahead", daemon=True).start()
 
     def _fill(self, fd: int) -> None:
         try:
-            while self._free_slots.acquire() and not self._closed and (block := os.read(fd, _BLOCK)):
+            while True:
+                self._free_slots.acquire()
+                if self._closed:
+                    return
+
+                block = os.read(fd, _BLOCK)
+                if not block:
+                    return
                 self._blocks.put(block)
         finally:
             os.close(fd)
@@ -89,16 +112,23 @@ class ReadAhead:
     def read(self, size: int, *, timeout: float) -> bytes:
         """Return up to ``size`` bytes, or none at the end. Raise ``TimeoutError`` after ``timeout`` seconds."""
         if self._offset >= len(self._block):
-            try:
-                self._block = self._blocks.get(timeout=timeout)
-                self._offset = 0
-            except queue.Empty as error:
-                raise TimeoutError from error
-            self._free_slots.release()
-            if not self._block:
-                self._blocks.put(b"")  # for the next call
+            self._take_next_block(timeout)
+
+        start = self._offset
         self._offset += size
-        return self._block[self._offset - size : self._offset]
+        return self._block[start : self._offset]
+
+    def _take_next_block(self, timeout: float) -> None:
+        try:
+            self._block = self._blocks.get(timeout=timeout)
+        except queue.Empty as error:
+            raise TimeoutError from error
+
+        self._offset = 0
+        self._free_slots.release()
+
+        if not self._block:
+            self._blocks.put(b"")  # the next call must find the end too
 
     def close(self) -> None:
         """Stop reading. The thread ends with the writer's next output, or with its exit."""
@@ -115,10 +145,11 @@ class FilteredStream:
     """
 
     def __init__(self, work: Work, finish: Callable[[], None]) -> None:
-        self._read, self._write = os.pipe()
-        widen_pipe(self._write)
+        self._read_fd, self._write_fd = os.pipe()
+        widen_pipe(self._write_fd)
+
         self._work = work
-        self._finish = finish
+        self._finish_producer = finish
         self._details: dict[str, Any] = {}
         self._error: Exception | None = None
         self._thread = threading.Thread(target=self._run, name="stream filter", daemon=True)
@@ -128,25 +159,34 @@ class FilteredStream:
 
     def _run(self) -> None:
         try:
-            self._details = self._work(lambda block: write_all(self._write, memoryview(block)))
+            self._details = self._work(self._write)
         except Exception as error:  # noqa: BLE001 - raised again by finish()
             self._error = error
         finally:
-            os.close(self._write)
+            os.close(self._write_fd)
+
+    def _write(self, block: bytes) -> None:
+        write_all(self._write_fd, memoryview(block))
 
     def fileno(self) -> int:
-        return self._read
+        """Return the read end of the pipe. The stream keeps owning it."""
+        return self._read_fd
 
     def finish(self) -> None:
         """Wait for the thread, and raise ``SourceFailed`` if the producer or ``work`` failed."""
         self._thread.join()
+
         # Check the producer first: if it failed, bad output is only a consequence.
-        self._finish()
-        if isinstance(self._error, SourceFailed):
-            raise self._error
-        if self._error is not None:
-            message = self._error.message if isinstance(self._error, DrkitError) else repr(self._error)
-            raise SourceFailed(message) from self._error
+        self._finish_producer()
+
+        error = self._error
+        if error is None:
+            return
+        if isinstance(error, SourceFailed):
+            raise error
+
+        message = error.message if isinstance(error, DrkitError) else repr(error)
+        raise SourceFailed(message) from error
 
     def details(self) -> dict[str, Any]:
         """Return the result of ``work``. Valid after ``finish``."""
@@ -154,7 +194,7 @@ class FilteredStream:
 
     def abandon(self) -> None:
         """Close the read end, so that further writes fail."""
-        os.close(self._read)
+        os.close(self._read_fd)
 
     def join(self) -> None:
         """Wait for the thread. Stop its input first."""
@@ -173,9 +213,11 @@ def background_stream(
     """
     stream = FilteredStream(work, finish)
     stream.start()
+
     try:
         yield stream
     finally:
+        # The thread may be blocked in writing or in reading, so both sides end before it is joined.
         stream.abandon()
         stop()
         stream.join()
@@ -191,12 +233,17 @@ def filter_output(producer: AbstractContextManager[ProcessOutput], prepare: Prep
     """
     with ExitStack() as stack:
         output = stack.enter_context(producer)
-        work = prepare(output)
-        # The program's pipe is closed when it is stopped, while the thread may still be reading.
+        run_filter = prepare(output)
+
+        # The thread gets its own file descriptor, because it may still be reading when the program's is closed.
         incoming = os.dup(output.fileno())
         stack.callback(os.close, incoming)
         reader = PipeReader(incoming)
-        with background_stream(lambda write: work(reader, write), output.terminate, output.finish) as stream:
+
+        def work(write: Write) -> dict[str, Any]:
+            return run_filter(reader, write)
+
+        with background_stream(work, stop=output.terminate, finish=output.finish) as stream:
             yield stream
 
 
@@ -207,8 +254,10 @@ class TeeReader:
         self._incoming = incoming
         self._write = write
         self.size = 0
+        """The number of bytes that were read so far."""
 
     def read(self, size: int) -> bytes:
+        """Return up to ``size`` bytes, or none at the end."""
         block = self._incoming.read(size)
         if block:
             self._write(block)
@@ -225,7 +274,8 @@ def widen_pipe(fd: int) -> None:
 def write_all(fd: int, block: memoryview) -> None:
     """Write the entire block, continuing after short writes."""
     while block:
-        block = block[os.write(fd, block) :]
+        written = os.write(fd, block)
+        block = block[written:]
 
 
 class MemoryStream:
@@ -234,6 +284,7 @@ class MemoryStream:
     def __init__(self, content: bytes, details: dict[str, Any] | None = None) -> None:
         self._details = details or {}
         self._content = content
+
         self._fd = memfd_create("drkit")
         write_all(self._fd, memoryview(content))
         os.lseek(self._fd, 0, os.SEEK_SET)
@@ -254,7 +305,10 @@ class MemoryStream:
             SourceFailed: other code in this process used the file descriptor by mistake.
         """
         position = os.lseek(self._fd, 0, os.SEEK_CUR)
-        if position != len(self._content) or os.pread(self._fd, position + 1, 0) != self._content:
+        was_read_to_end = position == len(self._content)
+
+        # Reading one more byte shows whether anything was appended.
+        if not was_read_to_end or os.pread(self._fd, position + 1, 0) != self._content:
             raise SourceFailed("the data to store has changed in memory", "try again, and report this bug")
 
     def details(self) -> dict[str, Any]:

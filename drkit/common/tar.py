@@ -2,6 +2,10 @@
 
 The reader accepts the output of GNU tar, BusyBox and this module, and keeps only entry names in memory. It rejects
 absolute names, ".." and duplicates.
+
+An archive consists of blocks of 512 bytes. Each entry has one block as its header, followed by its content, which is
+padded to whole blocks. What does not fit into a header, such as a long name, comes in an *extended header* before it.
+Blocks of zeros end the archive.
 """
 
 from __future__ import annotations
@@ -39,15 +43,30 @@ class EntryType(Enum):
     OTHER = "other"
 
 
+_ENTRY_TYPES = {
+    tarfile.REGTYPE: EntryType.FILE,
+    tarfile.AREGTYPE: EntryType.FILE,
+    tarfile.DIRTYPE: EntryType.DIRECTORY,
+    tarfile.SYMTYPE: EntryType.SYMLINK,
+}
+_HEADER_TYPES = {
+    EntryType.FILE: tarfile.REGTYPE,
+    EntryType.DIRECTORY: tarfile.DIRTYPE,
+    EntryType.SYMLINK: tarfile.SYMTYPE,
+}
+
+
 @dataclass(frozen=True)
 class TarEntry:
     """The metadata of an archive member.
 
     Attributes:
         name: a relative path without "." or "..". Invalid UTF-8 becomes surrogates, as in ``os.fsdecode``.
-        size: 0 unless the entry is a file.
+        size: in bytes; 0 unless the entry is a file.
         mode: permission bits only.
         target: the target of a symbolic link.
+        owner: a user id.
+        group: a group id.
     """
 
     name: str
@@ -65,7 +84,7 @@ class EntryReader:
     def __init__(self, source: TarInput, size: int) -> None:
         self._source = source
         self._remaining = size
-        self._padding = -size % _BLOCK
+        self._padding = _padding_after(size)
 
     def read(self, size: int) -> bytes:
         """Return up to ``size`` bytes, or none at the end of the entry.
@@ -74,7 +93,10 @@ class EntryReader:
             VerificationFailed: the archive is truncated.
         """
         size = min(size, self._remaining, _CHUNK_SIZE)
-        block = _read_some(self._source, size) if size else b""
+        if not size:
+            return b""
+
+        block = _read_some(self._source, size)
         self._remaining -= len(block)
         return block
 
@@ -86,7 +108,11 @@ class EntryReader:
         """
         if self._remaining > limit:
             raise VerificationFailed(f"an entry of {self._remaining} bytes; at most {limit} were expected")
-        return b"".join(iter(lambda: self.read(_CHUNK_SIZE), b""))
+
+        chunks = []
+        while chunk := self.read(_CHUNK_SIZE):
+            chunks.append(chunk)
+        return b"".join(chunks)
 
     def skip(self) -> None:
         """Skip the rest of the entry and its padding."""
@@ -112,15 +138,21 @@ class _TarParser:
     def entries(self) -> Iterator[tuple[TarEntry, EntryReader]]:
         while (entry := self._next_entry()) is not None:
             content = EntryReader(self._source, entry.size)
-            if entry.name:  # "./", which tar writes for the directory that it was started in
-                if entry.name in self._names:
-                    raise VerificationFailed(f"the archive contains {entry.name!r} twice")
-                self._names.add(entry.name)
+
+            # Only "./" has an empty name. tar writes that entry for the directory that it was started in.
+            if entry.name:
+                self._require_new_name(entry.name)
                 yield entry, content
             content.skip()
+
         # Drain the zeros that pad the last record.
         while self._source.read(_CHUNK_SIZE):
             pass
+
+    def _require_new_name(self, name: str) -> None:
+        if name in self._names:
+            raise VerificationFailed(f"the archive contains {name!r} twice")
+        self._names.add(name)
 
     def _next_entry(self) -> TarEntry | None:
         """Return the next entry with its extended headers applied, or None at the end of the archive."""
@@ -129,6 +161,7 @@ class _TarParser:
             header = self._read_header()
             if header is None:
                 return None
+
             match header.type:
                 case tarfile.GNUTYPE_LONGNAME:
                     extended["path"] = self._read_text(header.size)
@@ -136,7 +169,7 @@ class _TarParser:
                     extended["linkpath"] = self._read_text(header.size)
                 case tarfile.XHDTYPE:
                     extended |= _parse_pax_records(self._read_extension(header.size))
-                case tarfile.XGLTYPE:
+                case tarfile.XGLTYPE:  # a global pax header, which is ignored
                     self._read_extension(header.size)
                 case _:
                     return _build_entry(header, extended)
@@ -145,6 +178,7 @@ class _TarParser:
         block = _read_exactly(self._source, _BLOCK)
         if block == _END:
             return None
+
         try:
             return tarfile.TarInfo.frombuf(block, "utf-8", "surrogateescape")
         except tarfile.HeaderError as error:
@@ -153,13 +187,23 @@ class _TarParser:
     def _read_extension(self, size: int) -> bytes:
         if not 0 <= size <= _MAX_HEADER_BYTES:
             raise VerificationFailed(f"the archive has a header of {size} bytes")
+
         content = EntryReader(self._source, size)
         text = content.read_all(size)
         content.skip()
         return text
 
     def _read_text(self, size: int) -> str:
-        return self._read_extension(size).rstrip(b"\0").decode("utf-8", "surrogateescape")
+        return _decode(self._read_extension(size).rstrip(b"\0"))
+
+
+def _decode(text: bytes) -> str:
+    return text.decode("utf-8", "surrogateescape")
+
+
+def _padding_after(size: int) -> int:
+    """Return the number of bytes that fill the last block of an entry of ``size`` bytes."""
+    return -size % _BLOCK
 
 
 def _read_some(source: TarInput, size: int) -> bytes:
@@ -176,32 +220,34 @@ def _read_exactly(source: TarInput, size: int) -> bytes:
 
 
 def _parse_pax_records(text: bytes) -> dict[str, str]:
-    """Parse "LENGTH KEY=VALUE" lines (pax(1), "pax Extended Header")."""
+    """Parse "LENGTH KEY=VALUE" lines (pax(1), "pax Extended Header").
+
+    The length counts the bytes of the entire line, including its own digits and the newline.
+    """
     records = {}
     while text:
         digits, _, _ = text.partition(b" ")
         length = int(digits) if digits.isdigit() else 0
-        key, separator, value = text[len(digits) + 1 : length - 1].partition(b"=")
-        if not separator or text[length - 1 : length] != b"\n":
+
+        key_start = len(digits) + 1
+        value_end = length - 1
+        key, separator, value = text[key_start:value_end].partition(b"=")
+        if not separator or text[value_end:length] != b"\n":
             raise VerificationFailed("the archive has a malformed extended header")
-        records[key.decode("utf-8", "surrogateescape")] = value.decode("utf-8", "surrogateescape")
+
+        records[_decode(key)] = _decode(value)
         text = text[length:]
+
     return records
 
 
-_ENTRY_TYPES = {
-    tarfile.REGTYPE: EntryType.FILE,
-    tarfile.AREGTYPE: EntryType.FILE,
-    tarfile.DIRTYPE: EntryType.DIRECTORY,
-    tarfile.SYMTYPE: EntryType.SYMLINK,
-}
-
-
 def _build_entry(header: tarfile.TarInfo, extended: dict[str, str]) -> TarEntry:
-    kind = _ENTRY_TYPES.get(header.type, EntryType.OTHER)
     size = extended.get("size", str(header.size))
-    if not size.isdecimal() or any(key.startswith("GNU.sparse") for key in extended):
+    is_sparse = any(key.startswith("GNU.sparse") for key in extended)
+    if not size.isdecimal() or is_sparse:
         raise VerificationFailed("the archive has an entry in an unsupported format")
+
+    kind = _ENTRY_TYPES.get(header.type, EntryType.OTHER)
     name = extended.get("path", header.name)
     return TarEntry(
         name=validate_entry_name(name, directory=kind is EntryType.DIRECTORY),
@@ -223,10 +269,13 @@ def validate_entry_name(name: str, *, directory: bool = False) -> str:
     plain = name.removeprefix("./")
     if directory:
         plain = plain.removesuffix("/")
-        if plain in {"", "."} and not name.startswith("/"):
+        is_top_directory = plain in {"", "."} and not name.startswith("/")
+        if is_top_directory:
             return ""
-    parts = plain.split("/")
-    if any(part in {"", ".", ".."} for part in parts) or "\0" in plain:
+
+    # The first component of an absolute name is empty.
+    has_unsafe_component = any(component in {"", ".", ".."} for component in plain.split("/"))
+    if has_unsafe_component or "\0" in plain:
         raise VerificationFailed(f"the archive has an entry with the name {name!r}, which is unsafe")
     return plain
 
@@ -246,24 +295,20 @@ class TarWriter:
 
     def begin(self, entry: TarEntry, size: int) -> None:
         """Write an entry's header. The caller must then write exactly ``size`` bytes and call ``end``."""
-        types = {
-            EntryType.FILE: tarfile.REGTYPE,
-            EntryType.DIRECTORY: tarfile.DIRTYPE,
-            EntryType.SYMLINK: tarfile.SYMTYPE,
-        }
         header = tarfile.TarInfo(entry.name)
-        header.type = types[entry.kind]
+        header.type = _HEADER_TYPES[entry.kind]
         header.size = size
         header.mode = entry.mode
         header.linkname = entry.target
         header.uid = entry.owner
         header.gid = entry.group
         header.mtime = 0
+
         self.write(header.tobuf(tarfile.GNU_FORMAT, "utf-8", "surrogateescape"))
 
     def end(self, size: int) -> None:
         """Write the padding after an entry of ``size`` bytes."""
-        self.write(bytes(-size % _BLOCK))
+        self.write(bytes(_padding_after(size)))
 
     def close(self) -> None:
         """Write the end-of-archive marker. The underlying stream stays open."""

@@ -32,9 +32,15 @@ class Value(BaseModel):
     model_config = ConfigDict(frozen=True, defer_build=True, hide_input_in_errors=True)
 
     def replace(self, **changes: Any) -> Self:
-        """Return a copy with other values in some fields."""
-        if unknown := changes.keys() - type(self).model_fields.keys():
-            raise TypeError(f"{type(self).__name__} has no field {', '.join(sorted(unknown))}")
+        """Return a new record with other values in some fields. The values are not validated.
+
+        Raises:
+            TypeError: the record has no such field.
+        """
+        unknown_fields = changes.keys() - type(self).model_fields.keys()
+        if unknown_fields:
+            raise TypeError(f"{type(self).__name__} has no field {', '.join(sorted(unknown_fields))}")
+
         return self.model_copy(update=changes)
 
 
@@ -46,14 +52,18 @@ class Ref(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Ref:
+        """Split a text at its first slash. Without a slash, the namespace is empty."""
         namespace, separator, name = text.partition("/")
-        return cls(namespace, name) if separator else cls("", text)
+        if not separator:
+            return cls(namespace="", name=text)
+        return cls(namespace, name)
 
     def __str__(self) -> str:
         return f"{self.namespace}/{self.name}" if self.namespace else self.name
 
     @classmethod
     def __get_pydantic_core_schema__(cls, *_: object) -> CoreSchema:
+        """Make pydantic accept a ``Ref`` or its text, and always write the text."""
         from_text = core_schema.no_info_after_validator_function(cls.parse, core_schema.str_schema())
         return core_schema.union_schema(
             [core_schema.is_instance_schema(cls), from_text],
@@ -64,11 +74,12 @@ class Ref(NamedTuple):
 def to_document(value: object, declared: Any = None) -> Any:
     """Return a value as JSON data. A list or dictionary of ``Ref`` or of times needs its ``declared`` type."""
     declared = declared or type(value)
-    return _to_json_types(_adapter(declared).dump_python(value, by_alias=True))
+    python_data = _adapter(declared).dump_python(value, by_alias=True)
+    return _to_json_types(python_data)
 
 
 def _to_json_types(data: object) -> Any:
-    # pydantic's own JSON mode would change a key that is a file name with invalid UTF-8.
+    """Convert data as pydantic's JSON mode does. That mode would change a key that is a file name in invalid UTF-8."""
     if data is None or type(data) in {str, int, float, bool}:
         return data
     if isinstance(data, Mapping):
