@@ -1,1 +1,1 @@
-"""Building blocks for all other packages: configuration, errors, processes, local state, formats and output."""
+"""Building blocks for all other packages: errors, processes, waiting, local state, sandboxes, formats and output."""

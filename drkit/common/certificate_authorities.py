@@ -48,11 +48,14 @@ def trust_machine_authorities() -> None:
         os.environ["SSL_CERT_FILE"] = bundle
     os.environ["SSL_CERT_DIR"] = _machine_directories()
 
+    # If the directories add authorities, the clients that read only one file need a file with all of them.
     if authorities != _read_certificates(Path(bundle)):
         bundle = _keep_in_memory(_as_pem(authorities))
+
     for variable in _BUNDLE_VARIABLES:
         configured = os.environ.get(variable, "")
-        belongs_to_parent = configured.startswith("/proc/")  # that drkit may exit first
+        # Such a file is in the memory of the drkit process that has started this one, and that may exit first.
+        belongs_to_parent = configured.startswith("/proc/")
         if not configured or belongs_to_parent:
             os.environ[variable] = bundle
 
@@ -74,6 +77,7 @@ def find_certificate_error(error: BaseException | None) -> ssl.SSLCertVerificati
         seen.append(error)
         wrapped = (argument for argument in error.args if isinstance(argument, BaseException))
         error = next(wrapped, None) or error.__cause__ or error.__context__
+
     return None
 
 
@@ -104,8 +108,9 @@ def _accept_what_curl_accepts() -> None:
 
 
 def _machine_file() -> str:
-    existing = (name for name in _SYSTEM_FILES if os.access(name, os.R_OK))
-    return os.environ.get("SSL_CERT_FILE") or next(existing, "")
+    """Return the path of the file with this machine's authorities, or an empty string if there is none."""
+    readable_files = (name for name in _SYSTEM_FILES if os.access(name, os.R_OK))
+    return os.environ.get("SSL_CERT_FILE") or next(readable_files, "")
 
 
 def _machine_directories() -> str:
@@ -114,10 +119,12 @@ def _machine_directories() -> str:
 
 def _machine_authorities() -> set[bytes]:
     authorities = _read_certificates(Path(_machine_file()))
+
     for directory in _machine_directories().split(os.pathsep):
         if os.access(directory, os.R_OK):
             for file in Path(directory).glob(_HASHED_NAME):
                 authorities |= _read_certificates(file)
+
     return authorities
 
 
@@ -127,7 +134,13 @@ def _read_certificates(file: Path) -> set[bytes]:
         _preamble, *blocks = file.read_bytes().split(_BEGIN)
     except OSError:
         return set()
-    return {b"\n".join(block[: block.index(_END)].split()) for block in blocks if _END in block}
+
+    certificates = set()
+    for block in blocks:
+        text, end_marker, _ = block.partition(_END)
+        if end_marker:
+            certificates.add(b"\n".join(text.split()))
+    return certificates
 
 
 def _as_pem(certificates: set[bytes]) -> bytes:
@@ -136,6 +149,7 @@ def _as_pem(certificates: set[bytes]) -> bytes:
 
 def _keep_in_memory(content: bytes) -> str:
     """Return the path of a file that lasts as long as this process."""
-    path = f"/proc/{os.getpid()}/fd/{memfd_create('authorities')}"
+    fd = memfd_create("authorities")
+    path = f"/proc/{os.getpid()}/fd/{fd}"
     Path(path).write_bytes(content)
     return path

@@ -54,8 +54,15 @@ def parse_timestamp(text: str) -> datetime:
 
 
 def to_utc(moment: datetime) -> datetime:
-    """Convert a time as ``parse_timestamp`` does."""
+    """Convert a time to UTC. A time without a zone is taken as UTC.
+
+    Raises:
+        ValueError: the time is out of range in UTC.
+    """
+    if moment.tzinfo is None:
+        return moment.replace(tzinfo=UTC)
+
     try:
-        return moment.replace(tzinfo=UTC) if moment.tzinfo is None else moment.astimezone(UTC)
+        return moment.astimezone(UTC)
     except OverflowError as error:  # the conversion crossed year 1 or 9999
         raise ValueError(f"{moment.isoformat()} is out of range in UTC") from error

@@ -7,15 +7,19 @@ from pathlib import Path
 
 from drkit.common.errors import ConfigurationError
 
+_IN_WORKING_DIRECTORY = Path("drkit.yaml")
+_ROOT_UID = "0"
+
 
 def user_config_directory() -> Path:
     """Return the directory in which every command of this user looks for ``drkit.yaml``."""
-    return Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config").absolute() / "drkit"
+    config_home = os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config"
+    return Path(config_home).absolute() / "drkit"
 
 
 def config_candidates() -> list[Path]:
     """Return the default locations of the configuration, in order."""
-    return [Path("drkit.yaml"), user_config_directory() / "drkit.yaml", Path("/etc/drkit/drkit.yaml")]
+    return [_IN_WORKING_DIRECTORY, user_config_directory() / "drkit.yaml", Path("/etc/drkit/drkit.yaml")]
 
 
 def find_config(explicit: Path | None) -> Path:
@@ -26,12 +30,14 @@ def find_config(explicit: Path | None) -> Path:
     """
     if explicit is not None:
         return explicit
+
     candidates = config_candidates()
     for path in candidates:
         if path.is_file():
-            if path == candidates[0]:
+            if path == _IN_WORKING_DIRECTORY:
                 _require_trusted_owner(path)
             return path
+
     raise ConfigurationError(
         f"no configuration: looked for {', '.join(map(str, candidates))}",
         "create one with drkit init, or specify one with --config",
@@ -39,10 +45,16 @@ def find_config(explicit: Path | None) -> Path:
 
 
 def _require_trusted_owner(path: Path) -> None:
-    """Refuse another user's file in the working directory, as git does: ``{command: …}`` runs programs."""
-    trusted = {"0", str(os.geteuid()), os.environ.get("SUDO_UID")}
-    for owner in (path.lstat().st_uid, path.stat().st_uid):
-        if str(owner) not in trusted:
+    """Refuse another user's file in the working directory, as git does.
+
+    A configuration can run programs, with ``{command: …}``. For a symbolic link, both owners must be trusted.
+    """
+    trusted_uids = {_ROOT_UID, str(os.geteuid()), os.environ.get("SUDO_UID")}
+    link_owner = path.lstat().st_uid
+    file_owner = path.stat().st_uid
+
+    for owner in (link_owner, file_owner):
+        if str(owner) not in trusted_uids:
             raise ConfigurationError(
                 f"refusing to load {path.absolute()}: it belongs to another user (uid {owner})",
                 f"if you trust the file, name it: --config {path}",

@@ -11,18 +11,30 @@ import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from drkit.common.config_location import find_config
 from drkit.common.errors import ConfigurationError
 from drkit.common.text_format import printable
 
 _CHANGE_OF_DIRECTORY = re.compile(r"(?<![^\s`])cd ")
+"""The word ``cd`` at the start of the text, or after white space or a backtick."""
 _NAMES_A_FILE = re.compile(r"[^\n;,&|`]* --(?:config|escrow)\b")
+"""The arguments of a command that already has ``--config`` or ``--escrow``."""
 _RESUME = re.compile(r"drkit restore --to \S+ --resume")
 
+
+class _Suggestion(NamedTuple):
+    """The arguments of ``suggesting_config``."""
+
+    file: Path
+    accepts_config: Mapping[str, bool]
+
+
+# These are not context variables, because worker threads print warnings too.
 _resume_options: list[str] = []
-_active: list[tuple[Path, Mapping[str, bool]]] = []
-"""Not a context variable, because worker threads print warnings too."""
+_active: list[_Suggestion] = []
+"""One entry for each open ``suggesting_config`` block. The last one applies."""
 
 
 @contextmanager
@@ -32,7 +44,7 @@ def suggesting_config(file: Path, commands: Mapping[str, bool]) -> Iterator[None
     Args:
         commands: every command, such as ``drkit keys export``, and whether it accepts ``--config``.
     """
-    _active.append((file, commands))
+    _active.append(_Suggestion(file, commands))
     try:
         yield
     finally:
@@ -56,23 +68,36 @@ def add_config_option(text: str) -> str:
     """
     if _resume_options:
         options = printable(shlex.join(_resume_options))
-        text = _RESUME.sub(lambda command: f"{command[0]} {options}", text)
+        text = _RESUME.sub(lambda command: f"{command.group()} {options}", text)
 
-    if not _active or "drkit " not in text or _is_default(_active[-1][0]):
+    if not _active or "drkit " not in text:
         return text
-    file, commands = _active[-1]
-    end = cd.start() if (cd := _CHANGE_OF_DIRECTORY.search(text)) else len(text)
 
-    def extend(command: re.Match[str]) -> str:
-        if not commands[command[0]] or command.start() > end or _NAMES_A_FILE.match(text, command.end()):
-            return command[0]
-        return f"{command[0]} --config {printable(shlex.quote(str(file)))}"
-
-    longest_first = "|".join(sorted(commands, key=len, reverse=True))
-    return re.sub(rf"(?<![\w/-])(?:{longest_first})(?![\w-])", extend, text)
+    suggestion = _active[-1]
+    if _is_default(suggestion.file):
+        return text
+    return _add_to_commands(text, suggestion)
 
 
 def _is_default(file: Path) -> bool:
+    """Return whether drkit finds ``file`` without ``--config``, or will find it once it exists."""
     with suppress(ConfigurationError, OSError):
         return find_config(None).samefile(file)
     return file == Path("drkit.yaml") and not file.exists()
+
+
+def _add_to_commands(text: str, suggestion: _Suggestion) -> str:
+    first_cd = _CHANGE_OF_DIRECTORY.search(text)
+
+    def add_option(match: re.Match[str]) -> str:
+        command = match.group()
+        follows_cd = first_cd is not None and match.start() > first_cd.start()
+        if not suggestion.accepts_config[command] or follows_cd or _NAMES_A_FILE.match(text, match.end()):
+            return command
+
+        quoted_file = printable(shlex.quote(str(suggestion.file)))
+        return f"{command} --config {quoted_file}"
+
+    # The longest comes first, so that "drkit keys export" is not taken for "drkit keys".
+    any_command = "|".join(sorted(suggestion.accepts_config, key=len, reverse=True))
+    return re.sub(rf"(?<![\w/-])(?:{any_command})(?![\w-])", add_option, text)

@@ -6,6 +6,8 @@ from collections.abc import Iterable
 from typing import ClassVar, NamedTuple
 
 NOT_SAFE = 24
+"""The exit code of ``drkit status`` for a cluster that is at risk or would be lost."""
+
 EXIT_CODES: dict[int, str] = {
     0: "done",
     1: "unexpected error",
@@ -48,7 +50,7 @@ class DrkitError(Exception):
     retry_after: float | None = None
     """The seconds that the server has asked its client to wait."""
     unreadable: object = None
-    """The ``SourceEntry`` that could not be read, if that is the cause: another copy can help."""
+    """The ``SourceEntry`` that could not be read, if that is the cause. Reading it from another place can help."""
 
     def __init__(
         self,
@@ -60,9 +62,11 @@ class DrkitError(Exception):
         explains_resume: bool = False,
     ) -> None:
         super().__init__(message)
-        self.explains_resume = explains_resume
         self.message = message
         self.hint = hint
+        self.explains_resume = explains_resume
+
+        # An argument that is false must not override the value of a subclass.
         if transient:
             self.transient = True
         if final:
@@ -140,7 +144,7 @@ class KubeRefused(SourceFailed):
     Args:
         status: the HTTP status code.
         server_message: the API server's own message. Like ``causes``, it may quote values from the object.
-        reason: the server's reasons without those values.
+        reason: the API server's reasons without those values. This and ``server_message`` default to ``message``.
     """
 
     def __init__(
@@ -265,11 +269,19 @@ class PreflightFailed(DrkitError):
 
 
 class LossNotAccepted(PreflightFailed):
-    """A restore would lose data, and the user has not decided that it may."""
+    """A restore would lose data, and the user has not decided that it may.
+
+    Args:
+        losses: the lines of the message.
+        choices: the first lines of the hint. Empty and repeated ones are left out.
+    """
 
     def __init__(self, losses: Iterable[str], choices: Iterable[str]) -> None:
-        hints = (*filter(None, choices), "to continue with this loss, add --allow-data-loss")
-        super().__init__("\n".join(losses), "\n".join(dict.fromkeys(hints)))
+        hints = [choice for choice in choices if choice]
+        hints.append("to continue with this loss, add --allow-data-loss")
+
+        distinct_hints = dict.fromkeys(hints)
+        super().__init__("\n".join(losses), "\n".join(distinct_hints))
 
 
 class CannotRestoreHere(PreflightFailed):

@@ -28,6 +28,7 @@ class Severity(StrEnum):
 
     @property
     def rank(self) -> int:
+        """A number to compare by, from 0 for ``OK``. The severities themselves compare as text."""
         return list(Severity).index(self)
 
 
@@ -42,17 +43,20 @@ class Finding(Value):
     message: str
     hint: str = ""
     exit_code: int = Field(default=0, exclude_if=lambda code: not code)
-    """The exit code of the error behind a failure."""
+    """The exit code of the error behind a failure. Otherwise it is 0, and is left out of JSON."""
 
     @classmethod
     def from_error(cls, error: DrkitError, subject: str = "") -> Self:
+        """Return a finding of the severity ``ERROR``, with the message, hint and exit code of an error."""
         return cls(subject=subject, message=error.message, hint=error.hint, exit_code=error.exit_code)
 
     @property
     def is_failure(self) -> bool:
+        """Whether the severity is ``ERROR`` or ``CRITICAL``."""
         return self.severity.rank >= Severity.ERROR.rank
 
 
 def worst_severity(findings: Iterable[Finding]) -> Severity:
     """Return the highest severity, or ``OK`` without findings."""
-    return max((finding.severity for finding in findings), key=lambda severity: severity.rank, default=Severity.OK)
+    severities = (finding.severity for finding in findings)
+    return max(severities, key=lambda severity: severity.rank, default=Severity.OK)

@@ -15,34 +15,59 @@ def render_text(markdown: str, width: int) -> str:
 
     Code blocks are neither wrapped nor indented, because either would break a copied script or YAML snippet.
     """
-    document = SyntaxTreeNode(MarkdownIt("commonmark", {"html": False}).enable("table").parse(markdown))
-    return "\n\n".join("\n".join(_block(node, width, "  ")) for node in document.children)
+    parser = MarkdownIt("commonmark", {"html": False}).enable("table")
+    document = SyntaxTreeNode(parser.parse(markdown))
+
+    blocks = ["\n".join(_block_lines(block, width, prefix="  ")) for block in document.children]
+    return "\n\n".join(blocks)
 
 
-def _block(node: SyntaxTreeNode, width: int, prefix: str) -> Iterator[str]:
+def _block_lines(block: SyntaxTreeNode, width: int, prefix: str) -> Iterator[str]:
     """Yield the lines of a block. ``prefix`` starts the first line, and sets the indentation of the others."""
     indent = " " * len(prefix)
-    if node.type == "heading":
-        lines = wrap_line(_inline(node), width, 0)
-        yield from (*lines, ("=" if node.tag == "h1" else "-") * max(map(len, lines)))
-    elif node.type in {"fence", "code_block"}:
-        yield from node.content.splitlines()
-    elif node.type == "paragraph":
-        yield from wrap_line(prefix + _inline(node), width, len(indent))
-    elif node.type == "table":
-        headings, *rows = ([_inline(cell) for cell in row.children] for part in node.children for row in part.children)
-        yield from (indent + line for line in fit_table(headings, rows, width - len(indent)))
-    elif node.type in {"bullet_list", "ordered_list"}:
-        for item in node.children:
-            yield from _block(item, width, f"{indent}{item.info}{item.markup} ")
-    else:
-        for position, child in enumerate(node.children):
-            yield from _block(child, width, indent if position else prefix)
+
+    if block.type == "heading":
+        yield from _heading_lines(block, width)
+    elif block.type in {"fence", "code_block"}:
+        yield from block.content.splitlines()
+    elif block.type == "paragraph":
+        yield from wrap_line(prefix + _inline_text(block), width, len(indent))
+    elif block.type == "table":
+        yield from _table_lines(block, width, indent)
+    elif block.type in {"bullet_list", "ordered_list"}:
+        for item in block.children:
+            marker = item.info + item.markup  # such as "-" or "1."
+            yield from _block_lines(item, width, prefix=f"{indent}{marker} ")
+    else:  # a container of other blocks, such as a list item
+        for child in block.children:
+            yield from _block_lines(child, width, prefix)
+            prefix = indent
 
 
-def _inline(node: SyntaxTreeNode) -> str:
-    if node.type == "code_inline":
-        return f"`{node.content}`"
-    if node.type in {"softbreak", "hardbreak"}:
+def _heading_lines(heading: SyntaxTreeNode, width: int) -> list[str]:
+    lines = wrap_line(_inline_text(heading), width, indent=0)
+
+    stroke = "=" if heading.tag == "h1" else "-"
+    underline = stroke * max(map(len, lines))
+    return [*lines, underline]
+
+
+def _table_lines(table: SyntaxTreeNode, width: int, indent: str) -> list[str]:
+    rows = []
+    for section in table.children:  # the head, then the body
+        for row in section.children:
+            rows.append([_inline_text(cell) for cell in row.children])
+
+    headings, *body = rows
+    return [indent + line for line in fit_table(headings, body, width - len(indent))]
+
+
+def _inline_text(element: SyntaxTreeNode) -> str:
+    """Return the text on one line, without any markup but the backticks around code."""
+    if element.type == "code_inline":
+        return f"`{element.content}`"
+    if element.type in {"softbreak", "hardbreak"}:
         return " "
-    return "".join(map(_inline, node.children)) if node.children else node.content
+    if element.children:
+        return "".join(map(_inline_text, element.children))
+    return element.content

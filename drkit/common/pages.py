@@ -48,11 +48,20 @@ class PageFrame(NamedTuple):
     @property
     def fresh_seconds(self) -> int | None:
         """How long it will be until the page is stale; not positive if it is, and None if it has no facts."""
-        return round((self.read_at + STALE_AFTER - self.now).total_seconds()) if self.read_at else None
+        if self.read_at is None:
+            return None
+
+        stale_at = self.read_at + STALE_AFTER
+        return round((stale_at - self.now).total_seconds())
 
 
 def render_page(template: str, frame: PageFrame | None = None, /, **values: object) -> str:
-    """Return a page. Every value is escaped, and its control characters are replaced."""
+    """Return the HTML of a page. Every value is escaped, and its control characters are replaced.
+
+    Args:
+        template: a path within ``drkit/templates/``.
+        frame: the template's variable ``console``. Without it, the page is a self-contained file.
+    """
     return _environment().get_template(template).render(values, console=frame)
 
 
@@ -81,8 +90,11 @@ def _environment() -> Environment:
         keep_trailing_newline=True,
         auto_reload=False,
     )
-    environment.filters |= {"markdown": _markdown, "timestamp": format_timestamp, "in_zone": _in_zone}
+
     environment.filters |= {
+        "markdown": _markdown,
+        "timestamp": format_timestamp,
+        "in_zone": _in_zone,
         "age": text_format.format_age,
         "duration": text_format.format_duration,
         "size": text_format.format_size,
@@ -92,22 +104,33 @@ def _environment() -> Environment:
 
 
 def _printable(value: object) -> str:
-    return value if isinstance(value, Markup) else text_format.printable_lines(str(value))
+    """Replace the control characters in a value that a template prints, unless it is finished HTML."""
+    if isinstance(value, Markup):
+        return value
+    return text_format.printable_lines(str(value))
 
 
 def _link(path: str, /, **arguments: object) -> str:
     """Return an address of the console, without the arguments that are empty."""
-    query = urlencode({name: value for name, value in arguments.items() if value}, safe="/:", errors="replace")
+    non_empty = {name: value for name, value in arguments.items() if value}
+    query = urlencode(non_empty, safe="/:", errors="replace")
     return f"{path}?{query}" if query else path
 
 
 def _in_zone(moment: datetime, frame: PageFrame | None) -> tuple[str, str]:
-    """Return a time in the viewer's zone, and in UTC unless that is the same."""
+    """Return a time in the viewer's zone and in UTC, such as ``("2026-03-01 05:00 CET", "04:00 UTC")``.
+
+    The second text is empty if both are the same time, and has a date only if the dates differ.
+    """
     local = moment.astimezone(frame.zone if frame else UTC)
     utc = moment.astimezone(UTC)
     if not local.utcoffset():
         return f"{utc:%Y-%m-%d %H:%M} UTC", ""
-    return f"{local:%Y-%m-%d %H:%M %Z}", f"{utc:%H:%M} UTC" if utc.date() == local.date() else f"{utc:%m-%d %H:%M} UTC"
+
+    local_text = f"{local:%Y-%m-%d %H:%M %Z}"
+    if utc.date() == local.date():
+        return local_text, f"{utc:%H:%M} UTC"
+    return local_text, f"{utc:%m-%d %H:%M} UTC"
 
 
 def _markdown(text: str) -> Markup:

@@ -1,5 +1,7 @@
 """Logs and progress on stderr: bars on a terminal, plain lines in a pipe, or JSON lines. Results go to stdout.
 
+A command reports its tasks, notes and warnings to a ``Reporter``. A service writes lines with a time to a ``Log``.
+
 Every JSON line has ``time`` (RFC 3339, UTC, milliseconds), ``level`` and ``message``. Callers add fields such as
 ``job``, ``task``, ``seconds``, ``bytes``, ``code`` and ``hint``.
 
@@ -23,7 +25,7 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import datetime
 from enum import StrEnum
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, Protocol, Self
+from typing import IO, TYPE_CHECKING, Any, NamedTuple, Protocol, Self
 
 from drkit.common import state
 from drkit.common.clock import Clock, SystemClock, format_timestamp_ms
@@ -32,25 +34,23 @@ from drkit.common.errors import DrkitError
 from drkit.common.redaction import mask, mask_credentials, mask_document
 from drkit.common.text_format import format_size, printable_json, printable_lines, wrap_text
 
-Confirm = Callable[[str], None]
-"""Receives the consequence of a destructive action, and raises unless the user confirms it."""
-
-
 if TYPE_CHECKING:
     from rich.progress import Progress, TaskID
 
+Confirm = Callable[[str], None]
+"""Receives the consequence of a destructive action, and raises unless the user confirms it."""
 
 LOG_FORMAT_VARIABLE = "DRKIT_LOG"
 """Selects the log format: ``json`` or ``text``."""
-_LINE_EVERY_SECONDS = 10.0
-
-_logger = logging.getLogger(__name__)
-
-
 SAVED_LOGS = 10
+"""The number of failed commands whose logs are kept."""
+
+_LINE_EVERY_SECONDS = 10.0
 _MAX_MESSAGE_LENGTH = 4000
 
+_log = logging.getLogger(__name__)
 _recent_messages: deque[tuple[float, str]] = deque(maxlen=1000)
+"""The Unix time and the text of each message that ``save_log`` would save."""
 
 
 class LogLevel(StrEnum):
@@ -59,6 +59,15 @@ class LogLevel(StrEnum):
     INFO = "info"
     WARNING = "warning"
     ERROR = "error"
+
+
+class LogLine(NamedTuple):
+    """A parsed line of a JSON log."""
+
+    level: LogLevel
+    message: str
+    fields: dict[str, Any]
+    """All other fields except ``time``."""
 
 
 class Log(Protocol):
@@ -76,37 +85,42 @@ def json_logs_enabled() -> bool:
 
 def make_log() -> Log:
     """Return the log for a service: text on a terminal and JSON otherwise, unless ``DRKIT_LOG`` is set."""
-    log_format = os.environ.get(LOG_FORMAT_VARIABLE, "").lower() or ("text" if sys.stderr.isatty() else "json")
+    log_format = os.environ.get(LOG_FORMAT_VARIABLE, "").lower()
+    if not log_format:
+        log_format = "text" if sys.stderr.isatty() else "json"
+
     return JsonLog() if log_format == "json" else TextLog()
 
 
 def format_log_line(moment: datetime, level: LogLevel, message: str, fields: dict[str, Any]) -> str:
     """Return a JSON log line without a newline, with secrets masked."""
-    stamp = format_timestamp_ms(moment)
-    extra = {name: value for name, value in fields.items() if value is not None}
-    return printable_json({"time": stamp, "level": level, **mask_document({"message": message, **extra})}, indent=None)
+    fields_with_values = {name: value for name, value in fields.items() if value is not None}
+    content = mask_document({"message": message, **fields_with_values})
+
+    record = {"time": format_timestamp_ms(moment), "level": level, **content}
+    return printable_json(record, indent=None)
 
 
-def parse_log_line(text: str) -> tuple[LogLevel, str, dict[str, Any]]:
-    """Return the level, message and fields of a log line. Any other text becomes an info message."""
+def parse_log_line(text: str) -> LogLine:
+    """Read a line that ``format_log_line`` has written. Any other text becomes an info message."""
     try:
         record = json.loads(text)
     except (ValueError, RecursionError):
         record = None
+
     if not isinstance(record, dict) or "message" not in record:
-        return LogLevel.INFO, text, {}
-    level = record.pop("level", "")
+        return LogLine(LogLevel.INFO, text, fields={})
+
+    level_name = record.pop("level", "")
+    level = LogLevel(level_name) if level_name in set(LogLevel) else LogLevel.INFO
+
     message = str(record.pop("message"))
     record.pop("time", None)
-    return (
-        LogLevel(level) if level in set(LogLevel) else LogLevel.INFO,
-        message,
-        {str(name): value for name, value in record.items()},
-    )
+    return LogLine(level, message, fields=record)
 
 
 class JsonLog:
-    """A log with one JSON object per line."""
+    """A log with one JSON object per line, by default on stderr."""
 
     def __init__(self, stream: IO[str] | None = None, clock: Clock | None = None) -> None:
         self._stream = stream
@@ -114,7 +128,8 @@ class JsonLog:
         self._lock = threading.Lock()
 
     def emit(self, level: LogLevel, message: str, **fields: Any) -> None:
-        _write(self._stream, self._lock, format_log_line(self._clock.now(), level, message, fields))
+        line = format_log_line(self._clock.now(), level, message, fields)
+        _write(self._stream, self._lock, line)
 
 
 class TextLog:
@@ -128,8 +143,10 @@ class TextLog:
     def emit(self, level: LogLevel, message: str, **fields: Any) -> None:
         when = self._clock.now().astimezone().strftime("%Y-%m-%d %H:%M:%S")
         job = f"{fields['job']}: " if fields.get("job") else ""
-        mark = "" if level is LogLevel.INFO else f"{level}: "
-        _write(self._stream, self._lock, printable_lines(mask(f"{when} {job}{mark}{message}")))
+        severity = "" if level is LogLevel.INFO else f"{level}: "
+
+        line = f"{when} {job}{severity}{message}"
+        _write(self._stream, self._lock, printable_lines(mask(line)))
 
 
 def _write(stream: IO[str] | None, lock: threading.Lock, text: str) -> None:
@@ -146,61 +163,11 @@ class Task(Protocol):
         ...
 
 
-class JsonReporter:
-    """Reports progress as JSON lines: every ten seconds, and when a task ends."""
-
-    def __init__(self, log: Log | None = None) -> None:
-        self._log = log or JsonLog()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        return
-
-    @contextmanager
-    def task(self, name: str) -> Iterator[Task]:
-        _logger.info("%s: started", name)
-        task = _JsonTask(self._log, name)
-        try:
-            yield task
-        except BaseException:
-            task.report(LogLevel.ERROR, "failed")
-            raise
-        task.report(LogLevel.INFO, "done")
-
-    def note(self, text: str) -> None:
-        self._log.emit(LogLevel.INFO, text)
-
-    def warn(self, text: str) -> None:
-        self._log.emit(LogLevel.WARNING, text)
-
-
-class _JsonTask:
-    def __init__(self, log: Log, name: str) -> None:
-        self._log = log
-        self._name = name
-        self._started_at = self._reported_at = time.monotonic()
-        self._done = 0
-        self._total: int | None = None
+class NullTask:
+    """A task whose progress is not shown."""
 
     def update(self, done: int, total: int | None = None) -> None:
-        self._done = done
-        self._total = total
-        if time.monotonic() - self._reported_at > _LINE_EVERY_SECONDS:
-            self.report(LogLevel.INFO, "running")
-            self._reported_at = time.monotonic()
-
-    def report(self, level: LogLevel, status: str) -> None:
-        seconds = round(time.monotonic() - self._started_at, 3)
-        self._log.emit(
-            level,
-            f"{self._name}: {status}",
-            task=self._name,
-            seconds=seconds,
-            bytes=self._done or None,
-            total_bytes=self._total,
-        )
+        """Ignore the update."""
 
 
 class Reporter(Protocol):
@@ -220,30 +187,76 @@ class Reporter(Protocol):
 
 
 def make_reporter() -> TerminalReporter | PlainReporter | JsonReporter:
-    """Return a JSON reporter if ``DRKIT_LOG`` selects it, otherwise the reporter that suits stderr."""
+    """Return a JSON reporter if ``DRKIT_LOG`` selects it, otherwise the reporter that suits stderr.
+
+    Use it as a context manager: on a terminal, tasks are shown only within its block.
+    """
     if json_logs_enabled():
         return JsonReporter()
-    return TerminalReporter() if sys.stderr.isatty() else PlainReporter()
+    if sys.stderr.isatty():
+        return TerminalReporter()
+    return PlainReporter()
 
 
-@contextmanager
-def _report_outcome(reporter: Reporter, name: str, task: _PlainTask | _Bar) -> Iterator[None]:
-    _logger.info("%s: started", name)
-    started = time.monotonic()
-    try:
-        yield
-    except BaseException:
-        reporter.note(f"{name}: failed after {time.monotonic() - started:.1f} s")
-        raise
-    transferred = f", {format_size(task.done)}" if task.done else ""
-    reporter.note(f"{name}: done in {time.monotonic() - started:.1f} s{transferred}")
+class JsonReporter:
+    """Reports progress as JSON lines: every ten seconds, and when a task ends."""
+
+    def __init__(self, log: Log | None = None) -> None:
+        self._log = log or JsonLog()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        return
+
+    @contextmanager
+    def task(self, name: str) -> Iterator[Task]:
+        _log.info("%s: started", name)
+        task = _JsonTask(self._log, name)
+
+        try:
+            yield task
+        except BaseException:
+            task.report(LogLevel.ERROR, "failed")
+            raise
+
+        task.report(LogLevel.INFO, "done")
+
+    def note(self, text: str) -> None:
+        self._log.emit(LogLevel.INFO, text)
+
+    def warn(self, text: str) -> None:
+        self._log.emit(LogLevel.WARNING, text)
 
 
-class NullTask:
-    """A task whose progress is not shown."""
+class _JsonTask:
+    def __init__(self, log: Log, name: str) -> None:
+        self._log = log
+        self._name = name
+        self._started_at = time.monotonic()
+        self._reported_at = self._started_at
+        self._done = 0
+        self._total: int | None = None
 
     def update(self, done: int, total: int | None = None) -> None:
-        """Ignore the update."""
+        self._done = done
+        self._total = total
+
+        if time.monotonic() - self._reported_at > _LINE_EVERY_SECONDS:
+            self.report(LogLevel.INFO, "running")
+            self._reported_at = time.monotonic()
+
+    def report(self, level: LogLevel, status: str) -> None:
+        seconds = round(time.monotonic() - self._started_at, 3)
+        self._log.emit(
+            level,
+            f"{self._name}: {status}",
+            task=self._name,
+            seconds=seconds,
+            bytes=self._done or None,
+            total_bytes=self._total,
+        )
 
 
 class PlainReporter:
@@ -265,7 +278,7 @@ class PlainReporter:
             yield task
 
     def note(self, text: str) -> None:
-        _write(None, self._lock, printable_lines(add_config_option(mask(text))))
+        _write(stream=None, lock=self._lock, text=_for_display(text))
 
     def warn(self, text: str) -> None:
         self.note(f"warning: {text}")
@@ -281,8 +294,7 @@ class _PlainTask:
     def update(self, done: int, total: int | None = None) -> None:
         self.done = done
         if time.monotonic() - self._reported_at > _LINE_EVERY_SECONDS:
-            suffix = f" of {format_size(total)}" if total else ""
-            self._reporter.note(f"{self._name}: {format_size(done)}{suffix}")
+            self._reporter.note(f"{self._name}: {_format_transferred(done, total)}")
             self._reported_at = time.monotonic()
 
 
@@ -332,7 +344,8 @@ class TerminalReporter:
         if progress is None:
             yield NullTask()
             return
-        from rich.markup import escape  # noqa: PLC0415 - see __enter__
+
+        from rich.markup import escape  # noqa: PLC0415 - slow to import
 
         bar = progress.add_task(escape(mask(name)), total=None, transferred="")
         task = _Bar(progress, bar)
@@ -343,18 +356,19 @@ class TerminalReporter:
                 progress.remove_task(bar)
 
     def note(self, text: str) -> None:
-        self._print(text, "")
+        self._print(text, style=None)
 
     def warn(self, text: str) -> None:
-        self._print(f"warning: {text}", "bold")  # yellow is unreadable on a light background
+        self._print(f"warning: {text}", style="bold")  # yellow is unreadable on a light background
 
-    def _print(self, text: str, style: str) -> None:
-        from rich.console import Console  # noqa: PLC0415 - see __enter__
+    def _print(self, text: str, style: str | None) -> None:
+        from rich.console import Console  # noqa: PLC0415 - slow to import
+
+        buffer_message(text)
 
         console = self._progress.console if self._progress is not None else Console(stderr=True)
-        buffer_message(text)
-        wrapped = wrap_text(printable_lines(add_config_option(mask(text))), console.width)
-        console.print(wrapped, soft_wrap=True, style=style or None, markup=False, highlight=False)
+        wrapped = wrap_text(_for_display(text), console.width)
+        console.print(wrapped, soft_wrap=True, style=style, markup=False, highlight=False)
 
 
 class _Bar:
@@ -366,42 +380,85 @@ class _Bar:
 
     def update(self, done: int, total: int | None = None) -> None:
         self.done = done
-        speed = done / max(time.monotonic() - self._started_at, 1.0)
-        transferred = f"{format_size(done)}{f' of {format_size(total)}' if total else ''}, {format_size(speed)}/s"
+
+        seconds = max(time.monotonic() - self._started_at, 1.0)
+        transferred = f"{_format_transferred(done, total)}, {format_size(done / seconds)}/s"
+
         with suppress(KeyError):  # a worker thread may report after its task has ended
             self._progress.update(self._bar, completed=done, total=total, transferred=transferred)
 
 
-class _CallbackHandler(logging.Handler):
-    def __init__(self, show: Callable[[str], None]) -> None:
+@contextmanager
+def _report_outcome(reporter: Reporter, name: str, task: _PlainTask | _Bar) -> Iterator[None]:
+    """Print one line when the block ends, such as ``NAME: done in 4.2 s, 1.2 GB``."""
+    _log.info("%s: started", name)
+    started = time.monotonic()
+
+    try:
+        yield
+    except BaseException:
+        reporter.note(f"{name}: failed after {time.monotonic() - started:.1f} s")
+        raise
+
+    transferred = f", {format_size(task.done)}" if task.done else ""
+    reporter.note(f"{name}: done in {time.monotonic() - started:.1f} s{transferred}")
+
+
+def _format_transferred(done: int, total: int | None) -> str:
+    if total:
+        return f"{format_size(done)} of {format_size(total)}"
+    return format_size(done)
+
+
+def _for_display(text: str) -> str:
+    """Return a note without secrets and control characters, and with ``--config`` in the commands that it suggests."""
+    return printable_lines(add_config_option(mask(text)))
+
+
+class _CaptureHandler(logging.Handler):
+    """Passes the records of Python's logging to ``show``, or else only to the buffer."""
+
+    def __init__(self, show: Callable[[str], None] | None) -> None:
         super().__init__()
         self._show = show
 
     def emit(self, record: logging.LogRecord) -> None:
         with suppress(OSError):  # a closed stderr must not stop a restore
-            self._show(record.getMessage())
+            message = record.getMessage()
+            if self._show is None:
+                buffer_message(message)
+            else:
+                self._show(_safe_text(message))
 
 
 @contextmanager
 def capture_log(show: Callable[[str], None] | None) -> Iterator[None]:
-    """Collect drkit's log messages. ``show`` receives each one with secrets masked, and calls ``buffer_message``."""
+    """Collect drkit's log messages for ``save_log``. They are discarded when the block ends.
+
+    Args:
+        show: receives each message with secrets masked. It must call ``buffer_message``, as ``JsonLog`` and ``TextLog``
+            do. With None, the messages are only buffered.
+    """
     logger = logging.getLogger("drkit")
-    before = logger.handlers, logger.level
-    logger.handlers = [_CallbackHandler(buffer_message if show is None else lambda message: show(_safe_text(message)))]
+    previous_handlers = logger.handlers
+    previous_level = logger.level
+
+    logger.handlers = [_CaptureHandler(show)]
     logger.setLevel(logging.INFO)
     try:
         yield
     finally:
-        logger.handlers = before[0]
-        logger.setLevel(before[1])
+        logger.handlers = previous_handlers
+        logger.setLevel(previous_level)
         _recent_messages.clear()
 
 
 @contextmanager
 def log_duration(logger: logging.Logger, action: str) -> Iterator[None]:
-    """Log the outcome and duration of a block."""
+    """Log ``ACTION: done in 0.25 s`` when the block ends, or ``ACTION: failed after 0.25 s`` if it raises."""
     started = time.monotonic()
     outcome = "failed after"
+
     try:
         yield
         outcome = "done in"
@@ -416,7 +473,8 @@ def buffer_message(message: str) -> None:
 
 def _safe_text(message: str) -> str:
     # Mask first: a truncated secret would no longer match.
-    return printable_lines(mask_credentials(message)[:_MAX_MESSAGE_LENGTH])
+    masked = mask_credentials(message)
+    return printable_lines(masked[:_MAX_MESSAGE_LENGTH])
 
 
 def saved_logs() -> list[Path]:
@@ -425,19 +483,26 @@ def saved_logs() -> list[Path]:
 
 
 def save_log(heading: str) -> None:
-    """Save the recent messages and remove old logs. A full or read-only disk is ignored."""
-    lines = [f"{time.strftime('%H:%M:%S', time.gmtime(at))} {message}" for at, message in _recent_messages.copy()]
-    name = f"{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{os.getpid()}.log"
+    """Save the recent messages with their times in UTC, and remove old logs. A full or read-only disk is ignored."""
+    lines = [heading]
+    for logged_at, message in _recent_messages.copy():  # other threads may still log
+        time_of_day = time.strftime("%H:%M:%S", time.gmtime(logged_at))
+        lines.append(f"{time_of_day} {message}")
+    text = "".join(f"{_safe_text(line)}\n" for line in lines)
+
+    now = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+    file_name = f"{now}-{os.getpid()}.log"
+
     with suppress(OSError):
-        text = "".join(f"{_safe_text(line)}\n" for line in (heading, *lines))
-        state.write_durably(state.state_dir() / "logs" / name, text)
-        for old in saved_logs()[:-SAVED_LOGS]:
-            old.unlink()
+        state.write_durably(state.state_dir() / "logs" / file_name, text)
+        for old_log in saved_logs()[:-SAVED_LOGS]:
+            old_log.unlink()
 
 
 def unexpected_error(error: Exception) -> DrkitError:
     """Return the error to report for a bug, and keep its traceback for the support bundle."""
     for frame in traceback.format_tb(error.__traceback__):
         buffer_message(frame.rstrip())
+
     hint = "please report this bug with the file from drkit support-bundle; --debug shows the traceback"
     return DrkitError(f"unexpected error: {type(error).__name__}: {error}", hint)

@@ -17,21 +17,33 @@ _MIN_LENGTH: Final = 4
 
 _FIELD_NAME: Final = re.compile(r"[a-z_]+")
 _CREDENTIAL: Final = re.compile(
-    r"""(://[^\s/:@"]*:)[^\s/"]+(?=@)|((?:password|passphrase|token|secret|api_?key)=|bearer )[^\s&"']+""",
-    re.IGNORECASE,
+    r"""
+      (?P<url_user> ://[^\s/:@"]*: ) [^\s/"]+ (?=@)   # the password in a URL
+    | (?P<label> (?:password|passphrase|token|secret|api_?key)= | bearer[ ] ) [^\s&"']+
+    """,
+    re.IGNORECASE | re.VERBOSE,
 )
 
 _secrets: set[str] = set()
 
 
 def register_secret(secret: str) -> str:
-    """Register ``secret`` for masking and return it unchanged."""
-    if len(secret) >= _MIN_LENGTH:
-        # Also register the JSON-escaped and URL-encoded forms.
-        _secrets.update((secret, json.dumps(secret)[1:-1], json.dumps(secret, ensure_ascii=False)[1:-1]))
-        # An environment variable may contain invalid UTF-8.
-        _secrets.update(quote(secret, safe, errors="replace") for safe in ("/", ""))
-        _secrets.add(quote_plus(secret, errors="replace"))
+    """Register ``secret`` for masking, also as it appears in JSON and URLs, and return it unchanged.
+
+    A secret of fewer than four characters is not masked.
+    """
+    if len(secret) < _MIN_LENGTH:
+        return secret
+
+    in_json = (json.dumps(secret)[1:-1], json.dumps(secret, ensure_ascii=False)[1:-1])
+    # Errors are replaced, because an environment variable may contain invalid UTF-8.
+    in_urls = (
+        quote(secret, safe="/", errors="replace"),
+        quote(secret, safe="", errors="replace"),
+        quote_plus(secret, errors="replace"),
+    )
+
+    _secrets.update((secret, *in_json, *in_urls))
     return secret
 
 
@@ -44,7 +56,7 @@ def mask(text: str) -> str:
 
 def mask_credentials(text: str) -> str:
     """Mask the registered secrets, and any other text that has the form of a password or token."""
-    return _CREDENTIAL.sub(rf"\1\2{_MASK}", mask(text))
+    return _CREDENTIAL.sub(rf"\g<url_user>\g<label>{_MASK}", mask(text))
 
 
 def mask_document(document: Any) -> Any:
@@ -55,11 +67,13 @@ def mask_document(document: Any) -> Any:
     """
     if isinstance(document, str):
         return mask(document)
-    if isinstance(document, dict):
-        return {
-            key if _FIELD_NAME.fullmatch(str(key)) else mask_document(key): mask_document(value)
-            for key, value in document.items()
-        }
     if isinstance(document, list | tuple):
         return [mask_document(item) for item in document]
-    return document
+    if not isinstance(document, dict):
+        return document
+
+    masked = {}
+    for key, value in document.items():
+        masked_key = key if _FIELD_NAME.fullmatch(str(key)) else mask_document(key)
+        masked[masked_key] = mask_document(value)
+    return masked

@@ -1,4 +1,9 @@
-"""Times as a user types them: absolute, local or relative. A restore must not guess, so the grammar is small."""
+"""Times as a user types them. A restore must not guess, so the grammar is small.
+
+- Relative: ``now``, ``an hour ago``, ``1h 30m ago``.
+- A time of today or yesterday: ``14:29``, ``yesterday at 14:29:30``, ``14:29 UTC``.
+- ISO 8601: ``2026-03-01T04:00:00Z``, ``2026-03-01 04:00``.
+"""
 
 from __future__ import annotations
 
@@ -6,13 +11,20 @@ import re
 from datetime import UTC, datetime, time, timedelta, tzinfo
 from typing import Final
 
-_UNITS: Final = {
-    spelling: unit
-    for unit, short in {"seconds": "secs", "minutes": "mins", "hours": "hrs", "days": "d", "weeks": "wks"}.items()
-    for spelling in (unit, unit.removesuffix("s"), unit[0], short, short.removesuffix("s"))
+_SPELLINGS: Final = {
+    "seconds": ("seconds", "second", "secs", "sec", "s"),
+    "minutes": ("minutes", "minute", "mins", "min", "m"),
+    "hours": ("hours", "hour", "hrs", "hr", "h"),
+    "days": ("days", "day", "d"),
+    "weeks": ("weeks", "week", "wks", "wk", "w"),
 }
-_DURATION: Final = r"(\d{1,6}(?:\.\d+)? ?|an? )([a-z]+) ?"
-_TIME_OF_DAY: Final = re.compile(r"(?:at )?(\d\d?):(\d\d)(?::(\d\d))?")
+_UNITS: Final = {spelling: unit for unit, spellings in _SPELLINGS.items() for spelling in spellings}
+"""The keyword of ``timedelta`` for each spelling."""
+
+_DURATION: Final = re.compile(r"(?P<amount>\d{1,6}(?:\.\d+)? ?|an? )(?P<unit>[a-z]+) ?")
+"""Such as ``30m``, ``1.5 hours`` or ``a day``."""
+_RELATIVE_TIME: Final = re.compile(f"now|(?:{_DURATION.pattern})+ ago")
+_TIME_OF_DAY: Final = re.compile(r"(?:at )?(?P<hour>\d\d?):(?P<minute>\d\d)(?::(?P<second>\d\d))?")
 _DAYS_AGO: Final = {"": 0, "today": 0, "yesterday": 1}
 _EXPECTED: Final = "expected a time such as 2026-03-01T04:00:00Z, '14:29 yesterday' or '2 hours ago'"
 
@@ -25,26 +37,57 @@ def parse_user_time(text: str, now: datetime, zone: tzinfo | None = None) -> dat
     """
     try:
         moment = _parse(text.strip(), now, zone)
-        first, second = (moment.replace(fold=fold).astimezone(UTC) for fold in (0, 1))
+        first = moment.replace(fold=0).astimezone(UTC)
+        second = moment.replace(fold=1).astimezone(UTC)
     except (ValueError, OverflowError, KeyError) as error:
         raise ValueError(_EXPECTED) from error
+
+    # The two readings differ for a local time that a change of the clocks repeats or skips (PEP 495).
     if first != second:
         raise ValueError(f"the clocks were changed at that time; choose {first.isoformat()} or {second.isoformat()}")
     return first
 
 
 def _parse(text: str, now: datetime, zone: tzinfo | None) -> datetime:
+    """Return the time that a text names. A result without a zone is in this machine's."""
     words = " ".join(text.lower().split())
-    if re.fullmatch(f"now|(?:{_DURATION})+ ago", words):
-        for number, unit in re.findall(_DURATION, words):
-            now -= timedelta(**{_UNITS[unit]: 1 if number.startswith("a") else float(number)})
-        return now
-    zone = UTC if " utc" in words else zone
+    if _RELATIVE_TIME.fullmatch(words):
+        return _parse_relative_time(words, now)
+
+    if " utc" in words:
+        zone = UTC
+
+    return _parse_time_of_day(words, now, zone) or _parse_iso_time(words, zone)
+
+
+def _parse_relative_time(words: str, now: datetime) -> datetime:
+    """Subtract each duration in the text from ``now``. Raise ``KeyError`` for an unknown unit."""
+    moment = now
+    for duration in _DURATION.finditer(words):
+        unit = _UNITS[duration["unit"]]
+        is_article = duration["amount"].startswith("a")
+        amount = 1.0 if is_article else float(duration["amount"])
+        moment -= timedelta(**{unit: amount})
+
+    return moment
+
+
+def _parse_time_of_day(words: str, now: datetime, zone: tzinfo | None) -> datetime | None:
+    """Return a time of today or yesterday, or None if the text has another form."""
     clock = _TIME_OF_DAY.search(words)
-    day = _TIME_OF_DAY.sub("", words.replace(" utc", ""), count=1).strip()
-    if clock and day in _DAYS_AGO:
-        hour, minute, second = map(int, clock.groups("0"))
-        date = now.astimezone(zone).date() - timedelta(days=_DAYS_AGO[day])
-        return datetime.combine(date, time(hour, minute, second), zone)
+    without_zone = words.replace(" utc", "")
+    day = _TIME_OF_DAY.sub("", without_zone, count=1).strip()
+    if clock is None or day not in _DAYS_AGO:
+        return None
+
+    today = now.astimezone(zone).date()
+    date = today - timedelta(days=_DAYS_AGO[day])
+    time_of_day = time(int(clock["hour"]), int(clock["minute"]), int(clock["second"] or 0))
+    return datetime.combine(date, time_of_day, zone)
+
+
+def _parse_iso_time(words: str, zone: tzinfo | None) -> datetime:
     moment = datetime.fromisoformat(words.upper().replace(" UTC", "Z"))
-    return moment if moment.tzinfo else moment.replace(tzinfo=zone)
+    if moment.tzinfo is None:
+        return moment.replace(tzinfo=zone)
+    return moment

@@ -17,28 +17,49 @@ _PUBLIC_FIELD = re.compile(
     r"|replicas|instances|port|weight|priority|topologyKey|whenUnsatisfiable|maxSkew|maxSurge|maxUnavailable"
     r"|minAvailable|runAs(User|Group)|fsGroup|\w+(Name|Policy|Mode|Port|Seconds|Threshold|Replicas|Limit|Count|Delay)"
 )
+"""The names of the fields whose own value may be shown."""
 _PUBLIC_SECTION = re.compile(
     r"labels|selector|\w+Selector|affinity|tolerations|topologySpreadConstraints|requests|limits|hard|\w+KeyRef"
 )
+"""The names of the fields below which values may be shown, at any depth."""
 _FREE_FORM_SECTIONS = frozenset({"data", "stringData", "binaryData", "annotations"})
-"""The user chooses the keys, so a key says nothing about its value."""
+"""These override both lists. The user chooses their keys, so a key says nothing about its value."""
+
 _QUOTED_VALUE = re.compile(
-    r"""(\b(?:Invalid|Duplicate|Unsupported)[ ]value:[ ]) (?: "(?:[^"\\]|\\.)*" | [-\w.]+(?=[:,]|$) )
-      | (?: [^\s{]*+\{ | \[" | \bmap\[ ) (?: .*[]}](?=:[ ][^"]*$) | .* )    # a dump of a structure""",
+    r"""
+      (?P<label> \b(?:Invalid|Duplicate|Unsupported)[ ]value:[ ] )
+      (?: "(?:[^"\\]|\\.)*" | [-\w.]+(?=[:,]|$) )   # a string in quotes, or a bare word or number
+    |
+      (?: [^\s{]*+\{ | \[" | \bmap\[ )              # the start of a dump of a structure, list or map,
+      (?: .*[]}](?=:[ ][^"]*$) | .* )               # up to a final reason without quotes, or else to the end
+    """,
     re.VERBOSE,
 )
 _TOKEN = re.compile(r"[\w+-]{6,}")
-_MIN_LENGTH = 4
+"""A part of a value that a message may quote alone, such as the password in a URL."""
+_MIN_HIDDEN_LENGTH = 4
 _MAX_MESSAGE_LENGTH = 4000
 
 
 def is_public_value(keys: Sequence[str], value: Any) -> bool:
-    """Return whether a value may be shown. ``keys`` are the field names on its path, without positions in lists."""
+    """Return whether a value may be shown. Null, booleans and empty collections always may.
+
+    Args:
+        keys: the field names on the value's path, without positions in lists: ``("spec", "containers", "image")``.
+    """
     if value is None or isinstance(value, bool) or value in ({}, []):
         return True
-    if not keys or isinstance(value, dict | list) or not _FREE_FORM_SECTIONS.isdisjoint(keys):
+    if not keys or isinstance(value, dict | list):
         return False
-    return bool(_PUBLIC_FIELD.fullmatch(keys[-1])) or any(map(_PUBLIC_SECTION.fullmatch, keys[:-1]))
+
+    is_free_form = not _FREE_FORM_SECTIONS.isdisjoint(keys)
+    if is_free_form:
+        return False
+
+    *sections, field = keys
+    if _PUBLIC_FIELD.fullmatch(field):
+        return True
+    return any(map(_PUBLIC_SECTION.fullmatch, sections))
 
 
 def public_object(value: Any, keys: tuple[str, ...] = ()) -> Any:
@@ -55,17 +76,34 @@ def public_refusal(message: str, sent: Any) -> str:
 
     Webhooks and policies write free text, so each value of the ``sent`` object that is not public is also searched for.
     """
-    leaves = list(_strings(sent, ()))
-    names = {part for keys, text in leaves if is_public_value(keys, text) for part in (text, *_TOKEN.findall(text))}
-    private = {part for _, text in leaves for part in _quotable_parts(text)} - names
-    public = _QUOTED_VALUE.sub(rf"\1{HIDDEN}", " ".join(message.split())[:_MAX_MESSAGE_LENGTH])
-    for part in sorted(private, key=len, reverse=True):
-        if len(part) >= _MIN_LENGTH and part in public:
-            public = re.sub(rf"(?<![A-Za-z]){re.escape(part)}(?![A-Za-z])", HIDDEN, public)
+    one_line = " ".join(message.split())[:_MAX_MESSAGE_LENGTH]
+    public = _QUOTED_VALUE.sub(rf"\g<label>{HIDDEN}", one_line)
+
+    # The longest comes first, because it may contain a shorter one.
+    for part in sorted(_private_parts(sent), key=len, reverse=True):
+        if len(part) >= _MIN_HIDDEN_LENGTH and part in public:
+            not_within_a_word = rf"(?<![A-Za-z]){re.escape(part)}(?![A-Za-z])"
+            public = re.sub(not_within_a_word, HIDDEN, public)
+
     return show_on_request(message, public)
 
 
+def _private_parts(sent: Any) -> set[str]:
+    """Return the texts that a message could quote from an object, except those that a public field also has."""
+    quotable: set[str] = set()
+    public: set[str] = set()
+
+    for keys, text in _strings(sent, ()):
+        quotable.update(_quotable_parts(text))
+        if is_public_value(keys, text):
+            public.add(text)
+            public.update(_TOKEN.findall(text))
+
+    return quotable - public
+
+
 def _strings(value: Any, keys: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], str]]:
+    """Yield the path and the text of each string in an object."""
     if isinstance(value, dict):
         for key, item in value.items():
             yield from _strings(item, (*keys, str(key)))
@@ -78,9 +116,12 @@ def _strings(value: Any, keys: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...
 
 def _quotable_parts(value: str) -> Iterator[str]:
     """Yield a value's lines, also escaped and decoded, and those parts of them that are not ordinary words."""
-    lines = [*value.splitlines(), json.dumps(value, ensure_ascii=False)[1:-1]]
-    with suppress(ValueError):
-        lines += base64.b64decode(value, validate=True).decode().splitlines()
+    escaped = json.dumps(value, ensure_ascii=False)[1:-1]
+    lines = [*value.splitlines(), escaped]
+    with suppress(ValueError):  # the value is not text in base64
+        decoded = base64.b64decode(value, validate=True).decode()
+        lines += decoded.splitlines()
+
     for line in lines:
         yield " ".join(line.split())
         yield from (token for token in _TOKEN.findall(line) if not token.isalpha())
