@@ -163,6 +163,14 @@ def resolve_patches(
     return tuple(_resolve_patch(number, patch, kinds) for number, patch in enumerate(patches))
 
 
+class InvalidPatch(ConfigurationError):
+    """A patch does not fit the cluster's API. ``reason`` is the message without the patch's position in the list."""
+
+    def __init__(self, number: int, reason: str, hint: str = "") -> None:
+        super().__init__(f"patches[{number}]: {reason}", hint)
+        self.reason = reason
+
+
 def _resolve_patch(
     number: int, patch: ObjectPatch | ChartPatch, kinds: dict[tuple[str, str], Resource]
 ) -> ResolvedPatch:
@@ -170,8 +178,9 @@ def _resolve_patch(
 
     kind = kinds.get((fields.api_group(obj), obj["kind"]))
     if kind is None:
-        raise ConfigurationError(
-            f"patches[{number}]: the cluster does not serve {obj['kind']} in {obj['apiVersion']}",
+        raise InvalidPatch(
+            number,
+            f"the cluster does not serve {obj['kind']} in {obj['apiVersion']}",
             "check kubectl api-resources; for a custom resource, install its operator first",
         )
 
@@ -181,7 +190,7 @@ def _resolve_patch(
         path = kind.object_path(namespace, name)
     except ValueError as error:
         expected = "expected metadata.namespace" if kind.namespaced else "expected no metadata.namespace"
-        raise ConfigurationError(f"patches[{number}]: {kind.kind} {name}: {expected}") from error
+        raise InvalidPatch(number, f"{kind.kind} {name}: {expected}") from error
 
     if isinstance(patch, ChartPatch):
         return ResolvedPatch(number, kind, path, obj, create=True, take_over=patch.take_over, own=False)

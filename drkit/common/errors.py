@@ -47,6 +47,8 @@ class DrkitError(Exception):
     """Whether trying again within seconds is known to be useless or harmful, as after a rejected login."""
     explains_resume: bool = False
     """Whether the hint already says how to resume the restore, or that it has to start again."""
+    loss_ids: tuple[str, ...] = ()
+    """The losses of data that the message names. A restore records them, so that ``--resume`` accepts only these."""
     retry_after: float | None = None
     """The seconds that the server has asked its client to wait."""
     unreadable: object = None

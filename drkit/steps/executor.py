@@ -199,7 +199,15 @@ class PlanExecutor:
 
             status = RunStatus.INTERRUPTED if process.is_stopping() else RunStatus.FAILED
             stalled = isinstance(error.__cause__, Stalled)
-            self._record(StatusEntry(step=step.id, status=status, error=_error_message(error), stalled=stalled))
+            self._record(
+                StatusEntry(
+                    step=step.id,
+                    status=status,
+                    error=_error_message(error),
+                    loss_ids=error.loss_ids if isinstance(error, DrkitError) else (),
+                    stalled=stalled,
+                )
+            )
             raise
 
     def _run_with_retries(self, call: StepCall) -> StepResult:

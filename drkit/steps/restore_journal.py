@@ -50,6 +50,8 @@ class StatusEntry(Value):
     since: float = 0.0
     """The monotonic seconds since the attempt started."""
     error: str = ""
+    loss_ids: tuple[str, ...] = ()
+    """The losses of data that the error has reported to the user."""
     stalled: bool = False
     """The step was canceled because it made no progress."""
     result: StoredResult | None = None

@@ -34,6 +34,7 @@ from drkit.sources.objects.source import ManifestsSource
 from drkit.sources.postgres.stored_dump import read_globals
 from drkit.sources.volumes.steps import LoadVolume
 from drkit.steps.base import RestoreContext, StepCall
+from drkit.steps.plan_findings import PlanCode
 from drkit.target.admin_api import AdminApi
 from drkit.target.machines import CreatedServer, NewNode
 from drkit.vault.base import VaultReader
@@ -126,7 +127,7 @@ class TwoVaultSite:
         chosen = select_newest(points.points).chosen
         backups.topology(backups.copies(chosen))
         plan = make_plan(*STEPS).replace(
-            sources=planned_sources(chosen), machines=(MACHINE,), warnings=tuple(backups.warnings)
+            sources=planned_sources(chosen), machines=(MACHINE,), findings=PlanCode.WARNING.findings(*backups.warnings)
         )
 
         def upload(call: StepCall) -> None:

@@ -6,10 +6,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
-from drkit.cluster.declared_patches import apply_declared_patches, select_drifted
+from drkit.cluster.declared_patches import InvalidPatch, apply_declared_patches, select_drifted
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists, list_items
-from drkit.common.errors import ConfigurationError, RestoreFailed, TargetNotEmpty
+from drkit.common.errors import RestoreFailed, TargetNotEmpty
 from drkit.common.text_format import join_truncated
 from drkit.common.values import Ref
 from drkit.common.waiting import poll
@@ -397,7 +397,10 @@ def try_patches(api: KubeApi, patches: Iterable[ObjectPatch | ChartPatch]) -> li
     failures = []
     for patch in patches:
         try:
-            reapply_patches(api, [patch])
-        except (ConfigurationError, RestoreFailed) as error:
-            failures.append(error.message.removeprefix("patches[0]: "))
+            results = apply_declared_patches(api, [patch], take_over=True)
+        except InvalidPatch as error:
+            failures.append(error.reason)
+        else:
+            failures += [f"{result.subject}: {result.reason}" for result in select_drifted(results)]
+
     return failures

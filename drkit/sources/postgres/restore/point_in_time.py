@@ -16,7 +16,6 @@ from pathlib import Path
 from drkit.common import process
 from drkit.common.clock import format_timestamp
 from drkit.common.errors import DrkitError, NoSuchPoint, PreflightFailed, RestoreFailed
-from drkit.common.redaction import mask
 from drkit.common.watchdog import Watchdog
 from drkit.config.sections import CnpgDatabase, Database, source_matches, source_names
 from drkit.sources.postgres.details import DATABASE_TRAITS, DumpDetails
@@ -90,14 +89,14 @@ class RecoverFromWal(RecoveryStep):
 
 
 def _start_recovery(context: RestoreContext) -> PointInTimeRecovery:
-    earlier_errors = None
+    reported_losses = None
     if context.request.accept_failures:  # only the newest restore can be resumed before its recovery is done
         journal = restore_journal.read_history(journal_paths(context.plan.target)[0])
-        earlier_errors = "\n".join(entry.error for entry in journal.entries_of(restore_journal.StatusEntry))
+        reported_losses = {loss for entry in journal.entries_of(restore_journal.StatusEntry) for loss in entry.loss_ids}
     vaults = {name: vault for name, vault in context.vaults.items() if name != RECOVERED}
     archive = WalArchive(context.config, ConfiguredVaults(vaults), context.reporter)
     request = context.request.replace(accept_data_loss=context.plan.accepts_further_loss)
-    return context.stack.enter_context(closing(PointInTimeRecovery(archive, context.catalog, request, earlier_errors)))
+    return context.stack.enter_context(closing(PointInTimeRecovery(archive, context.catalog, request, reported_losses)))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -123,18 +122,20 @@ class PointInTimeRecovery:
     """The recoveries for one restore.
 
     Args:
-        earlier_errors: what earlier attempts have reported, if the user has accepted losses only with ``--resume``.
+        reported_losses: the ids of the losses that earlier attempts have reported, if the user has accepted losses
+            only with ``--resume``.
     """
 
     def __init__(
-        self, archive: WalArchive, catalog: Catalog, request: RestoreRequest, earlier_errors: str | None = None
+        self, archive: WalArchive, catalog: Catalog, request: RestoreRequest, reported_losses: set[str] | None = None
     ) -> None:
         self._archive = archive
         self._catalog = catalog
         self._request = request
-        self._earlier_errors = earlier_errors
+        self._reported_losses = reported_losses or set()
+        self._accepted_losses: list[DrkitError] = []
         self._stack = ExitStack()
-        self._accepts_any = request.accept_data_loss and earlier_errors is None
+        self._accepts_any = request.accept_data_loss and reported_losses is None
         self._dumps = _newest_dumps(catalog, request.at)
         self._decided = {*dict(request.take), *request.give_up}
         self._losses: list[DrkitError] = []
@@ -209,16 +210,27 @@ class PointInTimeRecovery:
         """
         losses = self._losses
         self._losses = []
-        reported = self._earlier_errors or ""
-        if not all(self._accepts_any or mask(loss.message.partition(": ")[0] + ": ") in reported for loss in losses):
-            accepted = "".join(f"{text}\n" for text in self.warnings if text.startswith(_ACCEPTED))
-            error = combine_losses(losses, f"{accepted}nothing was changed")
-            copies = [name for name, copy in self._archive.config.copies.items() if copy.wal]
-            if copies and self._is_damaged and not self._request.from_vault:
-                error.hint = f"the copy may have the missing WAL: --from-vault {copies[0]}\n{error.hint}"
-            raise error
+        if not losses:
+            return
+
+        were_reported = all(self._reported_losses.intersection(loss.loss_ids) for loss in losses)
+        if not (self._accepts_any or were_reported):
+            raise self._refusal(losses)
+
+        self._accepted_losses += losses
         self.warnings += [f"{_ACCEPTED}{loss.message}" for loss in losses]
-        self._accepts_any &= not losses
+        self._accepts_any = False
+
+    def _refusal(self, losses: Sequence[DrkitError]) -> DrkitError:
+        """Return the error for new losses. It repeats the accepted ones, which ``--resume`` has to accept again."""
+        accepted = "".join(f"{_ACCEPTED}{loss.message}\n" for loss in self._accepted_losses)
+        error = combine_losses(losses, f"{accepted}nothing was changed")
+        error.loss_ids = tuple(loss_id for loss in (*losses, *self._accepted_losses) for loss_id in loss.loss_ids)
+
+        copies = [name for name, copy in self._archive.config.copies.items() if copy.wal]
+        if copies and self._is_damaged and not self._request.from_vault:
+            error.hint = f"the copy may have the missing WAL: --from-vault {copies[0]}\n{error.hint}"
+        return error
 
     def _choose(self) -> list[_Subject]:
         listing = WalListing()

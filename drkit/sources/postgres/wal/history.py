@@ -125,7 +125,7 @@ class RecoveryChoice:
     windows: Sequence[RecoveryWindow] = ()
     """In order of preference. Without any, the dump is restored."""
     losses: Sequence[DrkitError] = ()
-    """Each message starts with a headline and a colon. Each hint names the choices."""
+    """Each has an id in ``loss_ids``, and a hint that names the choices."""
     warnings: Sequence[str] = ()
 
 
@@ -326,7 +326,9 @@ def _refuse_changes(history: SourceHistory, reached: datetime, chosen_dump: Dump
         choices.append(archived_changes[-1].hint)
 
     reasons = "; ".join(change.message for change in changes)
-    return PreflightFailed(f"the history of {history.source} has changed: {reasons}", "\n".join(choices))
+    loss = PreflightFailed(f"the history of {history.source} has changed: {reasons}", "\n".join(choices))
+    loss.loss_ids = (f"changed-history/{history.source}",)
+    return loss
 
 
 def _offer_states_before(history: SourceHistory, changes: Sequence[HistoryChange]) -> Iterator[str]:
@@ -368,7 +370,9 @@ def _refuse_shortfall(
 
     goal = format_timestamp(at) if at else "its last commit"
     reason = _explain_shortfall(history, at, has_later_window=next_start is not None)
-    return NoSuchPoint(f"cannot recover {history.source} to {goal}: {reason}", "\n".join(choices))
+    loss = NoSuchPoint(f"cannot recover {history.source} to {goal}: {reason}", "\n".join(choices))
+    loss.loss_ids = (f"shortfall/{history.source}",)
+    return loss
 
 
 def _explain_shortfall(history: SourceHistory, at: datetime | None, *, has_later_window: bool) -> str:
@@ -427,7 +431,9 @@ def refuse_fallback(source: str, error: DrkitError, dump: DumpChoice | None) -> 
         alternative = "to continue without its WAL, add --allow-data-loss"
 
     hint = f"{error.hint}\n{alternative}" if error.hint else alternative
-    return type(error)(f"cannot recover {source} from its WAL: {error.message}", hint)
+    loss = type(error)(f"cannot recover {source} from its WAL: {error.message}", hint)
+    loss.loss_ids = (f"no-recovery/{source}",)
+    return loss
 
 
 def combine_losses(losses: Sequence[DrkitError], consequence: str) -> DrkitError:
@@ -483,7 +489,9 @@ def refuse_absence(source: str, time: datetime, existed: datetime | None, dump: 
         return refuse_fallback(source, error, dump)
 
     message = f"{source} was dropped: the database no longer existed at {format_timestamp(time)}"
-    return DatabaseDropped(message, f"for its last state: {_at_option(existed)}, or add --allow-data-loss", existed)
+    loss = DatabaseDropped(message, f"for its last state: {_at_option(existed)}, or add --allow-data-loss", existed)
+    loss.loss_ids = (f"dropped/{source}",)
+    return loss
 
 
 def locate_database(name: str, marks: Sequence[WalMark], databases: Mapping[str, int]) -> str | None:
