@@ -58,30 +58,48 @@ class HardenReport(Value):
 
 
 def harden_cluster(config: Config, file: Path, reporter: Reporter, *, plan: bool) -> HardenReport:
-    """Apply the declared patches and failover settings, or with ``plan`` only compare them with the cluster."""
-    results = _reconcile(config, reporter, plan=plan) if config.all_patches else ()
+    """Apply the declared patches and failover settings, or with ``plan`` only compare them with the cluster.
+
+    Args:
+        file: the drkit.yaml that ``config`` was loaded from.
+
+    Raises:
+        ConfigurationError: no access to the Kubernetes API is configured.
+        ClusterBusy: another drkit process holds the cluster's lease.
+        PreflightFailed: the failover settings cannot be applied safely.
+        SourceFailed: a change of the failover settings failed; see ``roll_out``.
+    """
+    results: tuple[PatchResult, ...] = ()
+    if config.all_patches:
+        results += _reconcile_patches(config, reporter, plan=plan)
+
     if config.failover:
-        results += _reconcile_machines(
-            open_target_cluster(config, file, reporter), config.failover, reporter, plan=plan
-        )
+        cluster = open_target_cluster(config, file, reporter)
+        results += _reconcile_machines(cluster, config.failover, reporter, plan=plan)
+
     return HardenReport(cluster=config.cluster.name, plan=plan, drifted=len(select_drifted(results)), patches=results)
 
 
-def _reconcile(config: Config, reporter: Reporter, *, plan: bool) -> tuple[PatchResult, ...]:
+def _reconcile_patches(config: Config, reporter: Reporter, *, plan: bool) -> tuple[PatchResult, ...]:
     api = connect_cluster(config.cluster)
     if api is None:
         raise ConfigurationError(
             "cluster.kubeconfig is not set, and patches are applied through the cluster's API",
             "set cluster.kubeconfig in drkit.yaml",
         )
+
     if plan:
         return (*check_patches(api, config.all_patches), *addons.check_addons(config, api))
+
     lease_api = connect_cluster(config.cluster, FAIL_FAST_LIMITS)
     assert lease_api is not None  # noqa: S101 - same configuration as api
+
     with lease.acquire_lease(lease_api, "harden", on_wait=reporter.note):
         # Make k3s skip its AddOns first, or it could revert the patches.
         skipped = addons.skip_packaged_addons(config, api)
-        return (*apply_declared_patches(api, config.all_patches), *skipped, *addons.install_owned_addons(config, api))
+        applied = apply_declared_patches(api, config.all_patches)
+        installed = addons.install_owned_addons(config, api)
+        return (*applied, *skipped, *installed)
 
 
 def _reconcile_machines(
@@ -89,16 +107,25 @@ def _reconcile_machines(
 ) -> tuple[PatchResult, ...]:
     """Give new and rebuilt nodes and load balancers the settings for a fast failover."""
     reachable = without_lost_agents(cluster, reporter)
-    number = len(cluster.config.all_patches)
-    first, last = node_steps(reachable, declared.nodes)
-    steps = [*first, *balancer_steps(cluster, slow_checks(cluster, declared.balancer)), *last]
+    stages = node_steps(reachable, declared.nodes)
+    check_changes = slow_checks(cluster, declared.balancer)
+    steps = [*stages.first, *balancer_steps(cluster, check_changes), *stages.last]
+
+    # These settings are reported as one more patch after the declared ones.
+    patch_number = len(cluster.config.all_patches)
     if not steps:
-        return (PatchResult(number, "the failover settings of nodes and load balancer", UNCHANGED),)
-    if not plan:
-        nodes = NodeView.read_all(cluster.kube)
-        require_own_project(cluster, nodes)
-        if any(step.sets_grace for step in steps):  # the replacement of a lost agent must not wait for that agent
-            require_configurable(reachable, nodes)
-        with lease.acquire_lease(cluster.fail_fast_api, "harden", on_wait=reporter.note):
-            roll_out(cluster, steps, reporter)
-    return tuple(PatchResult(number, step.subject, DRIFTED if plan else APPLIED) for step in steps)
+        return (PatchResult(patch_number, "the failover settings of nodes and load balancer", UNCHANGED),)
+    if plan:
+        return tuple(PatchResult(patch_number, step.subject, DRIFTED) for step in steps)
+
+    nodes = NodeView.read_all(cluster.kube)
+    require_own_project(cluster, nodes)
+
+    # Only a change of the grace period needs all nodes. The replacement of a lost agent must not wait for that agent.
+    if any(step.sets_grace for step in steps):
+        require_configurable(reachable, nodes)
+
+    with lease.acquire_lease(cluster.fail_fast_api, "harden", on_wait=reporter.note):
+        roll_out(cluster, steps, reporter)
+
+    return tuple(PatchResult(patch_number, step.subject, APPLIED) for step in steps)

@@ -1,7 +1,15 @@
-"""The drills that prove a failover time and its price."""
+"""The drills that prove a failover time and its price.
+
+The ``SCENARIOS`` take a node down, and measure the outage. The price of short timeouts is that a node which only
+stalls may count as lost. So ``STALL`` stops a node for as long as the settings should tolerate, and expects no
+reaction.
+
+A scenario can give several drills, one for each PostgreSQL cluster. Runs are counted for each drill.
+"""
 
 from __future__ import annotations
 
+import logging
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
@@ -25,6 +33,8 @@ from drkit.drill.scenario_model import NodeSelector, Scenario, StallOptions
 from drkit.drill.target_cluster import DrillCluster
 from drkit.drill.verdict import LOST, Verdict
 
+_log = logging.getLogger(__name__)
+
 SCENARIOS = ("control-plane-down", "worker-down", "worker-with-primary-down")
 STALL = "node-stalls"
 _MAX_AGE = timedelta(days=7)
@@ -43,25 +53,38 @@ def require_allowed(cluster: DrillCluster) -> None:
 
 
 def last_drills(cluster: DrillCluster, runs: int, scenarios: Sequence[str] = SCENARIOS) -> list[Verdict]:
-    """Return the runs of the last week that describe the current settings."""
+    """Return the last ``runs`` runs of each drill, as far as they are from the last week and the current settings."""
     since = SystemClock().now() - _MAX_AGE
     return [verdict for verdict in recent_verdicts(cluster.name, scenarios, runs) if verdict.started > since]
 
 
 def follow_primary(scenario: Scenario, servers: int) -> Scenario:
-    """Target the primary also on one of several servers. Otherwise a goal would pass without any failover."""
+    """Let a scenario that targets the primary's worker also target a k3s server, if the cluster has several.
+
+    Otherwise a primary on a k3s server would never be drilled, and the goal would pass without any failover.
+    """
+    if servers <= 1:
+        return scenario
+
     faults = []
     for fault in scenario.faults:
         target = fault.on
-        if servers > 1 and isinstance(target, NodeSelector) and target.node == "worker-with-primary":
+        if isinstance(target, NodeSelector) and target.node == "worker-with-primary":
             target = target.model_copy(update={"node": "with-primary"})
         faults.append(fault.model_copy(update={"on": target}))
+
     return scenario.model_copy(update={"faults": faults})
 
 
 @dataclass
 class FailoverDrills:
-    """Runs drills one after the other, and collects why some gave no result."""
+    """Runs drills one after the other, and collects why some gave no result.
+
+    Attributes:
+        forced: the safety checks that the user overrides with ``--force``.
+        unmeasured: why results that are needed are missing, for example because a safety check refused a drill.
+        skipped: why scenarios do not apply to this cluster.
+    """
 
     cluster: DrillCluster
     forced: Sequence[str]
@@ -72,65 +95,111 @@ class FailoverDrills:
     """What was unhealthy before the last drill; None once the cluster has rested."""
 
     def measure(self, runs: int, *, reuse: bool) -> list[Verdict]:
-        """Return this many valid runs of each scenario that applies. With ``reuse``, recent ones count."""
-        verdicts = []
-        for entry, scenario in load_scenarios(find_scenario(name, self.cluster.config_file) for name in SCENARIOS):
-            recent = last_drills(self.cluster, runs, [entry.name]) if reuse else []
-            verdicts += self._repeat(entry, follow_primary(scenario, len(self.cluster.servers)), runs, recent)
+        """Return this many usable runs of each scenario that applies. With ``reuse``, recent runs count.
+
+        There are fewer if a run loses writes, or for a reason that is added to ``unmeasured``.
+        """
+        files = (find_scenario(name, self.cluster.config_file) for name in SCENARIOS)
+
+        verdicts: list[Verdict] = []
+        for file, scenario in load_scenarios(files):
+            reused = last_drills(self.cluster, runs, [file.name]) if reuse else []
+            if reused:
+                _log.info("reusing %d runs of %s: they are recent and had these settings", len(reused), file.name)
+
+            adapted = follow_primary(scenario, len(self.cluster.servers))
+            verdicts += self._repeat(file, adapted, runs=runs, reused=reused)
+
         if not verdicts:
             self.unmeasured += ["no drill gave a result", *self.skipped]
         return verdicts
 
     def measure_stall(self, seconds: float) -> StallResult | None:
-        """Stall the primary's node, or another if there is no database."""
-        ((entry, scenario),) = load_scenarios([find_scenario(STALL, self.cluster.config_file)])
+        """Stall the primary's node, or another if there is no database. Return None if that gave no result."""
+        [(file, scenario)] = load_scenarios([find_scenario(STALL, self.cluster.config_file)])
+
         changes: dict[str, object] = {"options": StallOptions(seconds=seconds)}
         if not PostgresView.read_all(self.cluster.kube):
-            changes["on"] = NodeSelector(
-                node="worker" if len(self.cluster.nodes) > len(self.cluster.servers) else "any"
-            )
+            has_agents = len(self.cluster.nodes) > len(self.cluster.servers)
+            changes["on"] = NodeSelector(node="worker" if has_agents else "any")
+
         faults = [fault.model_copy(update=changes) for fault in scenario.faults]
-        verdicts = self._repeat(entry, scenario.model_copy(update={"faults": faults}), 1, [])
+        adapted = scenario.model_copy(update={"faults": faults})
+
+        verdicts = self._repeat(file, adapted, runs=1, reused=[])
         if not verdicts:
             self.unmeasured.append(f"the price: {STALL} gave no result")
+            return None
+
         reactions = tuple(reason for verdict in verdicts for reason in verdict.reasons)
-        return StallResult(seconds=seconds, reactions=reactions) if verdicts else None
+        return StallResult(seconds=seconds, reactions=reactions)
 
     def rest(self) -> None:
         """Wait until the last drill has no more effects. A restarted k3s replaces pods after it looked healthy."""
-        if self._problems_before is not None:
-            with self.reporter.task("cooling down"), suppress(SourceFailed):  # the next step names the problem
-                process.pause(self.cluster.config.drills.cooldown)
-                wait_until_healthy(self.cluster, self._problems_before)
+        if self._problems_before is None:
+            return
+
+        # If the cluster does not recover, the checks before the next drill or change name the problem.
+        with self.reporter.task("cooling down"), suppress(SourceFailed):
+            process.pause(self.cluster.config.drills.cooldown)
+            wait_until_healthy(self.cluster, self._problems_before)
+
         self._problems_before = None
 
-    def _repeat(self, entry: ScenarioFile, scenario: Scenario, runs: int, verdicts: list[Verdict]) -> list[Verdict]:
-        counts = Counter(verdict.name for verdict in verdicts)
-        attempts = runs + _SPARE_RUNS
-        while min(counts.values(), default=0) < runs:
-            result = self._run(entry, scenario)
+    def _repeat(self, file: ScenarioFile, scenario: Scenario, *, runs: int, reused: list[Verdict]) -> list[Verdict]:
+        """Run a scenario until each of its drills has enough usable runs. Return these, including the reused ones."""
+        verdicts = list(reused)
+        runs_by_drill = Counter(verdict.name for verdict in verdicts)
+        attempts_left = runs + _SPARE_RUNS
+
+        while min(runs_by_drill.values(), default=0) < runs:
+            if attempts_left == 0:
+                self.unmeasured.append(f"{file.name}: too many runs were invalid")
+                break
+
+            attempts_left -= 1
+            result = self._run(file, scenario)
+
             for verdict in result.verdicts:
-                is_usable = verdict.is_valid or verdict.harmed or verdict.outcome == LOST
-                counts[verdict.name] += is_usable
-                verdicts += [verdict] if is_usable else []
+                if _is_usable(verdict):
+                    verdicts.append(verdict)
+                    runs_by_drill[verdict.name] += 1
+                else:
+                    _log.info("not counting run %s: it is invalid", verdict.run)
+                    runs_by_drill.setdefault(verdict.name, 0)  # a drill with only invalid runs must be repeated too
+
             refusals = [f"{gap.scenario}: {gap.reason}" for gap in result.not_run if gap.state != SKIPPED]
             self.unmeasured += refusals
-            attempts -= 1
-            if refusals or not result.verdicts or any(verdict.outcome == LOST for verdict in result.verdicts):
+            if refusals or not result.verdicts:
                 break
-            if not attempts and min(counts.values()) < runs:
-                self.unmeasured.append(f"{entry.name}: too many runs were invalid")
+
+            if any(verdict.outcome == LOST for verdict in result.verdicts):
+                _log.info("not repeating %s: it has lost writes", file.name)
                 break
+
         return verdicts
 
-    def _run(self, entry: ScenarioFile, scenario: Scenario) -> SuiteResult:
+    def _run(self, file: ScenarioFile, scenario: Scenario) -> SuiteResult:
         self.rest()
-        problems = set(read_problems(self.cluster))
-        request = DrillRequest(suite=NIGHTLY, forced=self.forced)  # like a night, it does not judge by the goals
-        result = run_scenarios(self.cluster, [(entry, scenario)], request, self.reporter)
+        problems_before = set(read_problems(self.cluster))
+
+        # As part of the nightly suite, a drill is not judged by its scenario's goals.
+        request = DrillRequest(suite=NIGHTLY, forced=self.forced)
+        result = run_scenarios(self.cluster, [(file, scenario)], request, self.reporter)
+
         self.skipped += [f"{gap.scenario}: {gap.reason}" for gap in result.not_run if gap.state == SKIPPED]
+        if result.verdicts:
+            self._problems_before = problems_before
+
         for verdict in result.verdicts:
-            self._problems_before = problems
-            summary = "; ".join([*verdict.reasons[:1], *impact_lines(verdict)])
-            self.reporter.note(printable(f"{verdict.name}: {summary}"))
+            summary = impact_lines(verdict)
+            if verdict.reasons:
+                summary.insert(0, verdict.reasons[0])
+            self.reporter.note(printable(f"{verdict.name}: {'; '.join(summary)}"))
+
         return result
+
+
+def _is_usable(verdict: Verdict) -> bool:
+    """Return whether a run counts. Harm to the cluster and lost writes count even if the measurement is invalid."""
+    return verdict.is_valid or verdict.harmed or verdict.outcome == LOST

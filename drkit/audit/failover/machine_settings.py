@@ -1,11 +1,21 @@
-"""The settings outside the API: two drop-in files of k3s, and the load balancer's health checks.
+"""The failover settings outside the Kubernetes API: two drop-in files of k3s, and the load balancer's health checks.
 
-A short grace period marks every node with the default heartbeat as lost. So all kubelets change before any controller
-manager, and change back after them. Upgrades keep the files, and backups include them.
+The kubelet's drop-in is on every node. It sets the *heartbeat*: how often the node renews its Lease. The controller
+manager's drop-in is on every k3s server. It sets the *grace period*: how long a node may be silent before it counts as
+lost. k3s must restart to read either file. Upgrades keep the files, and backups include them.
+
+Invariant: no controller manager has a short grace period while any kubelet has a slow heartbeat, because it would
+mark that healthy node as lost. So the order of the changes depends on their direction:
+
+- To shorten the grace period, all kubelets change first, and then the controller managers.
+- To lengthen it, all controller managers change first, and then the kubelets.
+
+The first k3s server changes between the two groups, so it gets both files with a single restart.
 """
 
 from __future__ import annotations
 
+import logging
 import math
 import re
 from collections.abc import Iterable, Mapping
@@ -13,6 +23,7 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
+from typing import NamedTuple
 
 from drkit.audit.failover.rollout import RolloutStep
 from drkit.cluster import k3s
@@ -32,41 +43,89 @@ from drkit.drill.preconditions import is_same_machine
 from drkit.drill.target_cluster import DrillCluster
 from drkit.providers.power_control import BalancerCheck
 
+_log = logging.getLogger(__name__)
+
 KUBELET_DROP_INS_SINCE = (1, 32, 0)
 _HEADER = "# Written by drkit harden, from failover.nodes in drkit.yaml.\n"
 _MANAGER_OPTION = "kube-controller-manager-arg"
+
 _RESTART_MARKER = "/run/drkit-failover-restart"
-"""Exists while k3s runs with other settings than its files have."""
+"""Exists from the first change of a file until k3s has restarted, so that an interrupted step is repeated."""
 _RESTART_SECONDS = 300.0
+
 HEARTBEAT_WAIT_SECONDS = 120.0
 _HEARTBEATS = 3
+"""How many renewals of a Lease it takes to confirm a new heartbeat."""
 
 _Files = Mapping[str, bytes | None]
 """Contents by path; None for a file that does not exist."""
 
 
+class NodeStages(NamedTuple):
+    """The steps that restart k3s, in a safe order. Other changes may be made between the two stages."""
+
+    first: list[RolloutStep]
+    last: list[RolloutStep]
+
+
+class CheckChange(NamedTuple):
+    """A health check of a load balancer, and its replacement."""
+
+    old: BalancerCheck
+    new: BalancerCheck
+
+
+def node_steps(cluster: DrillCluster, timing: NodeTiming | None) -> NodeStages:
+    """Read the files of every node, and return the steps that give it this timing. None removes drkit's files."""
+    nodes = {name: _NodeFiles(cluster, name) for name in cluster.nodes}
+    servers = [nodes[name] for name in cluster.servers]
+    first_server, *other_servers = servers
+
+    kubelet_steps: list[RolloutStep] = []
+    for node in nodes.values():
+        if node is not first_server:
+            kubelet_steps += node.steps(timing, node.kubelet_path)
+
+    manager_steps = first_server.steps(timing, first_server.kubelet_path, first_server.manager_path)
+    for node in other_servers:
+        manager_steps += node.steps(timing, node.manager_path)
+
+    lengthens_grace = timing is None or any(server.grace < timing.grace for server in servers)
+    if lengthens_grace:
+        return NodeStages(first=list(reversed(manager_steps)), last=kubelet_steps)
+    return NodeStages(first=kubelet_steps, last=manager_steps)
+
+
 class _NodeFiles:
-    """drkit's drop-ins on one node."""
+    """drkit's drop-ins on one node, as they were when this object was created."""
 
     def __init__(self, cluster: DrillCluster, name: str) -> None:
         self._api = cluster.fail_fast_api
         self._node = cluster.nodes[name]
         self._unit = k3s.SERVER_UNIT if name in cluster.servers else _find_agent_unit(self._node)
+
         settings = read_k3s_settings(self._node, self._unit)
-        self.kubelet = f"{settings.data_directory}/{k3s.HEARTBEAT_DROP_IN}"
-        self.manager = f"{settings.config}.d/zz-drkit-failover.yaml"
-        self._current = read_matching_files(self._node, [self.kubelet, self.manager, _RESTART_MARKER])
+        self.kubelet_path = f"{settings.data_directory}/{k3s.HEARTBEAT_DROP_IN}"
+        self.manager_path = f"{settings.config}.d/zz-drkit-failover.yaml"
+
+        self._current = read_matching_files(self._node, [self.kubelet_path, self.manager_path, _RESTART_MARKER])
 
     @property
     def grace(self) -> float:
-        match = re.search(rb"grace-period=(\d+)s", self._current.get(self.manager, b""))
-        return int(match[1]) if match else math.inf
+        """The grace period in drkit's file, in seconds; infinite without that file."""
+        match = re.search(rb"grace-period=(?P<seconds>\d+)s", self._current.get(self.manager_path, b""))
+        return int(match["seconds"]) if match else math.inf
 
     def steps(self, timing: NodeTiming | None, *paths: str) -> list[RolloutStep]:
-        """Return the step that updates these files, unless they are in effect."""
-        contents = {self.kubelet: _kubelet_drop_in(timing), self.manager: _manager_drop_in(timing)}
-        desired, current = ({path: files.get(path) for path in paths} for files in (contents, self._current))
-        if desired == current and _RESTART_MARKER not in self._current:
+        """Return the one step that updates these files, or no step if they are in effect."""
+        contents = {self.kubelet_path: _kubelet_drop_in(timing), self.manager_path: _manager_drop_in(timing)}
+        desired = {path: contents[path] for path in paths}
+        current = {path: self._current.get(path) for path in paths}
+
+        if _RESTART_MARKER in self._current:
+            _log.info("k3s on %s needs a restart: an earlier change was not completed", self._node.name)
+        elif desired == current:
+            _log.info("not changing %s on %s: already as desired", ", ".join(paths), self._node.name)
             return []
 
         def apply() -> None:
@@ -74,30 +133,46 @@ class _NodeFiles:
             if timing and timing.lease:
                 self._await_heartbeat(timing.heartbeat)
 
-        revert = partial(self._install, current)
-        return [RolloutStep(f"k3s on {self._node.name}", apply, revert, sets_grace=self.manager in paths)]
+        step = RolloutStep(
+            subject=f"k3s on {self._node.name}",
+            apply=apply,
+            revert=partial(self._install, current),
+            sets_grace=self.manager_path in paths,
+        )
+        return [step]
 
     def _install(self, files: _Files) -> None:
+        """Write or remove the files, and restart k3s."""
         read_output(self._node, ["touch", _RESTART_MARKER])
+
         for path, content in files.items():
             if content is None:
                 read_output(self._node, ["rm", "-f", path])
             else:
-                read_output(self._node, ["mkdir", "-p", path.rpartition("/")[0]])
+                directory, _, _ = path.rpartition("/")
+                read_output(self._node, ["mkdir", "-p", directory])
                 self._node.write(path, content, mode=0o600)
+
         script = 'systemctl restart "$1" && rm "$2"'
         script_output(self._node, script, self._unit, _RESTART_MARKER, deadline=_RESTART_SECONDS)
 
     def _await_heartbeat(self, seconds: float) -> None:
-        """Observe the effect, because another file may override drkit's."""
+        """Wait until the node renews its Lease this often. Writing the file is no proof: another may override it."""
         renewals: set[datetime] = set()
 
         def check() -> None:
             with suppress(DrkitError):  # the API may be restarting
                 lease = LeaseView.read(self._api, Ref("kube-node-lease", self._node.name))
-                renewals.update([lease.renewed] if lease and lease.renewed else [])
-            last = sorted(renewals)[-_HEARTBEATS:]
-            if len(last) < _HEARTBEATS or (last[-1] - last[0]).total_seconds() > _HEARTBEATS * seconds:
+                if lease and lease.renewed:
+                    renewals.add(lease.renewed)
+
+            if len(renewals) < _HEARTBEATS:
+                raise NotReady
+
+            # Three renewals span two heartbeats, so this allows for a delay of one more.
+            latest = sorted(renewals)[-_HEARTBEATS:]
+            span = latest[-1] - latest[0]
+            if span.total_seconds() > _HEARTBEATS * seconds:
                 raise NotReady
 
         subject = f"a heartbeat every {seconds:g} s"
@@ -105,7 +180,7 @@ class _NodeFiles:
 
 
 def _find_agent_unit(node: Node) -> str:
-    """Return the name of the unit, which is ``k3s`` with some installers."""
+    """Return the name of an agent's systemd unit, which is ``k3s`` with some installers."""
     script = 'systemctl is-enabled --quiet "$1" && echo "$1" || echo "$2"'
     return script_output(node, script, k3s.AGENT_UNIT, k3s.SERVER_UNIT)
 
@@ -113,6 +188,7 @@ def _find_agent_unit(node: Node) -> str:
 def _kubelet_drop_in(timing: NodeTiming | None) -> bytes | None:
     if timing is None or timing.lease is None:
         return None
+
     kind = {"apiVersion": "kubelet.config.k8s.io/v1beta1", "kind": "KubeletConfiguration"}
     return (_HEADER + dump_yaml({**kind, "nodeLeaseDurationSeconds": timing.lease})).encode()
 
@@ -120,31 +196,24 @@ def _kubelet_drop_in(timing: NodeTiming | None) -> bytes | None:
 def _manager_drop_in(timing: NodeTiming | None) -> bytes | None:
     if timing is None:
         return None
+
+    # The plus after the option makes k3s append these to the arguments from earlier files.
     arguments = [f"node-monitor-grace-period={timing.grace}s", "node-monitor-period=1s"]
     return (_HEADER + dump_yaml({f"{_MANAGER_OPTION}+": arguments})).encode()
-
-
-def node_steps(cluster: DrillCluster, timing: NodeTiming | None) -> tuple[list[RolloutStep], list[RolloutStep]]:
-    """Return the steps that give every node this timing, or k3s's own, as two stages in a safe order."""
-    nodes = {name: _NodeFiles(cluster, name) for name in cluster.nodes}
-    first, *servers = (nodes[name] for name in cluster.servers)
-    kubelets = [step for node in nodes.values() if node is not first for step in node.steps(timing, node.kubelet)]
-    managers = first.steps(timing, first.kubelet, first.manager)
-    managers += [step for node in servers for step in node.steps(timing, node.manager)]
-    if timing is None or any(node.grace < timing.grace for node in (first, *servers)):
-        return managers[::-1], kubelets
-    return kubelets, managers
 
 
 def without_lost_agents(cluster: DrillCluster, reporter: Reporter) -> DrillCluster:
     """Leave out the agents that SSH cannot reach. That is safe unless the grace period becomes shorter."""
     nodes = dict(cluster.nodes)
-    for name in nodes.keys() - set(cluster.servers):
+    agents = nodes.keys() - set(cluster.servers)
+
+    for name in agents:
         try:
             read_output(nodes[name], ["true"])
         except DrkitError as error:
             reporter.warn(f"{name} keeps its settings: {error.message}")
             del nodes[name]
+
     return replace(cluster, nodes=nodes)
 
 
@@ -154,9 +223,11 @@ def require_configurable(cluster: DrillCluster, nodes: Iterable[NodeView]) -> No
         raise PreflightFailed(
             f"no SSH access to node {', '.join(missing)}", "the grace period needs all nodes: drkit check"
         )
+
     for name in cluster.servers:
         units = read_matching_files(cluster.nodes[name], k3s.unit_paths(k3s.SERVER_UNIT))
-        if any(fields.flag_values(k3s.parse_service(units, k3s.SERVER_UNIT).argv, _MANAGER_OPTION)):
+        command_line = k3s.parse_service(units, k3s.SERVER_UNIT).argv
+        if any(fields.flag_values(command_line, _MANAGER_OPTION)):
             raise PreflightFailed(
                 f"{name}: --{_MANAGER_OPTION} on k3s's command line would override drkit's file",
                 f"move it from k3s.service to {k3s.CONFIG}",
@@ -164,30 +235,45 @@ def require_configurable(cluster: DrillCluster, nodes: Iterable[NodeView]) -> No
 
 
 def require_own_project(cluster: DrillCluster, nodes: Iterable[NodeView]) -> None:
-    """Raise ``PreflightFailed`` if the nodes' names would lead to the load balancer of another cluster."""
-    if (power := cluster.power) is None:
+    """Raise ``PreflightFailed`` if the nodes' names would lead to the load balancer of another cluster.
+
+    Load balancers are found by the names of their targets, and another project may have machines with the same names.
+    """
+    power = cluster.power
+    if power is None:
         return
+
     for node in nodes:
         if power.has_server(node.name) and not is_same_machine(node.all_addresses, power.addresses(node.name)):
             raise PreflightFailed(f"{node.name} of {power.name} belongs to another cluster", "check drills.token")
 
 
-def slow_checks(cluster: DrillCluster, timing: HealthCheckTiming | None) -> list[tuple[BalancerCheck, BalancerCheck]]:
+def slow_checks(cluster: DrillCluster, timing: HealthCheckTiming | None) -> list[CheckChange]:
     """Return each health check that is slower than this timing, with its replacement."""
     if timing is None or cluster.power is None:
         return []
-    pairs = (
-        (check, replace(check, **timing.model_dump())) for check in cluster.power.health_checks(cluster.nodes.keys())
-    )
-    return [(old, new) for old, new in pairs if new.seconds_to_fail < old.seconds_to_fail]
+
+    changes = []
+    for old in cluster.power.health_checks(cluster.nodes.keys()):
+        new = replace(old, interval=timing.interval, timeout=timing.timeout, retries=timing.retries)
+        if new.seconds_to_fail < old.seconds_to_fail:
+            changes.append(CheckChange(old, new))
+        else:
+            _log.info("keeping the health check of %s: it is fast enough", check_subject(old))
+
+    return changes
 
 
-def balancer_steps(cluster: DrillCluster, pairs: Iterable[tuple[BalancerCheck, BalancerCheck]]) -> list[RolloutStep]:
-    """Return the steps that replace health checks."""
+def balancer_steps(cluster: DrillCluster, changes: Iterable[CheckChange]) -> list[RolloutStep]:
+    """Return the steps that replace health checks; none if no provider is configured."""
     if cluster.power is None:
         return []
-    change = cluster.power.set_health_check
-    return [RolloutStep(check_subject(old), partial(change, new), partial(change, old)) for old, new in pairs]
+
+    set_check = cluster.power.set_health_check
+    return [
+        RolloutStep(check_subject(old), apply=partial(set_check, new), revert=partial(set_check, old))
+        for old, new in changes
+    ]
 
 
 def check_subject(check: BalancerCheck) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import difflib
+import logging
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
@@ -18,6 +19,8 @@ from drkit.common.values import Value
 from drkit.common.yaml_writer import dump_yaml
 from drkit.config.patch_section import ObjectPatch, merge_fields
 
+_log = logging.getLogger(__name__)
+
 _OWNER_KEYS = {
     "kustomize.toolkit.fluxcd.io/name": "Flux",
     "helm.toolkit.fluxcd.io/name": "Flux",
@@ -25,15 +28,23 @@ _OWNER_KEYS = {
     "argocd.argoproj.io/instance": "Argo CD",
     "meta.helm.sh/release-name": "Helm",
 }
+"""The labels and annotations with which deployment tools mark their objects."""
 _OWNER_MANAGERS = {
     "argocd-controller": "Argo CD",
     "argocd-application-controller": "Argo CD",
     "kustomize-controller": "Flux",
 }
+"""The names of deployment tools in ``metadata.managedFields``."""
 
 
 class OriginalFields(Value):
-    """The earlier values of the changed fields of ``spec``. None stands for a missing field, or a missing object."""
+    """What an edit overwrites in one object. It is stored for ``drkit harden --revert``.
+
+    Attributes:
+        path: the object's path in the API.
+        spec: the earlier values of only the changed fields, with None for a field that was not set:
+            ``{"replicas": 1, "template": {"spec": {"tolerations": None}}}``. None if the edit creates the object.
+    """
 
     subject: str
     path: str
@@ -44,12 +55,17 @@ class OriginalFields(Value):
         if self.spec is None:
             api.delete(self.path)
         elif live := get_if_exists(api, self.path):
-            api.patch(self.path, {"spec": _merge_patch(live.get("spec"), self.spec)})
+            api.patch(self.path, {"spec": _reverting_patch(live.get("spec"), self.spec)})
 
 
 @dataclass(frozen=True)
 class ObjectEdit:
-    """``owner`` is the tool that deploys the object and would revert the patch; empty if there is none."""
+    """All changes to one object, as a single patch.
+
+    Attributes:
+        owner: the tool that deploys the object and would revert the patch; empty if there is none.
+        lines: the changes as the plan describes them.
+    """
 
     patch: ObjectPatch
     original: OriginalFields
@@ -61,58 +77,110 @@ class ObjectEdit:
         """The changed fields, as a unified diff."""
         after = self.patch.desired_object
         before = after | {"spec": _without_none(self.original.spec)}
-        old, new = (dump_yaml(document).splitlines() for document in (before, after))
-        subject = self.original.subject
-        return "\n".join(difflib.unified_diff(old, new, f"{subject} ({self.owner})", subject, n=len(new), lineterm=""))
+        old_lines = dump_yaml(before).splitlines()
+        new_lines = dump_yaml(after).splitlines()
+
+        diff_lines = difflib.unified_diff(
+            old_lines,
+            new_lines,
+            fromfile=f"{self.original.subject} ({self.owner})",
+            tofile=self.original.subject,
+            n=len(new_lines),  # all unchanged lines are context
+            lineterm="",
+        )
+        return "\n".join(diff_lines)
 
 
 def plan_edits(api: KubeApi, tunings: Iterable[Tuning]) -> Iterator[ObjectEdit]:
     """Yield one edit for each object, so that its pods are replaced only once."""
     by_path: dict[str, list[Tuning]] = defaultdict(list)
     for tuning in tunings:
-        by_path[tuning.target.resource.object_path(*tuning.target.ref)].append(tuning)
-    for path, group in by_path.items():
-        target = group[0].target
-        live = get_if_exists(api, path)
-        spec = reduce(merge_fields, (tuning.spec for tuning in group))
-        patch = ObjectPatch.model_validate(
-            {**spec_fix(target, "", spec).patch, "take_over" if live else "create": True}
-        )
-        original = OriginalFields(subject=target.subject, path=path, spec=_select(fields.at(live, "spec"), spec))
-        yield ObjectEdit(patch, original, find_owner(live or {}), tuple(tuning.line for tuning in group))
+        path = tuning.target.resource.object_path(*tuning.target.ref)
+        by_path[path].append(tuning)
+
+    for path, tunings_of_object in by_path.items():
+        yield _plan_edit(api, path, tunings_of_object)
+
+
+def _plan_edit(api: KubeApi, path: str, tunings: list[Tuning]) -> ObjectEdit:
+    target = tunings[0].target
+    live = get_if_exists(api, path)
+    spec = reduce(merge_fields, (tuning.spec for tuning in tunings))
+
+    document = dict(spec_fix(target, advice="", spec=spec).patch)
+    if live:
+        document["take_over"] = True
+    else:
+        document["create"] = True
+
+    owner = find_owner(live or {})
+    if owner:
+        _log.info("showing only a diff for %s: %s would revert a patch", target.subject, owner)
+
+    return ObjectEdit(
+        patch=ObjectPatch.model_validate(document),
+        original=OriginalFields(subject=target.subject, path=path, spec=_live_values(fields.at(live, "spec"), spec)),
+        owner=owner,
+        lines=tuple(tuning.line for tuning in tunings),
+    )
 
 
 def find_owner(live: Object) -> str:
     """Return Helm, Flux, Argo CD or the controller that generates an object, or an empty string."""
     metadata = fields.mapping(live, "metadata")
+
     keys = {*fields.mapping(metadata, "labels"), *fields.mapping(metadata, "annotations")}
-    owners = [tool for key, tool in _OWNER_KEYS.items() if key in keys]
-    owners += [_OWNER_MANAGERS.get(entry.get("manager"), "") for entry in fields.items(metadata, "managedFields")]
-    references = fields.items(metadata, "ownerReferences")
-    owners += [f"{owner['kind']} {owner['name']}" for owner in references if owner.get("controller")]
-    return next(filter(None, owners), "")
+    for key, tool in _OWNER_KEYS.items():
+        if key in keys:
+            return tool
+
+    for entry in fields.items(metadata, "managedFields"):
+        manager = entry.get("manager")
+        if manager in _OWNER_MANAGERS:
+            return _OWNER_MANAGERS[manager]
+
+    for reference in fields.items(metadata, "ownerReferences"):
+        if reference.get("controller"):
+            return f"{reference['kind']} {reference['name']}"
+
+    return ""
 
 
-def _select(live: Any, changes: Any, key: str = "") -> Any:
-    """Return the live values of the fields that ``changes`` sets."""
+def _live_values(live: Any, changes: Any, field_name: str = "") -> Any:
+    """Return the live values of the fields that ``changes`` sets, with None for those that are not set.
+
+    Containers are matched by name. Any other list counts as a single value.
+    """
     if isinstance(live, dict) and isinstance(changes, dict):
-        return {name: _select(live.get(name), value, name) for name, value in changes.items()}
-    if key == "containers" and live:
-        return [_select(old, new) for old in live for new in changes if old["name"] == new["name"]]
+        return {name: _live_values(live.get(name), value, name) for name, value in changes.items()}
+
+    if field_name == "containers" and live:
+        changes_by_name = {container["name"]: container for container in changes}
+        changed = [container for container in live if container["name"] in changes_by_name]
+        return [_live_values(container, changes_by_name[container["name"]]) for container in changed]
+
     return live
 
 
-def _merge_patch(live: Any, original: Any, key: str = "") -> Any:
-    """Repeat the live containers, because a merge patch replaces a list entirely."""
+def _reverting_patch(live: Any, original: Any, field_name: str = "") -> Any:
+    """Return the JSON merge patch that restores the original values. In such a patch, None removes a field.
+
+    A merge patch replaces a list entirely. So it repeats all live containers, with the original values filled in.
+    """
     if isinstance(original, dict):
-        return {name: _merge_patch(fields.at(live, name), value, name) for name, value in original.items()}
-    if key == "containers" and live and original:
-        by_name = {container["name"]: container for container in original}
-        return [_without_none(merge_fields(container, by_name.get(container["name"], {}))) for container in live]
+        return {name: _reverting_patch(fields.at(live, name), value, name) for name, value in original.items()}
+
+    if field_name == "containers" and live and original:
+        original_by_name = {container["name"]: container for container in original}
+        reverted = [merge_fields(container, original_by_name.get(container["name"], {})) for container in live]
+        return _without_none(reverted)
+
     return original
 
 
 def _without_none(value: Any) -> Any:
     if isinstance(value, dict):
         return {name: _without_none(item) for name, item in value.items() if item is not None}
-    return [_without_none(item) for item in value] if isinstance(value, list) else value
+    if isinstance(value, list):
+        return [_without_none(item) for item in value]
+    return value

@@ -1,8 +1,13 @@
-"""The changes to objects on the path of a failover, as pure functions. A stricter setting is never loosened."""
+"""Choose the changes to the Kubernetes objects on the path of a failover. Nothing here contacts the cluster.
+
+That path has the cluster's DNS, the ingress, the workloads behind the health URLs, PostgreSQL, its poolers and its
+operator. A setting that is already stricter than the profile is never loosened.
+"""
 
 from __future__ import annotations
 
 import json
+import logging
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -25,14 +30,19 @@ from drkit.common.values import Ref
 from drkit.config.time_formats import try_parse_duration
 from drkit.drill.verdict import DETECTION, ENDPOINTS, LEASE, PROMOTION, RECONNECTION, RESCHEDULING
 
-_HOSTNAME = "kubernetes.io/hostname"
-_READINESS = {"periodSeconds": 5, "failureThreshold": 2}
+_log = logging.getLogger(__name__)
+
+_HOSTNAME_LABEL = "kubernetes.io/hostname"
+_PROBE_PERIOD_SECONDS = 5
+_PROBE_FAILURES = 2
 _MIN_DOMAINS_SINCE = (1, 27, 0)
+"""The oldest Kubernetes that gets a spread constraint, because the constraint needs ``minDomains``."""
+_DEFAULT_LEADER_LEASE_SECONDS = 15
 
 
 @dataclass(frozen=True)
 class Tuning:
-    """Fields of one object's ``spec``, and what the plan says about them."""
+    """New values for fields of one object's ``spec``. The three texts are those of ``SettingChange``."""
 
     target: ObjectView
     spec: Object
@@ -51,196 +61,372 @@ def tune_objects(
     """Yield the changes in the order in which to apply them.
 
     Args:
-        backends: the workloads that serve the pages.
+        backends: the workloads that serve the health URLs.
         leased: the PostgreSQL clusters whose primary holds a Lease, which means CloudNativePG 1.30 or later.
     """
     for workload in snapshot.active_workloads:
-        if workload.is_dns:  # k3s would reset its tolerations and probes at every start
+        if workload.is_dns:
+            # Its tolerations and probes stay as they are, because k3s would reset them at every start.
             yield from _place_dns(snapshot, workload)
-            yield from _keep_redundant(snapshot, workload, max(workload.replicas, 2))
+            yield from _keep_redundant(snapshot, workload, min_replicas=2)
         elif workload.is_ingress or workload in backends:
-            yield from _keep_redundant(snapshot, workload, max(workload.replicas, 2 * workload.is_ingress))
+            yield from _keep_redundant(snapshot, workload, min_replicas=2 if workload.is_ingress else 1)
             yield from _evict_sooner(snapshot, workload, profile)
             yield from _probe_sooner(workload)
-    databases = [database for database in snapshot.postgres if database.instances > 1]
-    for database in databases:
-        yield from _promote_sooner(database, profile, has_lease=database.ref in leased)
+
+    replicated_databases = [database for database in snapshot.postgres if database.instances > 1]
+    for database in replicated_databases:
+        has_lease = database.ref in leased
+        yield from _promote_sooner(database, profile, has_lease=has_lease)
+
         for pooler in snapshot.poolers_of(database):
-            yield from _reconnect_sooner(pooler, profile, is_recent=database.ref in leased)
+            yield from _reconnect_sooner(pooler, profile, has_recent_operator=has_lease)
             yield from _keep_pooler_redundant(snapshot, pooler)
-    for operator in filter(is_operator, snapshot.active_workloads) if databases else ():
-        yield from _keep_operator_leading(snapshot, operator, profile)
+
+    if replicated_databases:
+        for operator in filter(is_operator, snapshot.active_workloads):
+            yield from _keep_operator_leading(snapshot, operator, profile)
 
 
 def find_objection(tuning: Tuning, autoscalers: Sequence[AutoscalerView]) -> str:
     """Return why a change is left to the user, or an empty string."""
     target = tuning.target
-    if tuning.spec.keys() & {"replicas", "instances"} and any(scaler.scales(target) for scaler in autoscalers):
+
+    sets_replicas = "replicas" in tuning.spec or "instances" in tuning.spec
+    if sets_replicas and any(autoscaler.scales(target) for autoscaler in autoscalers):
         return "an autoscaler sets its replicas"  # a declared count would scale it down under load
-    if "template" in tuning.spec and isinstance(target, DeploymentView) and target.strategy == "Recreate":
+
+    replaces_pods = "template" in tuning.spec
+    if replaces_pods and isinstance(target, DeploymentView) and target.strategy == "Recreate":
         return "its strategy Recreate would stop all its pods"
+
     return ""
 
 
-def _pods(**pod_spec: Any) -> Object:
+def _in_pod_template(**pod_spec: Any) -> Object:
     return {"template": {"spec": pod_spec}}
 
 
 def _only_server(snapshot: AuditSnapshot) -> NodeView | None:
-    return snapshot.servers[0] if len(snapshot.servers) == 1 and len(snapshot.agents) > 1 else None
+    """Return the k3s server of a cluster with one server and several agents; None for any other cluster."""
+    if len(snapshot.servers) == 1 and len(snapshot.agents) > 1:
+        return snapshot.servers[0]
+    return None
 
 
 def _place_dns(snapshot: AuditSnapshot, dns: WorkloadView) -> Iterator[Tuning]:
-    has_rule = CONTROL_PLANE_LABEL in json.dumps([dns.raw_pod_spec.get(key) for key in ("affinity", "nodeSelector")])
-    if _only_server(snapshot) and not has_rule:
-        spec = _pods(affinity={"nodeAffinity": agent_only_affinity(dns.raw_pod_spec)})
-        change = "run on agents only"
-        if dns.required_apart and dns.replicas > len(snapshot.agents):
-            spec = spec | {"replicas": len(snapshot.agents)}
-            change = f"{change}, one pod on each"
-        yield Tuning(dns, spec, change, "failed lookups while the only server is down", "no DNS without agents")
-
-
-def _keep_redundant(snapshot: AuditSnapshot, workload: WorkloadView, replicas: int) -> Iterator[Tuning]:
-    if not isinstance(workload, DeploymentView) or workload.claims or replicas == 1:
+    """Keep DNS off the only k3s server: while that is down, nothing removes its pod from the endpoints."""
+    if _only_server(snapshot) is None:
         return
+
+    placement = [dns.raw_pod_spec.get("affinity"), dns.raw_pod_spec.get("nodeSelector")]
+    if CONTROL_PLANE_LABEL in json.dumps(placement):
+        _log.info("not moving %s: it already has a placement rule for the control plane", dns.subject)
+        return
+
+    spec = _in_pod_template(affinity={"nodeAffinity": agent_only_affinity(dns.raw_pod_spec)})
+    change = "run on agents only"
+
+    # With required anti-affinity, more pods than agents could not be scheduled.
+    if dns.required_apart and dns.replicas > len(snapshot.agents):
+        spec["replicas"] = len(snapshot.agents)
+        change += ", one pod on each"
+
+    yield Tuning(
+        target=dns,
+        spec=spec,
+        change=change,
+        shortens="failed lookups while the only server is down",
+        price="no DNS without agents",
+    )
+
+
+def _keep_redundant(snapshot: AuditSnapshot, workload: WorkloadView, *, min_replicas: int) -> Iterator[Tuning]:
+    """Give a stateless Deployment enough replicas, spread them over nodes, and protect them from drains."""
+    if not isinstance(workload, DeploymentView) or workload.claims:
+        _log.info("not scaling or spreading %s: it has a volume claim, or is not a Deployment", workload.subject)
+        return
+
+    replicas = max(workload.replicas, min_replicas)
+    if replicas == 1:
+        return
+
     if replicas > workload.replicas:
         yield Tuning(
-            workload, {"replicas": replicas}, f"{replicas} replicas", RESCHEDULING, "the memory of one more pod"
+            target=workload,
+            spec={"replicas": replicas},
+            change=f"{replicas} replicas",
+            shortens=RESCHEDULING,
+            price="the memory of one more pod",
         )
-    yield from _require_spread(snapshot, workload, workload.selector_labels)
+
+    yield from _spread_pods(snapshot, workload, workload.selector_labels)
     yield from _add_budget(snapshot, workload, workload.selector_labels)
 
 
 def _keep_pooler_redundant(snapshot: AuditSnapshot, pooler: PoolerView) -> Iterator[Tuning]:
     if pooler.instances == 1:
-        yield Tuning(pooler, {"instances": 2}, "2 instances", RESCHEDULING, "twice as many connections to PostgreSQL")
-    yield from _require_spread(snapshot, pooler, {POOLER_LABEL: pooler.name})
-    yield from _add_budget(snapshot, pooler, {POOLER_LABEL: pooler.name})
+        yield Tuning(
+            target=pooler,
+            spec={"instances": 2},
+            change="2 instances",
+            shortens=RESCHEDULING,
+            price="twice as many connections to PostgreSQL",
+        )
+
+    labels = {POOLER_LABEL: pooler.name}
+    yield from _spread_pods(snapshot, pooler, labels)
+    yield from _add_budget(snapshot, pooler, labels)
 
 
-def _require_spread(
+def _spread_pods(
     snapshot: AuditSnapshot, owner: WorkloadView | PoolerView, labels: Mapping[str, str]
 ) -> Iterator[Tuning]:
-    """Use a spread constraint. Required anti-affinity would block a rollout with as many pods as nodes."""
-    spec = owner.raw_pod_spec
-    existing = fields.items(spec, "topologySpreadConstraints")
-    required = [term for term in existing if fields.text(term, "whenUnsatisfiable") == "DoNotSchedule"]
-    required += fields.items(spec, "affinity", "podAntiAffinity", "requiredDuringSchedulingIgnoredDuringExecution")
-    selector = fields.strings(spec, "nodeSelector").items()
-    nodes = [node for node in snapshot.nodes if node.accepts_workloads and selector <= node.labels.items()]
-    is_possible = len(nodes) > 1 and (snapshot.server_version or _MIN_DOMAINS_SINCE) >= _MIN_DOMAINS_SINCE
-    if not is_possible or any(fields.text(term, "topologyKey") == _HOSTNAME for term in required):
+    """Require the pods with these labels to run on at least two nodes.
+
+    This uses a spread constraint, because required anti-affinity would block a rollout with as many pods as nodes.
+    """
+    pod_spec = owner.raw_pod_spec
+    if _already_requires_spread(pod_spec):
         return
+    if not _can_spread(snapshot, pod_spec):
+        _log.info("not spreading %s: that needs Kubernetes 1.27, and two nodes for its pods", owner.subject)
+        return
+
     constraint = {
         "maxSkew": 1,
         "minDomains": 2,
-        "topologyKey": _HOSTNAME,
+        "topologyKey": _HOSTNAME_LABEL,
         "whenUnsatisfiable": "DoNotSchedule",
         "nodeTaintsPolicy": "Honor",
         "labelSelector": {"matchLabels": dict(labels)},
         "matchLabelKeys": ["pod-template-hash"],
     }
-    mandatory: Object = {} if "containers" in spec else {"containers": []}  # in a Pooler's new template
-    price = "with one node left, lost pods are replaced only when a second is back"
-    changes = _pods(topologySpreadConstraints=[*existing, constraint], **mandatory)
-    yield Tuning(owner, changes, "require pods on two nodes", RESCHEDULING, price)
+    existing = fields.items(pod_spec, "topologySpreadConstraints")
+    changes: Object = {"topologySpreadConstraints": [*existing, constraint]}
+
+    # A Pooler may have no template yet, and this field is mandatory in a new one.
+    if "containers" not in pod_spec:
+        changes["containers"] = []
+
+    yield Tuning(
+        target=owner,
+        spec=_in_pod_template(**changes),
+        change="require pods on two nodes",
+        shortens=RESCHEDULING,
+        price="with one node left, lost pods are replaced only when a second is back",
+    )
+
+
+def _already_requires_spread(pod_spec: Object) -> bool:
+    constraints = fields.items(pod_spec, "topologySpreadConstraints")
+    required = [term for term in constraints if fields.text(term, "whenUnsatisfiable") == "DoNotSchedule"]
+    required += fields.items(pod_spec, "affinity", "podAntiAffinity", "requiredDuringSchedulingIgnoredDuringExecution")
+
+    return any(fields.text(term, "topologyKey") == _HOSTNAME_LABEL for term in required)
+
+
+def _can_spread(snapshot: AuditSnapshot, pod_spec: Object) -> bool:
+    version = snapshot.server_version
+    if version is not None and version < _MIN_DOMAINS_SINCE:
+        return False
+
+    selector = fields.strings(pod_spec, "nodeSelector")
+    usable_nodes = [node for node in snapshot.nodes if node.accepts_workloads and _has_labels(node, selector)]
+    return len(usable_nodes) > 1
+
+
+def _has_labels(node: NodeView, labels: dict[str, str]) -> bool:
+    return labels.items() <= node.labels.items()
 
 
 def _add_budget(
     snapshot: AuditSnapshot, owner: WorkloadView | PoolerView, labels: Mapping[str, str]
 ) -> Iterator[Tuning]:
-    """Never add a second budget: the API refuses to evict a pod that has two."""
+    """Add a disruption budget, but never a second one: the API refuses to evict a pod that has two."""
     label_sets = [labels, *(pod.labels for pod in snapshot.pods_of(owner))]
-    if not any(budget.covers(owner.namespace, found) for budget in snapshot.budgets for found in label_sets):
-        budget = BudgetView(namespace=owner.namespace, name=f"{owner.name}-failover")
-        spec = {"maxUnavailable": 1, "selector": {"matchLabels": dict(labels)}}
-        yield Tuning(budget, spec, "evict one pod at a time", "the outage of a drain", "a drain waits for ready pods")
+    for budget in snapshot.budgets:
+        if any(budget.covers(owner.namespace, label_set) for label_set in label_sets):
+            _log.info("adding no disruption budget for %s: %s covers its pods", owner.subject, budget.name)
+            return
+
+    yield Tuning(
+        target=BudgetView(namespace=owner.namespace, name=f"{owner.name}-failover"),
+        spec={"maxUnavailable": 1, "selector": {"matchLabels": dict(labels)}},
+        change="evict one pod at a time",
+        shortens="the outage of a drain",
+        price="a drain waits for ready pods",
+    )
 
 
 def _evict_sooner(snapshot: AuditSnapshot, workload: WorkloadView, profile: FailoverProfile) -> Iterator[Tuning]:
+    if not isinstance(workload, DeploymentView) or workload.claims:
+        return
+
     seconds = eviction_delay(snapshot, workload).seconds
-    if isinstance(workload, DeploymentView) and not workload.claims and profile.eviction < seconds < math.inf:
-        spec = _pods(tolerations=short_tolerations(workload, profile.eviction))
-        price = f"pods are replaced once their node has been unready for {profile.eviction} s"
-        yield Tuning(workload, spec, f"tolerationSeconds {seconds:g} -> {profile.eviction}", RESCHEDULING, price)
+    if seconds == math.inf:
+        _log.info("keeping the tolerations of %s: its pods are set never to be evicted", workload.subject)
+        return
+
+    if seconds > profile.eviction:
+        yield Tuning(
+            target=workload,
+            spec=_in_pod_template(tolerations=short_tolerations(workload, profile.eviction)),
+            change=f"tolerationSeconds {seconds:g} -> {profile.eviction}",
+            shortens=RESCHEDULING,
+            price=f"pods are replaced once their node has been unready for {profile.eviction} s",
+        )
 
 
 def _probe_sooner(workload: WorkloadView) -> Iterator[Tuning]:
     probe = workload.readiness_probe
-    limit = math.prod(_READINESS.values())
-    if probe and probe.period_seconds * probe.failure_threshold <= limit:
+    if probe and probe.period_seconds * probe.failure_threshold <= _PROBE_PERIOD_SECONDS * _PROBE_FAILURES:
         return
-    if not (isinstance(workload, DaemonSetView) or workload.replicas > 1):
-        return  # no other pod could take the requests
-    for container in fields.items(workload.raw_pod_spec, "containers"):
-        ports = [port for port in fields.items(container, "ports") if port.get("protocol", "TCP") == "TCP"]
-        if "readinessProbe" in container or (ports and not probe):
-            handler = {} if probe else {"tcpSocket": {"port": ports[0]["containerPort"]}}
-            spec = _pods(containers=[{"name": container["name"], "readinessProbe": {**handler, **_READINESS}}])
-            price = "a pod that fails two probes receives no requests"
-            yield Tuning(workload, spec, "readiness probe every 5 s, 2 failures", ENDPOINTS, price)
-            return
 
+    has_other_pods = isinstance(workload, DaemonSetView) or workload.replicas > 1
+    if not has_other_pods:
+        _log.info("not probing %s more often: no other pod could take its requests", workload.subject)
+        return
 
-def _promote_sooner(database: PostgresView, profile: FailoverProfile, *, has_lease: bool) -> Iterator[Tuning]:
-    loss = "; each failover can lose the last commits" if database.has_asynchronous_replicas else ""
-    if database.failover_delay:
-        change = f"failoverDelay {database.failover_delay} -> 0"
-        price = f"a primary that restarts is replaced{loss}"
-        yield Tuning(database, {"failoverDelay": 0}, change, DETECTION, price)
-    duration, deadline, retry = profile.primary_lease
-    if has_lease and database.lease_seconds > duration:
-        lease = {"leaseDurationSeconds": duration, "renewDeadlineSeconds": deadline, "retryPeriodSeconds": retry}
-        price = f"an isolated primary has less time to stop before its replica is promoted{loss}"
+    if container_patch := _readiness_patch(workload):
         yield Tuning(
-            database, {"primaryLease": lease}, f"primaryLease {database.lease_seconds} -> {duration} s", LEASE, price
+            target=workload,
+            spec=_in_pod_template(containers=[container_patch]),
+            change="readiness probe every 5 s, 2 failures",
+            shortens=ENDPOINTS,
+            price="a pod that fails two probes receives no requests",
         )
 
 
-def _reconnect_sooner(pooler: PoolerView, profile: FailoverProfile, *, is_recent: bool) -> Iterator[Tuning]:
-    timeout = profile.connect_timeout
-    limits = {"server_connect_timeout": timeout, "server_login_retry": 1, "tcp_user_timeout": 1000 * (timeout + 1)}
-    if is_recent:
-        limits["dns_nxdomain_ttl"] = 1  # by default, one failed lookup blocks all logins for 15 s
-    parameters = {
-        name: str(limit)
-        for name, limit in limits.items()
-        if (try_parse_duration(pooler.parameters.get(name, "")) or math.inf) > limit
+def _readiness_patch(workload: WorkloadView) -> Object | None:
+    """Return a container's fields that speed up the first readiness probe, or else add a probe of the first TCP port.
+
+    Return None if the workload has neither a probe nor a TCP port.
+    """
+    timing = {"periodSeconds": _PROBE_PERIOD_SECONDS, "failureThreshold": _PROBE_FAILURES}
+    has_probe = workload.readiness_probe is not None
+
+    for container in fields.items(workload.raw_pod_spec, "containers"):
+        if has_probe and "readinessProbe" in container:
+            return {"name": container["name"], "readinessProbe": timing}
+
+        tcp_ports = [port for port in fields.items(container, "ports") if port.get("protocol", "TCP") == "TCP"]
+        if not has_probe and tcp_ports:
+            new_probe: Object = {"tcpSocket": {"port": tcp_ports[0]["containerPort"]}, **timing}
+            return {"name": container["name"], "readinessProbe": new_probe}
+
+    return None
+
+
+def _promote_sooner(database: PostgresView, profile: FailoverProfile, *, has_lease: bool) -> Iterator[Tuning]:
+    loss_warning = "; each failover can lose the last commits" if database.has_asynchronous_replicas else ""
+
+    if database.failover_delay:
+        yield Tuning(
+            target=database,
+            spec={"failoverDelay": 0},
+            change=f"failoverDelay {database.failover_delay} -> 0",
+            shortens=DETECTION,
+            price=f"a primary that restarts is replaced{loss_warning}",
+        )
+
+    lease = profile.primary_lease
+    if has_lease and database.lease_seconds > lease.duration:
+        timing = {
+            "leaseDurationSeconds": lease.duration,
+            "renewDeadlineSeconds": lease.renew_deadline,
+            "retryPeriodSeconds": lease.retry_period,
+        }
+        yield Tuning(
+            target=database,
+            spec={"primaryLease": timing},
+            change=f"primaryLease {database.lease_seconds} -> {lease.duration} s",
+            shortens=LEASE,
+            price=f"an isolated primary has less time to stop before its replica is promoted{loss_warning}",
+        )
+
+
+def _reconnect_sooner(pooler: PoolerView, profile: FailoverProfile, *, has_recent_operator: bool) -> Iterator[Tuning]:
+    stall_seconds = profile.connect_timeout + 1
+    limits = {
+        "server_connect_timeout": profile.connect_timeout,
+        "server_login_retry": 1,
+        "tcp_user_timeout": 1000 * stall_seconds,  # only this one is in milliseconds
     }
+    if has_recent_operator:
+        limits["dns_nxdomain_ttl"] = 1  # by default, one failed lookup blocks all logins for 15 s
+
+    parameters = {}
+    for name, limit in limits.items():
+        current = try_parse_duration(pooler.parameters.get(name, ""))
+        if not current or current > limit:  # a missing value and 0 both count as no limit
+            parameters[name] = str(limit)
+
     if parameters:
-        change = ", ".join(f"{name}={value}" for name, value in parameters.items())
-        price = f"connections break if the network stalls for {timeout + 1} s"
-        yield Tuning(pooler, {"pgbouncer": {"parameters": parameters}}, change, RECONNECTION, price)
+        yield Tuning(
+            target=pooler,
+            spec={"pgbouncer": {"parameters": parameters}},
+            change=", ".join(f"{name}={value}" for name, value in parameters.items()),
+            shortens=RECONNECTION,
+            price=f"connections break if the network stalls for {stall_seconds} s",
+        )
 
 
 def _keep_operator_leading(
     snapshot: AuditSnapshot, operator: WorkloadView, profile: FailoverProfile
 ) -> Iterator[Tuning]:
+    """Make sure that an operator can promote a replica soon after a node is lost.
+
+    The best place for it is the only k3s server, since it could do nothing without that server's API anyway. Where
+    that is not possible, it gets a second pod and a faster leader election.
+    """
     server = _only_server(snapshot)
     selector = fields.strings(operator.raw_pod_spec, "nodeSelector")
-    if server is None or not selector.items() <= server.labels.items():
+
+    if server is None or not _has_labels(server, selector):
         yield from _elect_sooner(snapshot, operator, profile)
     elif CONTROL_PLANE_LABEL not in selector:
-        tolerations = fields.items(operator.raw_pod_spec, "tolerations")
-        added = [{"key": taint.key, "operator": "Exists", "effect": taint.effect} for taint in server.taints]
-        pods = _pods(
-            nodeSelector=selector | {CONTROL_PLANE_LABEL: server.labels.get(CONTROL_PLANE_LABEL, "true")},
-            tolerations=[*tolerations, *(entry for entry in added if entry not in tolerations)],
-        )
-        change = "one pod on the server, so that a lost agent needs no leader election"
-        yield Tuning(operator, {"replicas": 1, **pods}, change, PROMOTION, "no failover while that pod restarts")
+        yield _move_to_server(operator, server)
+
+
+def _move_to_server(operator: WorkloadView, server: NodeView) -> Tuning:
+    selector = fields.strings(operator.raw_pod_spec, "nodeSelector")
+    server_label = {CONTROL_PLANE_LABEL: server.labels.get(CONTROL_PLANE_LABEL, "true")}
+
+    existing = fields.items(operator.raw_pod_spec, "tolerations")
+    needed = [{"key": taint.key, "operator": "Exists", "effect": taint.effect} for taint in server.taints]
+    missing = [toleration for toleration in needed if toleration not in existing]
+
+    template = _in_pod_template(nodeSelector=selector | server_label, tolerations=[*existing, *missing])
+    return Tuning(
+        target=operator,
+        spec={"replicas": 1, **template},
+        change="one pod on the server, so that a lost agent needs no leader election",
+        shortens=PROMOTION,
+        price="no failover while that pod restarts",
+    )
 
 
 def _elect_sooner(snapshot: AuditSnapshot, operator: WorkloadView, profile: FailoverProfile) -> Iterator[Tuning]:
     container = operator.containers[0]
-    (duration, deadline) = profile.operator_lease
-    if not {"--leader-elect", "--leader-elect=true"} & set(container.args):
+    elects_leader = "--leader-elect" in container.args or "--leader-elect=true" in container.args
+    if not elects_leader:
+        _log.info("not changing %s: it runs without leader election", operator.subject)
         return
-    yield from _keep_redundant(snapshot, operator, max(operator.replicas, 2))
-    *_, current = "15", *fields.flag_values(container.args, "leader-lease-duration")
-    if (try_parse_duration(current) or 0) > duration:
-        flags = [f"--leader-lease-duration={duration}", f"--leader-renew-deadline={deadline}"]
-        spec = _pods(containers=[{"name": container.name, "args": [*container.args, *flags]}])
-        price = f"the operator restarts if the API stalls for {deadline} s"
-        yield Tuning(operator, spec, " ".join(flags), PROMOTION, price)
+
+    yield from _keep_redundant(snapshot, operator, min_replicas=2)
+
+    # The last of several equal flags applies, so the new ones can be appended.
+    configured = list(fields.flag_values(container.args, "leader-lease-duration"))
+    current_seconds = try_parse_duration(configured[-1]) if configured else _DEFAULT_LEADER_LEASE_SECONDS
+
+    lease = profile.operator_lease
+    if current_seconds is not None and current_seconds > lease.duration:
+        flags = [f"--leader-lease-duration={lease.duration}", f"--leader-renew-deadline={lease.renew_deadline}"]
+        yield Tuning(
+            target=operator,
+            spec=_in_pod_template(containers=[{"name": container.name, "args": [*container.args, *flags]}]),
+            change=" ".join(flags),
+            shortens=PROMOTION,
+            price=f"the operator restarts if the API stalls for {lease.renew_deadline} s",
+        )

@@ -1,13 +1,21 @@
-"""Plan the changes of a profile for the live cluster. Nothing is changed."""
+"""Plan how to apply a profile to the live cluster. Planning only reads.
+
+A profile changes three things: the files of k3s on the nodes, Kubernetes objects, and the load balancer's health
+checks. An object that Helm, Flux, Argo CD or a controller owns is not changed, because its owner would revert that.
+The plan has a diff for it instead.
+"""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
 from drkit.audit.failover.machine_settings import (
     KUBELET_DROP_INS_SINCE,
+    CheckChange,
+    NodeStages,
     balancer_steps,
     check_subject,
     describe_timing,
@@ -19,7 +27,7 @@ from drkit.audit.failover.machine_settings import (
 from drkit.audit.failover.object_edits import ObjectEdit, OriginalFields, plan_edits
 from drkit.audit.failover.object_tuning import find_objection, tune_objects
 from drkit.audit.failover.profiles import PROFILES, FailoverProfile, SettingChange
-from drkit.audit.failover.rollout import RolloutStep
+from drkit.audit.failover.rollout import RolloutStep, nothing_to_revert
 from drkit.audit.k3s_servers import read_k3s_args
 from drkit.audit.node_loss_timing import grace_period
 from drkit.audit.snapshot import AuditSnapshot
@@ -41,65 +49,109 @@ from drkit.drill.target_cluster import DrillCluster
 from drkit.drill.verdict import BALANCER, DETECTION
 from drkit.providers.power_control import BalancerCheck
 
+_log = logging.getLogger(__name__)
+
+_TIMING_WITH_DEFAULT_HEARTBEAT = PROFILES[0].nodes
+"""Only the mildest profile needs no change of the kubelets."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class FailoverPlan:
-    """The steps, what drkit.yaml declares after them, and what an undo needs."""
+    """What to do, what to show the user, and what to record for a revert.
+
+    Attributes:
+        section: the section ``failover`` of drkit.yaml that declares the new settings.
+        lines: a description of each change, including those that the user must make.
+        diffs: the changes to objects that another tool owns.
+        notes: what was left out, and what will still limit a failover.
+        original_objects: the fields that the steps overwrite.
+        original_checks: the health checks that the steps replace.
+    """
 
     section: FailoverConfig
     steps: Sequence[RolloutStep]
+
     lines: Sequence[SettingChange]
     diffs: Sequence[str]
     notes: Sequence[str]
-    objects: Sequence[OriginalFields]
-    checks: Sequence[BalancerCheck]
+
+    original_objects: Sequence[OriginalFields]
+    original_checks: Sequence[BalancerCheck]
 
 
 def plan_failover(cluster: DrillCluster, profile: FailoverProfile) -> FailoverPlan:
-    """Return the plan. The grace period changes last, so that the restarts before it go unnoticed.
+    """Compare the cluster with a profile, and return the changes that it still needs.
 
     Raises:
         PreflightFailed: the cluster cannot be hardened.
     """
-    config = cluster.config
     snapshot = _read_snapshot(cluster)
-    backends = {check.url: find_backend(snapshot, check.url) for check in config.health if not check.is_tcp}
-    edits, left_out = _plan_objects(cluster, snapshot, profile, [*filter(None, backends.values())])
-    own = [edit for edit in edits if not edit.owner]
-    section = FailoverConfig(
-        profile=profile.name,
-        nodes=_choose_timing(snapshot, profile, config.failover),
-        balancer=profile.balancer if cluster.power and cluster.power.health_checks(cluster.nodes.keys()) else None,
-        patches=merge_patches([*(config.failover.patches if config.failover else ()), *(edit.patch for edit in own)]),
-    )
-    first, last = node_steps(cluster, section.nodes)
-    checks = slow_checks(cluster, section.balancer)
-    hardened = config.model_copy(update={"failover": section})
-    steps = [*first, *_object_steps(cluster, hardened, own), *balancer_steps(cluster, checks), *last]
-    if last:  # a starting server applies its manifests again, which reverts patches
-        reapply = partial(apply_declared_patches, cluster.kube, hardened.all_patches)
-        steps.append(RolloutStep("the patches that k3s has reverted", reapply, tuple))
+
+    urls = [health.url for health in cluster.config.health if not health.is_tcp]
+    backend_by_url = {url: find_backend(snapshot, url) for url in urls}
+    backends = [workload for workload in backend_by_url.values() if workload is not None]
+
+    edits, objections = _plan_objects(cluster, snapshot, profile, backends)
+    edits_to_apply = [edit for edit in edits if not edit.owner]
+
+    section = _build_section(cluster, snapshot, profile, edits_to_apply)
+    node_stages = node_steps(cluster, section.nodes)
+    check_changes = slow_checks(cluster, section.balancer)
+    steps = _order_steps(cluster, section, node_stages, edits_to_apply, check_changes)
+
+    lines: list[SettingChange] = []
+    if section.nodes and (node_stages.first or node_stages.last):
+        lines += _node_lines(snapshot, section.nodes)
+    lines += [_balancer_line(old, new) for old, new in check_changes]
+    for edit in edits:
+        lines += _edit_lines(edit)
+
     return FailoverPlan(
         section=section,
         steps=steps,
-        lines=[
-            *(_node_lines(snapshot, section.nodes) if section.nodes and (first or last) else ()),
-            *(_balancer_line(old, new) for old, new in checks),
-            *(line for edit in edits for line in _edit_lines(edit)),
-        ],
+        lines=lines,
         diffs=[edit.diff for edit in edits if edit.owner],
-        notes=[*left_out, *_find_limits(snapshot, section, backends)],
-        objects=[edit.original for edit in own],
-        checks=[old for old, _ in checks],
+        notes=[*objections, *_find_limits(snapshot, section, backend_by_url)],
+        original_objects=[edit.original for edit in edits_to_apply],
+        original_checks=[change.old for change in check_changes],
     )
+
+
+def _read_snapshot(cluster: DrillCluster) -> AuditSnapshot:
+    """Read the cluster's objects and k3s arguments. If ``drills.database`` is set, leave the other databases out."""
+    snapshot = AuditSnapshot(taken=SystemClock().now()).read(cluster.kube, [*SNAPSHOT_VIEWS, IngressView])
+    _require_suitable(cluster, snapshot)
+
+    databases = snapshot.postgres
+    chosen = cluster.config.drills.database
+    if chosen is not None:
+        _log.info("hardening no database but %s: drills.database names it", chosen)
+        databases = tuple(database for database in databases if str(database.ref) == chosen)
+
+    arguments = {name: read_k3s_args(cluster.nodes[name]) for name in cluster.servers}
+    return replace(snapshot, postgres=databases, configured_args=arguments)
+
+
+def _require_suitable(cluster: DrillCluster, snapshot: AuditSnapshot) -> None:
+    usable_nodes = [node for node in snapshot.nodes if node.accepts_workloads]
+    if len(usable_nodes) <= 1:
+        raise PreflightFailed("a failover needs two nodes that accept workloads", "add an agent")
+
+    if restores := unfinished_restores(snapshot):
+        raise PreflightFailed(f"a restore is in progress: {restores[0]}", "finish it first")
+
+    require_configurable(cluster, snapshot.nodes)
+    require_own_project(cluster, snapshot.nodes)
 
 
 def _plan_objects(
     cluster: DrillCluster, snapshot: AuditSnapshot, profile: FailoverProfile, backends: Sequence[WorkloadView]
 ) -> tuple[list[ObjectEdit], list[str]]:
     """Return the edits, and a note for each change that is left out."""
+    # Only since CloudNativePG 1.30 does a primary hold a Lease. It has the name of the PostgreSQL cluster.
     leased = [database.ref for database in snapshot.postgres if LeaseView.read(cluster.kube, database.ref)]
     autoscalers = AutoscalerView.read_all(cluster.kube)
+
     tunings = []
     notes = []
     for tuning in tune_objects(snapshot, profile, backends, leased):
@@ -107,49 +159,98 @@ def _plan_objects(
             notes.append(f"{tuning.target.subject}: left out, because {objection}: {tuning.change}")
         else:
             tunings.append(tuning)
+
     return list(plan_edits(cluster.kube, tunings)), notes
 
 
-def _read_snapshot(cluster: DrillCluster) -> AuditSnapshot:
-    snapshot = AuditSnapshot(taken=SystemClock().now()).read(cluster.kube, [*SNAPSHOT_VIEWS, IngressView])
-    if sum(node.accepts_workloads for node in snapshot.nodes) <= 1:
-        raise PreflightFailed("a failover needs two nodes that accept workloads", "add an agent")
-    if restores := unfinished_restores(snapshot):
-        raise PreflightFailed(f"a restore is in progress: {restores[0]}", "finish it first")
-    require_configurable(cluster, snapshot.nodes)
-    require_own_project(cluster, snapshot.nodes)
-    chosen = tuple(view for view in snapshot.postgres if cluster.config.drills.database in {None, str(view.ref)})
-    arguments = {name: read_k3s_args(cluster.nodes[name]) for name in cluster.servers}
-    return replace(snapshot, postgres=chosen, configured_args=arguments)
+def _build_section(
+    cluster: DrillCluster, snapshot: AuditSnapshot, profile: FailoverProfile, edits: Sequence[ObjectEdit]
+) -> FailoverConfig:
+    """Return the new section ``failover`` of drkit.yaml. It keeps the patches of an earlier hardening."""
+    declared = cluster.config.failover
+    earlier_patches = declared.patches if declared else []
+    new_patches = [edit.patch for edit in edits]
 
+    balancer_timing = None
+    if cluster.power and cluster.power.health_checks(cluster.nodes.keys()):
+        balancer_timing = profile.balancer
 
-def _has_drop_ins(snapshot: AuditSnapshot) -> bool:
-    return all((fields.parse_version(node.version) or (0, 0, 0)) >= KUBELET_DROP_INS_SINCE for node in snapshot.nodes)
+    return FailoverConfig(
+        profile=profile.name,
+        nodes=_choose_timing(snapshot, profile, declared),
+        balancer=balancer_timing,
+        patches=merge_patches([*earlier_patches, *new_patches]),
+    )
 
 
 def _choose_timing(
     snapshot: AuditSnapshot, profile: FailoverProfile, declared: FailoverConfig | None
 ) -> NodeTiming | None:
-    timing = profile.nodes if _has_drop_ins(snapshot) else PROFILES[0].nodes
-    if grace_period(snapshot).seconds < timing.grace:
+    """Return the timing to declare for the nodes. None leaves them with the user's own, stricter settings."""
+    timing = profile.nodes if _supports_kubelet_drop_ins(snapshot) else _TIMING_WITH_DEFAULT_HEARTBEAT
+
+    current_grace = grace_period(snapshot).seconds
+    if current_grace < timing.grace:
+        _log.info("keeping the grace period of %g s: it is already shorter than %d s", current_grace, timing.grace)
         return declared.nodes if declared else None
+
     return timing
 
 
-def _object_steps(cluster: DrillCluster, hardened: Config, edits: Sequence[ObjectEdit]) -> Iterator[RolloutStep]:
-    def apply(edit: ObjectEdit) -> None:
-        # With the user's patch of the same object, whose fields server-side apply would otherwise remove.
-        patches = [patch for patch in hardened.all_patches if object_key(patch) == object_key(edit.patch)]
-        for result in select_drifted(apply_declared_patches(cluster.kube, patches, take_over=True)):
-            raise SourceFailed(result.reason)
+def _supports_kubelet_drop_ins(snapshot: AuditSnapshot) -> bool:
+    versions = [fields.parse_version(node.version) for node in snapshot.nodes]
+    return all(version is not None and version >= KUBELET_DROP_INS_SINCE for version in versions)
 
+
+def _order_steps(
+    cluster: DrillCluster,
+    section: FailoverConfig,
+    node_stages: NodeStages,
+    edits: Sequence[ObjectEdit],
+    check_changes: Sequence[CheckChange],
+) -> list[RolloutStep]:
+    """Return all steps in order. The grace period is shortened last, so that the restarts before it go unnoticed."""
+    hardened_config = cluster.config.model_copy(update={"failover": section})
+    steps = [
+        *node_stages.first,
+        *_object_steps(cluster, hardened_config, edits),
+        *balancer_steps(cluster, check_changes),
+        *node_stages.last,
+    ]
+
+    # A k3s server that starts applies its manifests again, which reverts the patches of their objects.
+    if node_stages.last:
+        reapply = partial(apply_declared_patches, cluster.kube, hardened_config.all_patches)
+        steps.append(RolloutStep("the patches that k3s has reverted", apply=reapply, revert=nothing_to_revert))
+
+    return steps
+
+
+def _object_steps(cluster: DrillCluster, hardened_config: Config, edits: Sequence[ObjectEdit]) -> Iterator[RolloutStep]:
     for edit in edits:
-        yield RolloutStep(edit.original.subject, partial(apply, edit), partial(edit.original.restore, cluster.kube))
-    if edits and addons.find_owned_addons(hardened, cluster.kube):
-        # They are copies of the live objects, so they are rewritten after those are reverted.
         yield RolloutStep(
-            "the manifests of AddOns", partial(addons.install_owned_addons, hardened, cluster.kube), tuple
+            subject=edit.original.subject,
+            apply=partial(_apply_edit, cluster, hardened_config, edit),
+            revert=partial(edit.original.restore, cluster.kube),
         )
+
+    # These manifests are generated from the live objects. So the step has no revert of its own: the caller writes
+    # them again after the objects have been reverted.
+    if edits and addons.find_owned_addons(hardened_config, cluster.kube):
+        yield RolloutStep(
+            subject="the manifests of AddOns",
+            apply=partial(addons.install_owned_addons, hardened_config, cluster.kube),
+            revert=nothing_to_revert,
+        )
+
+
+def _apply_edit(cluster: DrillCluster, hardened_config: Config, edit: ObjectEdit) -> None:
+    """Apply an edit together with the user's patch of that object, or server-side apply would remove its fields."""
+    patches = [patch for patch in hardened_config.all_patches if object_key(patch) == object_key(edit.patch)]
+    results = apply_declared_patches(cluster.kube, patches, take_over=True)
+
+    if failed := select_drifted(results):
+        raise SourceFailed(failed[0].reason)
 
 
 def _edit_lines(edit: ObjectEdit) -> Iterator[SettingChange]:
@@ -166,6 +267,7 @@ def _node_lines(snapshot: AuditSnapshot, timing: NodeTiming) -> Iterator[Setting
             price=f"each node writes to the datastore every {timing.heartbeat:g} s;"
             " a new node keeps becoming unready until drkit harden has run",
         )
+
     yield SettingChange(
         subject=f"k3s on {', '.join(node.name for node in snapshot.servers)}",
         change=f"node-monitor-grace-period {grace_period(snapshot).seconds:g} -> {timing.grace} s, period 1 s",
@@ -185,19 +287,23 @@ def _balancer_line(old: BalancerCheck, new: BalancerCheck) -> SettingChange:
 
 
 def _find_limits(
-    snapshot: AuditSnapshot, section: FailoverConfig, backends: Mapping[str, WorkloadView | None]
+    snapshot: AuditSnapshot, section: FailoverConfig, backend_by_url: Mapping[str, WorkloadView | None]
 ) -> Iterator[str]:
-    if not _has_drop_ins(snapshot):
-        yield f"k3s before 1.32 reads no kubelet drop-ins, so the shortest grace period is {PROFILES[0].nodes.grace} s"
+    """Yield notes on what the plan cannot improve, and on the side effects of applying it."""
+    if not _supports_kubelet_drop_ins(snapshot):
+        grace = _TIMING_WITH_DEFAULT_HEARTBEAT.grace
+        yield f"k3s before 1.32 reads no kubelet drop-ins, so the shortest grace period is {grace} s"
     if len(snapshot.servers) > 1 and section.nodes:
         yield "the last servers restart under the short grace period, which may move their pods and a primary"
     if section.balancer is None:
         yield "no load balancer is changed: drills.provider is not set, or has none with these nodes as targets"
-    for url, workload in backends.items():
+
+    for url, workload in backend_by_url.items():
         if workload is None:
             yield f"no Ingress routes {url}, so its workload is not changed"
         elif workload.replicas == 1:
             yield f"{workload.subject} has one replica: only a second can keep {url} up"
+
     for database in snapshot.postgres:
         if database.instances == 1:
             yield f"{database.subject} has one instance, and cannot fail over"

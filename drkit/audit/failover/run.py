@@ -1,15 +1,25 @@
-"""``harden_failover()`` and its undo."""
+"""``drkit harden --failover`` and ``drkit harden --revert``.
+
+``preview_failover`` chooses a profile, and returns its plan for the user to confirm. ``harden_failover`` then measures
+the outage with drills, applies the profile if the outage is longer than the goal, and measures again.
+
+Two things are written before the cluster changes: the old values to an ``UndoRecord``, and the new ones to the section
+``failover`` of drkit.yaml. After a crash, ``drkit harden`` can therefore complete the changes, and ``--revert`` can
+revert them.
+"""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
 from drkit.audit.failover.drills import SCENARIOS, FailoverDrills, last_drills, require_allowed
 from drkit.audit.failover.machine_settings import (
+    CheckChange,
     balancer_steps,
     check_subject,
     describe_timing,
@@ -17,10 +27,17 @@ from drkit.audit.failover.machine_settings import (
     without_lost_agents,
 )
 from drkit.audit.failover.object_edits import OriginalFields
-from drkit.audit.failover.plan import plan_failover
+from drkit.audit.failover.plan import FailoverPlan, plan_failover
 from drkit.audit.failover.profiles import PROFILES, choose_profile
 from drkit.audit.failover.report import FailoverReport, FailoverRun, render_picture, too_slow
-from drkit.audit.failover.rollout import RolloutReverted, RolloutStep, read_problems, roll_back, roll_out
+from drkit.audit.failover.rollout import (
+    RolloutReverted,
+    RolloutStep,
+    nothing_to_revert,
+    read_problems,
+    roll_back,
+    roll_out,
+)
 from drkit.cluster import addons
 from drkit.cluster.declared_patches import DRIFTED, check_patches, select_drifted
 from drkit.cluster.lease import acquire_lease
@@ -43,12 +60,23 @@ from drkit.providers.power_control import BalancerCheck
 from drkit.vault.points.archive_names import slug
 from drkit.vault.site import read_own_config
 
+_log = logging.getLogger(__name__)
+
 _RECENT_RUNS = 5
+"""How many earlier runs of each drill decide on the profile if the request runs none."""
+_MAX_PROBLEMS_SHOWN = 5
 
 
 @dataclass(frozen=True, kw_only=True)
 class FailoverRequest:
-    """``goal`` is in seconds. Each drill is run ``runs`` times; with 0, the settings are only applied."""
+    """The options of ``drkit harden --failover``.
+
+    Attributes:
+        goal: the longest acceptable outage of a page, in seconds.
+        runs: how often each drill runs before and after the changes. With 0, the settings are only applied.
+        plan: whether the user only wants to see the changes.
+        forced: the safety checks of drills that the user overrides.
+    """
 
     goal: float
     runs: int = 1
@@ -57,7 +85,14 @@ class FailoverRequest:
 
 
 class UndoRecord(Value):
-    """The state before the first hardening. It is written before any change, and the oldest values come first."""
+    """The state before the first hardening. It is written before any change.
+
+    Attributes:
+        objects: the overwritten fields. Each hardening appends its own, so the oldest values come first.
+        checks: the replaced health checks, also oldest first.
+        baseline: the baseline of drills to return to.
+        before: the runs with which all later results are compared.
+    """
 
     objects: tuple[OriginalFields, ...] = ()
     checks: tuple[BalancerCheck, ...] = ()
@@ -66,7 +101,7 @@ class UndoRecord(Value):
 
 
 class FailoverUndo(Value):
-    """What an undo reverts, in order."""
+    """The subjects that ``--revert`` has reverted, or with ``plan`` would revert, in order."""
 
     cluster: str
     plan: bool
@@ -74,29 +109,55 @@ class FailoverUndo(Value):
 
 
 def open_cluster(config_file: Path | None, reporter: Reporter) -> DrillCluster:
-    """Connect to the configured cluster."""
+    """Load drkit.yaml, from its default places if ``config_file`` is None, and connect to its cluster."""
     config, file = read_own_config(config_file)
     return open_target_cluster(config, file.resolve(), reporter)
 
 
 def preview_failover(cluster: DrillCluster, request: FailoverRequest) -> FailoverReport:
-    """Choose a profile by the last drills, and return its plan."""
+    """Choose a profile by the last drills, and return its plan. Nothing is changed, and no drill is run.
+
+    The report has no changes if recent runs of all scenarios meet the goal.
+
+    Raises:
+        UsageError: a check in ``request.forced`` is unknown or cannot be overridden.
+        PreflightFailed: the drills are not allowed, or the cluster cannot be hardened.
+    """
     check_forceable(request.forced)
     if request.runs and not request.plan:
         require_allowed(cluster)
+
     verdicts = last_drills(cluster, request.runs or _RECENT_RUNS)
     declared = cluster.config.failover
-    runs = tuple(map(FailoverRun.of, verdicts))
-    current = declared.profile if declared else ""
-    missed = bool(too_slow(runs, request.goal, request.runs))
-    report = FailoverReport(cluster=cluster.name, goal=request.goal, profile=current, before=runs)
-    if not missed and {verdict.scenario for verdict in verdicts} == set(SCENARIOS):
+    current_profile = declared.profile if declared else ""
+    report = FailoverReport(cluster=cluster.name, goal=request.goal, profile=current_profile, before=_as_runs(verdicts))
+
+    missed_goal = bool(too_slow(report.before, request.goal, planned=request.runs))
+    has_all_scenarios = {verdict.scenario for verdict in verdicts} == set(SCENARIOS)
+    if has_all_scenarios and not missed_goal:
+        _log.info("planning no change: recent runs of all scenarios meet the goal of %g s", request.goal)
         return report
-    plan = plan_failover(cluster, choose_profile(request.goal, current, missed=missed))
+
+    profile = choose_profile(request.goal, current_profile, missed=missed_goal)
+    plan = plan_failover(cluster, profile)
     changes = tuple(line.replace(measured=_longest_part(verdicts, line.shortens)) for line in plan.lines)
-    return report.replace(
-        profile=plan.section.profile, changes=changes, diffs=tuple(plan.diffs), notes=tuple(plan.notes)
-    )
+
+    return report.replace(profile=profile.name, changes=changes, diffs=tuple(plan.diffs), notes=tuple(plan.notes))
+
+
+def _as_runs(verdicts: Sequence[Verdict]) -> tuple[FailoverRun, ...]:
+    return tuple(FailoverRun.of(verdict) for verdict in verdicts)
+
+
+def _longest_part(verdicts: Sequence[Verdict], name: str) -> float | None:
+    """Return the most seconds that the named part of an outage took, or None if no outage had that part."""
+    durations: list[float] = []
+    for verdict in verdicts:
+        for series in verdict.series:
+            for outage in series.outages:
+                durations += [part.seconds for part in outage.parts if part.name == name]
+
+    return max(durations, default=None)
 
 
 def harden_failover(
@@ -104,148 +165,270 @@ def harden_failover(
 ) -> FailoverReport:
     """Measure, apply the previewed profile if the goal is missed, measure again, and accept the new baseline.
 
+    Args:
+        preview: the result of ``preview_failover``, which the user has confirmed.
+
     Raises:
         PreflightFailed: the cluster is unhealthy, or could not be measured. No setting was changed.
         SourceFailed: a change failed; see ``roll_out``.
     """
     if not request.runs:
-        return preview.replace(applied=bool(preview.changes) and _apply(cluster, preview, reporter))
+        applied = False
+        if preview.changes:
+            applied = _apply_profile(cluster, preview, reporter)
+        return preview.replace(applied=applied)
+
     drills = FailoverDrills(cluster, request.forced, reporter)
-    # A hardened cluster that was too slow is measured again: the user may have applied the diffs since.
-    is_outdated = bool(cluster.config.failover and too_slow(preview.before, request.goal, request.runs))
-    verdicts = drills.measure(request.runs, reuse=not is_outdated)
+    verdicts = _measure_before(drills, request, preview)
+    report = preview.replace(before=_as_runs(verdicts))
+
+    if not too_slow(report.before, request.goal):
+        _log.info("changing no setting: the drills meet the goal of %g s", request.goal)
+    elif report.changes:
+        drills.rest()
+        applied = _apply_profile(cluster, report, reporter)
+        report = report.replace(applied=applied)
+
+    if report.applied:
+        # The drills must see the settings that drkit.yaml declares now.
+        drills.cluster = replace(cluster, config=load_config(cluster.config_file))
+        verdicts = drills.measure(request.runs, reuse=False)
+
+    report = _complete_report(drills, report.replace(after=_as_runs(verdicts)))
+    if report.applied or report.outcome == PASSED:
+        _accept_baselines(report.cluster, request.runs)
+
+    picture = _write_picture(report)
+    return report.replace(picture=picture)
+
+
+def _measure_before(drills: FailoverDrills, request: FailoverRequest, preview: FailoverReport) -> list[Verdict]:
+    """Return runs of all drills with the current settings, or raise ``PreflightFailed``."""
+    is_hardened = drills.cluster.config.failover is not None
+    was_too_slow = bool(too_slow(preview.before, request.goal, planned=request.runs))
+
+    may_be_outdated = is_hardened and was_too_slow
+    if may_be_outdated:
+        _log.info("measuring again: the hardened cluster was too slow, and the diffs may have been applied since")
+
+    verdicts = drills.measure(request.runs, reuse=not may_be_outdated)
     if drills.unmeasured:
         raise PreflightFailed(
             "\n".join(drills.unmeasured),
             "no setting was changed; --force overrides a check, and drills.database chooses one database",
         )
-    report = preview.replace(before=tuple(map(FailoverRun.of, verdicts)))
-    if report.changes and too_slow(report.before, request.goal):
-        drills.rest()
-        report = report.replace(applied=_apply(cluster, report, reporter))
-    if report.applied:
-        drills.cluster = replace(cluster, config=load_config(cluster.config_file))
-        verdicts = drills.measure(request.runs, reuse=False)
-    return _conclude(drills, report.replace(after=tuple(map(FailoverRun.of, verdicts))), request.runs)
+
+    return verdicts
 
 
-def _conclude(drills: FailoverDrills, report: FailoverReport, runs: int) -> FailoverReport:
+def _apply_profile(cluster: DrillCluster, report: FailoverReport, reporter: Reporter) -> bool:
+    """Plan the report's profile again, since drills may have run after the preview, and apply it.
+
+    Return whether anything changed.
+    """
+    with _locked(cluster, reporter):
+        _require_ready(cluster)
+
+        profile = next(profile for profile in PROFILES if profile.name == report.profile)
+        plan = plan_failover(cluster, profile)
+        if not plan.steps:
+            _log.info("changing no setting: profile %s has no step left that can be applied", profile.name)
+            return False
+
+        _execute_plan(cluster, plan, report.before, reporter)
+
+    return True
+
+
+def _require_ready(cluster: DrillCluster) -> None:
+    if problems := list(read_problems(cluster).values()):
+        summary = "; ".join(first_lines(problems, _MAX_PROBLEMS_SHOWN))
+        raise PreflightFailed(f"the cluster is not healthy: {summary}", "nothing was changed")
+
+    # A declared patch may have drifted, but must not be in conflict or refused. The profile is applied together with
+    # it, and would take its fields over from their owners.
+    for result in select_drifted(check_patches(cluster.kube, cluster.config.all_patches)):
+        if result.state != DRIFTED:
+            raise PreflightFailed(f"the declared patch of {result.subject} cannot be applied", "drkit harden --plan")
+
+
+def _execute_plan(
+    cluster: DrillCluster, plan: FailoverPlan, runs_before: tuple[FailoverRun, ...], reporter: Reporter
+) -> None:
+    """Record the old values, declare the new ones, and only then change the cluster."""
+    undo_file = _undo_file(cluster)
+    baseline = baseline_file(cluster.name)
+
+    earlier_record = undo_file.read()
+    record = earlier_record or UndoRecord(baseline=baseline.read(), before=runs_before)
+    record = record.replace(
+        objects=(*record.objects, *plan.original_objects),
+        checks=(*record.checks, *plan.original_checks),
+    )
+    undo_file.write(record)
+
+    _declare(cluster, plan.section)
+
+    # The old baseline would hide a regression behind its long outages, and raise an alarm about the price that the
+    # plan has stated. So an empty one replaces it.
+    earlier_baseline = baseline.read()
+    baseline.write(DrillBaseline(settings_changed=SystemClock().now()))
+
+    try:
+        roll_out(cluster, plan.steps, reporter)
+    except KeyboardInterrupt:
+        reporter.warn("partly applied: the next drkit harden, also a scheduled one, continues; --revert reverts")
+        raise
+    except DrkitError as error:
+        earlier_section = cluster.config.failover
+        _declare(cluster, earlier_section)
+
+        # After any other error, some changes remain, and --revert needs the new record.
+        if isinstance(error, RolloutReverted):
+            undo_file.write(earlier_record)
+            baseline.write(earlier_baseline)
+            addons.install_owned_addons(cluster.config, cluster.kube)
+        raise
+
+
+def _declare(cluster: DrillCluster, section: FailoverConfig | None) -> None:
+    """Write the section ``failover`` of drkit.yaml, or remove it with None. ``cluster.config`` stays as it is."""
+    document = None
+    if section is not None:
+        document = block_style(section.model_dump(by_alias=True, exclude_defaults=True))
+
+    try:
+        update_config(cluster.config_file, {("failover",): document})
+    except OSError as error:
+        message = f"cannot write {cluster.config_file}: {error.strerror}"
+        raise PreflightFailed(message, "run this as its owner") from error
+
+
+def _complete_report(drills: FailoverDrills, report: FailoverReport) -> FailoverReport:
+    """Measure the price of the declared settings, and add the runs from before the first hardening for comparison."""
     declared = drills.cluster.config.failover
     record = _undo_file(drills.cluster).read()
-    stall = drills.measure_stall(declared.nodes.tolerance) if declared and declared.nodes else None
-    report = report.replace(
+
+    stall = None
+    if declared and declared.nodes:
+        stall = drills.measure_stall(declared.nodes.tolerance)
+
+    return report.replace(
         profile=declared.profile if declared else "",
         before=record.before if record else (),
         stall=stall,
         skipped=tuple(dict.fromkeys(drills.skipped)),
         unmeasured=tuple(drills.unmeasured),
     )
-    for scenario in SCENARIOS if report.applied or report.outcome == PASSED else ():
-        with suppress(UsageError):  # it does not apply, or the report names its failure
-            accept_baseline(report.cluster, [scenario], runs)
-    picture = history.drills_dir() / f"{history.run_name('failover', SystemClock().now())}.svg"
-    state.write_durably(picture, render_picture(report))
-    return report.replace(picture=picture)
 
 
-def _longest_part(verdicts: Sequence[Verdict], name: str) -> float | None:
-    outages = (outage for verdict in verdicts for series in verdict.series for outage in series.outages)
-    return max((part.seconds for outage in outages for part in outage.parts if part.name == name), default=None)
-
-
-def _apply(cluster: DrillCluster, report: FailoverReport, reporter: Reporter) -> bool:
-    """Apply the report's profile and declare it. Return whether anything changed."""
-    with _locked(cluster, reporter):
-        _require_ready(cluster)
-        plan = plan_failover(cluster, next(profile for profile in PROFILES if profile.name == report.profile))
-        if not plan.steps:
-            return False
-        file = _undo_file(cluster)
-        baseline = baseline_file(cluster.name)
-        earlier = file.read()
-        record = earlier or UndoRecord(baseline=baseline.read(), before=report.before)
-        file.write(record.replace(objects=(*record.objects, *plan.objects), checks=(*record.checks, *plan.checks)))
-        # Declared first: after a crash, `drkit harden` completes the changes, and `--revert` reverts them.
-        _declare(cluster, plan.section)
-        unchanged = baseline.read()
-        # The old windows would hide a regression, and raise an alarm about the stated price.
-        baseline.write(DrillBaseline(settings_changed=SystemClock().now()))
+def _accept_baselines(cluster_name: str, runs: int) -> None:
+    for scenario in SCENARIOS:
         try:
-            roll_out(cluster, plan.steps, reporter)
-        except KeyboardInterrupt:
-            reporter.warn("partly applied: the next drkit harden, also a scheduled one, continues; --revert reverts")
-            raise
-        except DrkitError as error:
-            _declare(cluster, cluster.config.failover)
-            if isinstance(error, RolloutReverted):
-                file.write(earlier)
-                baseline.write(unchanged)
-                addons.install_owned_addons(cluster.config, cluster.kube)
-            raise
-    return True
+            accept_baseline(cluster_name, [scenario], runs)
+        except UsageError:
+            # The scenario does not apply to this cluster, or the report already names its failure.
+            _log.info("accepting no baseline for %s: it has no valid run without loss or harm", scenario)
 
 
-def _require_ready(cluster: DrillCluster) -> None:
-    if problems := list(read_problems(cluster).values()):
-        raise PreflightFailed(
-            f"the cluster is not healthy: {'; '.join(first_lines(problems, 5))}", "nothing was changed"
-        )
-    for result in select_drifted(check_patches(cluster.kube, cluster.config.all_patches)):
-        if result.state != DRIFTED:  # applying the profile would take these fields over
-            raise PreflightFailed(f"the declared patch of {result.subject} cannot be applied", "drkit harden --plan")
-
-
-def _declare(cluster: DrillCluster, section: FailoverConfig | None) -> None:
-    document = section and block_style(section.model_dump(by_alias=True, exclude_defaults=True))
-    try:
-        update_config(cluster.config_file, {("failover",): document})
-    except OSError as error:
-        raise PreflightFailed(
-            f"cannot write {cluster.config_file}: {error.strerror}", "run this as its owner"
-        ) from error
+def _write_picture(report: FailoverReport) -> Path:
+    name = history.run_name("failover", SystemClock().now())
+    path = history.drills_dir() / f"{name}.svg"
+    state.write_durably(path, render_picture(report))
+    return path
 
 
 def undo_failover(cluster: DrillCluster, reporter: Reporter, *, plan: bool) -> FailoverUndo:
-    """Revert all hardening for a failover, and return to the baseline from before it. Safe to repeat.
+    """Revert all hardening for a failover, and return to the baseline from before it. With ``plan``, only list it.
 
-    It works without the API, because a server's settings may be what keeps the API down.
+    It is safe to repeat. It starts even without the API, because a k3s server's settings may be what keeps the API
+    down.
+
+    Raises:
+        PreflightFailed: drkit.yaml cannot be written.
+        SourceFailed: something could not be reverted. The old values stay recorded for the next attempt.
     """
-    file = _undo_file(cluster)
+    undo_file = _undo_file(cluster)
+
     with nullcontext() if plan else _locked(cluster, reporter):
-        record = file.read()
-        was_up = api_is_up(cluster)
-        if record is None and cluster.config.failover:
-            reporter.warn(f"objects and load balancer keep their settings: their earlier values were in {file.path}")
-        steps = _undo_steps(cluster, record or UndoRecord(), reporter)
+        stored_record = undo_file.read()
+        api_was_up = api_is_up(cluster)
+        if stored_record is None and cluster.config.failover:
+            reporter.warn(
+                f"objects and load balancer keep their settings: their earlier values were in {undo_file.path}"
+            )
+
+        record = stored_record or UndoRecord()
+        steps = _undo_steps(cluster, record, reporter)
         if not plan:
-            _declare(cluster, None)
-            roll_back(cluster, steps, set(read_problems(cluster)), reporter)
-            addons.install_owned_addons(load_config(cluster.config_file), cluster.kube)
-            if steps:
-                baseline = (record or UndoRecord()).baseline
-                baseline_file(cluster.name).write(baseline.replace(settings_changed=SystemClock().now()))
-            file.remove()
-    if not was_up:
+            _execute_undo(cluster, steps, record.baseline, reporter)
+            undo_file.remove()
+
+    if not api_was_up:
         reporter.warn("the API was down, so agents may be unknown: run drkit harden --revert again")
+
     return FailoverUndo(cluster=cluster.name, plan=plan, reverted=tuple(step.subject for step in steps))
 
 
 def _undo_steps(cluster: DrillCluster, record: UndoRecord, reporter: Reporter) -> list[RolloutStep]:
-    managers, kubelets = node_steps(without_lost_agents(cluster, reporter), None)
-    originals = {check_subject(check): check for check in reversed(record.checks)}
-    current = cluster.power.health_checks(cluster.nodes.keys()) if cluster.power and originals else ()
-    for subject in sorted(originals.keys() - set(map(check_subject, current))):
+    """Return the steps of a revert. Nodes need no record, because removing drkit's files reverts them."""
+    manager_steps, kubelet_steps = node_steps(without_lost_agents(cluster, reporter), timing=None)
+    check_changes = _checks_to_revert(cluster, record, reporter)
+
+    # Newest first, so that a field that was changed twice ends with its oldest value.
+    object_steps = [
+        RolloutStep(original.subject, apply=partial(original.restore, cluster.kube), revert=nothing_to_revert)
+        for original in reversed(record.objects)
+    ]
+
+    return [*manager_steps, *balancer_steps(cluster, check_changes), *object_steps, *kubelet_steps]
+
+
+def _checks_to_revert(cluster: DrillCluster, record: UndoRecord, reporter: Reporter) -> list[CheckChange]:
+    """Return the health checks that differ from their oldest recorded values. Warn of those that are missing."""
+    originals: dict[str, BalancerCheck] = {}
+    for check in record.checks:
+        originals.setdefault(check_subject(check), check)
+    if not originals:
+        return []
+
+    live_checks = cluster.power.health_checks(cluster.nodes.keys()) if cluster.power else ()
+    live_subjects = {check_subject(check) for check in live_checks}
+    for subject in sorted(originals.keys() - live_subjects):
         reporter.warn(f"{subject} was not found, so it is not reverted to {describe_timing(originals[subject])}")
-    checks = [(check, old) for check in current if (old := originals.get(check_subject(check), check)) != check]
-    objects = [RolloutStep(old.subject, partial(old.restore, cluster.kube), tuple) for old in reversed(record.objects)]
-    return [*managers, *balancer_steps(cluster, checks), *objects, *kubelets]
+
+    changes = []
+    for check in live_checks:
+        original = originals.get(check_subject(check))
+        if original is not None and original != check:
+            changes.append(CheckChange(old=check, new=original))
+
+    return changes
+
+
+def _execute_undo(
+    cluster: DrillCluster, steps: Sequence[RolloutStep], baseline: DrillBaseline, reporter: Reporter
+) -> None:
+    _declare(cluster, None)
+
+    already_unhealthy = set(read_problems(cluster))
+    roll_back(cluster, steps, already_unhealthy, reporter)
+    addons.install_owned_addons(load_config(cluster.config_file), cluster.kube)
+
+    if steps:
+        baseline_file(cluster.name).write(baseline.replace(settings_changed=SystemClock().now()))
 
 
 @contextmanager
 def _locked(cluster: DrillCluster, reporter: Reporter) -> Iterator[None]:
-    lease = acquire_lease(cluster.fail_fast_api, "harden", on_wait=reporter.note)
-    with lock_drills(cluster.name, "harden"), lease if api_is_up(cluster) else nullcontext():
-        yield
+    """Keep drills on this machine out. If the API is up, also hold the cluster's lease against other machines."""
+    with lock_drills(cluster.name, "harden"):
+        if api_is_up(cluster):
+            with acquire_lease(cluster.fail_fast_api, "harden", on_wait=reporter.note):
+                yield
+        else:
+            _log.info("continuing without the cluster's lease: the API is down")
+            yield
 
 
 def _undo_file(cluster: DrillCluster) -> StateFile[UndoRecord | None]:
