@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import json
+import logging
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial
@@ -29,14 +29,19 @@ from drkit.common.errors import DrkitError, SourceFailed
 from drkit.common.process import DeadlineExceeded, tail
 from drkit.config.sections import ClusterConfig
 
-_METRIC: Final = re.compile(r"^(etcd_[a-z_]+)(?:\{[^}]*\})? ([0-9.eE+-]+)$", re.MULTILINE)
+_log = logging.getLogger(__name__)
+
+_METRIC: Final = re.compile(r"^(?P<name>etcd_[a-z_]+)(?:\{[^}]*\})? (?P<value>[0-9.eE+-]+)$", re.MULTILINE)
+"""A line such as ``etcd_server_quota_backend_bytes 2.1e+09``, with or without labels in braces."""
 _SIZE_METRIC: Final = "etcd_mvcc_db_total_size_in_bytes"
 _IN_USE_METRIC: Final = "etcd_mvcc_db_total_size_in_use_in_bytes"
 _QUOTA_METRIC: Final = "etcd_server_quota_backend_bytes"
+_EMBEDDED_ETCD: Final = "embedded-etcd"
+
 _ETCD_TLS_PATH: Final = "tls/etcd/"
 _CA_SUFFIX: Final = "-ca.crt"
-_CA_COPY_SUFFIX: Final = ".nochain.crt"
-"""k3s keeps a second copy of each CA without its chain."""
+_UNCHAINED_CA_SUFFIX: Final = ".nochain.crt"
+"""k3s stores each CA a second time, without its chain."""
 _OBSOLETE_CERTIFICATE: Final = "/client-cloud-controller.crt"
 """Left over from k3s before 1.21.2 (k3s #3470). It is neither used nor renewed."""
 _MAX_CHAIN_LENGTH: Final = 8
@@ -44,7 +49,7 @@ _MAX_CHAIN_LENGTH: Final = 8
 _LISTENER_FILE: Final = "dynamic-cert.json"
 """The serving certificate of k3s, stored as a Secret (rancher/dynamiclistener: storage/file/file.go)."""
 AUTHORITY: Final = "-authority"
-"""CAs have their own kinds because they last ten years and a restart does not renew them."""
+"""The suffix of a CA's kind. CAs have their own kinds because they last ten years and a restart does not renew them."""
 
 _CERTIFICATE_FILES: Final = ("*.crt", "etcd/*.crt", _LISTENER_FILE)
 _CONFIG_FILES: Final = (
@@ -79,47 +84,230 @@ _SECRET_OPTIONS: Final = frozenset({"vpn-auth"})
 _MASK: Final = "********"
 
 
+@dataclass(kw_only=True)
+class _ServerInspection:
+    """The facts of one k3s server; partial if ``problem`` is set."""
+
+    k3s_args: tuple[str, ...] = ()
+    datastore: str = ""
+    etcd: EtcdUsage | None = None
+    certificates: tuple[CertificateInfo, ...] = ()
+    has_local_firewall: bool = False
+    has_ipv6_firewall: bool = False
+    problem: str = ""
+
+
+def with_servers(snapshot: AuditSnapshot, cluster: ClusterConfig) -> AuditSnapshot:
+    """Return the snapshot with the facts of all k3s servers added.
+
+    The servers that respond are audited. The others are reported in the snapshot, so that they do not appear healthy.
+    """
+    nodes = inventory.merge_members(cluster.servers, snapshot.nodes)
+    servers = [node for node in nodes if node.is_server]
+    with ThreadPoolExecutor(_MAX_WORKERS, "servers") as pool:
+        results = list(pool.map(partial(_inspect_server, cluster=cluster), servers))
+
+    datastores = {result.datastore for result in results if result.datastore}
+    agreed_datastore = datastores.pop() if len(datastores) == 1 else ""
+    snapshot = replace(
+        snapshot,
+        configured_args={server.name: result.k3s_args for server, result in zip(servers, results, strict=True)},
+        has_local_firewall=bool(results) and all(result.has_local_firewall for result in results),
+        has_ipv6_firewall=all(result.has_ipv6_firewall for result in results),
+        datastore=agreed_datastore,
+        etcd=tuple(result.etcd for result in results if result.etcd),
+        certificates=tuple(certificate for result in results for certificate in result.certificates),
+    )
+
+    problems = [result.problem for result in results if result.problem]
+    if missing := _missing_parts(snapshot):
+        return snapshot.with_unknown(missing, "; ".join(problems) or "no server was queried")
+    return replace(snapshot, limitations=(*snapshot.limitations, *problems))
+
+
+def _missing_parts(snapshot: AuditSnapshot) -> list[str]:
+    """Return the optional parts of the snapshot that the k3s servers should have filled, but did not."""
+    may_have_embedded_etcd = snapshot.datastore in {"", _EMBEDDED_ETCD}
+
+    missing = []
+    if not snapshot.datastore:
+        missing.append(DATASTORE)
+    if may_have_embedded_etcd and not snapshot.etcd:
+        missing.append(ETCD)
+    if not snapshot.certificates:
+        missing.append(CERTIFICATES)
+
+    return missing
+
+
+def _inspect_server(server: NodeView, cluster: ClusterConfig) -> _ServerInspection:
+    """Read the facts of one k3s server. After a failure, keep those that were read before it."""
+    result = _ServerInspection()
+    node = connect_machine(cluster, server)
+
+    try:
+        result.k3s_args = read_k3s_args(node)
+
+        firewall_files = read_matching_files(node, (*local_firewall.REQUIRED, local_firewall.IPV6_LINK))
+        result.has_local_firewall = local_firewall.is_enabled(firewall_files)
+        result.has_ipv6_firewall = local_firewall.IPV6_LINK in firewall_files
+
+        installation = datastore_type.inspect_server(node)
+        result.datastore = str(datastore_type.detect_datastore(installation))
+
+        tls_directory = f"{installation.settings.server_directory}/tls"
+        tls_files = read_matching_files(node, [f"{tls_directory}/{pattern}" for pattern in _CERTIFICATE_FILES])
+        result.certificates = tuple(parse_certificates(server.name, tls_files))
+
+        if result.datastore == _EMBEDDED_ETCD:
+            result.etcd = parse_etcd_usage(server.name, _fetch_metrics(node, tls_directory))
+    except (DrkitError, DeadlineExceeded) as error:
+        _log.info("auditing without some facts of %s: reading them failed", server.name)
+        message = error.message if isinstance(error, DrkitError) else str(error)
+        result.problem = message if server.name in message else f"{server.name}: {message}"
+
+    return result
+
+
+def read_k3s_args(server: Node) -> tuple[str, ...]:
+    """Return the audited arguments in a k3s server's files, as ``parse_k3s_args`` does."""
+    return parse_k3s_args(read_matching_files(server, _CONFIG_FILES), k3s.SERVER_UNIT)
+
+
+def parse_k3s_args(files: Mapping[str, bytes], unit: str) -> tuple[str, ...]:
+    """Return a k3s service's arguments from its configuration files, followed by those of its command line.
+
+    Each has the form ``--option=value``. Only the options that the audit uses are returned, which leaves out tokens
+    and URLs with passwords.
+
+    Args:
+        files: contents of the unit, environment and configuration files, by absolute path.
+
+    Raises:
+        SourceFailed: a file cannot be parsed.
+    """
+    args: list[str] = []
+    for path in (k3s.CONFIG, *k3s.find_drop_ins(files, k3s.CONFIG)):
+        args += _config_file_args(path, files.get(path, b""))
+
+    args += _command_line_args(k3s.parse_service(files, unit).argv)
+    return tuple(args)
+
+
+def _config_file_args(path: str, text: bytes) -> Iterator[str]:
+    if not text.strip():
+        return
+
+    try:
+        document = safe_yaml.load(text, YAML(typ="safe", pure=True))
+    except (YAMLError, ValueError) as error:
+        raise SourceFailed(f"cannot parse {path}: {type(error).__name__}") from None
+    if not isinstance(document, dict):
+        return
+
+    for key, setting in document.items():
+        option = str(key).rstrip("+")  # "key+" appends to the value from earlier files
+        if option in _AUDITED_OPTIONS:
+            values = setting if isinstance(setting, list) else [setting]
+            for value in values:
+                yield _format_arg(option, value)
+
+
+def _command_line_args(argv: Sequence[str]) -> Iterator[str]:
+    """Yield the audited options, whether they are given as ``--option=value`` or as ``--option value``."""
+    words = iter(argv)
+    for word in words:
+        option, equals, value = word.removeprefix("--").partition("=")
+        if not word.startswith("--") or option not in _AUDITED_OPTIONS:
+            continue
+
+        if not equals:
+            value = next(words, "")
+        yield _format_arg(option, value)
+
+
+def _format_arg(option: str, value: Any) -> str:
+    shown_value = _MASK if option in _SECRET_OPTIONS else value
+    return f"--{option}={shown_value}"
+
+
+def _fetch_metrics(node: Node, tls_directory: str) -> str:
+    result = node.run(("sh", "-c", _METRICS_SCRIPT, "sh", tls_directory), deadline=_DEADLINE_SECONDS)
+    if result.status != 0:
+        raise SourceFailed(f"{node.name}: cannot read etcd metrics: {tail(result.stderr)}")
+
+    return result.stdout.decode(errors="replace")
+
+
 def parse_etcd_usage(node: str, metrics: str) -> EtcdUsage | None:
     """Return a member's database usage from etcd's metrics, or None if the size is missing."""
-    values = {name: float(value) for name, value in _METRIC.findall(metrics)}
+    values = {match["name"]: float(match["value"]) for match in _METRIC.finditer(metrics)}
     if _SIZE_METRIC not in values:
         return None
+
     return EtcdUsage(
-        node, int(values[_SIZE_METRIC]), int(values.get(_IN_USE_METRIC, 0)), int(values.get(_QUOTA_METRIC, 0))
+        node=node,
+        size=int(values[_SIZE_METRIC]),
+        in_use=int(values.get(_IN_USE_METRIC, 0)),
+        quota=int(values.get(_QUOTA_METRIC, 0)),
     )
 
 
 def parse_certificates(node: str, files: Mapping[str, bytes]) -> Iterator[CertificateInfo]:
-    """Yield the first certificate of each k3s certificate file. The rest of a file is its chain."""
+    """Yield the first certificate of each of k3s's files, which are given by path. The rest of a file is its chain.
+
+    A file that cannot be parsed is left out.
+    """
     for path, text in sorted(files.items()):
+        if path.endswith((_UNCHAINED_CA_SUFFIX, _OBSOLETE_CERTIFICATE)):
+            continue
+
         kind = "etcd" if _ETCD_TLS_PATH in path else "k3s"
         location = f"{node}: {path}"
+
         if path.endswith(_LISTENER_FILE):
-            yield from _parse_listener_certificate(location, text)
+            certificate = _parse_listener_certificate(location, text)
         elif path.endswith(_CA_SUFFIX):
-            chain = _load_pem(text)[:_MAX_CHAIN_LENGTH]
-            yield from (
-                CertificateInfo(kind + AUTHORITY, location, _trusted_until(authority, chain)) for authority in chain[:1]
-            )
-        elif not path.endswith((_CA_COPY_SUFFIX, _OBSOLETE_CERTIFICATE)):
-            yield from _leaf_certificate(kind, location, text)
+            certificate = _parse_authority(kind + AUTHORITY, location, text)
+        else:
+            certificate = _parse_leaf(kind, location, text)
 
-
-def _parse_listener_certificate(location: str, text: bytes) -> Iterator[CertificateInfo]:
-    with suppress(ValueError, RecursionError):
-        yield from _leaf_certificate("k3s", location, SecretView.of(json.loads(text)).decode("tls.crt"))
+        if certificate is not None:
+            yield replace(certificate, node=node)
 
 
 def parse_tls_secret(secret: SecretView) -> list[CertificateInfo]:
-    """Return the leaf certificate of a TLS Secret, if it has one."""
-    return _leaf_certificate("ingress", secret.subject, secret.decode("tls.crt"))
+    """Return the leaf certificate of a TLS Secret, or an empty list if it has none."""
+    certificate = _parse_leaf("ingress", secret.subject, secret.decode("tls.crt"))
+    if certificate is None:
+        return []
+
+    return [replace(certificate, namespace=secret.namespace)]
 
 
-def _leaf_certificate(kind: str, location: str, text: bytes) -> list[CertificateInfo]:
-    return [
-        CertificateInfo(kind, location, cert.not_valid_after_utc, cert.not_valid_before_utc)
-        for cert in _load_pem(text)[:1]
-    ]
+def _parse_listener_certificate(location: str, text: bytes) -> CertificateInfo | None:
+    try:
+        secret = SecretView.of(json.loads(text))
+        return _parse_leaf("k3s", location, secret.decode("tls.crt"))
+    except (ValueError, RecursionError):
+        return None
+
+
+def _parse_leaf(kind: str, location: str, text: bytes) -> CertificateInfo | None:
+    chain = _load_pem(text)
+    if not chain:
+        return None
+
+    leaf = chain[0]
+    return CertificateInfo(kind, location, expires=leaf.not_valid_after_utc, begins=leaf.not_valid_before_utc)
+
+
+def _parse_authority(kind: str, location: str, text: bytes) -> CertificateInfo | None:
+    chain = _load_pem(text)[:_MAX_CHAIN_LENGTH]
+    if not chain:
+        return None
+
+    return CertificateInfo(kind, location, expires=_trusted_until(chain[0], chain))
 
 
 def _load_pem(text: bytes) -> list[Certificate]:
@@ -138,122 +326,9 @@ def _trusted_until(authority: Certificate, chain: Sequence[Certificate]) -> date
     contrib/util/rotate-default-ca-certs.sh).
     """
     others = [cert for cert in chain if cert is not authority]
-    issuer_expiries = [
-        _trusted_until(cert, others) for cert in others if cert.subject == authority.issuer != authority.subject
-    ]
-    return min(authority.not_valid_after_utc, max(issuer_expiries, default=authority.not_valid_after_utc))
+    issuers = [cert for cert in others if cert.subject == authority.issuer]
+    if not issuers or authority.issuer == authority.subject:
+        return authority.not_valid_after_utc
 
-
-def with_servers(snapshot: AuditSnapshot, cluster: ClusterConfig) -> AuditSnapshot:
-    """Return the snapshot with the facts of all servers added. Unreachable servers are reported in it."""
-    machines = inventory.merge_members(cluster.servers, snapshot.nodes)
-    servers = [machine for machine in machines if machine.is_server]
-    with ThreadPoolExecutor(_MAX_WORKERS, "servers") as pool:
-        results = list(pool.map(partial(_inspect_server, cluster=cluster), servers))
-    k3s_args = {machine.name: result.k3s_args for machine, result in zip(servers, results, strict=True)}
-    problems = [result.problem for result in results if result.problem]
-    kinds = {result.datastore for result in results if result.datastore}
-    snapshot = replace(
-        snapshot,
-        configured_args=k3s_args,
-        has_local_firewall=bool(results) and all(result.has_local_firewall for result in results),
-        has_ipv6_firewall=all(result.has_ipv6_firewall for result in results),
-        datastore=kinds.pop() if len(kinds) == 1 else "",
-        etcd=tuple(result.etcd for result in results if result.etcd),
-        certificates=tuple(certificate for result in results for certificate in result.certificates),
-    )
-    reason = "; ".join(problems) or "no server was queried"
-    missing = [] if snapshot.datastore else [DATASTORE]
-    # etcd metrics are only expected from the embedded etcd.
-    missing += [] if snapshot.etcd or snapshot.datastore not in {"", "embedded-etcd"} else [ETCD]
-    missing += [] if snapshot.certificates else [CERTIFICATES]
-    # Audit the servers that responded, but report the others so that they do not appear healthy.
-    if missing:
-        return snapshot.with_unknown(missing, reason)
-    return replace(snapshot, limitations=(*snapshot.limitations, *problems))
-
-
-@dataclass(kw_only=True)
-class _ServerInspection:
-    """The facts of one server; partial if ``problem`` is set."""
-
-    k3s_args: tuple[str, ...] = ()
-    datastore: str = ""
-    etcd: EtcdUsage | None = None
-    certificates: tuple[CertificateInfo, ...] = ()
-    has_local_firewall: bool = False
-    has_ipv6_firewall: bool = False
-    problem: str = ""
-
-
-def _inspect_server(machine: NodeView, cluster: ClusterConfig) -> _ServerInspection:
-    result = _ServerInspection()
-    node = connect_machine(cluster, machine)
-    try:
-        result.k3s_args = read_k3s_args(node)
-        firewall = read_matching_files(node, (*local_firewall.REQUIRED, local_firewall.IPV6_LINK))
-        result.has_local_firewall = local_firewall.is_enabled(firewall)
-        result.has_ipv6_firewall = local_firewall.IPV6_LINK in firewall
-        server = datastore_type.inspect_server(node)
-        result.datastore = str(datastore_type.detect_datastore(server))
-        tls = f"{server.settings.server_directory}/tls"
-        files = read_matching_files(node, [f"{tls}/{pattern}" for pattern in _CERTIFICATE_FILES])
-        result.certificates = tuple(parse_certificates(machine.name, files))
-        if result.datastore == "embedded-etcd":
-            result.etcd = parse_etcd_usage(machine.name, _fetch_metrics(node, tls))
-    except (DrkitError, DeadlineExceeded) as error:
-        message = error.message if isinstance(error, DrkitError) else str(error)
-        result.problem = message if machine.name in message else f"{machine.name}: {message}"
-    return result
-
-
-def _fetch_metrics(node: Node, tls_directory: str) -> str:
-    result = node.run(("sh", "-c", _METRICS_SCRIPT, "sh", tls_directory), deadline=_DEADLINE_SECONDS)
-    if result.status != 0:
-        raise SourceFailed(f"{node.name}: cannot read etcd metrics: {tail(result.stderr)}")
-    return result.stdout.decode(errors="replace")
-
-
-def read_k3s_args(server: Node) -> tuple[str, ...]:
-    """Return the audited arguments in a server's files."""
-    return parse_k3s_args(read_matching_files(server, _CONFIG_FILES), k3s.SERVER_UNIT)
-
-
-def parse_k3s_args(files: Mapping[str, bytes], unit: str) -> tuple[str, ...]:
-    """Return a k3s service's arguments from its configuration files, followed by those of its command line.
-
-    Only the options that the audit uses are returned, which leaves out tokens and URLs with passwords.
-
-    Args:
-        files: contents of the unit, environment and configuration files, by absolute path.
-
-    Raises:
-        SourceFailed: a file cannot be parsed.
-    """
-    args = [
-        arg
-        for path in (k3s.CONFIG, *k3s.find_drop_ins(files, k3s.CONFIG))
-        for arg in _config_file_args(path, files.get(path, b""))
-    ]
-    rest = iter(k3s.parse_service(files, unit).argv)
-    for arg in rest:
-        key, equals, value = arg.removeprefix("--").partition("=")
-        if arg.startswith("--") and key in _AUDITED_OPTIONS:
-            args.append(_format_arg(key, value if equals else next(rest, "")))
-    return tuple(args)
-
-
-def _format_arg(key: str, value: Any) -> str:
-    return f"--{key}={_MASK if key in _SECRET_OPTIONS else value}"
-
-
-def _config_file_args(path: str, text: bytes) -> Iterator[str]:
-    try:
-        document = safe_yaml.load(text, YAML(typ="safe", pure=True)) if text.strip() else {}
-    except (YAMLError, ValueError) as error:
-        raise SourceFailed(f"cannot parse {path}: {type(error).__name__}") from None
-    for key, value in document.items() if isinstance(document, dict) else ():
-        name = str(key).rstrip("+")  # "key+" appends to the value from earlier files
-        for item in value if isinstance(value, list) else [value]:
-            if name in _AUDITED_OPTIONS:
-                yield _format_arg(name, item)
+    last_issuer_expiry = max(_trusted_until(issuer, others) for issuer in issuers)
+    return min(authority.not_valid_after_utc, last_issuer_expiry)

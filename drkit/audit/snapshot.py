@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import KW_ONLY, dataclass, field, replace
 from datetime import datetime
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from drkit.cluster.declared_patches import PatchResult
 from drkit.cluster.kube import fields
@@ -31,7 +31,7 @@ PATCHES: Final = "patches"
 
 @dataclass(frozen=True)
 class EtcdUsage:
-    """Database usage of an etcd member, in bytes."""
+    """Database usage of an etcd member, in bytes. ``in_use`` and ``quota`` are 0 if etcd does not report them."""
 
     node: str
     size: int
@@ -45,13 +45,19 @@ class CertificateInfo:
 
     Attributes:
         kind: ``k3s``, ``etcd`` or ``ingress``; ``k3s-authority`` or ``etcd-authority`` for a CA.
+        location: for the reader, such as ``k3s-mgr: PATH`` or ``Secret shop/tls``.
         begins: start of the validity period; None for a CA.
+        node: the k3s server that has the file; empty for a certificate in a Secret.
+        namespace: the namespace of the Secret; empty for a certificate in a file.
     """
 
     kind: str
     location: str
     expires: datetime
     begins: datetime | None = None
+    _: KW_ONLY
+    node: str = ""
+    namespace: str = ""
 
 
 @dataclass(frozen=True)
@@ -65,23 +71,32 @@ class ReplicationLag:
     """Bytes of WAL."""
 
 
+class DatabaseEndpoint(NamedTuple):
+    """Where the connection string of a database in drkit.yaml points."""
+
+    name: str
+    host: str
+    port: int
+
+
 @dataclass(frozen=True, kw_only=True)
 class AuditSnapshot(ClusterView):
     """The objects of a cluster, and everything else that an audit knows about it.
 
     Attributes:
         hetzner: the cluster's resources by collection, as the Hetzner API returns them.
-        configured_args: the k3s arguments in the files of each server.
-        has_local_firewall: whether all servers run hetzner-k3s's local firewall, which it installs on every node.
-        has_ipv6_firewall: whether they also run the unit that a restore adds to it.
-        heartbeat: how often kubelets renew their Lease. ``node-status-update-frequency`` does not change that.
+        configured_args: the k3s arguments in the files of each k3s server, by node name.
+        has_local_firewall: whether all k3s servers run hetzner-k3s's local firewall, which it installs on every node.
+        has_ipv6_firewall: whether they also run the systemd unit that a restore adds to make it filter IPv6.
+        heartbeat: the seconds between two renewals of a kubelet's Lease. ``node-status-update-frequency`` does not
+            change them.
         datastore: the datastore type, such as ``sqlite``; empty if unknown.
         patches: the result of ``drkit harden --plan`` for each declared patch.
         sources: the names of the sources that are backed up.
         images: which container images backups save.
-        saved_images: the full names of those in the newest backup.
-        vault_locations: the provider or host of each vault.
-        connections: name, host and port of each database that is configured by a connection string.
+        saved_images: the full names of the images in the newest backup.
+        vault_locations: the provider or host of each vault and locked copy.
+        connections: the databases that are configured by a connection string.
         unknown: the optional parts that are unavailable, each with the reason.
         limitations: messages about gaps that did not cause a rule to be skipped.
     """
@@ -89,20 +104,24 @@ class AuditSnapshot(ClusterView):
     taken: datetime
     hetzner: Mapping[str, Any] = field(default_factory=dict)
     balancer_checks: tuple[BalancerCheck, ...] = ()
+
     configured_args: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     has_local_firewall: bool = False
     has_ipv6_firewall: bool = False
     heartbeat: float = 10
     datastore: str = ""
     etcd: tuple[EtcdUsage, ...] = ()
+
     certificates: tuple[CertificateInfo, ...] = ()
     replication: tuple[ReplicationLag, ...] = ()
     patches: tuple[PatchResult, ...] = ()
+
     sources: tuple[str, ...] = ()
     images: ImagesConfig = field(default_factory=ImagesConfig)
     saved_images: frozenset[str] = frozenset()
     vault_locations: tuple[str, ...] = ()
-    connections: tuple[tuple[str, str, int], ...] = ()
+    connections: tuple[DatabaseEndpoint, ...] = ()
+
     unknown: Mapping[str, str] = field(default_factory=dict)
     limitations: tuple[str, ...] = ()
 
@@ -113,16 +132,17 @@ class AuditSnapshot(ClusterView):
 
     @property
     def api_ports(self) -> dict[str, int]:
-        """The port of the Kubernetes API, by server."""
+        """The port of the Kubernetes API, by the name of each k3s server."""
         return {node.name: node.api_port for node in self.servers}
 
     @property
     def server_version(self) -> tuple[int, int, int] | None:
-        """The oldest version of a server, or of any node if no server is known."""
+        """The oldest version of a k3s server, or of any node if no k3s server is known."""
         versions = (fields.parse_version(node.version) for node in self.servers or self.nodes)
-        return min(filter(None, versions), default=None)
+        return min((version for version in versions if version), default=None)
 
     def k3s_args(self, node: NodeView) -> tuple[str, ...]:
+        """Return the arguments that k3s has recorded on the Node object, or else those from its files."""
         return node.k3s_args or self.configured_args.get(node.name, ())
 
     def hetzner_resources(self, collection: str) -> list[dict[str, Any]]:
@@ -130,5 +150,5 @@ class AuditSnapshot(ClusterView):
         return [resource for resource in fields.items(self.hetzner, collection) if isinstance(resource, dict)]
 
     def with_unknown(self, names: Iterable[str], reason: str) -> AuditSnapshot:
-        """Return a copy in which the named parts are marked as unavailable."""
+        """Return a snapshot in which the named parts are marked as unavailable."""
         return replace(self, unknown={**self.unknown, **dict.fromkeys(names, reason)})

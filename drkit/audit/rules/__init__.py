@@ -1,4 +1,8 @@
-"""Audit rules: pure functions over a cluster snapshot, one family per file."""
+"""Audit rules: pure functions over a cluster snapshot, one family per file.
+
+Each file has its checks, followed by a table that gives each check an id, a risk and a runbook. A report lists the
+rules of equal risk in the order of ``RULES``.
+"""
 
 from __future__ import annotations
 

@@ -46,7 +46,10 @@ class Fix:
 
 
 class AuditFinding(Finding):
-    """A violation of a rule, with its fix and its impact. The rule fills in the fields that describe it.
+    """A violation of a rule, with its fix and its impact.
+
+    A check sets the subject, the message, the fix and the impact. ``AuditRule.find_violations`` adds the fields that
+    describe the rule: its id as ``code``, and its risk, title and runbook.
 
     Attributes:
         seconds: the longest outage that a failure causes; None if it cannot be quantified.
@@ -65,19 +68,27 @@ class AuditFinding(Finding):
     @property
     def impact(self) -> str:
         """The downtime and the data at risk; empty if the finding has neither."""
-        downtime = "outage until fixed manually" if self.lasting else ""
+        parts = []
         if self.seconds is not None:
-            downtime = f"up to {self.seconds:.0f} s"
-        return "; ".join(filter(None, (downtime, f"data at risk: {self.data}" if self.data else "")))
+            parts.append(f"up to {self.seconds:.0f} s")
+        elif self.lasting:
+            parts.append("outage until fixed manually")
+
+        if self.data:
+            parts.append(f"data at risk: {self.data}")
+
+        return "; ".join(parts)
 
 
 @dataclass(frozen=True)
 class AuditRule:
-    """An audit rule.
+    """One weakness that the audit looks for.
 
     Attributes:
         id: a stable identifier, in lower case with hyphens.
+        risk: a key of ``RISKS``.
         runbook: repository path of the rule's runbook.
+        check: a pure function that yields one finding for each violation.
         needs: the optional snapshot parts that the rule requires; see ``drkit.audit.snapshot``.
     """
 
@@ -89,6 +100,7 @@ class AuditRule:
     needs: Annotated[tuple[str, ...], Field(exclude=True)] = ()
 
     def find_violations(self, snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+        """Run the check, and yield its findings with the description of this rule filled in."""
         for finding in self.check(snapshot):
             yield finding.replace(
                 code=self.id,
@@ -114,7 +126,7 @@ def spec_fix(target: ObjectView, advice: str, spec: Mapping[str, Any]) -> Fix:
     """Return a fix that sets fields of an object's ``spec`` by server-side apply."""
     metadata = {"name": target.name, "namespace": target.namespace}
     header = {"apiVersion": target.resource.api_version, "kind": target.resource.kind, "metadata": metadata}
-    return Fix(advice, {**header, "spec": spec}, "apply")
+    return Fix(advice, patch={**header, "spec": spec}, patch_kind="apply")
 
 
 def pod_fix(workload: WorkloadView, advice: str, pod_spec: Mapping[str, Any], **spec: Any) -> Fix:

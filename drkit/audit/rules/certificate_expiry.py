@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from datetime import timedelta
+from functools import partial
+from operator import attrgetter
 from typing import Final
 
 from drkit.audit.rules.base import CRITICAL, HIGH, AuditFinding, AuditRule, Fix, runbook_path, shell_command
@@ -14,46 +16,45 @@ _LIFETIME_DIVISOR: Final = 6
 """cert-manager renews with a third of the lifetime left. With a sixth left, renewal has been failing for a while."""
 
 
-def _make_expiry_check(
-    days: int, fix: Callable[[CertificateInfo], Fix], *kinds: str
-) -> Callable[[AuditSnapshot], Iterator[AuditFinding]]:
-    def check(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
-        for certificate in sorted(
-            snapshot.certificates, key=lambda certificate: (certificate.expires, certificate.location)
-        ):
-            remaining = certificate.expires - snapshot.taken
-            if certificate.kind in kinds and remaining < _warning_threshold(certificate, timedelta(days=days)):
-                expired = remaining < timedelta()
-                expiry = f"{certificate.expires:%Y-%m-%d %H:%M} UTC"
-                yield AuditFinding(
-                    subject=certificate.location,
-                    message=f"expired on {expiry}" if expired else f"expires on {expiry}, in {remaining.days} days",
-                    fix=fix(certificate),
-                    lasting=True,
-                )
+def _check_expiry(
+    snapshot: AuditSnapshot, *, kinds: set[str], days: int, make_fix: Callable[[CertificateInfo], Fix]
+) -> Iterator[AuditFinding]:
+    """Report the certificates of these kinds that have fewer than ``days`` left, the most urgent first."""
+    certificates = [certificate for certificate in snapshot.certificates if certificate.kind in kinds]
 
-    return check
+    for certificate in sorted(certificates, key=attrgetter("expires", "location")):
+        remaining = certificate.expires - snapshot.taken
+        if remaining >= _warning_threshold(certificate, timedelta(days=days)):
+            continue
+
+        expiry = f"{certificate.expires:%Y-%m-%d %H:%M} UTC"
+        if certificate.expires < snapshot.taken:
+            message = f"expired on {expiry}"
+        else:
+            message = f"expires on {expiry}, in {remaining.days} days"
+
+        yield AuditFinding(subject=certificate.location, message=message, fix=make_fix(certificate), lasting=True)
 
 
 def _warning_threshold(certificate: CertificateInfo, default: timedelta) -> timedelta:
     """Lower the threshold for certificates that are short-lived by design, as in some ACME profiles."""
     if certificate.begins is None:
         return default
-    return min(default, (certificate.expires - certificate.begins) / _LIFETIME_DIVISOR)
+
+    lifetime = certificate.expires - certificate.begins
+    return min(default, lifetime / _LIFETIME_DIVISOR)
 
 
 def _restart_fix(certificate: CertificateInfo) -> Fix:
-    node = certificate.location.partition(":")[0]
     advice = (
-        f"restart k3s on {node} (k3s-agent on an agent) to renew certificates that expire within 90 days,"
+        f"restart k3s on {certificate.node} (k3s-agent on an agent) to renew certificates that expire within 90 days,"
         " or run k3s certificate rotate"
     )
     return Fix(advice, commands=("systemctl restart k3s",))
 
 
 def _renewal_fix(certificate: CertificateInfo) -> Fix:
-    namespace = certificate.location.rpartition(" ")[2].partition("/")[0]
-    describe = shell_command("kubectl", "describe", "certificates,challenges", "--namespace", namespace)
+    describe = shell_command("kubectl", "describe", "certificates,challenges", "--namespace", certificate.namespace)
     return Fix("check why cert-manager has not renewed the certificate", commands=(describe,))
 
 
@@ -66,35 +67,35 @@ def _rotation_fix(_: CertificateInfo) -> Fix:
 
 RULES: Final = (
     AuditRule(
-        "k3s-certificate-expiring",
-        HIGH,
-        "A k3s certificate is about to expire",
-        _RUNBOOK,
-        _make_expiry_check(30, _restart_fix, "k3s"),
-        (CERTIFICATES,),
+        id="k3s-certificate-expiring",
+        risk=HIGH,
+        title="A k3s certificate is about to expire",
+        runbook=_RUNBOOK,
+        check=partial(_check_expiry, kinds={"k3s"}, days=30, make_fix=_restart_fix),
+        needs=(CERTIFICATES,),
     ),
     AuditRule(
-        "etcd-certificate-expiring",
-        CRITICAL,
-        "An etcd certificate is about to expire",
-        _RUNBOOK,
-        _make_expiry_check(30, _restart_fix, "etcd"),
-        (CERTIFICATES,),
+        id="etcd-certificate-expiring",
+        risk=CRITICAL,
+        title="An etcd certificate is about to expire",
+        runbook=_RUNBOOK,
+        check=partial(_check_expiry, kinds={"etcd"}, days=30, make_fix=_restart_fix),
+        needs=(CERTIFICATES,),
     ),
     AuditRule(
-        "authority-expiring",
-        CRITICAL,
-        "A cluster CA is about to expire",
-        _RUNBOOK,
-        _make_expiry_check(180, _rotation_fix, "k3s-authority", "etcd-authority"),
-        (CERTIFICATES,),
+        id="authority-expiring",
+        risk=CRITICAL,
+        title="A cluster CA is about to expire",
+        runbook=_RUNBOOK,
+        check=partial(_check_expiry, kinds={"k3s-authority", "etcd-authority"}, days=180, make_fix=_rotation_fix),
+        needs=(CERTIFICATES,),
     ),
     AuditRule(
-        "ingress-certificate-expiring",
-        HIGH,
-        "An ingress certificate is about to expire",
-        _RUNBOOK,
-        _make_expiry_check(14, _renewal_fix, "ingress"),
-        (INGRESS_CERTIFICATES,),
+        id="ingress-certificate-expiring",
+        risk=HIGH,
+        title="An ingress certificate is about to expire",
+        runbook=_RUNBOOK,
+        check=partial(_check_expiry, kinds={"ingress"}, days=14, make_fix=_renewal_fix),
+        needs=(INGRESS_CERTIFICATES,),
     ),
 )

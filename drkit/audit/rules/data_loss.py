@@ -17,19 +17,21 @@ _STORAGE_RUNBOOK: Final = runbook_path("volumes")
 
 
 def _check_unreplicated(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
-    on_one_disk = {volume.name for volume in snapshot.volumes if volume.local or volume.host_path}
-    replicated = {database.ref for database in snapshot.postgres if database.instances > 1}
+    local_volumes = {volume.name for volume in snapshot.volumes if volume.local or volume.host_path}
+    replicated_databases = {database.ref for database in snapshot.postgres if database.instances > 1}
+
     for claim in snapshot.claims:
         owner = Ref(claim.namespace, claim.labels.get(CLUSTER_LABEL, ""))
-        if claim.volume in on_one_disk and owner not in replicated:
-            yield AuditFinding(
-                subject=claim.subject,
-                message="the data exists only on the disk of one node",
-                fix=Fix(
-                    "replicate it in the application, or move it to a provider volume (hcloud-volumes) and back that up"
-                ),
-                data="everything since the last backup; the volume is also unavailable while the node is down",
-            )
+        if claim.volume not in local_volumes or owner in replicated_databases:
+            continue
+
+        advice = "replicate it in the application, or move it to a provider volume (hcloud-volumes) and back that up"
+        yield AuditFinding(
+            subject=claim.subject,
+            message="the data exists only on the disk of one node",
+            fix=Fix(advice),
+            data="everything since the last backup; the volume is also unavailable while the node is down",
+        )
 
 
 def _check_not_dumped(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
@@ -38,28 +40,43 @@ def _check_not_dumped(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
             yield AuditFinding(
                 subject=workload.subject,
                 message=suggestion.reason,
-                fix=Fix("back it up with a dump", suggestion.settings, "drkit"),
+                fix=Fix("back it up with a dump", patch=suggestion.settings, patch_kind="drkit"),
                 data="the entire database",
             )
 
 
 def _check_own_registry(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
-    own_hosts = {
-        *("localhost", "127.0.0.1"),
-        *(address for node in snapshot.nodes for address in node.all_addresses),
-        *(service.cluster_ip for service in snapshot.services),
-        *(rule.host for ingress in snapshot.ingresses for rule in ingress.rules),
-    }
+    """Report images from a registry inside the cluster, which is lost with it, unless a backup can supply them."""
+    cluster_hosts = _cluster_hosts(snapshot)
+
     for workload in snapshot.active_workloads:
-        for key, containers in (("initContainers", workload.init_containers), ("containers", workload.containers)):
+        containers_by_field = {"initContainers": workload.init_containers, "containers": workload.containers}
+        for pod_field, containers in containers_by_field.items():
             for container in containers:
-                host = image_registry(container.image).partition(":")[0]
-                if host in own_hosts or "svc" in host.split(".")[2:3]:
-                    yield from _check_image_copy(snapshot, workload, key, container)
+                host, _, _ = image_registry(container.image).partition(":")
+                if host in cluster_hosts or _is_service_name(host):
+                    yield from _check_saved_image(snapshot, workload, pod_field, container)
 
 
-def _check_image_copy(
-    snapshot: AuditSnapshot, workload: WorkloadView, key: str, container: ContainerView
+def _cluster_hosts(snapshot: AuditSnapshot) -> set[str]:
+    """Return the names and addresses that lead from a node to the cluster itself."""
+    hosts = {"localhost", "127.0.0.1"}
+    hosts.update(address for node in snapshot.nodes for address in node.all_addresses)
+    hosts.update(service.cluster_ip for service in snapshot.services)
+    hosts.update(rule.host for ingress in snapshot.ingresses for rule in ingress.rules)
+    return hosts
+
+
+def _is_service_name(host: str) -> bool:
+    """Return whether a host has the form ``SERVICE.NAMESPACE.svc``, with or without the cluster's domain."""
+    match host.split("."):
+        case [_, _, "svc", *_]:
+            return True
+    return False
+
+
+def _check_saved_image(
+    snapshot: AuditSnapshot, workload: WorkloadView, pod_field: str, container: ContainerView
 ) -> Iterator[AuditFinding]:
     if not is_saved_image(snapshot.images, container.image):
         reason = "images.skip excludes it"
@@ -69,10 +86,11 @@ def _check_image_copy(
         fix = Fix("back the cluster up; a warning says why an image is not saved", commands=("drkit backup cluster",))
     elif container.image_pull_policy == "Always":
         reason = "with imagePullPolicy: Always the saved copy is not used"
-        policy = {key: [{"name": container.name, "imagePullPolicy": "IfNotPresent"}]}
+        policy = {pod_field: [{"name": container.name, "imagePullPolicy": "IfNotPresent"}]}
         fix = pod_fix(workload, "use the image on the node, and give each release a tag of its own", policy)
     else:
         return
+
     yield AuditFinding(
         subject=workload.subject,
         message=f"the only source of {container.image} is inside the cluster: {reason}",
@@ -82,32 +100,49 @@ def _check_image_copy(
 
 
 def _check_single_provider(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
-    if snapshot.hetzner_resources("servers") and set(snapshot.vault_locations) == {"hetzner"}:
-        offsite = {"url": "ssh://<user>@<host>/./vault", "passphrase": {"env": "OFFSITE_PASSPHRASE"}}
-        yield AuditFinding(
-            subject="backups",
-            message="the cluster and all its backups are at Hetzner: a locked account blocks access to both",
-            fix=Fix(
-                "add a vault at another provider, or at home",
-                {"vaults": {"offsite": offsite}, "cluster": {"vaults": ["cluster", "offsite"]}},
-                "drkit",
-            ),
-            data="everything, if the account is lost",
-        )
+    if not snapshot.hetzner_resources("servers") or set(snapshot.vault_locations) != {"hetzner"}:
+        return
+
+    offsite_vault = {"url": "ssh://<user>@<host>/./vault", "passphrase": {"env": "OFFSITE_PASSPHRASE"}}
+    settings = {"vaults": {"offsite": offsite_vault}, "cluster": {"vaults": ["cluster", "offsite"]}}
+
+    yield AuditFinding(
+        subject="backups",
+        message="the cluster and all its backups are at Hetzner: a locked account blocks access to both",
+        fix=Fix("add a vault at another provider, or at home", patch=settings, patch_kind="drkit"),
+        data="everything, if the account is lost",
+    )
 
 
 RULES: Final = (
-    AuditRule("volume-not-replicated", HIGH, "Data exists on only one node", _STORAGE_RUNBOOK, _check_unreplicated),
-    AuditRule("database-without-dump", HIGH, "A database has no dump", _STORAGE_RUNBOOK, _check_not_dumped, (BACKUPS,)),
     AuditRule(
-        "image-only-in-cluster",
-        HIGH,
-        "An image would be lost with the cluster",
-        runbook_path("backups"),
-        _check_own_registry,
-        (BACKUPS,),
+        id="volume-not-replicated",
+        risk=HIGH,
+        title="Data exists on only one node",
+        runbook=_STORAGE_RUNBOOK,
+        check=_check_unreplicated,
     ),
     AuditRule(
-        "one-provider", MEDIUM, "All copies are at one provider", runbook_path("backups"), _check_single_provider
+        id="database-without-dump",
+        risk=HIGH,
+        title="A database has no dump",
+        runbook=_STORAGE_RUNBOOK,
+        check=_check_not_dumped,
+        needs=(BACKUPS,),
+    ),
+    AuditRule(
+        id="image-only-in-cluster",
+        risk=HIGH,
+        title="An image would be lost with the cluster",
+        runbook=runbook_path("backups"),
+        check=_check_own_registry,
+        needs=(BACKUPS,),
+    ),
+    AuditRule(
+        id="one-provider",
+        risk=MEDIUM,
+        title="All copies are at one provider",
+        runbook=runbook_path("backups"),
+        check=_check_single_provider,
     ),
 )

@@ -18,15 +18,19 @@ _APPLY_COMMANDS: Final = ("drkit harden --plan", "drkit harden")
 
 def _check_drift(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
     for result in select_drifted(snapshot.patches):
-        if result.state != REFUSED:
+        if result.state == REFUSED:
+            continue  # it has a rule of its own
+
+        if result.state == CONFLICT:
+            advice = f"{result.owners}: check this field manager, then set take_over: true in patches[{result.number}]"
+        else:
             advice = "apply the patches; the plan shows each field"
-            if result.state == CONFLICT:
-                advice = (
-                    f"{result.owners}: check this field manager, then set take_over: true in patches[{result.number}]"
-                )
-            yield AuditFinding(
-                subject=result.subject, message=_describe_drift(result), fix=Fix(advice, commands=_APPLY_COMMANDS)
-            )
+
+        yield AuditFinding(
+            subject=result.subject,
+            message=_describe_drift(result),
+            fix=Fix(advice, commands=_APPLY_COMMANDS),
+        )
 
 
 def _describe_drift(result: PatchResult) -> str:
@@ -37,17 +41,32 @@ def _describe_drift(result: PatchResult) -> str:
 
 def _check_refused(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
     for result in select_drifted(snapshot.patches):
-        if result.state == REFUSED:
-            yield AuditFinding(
-                subject=result.subject,
-                message=f"patches[{result.number}] cannot be applied: {result.reason}",
-                fix=Fix(
-                    f"correct patches[{result.number}] in drkit.yaml, then check the plan", commands=_APPLY_COMMANDS
-                ),
-            )
+        if result.state != REFUSED:
+            continue
+
+        setting = f"patches[{result.number}]"
+        yield AuditFinding(
+            subject=result.subject,
+            message=f"{setting} cannot be applied: {result.reason}",
+            fix=Fix(f"correct {setting} in drkit.yaml, then check the plan", commands=_APPLY_COMMANDS),
+        )
 
 
 RULES: Final = (
-    AuditRule("patches-drifted", HIGH, "A declared patch was lost", _RUNBOOK, _check_drift, (PATCHES,)),
-    AuditRule("patches-refused", MEDIUM, "A declared patch cannot be applied", _RUNBOOK, _check_refused, (PATCHES,)),
+    AuditRule(
+        id="patches-drifted",
+        risk=HIGH,
+        title="A declared patch was lost",
+        runbook=_RUNBOOK,
+        check=_check_drift,
+        needs=(PATCHES,),
+    ),
+    AuditRule(
+        id="patches-refused",
+        risk=MEDIUM,
+        title="A declared patch cannot be applied",
+        runbook=_RUNBOOK,
+        check=_check_refused,
+        needs=(PATCHES,),
+    ),
 )

@@ -1,4 +1,12 @@
-"""Rules for CloudNativePG: instances, replication, operator version and backup connections."""
+"""Rules for CloudNativePG: instances, replication, operator version and backup connections.
+
+With synchronous replication, a commit waits until a number of standbys have confirmed it. The loss of a node can then
+stop commits in two ways, each with a rule in ``SYNCHRONOUS_RULES``:
+
+- They *block* if too few standbys survive and the cluster requires them. That lasts until the node is back.
+- They *stall* if too few of the standbys that the primary lists survive. That lasts until Kubernetes notices the loss
+  and the operator removes the lost instances from the list.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +27,7 @@ from drkit.audit.rules.base import (
     shell_command,
     spec_fix,
 )
-from drkit.audit.rules.failure_timing import SLOW_GRACE
+from drkit.audit.rules.failure_timing import SLOW_GRACE_SECONDS
 from drkit.audit.snapshot import REPLICATION, AuditSnapshot
 from drkit.cluster.kube import fields
 from drkit.cluster.views.pods import PodView
@@ -29,19 +37,22 @@ from drkit.common.values import Ref
 
 _RUNBOOK: Final = runbook_path("postgres")
 _OPERATOR_NAMES: Final = frozenset({"cloudnative-pg", "cnpg-controller-manager"})
-_OLDEST = (1, 25)
-_NEWEST = (1, 30)
+_OLDEST_SUPPORTED: Final = (1, 25)
+_NEWEST_SUPPORTED: Final = (1, 30)
 """The operator's releases that drkit supports."""
 _ISOLATION_CHECK_SINCE: Final = (1, 27, 0)
 """The first release in which a primary detects its isolation (CloudNativePG: docs/src/instance_manager.md)."""
+
+_MIB: Final = 1024 * 1024
 _MAX_LAG_SECONDS: Final = 10.0
-_MAX_LAG_BYTES: Final = 16 * 1024 * 1024
+_MAX_LAG_BYTES: Final = 16 * _MIB
 """One WAL segment."""
+
 _PGBOUNCER_PORT: Final = 6432
 _ROLE_LABEL: Final = "cnpg.io/instanceRole"
 _REPLICA: Final = "replica"
 
-_SUGGESTED_GRACE: Final = 20
+_SUGGESTED_GRACE_SECONDS: Final = 20
 _STANDBY_REMOVAL_SECONDS: Final = 9
 """From a standby that is not ready until commits no longer wait for it. An upper estimate, from operator 1.25.1."""
 
@@ -50,13 +61,6 @@ def is_operator(workload: WorkloadView) -> bool:
     """Return whether a workload is CloudNativePG's operator."""
     names = {workload.name, workload.labels.get(NAME_LABEL), workload.pod_labels.get(NAME_LABEL)}
     return isinstance(workload, DeploymentView) and bool(names & _OPERATOR_NAMES)
-
-
-def _find_operator(snapshot: AuditSnapshot) -> tuple[WorkloadView | None, tuple[int, int, int] | None]:
-    """Return the operator, and its version from the image's tag."""
-    operator = next(filter(is_operator, snapshot.workloads), None)
-    image = operator.containers[0].image if operator and operator.containers else ""
-    return operator, fields.parse_version(image.partition("@")[0].rpartition(":")[2])
 
 
 def _check_single_instance(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
@@ -70,82 +74,57 @@ def _check_single_instance(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
             )
 
 
-def _check_ready_instances(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+def _check_instances_on_one_node(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
     for cluster in snapshot.postgres:
-        ready = cluster.ready_instances
-        if ready is not None and ready < cluster.instances:
-            yield AuditFinding(
-                subject=cluster.subject,
-                message=f"only {cluster.readiness} instances are ready: one more failure may take the database down",
-                fix=Fix(
-                    "inspect the Cluster and its pods, and check for a full disk", commands=_describe_commands(cluster)
-                ),
-                data="changes that are not replicated",
-            )
+        pods = snapshot.pods_of(cluster)
+        nodes = [pod.node for pod in pods]
+        share_one_node = len(nodes) > 1 and len(set(nodes)) == 1
+        if cluster.instances <= 1 or not share_one_node:
+            continue
 
+        fix = spec_fix(
+            cluster,
+            advice="keep its instances on different nodes; a replica with a local volume only moves when it is"
+            " recreated: recreate one at a time, and wait until all are ready again",
+            spec={"affinity": {"enablePodAntiAffinity": True, "podAntiAffinityType": "required"}},
+        )
+        commands = tuple(_recreate_replica_command(pod) for pod in pods if _is_replica(pod))
 
-def _check_asynchronous(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
-    for cluster in snapshot.postgres:
-        if cluster.has_asynchronous_replicas:
-            spec = {"postgresql": {"synchronous": {"method": "any", "number": 1, "dataDurability": "preferred"}}}
-            yield AuditFinding(
-                subject=cluster.subject,
-                message="replication is asynchronous: losing the primary loses the latest commits",
-                fix=spec_fix(
-                    cluster, "make commits wait for one replica; drills that allow no data loss need this", spec
-                ),
-                data="the most recently acknowledged commits",
-            )
-
-
-def _check_operator_version(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
-    operator, version = _find_operator(snapshot)
-    if operator is not None and version is not None and not _OLDEST <= version[:2] <= _NEWEST:
-        installed, oldest, newest = (".".join(map(str, numbers)) for numbers in (version, _OLDEST, _NEWEST))
         yield AuditFinding(
-            subject=operator.subject,
-            message=f"CloudNativePG {installed} runs here and drkit supports {oldest} to {newest}: a restore may fail",
-            fix=Fix(
-                "use a supported version, or rehearse a restore with this one",
-                commands=("drkit rehearse --keep --to <target> --for 4h",),
-            ),
-            lasting=True,
+            subject=cluster.subject,
+            message=f"all {len(nodes)} instances are on {nodes[0]}",
+            fix=replace(fix, commands=commands),
+            data="everything since the last backup, if volumes are local",
         )
 
 
-def _check_barman_in_tree(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+def _is_replica(pod: PodView) -> bool:
+    return pod.labels.get(_ROLE_LABEL) == _REPLICA
+
+
+def _recreate_replica_command(pod: PodView) -> str:
+    """Return a command that deletes a replica and its volumes, as ``kubectl cnpg destroy`` does.
+
+    The operator then replaces it. The selector includes the role, so nothing is deleted if the replica has been
+    promoted in the meantime.
+    """
+    selector = f"cnpg.io/instanceName={pod.name},{_ROLE_LABEL}={_REPLICA}"
+    options = ("--namespace", pod.namespace, "--selector", selector, "--wait=false")
+    return shell_command("kubectl", "delete", "persistentvolumeclaims,pods", *options)
+
+
+def _check_ready_instances(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
     for cluster in snapshot.postgres:
-        if any(section and section.barman_object_store for section in (cluster.backup, *cluster.external_clusters)):
-            yield AuditFinding(
-                subject=cluster.subject,
-                message="it uses barmanObjectStore, which CloudNativePG has announced to remove in 1.31",
-                fix=Fix("migrate to the Barman Cloud plugin (operator 1.26 or later) before you upgrade to 1.31"),
-                data="CloudNativePG's own backups and WAL archive, from that upgrade on",
-            )
+        if cluster.ready_instances is None or cluster.ready_instances >= cluster.instances:
+            continue
 
-
-def _check_primary_isolation(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
-    operator, version = _find_operator(snapshot)
-    for cluster in snapshot.postgres:
-        disabled = not cluster.isolation_check
-        outdated = version is not None and version < _ISOLATION_CHECK_SINCE
-        if cluster.instances > 1 and operator is not None and (disabled or outdated):
-            reason = (
-                "the isolation check is disabled" if disabled else "CloudNativePG before 1.27 has no isolation check"
-            )
-            yield AuditFinding(
-                subject=cluster.subject,
-                message=f"an isolated primary keeps committing for its open sessions ({reason})",
-                fix=_isolation_fix(cluster, version, outdated=outdated),
-                data="commits on the isolated primary, once a replica is promoted",
-            )
-
-
-def _isolation_fix(cluster: PostgresView, version: tuple[int, int, int] | None, *, outdated: bool) -> Fix:
-    if outdated:
-        advice = f"upgrade the operator from {'.'.join(map(str, version or ()))} to 1.27 or later"
-        return Fix(f"{advice}, and leave the isolation check on")
-    return spec_fix(cluster, "enable the check", {"probes": {"liveness": {"isolationCheck": {"enabled": True}}}})
+        advice = "inspect the Cluster and its pods, and check for a full disk"
+        yield AuditFinding(
+            subject=cluster.subject,
+            message=f"only {cluster.readiness} instances are ready: one more failure may take the database down",
+            fix=Fix(advice, commands=_describe_commands(cluster)),
+            data="changes that are not replicated",
+        )
 
 
 def _describe_commands(cluster: PostgresView) -> tuple[str, ...]:
@@ -156,193 +135,327 @@ def _describe_commands(cluster: PostgresView) -> tuple[str, ...]:
     )
 
 
+def _check_asynchronous(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+    for cluster in snapshot.postgres:
+        if not cluster.has_asynchronous_replicas:
+            continue
+
+        spec = {"postgresql": {"synchronous": {"method": "any", "number": 1, "dataDurability": "preferred"}}}
+        yield AuditFinding(
+            subject=cluster.subject,
+            message="replication is asynchronous: losing the primary loses the latest commits",
+            fix=spec_fix(cluster, "make commits wait for one replica; drills that allow no data loss need this", spec),
+            data="the most recently acknowledged commits",
+        )
+
+
+def _check_operator_version(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+    operator = _find_operator(snapshot)
+    if operator is None:
+        return
+
+    version = _operator_version(operator)
+    if version is None:
+        return
+
+    major, minor, _ = version
+    if _OLDEST_SUPPORTED <= (major, minor) <= _NEWEST_SUPPORTED:
+        return
+
+    installed = _format_version(version)
+    supported = f"{_format_version(_OLDEST_SUPPORTED)} to {_format_version(_NEWEST_SUPPORTED)}"
+    yield AuditFinding(
+        subject=operator.subject,
+        message=f"CloudNativePG {installed} runs here and drkit supports {supported}: a restore may fail",
+        fix=Fix(
+            "use a supported version, or rehearse a restore with this one",
+            commands=("drkit rehearse --keep --to <target> --for 4h",),
+        ),
+        lasting=True,
+    )
+
+
+def _find_operator(snapshot: AuditSnapshot) -> WorkloadView | None:
+    return next(filter(is_operator, snapshot.workloads), None)
+
+
+def _operator_version(operator: WorkloadView) -> tuple[int, int, int] | None:
+    """Return the version in the tag of the operator's image, or None if the tag is not a version."""
+    if not operator.containers:
+        return None
+
+    image_without_digest, _, _ = operator.containers[0].image.partition("@")
+    _, _, tag = image_without_digest.rpartition(":")
+    return fields.parse_version(tag)
+
+
+def _format_version(version: tuple[int, ...]) -> str:
+    return ".".join(map(str, version))
+
+
+def _check_barman_in_tree(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+    for cluster in snapshot.postgres:
+        writes_to_store = cluster.backup is not None and cluster.backup.barman_object_store
+        reads_from_store = any(external.barman_object_store for external in cluster.external_clusters)
+
+        if writes_to_store or reads_from_store:
+            yield AuditFinding(
+                subject=cluster.subject,
+                message="it uses barmanObjectStore, which CloudNativePG has announced to remove in 1.31",
+                fix=Fix("migrate to the Barman Cloud plugin (operator 1.26 or later) before you upgrade to 1.31"),
+                data="CloudNativePG's own backups and WAL archive, from that upgrade on",
+            )
+
+
+def _check_primary_isolation(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+    operator = _find_operator(snapshot)
+    if operator is None:
+        return
+
+    version = _operator_version(operator)
+    outdated_version = ""
+    if version is not None and version < _ISOLATION_CHECK_SINCE:
+        outdated_version = _format_version(version)
+
+    for cluster in snapshot.postgres:
+        if cluster.instances <= 1:
+            continue
+
+        if not cluster.isolation_check:
+            reason = "the isolation check is disabled"
+        elif outdated_version:
+            reason = "CloudNativePG before 1.27 has no isolation check"
+        else:
+            continue
+
+        yield AuditFinding(
+            subject=cluster.subject,
+            message=f"an isolated primary keeps committing for its open sessions ({reason})",
+            fix=_isolation_fix(cluster, outdated_version),
+            data="commits on the isolated primary, once a replica is promoted",
+        )
+
+
+def _isolation_fix(cluster: PostgresView, outdated_version: str) -> Fix:
+    if outdated_version:
+        return Fix(f"upgrade the operator from {outdated_version} to 1.27 or later, and leave the isolation check on")
+    return spec_fix(cluster, "enable the check", {"probes": {"liveness": {"isolationCheck": {"enabled": True}}}})
+
+
 def _check_replication_lag(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
-    streaming = {(lag.database, lag.instance) for lag in snapshot.replication}
     for lag in snapshot.replication:
         if lag.seconds > _MAX_LAG_SECONDS or lag.size > _MAX_LAG_BYTES:
-            message = f"{lag.seconds:.0f} s and {lag.size // 1024 // 1024} MiB behind its primary"
+            message = f"{lag.seconds:.0f} s and {lag.size // _MIB} MiB behind its primary"
             yield _lag_finding(lag.database, lag.instance, message)
+
+    # A disconnected replica stays ready: CloudNativePG only checks that it has connected once.
+    streaming = {(lag.database, lag.instance) for lag in snapshot.replication}
     for cluster in snapshot.postgres:
         for pod in snapshot.pods_of(cluster):
-            # A disconnected replica stays ready: CloudNativePG only checks that it has connected once.
-            if pod.labels.get(_ROLE_LABEL) == _REPLICA and (cluster.ref, pod.name) not in streaming:
+            if _is_replica(pod) and (cluster.ref, pod.name) not in streaming:
                 yield _lag_finding(cluster.ref, pod.name, "no longer streaming from its primary")
 
 
 def _lag_finding(database: Ref, instance: str, message: str) -> AuditFinding:
-    argv = ("kubectl", "logs", instance, "--namespace", database.namespace, "--since", "1h")
+    show_log = shell_command("kubectl", "logs", instance, "--namespace", database.namespace, "--since", "1h")
     return AuditFinding(
         subject=f"{database}, {instance}",
         message=message,
-        fix=Fix("check the replica's disk, network and long-running queries", commands=(shell_command(*argv),)),
+        fix=Fix("check the replica's disk, network and long-running queries", commands=(show_log,)),
         data="changes that no replica has received",
     )
 
 
 def _check_backup_through_pooler(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
-    poolers = {pooler.name for pooler in snapshot.poolers}
+    pooler_services = {pooler.name for pooler in snapshot.poolers}
+
     for name, host, port in snapshot.connections:
-        if port == _PGBOUNCER_PORT or host.partition(".")[0] in poolers:
-            yield AuditFinding(
-                subject=f"database {name}",
-                message=f"the connection string points at a pooler ({host}:{port}): a dump needs a dedicated session",
-                fix=Fix(
-                    "use the primary's service instead, such as main-db-rw",
-                    {"databases": [{"name": name, "dsn": {"env": "<variable with the new string>"}}]},
-                    "drkit",
-                ),
-                data="a dump through a pooler in transaction mode may be inconsistent",
-            )
+        service, _, _ = host.partition(".")
+        if port != _PGBOUNCER_PORT and service not in pooler_services:
+            continue
 
-
-def _check_instances_on_one_node(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
-    for cluster in snapshot.postgres:
-        pods = snapshot.pods_of(cluster)
-        nodes = [pod.node for pod in pods]
-        if cluster.instances > 1 and len(nodes) > 1 and len(set(nodes)) == 1:
-            spec = {"affinity": {"enablePodAntiAffinity": True, "podAntiAffinityType": "required"}}
-            fix = spec_fix(
-                cluster,
-                "keep its instances on different nodes; a replica with a local volume only moves when it is recreated: "
-                "recreate one at a time, and wait until all are ready again",
-                spec,
-            )
-            replicas = (pod for pod in pods if pod.labels.get(_ROLE_LABEL) == _REPLICA)
-            yield AuditFinding(
-                subject=cluster.subject,
-                message=f"all {len(nodes)} instances are on {nodes[0]}",
-                fix=replace(fix, commands=tuple(map(_recreate_replica_command, replicas))),
-                data="everything since the last backup, if volumes are local",
-            )
-
-
-def _recreate_replica_command(pod: PodView) -> str:
-    """Delete a replica and its volumes like ``kubectl cnpg destroy``, so that the operator replaces it.
-
-    The selector includes the role, so nothing is deleted if the replica has been promoted in the meantime.
-    """
-    return shell_command(
-        *("kubectl", "delete", "persistentvolumeclaims,pods", "--namespace", pod.namespace),
-        *("--selector", f"cnpg.io/instanceName={pod.name},{_ROLE_LABEL}={_REPLICA}", "--wait=false"),
-    )
+        settings = {"databases": [{"name": name, "dsn": {"env": "<variable with the new string>"}}]}
+        yield AuditFinding(
+            subject=f"database {name}",
+            message=f"the connection string points at a pooler ({host}:{port}): a dump needs a dedicated session",
+            fix=Fix("use the primary's service instead, such as main-db-rw", patch=settings, patch_kind="drkit"),
+            data="a dump through a pooler in transaction mode may be inconsistent",
+        )
 
 
 RULES: Final = (
-    AuditRule("postgres-one-instance", HIGH, "A PostgreSQL cluster has one instance", _RUNBOOK, _check_single_instance),
     AuditRule(
-        "postgres-instances-on-one-node",
-        HIGH,
-        "All instances of PostgreSQL are on one node",
-        _RUNBOOK,
-        _check_instances_on_one_node,
+        id="postgres-one-instance",
+        risk=HIGH,
+        title="A PostgreSQL cluster has one instance",
+        runbook=_RUNBOOK,
+        check=_check_single_instance,
     ),
     AuditRule(
-        "postgres-instance-missing", HIGH, "A PostgreSQL instance is not ready", _RUNBOOK, _check_ready_instances
-    ),
-    AuditRule("postgres-asynchronous", MEDIUM, "Replication is asynchronous", _RUNBOOK, _check_asynchronous),
-    AuditRule(
-        "postgres-operator-version",
-        LOW,
-        "The version of CloudNativePG is not supported",
-        _RUNBOOK,
-        _check_operator_version,
+        id="postgres-instances-on-one-node",
+        risk=HIGH,
+        title="All instances of PostgreSQL are on one node",
+        runbook=_RUNBOOK,
+        check=_check_instances_on_one_node,
     ),
     AuditRule(
-        "postgres-barman-in-tree",
-        LOW,
-        "A Cluster uses the deprecated barmanObjectStore",
-        _RUNBOOK,
-        _check_barman_in_tree,
+        id="postgres-instance-missing",
+        risk=HIGH,
+        title="A PostgreSQL instance is not ready",
+        runbook=_RUNBOOK,
+        check=_check_ready_instances,
     ),
     AuditRule(
-        "postgres-isolated-primary", MEDIUM, "An isolated primary keeps committing", _RUNBOOK, _check_primary_isolation
+        id="postgres-asynchronous",
+        risk=MEDIUM,
+        title="Replication is asynchronous",
+        runbook=_RUNBOOK,
+        check=_check_asynchronous,
     ),
     AuditRule(
-        "postgres-replication-lag", HIGH, "A replica is far behind", _RUNBOOK, _check_replication_lag, (REPLICATION,)
+        id="postgres-operator-version",
+        risk=LOW,
+        title="The version of CloudNativePG is not supported",
+        runbook=_RUNBOOK,
+        check=_check_operator_version,
     ),
-    AuditRule("backup-through-pooler", HIGH, "A backup goes through a pooler", _RUNBOOK, _check_backup_through_pooler),
+    AuditRule(
+        id="postgres-barman-in-tree",
+        risk=LOW,
+        title="A Cluster uses the deprecated barmanObjectStore",
+        runbook=_RUNBOOK,
+        check=_check_barman_in_tree,
+    ),
+    AuditRule(
+        id="postgres-isolated-primary",
+        risk=MEDIUM,
+        title="An isolated primary keeps committing",
+        runbook=_RUNBOOK,
+        check=_check_primary_isolation,
+    ),
+    AuditRule(
+        id="postgres-replication-lag",
+        risk=HIGH,
+        title="A replica is far behind",
+        runbook=_RUNBOOK,
+        check=_check_replication_lag,
+        needs=(REPLICATION,),
+    ),
+    AuditRule(
+        id="backup-through-pooler",
+        risk=HIGH,
+        title="A backup goes through a pooler",
+        runbook=_RUNBOOK,
+        check=_check_backup_through_pooler,
+    ),
 )
 
 
-def _most_on_one_node(snapshot: AuditSnapshot, database: PostgresView) -> int:
-    return max(Counter(snapshot.nodes_of(database)).values(), default=1)
-
-
-def _commits_block(database: PostgresView, lost: int) -> bool:
-    """Return whether commits wait until one of ``lost`` dead instances is back."""
-    surviving = max(0, database.instances - 1 - lost) + database.external_standbys
-    return database.requires_standbys and surviving < database.awaited_standbys
-
-
-def _commits_stall(database: PostgresView, lost: int) -> bool:
-    """Return whether commits wait for one of ``lost`` dead instances, as long as Kubernetes counts these as ready."""
-    replicas = database.instances - 1
-    listed = replicas if database.max_standby_names is None else min(replicas, database.max_standby_names)
-    dead = min(lost, listed)
-    return dead > 0 and listed - dead + database.external_standbys < database.awaited_standbys
-
-
-def _enough_instances(database: PostgresView) -> int:
-    """Count the primary, the standbys that a commit waits for, and one instance to lose."""
-    return max(database.instances, database.awaited_standbys + 2)
-
-
 def _check_writes_block(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
-    for database in snapshot.postgres:
-        if _commits_block(database, _most_on_one_node(snapshot, database)):
-            count = _enough_instances(database)
-            advice = f"run {count} instances on {count} nodes, or set dataDurability to preferred"
-            yield AuditFinding(
-                subject=database.subject,
-                message=f"commits require {database.awaited_standbys} of {database.instances - 1} replicas:"
-                " the loss of one node stops all writes until it is back",
-                fix=spec_fix(database, advice, {"instances": count}),
-                lasting=True,
-            )
+    for cluster in snapshot.postgres:
+        lost_instances = _most_instances_on_one_node(snapshot, cluster)
+        if not _commits_block(cluster, lost_instances):
+            continue
+
+        count = _enough_instances(cluster)
+        advice = f"run {count} instances on {count} nodes, or set dataDurability to preferred"
+        yield AuditFinding(
+            subject=cluster.subject,
+            message=f"commits require {cluster.awaited_standbys} of {cluster.instances - 1} replicas:"
+            " the loss of one node stops all writes until it is back",
+            fix=spec_fix(cluster, advice, {"instances": count}),
+            lasting=True,
+        )
 
 
 def _check_writes_stall(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
     grace = grace_period(snapshot).seconds
-    if grace <= SLOW_GRACE:
+    if grace <= SLOW_GRACE_SECONDS:
         return
+
     shortest, longest = _stall_range(snapshot, grace)
-    for database in snapshot.postgres:
-        lost = _most_on_one_node(snapshot, database)
-        if lost < database.instances and not _commits_block(database, lost) and _commits_stall(database, lost):
-            yield AuditFinding(
-                subject=database.subject,
-                message=f"when a node is lost, commits wait {shortest:.0f} to {longest:.0f} s, however early a replica"
-                " is promoted: CloudNativePG keeps the lost instance as synchronous standby until the node's grace"
-                " period ends, and waiting clients may use up all connection slots",
-                fix=Fix(
-                    "; ".join(["choose one (the patch is the first)", *_describe_options(snapshot, database)]),
-                    {"kube-controller-manager-arg": [f"node-monitor-grace-period={_SUGGESTED_GRACE}s"]},
-                    "k3s",
-                ),
-                seconds=longest,
-            )
+    for cluster in snapshot.postgres:
+        lost_instances = _most_instances_on_one_node(snapshot, cluster)
+        has_worse_problem = lost_instances >= cluster.instances or _commits_block(cluster, lost_instances)
+        if has_worse_problem or not _commits_stall(cluster, lost_instances):
+            continue
+
+        yield AuditFinding(
+            subject=cluster.subject,
+            message=f"when a node is lost, commits wait {shortest:.0f} to {longest:.0f} s, however early a replica"
+            " is promoted: CloudNativePG keeps the lost instance as synchronous standby until the node's grace"
+            " period ends, and waiting clients may use up all connection slots",
+            fix=Fix(
+                "; ".join(["choose one (the patch is the first)", *_describe_options(snapshot, cluster)]),
+                patch={"kube-controller-manager-arg": [f"node-monitor-grace-period={_SUGGESTED_GRACE_SECONDS}s"]},
+                patch_kind="k3s",
+            ),
+            seconds=longest,
+        )
+
+
+def _most_instances_on_one_node(snapshot: AuditSnapshot, cluster: PostgresView) -> int:
+    instances_by_node = Counter(snapshot.nodes_of(cluster))
+    return max(instances_by_node.values(), default=1)
+
+
+def _commits_block(cluster: PostgresView, lost_instances: int) -> bool:
+    """Return whether commits wait until one of the lost instances is back."""
+    replicas = cluster.instances - 1
+    surviving_standbys = max(0, replicas - lost_instances) + cluster.external_standbys
+    return cluster.requires_standbys and surviving_standbys < cluster.awaited_standbys
+
+
+def _commits_stall(cluster: PostgresView, lost_instances: int) -> bool:
+    """Return whether commits wait for one of the lost instances, as long as Kubernetes counts these as ready."""
+    listed_standbys = cluster.instances - 1
+    if cluster.max_standby_names is not None:
+        listed_standbys = min(listed_standbys, cluster.max_standby_names)
+
+    # In the worst case, the lost instances are the listed ones.
+    lost_standbys = min(lost_instances, listed_standbys)
+    surviving_standbys = listed_standbys - lost_standbys + cluster.external_standbys
+    return lost_standbys > 0 and surviving_standbys < cluster.awaited_standbys
+
+
+def _enough_instances(cluster: PostgresView) -> int:
+    """Count the primary, the standbys that a commit waits for, and one instance to lose."""
+    return max(cluster.instances, cluster.awaited_standbys + 2)
 
 
 def _stall_range(snapshot: AuditSnapshot, grace: float) -> tuple[float, float]:
+    """Return the shortest and the longest stall with this grace period, in seconds."""
     shortest, longest = detection_range(snapshot, grace)
     return shortest, longest + _STANDBY_REMOVAL_SECONDS
 
 
-def _describe_options(snapshot: AuditSnapshot, database: PostgresView) -> Iterator[str]:
-    shortest, longest = _stall_range(snapshot, _SUGGESTED_GRACE)
+def _describe_options(snapshot: AuditSnapshot, cluster: PostgresView) -> Iterator[str]:
+    shortest, longest = _stall_range(snapshot, _SUGGESTED_GRACE_SECONDS)
     yield (
-        f"(1) a {_SUGGESTED_GRACE} s grace period: commits wait {shortest:.0f} to {longest:.0f} s,"
+        f"(1) a {_SUGGESTED_GRACE_SECONDS} s grace period: commits wait {shortest:.0f} to {longest:.0f} s,"
         " price: a node that hangs that long counts as lost"
     )
-    count = _enough_instances(database)
-    uncapped = "" if database.max_standby_names is None else " without maxStandbyNamesFromCluster"
+
+    count = _enough_instances(cluster)
+    uncapped = "" if cluster.max_standby_names is None else " without maxStandbyNamesFromCluster"
     yield f"(2) {count} instances on {count} nodes{uncapped}: no wait, price: a node, memory and a volume for each"
+
     yield "(3) asynchronous replication: no wait, price: a failover loses the last acknowledged commits"
 
 
 SYNCHRONOUS_RULES: Final = (
-    AuditRule("postgres-writes-block", MEDIUM, "The loss of a replica stops writes", _RUNBOOK, _check_writes_block),
     AuditRule(
-        "postgres-writes-stall", MEDIUM, "Commits wait until a node counts as lost", _RUNBOOK, _check_writes_stall
+        id="postgres-writes-block",
+        risk=MEDIUM,
+        title="The loss of a replica stops writes",
+        runbook=_RUNBOOK,
+        check=_check_writes_block,
+    ),
+    AuditRule(
+        id="postgres-writes-stall",
+        risk=MEDIUM,
+        title="Commits wait until a node counts as lost",
+        runbook=_RUNBOOK,
+        check=_check_writes_stall,
     ),
 )

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import replace
-from typing import Any, Final
+from functools import partial
+from typing import Any, Final, Literal
 
 from drkit.audit.node_loss_timing import replacement_seconds, startup_seconds
 from drkit.audit.rules.base import (
@@ -30,37 +31,60 @@ from drkit.cluster.views.postgres import POOLER_LABEL, PoolerView
 from drkit.cluster.views.workloads import DaemonSetView, WorkloadView
 
 _REPLICA_RUNBOOK: Final = runbook_path("replicas")
+_PLACEMENT_RUNBOOK: Final = runbook_path("placement")
+_BUDGET_RUNBOOK: Final = runbook_path("budgets")
+
 _STATEFUL_ADVICE: Final = (
     "first check whether it can run twice: it stores data in a volume, so a second pod would write to the same files "
     "or serve from an empty volume"
 )
-
-
 _TAINT: Final = "node-role.kubernetes.io/control-plane=true:NoSchedule"
-_PLACEMENT_RUNBOOK: Final = runbook_path("placement")
 _REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
 _HOSTNAME_LABEL: Final = "kubernetes.io/hostname"
 _TOPOLOGIES: Final = frozenset({_HOSTNAME_LABEL, "topology.kubernetes.io/zone"})
 
+_Role = Literal["dns", "operator", "ingress", "application"]
+"""What a workload does. The entire cluster depends on each of the first three, so these have rules of their own."""
 
-_BUDGET_RUNBOOK: Final = runbook_path("budgets")
+
+def _check_single_replica(
+    snapshot: AuditSnapshot, *, role: _Role, suggested_replicas: int, consequence: str
+) -> Iterator[AuditFinding]:
+    for workload in _scalable_workloads(snapshot):
+        if _role(workload) != role or workload.replicas != 1:
+            continue
+
+        # While the only k3s server is down there is no API, so a second operator could do nothing.
+        runs_on_only_server = snapshot.nodes_of(workload) == [node.name for node in snapshot.servers]
+        if role == "operator" and runs_on_only_server and snapshot.agents:
+            continue
+
+        if workload.claims:
+            fix = Fix(_STATEFUL_ADVICE)
+        else:
+            advice = f"run {suggested_replicas} replicas on different nodes"
+            fix = pod_fix(workload, advice, _spread_patch(workload), replicas=suggested_replicas)
+
+        yield AuditFinding(
+            subject=workload.subject,
+            message=f"one replica: when its node is lost, {consequence}",
+            fix=fix,
+            seconds=replacement_seconds(snapshot, workload),
+        )
 
 
 def _scalable_workloads(snapshot: AuditSnapshot) -> list[WorkloadView]:
     return [workload for workload in snapshot.active_workloads if not isinstance(workload, DaemonSetView)]
 
 
-def _role(workload: WorkloadView) -> str:
-    """Return ``dns``, ``operator`` or ``ingress`` if the entire cluster depends on the workload."""
+def _role(workload: WorkloadView) -> _Role:
     if workload.is_dns:
         return "dns"
     if is_operator(workload):
         return "operator"
-    return "ingress" if workload.is_ingress else ""
-
-
-def _can_spread(snapshot: AuditSnapshot) -> bool:
-    return sum(node.accepts_workloads for node in snapshot.nodes) > 1
+    if workload.is_ingress:
+        return "ingress"
+    return "application"
 
 
 def _spread_patch(workload: WorkloadView) -> dict[str, Any]:
@@ -71,30 +95,6 @@ def _spread_patch(workload: WorkloadView) -> dict[str, Any]:
         "labelSelector": {"matchLabels": workload.selector_labels},
     }
     return {"topologySpreadConstraints": [constraint]}
-
-
-def _make_single_replica_check(
-    role: str, replicas: int, consequence: str
-) -> Callable[[AuditSnapshot], Iterator[AuditFinding]]:
-    def check(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
-        for workload in _scalable_workloads(snapshot):
-            # Without the only server there is no API, so a second operator could do nothing.
-            shares_fate = role == "operator" and snapshot.nodes_of(workload) == [node.name for node in snapshot.servers]
-            if _role(workload) == role and workload.replicas == 1 and not (shares_fate and snapshot.agents):
-                fix = pod_fix(
-                    workload,
-                    f"run {replicas} replicas on different nodes",
-                    _spread_patch(workload),
-                    replicas=replicas,
-                )
-                yield AuditFinding(
-                    subject=workload.subject,
-                    message=f"one replica: when its node is lost, {consequence}",
-                    fix=Fix(_STATEFUL_ADVICE) if workload.claims else fix,
-                    seconds=replacement_seconds(snapshot, workload),
-                )
-
-    return check
 
 
 def _check_single_pooler(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
@@ -110,56 +110,99 @@ def _check_single_pooler(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
 
 REPLICA_RULES: Final = (
     AuditRule(
-        "dns-one-replica",
-        HIGH,
-        "The cluster's DNS has one replica",
-        _REPLICA_RUNBOOK,
-        _make_single_replica_check("dns", 3, "cluster DNS is unavailable"),
+        id="dns-one-replica",
+        risk=HIGH,
+        title="The cluster's DNS has one replica",
+        runbook=_REPLICA_RUNBOOK,
+        check=partial(
+            _check_single_replica,
+            role="dns",
+            suggested_replicas=3,
+            consequence="cluster DNS is unavailable",
+        ),
     ),
     AuditRule(
-        "operator-one-replica",
-        HIGH,
-        "CloudNativePG's operator has one replica",
-        _REPLICA_RUNBOOK,
-        _make_single_replica_check("operator", 2, "no replica is promoted until the operator is rescheduled"),
+        id="operator-one-replica",
+        risk=HIGH,
+        title="CloudNativePG's operator has one replica",
+        runbook=_REPLICA_RUNBOOK,
+        check=partial(
+            _check_single_replica,
+            role="operator",
+            suggested_replicas=2,
+            consequence="no replica is promoted until the operator is rescheduled",
+        ),
     ),
     AuditRule(
-        "ingress-one-replica",
-        CRITICAL,
-        "The ingress has one replica",
-        _REPLICA_RUNBOOK,
-        _make_single_replica_check("ingress", 2, "all sites are offline"),
+        id="ingress-one-replica",
+        risk=CRITICAL,
+        title="The ingress has one replica",
+        runbook=_REPLICA_RUNBOOK,
+        check=partial(
+            _check_single_replica,
+            role="ingress",
+            suggested_replicas=2,
+            consequence="all sites are offline",
+        ),
     ),
     AuditRule(
-        "workload-one-replica",
-        MEDIUM,
-        "A workload has one replica",
-        _REPLICA_RUNBOOK,
-        _make_single_replica_check("", 2, "it is unavailable until it is rescheduled"),
+        id="workload-one-replica",
+        risk=MEDIUM,
+        title="A workload has one replica",
+        runbook=_REPLICA_RUNBOOK,
+        check=partial(
+            _check_single_replica,
+            role="application",
+            suggested_replicas=2,
+            consequence="it is unavailable until it is rescheduled",
+        ),
     ),
-    AuditRule("pooler-one-replica", HIGH, "A pooler has one instance", _REPLICA_RUNBOOK, _check_single_pooler),
+    AuditRule(
+        id="pooler-one-replica",
+        risk=HIGH,
+        title="A pooler has one instance",
+        runbook=_REPLICA_RUNBOOK,
+        check=_check_single_pooler,
+    ),
 )
 
 
 def _check_pods_on_one_node(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+    if not _can_spread(snapshot):
+        return
+
     for workload in _scalable_workloads(snapshot):
         nodes = snapshot.nodes_of(workload)
-        if len(nodes) > 1 and len(set(nodes)) == 1 and _can_spread(snapshot):
-            patch = _spread_patch(workload)
-            fix = pod_fix(workload, "add a spread constraint and restart the pods", patch)
-            resource = f"{workload.resource.kind.lower()}/{workload.name}"
-            restart = shell_command("kubectl", "rollout", "restart", resource, "--namespace", workload.namespace)
-            yield AuditFinding(
-                subject=workload.subject,
-                message=f"all {len(nodes)} pods are on {nodes[0]}: one node failure stops them all",
-                fix=replace(fix, commands=(restart,)),
-                seconds=replacement_seconds(snapshot, workload),
-            )
+        if not _share_one_node(nodes):
+            continue
+
+        fix = pod_fix(workload, "add a spread constraint and restart the pods", _spread_patch(workload))
+        resource = f"{workload.resource.kind.lower()}/{workload.name}"
+        restart = shell_command("kubectl", "rollout", "restart", resource, "--namespace", workload.namespace)
+
+        yield AuditFinding(
+            subject=workload.subject,
+            message=f"all {len(nodes)} pods are on {nodes[0]}: one node failure stops them all",
+            fix=replace(fix, commands=(restart,)),
+            seconds=replacement_seconds(snapshot, workload),
+        )
+
+
+def _can_spread(snapshot: AuditSnapshot) -> bool:
+    usable_nodes = [node for node in snapshot.nodes if node.accepts_workloads]
+    return len(usable_nodes) > 1
+
+
+def _share_one_node(nodes_of_pods: list[str]) -> bool:
+    return len(nodes_of_pods) > 1 and len(set(nodes_of_pods)) == 1
 
 
 def _check_spread(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+    if not _can_spread(snapshot):
+        return
+
     for workload in _scalable_workloads(snapshot):
-        if workload.replicas > 1 and not _is_spread(workload) and _can_spread(snapshot):
+        if workload.replicas > 1 and not _is_spread(workload):
             yield AuditFinding(
                 subject=workload.subject,
                 message=f"no constraint keeps its {workload.replicas} pods on different nodes",
@@ -170,11 +213,14 @@ def _check_spread(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
 
 def _is_spread(workload: WorkloadView) -> bool:
     """Return whether a preferred or required constraint keeps the pods on different nodes."""
-    preferred = filter(None, (term.pod_affinity_term for term in workload.preferred_apart))
-    return any(
-        term.topology_key in _TOPOLOGIES and (term.label_selector or LabelSelector()).matches(workload.pod_labels)
-        for term in (*workload.spread_constraints, *workload.required_apart, *preferred)
-    )
+    preferred = [entry.pod_affinity_term for entry in workload.preferred_apart if entry.pod_affinity_term]
+
+    for term in (*workload.spread_constraints, *workload.required_apart, *preferred):
+        selector = term.label_selector or LabelSelector()
+        if term.topology_key in _TOPOLOGIES and selector.matches(workload.pod_labels):
+            return True
+
+    return False
 
 
 def _check_database_anti_affinity(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
@@ -192,7 +238,7 @@ def _check_database_anti_affinity(snapshot: AuditSnapshot) -> Iterator[AuditFind
 def _check_poolers_on_one_node(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
     for pooler in snapshot.poolers:
         nodes = snapshot.nodes_of(pooler)
-        if len(nodes) > 1 and len(set(nodes)) == 1:
+        if _share_one_node(nodes):
             yield AuditFinding(
                 subject=pooler.subject,
                 message=f"all {len(nodes)} instances are on {nodes[0]}",
@@ -206,166 +252,221 @@ def _pooler_template(pooler: PoolerView) -> dict[str, Any]:
 
     A template must have containers, and a patch replaces the lists of containers and affinity terms entirely.
     """
-    spec = pooler.raw_pod_spec
-    term = {"topologyKey": _HOSTNAME_LABEL, "labelSelector": {"matchLabels": {POOLER_LABEL: pooler.name}}}
-    terms = [existing for existing in fields.items(spec, "affinity", "podAntiAffinity", _REQUIRED) if existing != term]
-    anti = {"podAntiAffinity": {_REQUIRED: [*terms, term]}}
-    return {"spec": {"containers": fields.items(spec, "containers"), "affinity": anti}}
+    pod_spec = pooler.raw_pod_spec
+    new_term = {"topologyKey": _HOSTNAME_LABEL, "labelSelector": {"matchLabels": {POOLER_LABEL: pooler.name}}}
+    existing_terms = fields.items(pod_spec, "affinity", "podAntiAffinity", _REQUIRED)
+    other_terms = [term for term in existing_terms if term != new_term]
+
+    affinity = {"podAntiAffinity": {_REQUIRED: [*other_terms, new_term]}}
+    return {"spec": {"containers": fields.items(pod_spec, "containers"), "affinity": affinity}}
 
 
 def _check_workloads_on_servers(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
-    agents = len(snapshot.agents)
+    if len(snapshot.agents) <= 1:
+        return
+
     for node in snapshot.servers:
-        if agents > 1 and node.accepts_workloads:
-            yield AuditFinding(
-                subject=node.subject,
-                message="runs both the control plane and workloads: a pod that exhausts memory takes the API down",
-                fix=Fix(
-                    "taint the node now, and in the k3s configuration, which only applies when a node registers",
-                    {"node-taint": [_TAINT]},
-                    "k3s",
-                    (shell_command("kubectl", "taint", "nodes", node.name, _TAINT),),
-                ),
-            )
+        if not node.accepts_workloads:
+            continue
+
+        yield AuditFinding(
+            subject=node.subject,
+            message="runs both the control plane and workloads: a pod that exhausts memory takes the API down",
+            fix=Fix(
+                "taint the node now, and in the k3s configuration, which only applies when a node registers",
+                patch={"node-taint": [_TAINT]},
+                patch_kind="k3s",
+                commands=(shell_command("kubectl", "taint", "nodes", node.name, _TAINT),),
+            ),
+        )
 
 
 def _check_dns_on_only_server(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
     """Check CoreDNS separately, because it tolerates the control-plane taint."""
-    servers = [node.name for node in snapshot.servers]
-    if len(servers) != 1 or not snapshot.agents:
+    if len(snapshot.servers) != 1 or not snapshot.agents:
         return
-    for workload in _scalable_workloads(snapshot):
-        nodes = snapshot.nodes_of(workload) if workload.is_dns else []
-        if on_server := nodes.count(servers[0]):
-            yield AuditFinding(
-                subject=workload.subject,
-                message=f"{on_server} of {len(nodes)} pods on {servers[0]}, the only server: while it is down,"
-                " endpoints are not updated and that share of DNS lookups fails",
-                fix=pod_fix(
-                    workload,
-                    "add a node affinity that keeps its pods on agents",
-                    {"affinity": {"nodeAffinity": agent_only_affinity(workload.raw_pod_spec)}},
-                ),
-                lasting=True,
-            )
+
+    server = snapshot.servers[0].name
+    dns_workloads = [workload for workload in _scalable_workloads(snapshot) if workload.is_dns]
+
+    for workload in dns_workloads:
+        nodes = snapshot.nodes_of(workload)
+        if server not in nodes:
+            continue
+
+        patch = {"affinity": {"nodeAffinity": agent_only_affinity(workload.raw_pod_spec)}}
+        yield AuditFinding(
+            subject=workload.subject,
+            message=f"{nodes.count(server)} of {len(nodes)} pods on {server}, the only server: while it is down,"
+            " endpoints are not updated and that share of DNS lookups fails",
+            fix=pod_fix(workload, "add a node affinity that keeps its pods on agents", patch),
+            lasting=True,
+        )
 
 
-def agent_only_affinity(spec: dict[str, Any]) -> dict[str, Any]:
-    """Exclude servers in every node selector term, because a node only has to match one term."""
-    required = fields.mapping(spec, "affinity", "nodeAffinity", _REQUIRED)
+def agent_only_affinity(pod_spec: dict[str, Any]) -> dict[str, Any]:
+    """Return a ``nodeAffinity`` that has the pod's own requirements, and also keeps it off k3s servers.
+
+    Every node selector term must exclude them, because a node only has to match one term.
+    """
+    required = fields.mapping(pod_spec, "affinity", "nodeAffinity", _REQUIRED)
     terms = fields.items(required, "nodeSelectorTerms") or [{}]
-    no_server = {"key": "node-role.kubernetes.io/control-plane", "operator": "DoesNotExist"}
-    extended = [
-        {**fields.mapping(term), "matchExpressions": [*fields.items(term, "matchExpressions"), no_server]}
-        for term in terms
-    ]
-    return {_REQUIRED: {"nodeSelectorTerms": extended}}
+    not_a_server = {"key": "node-role.kubernetes.io/control-plane", "operator": "DoesNotExist"}
+
+    extended_terms = []
+    for term in terms:
+        expressions = [*fields.items(term, "matchExpressions"), not_a_server]
+        extended_terms.append({**fields.mapping(term), "matchExpressions": expressions})
+
+    return {_REQUIRED: {"nodeSelectorTerms": extended_terms}}
 
 
 PLACEMENT_RULES: Final = (
     AuditRule(
-        "pods-on-one-node", HIGH, "All pods of a workload are on one node", _PLACEMENT_RUNBOOK, _check_pods_on_one_node
-    ),
-    AuditRule("no-spread", MEDIUM, "A workload has no spread constraint", _PLACEMENT_RUNBOOK, _check_spread),
-    AuditRule(
-        "instances-may-share-a-node",
-        HIGH,
-        "PostgreSQL instances may share a node",
-        _PLACEMENT_RUNBOOK,
-        _check_database_anti_affinity,
+        id="pods-on-one-node",
+        risk=HIGH,
+        title="All pods of a workload are on one node",
+        runbook=_PLACEMENT_RUNBOOK,
+        check=_check_pods_on_one_node,
     ),
     AuditRule(
-        "poolers-on-one-node",
-        HIGH,
-        "All instances of a pooler are on one node",
-        _PLACEMENT_RUNBOOK,
-        _check_poolers_on_one_node,
+        id="no-spread",
+        risk=MEDIUM,
+        title="A workload has no spread constraint",
+        runbook=_PLACEMENT_RUNBOOK,
+        check=_check_spread,
     ),
     AuditRule(
-        "server-takes-workloads", LOW, "A server accepts workloads", _PLACEMENT_RUNBOOK, _check_workloads_on_servers
+        id="instances-may-share-a-node",
+        risk=HIGH,
+        title="PostgreSQL instances may share a node",
+        runbook=_PLACEMENT_RUNBOOK,
+        check=_check_database_anti_affinity,
     ),
     AuditRule(
-        "dns-on-only-server", HIGH, "CoreDNS runs on the only server", _PLACEMENT_RUNBOOK, _check_dns_on_only_server
+        id="poolers-on-one-node",
+        risk=HIGH,
+        title="All instances of a pooler are on one node",
+        runbook=_PLACEMENT_RUNBOOK,
+        check=_check_poolers_on_one_node,
+    ),
+    AuditRule(
+        id="server-takes-workloads",
+        risk=LOW,
+        title="A server accepts workloads",
+        runbook=_PLACEMENT_RUNBOOK,
+        check=_check_workloads_on_servers,
+    ),
+    AuditRule(
+        id="dns-on-only-server",
+        risk=HIGH,
+        title="CoreDNS runs on the only server",
+        runbook=_PLACEMENT_RUNBOOK,
+        check=_check_dns_on_only_server,
     ),
 )
 
 
 def _check_missing_budget(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
-    budgets = snapshot.budgets
     for workload in _scalable_workloads(snapshot):
-        if workload.replicas > 1 and not any(
-            budget.covers(workload.namespace, workload.pod_labels) for budget in budgets
-        ):
-            spec = {"maxUnavailable": 1, "selector": {"matchLabels": workload.selector_labels}}
-            yield AuditFinding(
-                subject=workload.subject,
-                message=f"no disruption budget: draining nodes may evict all {workload.replicas} pods at once",
-                fix=spec_fix(
-                    BudgetView(namespace=workload.namespace, name=workload.name), "allow one eviction at a time", spec
-                ),
-                seconds=startup_seconds(workload),
-            )
+        if workload.replicas <= 1:
+            continue
+        if any(budget.covers(workload.namespace, workload.pod_labels) for budget in snapshot.budgets):
+            continue
+
+        new_budget = BudgetView(namespace=workload.namespace, name=workload.name)
+        spec = {"maxUnavailable": 1, "selector": {"matchLabels": workload.selector_labels}}
+
+        yield AuditFinding(
+            subject=workload.subject,
+            message=f"no disruption budget: draining nodes may evict all {workload.replicas} pods at once",
+            fix=spec_fix(new_budget, "allow one eviction at a time", spec),
+            seconds=startup_seconds(workload),
+        )
 
 
 def _check_blocking_budget(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
     workloads = snapshot.active_workloads
+
     for budget in snapshot.budgets:
         covered = [workload for workload in workloads if budget.covers(workload.namespace, workload.pod_labels)]
         replicas = sum(workload.replicas for workload in covered)
-        if covered and not _allows_eviction(budget, replicas):
-            spec = {"maxUnavailable": 1, "minAvailable": None}
-            yield AuditFinding(
-                subject=budget.subject,
-                message=f"none of the {replicas} pods may be evicted:"
-                " drains, including those of upgrades, never finish",
-                fix=spec_fix(budget, "allow one eviction at a time", spec),
-                lasting=True,
-            )
+        if not covered or _allows_eviction(budget, replicas):
+            continue
+
+        yield AuditFinding(
+            subject=budget.subject,
+            message=f"none of the {replicas} pods may be evicted: drains, including those of upgrades, never finish",
+            fix=spec_fix(budget, "allow one eviction at a time", {"maxUnavailable": 1, "minAvailable": None}),
+            lasting=True,
+        )
 
 
 def _allows_eviction(budget: BudgetView, replicas: int) -> bool:
-    """Round percentages up, as Kubernetes does (kubernetes.io/docs/tasks/run-application/configure-pdb)."""
-    min_available = _resolve_count(budget.min_available, replicas)
+    """Return whether a budget allows one eviction while all replicas are ready."""
     max_unavailable = _resolve_count(budget.max_unavailable, replicas)
     if max_unavailable is not None:
         return max_unavailable > 0
+
+    min_available = _resolve_count(budget.min_available, replicas)
     return min_available is None or min_available < replicas
 
 
 def _resolve_count(value: int | str | None, total: int) -> int | None:
-    if isinstance(value, int):
+    """Return the number of pods that a value such as ``2`` or ``"50%"`` means; None if it is missing or malformed.
+
+    Kubernetes rounds percentages up (kubernetes.io/docs/tasks/run-application/configure-pdb).
+    """
+    if not isinstance(value, str):
         return value
-    if isinstance(value, str) and value.endswith("%") and value[:-1].isdecimal():
-        return math.ceil(int(value[:-1]) * total / 100)
+
+    percent = value.removesuffix("%")
+    if value.endswith("%") and percent.isdecimal():
+        return math.ceil(int(percent) * total / 100)
     return None
 
 
 def _check_unused_budget(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
-    pods = [(pod.namespace, pod.labels) for pod in snapshot.pods]
-    # Include workloads that are temporarily scaled to zero.
-    pods += [(workload.namespace, workload.pod_labels) for workload in snapshot.workloads]
     for budget in snapshot.budgets:
-        if budget.selector is not None and not any(budget.covers(namespace, labels) for namespace, labels in pods):
-            delete = ("kubectl", "delete", "poddisruptionbudget", budget.name, "--namespace", budget.namespace)
-            yield AuditFinding(
-                subject=budget.subject,
-                message="the selector matches no pods, so the budget protects nothing",
-                fix=Fix("delete the budget, or correct its selector", commands=(shell_command(*delete),)),
-            )
+        if budget.selector is None or _covers_any_pod(snapshot, budget):
+            continue
+
+        delete = shell_command("kubectl", "delete", "poddisruptionbudget", budget.name, "--namespace", budget.namespace)
+        yield AuditFinding(
+            subject=budget.subject,
+            message="the selector matches no pods, so the budget protects nothing",
+            fix=Fix("delete the budget, or correct its selector", commands=(delete,)),
+        )
+
+
+def _covers_any_pod(snapshot: AuditSnapshot, budget: BudgetView) -> bool:
+    if any(budget.covers(pod.namespace, pod.labels) for pod in snapshot.pods):
+        return True
+
+    # A workload may be scaled to zero only temporarily.
+    return any(budget.covers(workload.namespace, workload.pod_labels) for workload in snapshot.workloads)
 
 
 BUDGET_RULES: Final = (
     AuditRule(
-        "no-disruption-budget", LOW, "A workload has no disruption budget", _BUDGET_RUNBOOK, _check_missing_budget
+        id="no-disruption-budget",
+        risk=LOW,
+        title="A workload has no disruption budget",
+        runbook=_BUDGET_RUNBOOK,
+        check=_check_missing_budget,
     ),
     AuditRule(
-        "disruption-budget-impossible",
-        MEDIUM,
-        "A disruption budget blocks drains",
-        _BUDGET_RUNBOOK,
-        _check_blocking_budget,
+        id="disruption-budget-impossible",
+        risk=MEDIUM,
+        title="A disruption budget blocks drains",
+        runbook=_BUDGET_RUNBOOK,
+        check=_check_blocking_budget,
     ),
     AuditRule(
-        "disruption-budget-idle", LOW, "A disruption budget protects nothing", _BUDGET_RUNBOOK, _check_unused_budget
+        id="disruption-budget-idle",
+        risk=LOW,
+        title="A disruption budget protects nothing",
+        runbook=_BUDGET_RUNBOOK,
+        check=_check_unused_budget,
     ),
 )

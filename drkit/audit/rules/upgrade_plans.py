@@ -22,49 +22,66 @@ _SMALLEST_REDUNDANT_ETCD: Final = 3
 
 def _check_concurrency(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
     for plan in snapshot.upgrade_plans:
-        nodes = {node.name for node in snapshot.nodes if plan.selects(node)}
-        limits = dict(_fatal_concurrencies(snapshot, plan, nodes))
-        if affected := [subject for subject, limit in limits.items() if plan.concurrency >= limit]:
-            safe = min(limits.values()) - 1
-            yield AuditFinding(
-                subject=plan.subject,
-                message=f"it upgrades {plan.concurrency} nodes at once, which can take down"
-                f" {join_truncated(affected, _MAX_NAMES)}",
-                fix=spec_fix(plan, f"set its concurrency to {safe}", {"concurrency": safe}),
-                lasting=True,
-            )
+        limits = _fatal_concurrencies(snapshot, plan)
+        affected = [subject for subject, limit in limits.items() if plan.concurrency >= limit]
+        if not affected:
+            continue
+
+        safe_concurrency = min(limits.values()) - 1
+        yield AuditFinding(
+            subject=plan.subject,
+            message=f"it upgrades {plan.concurrency} nodes at once, which can take down"
+            f" {join_truncated(affected, _MAX_NAMES)}",
+            fix=spec_fix(plan, f"set its concurrency to {safe_concurrency}", {"concurrency": safe_concurrency}),
+            lasting=True,
+        )
 
 
-def _fatal_concurrencies(snapshot: AuditSnapshot, plan: UpgradePlanView, nodes: set[str]) -> Iterator[tuple[str, int]]:
-    """Yield what survives the loss of one node, with the number of the plan's nodes whose loss it does not."""
+def _fatal_concurrencies(snapshot: AuditSnapshot, plan: UpgradePlanView) -> dict[str, int]:
+    """Return what the plan can take down, with the lowest concurrency that can do so: ``{"the quorum of etcd": 2}``.
+
+    Anything that does not survive the loss of a single node is left out, because no concurrency is safe for it.
+    """
+    upgraded_nodes = {node.name for node in snapshot.nodes if plan.selects(node)}
+    limits = {}
+
     members = {node.name for node in snapshot.etcd_members}
-    lose_quorum = len(members) - len(members) // 2
-    if len(members) >= _SMALLEST_REDUNDANT_ETCD and len(members & nodes) >= lose_quorum:
-        yield "the quorum of etcd", lose_quorum
-    workloads = (item for item in snapshot.active_workloads if item.is_ingress or not isinstance(item, DaemonSetView))
-    owners: list[PostgresView | PoolerView | WorkloadView] = [*snapshot.postgres, *snapshot.poolers, *workloads]
+    losses_that_end_quorum = len(members) - len(members) // 2
+    if len(members) >= _SMALLEST_REDUNDANT_ETCD and len(members & upgraded_nodes) >= losses_that_end_quorum:
+        limits["the quorum of etcd"] = losses_that_end_quorum
+
+    owners: list[PostgresView | PoolerView | WorkloadView] = [*snapshot.postgres, *snapshot.poolers]
+    for workload in snapshot.active_workloads:
+        if workload.is_ingress or not isinstance(workload, DaemonSetView):
+            owners.append(workload)
+
     for owner in owners:
-        hosts = set(snapshot.nodes_of(owner))
-        if len(hosts) > 1 and hosts <= nodes and not _is_protected(snapshot, plan, snapshot.pods_of(owner)):
-            yield f"all pods of {owner.subject}", len(hosts)
+        nodes = set(snapshot.nodes_of(owner))
+        if len(nodes) > 1 and nodes <= upgraded_nodes and not _is_protected(snapshot, plan, snapshot.pods_of(owner)):
+            limits[f"all pods of {owner.subject}"] = len(nodes)
+
+    return limits
 
 
 def _is_protected(snapshot: AuditSnapshot, plan: UpgradePlanView, pods: list[PodView]) -> bool:
+    """Return whether a disruption budget stops the plan from taking all of these pods down at once."""
     if not plan.evicts or not all(pod.is_evictable for pod in pods):
         return False
+
     return any(_keeps_a_pod(budget, pods) for budget in snapshot.budgets)
 
 
 def _keeps_a_pod(budget: BudgetView, pods: list[PodView]) -> bool:
-    return budget.disruptions_allowed < sum(budget.covers(pod.namespace, pod.labels) for pod in pods)
+    covered_pods = [pod for pod in pods if budget.covers(pod.namespace, pod.labels)]
+    return budget.disruptions_allowed < len(covered_pods)
 
 
 RULES: Final = (
     AuditRule(
-        "upgrade-takes-all-replicas",
-        HIGH,
-        "An automated upgrade can take all replicas down",
-        runbook_path("budgets"),
-        _check_concurrency,
+        id="upgrade-takes-all-replicas",
+        risk=HIGH,
+        title="An automated upgrade can take all replicas down",
+        runbook=runbook_path("budgets"),
+        check=_check_concurrency,
     ),
 )

@@ -251,13 +251,17 @@ CASES = [
         "k3s-certificate-expiring",
         ("k3s-mgr: client-admin.crt",),
         change_snapshot=with_facts(
-            certificates=(CertificateInfo("k3s", "k3s-mgr: client-admin.crt", NOW + timedelta(days=29)),)
+            certificates=(
+                CertificateInfo("k3s", "k3s-mgr: client-admin.crt", NOW + timedelta(days=29), node="k3s-mgr"),
+            )
         ),
     ),
     Case(
         "etcd-certificate-expiring",
         (CERTIFICATE,),
-        change_snapshot=with_facts(certificates=(CertificateInfo("etcd", CERTIFICATE, NOW - timedelta(days=1)),)),
+        change_snapshot=with_facts(
+            certificates=(CertificateInfo("etcd", CERTIFICATE, NOW - timedelta(days=1), node="k3s-mgr"),)
+        ),
     ),
     Case(
         "authority-expiring",
@@ -275,11 +279,15 @@ CASES = [
         ("Secret docfast/late", "Secret docfast/certificate"),
         change_snapshot=with_facts(
             certificates=(
-                CertificateInfo("ingress", "Secret docfast/certificate", NOW + timedelta(days=13)),
+                CertificateInfo("ingress", "Secret docfast/certificate", NOW + timedelta(days=13), namespace="docfast"),
                 # Six-day certificates: one that can still be renewed in time, and one that is overdue.
                 CertificateInfo("ingress", "Secret docfast/short", NOW + timedelta(days=2), NOW - timedelta(days=4)),
                 CertificateInfo(
-                    "ingress", "Secret docfast/late", NOW + timedelta(hours=20), NOW - timedelta(hours=140)
+                    "ingress",
+                    "Secret docfast/late",
+                    NOW + timedelta(hours=20),
+                    NOW - timedelta(hours=140),
+                    namespace="docfast",
                 ),
             )
         ),

@@ -258,6 +258,7 @@ def test_certificates_are_classified_by_path() -> None:
         ("k3s-authority", "s1: /t/tls/server-ca.crt"),
     ]
     assert {cert.expires for cert in found} == {NOW + timedelta(days=9)}
+    assert {cert.node for cert in found} == {"s1"}
 
 
 def test_ingress_certificates_are_read_from_tls_secrets() -> None:
@@ -269,5 +270,6 @@ def test_ingress_certificates_are_read_from_tls_secrets() -> None:
     }
     (found,) = k3s_servers.parse_tls_secret(SecretView.of(secret))
     assert (found.kind, found.location, found.expires) == ("ingress", "Secret a/web", NOW + timedelta(days=9))
+    assert found.namespace == "a"
     for invalid in ("", "é", "bm8gY2VydGlmaWNhdGU=", None):
         assert list(k3s_servers.parse_tls_secret(SecretView.of({**secret, "data": {"tls.crt": invalid}}))) == []
