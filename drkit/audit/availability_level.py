@@ -1,4 +1,7 @@
-"""A cluster's level of high availability, from its node roles and its datastore."""
+"""A cluster's level of high availability, from its node roles and its datastore.
+
+The levels are numbered from 0 to 4. ``LEVEL_TITLES`` and the two tables after it are indexed by that number.
+"""
 
 from __future__ import annotations
 
@@ -38,13 +41,15 @@ _NEXT_STEPS: Final = (
     ),
     (),
 )
+
 MULTI_SERVER_TITLE: Final = "several servers, a separate datastore"
-"""Title of the variant of level 2 that also tolerates the loss of a server."""
+"""Title of the variant of level 2 that also tolerates the loss of a k3s server."""
 _MULTI_SERVER_TOLERATES: Final = "the loss of any one node, including a datastore node if the datastore is replicated"
 _MULTI_SERVER_NEXT_STEPS: Final = (
     "make the datastore highly available: use PostgreSQL with automatic failover, or three etcd members",
     "or run three servers (always an odd number) with embedded etcd on different hosts",
 )
+
 _MIN_HA_MEMBERS: Final = 3
 _SEPARATE_DATASTORE_LEVEL: Final = 2
 _EXTERNAL_DATASTORES: Final = frozenset({"external-etcd", "postgresql"})
@@ -69,38 +74,59 @@ class AvailabilityLevel(Value):
 
 def determine_level(snapshot: AuditSnapshot) -> AvailabilityLevel:
     """Return the availability level that follows from the node roles and the datastore type."""
-    nodes = snapshot.nodes
-    servers = snapshot.servers
-    members = snapshot.etcd_members
-    etcd_only = [node for node in members if not node.is_server]
-    number = 1
-    if len(nodes) <= 1:
-        number = 0
-    elif len(etcd_only) >= _MIN_HA_MEMBERS and len(servers) > 1:
-        number = 4
-    elif len(servers) >= _MIN_HA_MEMBERS and len(members) >= _MIN_HA_MEMBERS:
-        number = 3
-    elif (
-        etcd_only
-        or snapshot.datastore in _EXTERNAL_DATASTORES
-        or (len(servers) > 1 and not (members or snapshot.datastore))
-    ):
-        number = _SEPARATE_DATASTORE_LEVEL  # several servers without etcd imply an external datastore
-    title = LEVEL_TITLES[number]
-    tolerates = _TOLERATED_FAILURES[number]
-    next_steps = _NEXT_STEPS[number]
-    if number == _SEPARATE_DATASTORE_LEVEL and len(servers) > 1:
-        title = MULTI_SERVER_TITLE
-        tolerates = _MULTI_SERVER_TOLERATES
-        next_steps = _MULTI_SERVER_NEXT_STEPS
-    summary = f"nodes {len(nodes)}, control-plane nodes {len(servers)}, etcd members {len(members)}"
-    if snapshot.datastore:
-        summary += f"; datastore {snapshot.datastore}"
-    server_names = ", ".join(node.name for node in servers)
+    number = _level_number(snapshot)
+    reason = _describe_roles(snapshot)
+
+    if number == _SEPARATE_DATASTORE_LEVEL and len(snapshot.servers) > 1:
+        return AvailabilityLevel(
+            number=number,
+            title=MULTI_SERVER_TITLE,
+            tolerates=_MULTI_SERVER_TOLERATES,
+            reason=reason,
+            next=_MULTI_SERVER_NEXT_STEPS,
+        )
+
     return AvailabilityLevel(
         number=number,
-        title=title,
-        tolerates=tolerates,
-        reason=f"{summary} ({server_names})" if server_names else summary,
-        next=next_steps,
+        title=LEVEL_TITLES[number],
+        tolerates=_TOLERATED_FAILURES[number],
+        reason=reason,
+        next=_NEXT_STEPS[number],
     )
+
+
+def _level_number(snapshot: AuditSnapshot) -> int:
+    if len(snapshot.nodes) <= 1:
+        return 0
+
+    servers = snapshot.servers
+    members = snapshot.etcd_members
+    etcd_only_nodes = [node for node in members if not node.is_server]
+
+    if len(etcd_only_nodes) >= _MIN_HA_MEMBERS and len(servers) > 1:
+        return 4
+    if len(servers) >= _MIN_HA_MEMBERS and len(members) >= _MIN_HA_MEMBERS:
+        return 3
+
+    if snapshot.datastore:
+        has_external_datastore = snapshot.datastore in _EXTERNAL_DATASTORES
+    else:
+        # The type is unknown, but several k3s servers without embedded etcd imply an external datastore.
+        has_external_datastore = len(servers) > 1 and not members
+
+    if etcd_only_nodes or has_external_datastore:
+        return _SEPARATE_DATASTORE_LEVEL
+    return 1
+
+
+def _describe_roles(snapshot: AuditSnapshot) -> str:
+    servers = snapshot.servers
+    members = snapshot.etcd_members
+    summary = f"nodes {len(snapshot.nodes)}, control-plane nodes {len(servers)}, etcd members {len(members)}"
+
+    if snapshot.datastore:
+        summary += f"; datastore {snapshot.datastore}"
+    if server_names := ", ".join(node.name for node in servers):
+        summary += f" ({server_names})"
+
+    return summary

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from typing import Final
 
 from drkit.audit.rules.base import AuditFinding
@@ -15,7 +15,11 @@ from drkit.drill import history
 from drkit.drill.verdict import PASSED, Verdict
 from drkit.vault.points.archive_names import slug
 
+_log = logging.getLogger(__name__)
+
 _MAX_FIXED = 100
+"""How many fixed findings the history keeps."""
+
 _RULES_BY_SCENARIO: Final = {
     "worker-down": """
         balancer-checks-slow balancer-one-target balancer-targets dns-bypasses-balancer ingress-one-replica
@@ -59,55 +63,97 @@ class FixedFinding(Value):
 
 
 class AuditHistory(Value):
-    """The last audit, and the fixes, newest first. ``unresolved`` includes the findings of unchecked rules."""
+    """What this machine knows from its audits of one cluster.
+
+    Attributes:
+        report: the last audit.
+        unresolved: its findings, and the earlier findings of the rules that it could not check.
+        fixed: newest first.
+    """
 
     report: AuditReport
     unresolved: tuple[AuditFinding, ...]
     fixed: tuple[FixedFinding, ...]
 
 
+def record_audit(report: AuditReport) -> AuditHistory:
+    """Add an audit to this machine's history, and return the history with the proof of each fix.
+
+    If the file cannot be written, for example on a full disk, the result is the same and only the record is lost.
+    """
+    file = _history_file(report.cluster)
+    audits = add_audit(file.read(), report)
+
+    try:
+        file.write(audits)
+    except OSError:
+        _log.info("not recording the audit of %s: its history cannot be written", report.cluster)
+
+    return _with_proofs(audits)
+
+
+def read_audit_history(cluster: str) -> AuditHistory | None:
+    """Return the history with the proof of each fix, or None if this machine has never audited the cluster."""
+    audits = _history_file(cluster).read()
+    if audits is None:
+        return None
+
+    return _with_proofs(audits)
+
+
 def add_audit(before: AuditHistory | None, report: AuditReport) -> AuditHistory:
-    """Return the history after an audit. A finding that returns is no longer fixed."""
-    found = set(map(_identify, report.findings))
-    unchecked = {rule.id for rule in report.unchecked}
-    absent = [finding for finding in (before.unresolved if before else ()) if _identify(finding) not in found]
-    fixed = [FixedFinding(finding=finding, fixed=report.taken) for finding in absent if finding.code not in unchecked]
-    fixed += [fix for fix in (before.fixed if before else ()) if _identify(fix.finding) not in found]
-    unresolved = (*report.findings, *(finding for finding in absent if finding.code in unchecked))
-    return AuditHistory(report=report, unresolved=unresolved, fixed=tuple(fixed[:_MAX_FIXED]))
+    """Return the history after an audit.
+
+    A finding counts as fixed once an audit checks its rule and does not report it. If it returns, it is no longer
+    fixed.
+    """
+    if before is None:
+        return AuditHistory(report=report, unresolved=report.findings, fixed=())
+
+    reported = {_identify(finding) for finding in report.findings}
+    unchecked_rules = {rule.id for rule in report.unchecked}
+
+    unresolved = list(report.findings)
+    newly_fixed = []
+    for finding in before.unresolved:
+        if _identify(finding) in reported:
+            continue
+
+        if finding.code in unchecked_rules:
+            unresolved.append(finding)
+        else:
+            newly_fixed.append(FixedFinding(finding=finding, fixed=report.taken))
+
+    still_fixed = [fix for fix in before.fixed if _identify(fix.finding) not in reported]
+    fixed = (*newly_fixed, *still_fixed)
+    return AuditHistory(report=report, unresolved=tuple(unresolved), fixed=fixed[:_MAX_FIXED])
 
 
 def find_proofs(fixes: Iterable[FixedFinding], verdicts: Iterable[Verdict]) -> Iterator[FixedFinding]:
     """Yield each fix with its proof. Only a run after the audit that saw the fix is known to have tested it."""
-    newest = {run.scenario: run for run in sorted(verdicts, key=lambda run: run.started) if run.is_valid}
+    oldest_first = sorted(verdicts, key=lambda verdict: verdict.started)
+    newest_by_scenario = {verdict.scenario: verdict for verdict in oldest_first if verdict.is_valid}
+
     for fix in fixes:
-        run = newest.get(PROVING_DRILLS.get(fix.finding.code, ""))
-        is_later = run is not None and run.started > fix.fixed
-        proof = FixProof(run=run.run, started=run.started, outcome=run.outcome) if run and is_later else None
-        yield fix.replace(proof=proof)
+        scenario = PROVING_DRILLS.get(fix.finding.code, "")
+        newest = newest_by_scenario.get(scenario)
 
-
-def record_audit(report: AuditReport) -> AuditHistory:
-    """Add an audit to this machine's history, and return that with the proofs. A full disk only loses the record."""
-    file = _history_file(report.cluster)
-    after = add_audit(file.read(), report)
-    with suppress(OSError):
-        file.write(after)
-    return _with_proofs(after)
-
-
-def read_audit_history(cluster: str) -> AuditHistory | None:
-    """Return the history with the proofs, or None if this machine has never audited the cluster."""
-    stored = _history_file(cluster).read()
-    return stored and _with_proofs(stored)
+        if newest is not None and newest.started > fix.fixed:
+            yield fix.replace(proof=FixProof(run=newest.run, started=newest.started, outcome=newest.outcome))
+        else:
+            yield fix.replace(proof=None)
 
 
 def _with_proofs(audits: AuditHistory) -> AuditHistory:
-    verdicts = history.newest_verdicts(audits.report.cluster).values() if audits.fixed else ()
+    if not audits.fixed:
+        return audits
+
+    verdicts = history.newest_verdicts(audits.report.cluster).values()
     return audits.replace(fixed=tuple(find_proofs(audits.fixed, verdicts)))
 
 
 def _identify(finding: AuditFinding) -> tuple[str, str]:
+    """Return what makes the findings of two audits the same one, even if their messages differ."""
     return finding.code, finding.subject
 
 

@@ -32,6 +32,7 @@ def grace_period(snapshot: AuditSnapshot) -> TimingSetting:
     name = "node-monitor-grace-period"
     if configured := _component_argument(snapshot, _MANAGER_OPTION, name):
         return configured
+
     if (snapshot.server_version or _LONGER_GRACE_SINCE) < _LONGER_GRACE_SINCE:
         return TimingSetting(40, f"default of {name} before Kubernetes 1.32")
     return TimingSetting(50, f"default of {name} since Kubernetes 1.32")
@@ -65,6 +66,7 @@ def eviction_delay(snapshot: AuditSnapshot, workload: WorkloadView) -> TimingSet
         if toleration.delays_eviction(UNREACHABLE_TAINT):
             seconds = toleration.toleration_seconds
             return TimingSetting(math.inf if seconds is None else seconds, f"tolerations of {workload.subject}")
+
     name = "default-unreachable-toleration-seconds"
     default = TimingSetting(_DEFAULT_EVICTION_SECONDS, f"default of {name}")
     return _component_argument(snapshot, "kube-apiserver-arg", name) or default
@@ -81,16 +83,18 @@ def replacement_seconds(snapshot: AuditSnapshot, owner: WorkloadView | PoolerVie
     _, detection = detection_range(snapshot)
     if isinstance(owner, PoolerView):
         return detection + _DEFAULT_EVICTION_SECONDS + _POD_START_SECONDS
+
     seconds = detection + eviction_delay(snapshot, owner).seconds + startup_seconds(owner)
     return seconds if isinstance(owner, DeploymentView) and math.isfinite(seconds) else None
 
 
 def _component_argument(snapshot: AuditSnapshot, option: str, name: str) -> TimingSetting | None:
-    """Return the highest value among the servers, because any of them may be the leader."""
-    found = {}
+    """Return the highest value among the k3s servers, because any of them may be the leader."""
+    by_node = {}
     for node in snapshot.nodes:
         for entry in fields.flag_values(snapshot.k3s_args(node), option):
             key, _, value = entry.removeprefix("--").partition("=")
             if key == name and (seconds := try_parse_duration(value)):
-                found[node.name] = TimingSetting(seconds, f"{option} of {node.name}: {name}={value}")  # the last wins
-    return max(found.values(), key=attrgetter("seconds"), default=None)
+                by_node[node.name] = TimingSetting(seconds, f"{option} of {node.name}: {name}={value}")  # the last wins
+
+    return max(by_node.values(), key=attrgetter("seconds"), default=None)

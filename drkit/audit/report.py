@@ -21,9 +21,15 @@ _APPLY_COMMAND = "kubectl apply --server-side --force-conflicts --filename -"
 
 
 def render_html(report: AuditReport, fixed: Sequence[FixedFinding] = (), frame: PageFrame | None = None) -> str:
-    """Return a page. Outside the console, it includes the runbooks that its findings refer to."""
+    """Return the report as an HTML page.
+
+    Args:
+        fixed: the findings of earlier audits that have been fixed since.
+        frame: the console's frame. Without one, the page includes the runbooks that its findings refer to.
+    """
     pages = {page.path: page for page in load_pages(runbook_directory())}
     runbooks = {finding.runbook: pages[finding.runbook] for finding in report.findings}
+
     return render_page(
         "audit.html",
         frame,
@@ -36,32 +42,36 @@ def render_html(report: AuditReport, fixed: Sequence[FixedFinding] = (), frame: 
 
 
 def render_summary(report: AuditReport) -> Iterator[str]:
-    """Yield a report for one screen: the worst findings with their fix, and the rules behind all others."""
+    """Yield the lines of a report for one screen: the worst findings with their fix, and the rules of all others."""
     yield printable(f"cluster {report.cluster}: high availability level {report.level.number} of 4")
     yield f"  tolerates {report.level.tolerates}"
+
     findings = report.findings
     for finding in findings[:_SUMMARY_FINDINGS]:
         yield _heading(finding)
         yield printable(f"  fix: {finding.hint}")
+
+    other_findings = findings[_SUMMARY_FINDINGS:]
     for risk in RISKS:
-        if rules := [finding.code for finding in findings[_SUMMARY_FINDINGS:] if finding.risk == risk]:
-            yield f"{risk.upper():9}{len(rules)} more: {', '.join(dict.fromkeys(rules))}"
+        rule_ids = [finding.code for finding in other_findings if finding.risk == risk]
+        if rule_ids:
+            distinct_ids = ", ".join(dict.fromkeys(rule_ids))
+            yield f"{risk.upper():9}{len(rule_ids)} more: {distinct_ids}"
+
     yield from _summarize_unchecked(report)
+
     yield f"{len(findings) or 'no'} findings; details and commands to fix them: --verbose, or --html FILE"
     if findings:
         yield f"next: drkit runbook {findings[0].code}"
 
 
-def _heading(finding: AuditFinding) -> str:
-    return printable(f"{finding.risk.upper():9}{finding.code}: {finding.subject}")
-
-
 def _summarize_unchecked(report: AuditReport) -> Iterator[str]:
     reasons = Counter(rule.reason for rule in report.unchecked)
     if reasons:
-        ((reason, count),) = reasons.most_common(1)
+        reason, count = reasons.most_common(1)[0]
         subset = "" if len(reasons) == 1 else f"{count} of them "
         yield printable(f"NOT CHECKED: {reasons.total()} rules (--verbose lists them), {subset}because: {reason}")
+
     if report.limitations:
         yield f"limitations of this audit: {len(report.limitations)} (--verbose lists them)"
 
@@ -74,34 +84,47 @@ def render_text(report: AuditReport) -> Iterator[str]:
     yield printable(f"  {level.reason}")
     for step in level.next:
         yield f"  to level {level.number + 1}: {step}"
+
     yield ""
-    yield from _text_findings(report)
+    yield from _finding_lines(report)
+
     if report.unchecked:
         yield ""
         yield f"NOT CHECKED: {len(report.unchecked)} rules"
         for reason in dict.fromkeys(rule.reason for rule in report.unchecked):
-            yield printable(f"  {', '.join(rule.id for rule in report.unchecked if rule.reason == reason)}: {reason}")
+            rule_ids = ", ".join(rule.id for rule in report.unchecked if rule.reason == reason)
+            yield printable(f"  {rule_ids}: {reason}")
+
     if report.limitations:
         yield ""
         yield "LIMITATIONS"
-        yield from (printable(f"  {note}") for note in report.limitations)
+        for limitation in report.limitations:
+            yield printable(f"  {limitation}")
 
 
-def _text_findings(report: AuditReport) -> Iterator[str]:
+def _finding_lines(report: AuditReport) -> Iterator[str]:
     if not report.findings:
         yield "no findings"
         return
+
     for finding in report.findings:
         yield _heading(finding)
         yield printable(f"         {finding.message}")
         if finding.impact:
             yield printable(f"         impact: {finding.impact}")
+
         yield printable(f"         fix: {finding.hint} ({finding.runbook})")
-        yield from (printable(f"           {line}") for line in format_fix(finding.fix))
+        for line in format_fix(finding.fix):
+            yield printable(f"           {line}")
+
     counts = ", ".join(f"{count} {risk}" for risk, count in report.count_by_risk.items() if count)
     yield ""
     yield f"{len(report.findings)} findings: {counts}"
     yield f"show the runbook for a finding: drkit runbook {report.findings[0].code}"
+
+
+def _heading(finding: AuditFinding) -> str:
+    return printable(f"{finding.risk.upper():9}{finding.code}: {finding.subject}")
 
 
 def format_fix(fix: Fix) -> tuple[str, ...]:
@@ -109,7 +132,12 @@ def format_fix(fix: Fix) -> tuple[str, ...]:
     commands = tuple(f"$ {line}" for line in fix.commands)
     if not fix.patch:
         return commands
+
     patch = printable_json(dict(fix.patch), indent=None)
     if fix.patch_kind == "apply":
-        return (f"$ {shell_command('printf', '%s', patch)} | {_APPLY_COMMAND}", *commands)
-    return (f"{_CONFIG_FILES[fix.patch_kind]}: {patch}", *commands)
+        print_patch = shell_command("printf", "%s", patch)
+        patch_line = f"$ {print_patch} | {_APPLY_COMMAND}"
+    else:
+        patch_line = f"{_CONFIG_FILES[fix.patch_kind]}: {patch}"
+
+    return (patch_line, *commands)

@@ -35,32 +35,56 @@ class AuditReport(Value):
 
     @property
     def count_by_risk(self) -> dict[str, int]:
+        """The number of findings of every risk, highest risk first and including zeros."""
         return {risk: sum(finding.risk == risk for finding in self.findings) for risk in RISKS}
 
     def count_at_least(self, risk: str) -> int:
-        """Count the findings of this risk or a higher one."""
+        """Count the findings of this risk, which is a key of ``RISKS``, or of a higher one."""
         return sum(finding.severity.rank >= RISKS[risk].rank for finding in self.findings)
 
 
 def audit(site: Site) -> AuditReport:
-    """Find the single points of failure of the live cluster, without changing it."""
+    """Find the single points of failure of the live cluster, without changing it.
+
+    Only the Kubernetes API is required. If the provider, a node or a vault is unavailable, the report lists the rules
+    that could not be checked.
+
+    Raises:
+        ConfigurationError: no access to the Kubernetes API is configured.
+        SourceFailed: the API is unreachable or refuses a list request.
+    """
     snapshot = collect_snapshot(site, SystemClock().now())
-    plugin = find_plugin(site.config.drills.provider)
-    if plugin and (balancer_checks := plugin.balancer_checks(site.config.cluster.name)):
-        unknown = {part: reason for part, reason in snapshot.unknown.items() if part != BALANCER}
-        snapshot = replace(snapshot, balancer_checks=(*snapshot.balancer_checks, *balancer_checks), unknown=unknown)
+    snapshot = _with_plugin_balancers(snapshot, site)
     return evaluate_snapshot(snapshot, site.config.cluster.name)
 
 
+def _with_plugin_balancers(snapshot: AuditSnapshot, site: Site) -> AuditSnapshot:
+    """Add the load balancers that a provider plugin reports, so that their rules are checked without Hetzner."""
+    plugin = find_plugin(site.config.drills.provider)
+    if plugin is None:
+        return snapshot
+
+    checks = plugin.balancer_checks(site.config.cluster.name)
+    if not checks:
+        return snapshot
+
+    still_unknown = {part: reason for part, reason in snapshot.unknown.items() if part != BALANCER}
+    return replace(snapshot, balancer_checks=(*snapshot.balancer_checks, *checks), unknown=still_unknown)
+
+
 def evaluate_snapshot(snapshot: AuditSnapshot, cluster: str) -> AuditReport:
-    """Check all rules whose input is available."""
+    """Check all rules whose input is available, and report the others as unchecked."""
+    highest_risk_first = sorted(RULES, key=lambda rule: RISKS[rule.risk].rank, reverse=True)
+
     findings: list[AuditFinding] = []
     unchecked = []
-    for rule in sorted(RULES, key=lambda rule: -RISKS[rule.risk].rank):
-        if reasons := [snapshot.unknown[part] for part in rule.needs if part in snapshot.unknown]:
+    for rule in highest_risk_first:
+        reasons = [snapshot.unknown[part] for part in rule.needs if part in snapshot.unknown]
+        if reasons:
             unchecked.append(UncheckedRule(id=rule.id, reason="; ".join(reasons)))
         else:
             findings += rule.find_violations(snapshot)
+
     return AuditReport(
         cluster=cluster,
         taken=snapshot.taken,

@@ -1,10 +1,15 @@
-"""Load the runbooks that ship with drkit, and replace their example names with the user's own."""
+"""Load the runbooks that ship with drkit, and replace their example names with the user's own.
+
+Runbooks are written for an example cluster, with names such as ``k3s-mgr`` and ``main-db``. ``PLACEHOLDERS`` finds
+these names, and gives each a key that says what it stands for. ``collect_user_names`` takes the user's name for each
+key from drkit.yaml and the recovery points. Where it finds none, the example stays, and the page asks to replace it.
+"""
 
 from __future__ import annotations
 
 import posixpath
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import date
 from pathlib import Path
@@ -18,7 +23,7 @@ from drkit.common.clock import format_timestamp
 from drkit.common.config_location import find_config
 from drkit.common.errors import DrkitError, UsageError
 from drkit.common.pages import PageFrame, render_page
-from drkit.common.values import Value
+from drkit.common.values import Ref, Value
 from drkit.config.loader import load_config
 from drkit.config.model import Config
 from drkit.config.patch_section import ObjectPatch
@@ -31,9 +36,10 @@ from drkit.vault.points.signing import load_verifier
 
 DIRECTORY: Final = "runbooks"
 _INDEX: Final = "README.md"
-_LINK: Final = re.compile(r"\[([^\]]+)\]\(([^)#\s]*)(?:#[^)]*)?\)")
-_EXIT_ANNOTATION: Final = re.compile(r"^(```\w+) exit=\d+$", re.MULTILINE)
-
+_LINK: Final = re.compile(r"\[(?P<label>[^\]]+)\]\((?P<target>[^)#\s]*)(?:#[^)]*)?\)")
+"""A Markdown link: ``[label](target)`` or ``[label](target#anchor)``."""
+_EXIT_ANNOTATION: Final = re.compile(r"^(?P<fence>```\w+) exit=\d+$", re.MULTILINE)
+"""The start of a code block with its expected exit code, which is only for the tests that run the block."""
 
 _NAME_END: Final = r"(?![\w-])"
 _SYSTEM_NAMESPACES: Final = frozenset({"kube-system", "cnpg-system", "cert-manager"})
@@ -42,116 +48,6 @@ _SHELL_SAFE_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:@-]*\Z")
 """Names end up in commands that users paste into a shell."""
 _SQL_SAFE_NAME: Final = re.compile(r"[a-z_][a-z0-9_]*\Z")
 """Database names also appear unquoted in SQL statements."""
-
-
-class RunbookPage(Value):
-    """A runbook page.
-
-    Attributes:
-        situation: the page's name, such as ``every-server-lost`` or ``audit/timing``.
-        text: the Markdown below the title. Links to other pages are replaced by the command that prints them.
-    """
-
-    situation: str
-    title: str
-    text: str = Field(exclude=True)
-
-    @property
-    def path(self) -> str:
-        """The path in the repository, by which audit rules refer to the page."""
-        return f"{DIRECTORY}/{self.situation}.md"
-
-
-class RunbookList(Value):
-    """The result of ``drkit runbook`` without a situation."""
-
-    situations: tuple[RunbookPage, ...]
-
-
-def list_runbooks() -> RunbookList:
-    """Return the runbooks that ship with drkit."""
-    return RunbookList(situations=load_pages(runbook_directory()))
-
-
-def read_runbook(situation: str, config_file: Path | None) -> FilledPage:
-    """Return a runbook with the user's names. If drkit.yaml or a vault is unavailable, the page has a note on that.
-
-    Raises:
-        UsageError: no page matches.
-    """
-    page = find_page(load_pages(runbook_directory()), situation)
-    config = None
-    try:
-        config = load_config(find_config(config_file))
-        catalog = read_catalog(config.cluster.name, open_vaults(config), load_verifier(config))
-    except DrkitError as error:
-        summary = "The newest recovery point is not known" if config else "The configuration could not be loaded"
-        return fill_page(page, collect_user_names(config, ()), [f"{summary}: {error.message.splitlines()[0]}"])
-    return fill_page(page, collect_user_names(config, regular_points(catalog.points)), list(_describe_catalog(catalog)))
-
-
-def _describe_catalog(catalog: Catalog) -> Iterator[str]:
-    for problem in catalog.problems:
-        yield f"Not all of the vaults could be read: {problem.message.splitlines()[0]}"
-    if not catalog.points:
-        yield "There is no recovery point."
-        return
-    point = catalog.find("latest")
-    suffix = "" if point.complete else ", which is incomplete"
-    yield f"The newest recovery point is {point.id}, started at {format_timestamp(point.created)}{suffix}."
-
-
-def runbook_directory() -> Path:
-    """Return the runbook directory: inside the installed package, or next to it in a checkout."""
-    package = Path(drkit.__file__).parent
-    installed = package / DIRECTORY
-    return installed if installed.is_dir() else package.parent / DIRECTORY
-
-
-def load_pages(directory: Path) -> tuple[RunbookPage, ...]:
-    """Load all pages, sorted by directory and name, top-level pages first."""
-    files = (path for path in directory.rglob("*.md") if path.name != _INDEX)
-    return tuple(_load_page(directory, file) for file in sorted(files, key=lambda file: (file.parent, file.name)))
-
-
-def find_page(available: tuple[RunbookPage, ...], situation: str) -> RunbookPage:
-    """Return the page for a situation name or an audit rule id.
-
-    Raises:
-        UsageError: no page matches.
-    """
-    rule_path = next((rule.runbook for rule in RULES if rule.id == situation), "")
-    for page in available:
-        if page.situation in {situation, f"audit/{situation}"} or page.path == rule_path:
-            return page
-    raise UsageError(
-        f"no runbook found for {situation!r}", "list the runbooks with drkit runbook, or pass the id of an audit rule"
-    )
-
-
-def _load_page(directory: Path, file: Path) -> RunbookPage:
-    heading, _, rest = file.read_text(encoding="utf-8").partition("\n")
-    parent = file.parent.relative_to(directory)
-
-    def rewrite_link(link: re.Match[str]) -> str:
-        label, target = link.groups()
-        if not target.endswith(".md"):
-            return label
-        if target.endswith(_INDEX):
-            return f"{label} (drkit runbook)"
-        return f"{label} (`drkit runbook {_situation_name(parent / target)}`)"
-
-    situation = _situation_name(parent / file.name)
-    # Exit code annotations on code blocks are only for the tests that run them.
-    return RunbookPage(
-        situation=situation,
-        title=heading.removeprefix("# ").strip(),
-        text=_LINK.sub(rewrite_link, _EXIT_ANNOTATION.sub(r"\1", rest.strip("\n"))),
-    )
-
-
-def _situation_name(path: Path) -> str:
-    return posixpath.normpath(f"/{path}").removeprefix("/").removesuffix(".md")
 
 
 @dataclass(frozen=True)
@@ -206,112 +102,32 @@ PLACEHOLDERS: Final = (
 )
 """Order matters: if two patterns match at the same position, the first wins."""
 
-
-def collect_user_names(config: Config | None, points: Sequence[Point]) -> dict[str, str]:
-    """Return the user's names by placeholder key, as far as they are known.
-
-    Args:
-        config: None if drkit.yaml is unreadable.
-        points: recovery points, newest first; empty if no vault is reachable.
-    """
-    names: dict[str, str | None] = {}
-    if config is not None:
-        names |= _target_names(config) | _machine_names(config) | dict(_names_from_patches(config))
-        names |= dict(_database_names(config))
-    names["verified recovery point"] = next((point.id for point in points if point.complete and point.verified), None)
-    for point in points[:1]:
-        names["recovery point"] = point.id
-        cluster = "/".join(filter(None, (names.get("PostgreSQL's namespace"), names.get("PostgreSQL cluster"))))
-        names = {**dict(_names_from_point(point, cluster)), **{key: value for key, value in names.items() if value}}
-    return {key: value for key, value in names.items() if value}
-
-
-def _target_names(config: Config) -> dict[str, str | None]:
-    live_servers = {part for server in config.cluster.servers for part in _name_and_address(server)}
-    live = [name for name, target in config.targets.items() if _is_live_cluster(target, live_servers)]
-    others = {name: target for name, target in config.targets.items() if name not in live}
-    creators = [str(target.provider) for target in others.values() if target.creates_servers]
-    new = _pick_target(others, creators, "new-cluster") or _pick_target(others, (_SSH,), "")
-    spare = _pick_target({name: target for name, target in others.items() if name != new}, (_SSH,), "spare")
-    names: dict[str, str | None] = {
-        "new target": new,
-        "spare target": spare,
-        "live target": next(iter(live), LIVE_TARGET),
-    }
-    if spare is not None:
-        target = config.targets[spare]
-        jump = target.ssh.jump or config.cluster.ssh.jump
-        names["jump host"] = jump
-        for key, hosts in (("spare server", target.servers), ("spare agent", target.agents)):
-            name, address = _name_and_address(hosts[0]) if hosts else ("", "")
-            names |= {key: name, f"{key}'s address": address}
-    return names
-
-
-def _is_live_cluster(target: Target, live_servers: set[str]) -> bool:
-    addresses = {_name_and_address(server)[1] for server in target.servers} - {""}
-    return target.provider == _SSH and bool(addresses) and addresses <= live_servers
-
-
-def _pick_target(targets: Mapping[str, Target], providers: Iterable[str], preferred: str) -> str | None:
-    matching = [name for name, target in targets.items() if target.provider in set(providers)]
-    return preferred if preferred in matching else next(iter(matching), None)
-
-
-def _machine_names(config: Config) -> dict[str, str | None]:
-    provisioned = [target for target in config.targets.values() if target.provider != _SSH]
-    servers = [_name_and_address(server) for server in config.cluster.servers]
-    servers = servers or [_name_and_address(server) for target in provisioned for server in target.servers]
-    agents = [_name_and_address(agent)[0] for target in provisioned for agent in target.agents]
-    balancers = [target.load_balancer for target in config.targets.values()]
-    return {
-        "server": servers[0][0] if servers else None,
-        "agent": agents[0] if agents else None,
-        "another agent": agents[min(1, len(agents) - 1)] if agents else None,
-        "load balancer": next(filter(None, balancers), None),
-    }
-
-
-def _name_and_address(server: str | Server) -> tuple[str, str]:
-    return (server, "") if isinstance(server, str) else (server.name, server.address or "")
-
-
-def _database_names(config: Config) -> Iterator[tuple[str, str]]:
-    databases = [database for database in config.databases if isinstance(database, CnpgDatabase)]
-    databases.sort(key=lambda database: database.cnpg != config.drills.database)  # prefer the database that drills use
-    for database in databases[:1]:
-        namespace, name = database.cluster
-        yield "PostgreSQL's namespace", namespace
-        yield "PostgreSQL cluster", name
-        yield from (("database", name) for name in (database.databases or [])[:1])
-
-
-def _names_from_patches(config: Config) -> Iterator[tuple[str, str]]:
-    """Yield the names of the first patched pooler and the first patched application Deployment."""
-    patches = [patch for patch in config.patches if isinstance(patch, ObjectPatch)]
-    for patch in [patch for patch in patches if patch.kind == "Pooler"][:1]:
-        yield "pooler", patch.metadata.name
-    deployments = [
-        patch for patch in patches if patch.kind == "Deployment" and patch.metadata.namespace not in _SYSTEM_NAMESPACES
-    ]
-    for deployment in deployments[:1]:
-        yield "application", deployment.metadata.name
-        yield "application's namespace", deployment.metadata.namespace or ""
-
-
-def _names_from_point(point: Point, cluster: str) -> Iterator[tuple[str, str]]:
-    """Yield the names of the point's first database in ``cluster`` (``namespace/name``), or in any if empty."""
-    for source in point.stored_sources:
-        located = parse_cnpg_source(source.name)
-        if located and cluster in {"", str(located[0])}:
-            (namespace, name), database = located
-            yield "PostgreSQL's namespace", namespace
-            yield "PostgreSQL cluster", name
-            yield "database", database
-            return
-
-
 _ANY_PLACEHOLDER: Final = re.compile("|".join(f"({placeholder.pattern})" for placeholder in PLACEHOLDERS), re.MULTILINE)
+"""Group 1 is the first placeholder, group 2 the second, and so on. So no pattern may have a capturing group."""
+
+
+class RunbookPage(Value):
+    """A runbook page.
+
+    Attributes:
+        situation: the page's name, such as ``every-server-lost`` or ``audit/timing``.
+        text: the Markdown below the title. Links to other pages are replaced by the command that prints them.
+    """
+
+    situation: str
+    title: str
+    text: str = Field(exclude=True)
+
+    @property
+    def path(self) -> str:
+        """The path in the repository, by which audit rules refer to the page."""
+        return f"{DIRECTORY}/{self.situation}.md"
+
+
+class RunbookList(Value):
+    """The result of ``drkit runbook`` without a situation."""
+
+    situations: tuple[RunbookPage, ...]
 
 
 class FilledPage(Value):
@@ -334,8 +150,120 @@ class FilledPage(Value):
     @property
     def preamble(self) -> tuple[str, ...]:
         """The notes, followed by the example names that the user must replace."""
+        if not self.examples:
+            return tuple(self.notes)
+
         listed = ", ".join(f"{name} ({key})" for key, name in self.examples.items())
-        return (*self.notes, *([f"Replace these example names with your own: {listed}."] if listed else []))
+        return (*self.notes, f"Replace these example names with your own: {listed}.")
+
+
+def list_runbooks() -> RunbookList:
+    """Return the runbooks that ship with drkit, with their example names. This needs no configuration."""
+    return RunbookList(situations=load_pages(runbook_directory()))
+
+
+def read_runbook(situation: str, config_file: Path | None) -> FilledPage:
+    """Return a runbook with the user's names. If drkit.yaml or a vault is unavailable, the page has a note on that.
+
+    Args:
+        situation: the name of a page, such as ``every-server-lost``, or the id of an audit rule.
+        config_file: None to look for drkit.yaml in the default places.
+
+    Raises:
+        UsageError: no page matches.
+    """
+    page = find_page(load_pages(runbook_directory()), situation)
+
+    config = None
+    try:
+        config = load_config(find_config(config_file))
+        catalog = read_catalog(config.cluster.name, open_vaults(config), load_verifier(config))
+    except DrkitError as error:
+        summary = "The newest recovery point is not known" if config else "The configuration could not be loaded"
+        reason = error.message.splitlines()[0]
+        return fill_page(page, collect_user_names(config, points=()), notes=[f"{summary}: {reason}"])
+
+    user_names = collect_user_names(config, regular_points(catalog.points))
+    return fill_page(page, user_names, notes=list(_describe_catalog(catalog)))
+
+
+def render_printable_page(page: FilledPage, today: date, frame: PageFrame | None = None) -> str:
+    """Return a runbook as an HTML page that is dated ``today``. Only the console passes a ``frame``."""
+    return render_page("runbook.html", frame, page=page, today=today)
+
+
+def _describe_catalog(catalog: Catalog) -> Iterator[str]:
+    for problem in catalog.problems:
+        yield f"Not all of the vaults could be read: {problem.message.splitlines()[0]}"
+
+    if not catalog.points:
+        yield "There is no recovery point."
+        return
+
+    point = catalog.find("latest")
+    suffix = "" if point.complete else ", which is incomplete"
+    yield f"The newest recovery point is {point.id}, started at {format_timestamp(point.created)}{suffix}."
+
+
+def runbook_directory() -> Path:
+    """Return the runbook directory: inside the installed package, or next to it in a checkout."""
+    package = Path(drkit.__file__).parent
+    installed = package / DIRECTORY
+    return installed if installed.is_dir() else package.parent / DIRECTORY
+
+
+def load_pages(directory: Path) -> tuple[RunbookPage, ...]:
+    """Load all pages, sorted by directory and name, top-level pages first."""
+    files = (path for path in directory.rglob("*.md") if path.name != _INDEX)
+    sorted_files = sorted(files, key=lambda file: (file.parent, file.name))
+    return tuple(_load_page(directory, file) for file in sorted_files)
+
+
+def _load_page(directory: Path, file: Path) -> RunbookPage:
+    subdirectory = file.parent.relative_to(directory)
+    heading, _, body = file.read_text(encoding="utf-8").partition("\n")
+
+    text = _EXIT_ANNOTATION.sub(r"\g<fence>", body.strip("\n"))
+    text = _LINK.sub(lambda link: _link_as_text(link, subdirectory), text)
+
+    return RunbookPage(
+        situation=_situation_name(subdirectory / file.name),
+        title=heading.removeprefix("# ").strip(),
+        text=text,
+    )
+
+
+def _link_as_text(link: re.Match[str], subdirectory: Path) -> str:
+    """Return the label of a link. If it leads to another page, add the command that prints that page."""
+    label = link["label"]
+    target = link["target"]
+
+    if not target.endswith(".md"):
+        return label
+    if target.endswith(_INDEX):
+        return f"{label} (drkit runbook)"
+    return f"{label} (`drkit runbook {_situation_name(subdirectory / target)}`)"
+
+
+def _situation_name(path: Path) -> str:
+    """Return the name of a page: ``audit/../every-server-lost.md`` gives ``every-server-lost``."""
+    return posixpath.normpath(f"/{path}").removeprefix("/").removesuffix(".md")
+
+
+def find_page(available: tuple[RunbookPage, ...], situation: str) -> RunbookPage:
+    """Return the page for a situation name or an audit rule id.
+
+    Raises:
+        UsageError: no page matches.
+    """
+    rule_path = next((rule.runbook for rule in RULES if rule.id == situation), "")
+    for page in available:
+        if page.situation in {situation, f"audit/{situation}"} or page.path == rule_path:
+            return page
+
+    raise UsageError(
+        f"no runbook found for {situation!r}", "list the runbooks with drkit runbook, or pass the id of an audit rule"
+    )
 
 
 def fill_page(page: RunbookPage, user_names: Mapping[str, str], notes: Sequence[str] = ()) -> FilledPage:
@@ -344,28 +272,197 @@ def fill_page(page: RunbookPage, user_names: Mapping[str, str], notes: Sequence[
     Args:
         user_names: names by placeholder key. Names that would need quoting are not substituted.
     """
-    names: dict[str, str] = {}
-    examples: dict[str, str] = {}
+    substituted: dict[str, str] = {}
+    remaining_examples: dict[str, str] = {}
 
     def substitute(match: re.Match[str]) -> str:
-        example = PLACEHOLDERS[(match.lastindex or 1) - 1]
-        name = user_names.get(example.key, "")
-        if (_SQL_SAFE_NAME if example.key == "database" else _SHELL_SAFE_NAME).match(name):
-            names[example.key] = name
+        group_number = match.lastindex or 1
+        key = PLACEHOLDERS[group_number - 1].key
+
+        name = user_names.get(key, "")
+        safe_name = _SQL_SAFE_NAME if key == "database" else _SHELL_SAFE_NAME
+        if safe_name.match(name):
+            substituted[key] = name
             return name
-        examples[example.key] = match[0].strip('"')
-        return match[0]
+
+        example = match.group()
+        remaining_examples[key] = example.strip('"')
+        return example
+
+    text = _ANY_PLACEHOLDER.sub(substitute, page.text)
 
     return FilledPage(
         situation=page.situation,
         title=page.title,
-        text=_ANY_PLACEHOLDER.sub(substitute, page.text),
-        names=names,
-        examples=examples,
+        text=text,
+        names=substituted,
+        examples=remaining_examples,
         notes=notes,
     )
 
 
-def render_printable_page(page: FilledPage, today: date, frame: PageFrame | None = None) -> str:
-    """Render a runbook as an HTML page."""
-    return render_page("runbook.html", frame, page=page, today=today)
+def collect_user_names(config: Config | None, points: Sequence[Point]) -> dict[str, str]:
+    """Return the user's names by placeholder key, as far as they are known.
+
+    Args:
+        config: None if drkit.yaml is unreadable.
+        points: recovery points, newest first; empty if no vault is reachable.
+    """
+    names: dict[str, str] = {}
+    if config is not None:
+        names |= _target_names(config)
+        names |= _machine_names(config)
+        names |= _names_from_patches(config)
+        names |= _database_names(config)
+
+    verified_points = [point for point in points if point.complete and point.verified]
+    if verified_points:
+        names["verified recovery point"] = verified_points[0].id
+
+    if points:
+        newest = points[0]
+        names["recovery point"] = newest.id
+
+        # The recovery point only supplies the names that drkit.yaml does not have.
+        cluster = Ref(names.get("PostgreSQL's namespace", ""), names.get("PostgreSQL cluster", ""))
+        names = _names_from_point(newest, str(cluster)) | _without_empty(names)
+
+    return _without_empty(names)
+
+
+def _without_empty(names: Mapping[str, str]) -> dict[str, str]:
+    return {key: name for key, name in names.items() if name}
+
+
+def _target_names(config: Config) -> dict[str, str]:
+    """Choose the user's targets for the three in the runbooks: the live cluster, a new one, and spare machines."""
+    live_names = [name for name, target in config.targets.items() if _is_live_cluster(target, config)]
+    others = {name: target for name, target in config.targets.items() if name not in live_names}
+
+    creating_providers = {str(target.provider) for target in others.values() if target.creates_servers}
+    new = _pick_target(others, creating_providers, preferred="new-cluster") or _pick_target(others, {_SSH})
+
+    unused = {name: target for name, target in others.items() if name != new}
+    spare = _pick_target(unused, {_SSH}, preferred="spare")
+
+    names = {
+        "new target": new or "",
+        "spare target": spare or "",
+        "live target": live_names[0] if live_names else LIVE_TARGET,
+    }
+    if spare is not None:
+        names |= _spare_machine_names(config.targets[spare], config)
+
+    return names
+
+
+def _is_live_cluster(target: Target, config: Config) -> bool:
+    """Return whether a target connects to the k3s servers of the cluster that drkit protects."""
+    live_hosts = {_name_of(server) for server in config.cluster.servers}
+    live_hosts |= {_address_of(server) for server in config.cluster.servers}
+
+    addresses = {_address_of(server) for server in target.servers} - {""}
+    return target.provider == _SSH and bool(addresses) and addresses <= live_hosts
+
+
+def _pick_target(targets: Mapping[str, Target], providers: set[str], preferred: str = "") -> str | None:
+    matching = [name for name, target in targets.items() if target.provider in providers]
+    if not matching:
+        return None
+
+    return preferred if preferred in matching else matching[0]
+
+
+def _spare_machine_names(spare: Target, config: Config) -> dict[str, str]:
+    names = {"jump host": spare.ssh.jump or config.cluster.ssh.jump or ""}
+
+    if spare.servers:
+        names["spare server"] = _name_of(spare.servers[0])
+        names["spare server's address"] = _address_of(spare.servers[0])
+    if spare.agents:
+        names["spare agent"] = _name_of(spare.agents[0])
+        names["spare agent's address"] = _address_of(spare.agents[0])
+
+    return names
+
+
+def _machine_names(config: Config) -> dict[str, str]:
+    provisioned = [target for target in config.targets.values() if target.provider != _SSH]
+    names = {}
+
+    servers = [_name_of(server) for server in config.cluster.servers]
+    if not servers:
+        servers = [_name_of(server) for target in provisioned for server in target.servers]
+    if servers:
+        names["server"] = servers[0]
+
+    agents = [_name_of(agent) for target in provisioned for agent in target.agents]
+    if agents:
+        names["agent"] = agents[0]
+        names["another agent"] = agents[1] if len(agents) > 1 else agents[0]
+
+    balancers = [target.load_balancer for target in config.targets.values() if target.load_balancer]
+    if balancers:
+        names["load balancer"] = balancers[0]
+
+    return names
+
+
+def _name_of(machine: str | Server) -> str:
+    return machine if isinstance(machine, str) else machine.name
+
+
+def _address_of(machine: str | Server) -> str:
+    """Return a machine's address, or an empty string if drkit.yaml gives only its name."""
+    if isinstance(machine, str):
+        return ""
+    return machine.address or ""
+
+
+def _names_from_patches(config: Config) -> dict[str, str]:
+    """Return the names of the first patched pooler and the first patched application Deployment."""
+    patches = [patch for patch in config.patches if isinstance(patch, ObjectPatch)]
+    names = {}
+
+    poolers = [patch.metadata for patch in patches if patch.kind == "Pooler"]
+    if poolers:
+        names["pooler"] = poolers[0].name
+
+    deployments = [patch.metadata for patch in patches if patch.kind == "Deployment"]
+    applications = [deployment for deployment in deployments if deployment.namespace not in _SYSTEM_NAMESPACES]
+    if applications:
+        names["application"] = applications[0].name
+        names["application's namespace"] = applications[0].namespace or ""
+
+    return names
+
+
+def _database_names(config: Config) -> dict[str, str]:
+    """Return the names of the CloudNativePG cluster that drills use, or else of the first in drkit.yaml."""
+    entries = [entry for entry in config.databases if isinstance(entry, CnpgDatabase)]
+    if not entries:
+        return {}
+
+    drilled = [entry for entry in entries if entry.cnpg == config.drills.database]
+    chosen = drilled[0] if drilled else entries[0]
+
+    namespace, name = chosen.cluster
+    names = {"PostgreSQL's namespace": namespace, "PostgreSQL cluster": name}
+    if chosen.databases:
+        names["database"] = chosen.databases[0]
+
+    return names
+
+
+def _names_from_point(point: Point, cluster: str) -> dict[str, str]:
+    """Return the names of the point's first database in ``cluster`` (``namespace/name``), or in any if empty."""
+    for source in point.stored_sources:
+        located = parse_cnpg_source(source.name)
+        if located is None:
+            continue
+
+        ref, database = located
+        if not cluster or cluster == str(ref):
+            return {"PostgreSQL's namespace": ref.namespace, "PostgreSQL cluster": ref.name, "database": database}
+
+    return {}
