@@ -101,10 +101,19 @@ def remove_obstacles(
     ]
 
 
-def restore_obstacle(session: SqlSession, obstacle: RowObstacle, set_settings: str) -> tuple[str, str] | None:
-    """Restore a removed definition. If that fails, return the reason and the statement to repeat."""
+@dataclass(frozen=True, kw_only=True)
+class ObstacleFailure:
+    """Why a removed definition could not be restored, and the statement to repeat."""
+
+    reason: str
+    statement: str
+    awaits_validation: bool = False
+
+
+def restore_obstacle(session: SqlSession, obstacle: RowObstacle, set_settings: str) -> ObstacleFailure | None:
+    """Restore a removed definition, and return None if that succeeds."""
     if obstacle.generation_error:
-        return obstacle.generation_error, obstacle.add
+        return ObstacleFailure(reason=obstacle.generation_error, statement=obstacle.add)
     session.execute("begin")
     session.execute(set_settings)
     reason = try_statement(session, obstacle.add)
@@ -113,8 +122,8 @@ def restore_obstacle(session: SqlSession, obstacle: RowObstacle, set_settings: s
     if obstacle.comment:
         try_statement(session, obstacle.comment)
     if validation:
-        return f"{reason} {NOT_VALID}", validation
-    return (reason, obstacle.add) if reason else None
+        return ObstacleFailure(reason=f"{reason} {NOT_VALID}", statement=validation, awaits_validation=True)
+    return ObstacleFailure(reason=reason, statement=obstacle.add) if reason else None
 
 
 def allow_nulls_statement(table: str, columns: Sequence[str]) -> str:

@@ -87,6 +87,8 @@ class RefusedObject:
     """It may hold values: show ``retry`` instead."""
     advice: str = ""
     """What to do if no statement helps."""
+    awaits_validation: bool = field(default=False, kw_only=True)
+    """The constraint was added as NOT VALID, and ``statement`` validates it."""
 
     @property
     def retry(self) -> str:
@@ -385,11 +387,7 @@ class DumpLoad:
         """Validate the constraints that read a materialized view or needed a privilege before those were restored."""
         for item in list(self.result.refused):
             was_early = _NOT_POPULATED in item.reason or item.reason.startswith(_DENIED)
-            if (
-                was_early
-                and item.reason.endswith(NOT_VALID)
-                and not try_statement(self._runner.table_session(), item.statement)
-            ):
+            if was_early and item.awaits_validation and not try_statement(self._runner.table_session(), item.statement):
                 self.result.refused.remove(item)
 
     def _repeat_with_path(self, errors: list[RestoreError]) -> list[RestoreError]:
@@ -451,7 +449,14 @@ class DumpLoad:
 
     def _restore_obstacle(self, obstacle: RowObstacle, entry: TocEntry) -> None:
         if failure := restore_obstacle(self._runner.table_session(), obstacle, self._adapter.settings(entry)):
-            self.result.refused.append(RefusedObject(what=obstacle.name, reason=failure[0], statement=failure[1]))
+            self.result.refused.append(
+                RefusedObject(
+                    what=obstacle.name,
+                    reason=failure.reason,
+                    statement=failure.statement,
+                    awaits_validation=failure.awaits_validation,
+                )
+            )
 
     def _reload_refused_rows(self, errors: list[RestoreError]) -> list[RestoreError]:
         """Reload refused tables without the definitions that rejected their rows, and return the remaining errors."""
@@ -551,6 +556,7 @@ class DumpLoad:
                 if split_identifiers(key) == self._toc.name(entry):
                     self.result.missing[key] = recorded[key] if entry.kind == TABLE_DATA else 0
         advice = f"{_RELOAD_HINT} {shlex.quote(self._toc.text(entry.tag))}" if entry.kind == TABLE_DATA else ""
+        validation = ""
         if entry.kind in ("FK CONSTRAINT", "CHECK CONSTRAINT"):
             definition = self._toc.standard_strings(self._toc.text(entry.definition).strip())
             validation = add_not_valid(self._runner.table_session(), definition)
@@ -560,4 +566,8 @@ class DumpLoad:
         if entry.kind == "RULE" and name.endswith(" _RETURN"):  # pg_dump has created a placeholder for the view
             what = f"view {name.removesuffix(' _RETURN')}"
             reason = f"{reason} (the view returns one row of nulls)"
-        self.result.refused.append(RefusedObject(what=what, reason=reason, statement=statement, advice=advice))
+        self.result.refused.append(
+            RefusedObject(
+                what=what, reason=reason, statement=statement, advice=advice, awaits_validation=bool(validation)
+            )
+        )
