@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import KW_ONLY, dataclass
 from functools import partial
 from pathlib import Path
-from typing import cast
+from typing import NamedTuple, cast
 
 from drkit.cluster import lease
 from drkit.cluster.k3s import KUBECONFIG, api_port
@@ -28,6 +29,11 @@ from drkit.steps.base import RestoreContext, StepCall
 from drkit.steps.results import StepResult
 from drkit.target.machines import TargetMachines
 
+Tunnel = tuple[str, int]
+"""The host and port on this machine that SSH forwards to the API server."""
+
+_log = logging.getLogger(__name__)
+
 
 @dataclass(frozen=True)
 class ApiHost:
@@ -43,11 +49,18 @@ class ApiHost:
 
 
 class ConfiguredApi(StepResult):
-    """The result of the step that configures the first server: where k3s will write its kubeconfig."""
+    """The result of the step that configures the first k3s server: where k3s will write its kubeconfig."""
 
     unmasked = ("kubeconfig",)
 
     kubeconfig: str
+
+
+class _ApiRoute(NamedTuple):
+    """An open route to the API server. Clients with different limits can share it."""
+
+    create_client: Callable[[RequestLimits], HttpApi]
+    tunnel: Tunnel | None
 
 
 def admin_api(call: StepCall) -> HttpApi:
@@ -65,37 +78,38 @@ class AdminApi:
     def __init__(self, context: RestoreContext) -> None:
         self._context = context
         self._machines = context.shared(TargetMachines)
+
         self._lock = threading.Lock()
         self._api: HttpApi | None = None
         self._reader: HttpApi | None = None
-        self._tunnel: tuple[str, int] | None = None
+        self._tunnel: Tunnel | None = None
         self._lease: lease.HeldLease | None = None
 
     def api(self, call: StepCall) -> HttpApi:
         """Return the API client, reconnecting if the SSH tunnel has dropped.
 
         Raises:
-            RestoreFailed: the server has no kubeconfig.
-            NodeUnreachable: the server does not respond.
+            RestoreFailed: the k3s server has no kubeconfig.
+            NodeUnreachable: the k3s server does not respond.
             ClusterBusy: a drill or another restore holds the lease, or has taken it over.
         """
         with self._lock:
             tunnel_is_down = self._tunnel is not None and not is_port_open(*self._tunnel)
+            if tunnel_is_down:
+                _log.info("reconnecting to the API server: the SSH tunnel has dropped")
+
             if self._api is None or tunnel_is_down:
-                client, self._tunnel = self._open()
-                if self._lease is not None:
-                    self._lease.reconnect(client(FAIL_FAST_LIMITS))
-                elif not self._context.plan.mode.is_rebuild:
-                    acquisition = lease.acquire_lease(
-                        client(FAIL_FAST_LIMITS), f"restore {call.context.restore_id}", on_wait=call.note
-                    )
-                    self._lease = self._context.stack.enter_context(acquisition)
-                self._api = client(BULK_LIMITS)
+                route = self._open_route()
+                self._tunnel = route.tunnel
+                self._hold_lease(route, call)
+                self._api = route.create_client(BULK_LIMITS)
+
             if self._lease is not None and self._lease.lost:
                 raise ClusterBusy(
                     "the restore stopped because the cluster's lease was lost: " + self._lease.lost,
                     "wait until no other drill or restore is using the cluster",
                 )
+
             return self._api
 
     def diagnostic_api(self) -> HttpApi | None:
@@ -103,46 +117,75 @@ class AdminApi:
         has_started = any(step.starts_pods and step.id in self._context.results for step in self._context.plan.steps)
         if self._api is None and not has_started:
             return None
+
         with self._lock:
-            return self._open()[0](FAIL_FAST_LIMITS)
+            return self._open_route().create_client(FAIL_FAST_LIMITS)
 
     def reader(self) -> HttpApi:
         """Return a client for looking at a running cluster before the first step. It acquires no lease."""
         with self._lock:
-            self._reader = self._reader or self._open()[0](BULK_LIMITS)
+            if self._reader is None:
+                self._reader = self._open_route().create_client(BULK_LIMITS)
+
             return self._reader
 
-    def _open(self) -> tuple[Callable[[RequestLimits], HttpApi], tuple[str, int] | None]:
-        context = self._context
-        if uses_kubeconfig(context.target):
-            return lambda limits: cast("HttpApi", connect_cluster(context.config.cluster, limits)), None
-        access, tunnel = open_api_access(self._locate(), context.stack)
-        return partial(connect, access), tunnel
+    def _hold_lease(self, route: _ApiRoute, call: StepCall) -> None:
+        """Acquire the cluster's lease, or move its renewals to a new route. A rebuild takes no lease."""
+        if self._lease is not None:
+            self._lease.reconnect(route.create_client(FAIL_FAST_LIMITS))
+        elif not self._context.plan.mode.is_rebuild:
+            client = route.create_client(FAIL_FAST_LIMITS)
+            acquisition = lease.acquire_lease(client, f"restore {call.context.restore_id}", on_wait=call.note)
+            self._lease = self._context.stack.enter_context(acquisition)
+
+    def _open_route(self) -> _ApiRoute:
+        if uses_kubeconfig(self._context.target):
+            _log.info("reaching the API server through cluster.kubeconfig: no k3s server is configured")
+            return _ApiRoute(self._connect_with_kubeconfig, tunnel=None)
+
+        access, tunnel = open_api_access(self._locate(), self._context.stack)
+        return _ApiRoute(partial(connect, access), tunnel)
+
+    def _connect_with_kubeconfig(self, limits: RequestLimits) -> HttpApi:
+        return cast("HttpApi", connect_cluster(self._context.config.cluster, limits))
 
     def _locate(self) -> ApiHost:
+        """Return the k3s server whose API and admin kubeconfig the restore uses."""
         context = self._context
         machines = self._machines
-        if not context.plan.mode.is_rebuild:
-            for name, server in machines.rebuilt_earlier().items():
-                return ApiHost(machines.connect(name, server), server.address, KUBECONFIG)
-            return find_existing_api_host(context.target, context.plan.target, machines.ssh, context.stack)
-        # The SSH host key identifies the machine at an address only without jump host and port forwarding.
-        direct = not machines.ssh.jump and machines.ssh.port in {None, SSH_PORT}
-        (configured,) = context.results_of(ConfiguredApi)
-        address = machines.created[machines.first].server.address
-        return ApiHost(machines.node(machines.first), address, configured.kubeconfig, direct=direct)
+
+        if context.plan.mode.is_rebuild:
+            # The SSH host key proves which machine has an address, unless a jump host or a forwarded port is between.
+            direct = not machines.ssh.jump and machines.ssh.port in {None, SSH_PORT}
+            (configured,) = context.results_of(ConfiguredApi)
+            address = machines.created[machines.first].server.address
+            return ApiHost(machines.node(machines.first), address, configured.kubeconfig, direct=direct)
+
+        if rebuilt := machines.rebuilt_earlier():
+            name, first_server = next(iter(rebuilt.items()))
+            _log.info("using the API server on %s: the target's last rebuild created it", name)
+            return ApiHost(machines.connect(name, first_server), first_server.address, KUBECONFIG)
+
+        return find_existing_api_host(context.target, context.plan.target, machines.ssh, context.stack)
 
 
 def uses_kubeconfig(target: Target) -> bool:
-    """Return whether only ``cluster.kubeconfig`` reaches a target. It is the last resort: it may be read-only."""
+    """Return whether only ``cluster.kubeconfig`` reaches a target.
+
+    That kubeconfig is the last resort, because it may be read-only.
+    """
     return isinstance(target, LiveTarget) and target.has_cluster and not target.servers
 
 
 def find_existing_api_host(settings: Target, target: str, ssh: SshConfig, stack: ExitStack) -> ApiHost:
-    """Return the first server of an existing target that has a configured address.
+    """Return the first k3s server of an existing target that has a configured address.
+
+    Args:
+        target: the target's name, for messages.
+        stack: closes the SSH connection.
 
     Raises:
-        PreflightFailed: no server of the target has an address.
+        PreflightFailed: no k3s server of the target has an address.
     """
     for server in settings.servers:
         if isinstance(server, Server) and server.address:
@@ -150,29 +193,36 @@ def find_existing_api_host(settings: Target, target: str, ssh: SshConfig, stack:
             if isinstance(node, SshNode):
                 stack.callback(node.close)
             return ApiHost(node, server.address, KUBECONFIG, direct=not ssh.jump)
+
     raise PreflightFailed(
         f"no server address configured for target {target}",
         f"add it: targets: {{{target}: {{servers: [{{name: k3s-1, address: 198.51.100.7}}]}}}}",
     )
 
 
-def open_api_access(server: ApiHost, stack: ExitStack) -> tuple[ApiAccess, tuple[str, int] | None]:
-    """Return the admin credentials and, if an SSH tunnel had to be opened, its local host and port.
+def open_api_access(server: ApiHost, stack: ExitStack) -> tuple[ApiAccess, Tunnel | None]:
+    """Return the admin credentials, and the SSH tunnel if one had to be opened. ``stack`` closes the tunnel.
 
     Raises:
-        RestoreFailed: the server has no kubeconfig.
-        NodeUnreachable: the server does not respond.
+        RestoreFailed: the k3s server has no kubeconfig.
+        NodeUnreachable: the k3s server does not respond.
     """
     host = server.address
     port = api_port(server.node.read(server.kubeconfig) or b"")
+
     tunnel = None
     if not (server.direct and is_port_open(host, port)):
-        host, port = tunnel = stack.enter_context(server.node.forward("127.0.0.1", port))
-    return read_admin_access(server.node, server.kubeconfig, f"https://{join_host_port(host, port)}"), tunnel
+        reason = "its port is closed" if server.direct else "its address may lead to another cluster"
+        _log.info("reaching the API server through SSH: %s", reason)
+        tunnel = stack.enter_context(server.node.forward("127.0.0.1", port))
+        host, port = tunnel
+
+    url = f"https://{join_host_port(host, port)}"
+    return read_admin_access(server.node, server.kubeconfig, url), tunnel
 
 
 def read_admin_access(node: Node, path: str, server: str) -> ApiAccess:
-    """Read a server's admin kubeconfig without writing it to the local disk.
+    """Read a k3s server's admin kubeconfig without writing it to the local disk.
 
     Args:
         server: the URL of the API as seen from this machine.
@@ -184,4 +234,5 @@ def read_admin_access(node: Node, path: str, server: str) -> ApiAccess:
     content = node.read(path)
     if content is None:
         raise RestoreFailed(f"{node.name}: {path} not found", "k3s server writes this file once its API is up")
+
     return kubeconfig.parse_remote_kubeconfig(Path(path), content, server)

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 
-from drkit.cluster.nodes import inventory
 from drkit.cluster.nodes.base import Node
-from drkit.cluster.nodes.inventory import connect_node
+from drkit.cluster.nodes.inventory import connect_node, merge_members
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.cluster.views.nodes import NodeView
 from drkit.config.sections import Server
@@ -16,21 +15,39 @@ from drkit.target.machines import TargetMachines
 
 
 def connect_target_node(node_name: str, call: StepCall, stack: ExitStack) -> Node | None:
-    """Return a lazy connection that lasts at least as long as ``stack``, or None if there is no such node."""
+    """Return a lazy connection that lasts at least as long as ``stack``, or None if there is no such node.
+
+    A rebuild knows its own machines. Any other restore takes the address from the journal of the target's last rebuild,
+    from the configuration, or from the API server.
+    """
     machines = call.context.shared(TargetMachines)
-    target = call.context.target
     if machines.planned:
-        return next((machines.node(name) for name, node in machines.node_names().items() if node == node_name), None)
-    if server := machines.rebuilt_earlier().get(node_name):
-        return machines.connect(node_name, server)
-    members = inventory.merge_members((), NodeView.read_all(admin_api(call)))
-    addresses = {member.name: member.address for member in members}
-    for host in (*target.servers, *target.agents):
-        if isinstance(host, Server) and host.address:
-            addresses[host.name] = host.address
+        for machine_name, name_in_cluster in machines.node_names().items():
+            if name_in_cluster == node_name:
+                return machines.node(machine_name)
+        return None
+
+    if rebuilt_machine := machines.rebuilt_earlier().get(node_name):
+        return machines.connect(node_name, rebuilt_machine)
+
+    addresses = _node_addresses(call)
     if node_name not in addresses:
         return None
+
     node = connect_node(node_name, addresses[node_name], machines.ssh)
     if isinstance(node, SshNode):
         stack.callback(node.close)
     return node
+
+
+def _node_addresses(call: StepCall) -> dict[str, str]:
+    """Return the address of each node by name. The configuration takes precedence over the API server."""
+    listed_nodes = merge_members((), NodeView.read_all(admin_api(call)))
+    addresses = {node.name: node.address for node in listed_nodes}
+
+    target = call.context.target
+    for machine in (*target.servers, *target.agents):
+        if isinstance(machine, Server) and machine.address:
+            addresses[machine.name] = machine.address
+
+    return addresses

@@ -26,10 +26,10 @@ HETZNER = "hetzner"
 
 
 class Infrastructure:
-    """Shared state of the steps that provision servers and move traffic.
+    """Shared state of the steps that provision machines and move traffic.
 
     Raises:
-        ConfigurationError: the target's servers or SSH key are not configured.
+        ConfigurationError: the target's machines or SSH key are not configured.
     """
 
     def __init__(self, context: RestoreContext) -> None:
@@ -37,19 +37,24 @@ class Infrastructure:
         self.provider = factory.create_provider(context.config, context.plan.target, context.reporter)
 
     def ensure_server(self, machine: str) -> ProvisionedServer:
-        """Create or adopt the server for a machine of the plan."""
-        name = next(server.name for server in self.desired.servers if server.node_name == machine)
-        return self.provider.ensure_server(self.desired, name)
+        """Create or adopt the machine that has this name in the plan."""
+        name_at_provider = next(server.name for server in self.desired.servers if server.node_name == machine)
+        return self.provider.ensure_server(self.desired, name_at_provider)
 
 
 def connect_host(context: RestoreContext, machine: str) -> Node:
-    """Return a lazy connection to one of the target's own hosts, before any step has run."""
-    return context.shared(TargetMachines).connect(machine, context.shared(Infrastructure).ensure_server(machine))
+    """Return a lazy connection to an existing machine of the target, before any step has run.
+
+    Do not call this for a target that creates its machines: it would create this one.
+    """
+    machines = context.shared(TargetMachines)
+    adopted = context.shared(Infrastructure).ensure_server(machine)
+    return machines.connect(machine, adopted)
 
 
 @contextmanager
 def checking_hosts() -> Iterator[None]:
-    """Raise ``PreflightFailed`` if a host cannot be reached in the block, which must not change anything."""
+    """Raise ``PreflightFailed`` if a machine cannot be reached in the block, which must not change anything."""
     try:
         yield
     except (NodeUnreachable, DeadlineExceeded) as error:
@@ -58,9 +63,16 @@ def checking_hosts() -> Iterator[None]:
 
 
 def desired_resources(context: RestoreContext) -> DesiredResources:
-    """Return the provider resources of a restore, with the user's SSH key."""
+    """Return the provider resources of a restore. New machines authorize the user's SSH key.
+
+    Raises:
+        ConfigurationError: the target's configuration is incomplete, or the public key cannot be read.
+    """
     ssh = context.shared(TargetMachines).ssh
-    keys = [authorized_key(f"targets.{context.plan.target}", ssh)] if context.target.creates_servers else []
+    keys = []
+    if context.target.creates_servers:
+        keys.append(authorized_key(f"targets.{context.plan.target}", ssh))
+
     return resources_for_plan(context.plan, context.target, context.topology, context.restore_id, keys)
 
 
@@ -70,7 +82,7 @@ def resources_for_plan(
     """Return the provider resources that a plan needs.
 
     Args:
-        keys: the public SSH keys to authorize on new servers.
+        keys: the public SSH keys to authorize on new machines.
 
     Raises:
         ConfigurationError: the target's configuration is incomplete.
@@ -84,26 +96,41 @@ def resources_for_plan(
         replace=plan.request.replace_servers,
         replaced_nodes={machine.name: machine.old_node for machine in plan.all_machines},
     )
+
     # A backup without access to the API has no list of PersistentVolumes, and its datastore may use any volume.
-    if plan.mode is not RestoreMode.ETCD or "volumes" in topology:
+    may_use_any_volume = plan.mode is RestoreMode.ETCD and "volumes" not in topology
+    if not may_use_any_volume:
         desired = replace(desired, volumes=tuple(plan.pending.reattached_volumes))
-    expires = plan.request.expires
-    return for_rehearsal(desired, format_timestamp(expires)) if expires else desired
+
+    if expires := plan.request.expires:
+        return for_rehearsal(desired, format_timestamp(expires))
+    return desired
 
 
 def machine_target(target: Target, machines: Sequence[PlannedMachine]) -> Target:
-    """Return the target with the planned machines, because it may omit them and rely on the backup."""
-    roles = {"servers": "server", "agents": "agent", "etcd": "etcd"}
-    names = {key: [machine.name for machine in machines if machine.role == role] for key, role in roles.items()}
-    return target.model_copy(update={"provider": target.provider or SSH, **names})
+    """Return the target with the names of the planned machines, which the user may omit and leave to the backup."""
+    return target.model_copy(
+        update={
+            "provider": target.provider or SSH,
+            "servers": [machine.name for machine in machines if machine.role == "server"],
+            "agents": [machine.name for machine in machines if machine.role == "agent"],
+            "etcd": [machine.name for machine in machines if machine.role == "etcd"],
+        }
+    )
 
 
 def provider_name(name: str, target: Target) -> str:
-    """Return the provider of the target ``name``, or raise ``ConfigurationError``."""
+    """Return the provider of the target ``name``. It defaults to ``ssh`` if every machine has an address.
+
+    Raises:
+        ConfigurationError: no provider is configured, and a machine has no address.
+    """
     if target.provider is not None:
         return target.provider
-    if all(isinstance(server, Server) and server.address for server in (*target.servers, *target.agents)):
+
+    if all(isinstance(machine, Server) and machine.address for machine in (*target.servers, *target.agents)):
         return SSH
+
     raise ConfigurationError(
         f"targets.{name}.provider: expected hetzner or ssh; or the address of every server",
         f"add it: targets: {{{name}: {{provider: hetzner}}}}",

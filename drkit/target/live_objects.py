@@ -15,7 +15,11 @@ _DELETION_SECONDS = 600.0
 
 
 class AlsoDeleted(PreflightFailed):
-    """A source cannot be restored without an object. An undo adds ``selector`` to what the user has named."""
+    """A source cannot be restored, because an object that it needs was deleted too.
+
+    Attributes:
+        selector: selects that object. An undo adds it to what the user has named.
+    """
 
     def __init__(self, what: str, selector: str, source: str) -> None:
         super().__init__(f"{what} was deleted too", f"restore it with its data: drkit undo {selector} {source}")
@@ -23,41 +27,62 @@ class AlsoDeleted(PreflightFailed):
 
 
 class LiveObjects:
-    """The cluster as a restore will find it, once the namespaces that are being deleted are gone."""
+    """The cluster as a restore will find it, once the namespaces that are being deleted are gone.
+
+    Each namespace is read only once, so the answers about it do not change during an attempt.
+    """
 
     def __init__(self, context: RestoreContext) -> None:
         self.api = context.shared(AdminApi).reader()
-        self._namespace = cache(partial(_read_namespace, self.api))
+        self._cached_namespace = cache(partial(_read_namespace, self.api))
 
     def has_namespace(self, name: str) -> bool:
-        return self._namespace(name) is not None and not self.is_terminating(name)
+        """Return whether a namespace exists and is not being deleted."""
+        return self._cached_namespace(name) is not None and not self.is_terminating(name)
 
     def is_terminating(self, namespace: str) -> bool:
-        return _is_terminating(self._namespace(namespace))
+        """Return whether a namespace still exists, but is being deleted."""
+        return _is_terminating(self._cached_namespace(namespace))
 
     def get(self, namespace: str, path: str) -> Object | None:
-        """Return the object at an API path. ``namespace`` is empty for a cluster-scoped one."""
-        return None if namespace and self.is_terminating(namespace) else get_if_exists(self.api, path)
+        """Return the object at an API path, or None if it is missing or its namespace is being deleted.
+
+        Args:
+            namespace: empty for a cluster-scoped object.
+        """
+        if namespace and self.is_terminating(namespace):
+            return None
+
+        return get_if_exists(self.api, path)
 
 
 def wait_for_deletions(call: StepCall) -> None:
-    """Wait until no namespace of the plan is being deleted. Until then, the API server refuses its objects."""
+    """Wait until no namespace of the plan is being deleted. Until then, the API server refuses its objects.
+
+    Raises:
+        RestoreFailed: the deletion of a namespace takes more than ten minutes.
+    """
     api = admin_api(call)
+
     for name in call.context.plan.namespaces:
-        if _is_terminating(_read_namespace(api, name)):
-            call.context.reporter.note(f"namespace {name} is being deleted; waiting until that has finished")
-            wait_for(
-                f"the deletion of namespace {name}",
-                partial(_check_deleted, api, name),
-                seconds=_DELETION_SECONDS,
-                error=RestoreFailed,
-                hint=f"find the finalizer that blocks it: kubectl describe namespace {name}",
-            )
+        if not _is_terminating(_read_namespace(api, name)):
+            continue
+
+        call.context.reporter.note(f"namespace {name} is being deleted; waiting until that has finished")
+        wait_for(
+            f"the deletion of namespace {name}",
+            partial(_check_deleted, api, name),
+            seconds=_DELETION_SECONDS,
+            error=RestoreFailed,
+            hint=f"find the finalizer that blocks it: kubectl describe namespace {name}",
+        )
 
 
 def _check_deleted(api: KubeApi, name: str) -> None:
-    if _is_terminating(namespace := _read_namespace(api, name)):
-        raise NotReady(fields.text(fields.condition(namespace, "NamespaceContentRemaining"), "message"))
+    namespace = _read_namespace(api, name)
+    if _is_terminating(namespace):
+        remaining_content = fields.condition(namespace, "NamespaceContentRemaining")
+        raise NotReady(fields.text(remaining_content, "message"))
 
 
 def _read_namespace(api: KubeApi, name: str) -> Object | None:

@@ -1,7 +1,8 @@
 """SSH access to the machines of a restore.
 
-The plan identifies a machine by its configured name. The result of its ``server`` step holds its addresses, its host
-keys, and its name at the provider, which is also its node name in the new cluster.
+A machine can have two names. The plan identifies it by its configured name, such as ``k3s-w1``. If that name is still
+taken, the provider gives it another one, such as ``k3s-w1-r3fa9c2``, which is also its node name in the new cluster.
+The result of the machine's ``server`` step holds that name, its addresses and its host keys.
 """
 
 from __future__ import annotations
@@ -31,10 +32,11 @@ from drkit.steps.restore_summaries import journal_paths, read_summaries
 from drkit.steps.results import StepResult
 
 NETWORK_STEP_ID = "network"
-"""The step that creates what the servers share."""
+"""The step that creates what the machines share."""
 _KEYGEN_SECONDS = 30.0
 _ROOT = "root"
 """The account for which providers authorize SSH keys."""
+_KUBERNETES_ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64", "armv7l": "arm", "armv8l": "arm"}
 
 
 @dataclass(frozen=True)
@@ -45,7 +47,7 @@ class NewNode:
         internal: the addresses that other nodes use, one per IP family.
         external: the public addresses, one per IP family. Without a private network they equal ``internal``.
         interface: the interface that has the internal addresses, for ``flannel-iface``.
-        join: the address of the server to join; empty for the first server.
+        join: the address of the k3s server to join; empty for the first k3s server.
         provider_id: the value of the Node's ``spec.providerID``.
     """
 
@@ -63,19 +65,6 @@ class NewNode:
         return tuple(dict.fromkeys((*self.internal, *self.external)))
 
 
-def ip_family(address: str) -> int:
-    """Return 4 or 6, or 0 if the text is not an IP address."""
-    try:
-        return ip_address(address).version
-    except ValueError:
-        return 0
-
-
-def kubernetes_architecture(machine: str) -> str:
-    """Return the name that Kubernetes and images use for the output of ``uname -m``."""
-    return {"x86_64": "amd64", "aarch64": "arm64", "armv7l": "arm", "armv8l": "arm"}.get(machine, machine)
-
-
 class CreatedServer(StepResult):
     """The result of a machine's ``server`` step."""
 
@@ -84,11 +73,11 @@ class CreatedServer(StepResult):
     server: ProvisionedServer
     node: NewNode
     old_addresses: tuple[str, ...] = ()
-    """Those of the node that the machine replaces."""
+    """The addresses of the node that the machine replaces."""
 
     @staticmethod
     def all_of(history: RestoreHistory) -> dict[PlannedMachine, CreatedServer]:
-        """Return the machines that a restore has provisioned, the first server first."""
+        """Return the machines that a restore has provisioned, starting with the first k3s server."""
         results = {machine: history.results.get(server_step_id(machine.name)) for machine in history.plan.all_machines}
         return {machine: result for machine, result in results.items() if isinstance(result, CreatedServer)}
 
@@ -99,113 +88,146 @@ def server_step_id(machine: str) -> str:
 
 
 class TargetMachines:
-    """The machines of a restore. Thread-safe. Most methods need the machine's ``server`` step to be done."""
+    """The machines of a restore, by their names in the plan. Thread-safe.
+
+    Most methods raise ``KeyError`` until the machine's ``server`` step is done. Connections last until the attempt
+    ends.
+    """
 
     def __init__(self, context: RestoreContext) -> None:
         self._context = context
         self._creates_servers = context.target.creates_servers
+
         self.planned = {machine.name: machine for machine in context.plan.machines}
-        """The machines that become nodes."""
+        """The machines that become nodes; empty in a restore into a running cluster."""
         self.ssh = target_ssh_settings(
             context.target.ssh, context.config.cluster.ssh, creates_servers=self._creates_servers
         )
+
         self._nodes: dict[str, Node] = {}
         self._lock = threading.Lock()
         self._cleanup = context.stack.enter_context(ExitStack())
-        self._directory = self._cleanup.enter_context(workspace(Path(gettempdir())))
+        self._known_hosts_directory = self._cleanup.enter_context(workspace(Path(gettempdir())))
 
     @property
     def first(self) -> str:
-        """The name of the first server, which the others join."""
+        """The name of the first k3s server, which the others join."""
         return next(iter(self.planned))
 
     @property
     def created(self) -> dict[str, CreatedServer]:
-        """The machines that are provisioned so far, by name. Hosts for etcd are included."""
-        names = (*self.planned, *(member.name for member in self._context.plan.etcd_members))
-        results = {name: self._context.results.get(server_step_id(name)) for name in names}
+        """The machines that are provisioned so far, by name. The members of an external etcd are included."""
+        etcd_members = [member.name for member in self._context.plan.etcd_members]
+        results = {name: self._context.results.get(server_step_id(name)) for name in (*self.planned, *etcd_members)}
         return {name: result for name, result in results.items() if isinstance(result, CreatedServer)}
 
     def rebuilt_earlier(self) -> dict[str, ProvisionedServer]:
-        """Return the servers that the target's last rebuild created, by node name, the first server first.
+        """Return the machines that the target's last rebuild created, by node name, starting with the first k3s server.
 
-        Only its journal has their addresses and host keys. Addresses in the configuration take precedence.
+        Only the journal of that rebuild has their addresses and host keys. The result is empty if the configuration has
+        addresses, which take precedence, if that rebuild did not succeed, or if either restore is a rehearsal.
         """
         plan = self._context.plan
-        configured = self._context.target.servers
-        has_addresses = any(isinstance(server, Server) and server.address for server in configured)
+        has_addresses = any(isinstance(server, Server) and server.address for server in self._context.target.servers)
         if has_addresses or not self._creates_servers or plan.policies.isolates_workloads:
             return {}
-        restores = (item for item in read_summaries(journal_paths(plan.target)) if item.plan.cluster == plan.cluster)
-        last = next((item for item in restores if item.plan.machines and not item.destroyed), None)
-        if last is None or last.expires or not last.succeeded:
+
+        newest_first = read_summaries(journal_paths(plan.target))
+        restores = (restore for restore in newest_first if restore.plan.cluster == plan.cluster)
+        last_rebuild = next((restore for restore in restores if restore.plan.machines and not restore.destroyed), None)
+        if last_rebuild is None or last_rebuild.expires or not last_rebuild.succeeded:
             return {}
-        return {result.node.name: result.server for result in CreatedServer.all_of(read_history(last.path)).values()}
+
+        created = CreatedServer.all_of(read_history(last_rebuild.path))
+        return {result.node.name: result.server for result in created.values()}
 
     def node(self, name: str) -> Node:
         """Return a lazy connection to a machine."""
         return self.connect(name, self.created[name].server)
 
     def machine(self, name: str) -> NewNode:
-        """Return a machine's settings as a node."""
+        """Return a machine's settings as a node, including the address that it joins."""
         join = "" if name == self.first else self.created[self.first].node.internal[0]
         return replace(self.created[name].node, join=join)
 
     def node_names(self) -> dict[str, str]:
-        """Return each machine's name in the new cluster."""
+        """Return each machine's name in the new cluster, by its name in the plan."""
         return {name: self.created[name].node.name for name in self.planned}
 
     def successors(self) -> dict[str, str]:
-        """Return the name of the new node that replaces each old one."""
-        return {old: node for name, node in self.node_names().items() if (old := self.planned[name].old_node)}
+        """Return the name of the new node that replaces each old one, as in ``{"k3s-w1": "k3s-w1-r3fa9c2"}``."""
+        successors = {}
+        for name, new_node in self.node_names().items():
+            if old_node := self.planned[name].old_node:
+                successors[old_node] = new_node
+
+        return successors
 
     def addresses(self) -> frozenset[str]:
         """Return all addresses of the machines provisioned so far."""
-        servers = [result.server for result in self.created.values()]
-        return frozenset(address for server in servers for address in (server.address, *server.public, *server.private))
+        addresses: set[str] = set()
+        for result in self.created.values():
+            machine = result.server
+            addresses |= {machine.address, *machine.public, *machine.private}
+
+        return frozenset(addresses)
 
     def connect(self, name: str, server: ProvisionedServer) -> Node:
-        """Return a lazy connection that trusts ``server.host_keys`` or, without any, the user's known_hosts."""
+        """Return a lazy connection that trusts ``server.host_keys`` or, without any, the user's known_hosts.
+
+        Calls with the same name share one connection.
+        """
         with self._lock:
             ssh = self._pin_host_keys(name, server)
             if name not in self._nodes:
-                # A newly created server is never the local machine, whatever its address.
-                node = (
-                    SshNode(server.name, server.address, ssh)
-                    if self._creates_servers
-                    else connect_node(name, server.address, ssh)
-                )
-                if isinstance(node, SshNode):
-                    self._cleanup.callback(node.close)
-                self._nodes[name] = node
+                self._nodes[name] = self._create_connection(name, server, ssh)
+
             return self._nodes[name]
 
-    def _pin_host_keys(self, name: str, server: ProvisionedServer) -> SshConfig:
-        """Write the server's host keys to a temporary known_hosts file and return SSH settings that use it."""
-        if not server.host_keys:
+    def _create_connection(self, name: str, machine: ProvisionedServer, ssh: SshConfig) -> Node:
+        connection: Node
+        if self._creates_servers:
+            # A machine that drkit has created is never this machine, whatever its address.
+            connection = SshNode(machine.name, machine.address, ssh)
+        else:
+            connection = connect_node(name, machine.address, ssh)
+
+        if isinstance(connection, SshNode):
+            self._cleanup.callback(connection.close)
+        return connection
+
+    def _pin_host_keys(self, name: str, machine: ProvisionedServer) -> SshConfig:
+        """Write the machine's host keys to a temporary known_hosts file, and return SSH settings that use it."""
+        if not machine.host_keys:
             return self.ssh
-        path = self._directory / f"{name}.known_hosts"
-        others = [self.ssh.known_hosts] if self.ssh.jump else []
-        write_known_hosts(path, {server.address: server.host_keys}, self.ssh.port or SSH_PORT, others=others)
+
+        path = self._known_hosts_directory / f"{name}.known_hosts"
+        jump_host_files = [self.ssh.known_hosts] if self.ssh.jump else []
+        write_known_hosts(path, {machine.address: machine.host_keys}, self.ssh.port or SSH_PORT, others=jump_host_files)
+
         return self.ssh.model_copy(update={"known_hosts": path})
 
 
 def target_ssh_settings(target: SshConfig, cluster: SshConfig, *, creates_servers: bool) -> SshConfig:
-    """Return the target's SSH settings, falling back to those of the backed-up cluster.
+    """Return the target's SSH settings or, if it has none at all, those of the backed-up cluster.
 
-    Servers that drkit creates inherit only the key, known_hosts and jump host, and their user defaults to root.
+    Machines that drkit creates inherit only the key, known_hosts and jump host, and their user defaults to root.
     """
-    if any(value is not None for _, value in target):
+    target_has_settings = any(value is not None for _, value in target)
+    if target_has_settings:
         settings = target
     elif creates_servers:
         settings = SshConfig(key=cluster.key, known_hosts=cluster.known_hosts, jump=cluster.jump)
     else:
         settings = cluster
-    return settings.model_copy(update={"user": _ROOT}) if creates_servers and settings.user is None else settings
+
+    if creates_servers and settings.user is None:
+        return settings.model_copy(update={"user": _ROOT})
+    return settings
 
 
 def authorized_key(section: str, ssh: SshConfig) -> str:
-    """Return the public key to authorize on new servers.
+    """Return the public key to authorize on new machines, such as ``ssh-ed25519 AAAA... comment``.
 
     Args:
         section: the target's configuration key, ``targets.NAME``, for messages.
@@ -214,10 +236,12 @@ def authorized_key(section: str, ssh: SshConfig) -> str:
         ConfigurationError: no key is configured, or the public key cannot be read.
     """
     if ssh.key is None:
+        _, _, target = section.partition(".")
         raise ConfigurationError(
             f"{section}.ssh.key: expected the key to log in to new servers with",
-            f"add it: targets: {{{section.partition('.')[2]}: {{ssh: {{key: ~/.ssh/id_ed25519}}}}}}",
+            f"add it: targets: {{{target}: {{ssh: {{key: ~/.ssh/id_ed25519}}}}}}",
         )
+
     return read_public_key(ssh.key, f"{section}.ssh.key")
 
 
@@ -230,6 +254,7 @@ def read_public_key(key: Path, section: str) -> str:
     public_file = key.with_name(f"{key.name}.pub")
     if public_file.is_file():
         return public_file.read_text(errors="replace").strip()
+
     argv = ["ssh-keygen", "-y", "-P", "", "-f", str(key)]
     result = process.run(argv, deadline=_KEYGEN_SECONDS, env=process.clean_environment())
     if result.status != 0:
@@ -237,12 +262,32 @@ def read_public_key(key: Path, section: str) -> str:
             f"{section}: {key}: cannot read the public key: {process.tail(result.stderr)}",
             f"save the public key next to the private key as {public_file.name}",
         )
+
     return result.stdout.decode(errors="replace").strip()
 
 
 def assign_old_nodes(names: Sequence[str], old: Sequence[str]) -> list[tuple[str, str]]:
-    """Assign each new machine the old node that has or once had its name, else the next unassigned one, else none."""
-    by_name = {original_name(node): node for node in old if node not in names} | {node: node for node in old}
-    matched = {name: by_name[name] for name in names if name in by_name}
-    unassigned = iter(node for node in old if node not in matched.values())
-    return [(name, matched.get(name) or next(unassigned, "")) for name in names]
+    """Return ``(name, old node)`` for each new machine, in the order of ``names``.
+
+    A machine replaces the old node that has its name, or had it before an earlier restore added a suffix. The other
+    machines take the remaining old nodes in order. Once those run out, the old node is an empty string.
+    """
+    by_original_name = {original_name(node): node for node in old if node not in names}
+    by_name = by_original_name | {node: node for node in old}
+    namesakes = {name: by_name[name] for name in names if name in by_name}
+
+    unassigned = (node for node in old if node not in namesakes.values())
+    return [(name, namesakes.get(name) or next(unassigned, "")) for name in names]
+
+
+def ip_family(address: str) -> int:
+    """Return 4 or 6, or 0 if the text is not an IP address."""
+    try:
+        return ip_address(address).version
+    except ValueError:
+        return 0
+
+
+def kubernetes_architecture(machine: str) -> str:
+    """Return the name that Kubernetes and images use for the output of ``uname -m``."""
+    return _KUBERNETES_ARCHITECTURES.get(machine, machine)

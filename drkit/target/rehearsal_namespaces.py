@@ -19,12 +19,15 @@ _NAMESPACES = "/api/v1/namespaces"
 
 
 def namespace_labels(restore_id: str, expires: datetime) -> dict[str, str]:
-    """Return the labels of a rehearsal's namespaces."""
+    """Return the labels that say which rehearsal owns a namespace, and from when on it may be deleted."""
     return {REHEARSAL_LABEL: restore_id, EXPIRES_LABEL: f"{expires.timestamp():.0f}"}
 
 
 def create_namespaces(api: KubeApi, names: Iterable[str], labels: Mapping[str, str]) -> None:
     """Create a rehearsal's namespaces, reusing those of an earlier attempt.
+
+    Args:
+        labels: must include those of ``namespace_labels``.
 
     Raises:
         TargetNotEmpty: a namespace exists and was not created by this rehearsal.
@@ -37,8 +40,21 @@ def create_namespaces(api: KubeApi, names: Iterable[str], labels: Mapping[str, s
                 f"namespace {name} exists and was not created by this rehearsal",
                 "choose another name: --namespace OLD=NEW",
             )
-        obj = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": dict(labels)}}
-        api.apply(path, obj, dry_run=False)
+
+        namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": dict(labels)}}
+        api.apply(path, namespace, dry_run=False)
+
+
+def reap_namespaces(api: KubeApi, now: datetime) -> Iterator[ResourceResult]:
+    """Delete the expired rehearsal namespaces with all their contents. Each is deleted as the caller iterates."""
+    return _delete(api, expired_namespaces(_list_rehearsal_namespaces(api), now))
+
+
+def delete_namespaces(api: KubeApi, restore_id: str) -> Iterator[ResourceResult]:
+    """Delete the namespaces of one rehearsal with all their contents. Each is deleted as the caller iterates."""
+    namespaces = _list_rehearsal_namespaces(api)
+    owned = (namespace for namespace in namespaces if fields.labels(namespace).get(REHEARSAL_LABEL) == restore_id)
+    return _delete(api, owned)
 
 
 def expired_namespaces(namespaces: Iterable[Object], now: datetime) -> tuple[Object, ...]:
@@ -46,18 +62,20 @@ def expired_namespaces(namespaces: Iterable[Object], now: datetime) -> tuple[Obj
     return tuple(namespace for namespace in namespaces if _is_expired(namespace, now))
 
 
-def reap_namespaces(api: KubeApi, now: datetime) -> Iterator[ResourceResult]:
-    """Delete the expired rehearsal namespaces with all their contents."""
-    return _delete(api, expired_namespaces(_list_namespaces(api), now))
+def _is_expired(namespace: Object, now: datetime) -> bool:
+    metadata = namespace["metadata"]
+    labels = metadata.get("labels") or {}
+    if not labels.get(REHEARSAL_LABEL) or "deletionTimestamp" in metadata:
+        return False
+
+    expires: str = labels.get(EXPIRES_LABEL, "")
+    is_unix_time = expires.isascii() and expires.isdigit()
+    return is_unix_time and int(expires) <= now.timestamp()
 
 
-def delete_namespaces(api: KubeApi, restore_id: str) -> Iterator[ResourceResult]:
-    """Delete the namespaces of one rehearsal with all their contents."""
-    return _delete(api, (obj for obj in _list_namespaces(api) if fields.labels(obj).get(REHEARSAL_LABEL) == restore_id))
-
-
-def _list_namespaces(api: KubeApi) -> list[Object]:
-    return [namespace for page in api.pages(_NAMESPACES, selector=REHEARSAL_LABEL) for namespace in page["items"]]
+def _list_rehearsal_namespaces(api: KubeApi) -> list[Object]:
+    pages = api.pages(_NAMESPACES, selector=REHEARSAL_LABEL)
+    return [namespace for page in pages for namespace in page["items"]]
 
 
 def _delete(api: KubeApi, namespaces: Iterable[Object]) -> Iterator[ResourceResult]:
@@ -66,11 +84,3 @@ def _delete(api: KubeApi, namespaces: Iterable[Object]) -> Iterator[ResourceResu
         # The uid protects a newer namespace with the same name.
         if api.delete(f"{_NAMESPACES}/{name}", uid=namespace["metadata"]["uid"]):
             yield ResourceResult("namespace", name, REMOVED)
-
-
-def _is_expired(namespace: Object, now: datetime) -> bool:
-    metadata = namespace["metadata"]
-    labels = metadata.get("labels") or {}
-    expires = labels.get(EXPIRES_LABEL, "")
-    has_expiry = bool(labels.get(REHEARSAL_LABEL)) and expires.isascii() and expires.isdigit()
-    return has_expiry and int(expires) <= now.timestamp() and "deletionTimestamp" not in metadata
