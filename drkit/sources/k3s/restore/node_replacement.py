@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import posixpath
 import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import KW_ONLY, dataclass, field, replace
 from functools import cached_property
-from typing import Any
+from typing import Any, NamedTuple
 
 from drkit.cluster import k3s
 from drkit.cluster.addons import OWNED_MANIFEST_PREFIX
@@ -32,7 +33,9 @@ _PACKAGED_DIRECTORIES = ("metrics-server/", "gateway-api-crd/")
 _MANIFEST_SUFFIXES = (".yaml", ".yml", ".json")
 SKIP_FILE_CONTENT = b"suspended by drkit restore until the data is loaded\n"
 """Identifies the ``.skip`` files that drkit wrote. k3s does not deploy a manifest that has such a file."""
+
 _HETZNER_RESOLVERS = b"nameserver 185.12.64.1\nnameserver 185.12.64.2\n"
+
 KERNEL_PARAMETERS_PATH = "/etc/sysctl.d/90-kubelet.conf"
 _KERNEL_PARAMETERS = b"""vm.panic_on_oom=0
 vm.overcommit_memory=1
@@ -43,6 +46,8 @@ kernel.keys.root_maxbytes=25000000
 """
 """With ``protect-kernel-defaults`` the kubelet exits unless these are set (docs.k3s.io/security/hardening-guide)."""
 _PROTECTS_KERNEL = re.compile(rb"""(?m)^[^#\n]*protectKernelDefaults["']?: *true""")
+"""Finds ``protectKernelDefaults: true`` outside comments, in YAML or JSON."""
+
 _K3S_MANAGED_PATHS = ("/server/", "/agent/", "/etc/rancher/", "/systemd/system/")
 
 
@@ -54,10 +59,11 @@ class OldNode:
     labels: Mapping[str, str] = field(default_factory=dict)
     taints: tuple[Mapping[str, str], ...] = ()
     internal: tuple[str, ...] = ()
+    """Its addresses of the type InternalIP, IPv4 first. ``external`` has those of the type ExternalIP."""
     external: tuple[str, ...] = ()
     files: Mapping[str, NodeFile] = field(default_factory=dict, repr=False)
     interface: str = ""
-    """The interface with its first internal address."""
+    """The interface with its first internal address; empty if the topology does not list it."""
 
     @property
     def contents(self) -> dict[str, bytes]:
@@ -94,109 +100,190 @@ class RebuildSettings:
     @property
     def interfaces(self) -> dict[str, str]:
         """A map from old to new interface names. One whose successors differ between the machines is left out."""
-        names: dict[str, set[str]] = {}
+        successors: dict[str, set[str]] = {}
         for old, machine in self.pairs:
             if old.interface and machine.interface:
-                names.setdefault(old.interface, set()).add(machine.interface)
-        return {old: min(new) for old, new in names.items() if len(new) == 1}
+                successors.setdefault(old.interface, set()).add(machine.interface)
 
-    def replace_network(self, text: str) -> str:
-        """Replace the old nodes' interface names and addresses in a setting of the network plugin."""
-        return self._network_replacers[0](self._network_replacers[1](text))
-
-    @cached_property
-    def _network_replacers(self) -> tuple[Callable[[str], str], Callable[[str], str]]:
-        return interface_replacer(self.interfaces), address_replacer(self.addresses)
+        return {old_name: new_names.pop() for old_name, new_names in successors.items() if len(new_names) == 1}
 
     @property
     def addresses(self) -> dict[str, str]:
-        """A map from each old address to the new one of the same scope and IP family."""
-        mapping: dict[str, str] = {}
-        for old, machine in self.pairs:
-            for before, after in (
-                (old.external, machine.external or machine.internal),
-                (old.internal, machine.internal),
-            ):
-                by_family = {ip_family(address): address for address in reversed(after)}
-                mapping |= {
-                    address: by_family[ip_family(address)] for address in before if ip_family(address) in by_family
-                }
-        return mapping
+        """A map from old to new addresses; see ``map_addresses``."""
+        return map_addresses(self.pairs)
 
     @property
     def names(self) -> dict[str, str]:
         """A map from old to new node names."""
         return {old.name: machine.name for old, machine in self.pairs}
 
+    def replace_network(self, text: str) -> str:
+        """Replace the old nodes' interface names and addresses in a setting of the network plugin."""
+        return self._replace_interfaces(self._replace_addresses(text))
+
+    @cached_property
+    def _replace_interfaces(self) -> Callable[[str], str]:
+        return interface_replacer(self.interfaces)
+
+    @cached_property
+    def _replace_addresses(self) -> Callable[[str], str]:
+        return address_replacer(self.addresses)
+
+
+class InheritedFiles(NamedTuple):
+    """Files for a new node by absolute path, and notes for the user on what was changed."""
+
+    files: dict[str, NodeFile]
+    notes: list[str]
+
 
 def find_old_node(topology: Mapping[str, Any], name: str, files: Mapping[str, NodeFile]) -> OldNode:
     """Look a node up in the backed-up topology. An unknown node gets only its name and files."""
     node: Mapping[str, Any] = next((entry for entry in topology.get("nodes", []) if entry["name"] == name), {})
+    internal = _addresses_of_type(node, "InternalIP")
 
-    def addresses(kind: str) -> tuple[str, ...]:
-        matching = [entry["address"] for entry in node.get("addresses", []) if entry["type"] == kind]
-        return tuple(sorted(matching, key=ip_family))
+    interfaces: dict[str, str] = {}
+    for interface in fields.items(topology, "hosts", name, "interfaces"):
+        for cidr in interface["addresses"]:
+            address, _, _ = cidr.partition("/")
+            interfaces[address] = interface["name"]
 
-    interfaces = {
-        address.partition("/")[0]: link["name"]
-        for link in fields.items(topology, "hosts", name, "interfaces")
-        for address in link["addresses"]
-    }
     return OldNode(
-        name,
-        node.get("labels", {}),
-        tuple(node.get("taints", [])),
-        addresses("InternalIP"),
-        addresses("ExternalIP"),
-        files,
-        next((interfaces[address] for address in addresses("InternalIP") if address in interfaces), ""),
+        name=name,
+        labels=node.get("labels", {}),
+        taints=tuple(node.get("taints", [])),
+        internal=internal,
+        external=_addresses_of_type(node, "ExternalIP"),
+        files=files,
+        interface=next((interfaces[address] for address in internal if address in interfaces), ""),
     )
+
+
+def _addresses_of_type(node: Mapping[str, Any], address_type: str) -> tuple[str, ...]:
+    addresses = [entry["address"] for entry in node.get("addresses", []) if entry["type"] == address_type]
+    return tuple(sorted(addresses, key=ip_family))
+
+
+def map_addresses(pairs: Iterable[tuple[OldNode, NewNode]]) -> dict[str, str]:
+    """Map each old address to the new one of the same scope (internal or external) and IP family.
+
+    An old address that was in both scopes counts as internal. If several pairs have the same one, the last wins.
+    """
+    new_addresses: dict[str, str] = {}
+    for old, machine in pairs:
+        new_addresses |= _map_by_family(old.external, machine.external or machine.internal)
+        new_addresses |= _map_by_family(old.internal, machine.internal)
+
+    return new_addresses
+
+
+def _map_by_family(old_addresses: Iterable[str], new_addresses: Iterable[str]) -> dict[str, str]:
+    first_of_family: dict[int, str] = {}
+    for address in new_addresses:
+        first_of_family.setdefault(ip_family(address), address)
+
+    return {old: first_of_family[ip_family(old)] for old in old_addresses if ip_family(old) in first_of_family}
 
 
 def address_replacer(new_addresses: Mapping[str, str]) -> Callable[[str], str]:
-    """Return a function that replaces old IP addresses in a text, matching complete addresses only."""
+    """Return a function that replaces old IP addresses in a text.
+
+    It replaces all in one pass, so a new address may be the old one of another node.
+    """
     if not new_addresses:
         return lambda text: text
-    alternatives = "|".join(
-        rf"(?<![0-9A-Fa-f:]){re.escape(address)}(?![0-9A-Fa-f:])"
-        if ":" in address
-        else rf"(?<![0-9.]){re.escape(address)}(?![0-9]|\.[0-9])"
-        for address in new_addresses
-    )
-    pattern = re.compile(alternatives)
-    return lambda text: pattern.sub(lambda match: new_addresses[match[0]], text)
+
+    pattern = re.compile("|".join(_address_pattern(address) for address in new_addresses))
+    return lambda text: pattern.sub(lambda match: new_addresses[match.group()], text)
+
+
+def _address_pattern(address: str) -> str:
+    """Return a pattern for the complete address: ``10.0.0.1`` matches in ``10.0.0.1:80``, but not in ``10.0.0.12``."""
+    is_ipv6 = ":" in address
+    if is_ipv6:
+        return rf"(?<![0-9A-Fa-f:]){re.escape(address)}(?![0-9A-Fa-f:])"
+    return rf"(?<![0-9.]){re.escape(address)}(?![0-9]|\.[0-9])"
 
 
 def inherited_files(
     old: OldNode, machine: NewNode, rebuild: RebuildSettings, settings: k3s.K3sSettings, editor: K3sConfigEditor
-) -> tuple[dict[str, NodeFile], list[str]]:
-    """Return the tokens, manifests and referenced files that a new node inherits, and notes on the changes."""
-    server = settings.server_directory
-    static_pods = f"{settings.data_directory}/agent/pod-manifests/"
-    restored = {path: file for path, file in old.files.items() if path.startswith(static_pods)}
-    restored |= rebuild.mesh_files.get(machine.name, {})
-    if machine.role == "server" and not rebuild.fresh:
-        restored[f"{server}/token"] = NodeFile(f"{rebuild.token.strip()}\n".encode())
-        if f"{server}/agent-token" in old.files:
-            restored[f"{server}/agent-token"] = old.files[f"{server}/agent-token"]
-    if machine.role == "server":
-        manifests = _suspended_manifests(old.files, f"{server}/manifests/")
-        restored |= {path: _with_new_network(file, rebuild) for path, file in manifests.items()}
+) -> InheritedFiles:
+    """Return the tokens, manifests and referenced files that a new node inherits.
+
+    ``settings`` and ``editor`` have the node's configuration after it was rewritten.
+    """
+    is_server = machine.role == "server"
+    standard = _files_at_standard_paths(old, machine, rebuild, settings)
     tokens = _token_files(old, machine, rebuild.token, settings, editor)
-    unit = k3s.SERVER_UNIT if machine.role == "server" else k3s.AGENT_UNIT
-    client = rebuild.external_etcd.client_files() if rebuild.external_etcd and machine.role == "server" else {}
-    available = {**old.files, **editor.files(), **tokens, **client, **_vpn_file(old, rebuild, editor)}
+
+    available = {**old.files, **editor.files(), **tokens}
+    if rebuild.external_etcd and is_server:
+        available |= rebuild.external_etcd.client_files()
+    available |= _vpn_file(old, rebuild, editor)
+
+    unit = k3s.SERVER_UNIT if is_server else k3s.AGENT_UNIT
     referenced, notes = _restore_referenced(available, unit, rebuild.addresses)
-    notes += [
-        f"{path} now uses the new interface names and addresses"
-        for path, file in restored.items()
-        if path.startswith(f"{server}/manifests/") and file != old.files.get(path, file)
-    ]
+
+    for path, file in standard.items():
+        is_manifest = path.startswith(f"{settings.server_directory}/manifests/")
+        if is_manifest and path in old.files and file != old.files[path]:
+            notes.append(f"{path} now uses the new interface names and addresses")
     notes += [f"{path} was missing or outdated: it now holds the cluster's token" for path in tokens]
+
+    files = _shared_heartbeat(rebuild, settings) | tokens | referenced | standard
     if _protects_kernel_defaults(editor, referenced.values()):
-        restored[KERNEL_PARAMETERS_PATH] = NodeFile(_KERNEL_PARAMETERS, 0o644, overwrite=False)
+        files[KERNEL_PARAMETERS_PATH] = NodeFile(_KERNEL_PARAMETERS, 0o644, overwrite=False)
         notes.append(f"protect-kernel-defaults needs kernel parameters: they are set from {KERNEL_PARAMETERS_PATH}")
-    return _shared_heartbeat(rebuild, settings) | tokens | referenced | restored, notes
+
+    return InheritedFiles(files, notes)
+
+
+def _files_at_standard_paths(
+    old: OldNode, machine: NewNode, rebuild: RebuildSettings, settings: k3s.K3sSettings
+) -> dict[str, NodeFile]:
+    """Return the files that no setting has to name: static pods, WireGuard, and a k3s server's tokens and manifests."""
+    static_pods = f"{settings.data_directory}/agent/pod-manifests/"
+    files = {path: file for path, file in old.files.items() if path.startswith(static_pods)}
+    files |= rebuild.mesh_files.get(machine.name, {})
+    if machine.role != "server":
+        return files
+
+    directory = settings.server_directory
+    if not rebuild.fresh:
+        files[f"{directory}/token"] = NodeFile(f"{rebuild.token.strip()}\n".encode())
+        if agent_token := old.files.get(f"{directory}/agent-token"):
+            files[f"{directory}/agent-token"] = agent_token
+
+    for path, manifest in _suspended_manifests(old.files, f"{directory}/manifests/").items():
+        files[path] = _with_new_network(manifest, rebuild)
+
+    return files
+
+
+def _suspended_manifests(files: Mapping[str, NodeFile], directory: str) -> dict[str, NodeFile]:
+    """Return the user's manifests, suspended by ``.skip`` files: their workloads may need the data first.
+
+    k3s applies a ``.skip`` file to its base name in every directory (pkg/deploy/controller.go). So a manifest is not
+    suspended if it shares its base name with a packaged one, or with one that replaces a packaged one.
+    """
+    names = {path: path.removeprefix(directory) for path in files if path.startswith(directory)}
+    packaged = {*PACKAGED_MANIFESTS, *(name for name in names.values() if name.startswith(_PACKAGED_DIRECTORIES))}
+    replacements = {name for name in names.values() if name.startswith(OWNED_MANIFEST_PREFIX)}
+    never_suspended = {posixpath.basename(name) for name in packaged | replacements}
+
+    restored = {}
+    for path, name in names.items():
+        is_written_by_k3s = name in packaged and not name.endswith(".skip")
+        if is_written_by_k3s:
+            continue
+
+        restored[path] = files[path]
+
+        is_deployed = name.lower().endswith(_MANIFEST_SUFFIXES) and f"{path}.skip" not in files
+        if is_deployed and posixpath.basename(name) not in never_suspended:
+            restored[f"{path}.skip"] = NodeFile(SKIP_FILE_CONTENT)
+
+    return restored
 
 
 def _with_new_network(file: NodeFile, rebuild: RebuildSettings) -> NodeFile:
@@ -205,27 +292,34 @@ def _with_new_network(file: NodeFile, rebuild: RebuildSettings) -> NodeFile:
 
 
 def _vpn_file(old: OldNode, rebuild: RebuildSettings, editor: K3sConfigEditor) -> dict[str, NodeFile]:
+    """Return the node's ``vpn-auth-file`` with the new Tailscale key, if there are both."""
     path = editor.text("vpn-auth-file")
     if not rebuild.tailscale_key or path not in old.files:
         return {}
-    return {path: NodeFile(with_key(old.files[path].content.decode(errors="replace"), rebuild.tailscale_key).encode())}
+
+    vpn_auth = old.files[path].content.decode(errors="replace")
+    return {path: NodeFile(with_key(vpn_auth, rebuild.tailscale_key).encode())}
 
 
 def _shared_heartbeat(rebuild: RebuildSettings, settings: k3s.K3sSettings) -> dict[str, NodeFile]:
-    """Return another node's fast heartbeat. Hardened servers would keep marking a node without it as lost."""
-    return {
-        f"{settings.data_directory}/{k3s.HEARTBEAT_DROP_IN}": file
-        for old, _ in rebuild.pairs
-        for path, file in old.files.items()
-        if path.endswith(k3s.HEARTBEAT_DROP_IN)
-    }
+    """Return the file that gives the kubelet a fast heartbeat, if any old node had it.
+
+    k3s servers that are hardened for a fast failover would keep marking a node without it as lost.
+    """
+    heartbeat = {}
+    for old, _ in rebuild.pairs:
+        for path, file in old.files.items():
+            if path.endswith(k3s.HEARTBEAT_DROP_IN):
+                heartbeat[f"{settings.data_directory}/{k3s.HEARTBEAT_DROP_IN}"] = file
+
+    return heartbeat
 
 
 def _protects_kernel_defaults(editor: K3sConfigEditor, referenced: Iterable[NodeFile]) -> bool:
-    arguments = {argument.lstrip("-").removesuffix("=true") for argument in editor.value("kubelet-arg")}
+    kubelet_flags = {argument.lstrip("-").removesuffix("=true") for argument in editor.value("kubelet-arg")}
     return (
         editor.is_enabled("protect-kernel-defaults")
-        or "protect-kernel-defaults" in arguments
+        or "protect-kernel-defaults" in kubelet_flags
         or any(_PROTECTS_KERNEL.search(file.content) for file in referenced)
     )
 
@@ -240,81 +334,76 @@ def _token_files(
 ) -> dict[str, NodeFile]:
     """Return the token files that the archive cannot supply. k3s exits without them, even if ``token`` is set."""
     restored = {}
+
     if path := editor.text("token-file"):
         archived = old.files[path].content.decode(errors="replace") if path in old.files else ""
         if not archived or (machine.role == "server" and is_stale_token(archived, token)):
             restored[path] = NodeFile(f"{token.strip()}\n".encode())
-    if (path := editor.text("agent-token-file")) and path not in old.files:
-        agent_token = old.files.get(f"{settings.server_directory}/agent-token")
-        restored[path] = NodeFile(
-            f"{k3s.token_password(agent_token.content.decode() if agent_token else token)}\n".encode()
-        )
+
+    agent_path = editor.text("agent-token-file")
+    if agent_path and agent_path not in old.files:
+        file = old.files.get(f"{settings.server_directory}/agent-token")
+        agent_token = file.content.decode() if file else token
+        restored[agent_path] = NodeFile(f"{k3s.token_password(agent_token)}\n".encode())
+
     return restored
 
 
-def _restore_referenced(
-    files: Mapping[str, NodeFile], unit: str, new_addresses: Mapping[str, str]
-) -> tuple[dict[str, NodeFile], list[str]]:
-    """Return the files that the settings name, with new addresses in text files, and notes for the user."""
+def _restore_referenced(files: Mapping[str, NodeFile], unit: str, new_addresses: Mapping[str, str]) -> InheritedFiles:
+    """Return the files that the settings name, with new addresses in text files."""
     referenced = referenced_files.find_referenced_files({path: file.content for path, file in files.items()}, unit)
     restored = {}
     notes = []
+
     for path in sorted(referenced.present):
-        restored[path] = file = files[path]
-        text = file.content.decode(errors="surrogateescape")
-        content = address_replacer(new_addresses)(text).encode(errors="surrogateescape")
-        if content != file.content and b"\0" not in content:
-            restored[path] = replace(file, content=content)
+        restored[path] = _with_new_addresses(files[path], new_addresses)
+        if restored[path] != files[path]:
             notes.append(f"{path} now uses the new addresses")
+
     for reference in referenced.missing:
-        remedy = "copy it to the server" if reference.path.startswith("/") else "set it up on the server"
         if reference.is_resolver:
             restored[reference.path] = NodeFile(_HETZNER_RESOLVERS, 0o644)
             remedy = "unless the server has it, it is written with Hetzner's resolvers"
+        elif reference.path.startswith("/"):
+            remedy = "copy it to the server"
+        else:
+            remedy = "set it up on the server"
         notes.append(f"{reference.setting} refers to {reference.path}, which was not backed up: {remedy}")
+
     for reference in referenced.references:
         if reference.is_host_specific and reference.path in restored:
             restored[reference.path] = replace(restored[reference.path], overwrite=False)
-    return restored, notes
+
+    return InheritedFiles(restored, notes)
 
 
-def _suspended_manifests(files: Mapping[str, NodeFile], directory: str) -> dict[str, NodeFile]:
-    """Return the user's manifests, suspended by ``.skip`` files: their workloads may need the data first.
+def _with_new_addresses(file: NodeFile, new_addresses: Mapping[str, str]) -> NodeFile:
+    is_binary = b"\0" in file.content
+    if is_binary:
+        return file
 
-    k3s applies a ``.skip`` file to its base name in every directory (pkg/deploy/controller.go). So a manifest is not
-    suspended if it shares its base name with a packaged one, or with one that replaces a packaged one.
-    """
-    names = {path: path.removeprefix(directory) for path in files if path.startswith(directory)}
-    packaged = {*PACKAGED_MANIFESTS, *(name for name in names.values() if name.startswith(_PACKAGED_DIRECTORIES))}
-    replacements = {name for name in names.values() if name.startswith(OWNED_MANIFEST_PREFIX)}
-    needed = {name.rpartition("/")[2] for name in packaged | replacements}
-    restored = {}
-    for path, name in names.items():
-        if name in packaged and not name.endswith(".skip"):
-            continue
-        restored[path] = files[path]
-        if (
-            name.lower().endswith(_MANIFEST_SUFFIXES)
-            and f"{path}.skip" not in files
-            and name.rpartition("/")[2] not in needed
-        ):
-            restored[f"{path}.skip"] = NodeFile(SKIP_FILE_CONTENT)
-    return restored
+    replace_addresses = address_replacer(new_addresses)
+    text = replace_addresses(file.content.decode(errors="surrogateescape"))
+    return replace(file, content=text.encode(errors="surrogateescape"))
 
 
 def describe_skipped_files(old: OldNode, restored: Mapping[str, NodeFile]) -> list[str]:
-    """Return a note that lists the user's archived files that no setting refers to."""
-    handled = {*restored, *(local_firewall.FILES if local_firewall.SSH_NETWORKS in old.files else ())}
-    skipped = [
-        path for path in old.files if path not in handled and not any(part in path for part in _K3S_MANAGED_PATHS)
-    ]
+    """Return a note that lists the user's archived files that no setting refers to, or no note if there are none."""
+    handled = set(restored)
+    if local_firewall.SSH_NETWORKS in old.files:
+        # The local firewall has steps of its own.
+        handled.update(local_firewall.FILES)
+
+    user_files = [path for path in old.files if not any(part in path for part in _K3S_MANAGED_PATHS)]
+    skipped = sorted(path for path in user_files if path not in handled)
     if not skipped:
         return []
-    return [f"not restored: {', '.join(sorted(skipped))} (drkit extract --only server-files --output DIR)"]
+
+    return [f"not restored: {', '.join(skipped)} (drkit extract --only server-files --output DIR)"]
 
 
 def find_cluster_token(servers: Iterable[OldNode], bootstrap_keys: Iterable[str]) -> str:
-    """Return the old servers' token that decrypts the datastore's bootstrap data.
+    """Return the old k3s servers' token that decrypts the datastore's bootstrap data.
 
     Args:
         bootstrap_keys: the keys of the bootstrap data in the datastore, from the descriptor.
@@ -324,17 +413,28 @@ def find_cluster_token(servers: Iterable[OldNode], bootstrap_keys: Iterable[str]
     """
     keys = set(bootstrap_keys)
     has_token = False
+
     for server in servers:
-        settings = k3s.parse_settings(server.contents)
-        file = server.files.get(f"{settings.server_directory}/token")
-        for token in (file.content.decode(errors="replace").strip() if file else "", settings.token):
-            if token and bootstrap_key_for(token) in keys:
+        for token in _backed_up_tokens(server):
+            has_token = True
+            if bootstrap_key_for(token) in keys:
                 register_secret(k3s.token_password(token))
                 return register_secret(token)
-            has_token = has_token or bool(token)
+
+    if has_token:
+        problem = "the server token in this recovery point does not decrypt the datastore's bootstrap data"
+    else:
+        problem = "this recovery point has no server token, which is needed to decrypt the datastore's bootstrap data"
     raise WrongKey(
-        "the server token in this recovery point does not decrypt the datastore's bootstrap data"
-        if has_token
-        else "this recovery point has no server token, which is needed to decrypt the datastore's bootstrap data",
+        problem,
         "the token may have changed between backups: choose a point whose server files and datastore are from one run",
     )
+
+
+def _backed_up_tokens(server: OldNode) -> list[str]:
+    """Return the token in ``server/token`` and then the configured one, as far as the k3s server had them."""
+    settings = k3s.parse_settings(server.contents)
+    file = server.files.get(f"{settings.server_directory}/token")
+    stored_token = file.content.decode(errors="replace").strip() if file else ""
+
+    return [token for token in (stored_token, settings.token) if token]
