@@ -11,9 +11,15 @@ from drkit.target.admin_api import admin_api
 
 
 def plan_early_resume(draft: PlanDraft, claim: Ref, loaded: str) -> None:
-    """Resume the workloads of a claim after the step with the id ``loaded``, and all others without waiting for it."""
+    """Resume the workloads of a claim once it is loaded, and all other workloads without waiting for that.
+
+    Args:
+        loaded: the id of the step that loads the claim.
+    """
+    # One step resumes the other workloads, however many claims load in the background.
     if not draft.steps[RestorePhase.EARLY_RESUME]:
         draft.add(RestorePhase.EARLY_RESUME, ResumeReadyWorkloads())
+
     draft.add(RestorePhase.BACKGROUND_RESUME, ResumeReadyWorkloads(claim=claim), loaded)
 
 
@@ -39,10 +45,15 @@ class ResumeReadyWorkloads(Step):
     def run(self, call: StepCall) -> ResumedWorkloads:
         api = admin_api(call)
         context = call.context
-        # In this order, a load that is given up in between counts as both, and never as neither.
+
+        # A load may be given up between these two lines. In this order it then counts as both, and never as neither.
         loading = context.loading()
         given_up = context.given_up
+
         waiting = cluster_api.find_waiting_for_loads(api, loading.values())
-        withheld = cluster_api.withhold_workloads(api, context.data_locations(), given_up) if given_up else {}
-        resumed, _ = cluster_api.resume_workloads(api, dict.fromkeys(waiting, "a volume is loading") | withheld)
-        return ResumedWorkloads(resumed=resumed)
+        reasons_to_wait = dict.fromkeys(waiting, "a volume is loading")
+        if given_up:
+            reasons_to_wait |= cluster_api.withhold_workloads(api, context.data_locations(), given_up)
+
+        outcome = cluster_api.resume_workloads(api, reasons_to_wait)
+        return ResumedWorkloads(resumed=outcome.resumed)

@@ -1,4 +1,8 @@
-"""The steps that stop and start workloads around a restore into a running cluster."""
+"""The steps that stop and start workloads around a restore into a running cluster.
+
+A *writer* is a workload that uses data which the restore replaces. It is suspended with a note of the sources that it
+awaits (see ``cluster_api``), so a repeated command can start it even after drkit was killed.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ from drkit.target.live_objects import LiveObjects, wait_for_deletions
 
 _STOP_SECONDS = 120.0
 _REPEAT_SECONDS = 15.0
-"""Argo CD or Flux may start a workload again before they have stopped themselves."""
+"""How often writers are suspended again. Argo CD or Flux may start them before they have stopped themselves."""
 
 
 class SuspendDataUsers(Step):
@@ -36,37 +40,48 @@ class SuspendDataUsers(Step):
 
     def list_changes(self, context: RestoreContext) -> Iterator[PlannedChange]:
         live = context.shared(LiveObjects)
-        pending = context.plan.pending.clusters
-        missing = [cluster for cluster in pending if not live.get(cluster.namespace, CLUSTERS.object_path(*cluster))]
-        for kind, namespace, name in sorted(_find_writers(live.api, context, _unusable_data(context, missing))):
+        clusters = context.plan.pending.clusters
+        missing = [cluster for cluster in clusters if not live.get(cluster.namespace, CLUSTERS.object_path(*cluster))]
+        writers = _find_writers(live.api, context, _unusable_data(context, missing_clusters=missing))
+
+        for kind, namespace, name in sorted(writers):
             if live.has_namespace(namespace):
                 yield PlannedChange(f"stop {kind} {namespace}/{name} until the data is restored")
 
     @contextmanager
     def stop_writers(self, call: StepCall, sources: Collection[str], *, saved: bool) -> Iterator[None]:
         api = admin_api(call)
-        context = call.context
-        locations = {source: place for source, place in _unusable_data(context, ()).items() if source in sources}
-        writers = _find_writers(api, context, locations, saved=saved)
-        waiting = cluster_api.find_withheld(api)
+        unusable = _unusable_data(call.context, missing_clusters=())
+        locations = {source: location for source, location in unusable.items() if source in sources}
+        writers = _find_writers(api, call.context, locations, saved=saved)
+
+        # A workload that was waiting for data before the block must not start just because the block ends.
+        already_withheld = cluster_api.find_withheld(api)
+        to_stop = {workload: writers[workload] for workload in writers.keys() - already_withheld}
+
         try:
-            _stop(call, {workload: writers[workload] for workload in writers.keys() - waiting})
+            _stop(call, to_stop)
             yield
         finally:
-            if writers.keys() - waiting:
-                _restart(call, set(sources), waiting)
+            if to_stop:
+                _restart(call, set(sources), already_withheld)
 
     def run(self, call: StepCall) -> None:
         wait_for_deletions(call)
         api = admin_api(call)
-        context = call.context
-        pending = call.context.plan.pending.clusters
-        missing = [cluster for cluster in pending if not get_if_exists(api, CLUSTERS.object_path(*cluster))]
-        locations = _unusable_data(context, missing)
-        dumps = context.plan.pending.dumps
-        _stop(call, _find_writers(api, context, locations))
-        claims = [claim for source, place in locations.items() if source not in dumps for claim in place.claims]
-        if pods := poll(lambda: list(_mounting_pods(api, claims)), until=not_, seconds=_STOP_SECONDS):
+        pending = call.context.plan.pending
+
+        missing = [cluster for cluster in pending.clusters if not get_if_exists(api, CLUSTERS.object_path(*cluster))]
+        locations = _unusable_data(call.context, missing_clusters=missing)
+        _stop(call, _find_writers(api, call.context, locations))
+
+        claims_with_files: list[Ref] = []
+        for source, location in locations.items():
+            if source not in pending.dumps:
+                claims_with_files.extend(location.claims)
+
+        pods = poll(lambda: list(_mounting_pods(api, claims_with_files)), until=not_, seconds=_STOP_SECONDS)
+        if pods:
             call.warn(f"still running while their files were restored: {', '.join(pods)}; restart these pods")
 
 
@@ -78,66 +93,101 @@ class ReleaseWorkloads(Step):
     category = StepCategory.OBJECTS
 
     namespaces: tuple[str, ...] = ()
-    """Those of a copy, which gives the original workloads no data."""
+    """Limits the step to these namespaces, if any. A restore beside the original gives its workloads no data."""
 
     def run(self, call: StepCall) -> ResumedWorkloads:
-        loaded = {step.source for step in call.context.plan.steps if step.loads_source} - call.context.given_up
-        resumed, refused = cluster_api.release_workloads(
-            admin_api(call), loaded, lambda workload: not self.namespaces or workload[1] in self.namespaces
-        )
+        plan = call.context.plan
+        loaded = {step.source for step in plan.steps if step.loads_source} - call.context.given_up
+
+        resumed, refused = cluster_api.release_workloads(admin_api(call), loaded, self._includes)
         if resumed:
             call.note(f"resumed: {', '.join(resumed)}")
-        if call.context.given_up and (call.context.plan.namespaces or call.context.plan.steps_of(SuspendDataUsers)):
+
+        suspends_workloads = bool(plan.namespaces or plan.steps_of(SuspendDataUsers))
+        if call.context.given_up and suspends_workloads:
             call.note("a workload whose data is missing stays suspended until that source is restored")
+
         for workload in refused:
             call.partial(workload.name, reason=f"still suspended: {workload.reason}", retry=workload.command)
+
         return ResumedWorkloads(resumed=resumed)
 
+    def _includes(self, workload: ObjectIdentity) -> bool:
+        _, namespace, _ = workload
+        return not self.namespaces or namespace in self.namespaces
 
-def _unusable_data(context: RestoreContext, missing: Collection[Ref]) -> dict[str, DataLocation]:
-    locations = context.data_locations()
-    offline = context.plan.pending.offline_sources
-    return {source: place for source, place in locations.items() if source in offline or place.cluster in missing}
+
+def _unusable_data(context: RestoreContext, missing_clusters: Collection[Ref]) -> dict[str, DataLocation]:
+    """Return the sources that workloads must not use during the restore, each with its location.
+
+    Args:
+        missing_clusters: the CloudNativePG clusters that have to be recreated, and are empty until they are loaded.
+    """
+    return {
+        source: location
+        for source, location in context.data_locations().items()
+        if source in context.plan.pending.offline_sources or location.cluster in missing_clusters
+    }
 
 
 def _find_writers(
     api: KubeApi, context: RestoreContext, locations: Mapping[str, DataLocation], *, saved: bool = True
 ) -> dict[ObjectIdentity, set[str]]:
-    """Return the workloads to stop. One that gets a dump runs to be saved, and stops only for its other data."""
+    """Return the workloads to stop, each with the sources that it has to await.
+
+    A workload that gets a dump has to run until its live data is ``saved``. Then it stops only for its other data.
+    """
     pending = context.plan.pending
-    writers = cluster_api.find_data_users(api, locations, incomplete=bool(context.plan.namespaces))
-    for workload, sources in writers.items():
-        if workload[1:] in pending.workloads:
-            writers[workload] = sources.difference(pending.dumps) if saved else set()
-    return {workload: sources for workload, sources in writers.items() if sources}
+    users = cluster_api.find_data_users(api, locations, incomplete=bool(context.plan.namespaces))
+
+    writers = {}
+    for workload, sources in users.items():
+        _, namespace, name = workload
+        gets_dump = Ref(namespace, name) in pending.workloads
+        if gets_dump and not saved:
+            continue
+
+        awaited = sources.difference(pending.dumps) if gets_dump else sources
+        if awaited:
+            writers[workload] = awaited
+
+    return writers
 
 
 def _stop(call: StepCall, writers: Mapping[ObjectIdentity, set[str]]) -> None:
+    """Suspend the writers, and wait for their pods to end. Pods that keep running cause only a warning."""
     api = admin_api(call)
     namespaces = {namespace for _, namespace, _ in writers}
 
-    def remaining() -> list[str]:
+    def running_pods() -> list[str]:
         return [fields.qualified_name(pod) for pod in _active_pods(api, namespaces) if _workload_of(pod) in writers]
 
-    def suspend() -> list[str]:
+    def suspend_and_wait() -> list[str]:
         cluster_api.suspend_until_restored(api, writers)
-        return poll(remaining, until=not_, seconds=_REPEAT_SECONDS)
+        return poll(running_pods, until=not_, seconds=_REPEAT_SECONDS)
 
-    if pods := remaining():
+    if pods := running_pods():
         call.context.reporter.note(f"waiting for pods to stop: {', '.join(pods)}")
-    if pods := poll(suspend, until=not_, seconds=_STOP_SECONDS):
+
+    if pods := poll(suspend_and_wait, until=not_, seconds=_STOP_SECONDS):
         call.warn(f"these pods have not stopped, and what they write from now on may be lost: {', '.join(pods)}")
 
 
-def _restart(call: StepCall, sources: set[str], waiting: Collection[ObjectIdentity]) -> None:
-    """Start what ran before. Its data is complete even after a failure: a source is replaced entirely or not at all."""
+def _restart(call: StepCall, sources: set[str], already_withheld: Collection[ObjectIdentity]) -> None:
+    """Start what ran before, even after an interruption or a failure.
+
+    The data is complete in any case, because a source is replaced entirely or not at all.
+    """
     process.allow_spawning()
     try:
         with shutdown.reverting(), process.cleaning_up():
-            resumed, refused = cluster_api.release_workloads(admin_api(call), sources, lambda item: item not in waiting)
+            resumed, refused = cluster_api.release_workloads(
+                admin_api(call), sources, lambda workload: workload not in already_withheld
+            )
     except DrkitError as error:
         call.warn(f"workloads may still be stopped: {error.message}; repeat the command to start them")
         return
+
     if resumed:
         call.note(f"resumed: {', '.join(resumed)}")
     for workload in refused:
@@ -145,9 +195,15 @@ def _restart(call: StepCall, sources: set[str], waiting: Collection[ObjectIdenti
 
 
 def _workload_of(pod: Object) -> ObjectIdentity | None:
+    """Return the pod's controller, or the Deployment behind that. A bare pod has neither."""
     owner = controller_identity(pod)
-    suffix = fields.labels(pod).get("pod-template-hash")
-    return ("Deployment", owner[1], owner[2].removesuffix(f"-{suffix}")) if owner and suffix else owner
+    template_hash = fields.labels(pod).get("pod-template-hash")
+    if not owner or not template_hash:
+        return owner
+
+    # A Deployment names its ReplicaSets DEPLOYMENT-HASH.
+    _, namespace, replica_set = owner
+    return ("Deployment", namespace, replica_set.removesuffix(f"-{template_hash}"))
 
 
 def _active_pods(api: KubeApi, namespaces: Collection[str]) -> Iterator[Object]:
@@ -159,5 +215,5 @@ def _active_pods(api: KubeApi, namespaces: Collection[str]) -> Iterator[Object]:
 
 def _mounting_pods(api: KubeApi, claims: Collection[Ref]) -> Iterator[str]:
     for pod in _active_pods(api, {claim.namespace for claim in claims}):
-        if any((fields.namespace(pod), name) in claims for name in pod_claims(pod).values()):
+        if any(Ref(fields.namespace(pod), name) in claims for name in pod_claims(pod).values()):
             yield fields.qualified_name(pod)

@@ -2,6 +2,13 @@
 
 The objects are listed while only the API server is running, so each was either restored or just created by k3s. An
 object is stale only if it predates the backup: a new node is never stale, even if it reuses an old name.
+
+A volume on the disk of an old node is *lost*. Its claim is deleted and created again, so that it gets a new volume. A
+*static* volume has no provisioner that would create one, so it is itself created again, on its node's successor.
+
+drkit may be killed between such a deletion and the creation. So each object to recreate is first saved in a ConfigMap,
+its *record*, which is deleted only once the object exists again. Nothing here sends a request: the caller performs the
+operations and plans again, until none remains.
 """
 
 from __future__ import annotations
@@ -38,6 +45,8 @@ from drkit.vault.points.descriptor import UncoveredVolume
 
 ObjectsByKind = Mapping[Resource, list[Object]]
 """The objects of each of ``CLEANUP_KINDS``; empty for kinds that the API does not serve."""
+_Names = set[tuple[str, str]]
+"""Objects by namespace and name."""
 
 
 def _resource(group: str, version: str, plural: str, kind: str, *, namespaced: bool = True) -> Resource:
@@ -57,6 +66,7 @@ CLUSTERS = _resource("postgresql.cnpg.io", "v1", "clusters", "Cluster")
 POOLERS = _resource("postgresql.cnpg.io", "v1", "poolers", "Pooler")
 _STATEFUL_SETS = _resource("apps", "v1", "statefulsets", "StatefulSet")
 _JOBS = _resource("batch", "v1", "jobs", "Job")
+
 WORKLOADS = (
     _resource("apps", "v1", "deployments", "Deployment"),
     _resource("apps", "v1", "replicasets", "ReplicaSet"),
@@ -68,9 +78,20 @@ WORKLOADS = (
 SUSPENDABLE_KINDS = (POOLERS, *WORKLOADS)
 """In the order in which they are resumed."""
 CLEANUP_KINDS = (
-    *(CLAIMS, VOLUMES, NODES, PODS, SECRETS, CONFIG_MAPS, LEASES, ATTACHMENTS, CSI_NODES, CLUSTERS, POOLERS),
+    CLAIMS,
+    VOLUMES,
+    NODES,
+    PODS,
+    SECRETS,
+    CONFIG_MAPS,
+    LEASES,
+    ATTACHMENTS,
+    CSI_NODES,
+    CLUSTERS,
+    POOLERS,
     *WORKLOADS,
 )
+
 _NODE_PASSWORD_SUFFIX = ".node-password.k3s"  # noqa: S105 - not a secret
 _KUBE_SYSTEM = "kube-system"
 RESTORE_RECORD_PATH = CONFIG_MAPS.object_path(_KUBE_SYSTEM, RESTORE_RECORD)
@@ -85,7 +106,8 @@ class CleanupRequest:
     """The parameters of the cleanup.
 
     Attributes:
-        backup_time: when the datastore was copied. Newer objects belong to the new cluster.
+        restore: the id of the restore.
+        backup_time: when the snapshot of the datastore was taken. Newer objects belong to the new cluster.
         ignored_claims: claims that another step handles, mainly those of CloudNativePG.
         hosts: the host names of external databases that are also being restored.
         nodes: the names of the new nodes, if known.
@@ -124,26 +146,300 @@ class CleanupPlan:
 def plan_cleanup(objects: ObjectsByKind, request: CleanupRequest) -> CleanupPlan:
     """Plan the removal of stale objects and the suspension of workloads that must wait for their data."""
     lost = _lost_volumes(objects, request)
-    volume_jobs = [job for job in objects[_JOBS] if is_volume_job(job) and _predates_backup(job, request)]
+    lost_claims = {(volume.namespace, volume.claim) for volume in lost}
+
+    # The Jobs that read or filled a volume for a drkit process do not count as workloads.
+    volume_jobs = [job for job in objects[_JOBS] if is_volume_job(job)]
     objects = {**objects, _JOBS: [job for job in objects[_JOBS] if not is_volume_job(job)]}
-    operations = [
-        *_update_record(objects, request),
-        *(operation for job in volume_jobs for operation in _delete(_JOBS, job)),
+
+    records = _read_records(objects, request)
+    to_recreate = _objects_to_recreate(objects, request, lost_claims)
+
+    operations = (
+        *_record_restore(records, request),
+        *_delete_stale(_JOBS, volume_jobs, request),
         *_suspend_workloads(objects, request),
         *_delete_pods(objects[PODS], request),
-        *_record_claims(objects, request, lost),
-        *_recreate_claims(objects, request, lost),
+        *_record_objects(to_recreate, records, request),
+        *_detach_claims(objects, request, lost_claims),
+        *_delete_lost_volumes(objects[VOLUMES], request),
+        *_recreate_objects(objects, request, lost_claims, to_recreate | _unpack_records(records)),
         *_delete_nodes(objects, request),
-    ]
-    return CleanupPlan(
-        tuple(operations),
-        tuple(lost),
-        (
-            *_warn_of_bare_pods(objects[PODS], request),
-            *_warn_of_pinned_workloads(objects, request),
-            *_warn_of_static_volumes(objects[VOLUMES], request),
-        ),
     )
+    warnings = (
+        *_warn_of_bare_pods(objects[PODS], request),
+        *_warn_of_pinned_workloads(objects, request),
+        *_warn_of_static_volumes(objects[VOLUMES], request),
+    )
+
+    return CleanupPlan(operations=operations, lost=tuple(lost), warnings=warnings)
+
+
+def build_restore_record(restore_id: str, name: str = RESTORE_RECORD, **data: str) -> Object:
+    """Return a ConfigMap in kube-system that names a restore. By default it is the one at ``RESTORE_RECORD_PATH``."""
+    return {
+        "apiVersion": "v1",
+        "kind": "ConfigMap",
+        "metadata": {"namespace": _KUBE_SYSTEM, "name": name},
+        "data": {"restore": restore_id, **data},
+    }
+
+
+def without_volumes(obj: Object, names: Collection[str]) -> Object | None:
+    """Return None for one of the named PersistentVolumes, its claim unbound, and any other object as it is."""
+    if obj.get("kind") == VOLUMES.kind and obj["metadata"]["name"] in names:
+        return None
+    if obj.get("kind") == CLAIMS.kind and obj["spec"].get("volumeName") in names:
+        return unbind_claim(obj)
+    return obj
+
+
+def move_static_volume(obj: Object, successors: Mapping[str, str]) -> Object:
+    """Return a static PersistentVolume pinned to the successor of its node, and any other object as it is.
+
+    Args:
+        successors: the new node for each old node's name.
+    """
+    if obj.get("kind") != VOLUMES.kind or provisioner(obj) or not _is_on_node_disk(obj["spec"]):
+        return obj
+
+    moved = copy.deepcopy(obj)
+    for term in fields.items(moved, "spec", "nodeAffinity", "required", "nodeSelectorTerms"):
+        for expression in term.get("matchExpressions") or ():
+            if expression["key"] == _HOSTNAME_LABEL and expression["operator"] == "In":
+                expression["values"] = [successors.get(node, node) for node in expression["values"]]
+
+    return moved
+
+
+def _lost_volumes(objects: ObjectsByKind, request: CleanupRequest) -> list[UncoveredVolume]:
+    """Return the claims to recreate, each with the workloads that use it."""
+    claims = [claim for claim in _claims_on_old_disks(objects, request) if not _is_terminating(claim)]
+    volumes = find_uncovered_volumes(
+        volumes=(), claims=claims, pods=objects[PODS], stateful_sets=objects[_STATEFUL_SETS], covered=()
+    )
+
+    return [volume for volume in volumes if (volume.namespace, volume.claim) not in request.ignored_claims]
+
+
+def _claims_on_old_disks(objects: ObjectsByKind, request: CleanupRequest) -> list[Object]:
+    lost_volumes = {
+        volume["metadata"]["name"]
+        for volume in objects[VOLUMES]
+        if _is_lost(volume, request) and _predates_backup(volume, request)
+    }
+    return [claim for claim in objects[CLAIMS] if fields.text(claim, "spec", "volumeName") in lost_volumes]
+
+
+def _is_lost(volume: Object, request: CleanupRequest) -> bool:
+    spec = volume.get("spec") or {}
+    if not _is_on_node_disk(spec):
+        return volume["metadata"]["name"] in request.replaced_volumes
+
+    if provisioner(volume):
+        return True
+
+    # Nothing would replace a static volume, so it stays if a new node can hold it.
+    pinned_to = affinity_hosts(spec)
+    return bool(pinned_to) and request.nodes.isdisjoint(pinned_to)
+
+
+def _is_on_node_disk(volume_spec: Object) -> bool:
+    return "hostPath" in volume_spec or "local" in volume_spec
+
+
+def _objects_to_recreate(objects: ObjectsByKind, request: CleanupRequest, lost_claims: _Names) -> dict[str, Object]:
+    """Return the lost claims and the static volumes that move with them, by the names of their records.
+
+    A volume has to be recreated to move, because its node affinity cannot be patched.
+    """
+    claims = [claim for claim in objects[CLAIMS] if fields.namespaced_name(claim) in lost_claims]
+    volume_names = {claim["spec"]["volumeName"] for claim in claims}
+
+    moved_volumes = []
+    for volume in objects[VOLUMES]:
+        if fields.name(volume) in volume_names:
+            moved = move_static_volume(volume, request.successors)
+            if moved != volume:
+                moved_volumes.append(moved)
+
+    return {_record_name(obj): strip_generated_fields(obj) for obj in (*moved_volumes, *claims)}
+
+
+def _record_name(obj: Object) -> str:
+    digest = hashlib.sha256(fields.qualified_name(obj).encode()).hexdigest()
+    return f"{RESTORE_RECORD}-{digest[:32]}"
+
+
+def _read_records(objects: ObjectsByKind, request: CleanupRequest) -> dict[str, str]:
+    """Return the packed object in each ConfigMap of this restore, by name. That of ``RESTORE_RECORD`` is empty."""
+    return {
+        fields.name(record): fields.text(record, "data", "object")
+        for record in objects[CONFIG_MAPS]
+        if fields.namespace(record) == _KUBE_SYSTEM and fields.text(record, "data", "restore") == request.restore
+    }
+
+
+def _unpack_records(records: Mapping[str, str]) -> dict[str, Object]:
+    return {name: _unpack(packed) for name, packed in records.items() if packed}
+
+
+def _pack(obj: Object) -> str:
+    compressed = zlib.compress(json.dumps(obj).encode())
+    return base64.b64encode(compressed).decode()
+
+
+def _unpack(packed: str) -> Any:
+    compressed = base64.b64decode(packed)
+    return json.loads(zlib.decompress(compressed))
+
+
+def _record_restore(records: Collection[str], request: CleanupRequest) -> Iterator[Operation]:
+    if RESTORE_RECORD not in records:
+        record = build_restore_record(request.restore)
+        yield Operation("apply", RESTORE_RECORD_PATH, _describe(CONFIG_MAPS, record), record)
+
+
+def _suspend_workloads(objects: ObjectsByKind, request: CleanupRequest) -> Iterator[Operation]:
+    selection = workloads_to_suspend(objects, request.hosts, request.restored_claims)
+    kinds = {kind.kind: kind for kind in SUSPENDABLE_KINDS}
+
+    for workload in selection.workloads:
+        yield from _patch(kinds[workload["kind"]], workload, suspend_patch(workload))
+    for workload in selection.replica_sets:
+        yield from _patch(kinds[workload["kind"]], workload, scale_to_zero_patch(workload))
+
+
+def _delete_pods(pods: Iterable[Object], request: CleanupRequest) -> Iterator[Operation]:
+    """Delete pods bound to old nodes, and pending pods that would be scheduled before their controller acts."""
+    for pod in pods:
+        is_bound = bool(fields.text(pod, "spec", "nodeName"))
+        if _predates_backup(pod, request) and (is_bound or controller_identity(pod)):
+            yield from _delete(PODS, pod)
+
+
+def _record_objects(
+    to_recreate: Mapping[str, Object], records: Collection[str], request: CleanupRequest
+) -> Iterator[Operation]:
+    """Save each object that has no record yet. Each gets a ConfigMap of its own, because one holds only 1 MiB."""
+    for name, obj in to_recreate.items():
+        if name in records:
+            continue
+
+        record = build_restore_record(request.restore, name, object=_pack(obj))
+
+        # The operation is named after the saved object. So if a claim's record is refused, the caller skips the
+        # claim's later operations, and does not delete it.
+        description = f"{obj['kind']} {fields.qualified_name(obj)}"
+        yield Operation("apply", _path(CONFIG_MAPS, record), description, record, kind=obj["kind"])
+
+
+def _detach_claims(objects: ObjectsByKind, request: CleanupRequest, lost_claims: _Names) -> Iterator[Operation]:
+    """Delete the claims on old disks, and let unbound claims forget the old node that was selected for them.
+
+    Claims that were being deleted are not among ``lost_claims``, so they do not come back.
+    """
+    on_old_disks = _claims_on_old_disks(objects, request)
+    terminating = {fields.namespaced_name(claim) for claim in on_old_disks if _is_terminating(claim)}
+    to_delete = lost_claims | terminating
+
+    for claim in objects[CLAIMS]:
+        name = fields.namespaced_name(claim)
+        if name in request.ignored_claims:
+            continue
+
+        has_selected_node = _SELECTED_NODE in fields.mapping(claim, "metadata", "annotations")
+        is_bound = bool(fields.text(claim, "spec", "volumeName"))
+        if name in to_delete:
+            yield from _delete(CLAIMS, claim)
+        elif has_selected_node and not is_bound:
+            yield from _patch(CLAIMS, claim, {"metadata": {"annotations": {_SELECTED_NODE: None}}})
+
+
+def _delete_lost_volumes(volumes: Iterable[Object], request: CleanupRequest) -> Iterator[Operation]:
+    for volume in volumes:
+        reference = fields.mapping(volume, "spec", "claimRef")
+        claim = Ref(reference.get("namespace", ""), reference.get("name", ""))
+        if _is_lost(volume, request) and _predates_backup(volume, request) and claim not in request.ignored_claims:
+            yield from _delete(VOLUMES, volume)
+
+
+def _recreate_objects(
+    objects: ObjectsByKind, request: CleanupRequest, lost_claims: _Names, by_record: Mapping[str, Object]
+) -> Iterator[Operation]:
+    """Create the recorded volumes, and then the claims. If an object exists again, delete its record instead."""
+    existing_claims = {fields.namespaced_name(claim) for claim in objects[CLAIMS]} - lost_claims
+    existing_volumes = {fields.namespaced_name(volume) for volume in objects[VOLUMES] if not _is_lost(volume, request)}
+    existing = existing_claims | existing_volumes
+
+    volumes_first = sorted(by_record, key=lambda record: by_record[record]["kind"] != VOLUMES.kind)
+    for record in volumes_first:
+        obj = by_record[record]
+        if fields.namespaced_name(obj) in existing:
+            yield Operation("delete", CONFIG_MAPS.object_path(_KUBE_SYSTEM, record), f"ConfigMap {record}")
+        else:
+            kind = VOLUMES if obj["kind"] == VOLUMES.kind else CLAIMS
+            yield Operation("apply", _path(kind, obj), _describe(kind, obj), obj, kind=kind.kind)
+
+
+def _delete_nodes(objects: ObjectsByKind, request: CleanupRequest) -> Iterator[Operation]:
+    """Delete the old Nodes with their passwords, leases, volume attachments and CSINodes."""
+    passwords = [secret for secret in objects[SECRETS] if _is_node_password(secret)]
+    yield from _delete_stale(SECRETS, passwords, request)
+
+    abandoned_leases = [lease for lease in objects[LEASES] if not _is_held_by_k3s(lease, request)]
+    yield from _delete_stale(LEASES, abandoned_leases, request)
+
+    for kind in (ATTACHMENTS, CSI_NODES, NODES):
+        yield from _delete_stale(kind, objects[kind], request)
+
+
+def _is_node_password(secret: Object) -> bool:
+    return fields.namespace(secret) == _KUBE_SYSTEM and fields.name(secret).endswith(_NODE_PASSWORD_SUFFIX)
+
+
+def _is_held_by_k3s(lease: Object, request: CleanupRequest) -> bool:
+    # Only k3s runs yet. Leases outside kube-system, such as a PostgreSQL primary's, are stale whatever their time.
+    renewed = _parse_time(fields.at(lease, "spec", "renewTime"))
+    return fields.namespace(lease) == _KUBE_SYSTEM and renewed > request.backup_time
+
+
+def _warn_of_bare_pods(pods: Iterable[Object], request: CleanupRequest) -> Iterator[str]:
+    for pod in pods:
+        is_mirror = "kubernetes.io/config.mirror" in fields.mapping(pod, "metadata", "annotations")
+        is_managed = is_mirror or pod["metadata"].get("ownerReferences")
+        has_ended = _is_terminating(pod) or fields.text(pod, "status", "phase") in {"Succeeded", "Failed"}
+
+        node = fields.text(pod, "spec", "nodeName")
+        if node and _predates_backup(pod, request) and not is_managed and not has_ended:
+            yield f"{_describe(PODS, pod)} was lost with node {node} and has no controller: apply it again"
+
+
+def _warn_of_pinned_workloads(objects: ObjectsByKind, request: CleanupRequest) -> Iterator[str]:
+    if not request.nodes:
+        return
+
+    for kind in WORKLOADS:
+        for workload in objects[kind]:
+            selector = pod_spec(workload).get("nodeSelector") or {}
+            node = selector.get(_HOSTNAME_LABEL)
+            if node and node not in request.nodes and controller_identity(workload) is None:
+                yield f"{_describe(kind, workload)} is pinned to the missing node {node}: change its nodeSelector"
+
+
+def _warn_of_static_volumes(volumes: Iterable[Object], request: CleanupRequest) -> Iterator[str]:
+    for volume in volumes:
+        nodes = affinity_hosts(volume["spec"])
+        if not nodes or provisioner(volume):
+            continue
+
+        has_successor = any(node in request.successors for node in nodes)
+        if _is_lost(volume, request) and not has_successor:
+            yield f"{_describe(VOLUMES, volume)} was on the missing node {nodes[0]}: create it again for a new node"
+
+
+def _is_terminating(obj: Object) -> bool:
+    return bool(obj["metadata"].get("deletionTimestamp"))
 
 
 def _predates_backup(obj: Object, request: CleanupRequest) -> bool:
@@ -175,226 +471,12 @@ def _delete(kind: Resource, obj: Object) -> Iterator[Operation]:
     """Delete an object and its finalizers, which would wait for stopped controllers or an old node."""
     if obj["metadata"].get("finalizers"):
         yield from _patch(kind, obj, _NO_FINALIZERS)
-    yield Operation(
-        "delete", _path(kind, obj), _describe(kind, obj), uid=obj["metadata"].get("uid", ""), kind=kind.kind
-    )
+
+    uid = obj["metadata"].get("uid", "")
+    yield Operation("delete", _path(kind, obj), _describe(kind, obj), uid=uid, kind=kind.kind)
 
 
-def _update_record(objects: ObjectsByKind, request: CleanupRequest) -> Iterator[Operation]:
-    if RESTORE_RECORD not in _own_records(objects, request):
-        record = build_restore_record(request.restore)
-        yield Operation("apply", RESTORE_RECORD_PATH, _describe(CONFIG_MAPS, record), record)
-
-
-def _record_claims(
-    objects: ObjectsByKind, request: CleanupRequest, lost: Iterable[UncoveredVolume]
-) -> Iterator[Operation]:
-    """Record the claims to recreate, so that a crash after their deletion loses nothing.
-
-    Each gets a ConfigMap, which holds 1 MiB. If that is refused, the claim's later operations are skipped.
-    """
-    recorded = _own_records(objects, request)
-    for name, obj in _objects_to_recreate(objects, request, lost).items():
-        if name not in recorded:
-            packed = base64.b64encode(zlib.compress(json.dumps(obj).encode())).decode()
-            record = build_restore_record(request.restore, name, object=packed)
-            yield Operation(
-                "apply",
-                _path(CONFIG_MAPS, record),
-                f"{obj['kind']} {fields.qualified_name(obj)}",
-                record,
-                kind=obj["kind"],
-            )
-
-
-def _record_name(obj: Object) -> str:
-    return f"{RESTORE_RECORD}-{hashlib.sha256(fields.qualified_name(obj).encode()).hexdigest()[:32]}"
-
-
-def build_restore_record(restore_id: str, name: str = RESTORE_RECORD, **data: str) -> Object:
-    """Return the ConfigMap that records which restore created the cluster."""
-    return {
-        "apiVersion": "v1",
-        "kind": "ConfigMap",
-        "metadata": {"namespace": _KUBE_SYSTEM, "name": name},
-        "data": {"restore": restore_id, **data},
-    }
-
-
-def _objects_to_recreate(
-    objects: ObjectsByKind, request: CleanupRequest, lost: Iterable[UncoveredVolume]
-) -> dict[str, Object]:
-    """Return the lost claims, after their static volumes, whose node affinity cannot be patched."""
-    lost_claims = {(volume.namespace, volume.claim) for volume in lost}
-    names = {claim["spec"]["volumeName"] for claim in objects[CLAIMS] if fields.namespaced_name(claim) in lost_claims}
-    volumes = {
-        _record_name(volume): strip_generated_fields(moved)
-        for volume in objects[VOLUMES]
-        if fields.name(volume) in names and (moved := move_static_volume(volume, request.successors)) != volume
-    }
-    return volumes | {
-        _record_name(claim): strip_generated_fields(claim)
-        for claim in objects[CLAIMS]
-        if fields.namespaced_name(claim) in lost_claims
-    }
-
-
-def _own_records(objects: ObjectsByKind, request: CleanupRequest) -> dict[str, str]:
-    """Return the packed object, if any, in each ConfigMap of this restore."""
-    return {
-        fields.name(record): fields.text(record, "data", "object")
-        for record in objects[CONFIG_MAPS]
-        if fields.namespace(record) == _KUBE_SYSTEM and fields.text(record, "data", "restore") == request.restore
-    }
-
-
-def _suspend_workloads(objects: ObjectsByKind, request: CleanupRequest) -> Iterator[Operation]:
-    selection = workloads_to_suspend(objects, request.hosts, request.restored_claims)
-    kinds = {kind.kind: kind for kind in SUSPENDABLE_KINDS}
-    for workload in selection.workloads:
-        yield from _patch(kinds[workload["kind"]], workload, suspend_patch(workload))
-    for workload in selection.replica_sets:
-        yield from _patch(kinds[workload["kind"]], workload, scale_to_zero_patch(workload))
-
-
-def _delete_pods(pods: Iterable[Object], request: CleanupRequest) -> Iterator[Operation]:
-    """Delete pods bound to old nodes, and pending pods that would be scheduled before their controller acts."""
-    for pod in pods:
-        if _predates_backup(pod, request) and (fields.text(pod, "spec", "nodeName") or controller_identity(pod)):
-            yield from _delete(PODS, pod)
-
-
-def _warn_of_bare_pods(pods: Iterable[Object], request: CleanupRequest) -> Iterator[str]:
-    for pod in pods:
-        is_mirror = "kubernetes.io/config.mirror" in fields.mapping(pod, "metadata", "annotations")
-        is_managed = is_mirror or pod["metadata"].get("ownerReferences")
-        has_ended = _is_terminating(pod) or fields.text(pod, "status", "phase") in {"Succeeded", "Failed"}
-        node = fields.text(pod, "spec", "nodeName")
-        if node and _predates_backup(pod, request) and not is_managed and not has_ended:
-            yield f"{_describe(PODS, pod)} was lost with node {node} and has no controller: apply it again"
-
-
-def _warn_of_pinned_workloads(objects: ObjectsByKind, request: CleanupRequest) -> Iterator[str]:
-    if not request.nodes:
-        return
-    for kind in WORKLOADS:
-        for workload in objects[kind]:
-            node = (pod_spec(workload).get("nodeSelector") or {}).get(_HOSTNAME_LABEL)
-            if node and node not in request.nodes and controller_identity(workload) is None:
-                yield f"{_describe(kind, workload)} is pinned to the missing node {node}: change its nodeSelector"
-
-
-def without_volumes(obj: Object, names: Collection[str]) -> Object | None:
-    """Leave out the named PersistentVolumes, and unbind their claims."""
-    if obj.get("kind") == VOLUMES.kind and obj["metadata"]["name"] in names:
-        return None
-    if obj.get("kind") == CLAIMS.kind and obj["spec"].get("volumeName") in names:
-        return unbind_claim(obj)
-    return obj
-
-
-def move_static_volume(obj: Object, successors: Mapping[str, str]) -> Object:
-    """Pin a PersistentVolume without a provisioner to the successor of its node. Other objects stay as they are."""
-    if obj.get("kind") != VOLUMES.kind or provisioner(obj) or not obj["spec"].keys() & {"hostPath", "local"}:
-        return obj
-    moved = copy.deepcopy(obj)
-    for term in fields.items(moved, "spec", "nodeAffinity", "required", "nodeSelectorTerms"):
-        for expression in term.get("matchExpressions") or ():
-            if expression["key"] == _HOSTNAME_LABEL and expression["operator"] == "In":
-                expression["values"] = [successors.get(host, host) for host in expression["values"]]
-    return moved
-
-
-def _is_lost(volume: Object, request: CleanupRequest) -> bool:
-    spec = volume.get("spec") or {}
-    if not spec.keys() & {"hostPath", "local"}:
-        return volume["metadata"]["name"] in request.replaced_volumes
-    # Nothing would replace a static volume, so it stays if a new node can hold it.
-    hosts = affinity_hosts(spec)
-    return bool(provisioner(volume) or (hosts and request.nodes.isdisjoint(hosts)))
-
-
-def _warn_of_static_volumes(volumes: Iterable[Object], request: CleanupRequest) -> Iterator[str]:
-    for volume in volumes:
-        hosts = affinity_hosts(volume["spec"])
-        if (
-            hosts
-            and _is_lost(volume, request)
-            and not provisioner(volume)
-            and request.successors.keys().isdisjoint(hosts)
-        ):
-            yield f"{_describe(VOLUMES, volume)} was on the missing node {hosts[0]}: create it again for a new node"
-
-
-def _lost_volumes(objects: ObjectsByKind, request: CleanupRequest) -> list[UncoveredVolume]:
-    bound = [claim for claim in _claims_on_old_disks(objects, request) if not _is_terminating(claim)]
-    volumes = find_uncovered_volumes((), bound, objects[PODS], objects[_STATEFUL_SETS], ())
-    return [volume for volume in volumes if (volume.namespace, volume.claim) not in request.ignored_claims]
-
-
-def _claims_on_old_disks(objects: ObjectsByKind, request: CleanupRequest) -> list[Object]:
-    local = {
-        volume["metadata"]["name"]
-        for volume in objects[VOLUMES]
-        if _is_lost(volume, request) and _predates_backup(volume, request)
-    }
-    return [claim for claim in objects[CLAIMS] if fields.text(claim, "spec", "volumeName") in local]
-
-
-def _is_terminating(obj: Object) -> bool:
-    return bool(obj["metadata"].get("deletionTimestamp"))
-
-
-def _recreate_claims(
-    objects: ObjectsByKind, request: CleanupRequest, lost: Iterable[UncoveredVolume]
-) -> Iterator[Operation]:
-    """Delete the volumes on old disks and recreate their claims, except claims that were being deleted."""
-    lost_claims = {(volume.namespace, volume.claim) for volume in lost}
-    deleted = {
-        fields.namespaced_name(claim) for claim in _claims_on_old_disks(objects, request) if _is_terminating(claim)
-    }
-    deleted -= request.ignored_claims
-    for claim in objects[CLAIMS]:
-        has_node = _SELECTED_NODE in fields.mapping(claim, "metadata", "annotations")
-        if fields.namespaced_name(claim) in lost_claims | deleted:
-            yield from _delete(CLAIMS, claim)
-        elif (
-            has_node
-            and fields.namespaced_name(claim) not in request.ignored_claims
-            and not fields.text(claim, "spec", "volumeName")
-        ):
-            yield from _patch(CLAIMS, claim, {"metadata": {"annotations": {_SELECTED_NODE: None}}})
-    for volume in objects[VOLUMES]:
-        reference = fields.mapping(volume, "spec", "claimRef")
-        ignored = (reference.get("namespace", ""), reference.get("name", "")) in request.ignored_claims
-        if _is_lost(volume, request) and _predates_backup(volume, request) and not ignored:
-            yield from _delete(VOLUMES, volume)
-    existing = {fields.namespaced_name(claim) for claim in objects[CLAIMS]} - lost_claims
-    recorded = _own_records(objects, request).items()
-    to_recreate = {name: json.loads(zlib.decompress(base64.b64decode(packed))) for name, packed in recorded if packed}
-    to_recreate = _objects_to_recreate(objects, request, lost) | to_recreate
-    existing |= {fields.namespaced_name(volume) for volume in objects[VOLUMES] if not _is_lost(volume, request)}
-    for record, obj in sorted(to_recreate.items(), key=lambda item: item[1]["kind"] != VOLUMES.kind):
-        kind = VOLUMES if obj["kind"] == VOLUMES.kind else CLAIMS
-        if fields.namespaced_name(obj) not in existing:
-            yield Operation("apply", _path(kind, obj), _describe(kind, obj), obj, kind=kind.kind)
-        else:
-            yield Operation("delete", CONFIG_MAPS.object_path(_KUBE_SYSTEM, record), f"ConfigMap {record}")
-
-
-def _delete_nodes(objects: ObjectsByKind, request: CleanupRequest) -> Iterator[Operation]:
-    """Delete the old Nodes with their passwords, leases, volume attachments and CSINodes."""
-    for secret in objects[SECRETS]:
-        namespace, name = fields.namespaced_name(secret)
-        if namespace == _KUBE_SYSTEM and name.endswith(_NODE_PASSWORD_SUFFIX) and _predates_backup(secret, request):
-            yield from _delete(SECRETS, secret)
-    for lease in objects[LEASES]:
-        # Only k3s runs yet. Leases outside kube-system, such as a PostgreSQL primary's, are stale whatever their time.
-        renewed = _parse_time(fields.at(lease, "spec", "renewTime"))
-        held = fields.namespace(lease) == _KUBE_SYSTEM and renewed > request.backup_time
-        if _predates_backup(lease, request) and not held:
-            yield from _delete(LEASES, lease)
-    for kind in (ATTACHMENTS, CSI_NODES, NODES):
-        for obj in objects[kind]:
-            if _predates_backup(obj, request):
-                yield from _delete(kind, obj)
+def _delete_stale(kind: Resource, candidates: Iterable[Object], request: CleanupRequest) -> Iterator[Operation]:
+    for obj in candidates:
+        if _predates_backup(obj, request):
+            yield from _delete(kind, obj)
