@@ -1,1 +1,1 @@
-"""Provisioning servers and turning them into k3s nodes: configure, restore the datastore, start and join."""
+"""Turning provisioned machines into k3s nodes: configure them, restore the datastore, start and join."""

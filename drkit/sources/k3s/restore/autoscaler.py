@@ -1,4 +1,9 @@
-"""Hetzner's cluster autoscaler in a rebuild: it creates its own nodes again, and has to tell them where to join."""
+"""Hetzner's cluster autoscaler in a rebuild: it creates its own nodes again, and has to tell them where to join.
+
+The autoscaler gives each new machine a cloud-init with the address of a k3s server and the cluster's token. Both may
+have changed, so the restore rewrites them in the autoscaler's variables, ConfigMaps and Secrets. Those texts are
+untrusted and may be encoded several times over, so their depth and their unpacked size are limited.
+"""
 
 from __future__ import annotations
 
@@ -30,6 +35,8 @@ Rewrite = Callable[[str], str]
 
 _BASE64 = re.compile(r"[A-Za-z0-9+/]{16,}={0,2}")
 _GZIP_MAGIC = b"\x1f\x8b"
+_GZIP_WBITS = zlib.MAX_WBITS | 16
+"""Makes zlib expect a gzip header."""
 _TRUSTED_NAMESPACE = "kube-system"
 """The owner of any other namespace can create a Deployment that looks like the autoscaler."""
 _MAX_DEPTH = 16
@@ -45,22 +52,28 @@ def without_autoscaled(draft: PlanDraft, agents: Sequence[str]) -> list[str]:
     """
     if draft.target.provider != HETZNER or draft.policies.isolates_workloads:
         return list(agents)
-    pools, with_volumes = (fields.items(draft.topology, "autoscaler", key) for key in ("pools", "nodes_with_volumes"))
-    kept = [name for name in agents if name in with_volumes or not node_pools.is_autoscaled(name, pools)]
-    kept = kept or list(agents[:1])
-    for pattern, count in Counter(node_pools.pool_pattern(name) for name in agents if name not in kept).items():
+
+    pools = fields.items(draft.topology, "autoscaler", "pools")
+    with_volumes = fields.items(draft.topology, "autoscaler", "nodes_with_volumes")
+    to_create = [name for name in agents if name in with_volumes or not node_pools.is_autoscaled(name, pools)]
+    if agents and not to_create:
+        to_create = [agents[0]]
+
+    omitted_per_pool = Counter(node_pools.pool_pattern(name) for name in agents if name not in to_create)
+    for pattern, count in omitted_per_pool.items():
         draft.note(f"{pattern}: {count} of the nodes are left to the autoscaler, which starts last")
-    return kept
+
+    return to_create
 
 
 def plan_autoscaler(draft: PlanDraft) -> None:
-    """Add the step for a cluster that had an autoscaler."""
+    """Add the step for a cluster that had an autoscaler, except in a rehearsal."""
     if fields.items(draft.topology, "autoscaler", "pools") and not draft.policies.isolates_workloads:
         draft.add(RestorePhase.OWNERS, ReaddressAutoscaler())
 
 
 class ReaddressAutoscaler(Step):
-    """Runs while the autoscaler is suspended: its nodes would take the cluster's token to an old address."""
+    """Runs while the autoscaler is suspended. Otherwise its nodes would take the cluster's token to an old address."""
 
     action = "autoscaler"
     title = "give the autoscaler's cloud-init the new server's address"
@@ -81,6 +94,7 @@ def _readdress_and_report(call: StepCall, deployment: DeploymentView) -> None:
     is_trusted = deployment.namespace == _TRUSTED_NAMESPACE
     tokens = setups.replaced_tokens()
     rewrite = join_rewriter(setups.join_addresses(), tokens if is_trusted else {})
+
     if readdress(admin_api(call), deployment, rewrite, call.context.restore_id):
         call.note(f"{deployment.subject}: its cloud-init names the new servers; repeat that in its Git source")
     else:
@@ -88,6 +102,7 @@ def _readdress_and_report(call: StepCall, deployment: DeploymentView) -> None:
             f"{deployment.subject}: its cloud-init names no old server; check that the address in it, such as"
             " a load balancer's, leads to the new servers"
         )
+
     if tokens and not is_trusted:
         call.warn(
             f"{deployment.subject}: its cloud-init has the old token, because it is not in {_TRUSTED_NAMESPACE};"
@@ -101,11 +116,18 @@ def join_rewriter(addresses: dict[str, str], tokens: dict[str, str]) -> Rewrite:
 
     def rewrite(text: str) -> str:
         for old, new in tokens.items():
-            pattern = rf"(?<![\w.-])(K10[0-9a-f]+::\w+:)?{re.escape(k3s.token_password(old))}(?![\w.-])"
-            text = re.sub(pattern, new.replace("\\", r"\\"), text)
+            literal_replacement = new.replace("\\", r"\\")
+            text = re.sub(_token_pattern(old), literal_replacement, text)
+
         return replace_addresses(text)
 
     return rewrite
+
+
+def _token_pattern(token: str) -> str:
+    """Return a pattern for ``PASSWORD`` and for ``K10<hash>::<user>:PASSWORD``, but not inside a longer word."""
+    password = re.escape(k3s.token_password(token))
+    return rf"(?<![\w.-])(K10[0-9a-f]+::\w+:)?{password}(?![\w.-])"
 
 
 def readdress(api: KubeApi, deployment: DeploymentView, rewrite: Rewrite, restore_id: str) -> bool:
@@ -115,67 +137,111 @@ def readdress(api: KubeApi, deployment: DeploymentView, rewrite: Rewrite, restor
         *(SecretView.resource.object_path(*ref) for ref in sorted(deployment.secrets)),
         deployment.resource.object_path(*deployment.ref),
     ]
+
     changed = False
     for path in paths:
         obj = get_if_exists(api, path) or {}
-        # A second pass would be wrong where a new server has the old address of another.
+        # A second pass would be wrong where a new machine has the old address of another.
         if fields.text(obj, "metadata", "annotations", READDRESSED_ANNOTATION) == restore_id:
             changed = True
-        elif patch := _rewritten_fields(obj, rewrite):
+        elif patch := _rewriting_patch(obj, rewrite):
             marked = {**patch, "metadata": {"annotations": {READDRESSED_ANNOTATION: restore_id}}}
             patch_keeping_managers(api, path, obj, marked)
             changed = True
+
     return changed
 
 
-def _rewritten_fields(obj: Object, rewrite: Rewrite) -> Object:
+def _rewriting_patch(obj: Object, rewrite: Rewrite) -> Object:
+    """Return the merge patch for a Deployment, ConfigMap or Secret. It is empty if nothing changes."""
     if containers := fields.items(obj, "spec", "template", "spec", "containers"):
-        updated = [
-            {**item, "env": _rewrite_value(item["env"], rewrite, 0, _MAX_GROWTH)} if "env" in item else item
-            for item in containers
-        ]
-        return {"spec": {"template": {"spec": {"containers": updated}}}} if updated != containers else {}
-    data = fields.strings(obj, "data")
-    changes = {key: new for key, text in data.items() if (new := rewrite_nested(text, rewrite)) != text}
+        updated = [_rewrite_container(container, rewrite) for container in containers]
+        if updated == containers:
+            return {}
+        return {"spec": {"template": {"spec": {"containers": updated}}}}
+
+    changes = {}
+    for key, text in fields.strings(obj, "data").items():
+        new_text = rewrite_nested(text, rewrite)
+        if new_text != text:
+            changes[key] = new_text
+
     return {"data": changes} if changes else {}
+
+
+def _rewrite_container(container: Object, rewrite: Rewrite) -> Object:
+    if "env" not in container:
+        return container
+
+    return {**container, "env": _rewrite_value(container["env"], rewrite, depth=0, growth=_MAX_GROWTH)}
 
 
 def rewrite_nested(text: str, rewrite: Rewrite, depth: int = 0, growth: float = _MAX_GROWTH) -> str:
     """Rewrite a text, and the texts that it contains as JSON, base64 or gzip in base64. All else stays byte for byte.
 
     Installers pack the script that joins a node into cloud-init's YAML, that into JSON, and that into a variable.
+
+    Args:
+        depth: how many encodings, lists and mappings enclose the text.
+        growth: the factor by which the text may still grow when it is unpacked.
     """
     try:
         document = json.loads(text)
     except (ValueError, RecursionError):
         document = None
+
     if isinstance(document, dict):
         updated = _rewrite_value(document, rewrite, depth, growth)
         return text if updated == document else json.dumps(updated)
-    return rewrite(_BASE64.sub(lambda match: _rewrite_encoded(match[0], rewrite, depth, growth), text))
+
+    inner_rewritten = _BASE64.sub(lambda match: _rewrite_base64(match.group(), rewrite, depth, growth), text)
+    return rewrite(inner_rewritten)
 
 
 def _rewrite_value(value: object, rewrite: Rewrite, depth: int, growth: float) -> object:
+    """Rewrite every string in a JSON value, except for its keys."""
     if depth > _MAX_DEPTH:
         return value
+
     if isinstance(value, dict):
         return {key: _rewrite_value(item, rewrite, depth + 1, growth) for key, item in value.items()}
     if isinstance(value, list):
         return [_rewrite_value(item, rewrite, depth + 1, growth) for item in value]
-    return rewrite_nested(value, rewrite, depth, growth) if isinstance(value, str) else value
+    if isinstance(value, str):
+        return rewrite_nested(value, rewrite, depth, growth)
+    return value
 
 
-def _rewrite_encoded(encoded: str, rewrite: Rewrite, depth: int, growth: float) -> str:
-    room = int(growth * len(encoded))
+def _rewrite_base64(encoded: str, rewrite: Rewrite, depth: int, growth: float) -> str:
+    """Rewrite the text inside base64, which may be compressed. What is no text, or exceeds a limit, stays as it is."""
+    if depth > _MAX_DEPTH:
+        return encoded
+
+    max_bytes = int(growth * len(encoded))
     try:
-        packed = base64.b64decode(encoded, validate=True)
-        is_gzip = packed.startswith(_GZIP_MAGIC)
-        unpacker = zlib.decompressobj(wbits=zlib.MAX_WBITS | 16)
-        text = (unpacker.decompress(packed, room) if is_gzip else packed).decode()
+        content = base64.b64decode(encoded, validate=True)
+        is_gzip = content.startswith(_GZIP_MAGIC)
+        if is_gzip:
+            content = _decompress(content, max_bytes)
+        text = content.decode()
     except (ValueError, zlib.error):
         return encoded
-    if depth > _MAX_DEPTH or not text or (is_gzip and not unpacker.eof):
+
+    if not text:
         return encoded
-    if (updated := rewrite_nested(text, rewrite, depth + 1, room / len(text))) == text:
+
+    updated = rewrite_nested(text, rewrite, depth + 1, growth=max_bytes / len(text))
+    if updated == text:
         return encoded
-    return base64.b64encode(gzip.compress(updated.encode(), mtime=0) if is_gzip else updated.encode()).decode()
+
+    content = updated.encode()
+    if is_gzip:
+        content = gzip.compress(content, mtime=0)
+    return base64.b64encode(content).decode()
+
+
+def _decompress(compressed: bytes, max_bytes: int) -> bytes:
+    """Return the content of a gzip stream, or nothing if the stream is incomplete or holds more than ``max_bytes``."""
+    decompressor = zlib.decompressobj(wbits=_GZIP_WBITS)
+    content = decompressor.decompress(compressed, max_bytes)
+    return content if decompressor.eof else b""

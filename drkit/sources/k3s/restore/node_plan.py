@@ -1,15 +1,26 @@
-"""Planning the nodes of a rebuilt cluster: which machine replaces which node, and the order in which they start."""
+"""Planning the nodes of a rebuilt cluster: which machine replaces which node, and the order in which they start.
+
+1. Every machine is claimed for the restore, and gets k3s, its firewall, its VPN and its files.
+2. The first k3s server gets the datastore, and starts only its API server, so that stale objects can be removed. Then
+   it restarts with all components. In mode ``manifests`` there is no datastore, and it simply starts.
+3. The other k3s servers join, and then the agents.
+
+``draft.add`` returns the id of the added step, and takes the ids of the steps that it waits for. Variables such as
+``marked``, ``prepared`` and ``started`` hold these ids.
+"""
 
 from __future__ import annotations
 
+import logging
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from drkit.cluster import node_pools
 from drkit.cluster.k3s import DatastoreType
 from drkit.cluster.kube import fields
+from drkit.cluster.views.nodes import CONTROL_PLANE_LABEL
 from drkit.common.errors import ConfigurationError, NoSuchPoint, PreflightFailed
 from drkit.config.sections import Server
 from drkit.interfaces.extraction import ExtractCall
@@ -25,7 +36,7 @@ from drkit.sources.k3s.referenced_files import missing_file_warning
 from drkit.sources.k3s.restore.autoscaler import plan_autoscaler, without_autoscaled
 from drkit.sources.k3s.restore.firewall_steps import plan_firewalls
 from drkit.sources.k3s.restore.live_workloads import ReleaseWorkloads, SuspendDataUsers
-from drkit.sources.k3s.restore.node_setups import DATASTORE, WriteNodeFiles, has_wireguard
+from drkit.sources.k3s.restore.node_setups import DATASTORE, WriteNodeFiles, has_wireguard, source_node
 from drkit.sources.k3s.restore.node_steps import (
     InstallK3s,
     JoinCluster,
@@ -50,11 +61,16 @@ from drkit.vault.base import Vault
 from drkit.vault.points.archive_reader import open_checked, read_json_archive
 from drkit.vault.points.descriptor import SourceEntry
 
-_CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
+_log = logging.getLogger(__name__)
+
+
+class _OldNodeNames(NamedTuple):
+    servers: list[str]
+    agents: list[str]
 
 
 class DatastoreRestorer(Restorer):
-    """The datastore is restored as a part of the first server; see ``NodeRestorer``."""
+    """The datastore is restored as a part of the first k3s server; see ``NodeRestorer``."""
 
     rebuilds = RestoreMode.ETCD
     needs_rebuild = True
@@ -74,7 +90,7 @@ class TopologyRestorer(Restorer):
 
 
 class HostRestorer(Restorer):
-    """The files of a host, which only ``NodeRestorer`` plans steps for."""
+    """The files of a machine, which only ``NodeRestorer`` plans steps for."""
 
     describes_cluster = True
     needs_rebuild = True
@@ -92,169 +108,141 @@ class NodeRestorer(HostRestorer):
         datastore = None
         if draft.mode is RestoreMode.ETCD:
             datastore = DatastoreDetails.of(draft.sources[DATASTORE]).datastore
+
         draft.machines = _choose_machines(draft)
+        first_server = draft.machines[0]
         _check_failover_placement(draft)
-        files = {machine: _choose_files(draft, machine) for machine in draft.machines}
+        file_sources = {machine: _choose_file_source(draft, machine) for machine in draft.machines}
+
         if datastore:
             draft.used_sources += [source.name for source in draft.of_kind(ETCD_HOST)]
             _check_server_count(draft, datastore)
-            _check_token(draft, files[draft.machines[0]])
+            _check_token(draft, file_sources[first_server])
         if datastore is DatastoreType.EXTERNAL_ETCD:
             draft.etcd_members = choose_etcd_members(draft)
-        prepared = _prepare_machines(draft, files)
-        started = _start_first_server(draft, datastore, prepared[draft.machines[0]])
-        draft.add(RestorePhase.NODES, LabelNodes(), *_join_nodes(draft, datastore, started, prepared))
+
+        prepared = _prepare_machines(draft, file_sources)
+        started = _start_first_server(draft, datastore, prepared[first_server])
+        joined = _join_nodes(draft, datastore, started, prepared)
+        draft.add(RestorePhase.NODES, LabelNodes(), *joined)
+
         plan_autoscaler(draft)
         draft.add(RestorePhase.RESUME, ResumeWorkloads(rehearsal_expires=draft.request.expires))
 
     def complete_partial(self, draft: PlanDraft) -> None:
+        """Add the steps that stop and start workloads around a restore into a running cluster."""
         request = draft.request
-        phases = {phase for phase, steps in draft.steps.items() if any(step.loads_source for step in steps)}
-        is_copy = request.namespaces or request.policies.isolates_workloads or request.new_name
         if request.policies.swaps_live_data and (draft.pending.offline_sources or draft.pending.clusters):
             draft.add(RestorePhase.SUSPEND, SuspendDataUsers())
-        if phases and draft.namespaces:
-            draft.add(RestorePhase.RESUME, ReleaseWorkloads(namespaces=tuple(draft.namespaces) if is_copy else ()))
-        elif phases - {RestorePhase.EXTERNAL_DATA} and not (request.paths or is_copy):
+
+        loading_phases = {phase for phase, steps in draft.steps.items() if any(step.loads_source for step in steps)}
+        loads_into_cluster = bool(loading_phases - {RestorePhase.EXTERNAL_DATA})
+        is_beside_original = bool(request.namespaces or request.policies.isolates_workloads or request.new_name)
+
+        # A waiting workload gets its data neither from a restore beside the original, nor from one of single files.
+        if loading_phases and draft.namespaces:
+            only_namespaces = tuple(draft.namespaces) if is_beside_original else ()
+            draft.add(RestorePhase.RESUME, ReleaseWorkloads(namespaces=only_namespaces))
+        elif loads_into_cluster and not request.paths and not is_beside_original:
             draft.add(RestorePhase.RESUME, ReleaseWorkloads())
 
     def node_of(self, source: SourceEntry) -> str:
-        return source.name.partition("/")[2]
-
-
-def _prepare_machines(draft: PlanDraft, files: Mapping[PlannedMachine, str]) -> dict[PlannedMachine, str]:
-    """Return, for each machine, the step after which k3s may start on it."""
-    add = partial(draft.add, RestorePhase.NODES)
-    version = _k3s_version(draft)
-    marked = {
-        machine: add(MarkMachine(machine=machine), server_step_id(machine.name)) for machine in draft.all_machines
-    }
-    installed = {machine: add(InstallK3s(machine=machine, version=version), marked[machine]) for machine in files}
-    protected = plan_firewalls(draft, files[draft.machines[0]], marked) or marked.values()
-    connected = [add(step, *protected) for step in _vpn_steps(draft, files.values())]
-    prepared = {}
-    for machine, source in files.items():
-        step = WriteNodeFiles(machine=machine, source=source, with_token=draft.mode is RestoreMode.ETCD)
-        # Every node's configuration may refer to the new address of any other node.
-        # k3s's installer removes the service's unit and environment, tokens included, and writes its own.
-        prepared[machine] = add(step, *protected, installed[machine], *connected)
-    return prepared
-
-
-def _vpn_steps(draft: PlanDraft, files: Iterable[str]) -> Iterator[Step]:
-    sources = [draft.sources[name] for name in files if name]
-    if any(map(has_wireguard, sources)):
-        yield StartWireguard()
-    if (
-        any(ServerFilesDetails.of(source).uses_tailscale for source in sources)
-        and not draft.policies.isolates_workloads
-    ):
-        yield JoinTailnet()
-
-
-def _restore_datastore(draft: PlanDraft, datastore: DatastoreType, prepared: str) -> str:
-    add = partial(draft.add, RestorePhase.NODES)
-    first = draft.machines[0]
-    if datastore is not DatastoreType.EXTERNAL_ETCD:
-        return add(RestoreDatastore(machine=first, datastore=datastore), prepared)
-    installed = [
-        add(InstallEtcd(machine=member, source=choose_etcd_source(draft, member)), MarkMachine(machine=member).id)
-        for member in draft.etcd_members
-    ]
-    return add(RestoreExternalEtcd(machine=first), prepared, *installed)
-
-
-def _start_first_server(draft: PlanDraft, datastore: DatastoreType | None, prepared: str) -> str:
-    add = partial(draft.add, RestorePhase.NODES)
-    machine = draft.machines[0]
-    if datastore is None:
-        return add(StartServer(machine=machine, fresh=True), prepared)
-    restored = _restore_datastore(draft, datastore, prepared)
-    api_started = add(StartApi(machine=machine), restored)
-    cleaned = add(RemoveStaleObjects(), api_started)
-    return add(StartServer(machine=machine), cleaned)
-
-
-def _join_nodes(
-    draft: PlanDraft, datastore: DatastoreType | None, started: str, prepared: Mapping[PlannedMachine, str]
-) -> list[str]:
-    """Servers with embedded etcd join one at a time. Agents wait for all servers, but not for each other."""
-    after = [started]
-    for role in ("server", "agent"):
-        one_at_a_time = role == "server" and datastore in {None, DatastoreType.EMBEDDED_ETCD}
-        joined: list[str] = []
-        for machine in draft.machines[1:]:
-            if machine.role == role:
-                needs = joined[-1:] if one_at_a_time and joined else after
-                joined.append(draft.add(RestorePhase.NODES, JoinCluster(machine=machine), *needs, prepared[machine]))
-        after = joined or after
-    return after
+        return source_node(source.name)
 
 
 def _choose_machines(draft: PlanDraft) -> list[PlannedMachine]:
+    """Return the machines of the new cluster, k3s servers first."""
     target = draft.request.target
-    provider = provider_name(draft.request.target, draft.target)
-    old_servers, old_agents = _old_node_names(draft)
+    provider = provider_name(target, draft.target)
+    old = _old_node_names(draft)
+
     servers = _machine_names(draft.target.servers)
     agents = _machine_names(draft.target.agents)
     if not servers and provider != SSH:
-        servers = old_servers
-        agents = agents or without_autoscaled(draft, old_agents)
+        _log.info("naming the machines after the old nodes: target %s lists no k3s servers", target)
+        servers = old.servers
+        agents = agents or without_autoscaled(draft, old.agents)
+
     if not servers:
         raise ConfigurationError(
             f"targets.{target}.servers: expected the names of the machines that will run k3s server",
             f"add it: targets: {{{target}: {{servers: [k3s-1]}}}}",
         )
-    if duplicates := sorted(name for name, count in Counter(servers + agents).items() if count > 1):
+
+    duplicates = sorted(name for name, count in Counter(servers + agents).items() if count > 1)
+    if duplicates:
         raise ConfigurationError(f"targets.{target}: {', '.join(duplicates)} is listed twice")
-    pairs = (*assign_old_nodes(servers, old_servers), *assign_old_nodes(agents, old_agents))
-    return [
-        PlannedMachine(name=name, role="server" if name in servers else "agent", old_node=node) for name, node in pairs
-    ]
+
+    machines = []
+    for name, old_node in assign_old_nodes(servers, old.servers):
+        machines.append(PlannedMachine(name=name, role="server", old_node=old_node))
+    for name, old_node in assign_old_nodes(agents, old.agents):
+        machines.append(PlannedMachine(name=name, role="agent", old_node=old_node))
+
+    return machines
 
 
 def _machine_names(machines: Iterable[str | Server]) -> list[str]:
     return [machine if isinstance(machine, str) else machine.name for machine in machines]
 
 
-def _old_node_names(draft: PlanDraft) -> tuple[list[str], list[str]]:
-    """Return the names of the old servers and the old agents.
+def _old_node_names(draft: PlanDraft) -> _OldNodeNames:
+    if nodes := draft.topology.get("nodes"):
+        return _OldNodeNames(
+            servers=sorted(str(node["name"]) for node in nodes if CONTROL_PLANE_LABEL in node["labels"]),
+            agents=sorted(str(node["name"]) for node in nodes if CONTROL_PLANE_LABEL not in node["labels"]),
+        )
 
-    Without a topology, the nodes are those with backed-up files, and only the datastore's node counts as a server.
-    """
-    nodes = draft.topology.get("nodes") or ()
-    if nodes:
-        servers = sorted(str(node["name"]) for node in nodes if _CONTROL_PLANE in node["labels"])
-        return servers, sorted(str(node["name"]) for node in nodes if _CONTROL_PLANE not in node["labels"])
-    names = [source.name.partition("/")[2] for source in draft.of_kind("server-files")]
-    datastore = draft.sources.get("datastore")
+    # Without a topology, the nodes are those with backed-up files. Only the datastore's node counts as a k3s server.
+    names = [source_node(source.name) for source in draft.of_kind("server-files")]
+    datastore = draft.sources.get(DATASTORE)
     server = DatastoreDetails.of(datastore).server if datastore is not None else ""
-    return [server] if server in names else [], [name for name in names if name != server]
+
+    return _OldNodeNames(
+        servers=[server] if server in names else [],
+        agents=[name for name in names if name != server],
+    )
 
 
-def _choose_files(draft: PlanDraft, machine: PlannedMachine) -> str:
-    """Return the source with the old node's files or else with those of another server, or an agent of its pool."""
-    node = machine.old_node
-    if own := draft.sources.get(f"server-files/{node}"):
-        for path in ServerFilesDetails.of(own).not_archived:
-            draft.warn(missing_file_warning(node, path))
-        return own.name
-    servers, agents = _old_node_names(draft)
-    pool = [agent for agent in agents if node_pools.pool_pattern(agent) == node_pools.pool_pattern(node)]
-    is_autoscaled = node_pools.is_autoscaled(node, fields.items(draft.topology, "autoscaler", "pools"))
-    for template in servers if machine.role == "server" else pool if is_autoscaled else ():
-        if other := draft.sources.get(f"server-files/{template}"):
-            reason = f"no files of {node} were backed up" if node else "the old cluster had fewer servers"
+def _choose_file_source(draft: PlanDraft, machine: PlannedMachine) -> str:
+    """Return the source with the files of the old node, else that of a template, else an empty string."""
+    source = draft.sources.get(f"server-files/{machine.old_node}")
+    if not source:
+        return _choose_template_source(draft, machine)
+
+    for path in ServerFilesDetails.of(source).not_archived:
+        draft.warn(missing_file_warning(machine.old_node, path))
+    return source.name
+
+
+def _choose_template_source(draft: PlanDraft, machine: PlannedMachine) -> str:
+    """Set a k3s server up like any other, and an autoscaled agent like one of its pool. Other agents get no files."""
+    old_node = machine.old_node
+    old = _old_node_names(draft)
+    is_autoscaled = node_pools.is_autoscaled(old_node, fields.items(draft.topology, "autoscaler", "pools"))
+
+    templates: list[str] = []
+    if machine.role == "server":
+        templates = old.servers
+    elif is_autoscaled:
+        pool = node_pools.pool_pattern(old_node)
+        templates = [agent for agent in old.agents if node_pools.pool_pattern(agent) == pool]
+
+    for template in templates:
+        if source := draft.sources.get(f"server-files/{template}"):
+            reason = f"no files of {old_node} were backed up" if old_node else "the old cluster had fewer servers"
             draft.warn(f"{machine.name}: {reason}; it is set up like {template}")
-            return other.name
+            return source.name
+
+    _log.info("%s gets the defaults of k3s: the backup has no files for it", machine.name)
     if is_autoscaled:
         draft.warn(f"{machine.name}: no files of its pool were backed up; it gets k3s's defaults, and its labels")
     return ""
 
 
 def _check_failover_placement(draft: PlanDraft) -> None:
-    agents = sum(machine.role == "agent" for machine in draft.machines)
-    if draft.config.failover and agents <= 1 < len(_old_node_names(draft)[1]):
+    agent_count = sum(machine.role == "agent" for machine in draft.machines)
+    if draft.config.failover and agent_count <= 1 and len(_old_node_names(draft).agents) > 1:
         draft.warn("pods may stay pending, including CoreDNS: drkit harden --failover has placed them on two agents")
 
 
@@ -267,21 +255,114 @@ def _check_server_count(draft: PlanDraft, datastore: DatastoreType) -> None:
         )
 
 
-def _check_token(draft: PlanDraft, files: str) -> None:
+def _check_token(draft: PlanDraft, file_source: str) -> None:
     """Check that the backup has the token that was valid when the snapshot was taken."""
-    if not files:
+    if not file_source:
         raise NoSuchPoint(
             "mode etcd needs the cluster's token, and no server's files were backed up",
             "restore with --mode manifests, or choose another point: drkit points",
         )
-    if draft.points[files] != draft.points[DATASTORE]:
+
+    if draft.points[file_source] != draft.points[DATASTORE]:
         draft.warn(
-            f"the datastore is from {draft.points[DATASTORE]} and its token from {draft.points[files]}: "
+            f"the datastore is from {draft.points[DATASTORE]} and its token from {draft.points[file_source]}: "
             "the restore will fail if the token changed in between"
         )
 
 
+def _prepare_machines(draft: PlanDraft, file_sources: Mapping[PlannedMachine, str]) -> dict[PlannedMachine, str]:
+    """Return, for each machine, the step after which k3s may start on it."""
+    add = partial(draft.add, RestorePhase.NODES)
+    version = _k3s_version(draft)
+
+    marked = {}
+    for machine in draft.all_machines:
+        marked[machine] = add(MarkMachine(machine=machine), server_step_id(machine.name))
+
+    installed = {}
+    for machine in draft.machines:
+        installed[machine] = add(InstallK3s(machine=machine, version=version), marked[machine])
+
+    firewalls_updated = plan_firewalls(draft, file_sources[draft.machines[0]], marked)
+    all_machines_ready = firewalls_updated or list(marked.values())
+    connected = [add(step, *all_machines_ready) for step in _vpn_steps(draft, file_sources.values())]
+
+    prepared = {}
+    for machine, source in file_sources.items():
+        step = WriteNodeFiles(machine=machine, source=source, with_token=draft.mode is RestoreMode.ETCD)
+        # The files wait for all machines, because they may refer to the new address of any other node. They wait for
+        # k3s's installer, because it removes the service's unit and environment, tokens included, and writes its own.
+        prepared[machine] = add(step, *all_machines_ready, installed[machine], *connected)
+
+    return prepared
+
+
 def _k3s_version(draft: PlanDraft) -> str:
+    """Return the old cluster's version, such as ``v1.34.4+k3s1``, or an empty string if no source records it."""
     versions = [DatastoreDetails.of(source).k3s for source in draft.of_kind(DATASTORE)]
     versions += [ExportDetails.of(source).versions.get("kubernetes", "") for source in draft.of_kind("manifests")]
     return next((version for version in versions if "k3s" in version), "")
+
+
+def _vpn_steps(draft: PlanDraft, file_sources: Iterable[str]) -> Iterator[Step]:
+    sources = [draft.sources[name] for name in file_sources if name]
+    if any(has_wireguard(source) for source in sources):
+        yield StartWireguard()
+
+    uses_tailscale = any(ServerFilesDetails.of(source).uses_tailscale for source in sources)
+    if uses_tailscale and not draft.policies.isolates_workloads:
+        yield JoinTailnet()
+
+
+def _start_first_server(draft: PlanDraft, datastore: DatastoreType | None, prepared: str) -> str:
+    add = partial(draft.add, RestorePhase.NODES)
+    machine = draft.machines[0]
+
+    if datastore is None:
+        return add(StartServer(machine=machine, fresh=True), prepared)
+
+    restored = _restore_datastore(draft, datastore, prepared)
+    api_started = add(StartApi(machine=machine), restored)
+    cleaned = add(RemoveStaleObjects(), api_started)
+    return add(StartServer(machine=machine), cleaned)
+
+
+def _restore_datastore(draft: PlanDraft, datastore: DatastoreType, prepared: str) -> str:
+    add = partial(draft.add, RestorePhase.NODES)
+    first_server = draft.machines[0]
+
+    if datastore is not DatastoreType.EXTERNAL_ETCD:
+        return add(RestoreDatastore(machine=first_server, datastore=datastore), prepared)
+
+    installed = []
+    for member in draft.etcd_members:
+        step = InstallEtcd(machine=member, source=choose_etcd_source(draft, member))
+        marked = MarkMachine(machine=member).id
+        installed.append(add(step, marked))
+
+    return add(RestoreExternalEtcd(machine=first_server), prepared, *installed)
+
+
+def _join_nodes(
+    draft: PlanDraft, datastore: DatastoreType | None, started: str, prepared: Mapping[PlannedMachine, str]
+) -> list[str]:
+    """Return the steps after which all nodes have joined.
+
+    k3s servers with embedded etcd join one at a time. Agents wait for all k3s servers, but not for each other.
+    """
+    add = partial(draft.add, RestorePhase.NODES)
+    _, *joining = draft.machines
+    servers = [machine for machine in joining if machine.role == "server"]
+    agents = [machine for machine in joining if machine.role == "agent"]
+
+    # Without a restored datastore, several k3s servers get embedded etcd.
+    one_at_a_time = datastore in {None, DatastoreType.EMBEDDED_ETCD}
+    servers_joined: list[str] = []
+    for server in servers:
+        previous = servers_joined[-1] if one_at_a_time and servers_joined else started
+        servers_joined.append(add(JoinCluster(machine=server), previous, prepared[server]))
+
+    servers_ready = servers_joined or [started]
+    agents_joined = [add(JoinCluster(machine=agent), *servers_ready, prepared[agent]) for agent in agents]
+
+    return agents_joined or servers_ready

@@ -1,4 +1,7 @@
-"""The steps that turn machines into nodes: install k3s, restore the datastore, start and join."""
+"""The steps that turn machines into nodes: install k3s, restore the datastore, start and join.
+
+They stand here in the order in which they run. ``node_plan`` decides which of them a restore needs.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ from drkit.sources.k3s.restore.datastore import (
 )
 from drkit.sources.k3s.restore.node_replacement import SKIP_FILE_CONTENT
 from drkit.sources.k3s.restore.node_setups import DATASTORE, MachineStep, NodeSetups, WriteNodeFiles
-from drkit.sources.k3s.restore.stale_objects import CleanupRequest
+from drkit.sources.k3s.restore.stale_objects import CleanupPlan, CleanupRequest
 from drkit.sources.postgres.restore import cnpg_recreate
 from drkit.sources.postgres.restore.database_steps import pending_hosts, planned_databases
 from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
@@ -46,9 +49,10 @@ class MarkMachine(MachineStep):
 
     @classmethod
     def preflight(cls, context: RestoreContext) -> None:
-        """Check that existing hosts are reachable and unused, and have no incompatible k3s."""
+        """Check that existing machines are reachable and unused, and have no incompatible k3s."""
         if context.target.creates_servers:
             return
+
         for step in context.plan.steps_of(InstallK3s):
             node = connect_host(context, step.machine.name)
             with checking_hosts():
@@ -60,11 +64,12 @@ class MarkMachine(MachineStep):
 
 
 class InstallK3s(MachineStep):
-    """``version`` is empty if the backup does not record it."""
+    """Leaves a compatible installation as it is."""
 
     action = "k3s"
 
     version: str
+    """Empty if the backup does not record it."""
 
     def describe(self) -> str:
         return f"install k3s {self.version or 'of the same version'} without starting it"
@@ -78,7 +83,7 @@ class InstallK3s(MachineStep):
 
 
 class RestoreDatastore(MachineStep):
-    """Runs on the first server, before k3s has started there. An external etcd has a step of its own."""
+    """Runs on the first k3s server, before k3s has started there. An external etcd has a step of its own."""
 
     action = "datastore"
     loads_source = True
@@ -91,26 +96,31 @@ class RestoreDatastore(MachineStep):
 
     @classmethod
     def preflight(cls, context: RestoreContext) -> None:
+        """Raise ``WrongKey`` if no backed-up token decrypts the datastore."""
         context.shared(NodeSetups).token()
 
     def run(self, call: StepCall) -> None:
         context = call.context
         node = self.node(call)
         settings = self.setup(call).settings
+
         if call.is_retry and settings.endpoint:
             # The user may have changed datastore_endpoint since the files were written. No k3s has started yet.
-            for files in context.plan.steps_of(WriteNodeFiles):
-                if files.id in context.results:
-                    install_k3s.write_node_files(files.node(call), files.setup(call))
+            for step in context.plan.steps_of(WriteNodeFiles):
+                if step.id in context.results:
+                    install_k3s.write_node_files(step.node(call), step.setup(call))
+
         archive = DatastoreArchive(call.vault, call.source)
         match self.datastore:
             case DatastoreType.EMBEDDED_ETCD:
-                restore_etcd(node, settings, archive, context.restore_id, token=context.shared(NodeSetups).token())
+                token = context.shared(NodeSetups).token()
+                restore_etcd(node, settings, archive, context.restore_id, token=token)
             case DatastoreType.SQLITE:
                 restore_sqlite(node, settings, archive, context.restore_id)
             case DatastoreType.POSTGRESQL:
                 bin_dirs = tuple(context.config.postgresql.bin_dirs)
                 restore_postgresql(node, settings, archive, context.restore_id, bin_dirs)
+
         install_k3s.write_user_credentials(node, self.setup(call))
 
 
@@ -125,7 +135,7 @@ class StartApi(MachineStep):
 
 
 class RemoveStaleObjects(Step):
-    """Suspends workloads before it deletes the CloudNativePG Clusters, which identify the database clients."""
+    """Adapts the restored objects to the new nodes, while only the API server runs."""
 
     action = "remove-stale-objects"
     title = "remove stale nodes, node passwords, leases, volume attachments and bound pods; suspend workloads"
@@ -133,47 +143,40 @@ class RemoveStaleObjects(Step):
 
     @classmethod
     def preflight(cls, context: RestoreContext) -> None:
-        pending_hosts(context)  # reads the target's connection strings
+        """Check that the target's connection strings can be read."""
+        pending_hosts(context)
 
     def run(self, call: StepCall) -> None:
         context = call.context
-        if call.is_retry:  # k3s is not enabled yet, so it is down if the server has rebooted
+        if call.is_retry:
+            # k3s is not enabled yet, so it is down if the machine has rebooted.
             StartApi(machine=context.plan.machines[0]).run(call)
+
         api = admin_api(call)
         request = _cleanup_request(api, context)
         cluster_api.require_restored_datastore(api, request.backup_time)
+
         cleanup = cluster_api.remove_stale_objects(api, request)
-        for volume in cleanup.lost:
-            claim = Ref(volume.namespace, volume.claim)
-            if claim not in request.restored_claims and not context.config.is_own_claim(claim):
-                users = f", used by {', '.join(volume.used_by)}" if volume.used_by else ""
-                call.warn(f"the volume {claim} will be empty{users}")
-        for name, reason in cleanup.refused.items():
-            call.partial(name, reason=reason, retry="fix the claim's manifest, delete the claim, and create it again")
-        for message in cleanup.warnings:
-            call.warn(message)
+        _report_cleanup(call, request, cleanup)
         _rewrite_cni(api, call)
+
+        # The CloudNativePG Clusters go last, because the cleanup needs them to find the database clients to suspend.
         for cluster in context.plan.pending.clusters:
             databases = planned_databases(context, cluster)
             for warning in cnpg_recreate.remove_old_cluster(api, cluster, databases, context.restore_id):
                 call.warn(f"{cluster}: {warning}")
 
 
-def _rewrite_cni(api: KubeApi, call: StepCall) -> None:
-    for path, obj in cni_settings.list_cni_objects(api):
-        replace_text = call.context.shared(NodeSetups).rebuild_settings().replace_network
-        if patch := cni_settings.cni_patch(obj, replace_text, call.context.restore_id):
-            api.patch(path, patch)
-            call.reissue(f"the source of {path}, such as Git", "it now has the new interface names and addresses")
-
-
 def _cleanup_request(api: KubeApi, context: RestoreContext) -> CleanupRequest:
     pending = context.plan.pending
     machines = context.shared(TargetMachines)
+
     claims = list_items(api, stale_objects.CLAIMS.path)
     cnpg_claims = (cnpg_recreate.find_cluster_claims(cluster, claims) for cluster in pending.clusters)
+
     backup_time = context.sources[DATASTORE].ended
     assert backup_time is not None  # noqa: S101 - only a summary omits it
+
     return CleanupRequest(
         restore=context.restore_id,
         backup_time=backup_time,
@@ -186,14 +189,38 @@ def _cleanup_request(api: KubeApi, context: RestoreContext) -> CleanupRequest:
     )
 
 
+def _report_cleanup(call: StepCall, request: CleanupRequest, cleanup: CleanupPlan) -> None:
+    for volume in cleanup.lost:
+        claim = Ref(volume.namespace, volume.claim)
+        if claim not in request.restored_claims and not call.context.config.is_own_claim(claim):
+            users = f", used by {', '.join(volume.used_by)}" if volume.used_by else ""
+            call.warn(f"the volume {claim} will be empty{users}")
+
+    for name, reason in cleanup.refused.items():
+        call.partial(name, reason=reason, retry="fix the claim's manifest, delete the claim, and create it again")
+
+    for message in cleanup.warnings:
+        call.warn(message)
+
+
+def _rewrite_cni(api: KubeApi, call: StepCall) -> None:
+    """Give the network plugin's settings the interface names and addresses of the new nodes."""
+    for path, obj in cni_settings.list_cni_objects(api):
+        replace_text = call.context.shared(NodeSetups).rebuild_settings().replace_network
+        if patch := cni_settings.cni_patch(obj, replace_text, call.context.restore_id):
+            api.patch(path, patch)
+            call.reissue(f"the source of {path}, such as Git", "it now has the new interface names and addresses")
+
+
 class StartServer(MachineStep):
-    """Starts the first server for good."""
+    """Starts the first k3s server for good."""
 
     action = "start"
     title = "restart k3s with all components"
     starts_pods = True
 
     fresh: bool = False
+    """No datastore was restored, so k3s creates a new cluster."""
 
     def describe(self) -> str:
         return "start k3s with a fresh identity" if self.fresh else self.title
@@ -203,18 +230,20 @@ class StartServer(MachineStep):
 
 
 class JoinCluster(MachineStep):
-    """Starts any machine but the first server."""
+    """Starts any machine but the first k3s server."""
 
     action = "join"
     title = "join the cluster with the node's labels and taints; wait until Ready"
 
     def run(self, call: StepCall) -> None:
         install_k3s.enable_k3s(self.node(call), self.machine.role)
-        _wait_for_nodes(call, [call.context.shared(TargetMachines).machine(self.machine.name).name])
+
+        new_node = call.context.shared(TargetMachines).machine(self.machine.name)
+        _wait_for_nodes(call, [new_node.name])
 
 
 class LabelNodes(Step):
-    """Also tells the user where the new kubeconfig is."""
+    """Waits for all nodes, labels them, and tells the user where the new kubeconfig is."""
 
     action = "labels"
     title = "restore labels and taints that only the API can set"
@@ -223,57 +252,67 @@ class LabelNodes(Step):
     def run(self, call: StepCall) -> None:
         machines = call.context.shared(TargetMachines)
         setups = call.context.shared(NodeSetups)
-        nodes = machines.node_names()
-        first = machines.first
-        _wait_for_nodes(call, nodes.values())
-        for name, node in nodes.items():
-            cluster_api.set_labels(admin_api(call), node, setups.for_node(name).labels)
-        setup = setups.for_node(first)
-        url = f"https://{join_host_port(machines.created[first].server.address, setup.settings.api_port)}"
+        node_names = machines.node_names()
+
+        _wait_for_nodes(call, node_names.values())
+        for machine_name, node_name in node_names.items():
+            cluster_api.set_labels(admin_api(call), node_name, setups.for_node(machine_name).labels)
+
+        setup = setups.for_node(machines.first)
+        address = machines.created[machines.first].server.address
+        url = f"https://{join_host_port(address, setup.settings.api_port)}"
         call.note(
-            f"the new kubeconfig is {setup.kubeconfig} on {nodes[first]}; from other machines, use the server {url}"
+            f"the new kubeconfig is {setup.kubeconfig} on {node_names[machines.first]};"
+            f" from other machines, use the server {url}"
         )
 
 
 def _wait_for_nodes(call: StepCall, nodes: Iterable[str]) -> None:
-    network = not call.context.shared(NodeSetups).cni_comes_from_manifests()
-    cluster_api.wait_for_nodes(admin_api(call), nodes, cluster_api.NODE_READY_SECONDS, network=network)
+    has_pod_network = not call.context.shared(NodeSetups).cni_comes_from_manifests()
+    cluster_api.wait_for_nodes(admin_api(call), nodes, cluster_api.NODE_READY_SECONDS, network=has_pod_network)
 
 
 class ResumedWorkloads(StepResult):
-    """The workloads that were suspended."""
+    """The workloads that a step has resumed, such as ``Deployment shop/web``."""
 
     resumed: list[str]
 
 
 class ResumeWorkloads(Step):
-    """Also lets k3s apply the user's manifest files again."""
+    """Resumes the workloads that have their data, and lets k3s apply the user's manifest files again."""
 
     action = "resume-workloads"
     title = "resume suspended applications, poolers and CronJobs"
     category = StepCategory.OBJECTS
 
     rehearsal_expires: Timestamp | None = None
+    """None unless the restore is a rehearsal."""
 
     def describe(self) -> str:
         if self.rehearsal_expires is None:
             return self.title
+
         expires = format_timestamp(self.rehearsal_expires)
         return f"resume applications and poolers, but not CronJobs; the rehearsal expires at {expires}"
 
     def run(self, call: StepCall) -> ResumedWorkloads:
         api = admin_api(call)
         context = call.context
+
         withheld = {}
         if context.given_up:
             withheld = cluster_api.withhold_workloads(api, context.data_locations(), context.given_up)
         if withheld:
             call.note("restoring a source into the cluster resumes its workloads; kubectl patch starts one without it")
+
         resumed, refused = cluster_api.resume_workloads(api, withheld)
         for workload in refused:
             call.partial(workload.name, reason=f"still suspended: {workload.reason}", retry=workload.command)
-        for files in call.context.plan.steps_of(WriteNodeFiles):
-            # The user's manifest files may contain objects that a rehearsal excludes. The rest is already applied.
-            if files.machine.role == "server" and not self.rehearsal_expires:
-                install_k3s.remove_skip_files(files.node(call), files.setup(call).settings, SKIP_FILE_CONTENT)
+
+        # The user's manifest files may contain objects that a rehearsal excludes. The rest is already applied.
+        if not self.rehearsal_expires:
+            for step in context.plan.steps_of(WriteNodeFiles):
+                if step.machine.role == "server":
+                    install_k3s.remove_skip_files(step.node(call), step.setup(call).settings, SKIP_FILE_CONTENT)
+
         return ResumedWorkloads(resumed=resumed)

@@ -15,7 +15,7 @@ from drkit.config import secrets
 from drkit.sources.k3s.details import ServerFilesDetails
 from drkit.sources.k3s.network import tailscale
 from drkit.sources.k3s.network.tailscale import TailscaleLogin
-from drkit.sources.k3s.network.wireguard import mesh_files
+from drkit.sources.k3s.network.wireguard import MeshInterface, mesh_files
 from drkit.sources.k3s.restore import install_k3s
 from drkit.sources.k3s.restore.install_k3s import run_script
 from drkit.sources.k3s.restore.node_setups import JoinedTailnet, NodeSetups, WriteNodeFiles
@@ -25,6 +25,8 @@ from drkit.target.machines import TargetMachines
 _PARALLEL_MACHINES = 16
 _INSTALL_SECONDS = 900.0
 _LOGIN_SECONDS = 120.0
+
+# The arguments are the interfaces to start.
 _WIREGUARD_SCRIPT = """
 if ! command -v wg-quick >/dev/null; then
     if command -v apt-get >/dev/null; then
@@ -40,6 +42,7 @@ for interface; do
     exit 1
 done
 """
+
 _INSTALL_TAILSCALE_SCRIPT = f"""
 if ! command -v tailscale >/dev/null; then
     {install_k3s.FETCH_INSTALLER_SCRIPT}
@@ -47,7 +50,9 @@ if ! command -v tailscale >/dev/null; then
 fi
 systemctl enable --quiet --now tailscaled
 """
-# k3s would pass the key as an argument. It leaves a client alone that is running.
+
+# The key comes from stdin. k3s would pass it as an argument, but leaves a client alone that is already logged in.
+# The arguments are further options of `tailscale up`.
 _LOGIN_SCRIPT = """
 if ! tailscale status --json | grep -q '"BackendState": "Running"'; then
     key=$(mktemp -p /run) || exit 1
@@ -59,7 +64,7 @@ tailscale status --json --peers=false
 
 
 class StartWireguard(Step):
-    """Does nothing if no configuration names another one of the machines."""
+    """Starts the WireGuard interfaces that have another one of the machines as a peer. There may be none."""
 
     action = "wireguard"
     title = "connect the machines through WireGuard, with the old keys and the new endpoints"
@@ -67,20 +72,28 @@ class StartWireguard(Step):
 
     def run(self, call: StepCall) -> None:
         machines = call.context.shared(TargetMachines)
-        mesh = {name: interfaces for name, interfaces in call.context.shared(NodeSetups).mesh().items() if interfaces}
+        setups = call.context.shared(NodeSetups)
+        mesh = {name: interfaces for name, interfaces in setups.mesh().items() if interfaces}
 
         def start(name: str) -> None:
-            files = install_k3s.pack_files(mesh_files(mesh[name]))
-            run_script(machines.node(name), install_k3s.UNPACK_SCRIPT, stdin=files)
-            interfaces = [link.name for link in mesh[name]]
-            run_script(machines.node(name), _WIREGUARD_SCRIPT, *interfaces, deadline=_INSTALL_SECONDS)
+            _start_wireguard(machines.node(name), mesh[name])
 
         with process.thread_pool(_PARALLEL_MACHINES, "wireguard") as pool:
             list(pool.map(start, mesh))
-        for name, links in mesh.items():
-            for link in links:
-                if link.undialed:
-                    call.reissue("WireGuard", f"{link.name} of {name} has no Endpoint for {', '.join(link.undialed)}")
+
+        for name, interfaces in mesh.items():
+            for interface in interfaces:
+                if interface.undialed:
+                    outside_peers = ", ".join(interface.undialed)
+                    call.reissue("WireGuard", f"{interface.name} of {name} has no Endpoint for {outside_peers}")
+
+
+def _start_wireguard(node: Node, interfaces: list[MeshInterface]) -> None:
+    packed = install_k3s.pack_files(mesh_files(interfaces))
+    run_script(node, install_k3s.UNPACK_SCRIPT, stdin=packed)
+
+    names = [interface.name for interface in interfaces]
+    run_script(node, _WIREGUARD_SCRIPT, *names, deadline=_INSTALL_SECONDS)
 
 
 class JoinTailnet(Step):
@@ -93,42 +106,58 @@ class JoinTailnet(Step):
 
     @classmethod
     def check(cls, context: RestoreContext) -> None:
-        """Refuse a backed-up key that is too old to work."""
+        """Refuse a missing installer, and a backed-up key that is too old to work."""
         settings = context.target.tailscale
         if isinstance(settings.installer, Path) and not settings.installer.is_file():
             raise PreflightFailed(
                 f"targets.{context.plan.target}.tailscale.installer: cannot read {settings.installer}"
             )
-        for step in () if settings.auth_key else context.plan.steps_of(WriteNodeFiles):
-            since = step.source and ServerFilesDetails.of(context.sources[step.source]).expiring_key_since
-            if since and SystemClock().now() - since > tailscale.MAX_KEY_AGE and not _has_joined(context):
-                reason = f"it was written at {format_timestamp(since)}, and an auth key lasts at most 90 days"
+
+        needs_backed_up_keys = not settings.auth_key and not _has_joined(context)
+        if not needs_backed_up_keys:
+            return
+
+        for step in context.plan.steps_of(WriteNodeFiles):
+            if not step.source:
+                continue
+
+            written_at = ServerFilesDetails.of(context.sources[step.source]).expiring_key_since
+            if written_at and SystemClock().now() - written_at > tailscale.MAX_KEY_AGE:
+                reason = f"it was written at {format_timestamp(written_at)}, and an auth key lasts at most 90 days"
                 raise _unusable_key(context, step.machine.name, reason)
 
     @classmethod
     def preflight(cls, context: RestoreContext) -> None:
-        """Ask Tailscale about each key."""
-        token = context.target.tailscale.api_token
-        section = f"targets.{context.plan.target}.tailscale"
-        logins = {} if _has_joined(context) else _logins(context)
-        api_token = secrets.fetch(token, f"{section}.api_token") if token and logins else ""
-        users = Counter(login.key for login in logins.values())
+        """Ask Tailscale about each key. Refuse one that cannot work, and warn of the first that cannot be checked."""
+        if _has_joined(context):
+            return
+
+        logins = _logins(context)
+        if not logins:
+            return
+
+        api_token = _fetch_api_token(context)
+        machines_per_key = Counter(login.key for login in logins.values())
+        one_machine_per_login = {(login.key, login.tags): machine for machine, login in logins.items()}
         now = SystemClock().now()
-        unchecked = []
-        one_per_key = {(login.key, login.tags): machine for machine, login in logins.items()}
-        for machine in one_per_key.values():
+
+        warnings = []
+        for machine in one_machine_per_login.values():
             login = logins[machine]
             try:
-                if reason := tailscale.find_key_problem(login, api_token, machines=users[login.key], now=now):
-                    raise _unusable_key(context, machine, reason)
+                problem = tailscale.find_key_problem(login, api_token, machines=machines_per_key[login.key], now=now)
             except tailscale.KeyNotChecked as error:
-                unchecked.append(f"the Tailscale key of {machine} cannot be checked in advance: {error.message}")
-        if unchecked:
-            context.reporter.warn(unchecked[0])
+                warnings.append(f"the Tailscale key of {machine} cannot be checked in advance: {error.message}")
+            else:
+                if problem:
+                    raise _unusable_key(context, machine, problem)
+
+        if warnings:
+            context.reporter.warn(warnings[0])
 
     def run(self, call: StepCall) -> JoinedTailnet:
         context = call.context
-        logins = _logins(call.context)
+        logins = _logins(context)
 
         def join(name: str) -> tuple[str, ...]:
             node = context.shared(TargetMachines).node(name)
@@ -137,6 +166,7 @@ class JoinTailnet(Step):
 
         with process.thread_pool(_PARALLEL_MACHINES, "tailscale") as pool:
             addresses = dict(zip(logins, pool.map(join, logins), strict=True))
+
         call.reissue("Tailscale", "remove the old nodes from the tailnet, which may still route the pod ranges to them")
         return JoinedTailnet(addresses=addresses)
 
@@ -146,10 +176,24 @@ def _has_joined(context: RestoreContext) -> bool:
 
 
 def _logins(context: RestoreContext) -> dict[str, TailscaleLogin]:
+    """Return the login of each machine that has one. The target's key replaces the backed-up keys."""
     setups = context.shared(NodeSetups)
-    logins = {name: login for name, old in setups.old_nodes().items() if (login := tailscale.find_login(old.files))}
-    key = setups.tailscale_key()
-    return {name: replace(login, key=key or login.key) for name, login in logins.items()}
+
+    logins = {}
+    for name, old in setups.old_nodes().items():
+        if login := tailscale.find_login(old.files):
+            logins[name] = login
+
+    new_key = setups.tailscale_key()
+    return {name: replace(login, key=new_key or login.key) for name, login in logins.items()}
+
+
+def _fetch_api_token(context: RestoreContext) -> str:
+    secret = context.target.tailscale.api_token
+    if not secret:
+        return ""
+
+    return secrets.fetch(secret, f"targets.{context.plan.target}.tailscale.api_token")
 
 
 def _key_hint(context: RestoreContext) -> str:
@@ -162,6 +206,7 @@ def _unusable_key(context: RestoreContext, machine: str, reason: str) -> Preflig
 
 def _install_tailscale(node: Node, context: RestoreContext) -> None:
     url, script = install_k3s.locate_installer(context.target.tailscale.installer)
+
     try:
         run_script(node, _INSTALL_TAILSCALE_SCRIPT, url, stdin=script, deadline=_INSTALL_SECONDS)
     except RestoreFailed as error:
@@ -170,10 +215,16 @@ def _install_tailscale(node: Node, context: RestoreContext) -> None:
 
 
 def _log_in(node: Node, login: TailscaleLogin, context: RestoreContext) -> tuple[str, ...]:
-    arguments = [*([f"--login-server={login.control_server}"] if login.control_server else []), *login.extra_arguments]
+    """Log a machine in, unless it already is, and return its addresses in the tailnet."""
+    arguments = []
+    if login.control_server:
+        arguments.append(f"--login-server={login.control_server}")
+    arguments.extend(login.extra_arguments)
+
     try:
         status = run_script(node, _LOGIN_SCRIPT, *arguments, stdin=login.key.encode(), deadline=_LOGIN_SECONDS)
     except RestoreFailed as error:
         hint = f"if the key is refused, {_key_hint(context)}; then --resume"
         raise RestoreFailed(f"cannot log in to Tailscale: {error.message}", hint) from error
+
     return tuple(json.loads(status)["TailscaleIPs"])
