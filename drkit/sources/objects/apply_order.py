@@ -30,7 +30,7 @@ class ApplyPhase(IntEnum):
     VOLUMES = 5
     SERVICES = 6
     PODS = 7
-    """Pods without a controller. They precede the workloads, so that an exemption for them admits no other pod."""
+    """Pods without a controller. They precede the workloads, so that lifting Pod Security admits no other pod."""
     NETWORK = 8
     """DaemonSets on the host network, which may provide the pod network, as Canal does."""
     OPERATORS = 9
@@ -93,6 +93,8 @@ _PHASES: Final[Mapping[tuple[str, str], ApplyPhase]] = {
     ("admissionregistration.k8s.io", "validatingadmissionpolicybindings"): ApplyPhase.POLICIES,
     ("admissionregistration.k8s.io", "validatingwebhookconfigurations"): ApplyPhase.ADMISSION,
 }
+"""By API group and plural. Any other kind belongs to ``WORKLOADS``."""
+
 _DAEMON_SETS: Final = ("apps", "daemonsets")
 _WORKLOADS: Final = frozenset({("apps", "deployments"), ("apps", "statefulsets"), _DAEMON_SETS})
 _WEBHOOKS: Final = frozenset(
@@ -115,9 +117,10 @@ class OperatorMatcher:
     def matches(self, kind: Resource, obj: Object) -> bool:
         if not can_be_operator(kind):
             return False
+
         namespace = str(fields.at(obj, "metadata", "namespace"))
-        pod = fields.at(obj, "spec", "template", "spec")
-        account = str(fields.at(pod, "serviceAccountName") or "default")
+        pod_spec = fields.at(obj, "spec", "template", "spec")
+        account = str(fields.at(pod_spec, "serviceAccountName") or "default")
         return namespace in self.service_namespaces or (namespace, account) in self.accounts
 
 
@@ -128,46 +131,56 @@ def can_be_operator(kind: Resource) -> bool:
 
 def assign_phase(kind: Resource, obj: Object, operators: OperatorMatcher) -> ApplyPhase:
     """Return the phase in which an object is applied."""
-    if (kind.group, kind.plural) == _DAEMON_SETS and fields.at(obj, "spec", "template", "spec", "hostNetwork") is True:
+    resource_type = (kind.group, kind.plural)
+
+    if resource_type == _DAEMON_SETS and fields.at(obj, "spec", "template", "spec", "hostNetwork") is True:
         return ApplyPhase.NETWORK
     if operators.matches(kind, obj):
         return ApplyPhase.OPERATORS
-    return _PHASES.get((kind.group, kind.plural), ApplyPhase.WORKLOADS)
+    return _PHASES.get(resource_type, ApplyPhase.WORKLOADS)
 
 
 def detect_operators(objects: Iterable[TypedObject]) -> OperatorMatcher:
     """Derive the operator criteria from all objects, in one pass."""
-    namespaces: set[str] = set()
-    groups: set[str] = set()
-    rules: dict[str, list[Any]] = {}
-    bindings: list[tuple[str, tuple[str, str]]] = []
+    service_namespaces: set[str] = set()
+    custom_groups: set[str] = set()
+    rules_by_role: dict[str, list[Any]] = {}
+    accounts_by_role: dict[str, set[tuple[str, str]]] = {}
+
     for kind, obj in objects:
-        namespaces |= set(backend_namespaces(kind, obj))
+        service_namespaces.update(backend_namespaces(kind, obj))
         match kind.group, kind.plural:
             case "apiextensions.k8s.io", "customresourcedefinitions":
-                groups.add(str(fields.at(obj, "spec", "group")))
+                custom_groups.add(str(fields.at(obj, "spec", "group")))
             case "rbac.authorization.k8s.io", "clusterroles":
-                rules[str(fields.at(obj, "metadata", "name"))] = fields.items(obj, "rules")
+                role = str(fields.at(obj, "metadata", "name"))
+                rules_by_role[role] = fields.items(obj, "rules")
             case "rbac.authorization.k8s.io", "clusterrolebindings":
-                bindings += [(str(fields.at(obj, "roleRef", "name")), account) for account in _service_accounts(obj)]
-    operator_roles = {name for name, role_rules in rules.items() if groups & _api_groups(role_rules)}
-    return OperatorMatcher(
-        frozenset(namespaces), frozenset(account for role, account in bindings if role in operator_roles)
-    )
+                role = str(fields.at(obj, "roleRef", "name"))
+                accounts_by_role.setdefault(role, set()).update(_service_accounts(obj))
+
+    operator_accounts: set[tuple[str, str]] = set()
+    for role, rules in rules_by_role.items():
+        if custom_groups & _api_groups(rules):
+            operator_accounts.update(accounts_by_role.get(role, ()))
+
+    return OperatorMatcher(service_namespaces=frozenset(service_namespaces), accounts=frozenset(operator_accounts))
 
 
 def backend_namespaces(kind: Resource, obj: Object) -> Iterator[str]:
     """Yield the namespaces of the services behind a webhook, a conversion or an aggregated API."""
-    namespaces: list[Any] = []
+    services: list[Any] = []
     if (kind.group, kind.plural) in _WEBHOOKS:
-        namespaces = [
-            fields.at(webhook, "clientConfig", "service", "namespace") for webhook in fields.items(obj, "webhooks")
-        ]
+        services = [fields.at(webhook, "clientConfig", "service") for webhook in fields.items(obj, "webhooks")]
     elif kind.plural == "customresourcedefinitions":
-        namespaces = [fields.at(obj, "spec", "conversion", "webhook", "clientConfig", "service", "namespace")]
+        services = [fields.at(obj, "spec", "conversion", "webhook", "clientConfig", "service")]
     elif kind.plural == "apiservices":
-        namespaces = [fields.at(obj, "spec", "service", "namespace")]
-    yield from (namespace for namespace in namespaces if isinstance(namespace, str))
+        services = [fields.at(obj, "spec", "service")]
+
+    for service in services:
+        namespace = fields.at(service, "namespace")
+        if isinstance(namespace, str):
+            yield namespace
 
 
 def _service_accounts(binding: Object) -> Iterator[tuple[str, str]]:

@@ -9,7 +9,7 @@ from drkit.vault.points.descriptor import SourceEntry
 
 
 class ExportedKind(Value):
-    """One kind of object in an export. See ``export.KindListing`` for the counts."""
+    """One kind of object in an export. The first six fields are those of ``Resource``."""
 
     group: str
     version: str
@@ -18,9 +18,13 @@ class ExportedKind(Value):
     namespaced: bool
     verbs: list[str]
     listed: int
+    """The number of objects in the cluster. Each has a line in the raw file."""
     objects: int
+    """The number of restorable objects. Each has a YAML file."""
     digest: str
+    """The hex SHA-256 of the paths, sizes and contents of the YAML files, in archive order."""
     resource_version: str
+    """The ``resourceVersion`` of the list."""
 
     @property
     def resource(self) -> Resource:
@@ -34,6 +38,7 @@ class EarlierExport(Value):
 
     source: SourceEntry
     kinds: list[str]
+    """Directories, such as ``apps/deployments``."""
 
 
 class ExportDetails(Details):
@@ -42,8 +47,9 @@ class ExportDetails(Details):
     shown = ("format", "versions", "kinds")
 
     format: int = 0
+    """The version of the archive's layout; see ``export.FORMAT``."""
     versions: dict[str, str] = {}
-    """The version of ``kubernetes``."""
+    """For example ``{"kubernetes": "v1.34.4+k3s1"}``."""
     kinds: dict[str, ExportedKind] = {}
     """By directory, such as ``apps/deployments``."""
     earlier: list[EarlierExport] = []

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from http import HTTPStatus
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from drkit.cluster.kube.api import KubeApi, Object, Resource
 from drkit.cluster.kube.api_errors import is_apply_limitation
@@ -17,7 +17,11 @@ from drkit.common.errors import KubeRefused
 
 THREADS: Final = 4
 _BATCH_SIZE: Final = 64
+"""A thread pool reads all of its input at once, so it gets the objects in batches."""
 _UNTESTABLE: Final = re.compile("because it is being terminated|port is already allocated")
+"""The API server's messages for refusals that are caused by the state of the live cluster, not by the object."""
+_DRY_RUN_MANAGER: Final = "drkit-verify"
+"""Under the field manager of an earlier restore, the dry run would try to remove the bindings of claims."""
 
 
 @dataclass(frozen=True)
@@ -25,6 +29,7 @@ class RejectedObject:
     """An object that the API server did not accept."""
 
     kind: str
+    """The API version and the plural, such as ``apps/v1/deployments``."""
     namespace: str
     name: str
     reason: str
@@ -40,6 +45,12 @@ class DryRunResult:
     """Objects whose namespace or kind is missing, or that a restore creates in another way than by apply."""
 
 
+class _Rejection(NamedTuple):
+    rejected: RejectedObject
+    is_untestable: bool = False
+    """The rejection does not show whether a restore would succeed."""
+
+
 def dry_run_objects(api: KubeApi, objects: Iterable[tuple[Resource, Object]]) -> DryRunResult:
     """Apply the result of ``restorable_objects`` as a dry run.
 
@@ -49,15 +60,47 @@ def dry_run_objects(api: KubeApi, objects: Iterable[tuple[Resource, Object]]) ->
     accepted = 0
     refused: list[RejectedObject] = []
     skipped: list[RejectedObject] = []
+
     remaining = iter(objects)
     with ThreadPoolExecutor(THREADS, "dry run") as pool:
         while batch := list(islice(remaining, _BATCH_SIZE)):
-            for untestable, rejection in pool.map(lambda item: _dry_run_object(api, *item), batch):
+            for rejection in pool.map(lambda item: _dry_run_object(api, *item), batch):
                 if rejection is None:
                     accepted += 1
+                elif rejection.is_untestable:
+                    skipped.append(rejection.rejected)
                 else:
-                    (skipped if untestable else refused).append(rejection)
+                    refused.append(rejection.rejected)
+
     return DryRunResult(accepted, tuple(refused), tuple(skipped))
+
+
+def _dry_run_object(api: KubeApi, kind: Resource, obj: Object) -> _Rejection | None:
+    """Return None if the API server accepts the object."""
+    metadata = obj.get("metadata") or {}
+    namespace = str(metadata.get("namespace", ""))
+    name = str(metadata.get("name", ""))
+
+    kind_name = f"{kind.api_version}/{kind.plural}"
+    if kind_name == "v1/services":
+        obj = without_cluster_ip(obj)
+
+    try:
+        api.apply(kind.object_path(namespace, name), obj, dry_run=True, manager=_DRY_RUN_MANAGER)
+    except KubeRefused as error:
+        is_untestable = (
+            error.status == HTTPStatus.NOT_FOUND
+            or is_apply_limitation(error)
+            or _UNTESTABLE.search(error.server_message) is not None
+            or _exists_unchanged(api, kind.object_path(namespace, name), obj)
+        )
+        return _Rejection(RejectedObject(kind_name, namespace, name, error.message), is_untestable=is_untestable)
+    except ValueError:
+        return _Rejection(RejectedObject(kind_name, namespace, name, "invalid object name"))
+    except RecursionError:
+        return _Rejection(RejectedObject(kind_name, namespace, name, "nested too deeply"))
+
+    return None
 
 
 def _exists_unchanged(api: KubeApi, path: str, obj: Object) -> bool:
@@ -66,29 +109,3 @@ def _exists_unchanged(api: KubeApi, path: str, obj: Object) -> bool:
         return strip_generated_fields(api.get(path)) == obj
     except KubeRefused:
         return False
-
-
-def _dry_run_object(api: KubeApi, kind: Resource, obj: Object) -> tuple[bool, RejectedObject | None]:
-    """Return whether a dry run cannot test the object, and the rejection if there is one."""
-    metadata = obj.get("metadata") or {}
-    namespace = str(metadata.get("namespace", ""))
-    name = str(metadata.get("name", ""))
-    kind_name = f"{kind.api_version}/{kind.plural}"
-    if kind_name == "v1/services":
-        obj = without_cluster_ip(obj)
-    try:
-        # As the manager of an earlier restore, the dry run would try to remove the bindings of claims.
-        api.apply(kind.object_path(namespace, name), obj, dry_run=True, manager="drkit-verify")
-    except KubeRefused as error:
-        untestable = (
-            error.status == HTTPStatus.NOT_FOUND
-            or is_apply_limitation(error)
-            or _UNTESTABLE.search(error.server_message) is not None
-            or _exists_unchanged(api, kind.object_path(namespace, name), obj)
-        )
-        return untestable, RejectedObject(kind_name, namespace, name, error.message)
-    except ValueError:
-        return False, RejectedObject(kind_name, namespace, name, "invalid object name")
-    except RecursionError:
-        return False, RejectedObject(kind_name, namespace, name, "nested too deeply")
-    return False, None

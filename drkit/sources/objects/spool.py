@@ -23,15 +23,19 @@ class SpooledItem:
     """The location of an item in a spool, and its original size."""
 
     number: int
+    """Unique in its spool. It is the nonce of the encryption."""
     offset: int
     stored_size: int
+    """Bytes after compression and encryption."""
     size: int
+    """Bytes as they were passed to ``put``."""
 
 
 class Spool:
     """A thread-safe temporary store, compressed and encrypted with a key that exists only in memory.
 
-    A list can expire on its last page, so its objects wait here before they enter the archive.
+    In an export, objects wait here before they enter the archive, because a list can expire on its last page.
+    In a restore, they wait here until the entire archive is verified.
     """
 
     def __init__(self) -> None:
@@ -39,7 +43,7 @@ class Spool:
         self._cipher = AESGCM(AESGCM.generate_key(256))
         self._lock = threading.Lock()
         self._end = 0
-        self._records = 0
+        self._next_number = 0
 
     def __enter__(self) -> Self:
         return self
@@ -48,26 +52,32 @@ class Spool:
         self._file.close()
 
     def put(self, content: bytes) -> SpooledItem:
-        """Store bytes.
+        """Store bytes, and return the location from which ``get`` reads them.
 
         Raises:
             OSError: the temporary directory is full.
         """
-        compressed = zlib.compress(content, _COMPRESSION_LEVEL if len(content) >= _MIN_COMPRESSED_BYTES else 0)
-        with self._lock:
-            number = self._records
-            self._records = self._records + 1
+        level = _COMPRESSION_LEVEL if len(content) >= _MIN_COMPRESSED_BYTES else zlib.Z_NO_COMPRESSION
+        compressed = zlib.compress(content, level)
+
         # Each spool has its own key and each item its own number, so no nonce is reused.
-        encrypted = self._cipher.encrypt(number.to_bytes(_NONCE_BYTES), compressed, None)
         with self._lock:
-            self._file.seek(self._end)
+            number = self._next_number
+            self._next_number += 1
+        encrypted = self._cipher.encrypt(number.to_bytes(_NONCE_BYTES), compressed, None)
+
+        with self._lock:
+            offset = self._end
+            self._file.seek(offset)
             self._file.write(encrypted)
-            record = SpooledItem(number, self._end, len(encrypted), len(content))
             self._end += len(encrypted)
-        return record
+
+        return SpooledItem(number=number, offset=offset, stored_size=len(encrypted), size=len(content))
 
     def get(self, record: SpooledItem) -> bytes:
         with self._lock:
             self._file.seek(record.offset)
             encrypted = self._file.read(record.stored_size)
-        return zlib.decompress(self._cipher.decrypt(record.number.to_bytes(_NONCE_BYTES), encrypted, None))
+
+        compressed = self._cipher.decrypt(record.number.to_bytes(_NONCE_BYTES), encrypted, None)
+        return zlib.decompress(compressed)

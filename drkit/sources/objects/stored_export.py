@@ -30,23 +30,36 @@ from drkit.vault.points.descriptor import SourceEntry
 _MAX_SHOWN = 20
 
 
+def read_stored_objects(vault: Vault, entry: SourceEntry) -> Generator[TypedObject]:
+    """Yield the objects of an export as the API returned them, each as ``(kind, object)``.
+
+    The archive stays open until the generator is exhausted or closed.
+
+    Raises:
+        VerificationFailed: the archive does not match the entry. This may show only after the last object.
+    """
+    with open_checked(vault, entry) as reader:
+        yield from read_raw_objects(reader.read, ExportDetails.of(entry))
+
+
 def verify_export(call: VerifyCall) -> list[Finding]:
     """Compare an export with its details. If the call has a cluster, also apply the objects there as a dry run."""
-    name = call.entry.name
     api = call.api
     with closing(read_stored_objects(call.vault, call.entry)) as objects:
         if api is None:
-            for _ in objects:
+            for _ in objects:  # reading the objects verifies them
                 pass
             return []
+
         result = dry_run_objects(api, restorable_objects(objects))
+
+    name = call.entry.name
     call.reporter.note(f"{name}: {result.accepted} objects are accepted by {api.server}")
     if result.skipped:
         call.reporter.note(f"{name}: {len(result.skipped)} objects skipped: a dry run cannot test them")
-    refused = [
-        f"{api.server} refuses {item.kind} {item.namespace}/{item.name}: {item.reason}" for item in result.refused
-    ]
-    return [Finding(message=text) for text in first_lines(refused, _MAX_SHOWN)]
+
+    refusals = [f"{api.server} refuses {obj.kind} {obj.namespace}/{obj.name}: {obj.reason}" for obj in result.refused]
+    return [Finding(message=text) for text in first_lines(refusals, _MAX_SHOWN)]
 
 
 def diff_exports(old: SourceEntry, new: SourceEntry, vaults: Mapping[str, Vault]) -> Iterator[PointDifference]:
@@ -55,12 +68,14 @@ def diff_exports(old: SourceEntry, new: SourceEntry, vaults: Mapping[str, Vault]
         closing(read_stored_objects(vaults[old.vault], old)) as before,
         closing(read_stored_objects(vaults[new.vault], new)) as after,
     ):
-        changed = diff_objects(restorable_objects(before), restorable_objects(after))
-    for item in changed:
-        label = f"{item.kind} {Ref(item.namespace, item.name)}"
-        if not item.fields:
-            yield PointDifference(source=new.name, item=label, change=item.change)
-        for field in item.fields:
+        differences = diff_objects(restorable_objects(before), restorable_objects(after))
+
+    for difference in differences:
+        label = f"{difference.kind} {Ref(difference.namespace, difference.name)}"
+        if not difference.fields:
+            yield PointDifference(source=new.name, item=label, change=difference.change)
+
+        for field in difference.fields:
             yield PointDifference(
                 source=new.name,
                 item=f"{label} {field.path}",
@@ -71,8 +86,9 @@ def diff_exports(old: SourceEntry, new: SourceEntry, vaults: Mapping[str, Vault]
 
 
 def list_export(entry: SourceEntry, vault: Vault) -> dict[str, ItemState]:
-    """Return the objects that a restore would apply, each under the selector that restores it."""
+    """Return the objects that a restore would apply, each under a selector such as ``manifests/shop/Service/web``."""
     groups_per_kind = Counter(kind.kind for kind in ExportDetails.of(entry).kinds.values())
+
     items = {}
     with closing(read_stored_objects(vault, entry)) as objects:
         for kind, obj in restorable_objects(objects):
@@ -80,6 +96,7 @@ def list_export(entry: SourceEntry, vault: Vault) -> dict[str, ItemState]:
             kind_name = f"{kind.plural}.{kind.group}" if is_ambiguous else kind.kind
             selector = ObjectSelector(fields.namespace(obj) or NO_NAMESPACE, kind_name, fields.name(obj))
             items[str(selector)] = ItemState("", object_digest(obj))
+
     return items
 
 
@@ -96,23 +113,31 @@ def format_object(entry: SourceEntry, vault: Vault, name: str, *, public: bool) 
     selector = parse_selector(name)
     with closing(read_stored_objects(vault, entry)) as objects:
         selected = list(restorable_objects(select_objects(objects, [selector])))
+
     if not selector.name:
         raise UsageError(f"{name}: expected manifests/NAMESPACE/KIND/NAME", f"list the objects: drkit find {name}/")
-    ((kind, obj),) = selected
-    shown = _mask_secret(obj) if kind.kind == "Secret" else obj
-    return dump_yaml(public_object(shown) if public else shown)
+
+    [(kind, obj)] = selected
+    if kind.kind == "Secret":
+        obj = _mask_secret(obj)
+    if public:
+        obj = public_object(obj)
+
+    return dump_yaml(obj)
 
 
 def _mask_secret(secret: Object) -> Object:
-    """Mask the annotations too: kubectl and other tools keep a copy of the applied object in one."""
-
-    def masked(parent: Object, *keys: str) -> Object:
-        return parent | {key: dict.fromkeys(fields.mapping(parent, key), HIDDEN) for key in keys if key in parent}
-
-    return masked(secret, "data", "stringData", "spec") | {"metadata": masked(secret["metadata"], "annotations")}
+    masked = _mask_values(secret, "data", "stringData", "spec")
+    # kubectl and other tools keep the entire applied object in an annotation.
+    masked["metadata"] = _mask_values(secret["metadata"], "annotations")
+    return masked
 
 
-def read_stored_objects(vault: Vault, entry: SourceEntry) -> Generator[TypedObject]:
-    """Yield the objects of an export as the API returned them."""
-    with open_checked(vault, entry) as reader:
-        yield from read_raw_objects(reader.read, ExportDetails.of(entry))
+def _mask_values(parent: Object, *keys: str) -> Object:
+    """Return ``parent`` with all values hidden in the mappings that it has under these keys."""
+    masked = dict(parent)
+    for key in keys:
+        if key in parent:
+            masked[key] = dict.fromkeys(fields.mapping(parent, key), HIDDEN)
+
+    return masked
