@@ -1,8 +1,19 @@
 """How each kind of workload is suspended and resumed. ``workloads_to_suspend`` decides which ones are.
 
 Jobs and CronJobs are suspended, DaemonSets get a node selector that matches no node, and other workloads are scaled to
-zero. The original value is saved in an annotation on the object, so it survives a crash of drkit. Each change is
-available as a merge patch (RFC 7386) for live objects and as a modified copy for objects yet to be applied.
+zero. Each change is available as a merge patch (RFC 7386) for live objects, and as a new object for those yet to be
+applied.
+
+Resuming gives back exactly the original object. What that takes is the *saved state*, which is an annotation on the
+object, so that it survives a crash of drkit::
+
+    {"annotations": "absent", "awaits": ["SOURCE"], "replicas": 3}
+
+- ``replicas``, ``instances`` or ``suspend`` has the original value, or ``"absent"``.
+- ``annotations``, and a DaemonSet's ``nodeSelector``, say whether that mapping was ``"present"`` or ``"absent"``.
+- ``awaits`` exists only on a *withheld* workload, which stays suspended until these sources are loaded.
+
+Suspending an object again keeps the saved values. An annotation that is not valid counts as missing.
 """
 
 from __future__ import annotations
@@ -25,12 +36,13 @@ _POOLER: Final = "Pooler"
 _ABSENT: Final = "absent"
 _PRESENT: Final = "present"
 
-
+NamespacedName = tuple[str, str]
 ObjectIdentity = tuple[str, str, str]
 """An object's kind, namespace (empty if cluster-scoped) and name."""
 
+# Controllers are recognized by the beginning of the name of their image or chart.
 PROVIDER_CONTROLLERS: Final = ("external-dns", "cluster-autoscaler")
-"""These would point DNS at the cluster before it is ready, or delete servers that are not its nodes."""
+"""These would point DNS at the cluster before it is ready, or delete machines that are not its nodes."""
 GITOPS_CONTROLLERS: Final = ("argocd", "argo-cd", "kustomize-controller", "helm-controller", "flux2")
 """These would resume suspended workloads within seconds."""
 UPGRADE_CONTROLLERS: Final = ("system-upgrade-controller", "k3s-upgrade")
@@ -38,63 +50,115 @@ UPGRADE_CONTROLLERS: Final = ("system-upgrade-controller", "k3s-upgrade")
 DEFERRED_CONTROLLERS: Final = (*PROVIDER_CONTROLLERS, *GITOPS_CONTROLLERS, *UPGRADE_CONTROLLERS)
 
 
-NamespacedName = tuple[str, str]
-
-
 def can_suspend(obj: Object) -> bool:
     """Return whether objects of this kind can be suspended."""
     return obj.get("kind") in _SCALABLE_KINDS | _JOB_KINDS | {"DaemonSet"} or is_pooler(obj)
 
 
-def suspend_patch(obj: Object) -> Object | None:
-    """Return the patch that suspends an object, or None if it is already suspended."""
-    saved = _saved_state(obj)
-    patch: Object = {"spec": _suspended_spec(obj)}
-    if saved is None:
-        metadata = obj["metadata"]
-        state = {**_current_state(obj), "annotations": _ABSENT if "annotations" not in metadata else _PRESENT}
-        patch["metadata"] = {"annotations": {SUSPENDED_ANNOTATION: json.dumps(state, sort_keys=True)}}
-    return patch if _patched_copy(obj, patch) != obj else None
-
-
-def resume_patch(obj: Object) -> Object | None:
-    """Return the patch that resumes an object, or None if it is not suspended."""
-    saved = _saved_state(obj)
-    if saved is None:
-        return None
-    drop_map = saved["annotations"] == _ABSENT and len(obj["metadata"]["annotations"]) == 1
-    metadata = {"annotations": None if drop_map else {SUSPENDED_ANNOTATION: None}}
-    return {"metadata": metadata, "spec": _resumed_spec(obj, saved)}
-
-
-def withhold_patch(obj: Object, sources: Iterable[str]) -> Object:
-    """Return the patch that suspends an object until a later restore has loaded the sources."""
-    state = {**(_saved_state(suspend(obj)) or {}), "awaits": sorted(sources)}
-    annotations = {SUSPENDED_ANNOTATION: json.dumps(state, sort_keys=True)}
-    return {"metadata": {"annotations": annotations}, "spec": _suspended_spec(obj)}
-
-
-def withhold(obj: Object, sources: Iterable[str]) -> Object:
-    """Return a copy of the object with ``withhold_patch`` applied."""
-    return _patched_copy(obj, withhold_patch(obj, sources))
-
-
-def awaited_sources(obj: Object) -> set[str]:
-    """Return the sources that ``withhold_patch`` has recorded."""
-    sources = fields.at(_saved_state(obj), "awaits")
-    return set(map(str, sources)) if isinstance(sources, list) else set()
-
-
 def suspend(obj: Object) -> Object:
-    """Return a suspended copy of the object, or the object itself if there is nothing to suspend."""
-    patch = suspend_patch(obj) if can_suspend(obj) else None
-    return obj if patch is None else _patched_copy(obj, patch)
+    """Return the object in its suspended form, or the argument itself if there is nothing to suspend."""
+    if not can_suspend(obj):
+        return obj
+
+    patch = suspend_patch(obj)
+    return obj if patch is None else _patched(obj, patch)
 
 
 def resume(obj: Object) -> Object:
     """Return the object as it was before drkit suspended it."""
-    patch = resume_patch(obj) if can_suspend(obj) else None
-    return obj if patch is None else _patched_copy(obj, patch)
+    if not can_suspend(obj):
+        return obj
+
+    patch = resume_patch(obj)
+    return obj if patch is None else _patched(obj, patch)
+
+
+def withhold(obj: Object, sources: Iterable[str]) -> Object:
+    """Return a new object with ``withhold_patch`` applied."""
+    return _patched(obj, withhold_patch(obj, sources))
+
+
+def suspend_patch(obj: Object) -> Object | None:
+    """Return the merge patch that suspends a workload, or None if drkit has already suspended it."""
+    patch: Object = {"spec": _suspended_spec(obj)}
+    if _saved_state(obj) is None:
+        patch["metadata"] = _saving_metadata(_current_state(obj))
+
+    if _patched(obj, patch) == obj:
+        return None
+    return patch
+
+
+def resume_patch(obj: Object) -> Object | None:
+    """Return the merge patch that resumes a workload, even a withheld one, or None if drkit has not suspended it."""
+    saved = _saved_state(obj)
+    if saved is None:
+        return None
+
+    has_other_annotations = len(obj["metadata"]["annotations"]) > 1
+    keeps_mapping = saved["annotations"] == _PRESENT or has_other_annotations
+    annotations = {SUSPENDED_ANNOTATION: None} if keeps_mapping else None
+
+    return {"metadata": {"annotations": annotations}, "spec": _resumed_spec(obj, saved)}
+
+
+def withhold_patch(obj: Object, sources: Iterable[str]) -> Object:
+    """Return the merge patch that suspends a workload until a later restore has loaded the sources.
+
+    The sources replace those that the workload has awaited so far.
+    """
+    state = _saved_state(suspend(obj)) or {}
+    state["awaits"] = sorted(sources)
+    return {"metadata": _saving_metadata(state), "spec": _suspended_spec(obj)}
+
+
+def awaited_sources(obj: Object) -> set[str]:
+    """Return the names of the sources that ``withhold_patch`` has recorded; empty if the object is not withheld."""
+    return {str(source) for source in fields.items(_saved_state(obj), "awaits")}
+
+
+def scale_to_zero_patch(replica_set: Object) -> Object | None:
+    """Return the patch that scales a ReplicaSet to zero without saving its state, or None if it is already at zero."""
+    replicas = fields.mapping(replica_set, "spec").get("replicas", 1)
+    if not replicas:
+        return None
+    return {"spec": {"replicas": 0}}
+
+
+def unannotate_patch(replica_set: Object) -> Object | None:
+    """Return the patch that removes the annotation that a ReplicaSet inherited from its Deployment, if any."""
+    if SUSPENDED_ANNOTATION not in fields.mapping(replica_set, "metadata", "annotations"):
+        return None
+    return {"metadata": {"annotations": {SUSPENDED_ANNOTATION: None}}}
+
+
+def _suspension_field(obj: Object) -> str:
+    """Return the field that suspends this kind of workload. It is also the key in the saved state."""
+    if is_pooler(obj):
+        return "instances"
+    if obj.get("kind") in _SCALABLE_KINDS:
+        return "replicas"
+    if obj.get("kind") in _JOB_KINDS:
+        return "suspend"
+    return "nodeSelector"
+
+
+def _current_state(obj: Object) -> dict[str, Any]:
+    """Return the state to save before the object is suspended."""
+    state: dict[str, Any] = {"annotations": _PRESENT if "annotations" in obj["metadata"] else _ABSENT}
+
+    key = _suspension_field(obj)
+    if key == "nodeSelector":
+        state[key] = _PRESENT if key in pod_spec(obj) else _ABSENT
+    else:
+        state[key] = fields.mapping(obj, "spec").get(key, _ABSENT)
+
+    return state
+
+
+def _saving_metadata(state: dict[str, Any]) -> Object:
+    """Return the ``metadata`` of a patch that saves the state."""
+    return {"annotations": {SUSPENDED_ANNOTATION: json.dumps(state, sort_keys=True)}}
 
 
 def _saved_state(obj: Object) -> dict[str, Any] | None:
@@ -103,15 +167,19 @@ def _saved_state(obj: Object) -> dict[str, Any] | None:
         state = json.loads(fields.text(obj, "metadata", "annotations", SUSPENDED_ANNOTATION))
     except (ValueError, RecursionError):
         return None
+
     if not isinstance(state, dict) or state.get("annotations") not in (_ABSENT, _PRESENT):
         return None
-    return state if _is_valid_state(_suspension_field(obj), state) else None
+    if not _is_valid_state(_suspension_field(obj), state):
+        return None
+    return state
 
 
 def _is_valid_state(key: str, state: dict[str, Any]) -> bool:
     value = state.get(key, _ABSENT)
     if value == _ABSENT:
         return True
+
     match key:
         case "replicas" | "instances":
             return isinstance(value, int) and not isinstance(value, bool) and value >= 0
@@ -119,30 +187,6 @@ def _is_valid_state(key: str, state: dict[str, Any]) -> bool:
             return isinstance(value, bool)
         case _:
             return bool(value == _PRESENT)
-
-
-def _suspension_field(obj: Object) -> str:
-    kind = obj.get("kind")
-    if is_pooler(obj):
-        return "instances"
-    if kind in _SCALABLE_KINDS:
-        return "replicas"
-    return "suspend" if kind in _JOB_KINDS else "nodeSelector"
-
-
-def _current_state(obj: Object) -> dict[str, Any]:
-    key = _suspension_field(obj)
-    spec = obj.get("spec") or {}
-    if key != "nodeSelector":
-        return {key: spec.get(key, _ABSENT)}
-    return {key: _PRESENT if "nodeSelector" in pod_spec(obj) else _ABSENT}
-
-
-def pod_spec(workload: Object) -> Object:
-    """Return the spec of a workload's pod template, or an empty mapping."""
-    if workload.get("kind") == "CronJob":
-        workload = fields.mapping(workload, "spec", "jobTemplate")
-    return fields.mapping(workload, "spec", "template", "spec")
 
 
 def _suspended_spec(obj: Object) -> Object:
@@ -156,56 +200,67 @@ def _suspended_spec(obj: Object) -> Object:
 
 
 def _resumed_spec(obj: Object, saved: dict[str, Any]) -> Object:
+    """Return the ``spec`` of the patch that resumes an object. In a merge patch, None removes a field."""
     key = _suspension_field(obj)
-    value = saved.get(key, _ABSENT)
+    original = saved.get(key, _ABSENT)
     if key != "nodeSelector":
-        return {key: None if value == _ABSENT else value}
-    drop_map = value == _ABSENT and set(pod_spec(obj).get("nodeSelector") or {}) <= {_NO_NODE_LABEL}
-    return {"template": {"spec": {"nodeSelector": None if drop_map else {_NO_NODE_LABEL: None}}}}
+        return {key: None if original == _ABSENT else original}
+
+    selected_labels = fields.mapping(pod_spec(obj), "nodeSelector")
+    has_other_labels = any(label != _NO_NODE_LABEL for label in selected_labels)
+    keeps_mapping = original == _PRESENT or has_other_labels
+    node_selector = {_NO_NODE_LABEL: None} if keeps_mapping else None
+
+    return {"template": {"spec": {"nodeSelector": node_selector}}}
 
 
-def _patched_copy(obj: Object, patch: Object) -> Object:
+def _patched(obj: Object, patch: Object) -> Object:
     return apply_merge_patch(copy.deepcopy(obj), patch)
 
 
 def apply_merge_patch(into: Object, patch: Object) -> Object:
-    """Apply a JSON merge patch (RFC 7386) to ``into`` in place."""
+    """Apply a JSON merge patch (RFC 7386) to ``into`` in place, and return ``into``."""
     for name, value in patch.items():
         if value is None:
             into.pop(name, None)
         elif isinstance(value, dict):
-            child = into.get(name)
-            into[name] = apply_merge_patch(child if isinstance(child, dict) else {}, value)
+            into[name] = apply_merge_patch(fields.mapping(into, name), value)
         else:
             into[name] = value
+
     return into
 
 
-def scale_to_zero_patch(replica_set: Object) -> Object | None:
-    """Return the patch that scales a ReplicaSet to zero, or None if it is already at zero."""
-    return {"spec": {"replicas": 0}} if (replica_set.get("spec") or {}).get("replicas", 1) else None
+def replacing_patch(current: Any, desired: Any) -> Any:
+    """Return the merge patch that turns one value into another.
 
-
-def unannotate_patch(replica_set: Object) -> Object | None:
-    """Return the patch that removes the annotation that a ReplicaSet inherited from its Deployment, if any."""
-    annotated = SUSPENDED_ANNOTATION in (replica_set["metadata"].get("annotations") or {})
-    return {"metadata": {"annotations": {SUSPENDED_ANNOTATION: None}}} if annotated else None
+    A merge patch removes a key only if it names the key. So from ``{"a": 1}`` to ``{"b": 2}``, the patch is
+    ``{"a": None, "b": 2}``.
+    """
+    if not isinstance(current, dict) or not isinstance(desired, dict):
+        return desired
+    return {key: replacing_patch(current.get(key), desired.get(key)) for key in current | desired}
 
 
 def object_identity(obj: Object) -> ObjectIdentity:
-    """Return the object's kind, namespace and name."""
-    return obj.get("kind", ""), obj["metadata"].get("namespace", ""), obj["metadata"]["name"]
+    """Return the object's kind, namespace and name, such as ``("Deployment", "shop", "web")``."""
+    metadata = obj["metadata"]
+    return obj.get("kind", ""), metadata.get("namespace", ""), metadata["name"]
 
 
 def controller_identity(obj: Object) -> ObjectIdentity | None:
-    """Return the identity of the object's controller, if it has one."""
+    """Return the identity of the owner that controls an object, with the object's namespace; None if there is none."""
     reference = _controller(obj)
-    return (reference["kind"], obj["metadata"].get("namespace", ""), reference["name"]) if reference else None
+    if reference is None:
+        return None
+    return reference["kind"], obj["metadata"].get("namespace", ""), reference["name"]
 
 
 def is_deployment_replica_set(obj: Object) -> bool:
     """Return whether the object is a ReplicaSet that a Deployment controls."""
-    return obj["kind"] == "ReplicaSet" and (controller_identity(obj) or ("",))[0] == "Deployment"
+    if obj["kind"] != "ReplicaSet":
+        return False
+    return fields.text(_controller(obj), "kind") == "Deployment"
 
 
 def _controller(obj: Object) -> Object | None:
@@ -224,27 +279,37 @@ def is_pooler(obj: Object) -> bool:
     return obj.get("kind") == _POOLER and str(obj.get("apiVersion", "")).startswith(_CNPG_API_PREFIX)
 
 
+def pod_spec(workload: Object) -> Object:
+    """Return the spec of a workload's pod template, or an empty mapping."""
+    if workload.get("kind") == "CronJob":
+        workload = fields.mapping(workload, "spec", "jobTemplate")
+    return fields.mapping(workload, "spec", "template", "spec")
+
+
 def list_containers(obj: Object) -> list[Object]:
-    """Return the containers and init containers of a pod or of a workload's pod template."""
-    spec = obj.get("spec") or {}
-    pod = spec if obj["kind"] == "Pod" else (spec.get("template") or {}).get("spec") or {}
-    return [*(pod.get("containers") or ()), *(pod.get("initContainers") or ())]
+    """Return the containers and init containers of a pod or of a workload's pod template. A CronJob has none here."""
+    if obj["kind"] == "Pod":
+        pod = fields.mapping(obj, "spec")
+    else:
+        pod = fields.mapping(obj, "spec", "template", "spec")
+
+    containers = pod.get("containers") or ()
+    init_containers = pod.get("initContainers") or ()
+    return [*containers, *init_containers]
 
 
 def matches_name(reference: Any, prefixes: tuple[str, ...]) -> bool:
     """Return whether an image or chart name, without its repository, starts with one of the prefixes."""
-    return str(reference).rpartition("/")[2].startswith(prefixes)
+    _repository, _, name = str(reference).rpartition("/")
+    return name.startswith(prefixes)
+
+
+def runs_image(obj: Object, prefixes: tuple[str, ...]) -> bool:
+    """Return whether a pod or workload has a container whose image name starts with one of the prefixes."""
+    return any(matches_name(container.get("image"), prefixes) for container in list_containers(obj))
 
 
 def is_deferred_controller(obj: Object) -> bool:
     """Return whether a workload must stay suspended until the restore ends, and never run in a rehearsal."""
-    if obj.get("kind") in {"Deployment", "ReplicaSet"} and is_drkit_object(obj):
-        return True
-    return any(matches_name(container.get("image"), DEFERRED_CONTROLLERS) for container in list_containers(obj))
-
-
-def replacing_patch(current: Any, desired: Any) -> Any:
-    """Return the merge patch that turns one value into another. A key is removed only if the patch names it."""
-    if not isinstance(current, dict) or not isinstance(desired, dict):
-        return desired
-    return {key: replacing_patch(current.get(key), desired.get(key)) for key in current | desired}
+    is_drkit_deployment = obj.get("kind") in {"Deployment", "ReplicaSet"} and is_drkit_object(obj)
+    return is_drkit_deployment or runs_image(obj, DEFERRED_CONTROLLERS)

@@ -7,6 +7,7 @@ source lists the claims and Services that it fills in the plan's ``PendingData``
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
@@ -28,13 +29,14 @@ from drkit.sources.objects.restore.suspend_workloads import (
     is_deferred_controller,
     is_deployment_replica_set,
     is_pooler,
-    list_containers,
-    matches_name,
     object_identity,
     pod_spec,
+    runs_image,
 )
 from drkit.sources.objects.restore.workload_managers import service_account
 from drkit.steps.plan_contents import DataLocation
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -55,14 +57,49 @@ def workloads_to_suspend(
     """Return the workloads that must not start before the data is restored.
 
     Args:
+        objects: the workloads, ConfigMaps and Secrets, and CloudNativePG's Clusters and Poolers. The last four kinds
+            must be present, even if they have no objects.
         hosts: the names and addresses of external databases, and other Services as ``NAMESPACE/NAME``.
         claims: the claims that get restored files, a dump, or their old volume.
     """
     by_kind = {resource.kind: items for resource, items in objects.items()}
-    workloads = [obj for items in objects.values() for obj in items if can_suspend(obj)]
+    workloads = _suspendable(objects)
+
     references = find_database_references(by_kind["Cluster"], by_kind["Pooler"], by_kind["Secret"], hosts)
-    clients = find_database_clients(workloads, references, by_kind["ConfigMap"], by_kind["Secret"])
-    return select_workloads(workloads, clients | find_volume_users(workloads, claims))
+    database_clients = find_database_clients(workloads, references, by_kind["ConfigMap"], by_kind["Secret"])
+    volume_users = find_volume_users(workloads, claims)
+
+    selection = select_workloads(workloads, database_clients | volume_users)
+    for workload in selection.workloads:
+        identity = object_identity(workload)
+        if identity in database_clients:
+            _log.info("%s %s/%s has to wait: it uses a database that is being restored", *identity)
+        elif identity in volume_users:
+            _log.info("%s %s/%s has to wait: it mounts a volume that is being restored", *identity)
+
+    return selection
+
+
+def select_workloads(objects: Iterable[Object], needs_data: Collection[ObjectIdentity]) -> WorkloadSelection:
+    """Select the workloads in ``needs_data``, CronJobs and their Jobs, Poolers, and the ``DEFERRED_CONTROLLERS``.
+
+    Objects that CloudNativePG controls are excluded, because they are recreated later.
+    """
+    candidates = [obj for obj in objects if can_suspend(obj) and not is_controlled_by_cnpg(obj)]
+    waiting = {object_identity(obj) for obj in candidates if object_identity(obj) in needs_data or _always_waits(obj)}
+
+    # What a waiting workload controls waits with it: a CronJob's Jobs, and a Deployment's ReplicaSets.
+    selected = [obj for obj in candidates if object_identity(obj) in waiting or controller_identity(obj) in waiting]
+    running = [obj for obj in selected if not is_finished_job(obj)]
+
+    return WorkloadSelection(
+        workloads=tuple(obj for obj in running if not is_deployment_replica_set(obj)),
+        replica_sets=tuple(obj for obj in running if is_deployment_replica_set(obj)),
+    )
+
+
+def _always_waits(workload: Object) -> bool:
+    return workload["kind"] == "CronJob" or is_pooler(workload) or is_deferred_controller(workload)
 
 
 def workloads_waiting_for_loads(
@@ -74,11 +111,12 @@ def workloads_waiting_for_loads(
         claims: the claims that are still loading.
         managers: the service accounts that may change workloads in the namespaces of these claims.
     """
-    return find_volume_users(workloads, claims) | {
-        object_identity(obj)
-        for obj in workloads
-        if is_deferred_controller(obj) or is_drkit_object(obj) or service_account(obj) in managers
-    }
+    waiting = find_volume_users(workloads, claims)
+    for workload in workloads:
+        if is_deferred_controller(workload) or is_drkit_object(workload) or service_account(workload) in managers:
+            waiting.add(object_identity(workload))
+
+    return waiting
 
 
 def workloads_without_data(
@@ -91,25 +129,44 @@ def workloads_without_data(
     """Return the workloads that stay suspended at the end of a restore, each with the sources that it awaits.
 
     Args:
-        locations: those of all planned sources, by name.
+        objects: as for ``workloads_to_suspend``.
+        locations: where workloads find each planned source, by the source's name.
+        given_up: the names of the sources that are not loaded.
         incomplete: further workloads will be created, which Argo CD or Flux must not start either.
     """
     by_kind = {resource.kind: items for resource, items in objects.items()}
-    candidates = (obj for items in objects.values() for obj in items if can_suspend(obj))
-    workloads = [
-        obj for obj in candidates if not (is_pooler(obj) or is_controlled_by_cnpg(obj) or is_finished_job(obj))
-    ]
-    workloads = [obj for obj in workloads if not is_deployment_replica_set(obj)]
+    workloads = [obj for obj in _suspendable(objects) if _can_await_sources(obj)]
     restored = [location for source, location in locations.items() if source not in given_up]
+
     awaited: dict[ObjectIdentity, set[str]] = {}
     for source in locations.keys() & given_up:
         for user in _find_users(workloads, by_kind, locations[source], restored):
             awaited.setdefault(user, set()).add(source)
-    in_use = set(given_up) if incomplete else set[str]().union(*awaited.values())
-    for obj in workloads if in_use else ():
-        if any(matches_name(container.get("image"), GITOPS_CONTROLLERS) for container in list_containers(obj)):
-            awaited[object_identity(obj)] = in_use
+
+    # A GitOps controller would resume the other workloads, so it awaits every source that one of them may need.
+    if incomplete:
+        needed_sources = set(given_up)
+    else:
+        needed_sources = {source for sources in awaited.values() for source in sources}
+
+    for workload in workloads:
+        if needed_sources and runs_image(workload, GITOPS_CONTROLLERS):
+            awaited[object_identity(workload)] = needed_sources
+
     return awaited
+
+
+def _suspendable(objects: Mapping[Resource, Sequence[Object]]) -> list[Object]:
+    workloads: list[Object] = []
+    for items in objects.values():
+        workloads += [obj for obj in items if can_suspend(obj)]
+
+    return workloads
+
+
+def _can_await_sources(workload: Object) -> bool:
+    belongs_to_database = is_pooler(workload) or is_controlled_by_cnpg(workload)
+    return not (belongs_to_database or is_finished_job(workload) or is_deployment_replica_set(workload))
 
 
 def _find_users(
@@ -118,60 +175,46 @@ def _find_users(
     lost: DataLocation,
     restored: Sequence[DataLocation],
 ) -> set[ObjectIdentity]:
-    """Leave out a client of a shared server if it names a restored database, and not the lost one."""
+    """Return the workloads that use the data at ``lost``, through the network or by mounting it."""
+    config_maps = by_kind["ConfigMap"]
+    secrets = by_kind["Secret"]
+
     clusters = [obj for obj in by_kind["Cluster"] if fields.namespaced_name(obj) == lost.cluster]
-    if lost.cluster and not clusters:  # it was refused
-        clusters = [{"metadata": lost.cluster._asdict()}]
-    poolers = [
-        obj
-        for obj in by_kind["Pooler"]
-        if Ref(fields.namespace(obj), fields.text(obj, "spec", "cluster", "name")) == lost.cluster
-    ]
-    settings = by_kind["ConfigMap"], by_kind["Secret"]
-    clients = find_database_clients(
-        workloads, find_database_references(clusters, poolers, by_kind["Secret"], lost.hosts), *settings
-    )
+    if lost.cluster and not clusters:
+        # The Cluster was refused. Its name is enough to derive those of its Services and Secrets.
+        clusters = [{"metadata": {"namespace": lost.cluster.namespace, "name": lost.cluster.name}}]
+    poolers = [pooler for pooler in by_kind["Pooler"] if _cluster_of(pooler) == lost.cluster]
+
+    references = find_database_references(clusters, poolers, secrets, lost.hosts)
+    clients = find_database_clients(workloads, references, config_maps, secrets)
+
     if lost.database:
-        others = [other.database for other in restored if (other.cluster, other.hosts) == (lost.cluster, lost.hosts)]
-        clients -= find_workloads_that_name(others, workloads, *settings) - find_workloads_that_name(
-            [lost.database], workloads, *settings
-        )
+        # A client of a shared database server is left out if it names a restored database, and not the lost one.
+        siblings = [other.database for other in restored if other.cluster == lost.cluster and other.hosts == lost.hosts]
+        naming_sibling = find_workloads_that_name(siblings, workloads, config_maps, secrets)
+        naming_lost = find_workloads_that_name([lost.database], workloads, config_maps, secrets)
+        clients -= naming_sibling - naming_lost
+
     return clients | find_volume_users(workloads, lost.claims)
 
 
-def select_workloads(objects: Iterable[Object], needs_data: Collection[ObjectIdentity]) -> WorkloadSelection:
-    """Select the workloads in ``needs_data``, CronJobs and their Jobs, Poolers, and the ``DEFERRED_CONTROLLERS``.
-
-    Objects that CloudNativePG controls are excluded, because they are recreated later.
-    """
-    candidates = [obj for obj in objects if can_suspend(obj) and not is_controlled_by_cnpg(obj)]
-    roots = {
-        object_identity(obj)
-        for obj in candidates
-        if obj["kind"] == "CronJob"
-        or is_pooler(obj)
-        or object_identity(obj) in needs_data
-        or is_deferred_controller(obj)
-    }
-    selected = [obj for obj in candidates if object_identity(obj) in roots or controller_identity(obj) in roots]
-    running = [obj for obj in selected if not is_finished_job(obj)]
-    return WorkloadSelection(
-        tuple(obj for obj in running if not is_deployment_replica_set(obj)),
-        tuple(obj for obj in running if is_deployment_replica_set(obj)),
-    )
+def _cluster_of(pooler: Object) -> Ref:
+    return Ref(fields.namespace(pooler), fields.text(pooler, "spec", "cluster", "name"))
 
 
 def find_volume_users(workloads: Iterable[Object], claims: Collection[Ref]) -> set[ObjectIdentity]:
-    """Return the workloads that mount one of the claims."""
+    """Return the workloads that mount one of the claims, by its name or through a StatefulSet's claim template."""
     return {object_identity(workload) for workload in workloads if _mounts_claim(workload, claims)}
 
 
 def _mounts_claim(workload: Object, claims: Collection[Ref]) -> bool:
-    namespace = workload["metadata"].get("namespace", "")
+    namespace = fields.namespace(workload)
     names = {name for claim_namespace, name in claims if claim_namespace == namespace}
-    volumes = pod_spec(workload).get("volumes") or []
-    if any((volume.get("persistentVolumeClaim") or {}).get("claimName") in names for volume in volumes):
-        return True
+
+    for volume in pod_spec(workload).get("volumes") or []:
+        if fields.at(volume, "persistentVolumeClaim", "claimName") in names:
+            return True
+
     return workload.get("kind") == "StatefulSet" and any(_is_generated_claim(workload, name) for name in names)
 
 
