@@ -16,7 +16,7 @@ import pytest
 
 from drkit.cluster.kube.api import Object
 from drkit.sources.objects.restore.apply import apply
-from drkit.sources.objects.restore.isolation import rename_in_objects
+from drkit.sources.objects.restore.rename_namespaces import rename_in_objects
 from drkit.sources.objects.restore.selection import SpooledObjects, parse_selector, select_objects, spool_objects
 from drkit.sources.objects.restore.verification import verify_objects
 from drkit_lab.image_recipes import POSTGRES

@@ -14,7 +14,8 @@ from drkit.cluster.kube.api import Object, get_if_exists
 from drkit.common.errors import KubeRefused
 from drkit.sources.k3s.restore.cluster_api import resume_workloads
 from drkit.sources.objects.restore.apply import apply
-from drkit.sources.objects.restore.isolation import RehearsalFilter, rename_in_objects
+from drkit.sources.objects.restore.isolation import RehearsalFilter
+from drkit.sources.objects.restore.rename_namespaces import rename_in_objects
 from drkit.sources.objects.restore.selection import parse_selector, select_objects, spool_objects
 from drkit.sources.objects.restore.suspend_workloads import suspend
 from drkit.sources.objects.restore.verification import verify_objects

@@ -1,15 +1,19 @@
 """Compare one object with the live cluster, then skip, apply or recreate it.
 
-An API server may refuse to create an object exactly as the old cluster stored it. The workarounds for that are here
-too.
+``desired`` is the object as the restore wants it. ``live`` is the object as the cluster has it, or None if it is
+missing. ``ObjectApplier`` starts with the mildest request, and goes further only if the API server refuses:
+
+1. Apply the object server-side, without taking fields from other field managers.
+2. After a conflict, take these fields over.
+3. If the object can work without the refused fields, apply it without them.
+4. If immutable fields differ, delete and recreate the object, provided that it has no state beyond its manifest.
 """
 
 from __future__ import annotations
 
-import copy
 import hashlib
 import json
-import re
+import logging
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass
@@ -22,26 +26,25 @@ from drkit.cluster.kube.api import FIELD_MANAGER, KubeApi, Object, Resource, get
 from drkit.cluster.kube.restorable import desired_state, strip_generated_fields
 from drkit.common.errors import KubeRefused
 from drkit.common.waiting import poll
-from drkit.sources.objects.restore.selection import K3sComponents, ObjectEntry, managed_reason
-from drkit.sources.objects.restore.suspend_workloads import replacing_patch
-
-_DELETE_SECONDS: Final = 30.0
-_POLL_SECONDS: Final = 0.2
-
-_MAX_SINGLE_GETS: Final = 8
-"""Up to this many objects of a kind are fetched individually instead of listed."""
+from drkit.sources.objects.restore.cluster_managed import K3sComponents, managed_reason
+from drkit.sources.objects.restore.selection import ObjectEntry
+from drkit.sources.objects.restore.suspend_workloads import NamespacedName, replacing_patch
+from drkit.sources.objects.restore.workarounds import without_refused_fields
 
 Digest = bytes
 
+_DELETE_SECONDS: Final = 30.0
+_POLL_SECONDS: Final = 0.2
+_MAX_SINGLE_GETS: Final = 8
+"""Up to this many objects of a kind are fetched individually instead of listed."""
 
-_NODE_PORT: Final = re.compile(r"spec\.ports\[(\d+)\]\.nodePort")
-_POD_CONTROLLERS: Final = {
-    "/api/v1": ("replicationcontrollers",),
-    "/apis/apps/v1": ("replicasets", "statefulsets", "daemonsets"),
-    "/apis/batch/v1": ("jobs", "cronjobs"),
-}
 _COMPLETED_BY_CONTROLLERS: Final = frozenset({"Pod", "PersistentVolume", "PersistentVolumeClaim"})
-_PERMISSIVE_SCHEMA: Final = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
+"""Core kinds to which controllers add fields that must stay, such as a pod's node or a claim's volume."""
+_CLAIM_BINDING_FIELDS: Final = ("volumeName", "storageClassName", "dataSource", "dataSourceRef")
+_INTERIM_JOB_CONDITIONS: Final = {"Complete": "SuccessCriteriaMet", "Failed": "FailureTarget"}
+"""For each final condition of a Job, the one that must precede it."""
+
+_log = logging.getLogger(__name__)
 
 
 class ApplyAction(Enum):
@@ -64,61 +67,12 @@ class ApplyResult:
 
 
 class ApplyRejected(Exception):
-    """An object could not be applied."""
+    """An object could not be applied. If the error is ``transient``, another attempt may succeed."""
 
     def __init__(self, reason: str, *, transient: bool) -> None:
         super().__init__(reason)
         self.reason = reason
         self.transient = transient
-
-
-class LiveObjectIndex:
-    """Digests of one phase's live objects, to skip unchanged ones cheaply. Thread-safe after ``refresh``."""
-
-    def __init__(self, api: KubeApi) -> None:
-        self._api = api
-        self._digests: dict[Resource, dict[tuple[str, str], Digest]] = {}
-        self._unlisted: set[Resource] = set()
-
-    def refresh(self, entries: Iterable[ObjectEntry]) -> None:
-        """Replace the index with the live state of these entries."""
-        names_by_kind: dict[Resource, set[tuple[str, str]]] = {}
-        for entry in entries:
-            names_by_kind.setdefault(entry.kind, set()).add((entry.namespace, entry.name))
-        self._digests = {}
-        self._unlisted = set()
-        for kind, names in names_by_kind.items():
-            try:
-                self._digests[kind] = self._read_digests(kind, names)
-            except KubeRefused:
-                # A conversion webhook may have no backend yet. These objects are fetched when they are applied.
-                self._unlisted.add(kind)
-
-    def matches(self, entry: ObjectEntry, desired: Digest) -> bool:
-        return self._digests.get(entry.kind, {}).get((entry.namespace, entry.name)) == desired
-
-    def may_exist(self, entry: ObjectEntry) -> bool:
-        """Return whether the object exists or its kind could not be listed."""
-        return entry.kind in self._unlisted or (entry.namespace, entry.name) in self._digests.get(entry.kind, {})
-
-    def _read_digests(self, kind: Resource, names: set[tuple[str, str]]) -> dict[tuple[str, str], Digest]:
-        digests: dict[tuple[str, str], Digest] = {}
-        use_list = len(names) > _MAX_SINGLE_GETS
-        objects = list_if_served(self._api, kind.path) if use_list else self._get_individually(kind, names)
-        for obj in objects:
-            key = fields.namespace(obj), fields.name(obj)
-            if key in names:
-                digests[key] = object_digest(desired_state(kind, with_type_meta(obj, kind)))
-        return digests
-
-    def _get_individually(self, kind: Resource, names: set[tuple[str, str]]) -> Iterable[Object]:
-        for namespace, name in sorted(names):
-            try:
-                obj = get_if_exists(self._api, kind.object_path(namespace, name))
-            except ValueError:
-                continue  # the invalid name is reported when the object is applied
-            if obj is not None:
-                yield obj
 
 
 @dataclass(frozen=True)
@@ -139,11 +93,13 @@ class ObjectApplier:
             ApplyRejected: the object was rejected.
             KubeUnreachable: the API server is unreachable.
         """
-        if self.live_index.may_exist(entry) and self.live_index.matches(entry, object_digest(desired)):
+        may_exist = self.live_index.may_exist(entry)
+        if may_exist and self.live_index.matches(entry, object_digest(desired)):
             return ApplyResult(ApplyAction.UNCHANGED)
+
         try:
             path = entry.path
-            live = get_if_exists(self.api, path) if self.live_index.may_exist(entry) else None
+            live = get_if_exists(self.api, path) if may_exist else None
             return self._apply_or_replace(entry, path, desired, live)
         except KubeRefused as error:
             raise ApplyRejected(error.reason, transient=api_errors.is_transient(error)) from None
@@ -153,48 +109,30 @@ class ObjectApplier:
             raise ApplyRejected("nested too deeply", transient=False) from None
 
     def _apply_or_replace(self, entry: ObjectEntry, path: str, desired: Object, live: Object | None) -> ApplyResult:
-        reason = managed_reason(entry.kind, desired, live, self.k3s_components, edited=entry.edited)
-        if reason:
+        if reason := managed_reason(entry.kind, desired, live, self.k3s_components, edited=entry.edited):
             return ApplyResult(ApplyAction.SKIPPED, reason)
         if live is not None and live["metadata"].get("deletionTimestamp"):
             raise ApplyRejected("the existing object is being deleted", transient=True)
         if restorable.is_finished_job(desired):
             return self._restore_finished_job(entry, desired, live)
+
         if live is not None:
-            desired = keep_live_fields(self.api, entry, _with_revoked_subjects(entry, desired, live), live)
+            desired = _with_revoked_subjects(entry, desired, live)
+            desired = keep_live_fields(self.api, entry, desired, live)
             if desired == desired_state(entry.kind, live):
                 return ApplyResult(ApplyAction.UNCHANGED)
-            self._remove_added_fields(entry, desired, live)
+
+            if self.exact:
+                with suppress(KubeRefused):  # the apply below works around a refusal, or reports it
+                    self.api.patch(path, _reverting_patch(entry.kind, desired, live))
+
         try:
             return self._apply(entry, path, desired, live)
         except KubeRefused as error:
-            if (reduced := without_refused_fields(desired, error)) != desired:
-                result = self._apply_or_replace(entry, path, reduced, live)
-                # Only on creation must an Ingress agree with its class annotation, and two ports not share a node port.
-                if entry.kind.kind in {"Ingress", "Service"}:
-                    with suppress(KubeRefused):
-                        self._write(path, desired)
-                return result
-            live = get_if_exists(self.api, path) if api_errors.is_immutable_error(error) else None
-            if live is None:
+            result = self._work_around(error, entry, desired, live)
+            if result is None:
                 raise
-            return self._replace(entry, path, desired, live, error)
-
-    def _remove_added_fields(self, entry: ObjectEntry, desired: Object, live: Object) -> None:
-        if self.exact:
-            with suppress(KubeRefused):  # applying the object has the workarounds, and reports the rest
-                self.api.patch(entry.path, _reverting_patch(entry.kind, desired, live))
-
-    def _restore_finished_job(self, entry: ObjectEntry, desired: Object, live: Object | None) -> ApplyResult:
-        """Keep the Job suspended until it has its final status, so that it never runs. Leave a later run alone."""
-        job = {key: value for key, value in desired.items() if key != "status"}
-        if live is not None and not fields.at(live, "spec", "suspend"):
-            return ApplyResult(ApplyAction.UNCHANGED)
-        if live is None or not restorable.is_finished_job(live):
-            self._write(entry.path, {**job, "spec": {**job["spec"], "suspend": True}})
-            self.api.patch(f"{entry.path}/status", {"status": _with_interim_condition(desired["status"])})
-        self._write(entry.path, job)
-        return ApplyResult(ApplyAction.APPLIED)
+            return result
 
     def _apply(self, entry: ObjectEntry, path: str, desired: Object, live: Object | None) -> ApplyResult:
         try:
@@ -202,79 +140,265 @@ class ObjectApplier:
         except KubeRefused as error:
             if not api_errors.is_conflict(error):
                 raise
-            # The cluster may have created the object since the last check, and then manages it.
-            reason = managed_reason(
-                entry.kind, desired, get_if_exists(self.api, path), self.k3s_components, edited=entry.edited
-            )
-            if reason:
-                return ApplyResult(ApplyAction.SKIPPED, reason)
-            self._write(path, desired)
-            own = api_errors.conflicting_managers(error) == {FIELD_MANAGER}
-            return ApplyResult(ApplyAction.APPLIED, taken_over="" if own else api_errors.describe_conflicts(error))
-        # A no-op apply keeps the resource version, for example if only server defaults differ.
-        unchanged = live is not None and _resource_version(live) == _resource_version(applied)
-        return ApplyResult(ApplyAction.UNCHANGED if unchanged else ApplyAction.APPLIED)
+            return self._take_over(entry, desired, error)
 
-    def _write(self, path: str, desired: Object, *, take_over: bool = True) -> Object:
-        try:
-            written = self.api.apply(path, desired, dry_run=False, take_over=take_over)
-        except KubeRefused as error:
-            if not api_errors.is_apply_limitation(error):
-                raise
-            exists = get_if_exists(self.api, path) is not None
-            written = self.api.patch(path, desired) if exists else self.api.create(path.rpartition("/")[0], desired)
-        status = desired.get("status")
-        if status is None or status == written.get("status") or has_controller_status(written):
-            return written
-        try:
-            return self.api.patch(f"{path}/status", {"status": status})
-        except KubeRefused as error:
-            if error.status != HTTPStatus.NOT_FOUND:  # without the subresource, the status was written above
-                raise
-        return written
+        # A no-op apply keeps the resource version, for example if only the API server's defaults differ.
+        if live is not None and _resource_version(live) == _resource_version(applied):
+            return ApplyResult(ApplyAction.UNCHANGED)
+        return ApplyResult(ApplyAction.APPLIED)
 
-    def _replace(self, entry: ObjectEntry, path: str, desired: Object, live: Object, error: KubeRefused) -> ApplyResult:
-        changed = ", ".join(
-            api_errors.changed_immutable_fields(error, entry.kind, strip_generated_fields(live), desired)
-        )
+    def _take_over(self, entry: ObjectEntry, desired: Object, conflict: KubeRefused) -> ApplyResult:
+        # The cluster may have created the object since the last check, and then manages it.
+        live = get_if_exists(self.api, entry.path)
+        if reason := managed_reason(entry.kind, desired, live, self.k3s_components, edited=entry.edited):
+            return ApplyResult(ApplyAction.SKIPPED, reason)
+
+        self._write(entry.path, desired)
+
+        if api_errors.conflicting_managers(conflict) == {FIELD_MANAGER}:  # the fields were drkit's own
+            return ApplyResult(ApplyAction.APPLIED)
+        return ApplyResult(ApplyAction.APPLIED, taken_over=api_errors.describe_conflicts(conflict))
+
+    def _work_around(
+        self, error: KubeRefused, entry: ObjectEntry, desired: Object, live: Object | None
+    ) -> ApplyResult | None:
+        """Restore a refused object in another way. Return None if there is no such way."""
+        reduced = without_refused_fields(desired, error)
+        if reduced != desired:
+            _log.info("applying %s without some fields: the API server refused them", entry)
+            result = self._apply_or_replace(entry, entry.path, reduced, live)
+
+            # The complete object may be accepted as an update. Only on creation must an Ingress agree with its class
+            # annotation, and must the ports of a Service have different node ports.
+            if entry.kind.kind in {"Ingress", "Service"}:
+                with suppress(KubeRefused):
+                    self._write(entry.path, desired)
+            return result
+
+        if not api_errors.is_immutable_error(error):
+            return None
+
+        current = get_if_exists(self.api, entry.path)
+        if current is None:
+            return None
+        return self._replace(entry, desired, current, error)
+
+    def _replace(self, entry: ObjectEntry, desired: Object, live: Object, error: KubeRefused) -> ApplyResult:
+        changed_fields = api_errors.changed_immutable_fields(error, entry.kind, strip_generated_fields(live), desired)
+        changed = ", ".join(changed_fields)
         if not api_errors.may_replace(entry.kind):
             raise ApplyRejected(
                 f"the existing object differs in immutable fields: {changed}; delete it if it is not needed",
                 transient=False,
             )
+
+        _log.info("deleting and recreating %s: immutable fields differ", entry)
         uid = str(live["metadata"].get("uid") or "")
-        self.api.delete(path, uid=uid)
+        self.api.delete(entry.path, uid=uid)
 
         def is_deleted() -> bool:
-            return (current := get_if_exists(self.api, path)) is None or current["metadata"].get("uid") != uid
+            current = get_if_exists(self.api, entry.path)
+            return current is None or current["metadata"].get("uid") != uid
 
         if not poll(is_deleted, seconds=_DELETE_SECONDS, interval=_POLL_SECONDS):
             raise ApplyRejected("a finalizer is blocking deletion of the existing object", transient=True)
-        self._write(path, desired)
+
+        self._write(entry.path, desired)
         return ApplyResult(ApplyAction.REPLACED, changed)
+
+    def _restore_finished_job(self, entry: ObjectEntry, desired: Object, live: Object | None) -> ApplyResult:
+        """Keep the Job suspended until it has its final status, so that it never runs."""
+        # A live Job that is not suspended has been restored already, or is a later run.
+        if live is not None and not fields.at(live, "spec", "suspend"):
+            return ApplyResult(ApplyAction.UNCHANGED)
+
+        job = {key: value for key, value in desired.items() if key != "status"}
+        if live is None or not restorable.is_finished_job(live):
+            suspended_job = {**job, "spec": {**job["spec"], "suspend": True}}
+            self._write(entry.path, suspended_job)
+            self.api.patch(f"{entry.path}/status", {"status": _with_interim_condition(desired["status"])})
+
+        self._write(entry.path, job)
+        return ApplyResult(ApplyAction.APPLIED)
+
+    def _write(self, path: str, desired: Object, *, take_over: bool = True) -> Object:
+        """Write an object, and its status unless a controller has written one. Return the stored object."""
+        try:
+            written = self.api.apply(path, desired, dry_run=False, take_over=take_over)
+        except KubeRefused as error:
+            if not api_errors.is_apply_limitation(error):
+                raise
+            written = self._create_or_patch(path, desired)
+
+        status = desired.get("status")
+        if status is None or status == written.get("status") or has_controller_status(written):
+            return written
+
+        try:
+            return self.api.patch(f"{path}/status", {"status": status})
+        except KubeRefused as error:
+            if error.status != HTTPStatus.NOT_FOUND:
+                raise
+            return written  # the kind has no status subresource, so the status was written with the object
+
+    def _create_or_patch(self, path: str, desired: Object) -> Object:
+        if get_if_exists(self.api, path) is not None:
+            return self.api.patch(path, desired)
+
+        collection, _, _name = path.rpartition("/")
+        return self.api.create(collection, desired)
+
+
+class LiveObjectIndex:
+    """Digests of one phase's live objects, to skip unchanged ones cheaply. Thread-safe after ``refresh``."""
+
+    def __init__(self, api: KubeApi) -> None:
+        self._api = api
+        self._digests: dict[Resource, dict[NamespacedName, Digest]] = {}
+        self._unlisted: set[Resource] = set()
+
+    def refresh(self, entries: Iterable[ObjectEntry]) -> None:
+        """Replace the index with the live state of these entries."""
+        names_by_kind: dict[Resource, set[NamespacedName]] = {}
+        for entry in entries:
+            names_by_kind.setdefault(entry.kind, set()).add((entry.namespace, entry.name))
+
+        self._digests = {}
+        self._unlisted = set()
+        for kind, names in names_by_kind.items():
+            try:
+                self._digests[kind] = self._read_digests(kind, names)
+            except KubeRefused:
+                # A conversion webhook may have no backend yet. These objects are fetched when they are applied.
+                self._unlisted.add(kind)
+
+    def matches(self, entry: ObjectEntry, desired: Digest) -> bool:
+        return self._digest_of(entry) == desired
+
+    def may_exist(self, entry: ObjectEntry) -> bool:
+        """Return whether the object exists or its kind could not be listed."""
+        return entry.kind in self._unlisted or self._digest_of(entry) is not None
+
+    def _digest_of(self, entry: ObjectEntry) -> Digest | None:
+        digests = self._digests.get(entry.kind, {})
+        return digests.get((entry.namespace, entry.name))
+
+    def _read_digests(self, kind: Resource, names: set[NamespacedName]) -> dict[NamespacedName, Digest]:
+        objects: Iterable[Object]
+        if len(names) > _MAX_SINGLE_GETS:
+            objects = list_if_served(self._api, kind.path)
+        else:
+            objects = self._get_individually(kind, names)
+
+        digests: dict[NamespacedName, Digest] = {}
+        for obj in objects:
+            name = fields.namespaced_name(obj)
+            if name in names:
+                comparable = desired_state(kind, with_type_meta(obj, kind))
+                digests[name] = object_digest(comparable)
+
+        return digests
+
+    def _get_individually(self, kind: Resource, names: set[NamespacedName]) -> Iterable[Object]:
+        for namespace, name in sorted(names):
+            try:
+                obj = get_if_exists(self._api, kind.object_path(namespace, name))
+            except ValueError:
+                continue  # the invalid name is reported when the object is applied
+
+            if obj is not None:
+                yield obj
+
+
+def keep_live_fields(api: KubeApi, entry: ObjectEntry, desired: Object, live: Object) -> Object:
+    """Return ``desired`` with the fields of the existing object that must not change, above all volume bindings.
+
+    Taking a volume from its claim could make the provisioner delete it. A retained volume that its claim has released
+    since the backup is reserved for that claim again. Only that case writes to the cluster.
+    """
+    if "status" in desired and "status" in live and has_controller_status(live):
+        # Without a status subresource, applying the object would overwrite the controller's newer status.
+        desired = {**desired, "status": live["status"]}
+
+    group_kind = (entry.kind.group, entry.kind.kind)
+    live_spec = fields.mapping(live, "spec")
+
+    if live_spec and entry.kind.group in {"coordination.k8s.io", restorable.SNAPSHOT_GROUP}:
+        # The spec names the holder of a Lease, or the binding of a volume snapshot.
+        return {**desired, "spec": live_spec}
+
+    if group_kind == ("", "Pod") and not live_spec.get("priorityClassName"):
+        # An earlier attempt may have created the pod without its class; see without_refused_fields.
+        spec = {key: value for key, value in desired["spec"].items() if key != "priorityClassName"}
+        return {**desired, "spec": spec}
+
+    if restorable.is_claim(desired) and live_spec.get("volumeName"):
+        binding = {key: live_spec.get(key) for key in _CLAIM_BINDING_FIELDS}
+        merged = fields.mapping(desired, "spec") | binding
+        spec = {key: value for key, value in merged.items() if value is not None}
+        return {**desired, "spec": spec}
+
+    if group_kind == ("", "PersistentVolume"):
+        return _keep_claim_of_volume(api, entry, desired, live)
+
+    return desired
+
+
+def _keep_claim_of_volume(api: KubeApi, entry: ObjectEntry, desired: Object, live: Object) -> Object:
+    live_claim = fields.mapping(live, "spec", "claimRef")
+    if not live_claim:
+        return desired
+
+    desired_claim = fields.mapping(desired, "spec", "claimRef")
+    has_same_name = all(live_claim.get(key) == desired_claim.get(key) for key in ("namespace", "name"))
+    is_for_same_claim = has_same_name and "uid" not in desired_claim
+    is_retained = fields.text(live, "spec", "persistentVolumeReclaimPolicy") == "Retain"
+    is_released = fields.text(live, "status", "phase") == "Released"
+
+    if is_for_same_claim and is_retained and is_released:
+        _log.info("reserving %s for its claim again: it was released since the backup", entry)
+        api.patch(entry.path, {"spec": {"claimRef": {"uid": None, "resourceVersion": None}}})
+        return desired
+
+    return {**desired, "spec": {**desired["spec"], "claimRef": live_claim}}
+
+
+def _with_revoked_subjects(entry: ObjectEntry, desired: Object, live: Object) -> Object:
+    """Give a role binding without subjects an empty list, which revokes the subjects of the live one.
+
+    The API omits an empty list, and apply leaves omitted fields alone.
+    """
+    if entry.kind.group == "rbac.authorization.k8s.io" and live.get("subjects"):
+        return {"subjects": [], **desired}
+    return desired
 
 
 def _reverting_patch(kind: Resource, desired: Object, live: Object) -> Object:
     """Return the merge patch that reverts an object. Unlike an apply, it removes the fields of other managers."""
-
-    def editable(obj: Object) -> Object:
-        metadata = {key: fields.mapping(obj, "metadata", key) for key in ("labels", "annotations")}
-        return {key: value for key, value in obj.items() if key != "status"} | {"metadata": metadata}
-
     if not kind.group and kind.kind in _COMPLETED_BY_CONTROLLERS:
         return {}
-    return dict(replacing_patch(editable(desired_state(kind, live)), editable(desired)))
+
+    current = desired_state(kind, live)
+    return dict(replacing_patch(_editable_fields(current), _editable_fields(desired)))
+
+
+def _editable_fields(obj: Object) -> Object:
+    editable = {key: value for key, value in obj.items() if key != "status"}
+    editable["metadata"] = {key: fields.mapping(obj, "metadata", key) for key in ("labels", "annotations")}
+    return editable
 
 
 def _with_interim_condition(status: Object) -> Object:
     """Add the condition that Kubernetes requires before a Job's final one. Versions before 1.31 did not record it."""
-    conditions = {fields.text(condition, "type"): condition for condition in status["conditions"]}
-    interim = {
-        name: {**conditions[final], "type": name}
-        for final, name in (("Complete", "SuccessCriteriaMet"), ("Failed", "FailureTarget"))
-        if final in conditions
-    }
-    return {**status, "conditions": list((interim | conditions).values())}
+    recorded = {fields.text(condition, "type"): condition for condition in status["conditions"]}
+
+    conditions: dict[str, Object] = {}
+    for final, interim in _INTERIM_JOB_CONDITIONS.items():
+        if final in recorded:
+            conditions[interim] = {**recorded[final], "type": interim}
+    conditions.update(recorded)
+
+    return {**status, "conditions": list(conditions.values())}
 
 
 def has_controller_status(live: Object) -> bool:
@@ -298,99 +422,3 @@ def object_digest(obj: Object) -> Digest:
 def with_type_meta(obj: Object, kind: Resource) -> Object:
     """Add ``apiVersion`` and ``kind``, which list items of built-in kinds omit."""
     return {**obj, "apiVersion": kind.api_version, "kind": kind.kind}
-
-
-def without_refused_fields(desired: Object, error: KubeRefused) -> Object:
-    """Return a copy without those refused fields that the object can work without. The comparison reports them."""
-    result = copy.deepcopy(desired)
-    spec = fields.mapping(result, "spec")
-    refused = " ".join(cause.field for cause in error.causes)
-    match desired.get("apiVersion"), desired.get("kind"):
-        case "v1", "Service":
-            for index in _NODE_PORT.findall(refused):
-                spec["ports"][int(index)].pop("nodePort", None)
-            if "healthCheckNodePort" in refused or "HealthCheck NodePort" in error.server_message:
-                spec.pop("healthCheckNodePort", None)
-            if "spec.ipFamil" in refused:
-                spec.pop("ipFamilies", None)
-                spec.pop("ipFamilyPolicy", None)
-            if "spec.clusterIP" in refused:
-                return restorable.without_cluster_ip(result)
-        case "v1", "Pod" if "no PriorityClass with name" in error.server_message:
-            spec.pop("priorityClassName", None)
-        case "networking.k8s.io/v1", "Ingress" if "kubernetes.io/ingress.class" in refused:
-            spec.pop("ingressClassName", None)
-    return result
-
-
-def _with_revoked_subjects(entry: ObjectEntry, desired: Object, live: Object) -> Object:
-    """State that a binding has no subjects. The API omits an empty list, and apply leaves omitted fields alone."""
-    is_granted = entry.kind.group == "rbac.authorization.k8s.io" and live.get("subjects")
-    return {"subjects": [], **desired} if is_granted else desired
-
-
-def keep_live_fields(api: KubeApi, entry: ObjectEntry, desired: Object, live: Object) -> Object:
-    """Return ``desired`` with the fields of the existing object that must not change, above all volume bindings.
-
-    Taking a volume from its claim could make the provisioner delete it. A retained volume that its claim has released
-    since the backup is reserved for that claim again.
-    """
-    if "status" in desired and "status" in live and has_controller_status(live):
-        # Without a status subresource, applying the object would overwrite the controller's newer status.
-        desired = {**desired, "status": live["status"]}
-    spec = fields.mapping(live, "spec")
-    if spec and entry.kind.group in {"coordination.k8s.io", restorable.SNAPSHOT_GROUP}:  # the holder, or the binding
-        return {**desired, "spec": spec}
-    if (entry.kind.group, entry.kind.kind) == ("", "Pod") and not spec.get("priorityClassName"):
-        # An earlier attempt may have dropped it.
-        return {**desired, "spec": {key: value for key, value in desired["spec"].items() if key != "priorityClassName"}}
-    if restorable.is_claim(desired) and spec.get("volumeName"):
-        binding = {key: spec.get(key) for key in ("volumeName", "storageClassName", "dataSource", "dataSourceRef")}
-        merged = fields.mapping(desired, "spec") | binding
-        return {**desired, "spec": {key: value for key, value in merged.items() if value is not None}}
-    claim = fields.mapping(spec, "claimRef")
-    if (entry.kind.group, entry.kind.kind) != ("", "PersistentVolume") or not claim:
-        return desired
-    backed_up = fields.mapping(desired, "spec", "claimRef")
-    same_claim = "uid" not in backed_up and all(claim.get(key) == backed_up.get(key) for key in ("namespace", "name"))
-    retained = spec.get("persistentVolumeReclaimPolicy") == "Retain"
-    if same_claim and retained and fields.text(live, "status", "phase") == "Released":
-        api.patch(entry.path, {"spec": {"claimRef": {"uid": None, "resourceVersion": None}}})
-        return desired
-    return {**desired, "spec": {**desired["spec"], "claimRef": claim}}
-
-
-def find_restriction(api: KubeApi, refused: ObjectEntry, reason: str) -> tuple[str, str] | None:
-    """Return the kind and name of the Namespace or CRD whose rules may have become stricter than an object."""
-    if "violates PodSecurity" not in reason:
-        return "CustomResourceDefinition", f"{refused.kind.plural}.{refused.kind.group}"
-    # A controller would use the exemption to start pods that the old cluster never admitted.
-    for root, plurals in _POD_CONTROLLERS.items():
-        if any(any(list_if_served(api, f"{root}/namespaces/{refused.namespace}/{plural}")) for plural in plurals):
-            return None
-    return "Namespace", refused.namespace
-
-
-def exemption_patches(restriction: Object) -> tuple[Object, Object]:
-    """Return the patches that lift and reinstate a Namespace's Pod Security level or a CRD's schema."""
-    if restriction["kind"] == "Namespace":
-        label = "pod-security.kubernetes.io/enforce"
-        level = fields.labels(restriction).get(label)
-        # Removed rather than overwritten: after a crash, applying the Namespace again reinstates it.
-        return {"metadata": {"labels": {label: None}}}, {"metadata": {"labels": {label: level}}}
-    versions = fields.items(restriction, "spec", "versions")
-    relaxed = copy.deepcopy(versions)
-    for version in relaxed:
-        version.update(schema=_PERMISSIVE_SCHEMA, selectableFields=[])
-        fields.mapping(version, "subresources").pop("scale", None)  # it validates the number of replicas
-    return {"spec": {"versions": relaxed}}, {"spec": {"versions": versions}}
-
-
-def only_defaults(limit_range: Object) -> Object:
-    """Return a LimitRange that gives containers their default resources, but has no minimum or maximum."""
-    limits = [
-        {key: value for key, value in limit.items() if key in {"type", "default", "defaultRequest"}}
-        for limit in fields.items(limit_range, "spec", "limits")
-        if fields.text(limit, "type") == "Container"
-    ]
-    return {**limit_range, "spec": {"limits": limits}}

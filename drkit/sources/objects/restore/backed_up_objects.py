@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
@@ -18,12 +19,8 @@ from drkit.sources.objects import partial_manifests, read_export
 from drkit.sources.objects.apply_order import TypedObject
 from drkit.sources.objects.details import ExportDetails
 from drkit.sources.objects.restore.apply import Transform
-from drkit.sources.objects.restore.isolation import (
-    RehearsalFilter,
-    find_backup_secrets,
-    find_mentions,
-    rename_in_objects,
-)
+from drkit.sources.objects.restore.isolation import RehearsalFilter, find_backup_secrets
+from drkit.sources.objects.restore.rename_namespaces import find_mentions, rename_in_objects
 from drkit.sources.objects.restore.selection import (
     MANIFESTS_SOURCE,
     SpooledObjects,
@@ -41,6 +38,10 @@ from drkit.vault.points.archive_reader import open_checked
 from drkit.vault.points.descriptor import SourceEntry
 
 _BLOCK_BYTES = 256 * 1024
+_DRKIT_WORKLOAD_KINDS = frozenset({"CronJob", "Job", "Deployment"})
+"""The kinds that run drkit inside a cluster."""
+
+_log = logging.getLogger(__name__)
 
 
 def object_selectors(request: RestoreRequest) -> list[str]:
@@ -49,8 +50,16 @@ def object_selectors(request: RestoreRequest) -> list[str]:
 
 
 def selected_namespaces(request: RestoreRequest) -> list[str]:
-    """Return the original namespaces of the individually selected objects."""
-    return sorted({selector.split("/")[1] for selector in object_selectors(request)})
+    """Return the original namespaces of the individually selected objects, sorted.
+
+    The result has ``-`` if cluster-scoped objects are selected.
+    """
+    namespaces = set()
+    for selector in object_selectors(request):
+        _source, namespace, *_ = selector.split("/")
+        namespaces.add(namespace)
+
+    return sorted(namespaces)
 
 
 def read_objects(
@@ -59,21 +68,28 @@ def read_objects(
     """Yield the raw objects of an export, and those that older exports add to a partial one."""
     with open_checked(vaults[source.vault], source) as reader:
         yield from read_export.read_raw_objects(reader.read, ExportDetails.of(source))
+        # The reader verifies the checksum only at the end of the archive.
         while reader.read(_BLOCK_BYTES):
             pass
+
     yield from partial_manifests.earlier_objects(vaults, source, warn)
 
 
 class BackedUpObjects:
-    """The backed-up Kubernetes objects, read from the vault on first use. Thread-safe."""
+    """The backed-up Kubernetes objects, read from the vault on first use. Thread-safe.
+
+    All steps of an attempt use one instance: ``context.shared(BackedUpObjects)``.
+    """
 
     def __init__(self, context: RestoreContext) -> None:
         self._vaults = context.vaults
         self._sources = context.sources
         self._stack = context.stack
+
         self._selectors = tuple(map(parse_selector, object_selectors(context.request)))
         self.namespaces: Mapping[str, str] = dict(context.request.namespaces)
         """A map from old to new namespace names."""
+
         self._lock = threading.Lock()
         self._loaded: SpooledObjects | None = None
         self._rehearsal_filter: RehearsalFilter | None = None
@@ -85,7 +101,7 @@ class BackedUpObjects:
         return self._sources[MANIFESTS_SOURCE]
 
     def load(self) -> SpooledObjects:
-        """Return the selected objects, with namespaces renamed.
+        """Return the selected objects, with namespaces renamed. They are valid until the attempt ends.
 
         Raises:
             VerificationFailed: the archive does not match its checksum.
@@ -94,50 +110,42 @@ class BackedUpObjects:
         """
         with self._lock:
             if self._loaded is None:
-                self._loaded = self._stack.enter_context(
-                    spool_objects(self._read_selected(), renamed=self.namespaces.values())
-                )
+                spooled = spool_objects(self._read_selected(), renamed=self.namespaces.values())
+                self._loaded = self._stack.enter_context(spooled)
             return self._loaded
 
-    def _read_all(self) -> Iterator[TypedObject]:
-        return read_objects(self._vaults, self.source, self.warnings.append)
-
-    def _read_selected(self) -> Iterator[TypedObject]:
-        objects = self._read_all()
-        if self._selectors:
-            # A provisioned volume may have been deleted since, or be in use elsewhere, so the user has to name it.
-            named = {selector.name for selector in self._selectors}
-            objects = (
-                (kind, resume(obj))  # it may have been backed up while an undo had stopped it
-                for kind, obj in select_objects(objects, self._selectors)
-                if kind.namespaced or not restorable.provisioner(obj) or fields.name(obj) in named
-            )
-        return rename_in_objects(objects, self.namespaces) if self.namespaces else objects
-
     def of_kinds(self, *kinds: Resource) -> list[Object]:
+        """Return the restorable objects of these kinds, in whichever API version the backup has them."""
         loaded = self.load()
         resources = {(kind.group, kind.plural) for kind in kinds}
         return [loaded.load(entry) for entry in loaded.entries if (entry.kind.group, entry.kind.plural) in resources]
 
     def find_cnpg_cluster(self, cluster: Ref) -> Object:
-        """Return a backed-up CloudNativePG Cluster, or raise ``PreflightFailed``."""
+        """Return a backed-up CloudNativePG Cluster. If its namespace is renamed, pass the new name.
+
+        Raises:
+            PreflightFailed: the selected objects do not include it.
+        """
         for obj in self.of_kinds(stale_objects.CLUSTERS):
-            if (obj["metadata"].get("namespace"), obj["metadata"]["name"]) == (cluster.namespace, cluster.name):
+            if fields.namespaced_name(obj) == cluster:
                 return obj
+
         raise PreflightFailed(
             f"the manifests have no Cluster {cluster}, so it cannot be recreated",
             "choose a recovery point whose manifests include it, or name each of its databases with --give-up",
         )
 
     def workloads_to_suspend(self, hosts: Sequence[str], claims: Collection[Ref]) -> frozenset[ObjectIdentity]:
-        """Return the result of the function ``workloads_to_suspend`` for the backed-up objects."""
+        """Return the backed-up workloads that must not start yet. The function of this name explains the arguments."""
         kinds = (
             *stale_objects.SUSPENDABLE_KINDS,
             stale_objects.CLUSTERS,
             stale_objects.SECRETS,
             stale_objects.CONFIG_MAPS,
         )
-        selected = workloads_to_suspend({kind: self.of_kinds(kind) for kind in kinds}, hosts, claims)
+        objects = {kind: self.of_kinds(kind) for kind in kinds}
+
+        selected = workloads_to_suspend(objects, hosts, claims)
         return frozenset(object_identity(workload) for workload in (*selected.workloads, *selected.replica_sets))
 
     def rehearsal_filter(self, provider_labels: Mapping[str, str]) -> RehearsalFilter:
@@ -147,38 +155,72 @@ class BackedUpObjects:
         """
         with self._lock:
             if self._rehearsal_filter is None:
-                jobs = (item for item in self._read_all() if item[1].get("kind") in {"CronJob", "Job", "Deployment"})
+                workloads = ((kind, obj) for kind, obj in self._read_all() if obj.get("kind") in _DRKIT_WORKLOAD_KINDS)
+                renamed = rename_in_objects(workloads, self.namespaces)
                 self._rehearsal_filter = RehearsalFilter(
-                    find_backup_secrets(obj for _, obj in rename_in_objects(jobs, self.namespaces)),
+                    secrets=find_backup_secrets(obj for _, obj in renamed),
                     in_live_cluster=bool(self.namespaces),
                     provider_labels=tuple(provider_labels.items()),
                 )
+
             return self._rehearsal_filter
 
     def old_namespace_warnings(self) -> list[str]:
         """Return a warning for each object whose text appears to refer to a renamed namespace."""
         if not self.namespaces:
             return []
+
         loaded = self.load()
-        return [
-            f"{entry} may refer to a namespace by its old name: {', '.join(paths)}"
-            for entry in loaded.entries
-            if (paths := find_mentions(loaded.load(entry), self.namespaces))
-        ]
+        warnings = []
+        for entry in loaded.entries:
+            if paths := find_mentions(loaded.load(entry), self.namespaces):
+                warnings.append(f"{entry} may refer to a namespace by its old name: {', '.join(paths)}")
+
+        return warnings
+
+    def _read_all(self) -> Iterator[TypedObject]:
+        return read_objects(self._vaults, self.source, self.warnings.append)
+
+    def _read_selected(self) -> Iterator[TypedObject]:
+        objects = self._read_all()
+        if self._selectors:
+            objects = self._select(objects)
+        if self.namespaces:
+            objects = rename_in_objects(objects, self.namespaces)
+
+        return objects
+
+    def _select(self, objects: Iterator[TypedObject]) -> Iterator[TypedObject]:
+        requested_names = {selector.name for selector in self._selectors}
+
+        for kind, obj in select_objects(objects, self._selectors):
+            # A provisioned volume may have been deleted since, or be in use elsewhere, so the user has to name it.
+            is_provisioned_volume = not kind.namespaced and bool(restorable.provisioner(obj))
+            if is_provisioned_volume and fields.name(obj) not in requested_names:
+                _log.info("skipping volume %s: a provisioned volume is restored only by name", fields.name(obj))
+                continue
+
+            # A workload may have been backed up while an undo had suspended it.
+            yield kind, resume(obj)
 
 
 def admission_filter(context: RestoreContext) -> Transform:
-    """Return the rehearsal filter, or for a real restore the filter that leaves out replaced volumes."""
+    """Return the transform that adapts a backed-up object to the target, or excludes it by returning None.
+
+    It moves the pod network's settings and static volumes to the new nodes. A rehearsal then isolates the object from
+    the live cluster, whereas a real restore leaves out the volumes that it replaces.
+    """
     successors = context.shared(TargetMachines).successors()
 
-    def move(obj: Object) -> Object:
+    def move_to_new_nodes(obj: Object) -> Object:
         if successors and is_cni_object(obj):
-            replace = context.shared(NodeSetups).rebuild_settings().replace_network
-            return with_cni_patch(obj, replace, context.restore_id)
+            replace_network = context.shared(NodeSetups).rebuild_settings().replace_network
+            return with_cni_patch(obj, replace_network, context.restore_id)
         return stale_objects.move_static_volume(obj, successors=successors)
 
-    if expires := context.request.expires:
+    if expires := context.request.expires:  # only a rehearsal expires
         labels = naming.mark_created(context.restore_id, expires=format_timestamp(expires))
         isolate = context.shared(BackedUpObjects).rehearsal_filter(labels)
-        return lambda obj: isolate(move(obj))
-    return lambda obj: stale_objects.without_volumes(move(obj), context.plan.pending.replaced_volumes)
+        return lambda obj: isolate(move_to_new_nodes(obj))
+
+    return lambda obj: stale_objects.without_volumes(move_to_new_nodes(obj), context.plan.pending.replaced_volumes)

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from operator import not_
+from collections.abc import Mapping
 from typing import Final
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import get_if_exists
+from drkit.cluster.kube.api import KubeApi, get_if_exists
 from drkit.common.text_format import join_truncated
 from drkit.common.waiting import poll
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects
 from drkit.sources.objects.restore.field_managers import return_fields
-from drkit.sources.objects.restore.selection import MANIFESTS_SOURCE, ObjectEntry
+from drkit.sources.objects.restore.selection import MANIFESTS_SOURCE, ObjectEntry, SpooledObjects
 from drkit.steps.base import Step, StepCall, StepCategory
 from drkit.target.admin_api import admin_api
 
@@ -21,7 +21,7 @@ _MAX_LISTED: Final = 20
 
 
 class ReturnFields(Step):
-    """Comes after every other step that writes to an object."""
+    """Removes drkit from the field managers. It must come after every other step that writes to an object."""
 
     action = "field-managers"
     title = "return each field to its manager, such as Helm"
@@ -30,13 +30,16 @@ class ReturnFields(Step):
     source: str = MANIFESTS_SOURCE
 
     def run(self, call: StepCall) -> None:
-        if refused := return_fields(admin_api(call), call.context.shared(BackedUpObjects).load()):
+        api = admin_api(call)
+        objects = call.context.shared(BackedUpObjects).load()
+
+        if refused := return_fields(api, objects):
             names = join_truncated([f"{entry} ({reason})" for entry, reason in refused.items()], _MAX_LISTED)
             call.warn(f"drkit still manages the fields of {names}; deploy these objects with --force-conflicts")
 
 
 class AwaitWorkloadReplicas(Step):
-    """Names each workload that had several ready pods, and has fewer now."""
+    """Waits for the workloads that had several ready pods, and warns about each one that still has fewer."""
 
     action = "replicas"
     is_essential = False
@@ -48,25 +51,43 @@ class AwaitWorkloadReplicas(Step):
     def run(self, call: StepCall) -> None:
         api = admin_api(call)
         objects = call.context.shared(BackedUpObjects).load()
-        before = {
-            entry: fields.integer(objects.load_raw(entry), "status", "readyReplicas")
-            for entry in (*objects.entries, *objects.skipped)
-            if (entry.kind.group, entry.kind.kind) in _REPLICATED_KINDS
-        }
-        replicated = [entry for entry, ready in before.items() if ready > 1]
+        ready_before = _find_replicated(objects)
 
-        def describe_shortfall(entry: ObjectEntry) -> str:
-            live = get_if_exists(api, entry.path)
-            ready = fields.integer(live, "status", "readyReplicas")
-            # Other steps report a workload that is missing or suspended.
-            expected = min(before[entry], fields.integer(live, "spec", "replicas"))
-            return f"{entry} has {ready} of {expected} ready pods" if ready < expected else ""
-
-        def find_shortfalls() -> list[str]:
-            return list(filter(None, map(describe_shortfall, replicated)))
-
-        if shortfalls := poll(find_shortfalls, until=not_, seconds=_REPLICAS_SECONDS):
+        shortfalls = poll(
+            lambda: _find_shortfalls(api, ready_before),
+            until=lambda remaining: not remaining,
+            seconds=_REPLICAS_SECONDS,
+        )
+        if shortfalls:
             call.warn(
                 f"not yet as redundant as before: {join_truncated(shortfalls, _MAX_LISTED)}; "
                 "watch them: kubectl get pods --all-namespaces"
             )
+
+
+def _find_replicated(objects: SpooledObjects) -> dict[ObjectEntry, int]:
+    """Return the workloads that had several ready pods at the time of the backup, each with that number."""
+    replicated = {}
+    for entry in (*objects.entries, *objects.skipped):
+        if (entry.kind.group, entry.kind.kind) not in _REPLICATED_KINDS:
+            continue
+
+        ready = fields.integer(objects.load_raw(entry), "status", "readyReplicas")
+        if ready > 1:
+            replicated[entry] = ready
+
+    return replicated
+
+
+def _find_shortfalls(api: KubeApi, ready_before: Mapping[ObjectEntry, int]) -> list[str]:
+    shortfalls = []
+    for entry, before in ready_before.items():
+        live = get_if_exists(api, entry.path)
+        ready = fields.integer(live, "status", "readyReplicas")
+
+        # A workload that is missing or suspended expects no pods here. Other steps report it.
+        expected = min(before, fields.integer(live, "spec", "replicas"))
+        if ready < expected:
+            shortfalls.append(f"{entry} has {ready} of {expected} ready pods")
+
+    return shortfalls

@@ -16,11 +16,15 @@ from typing import Final
 from drkit.cluster.kube import api_errors, fields
 from drkit.cluster.kube.api import KubeApi, Object, Resource, get_if_exists
 from drkit.common.errors import KubeRefused
+from drkit.common.values import Ref
 from drkit.common.waiting import poll
 
 FORMER_OWNERS: Final = "drkit.dev/former-owners"
 """Annotation with the references that a restore removed from a live object, as JSON, while it recreates the owner."""
 _POLL_SECONDS: Final = 1.0
+
+_ServedKinds = Mapping[tuple[str, str], Resource]
+"""The resource types of the cluster, by API group and kind."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -28,7 +32,7 @@ class Dependent:
     """An object and the owner references that it had.
 
     Attributes:
-        renamed: whether its namespace has a new name. A cluster-scoped owner did not generate such a copy.
+        renamed: whether its namespace has a new name. A cluster-scoped owner generated only the original object.
     """
 
     kind: Resource
@@ -38,7 +42,7 @@ class Dependent:
     renamed: bool = False
 
     def __str__(self) -> str:
-        return f"{self.kind.kind} {'/'.join(filter(None, (self.namespace, self.name)))}"
+        return f"{self.kind.kind} {Ref(self.namespace, self.name)}"
 
     def has_owner(self, kind: Resource) -> bool:
         """Return whether one of the owners is of this kind."""
@@ -55,13 +59,15 @@ def find_annotated(kind: Resource, objects: Iterable[Object]) -> list[Dependent]
     """Return the objects that carry ``FORMER_OWNERS``."""
     dependents = []
     for obj in objects:
+        annotation = fields.text(obj, "metadata", "annotations", FORMER_OWNERS)
         try:
-            references = fields.items(json.loads(fields.text(obj, "metadata", "annotations", FORMER_OWNERS)))
-        except ValueError:
+            references = fields.items(json.loads(annotation))
+        except ValueError:  # the annotation is missing or malformed
             continue
-        dependents.append(
-            Dependent(kind=kind, namespace=fields.namespace(obj), name=fields.name(obj), references=references)
-        )
+
+        namespace, name = fields.namespaced_name(obj)
+        dependents.append(Dependent(kind=kind, namespace=namespace, name=name, references=references))
+
     return dependents
 
 
@@ -79,20 +85,26 @@ def restore_owner_references(api: KubeApi, dependents: Sequence[Dependent], *, s
     """
     if not dependents:
         return []
+
     kinds = {(kind.group, kind.kind): kind for kind in api.discover().resources}
+
+    # Dependents are not hashable, so they are tracked by their index.
     problems: dict[int, _Problem | None] = {}
     pending = list(range(len(dependents)))
 
     def restore_pending() -> bool:
-        problems.update({index: _try_restore(api, kinds, dependents[index]) for index in pending})
-        pending[:] = [index for index, problem in problems.items() if problem and problem.transient]
+        nonlocal pending
+        for index in pending:
+            problems[index] = _try_restore(api, kinds, dependents[index])
+
+        pending = [index for index, problem in problems.items() if problem and problem.transient]
         return not pending
 
     poll(restore_pending, seconds=seconds, interval=_POLL_SECONDS)
     return [f"{dependents[index]} ({problem.reason})" for index, problem in problems.items() if problem]
 
 
-def _try_restore(api: KubeApi, kinds: Mapping[tuple[str, str], Resource], dependent: Dependent) -> _Problem | None:
+def _try_restore(api: KubeApi, kinds: _ServedKinds, dependent: Dependent) -> _Problem | None:
     try:
         return _restore_one(api, kinds, dependent)
     except KubeRefused as error:
@@ -101,37 +113,64 @@ def _try_restore(api: KubeApi, kinds: Mapping[tuple[str, str], Resource], depend
         return _Problem(reason="invalid name", transient=False)
 
 
-def _restore_one(api: KubeApi, kinds: Mapping[tuple[str, str], Resource], dependent: Dependent) -> _Problem | None:
+def _restore_one(api: KubeApi, kinds: _ServedKinds, dependent: Dependent) -> _Problem | None:
     path = dependent.kind.object_path(dependent.namespace, dependent.name)
     live = get_if_exists(api, path)
     if live is None:
         return None
+
     current = fields.items(live, "metadata", "ownerReferences")
-    added = []
-    problem = None
-    for reference in dependent.references:
-        group, kind_name = _group_kind(reference)
-        kind = kinds.get((group, kind_name))
-        name = fields.text(reference, "name")
-        if _is_superseded(reference, current) or (kind and dependent.renamed and not kind.namespaced):
-            continue
-        if kind and (uid := _uid(api, kind, dependent.namespace, name)):
-            added.append({**reference, "uid": uid})
-        else:
-            # Only custom resources are worth waiting for: a finished Job or a lost Pod does not come back.
-            problem = _Problem(reason=f"{kind_name} {name} not found", transient=kind is not None and "." in group)
-    change: Object = {"ownerReferences": [*current, *added]} if added else {}
-    if not problem and FORMER_OWNERS in fields.mapping(live, "metadata", "annotations"):
-        change["annotations"] = {FORMER_OWNERS: None}
-    if change:
-        # A merge patch replaces the list, so it must not overwrite a reference that was added meanwhile.
-        api.patch(path, {"metadata": {**change, "resourceVersion": live["metadata"].get("resourceVersion")}})
+    missing = [reference for reference in dependent.references if not _is_superseded(reference, current)]
+    resolved, problem = _resolve_references(api, kinds, dependent, missing)
+
+    metadata_patch: Object = {}
+    if resolved:
+        metadata_patch["ownerReferences"] = [*current, *resolved]
+    if problem is None and FORMER_OWNERS in fields.mapping(live, "metadata", "annotations"):
+        metadata_patch["annotations"] = {FORMER_OWNERS: None}
+
+    if metadata_patch:
+        # A merge patch replaces the list. The version keeps it from overwriting a reference that was added meanwhile.
+        metadata_patch["resourceVersion"] = live["metadata"].get("resourceVersion")
+        api.patch(path, {"metadata": metadata_patch})
+
     return problem
 
 
-def _uid(api: KubeApi, kind: Resource, namespace: str, name: str) -> str:
-    owner = get_if_exists(api, kind.object_path(namespace if kind.namespaced else "", name))
-    return "" if fields.at(owner, "metadata", "deletionTimestamp") else fields.text(owner, "metadata", "uid")
+def _resolve_references(
+    api: KubeApi, kinds: _ServedKinds, dependent: Dependent, references: Iterable[Object]
+) -> tuple[list[Object], _Problem | None]:
+    """Return the references to existing owners, with their new UIDs, and the problem of the last missing owner."""
+    resolved: list[Object] = []
+    problem = None
+
+    for reference in references:
+        group, kind_name = _group_kind(reference)
+        kind = kinds.get((group, kind_name))
+        is_cluster_scoped = kind is not None and not kind.namespaced
+        if dependent.renamed and is_cluster_scoped:
+            continue
+
+        name = fields.text(reference, "name")
+        uid = _read_owner_uid(api, kind, dependent.namespace, name) if kind else ""
+        if uid:
+            resolved.append({**reference, "uid": uid})
+        else:
+            # Only custom resources are worth waiting for: a finished Job or a lost Pod does not come back.
+            is_custom_resource = kind is not None and "." in group
+            problem = _Problem(reason=f"{kind_name} {name} not found", transient=is_custom_resource)
+
+    return resolved, problem
+
+
+def _read_owner_uid(api: KubeApi, kind: Resource, namespace: str, name: str) -> str:
+    """Return an empty string if the owner is missing or is being deleted."""
+    owner_namespace = namespace if kind.namespaced else ""
+    owner = get_if_exists(api, kind.object_path(owner_namespace, name))
+
+    if fields.at(owner, "metadata", "deletionTimestamp"):
+        return ""
+    return fields.text(owner, "metadata", "uid")
 
 
 def _is_superseded(reference: Object, current: Iterable[Object]) -> bool:
@@ -141,6 +180,7 @@ def _is_superseded(reference: Object, current: Iterable[Object]) -> bool:
             return True
         if other.get("controller") and fields.at(reference, "controller"):
             return True
+
     return False
 
 

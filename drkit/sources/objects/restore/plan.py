@@ -39,55 +39,69 @@ class ObjectRestorer(Restorer):
 
     def plan(self, draft: PlanDraft) -> None:
         if draft.mode is not RestoreMode.ETCD:
-            draft.add(RestorePhase.OBJECTS, ApplyManifests() if draft.mode.is_rebuild else _apply_selected(draft))
+            if draft.mode.is_rebuild:
+                draft.add(RestorePhase.OBJECTS, ApplyManifests())
+            else:
+                _plan_selected_objects(draft)
             draft.add(RestorePhase.OWNERS, RestoreOwners())
+
         if MANIFESTS_SOURCE in draft.sources:
             draft.add(RestorePhase.HANDOVER, ReturnFields())
-        if not draft.mode.is_rebuild:
-            return
-        patched = [draft.add(RestorePhase.FINAL_STATE, ApplyPatches())] if draft.config.all_patches else []
-        if MANIFESTS_SOURCE in draft.sources:
-            draft.add(RestorePhase.FINAL_STATE, VerifyObjects(), *patched)
-            draft.add(RestorePhase.HANDOVER, AwaitWorkloadReplicas())
-        else:
-            draft.warn(
-                "no manifests were backed up: object counts are not compared, and the next server-side apply may need"
-                " --force-conflicts"
-            )
+
+        if draft.mode.is_rebuild:
+            _plan_end_of_rebuild(draft)
 
     def source_selector(self, selector: str) -> str:
-        return selector.partition("/")[0]
+        source, _, _objects = selector.partition("/")
+        return source
 
     def require_items(self, vaults: Mapping[str, Vault], source: SourceEntry, request: RestoreRequest) -> Contents:
+        """Return the objects, as ``KIND/NAME``, under each selector that stands for more than one object.
+
+        Raises:
+            NoSuchPoint: a selector matches nothing, or a selected namespace was being deleted during the backup.
+        """
         selectors = [parse_selector(text) for text in object_selectors(request)]
+        namespaces = selected_namespaces(request)
         contents = {selector: set[str]() for selector in selectors if not selector.name}
-        for kind, obj in select_objects(read_objects(vaults, source, lambda _: None), selectors):
-            is_selected_namespace = kind.kind == "Namespace" and fields.name(obj) in selected_namespaces(request)
+
+        objects = read_objects(vaults, source, warn=lambda _: None)
+        for kind, obj in select_objects(objects, selectors):
+            is_selected_namespace = kind.kind == "Namespace" and fields.name(obj) in namespaces
             if is_selected_namespace and fields.at(obj, "metadata", "deletionTimestamp"):
                 raise NoSuchPoint(f"namespace {fields.name(obj)} was being deleted during the backup")
+
             name = f"{kind.kind}/{fields.name(obj)}"
-            if is_selected_namespace or name == "ServiceAccount/default" or restorable.skip_reason(obj, kind):
+            is_in_every_namespace = name == "ServiceAccount/default"
+            if is_selected_namespace or is_in_every_namespace or restorable.skip_reason(obj, kind):
                 continue
+
             for selector, names in contents.items():
                 if selector.matches(kind, obj):
                     names.add(name)
+
         return {str(selector): names for selector, names in contents.items()}
 
     def complete(self, entry: SourceEntry, choice: SelectedSource, backups: DescriptorReader) -> SourceEntry:
         earlier = []
         for older in partial_manifests.select_earlier(choice, backups.catalog.points, backups.vaults):
             try:
-                copies = backups.descriptor(older.point).sources
+                descriptor = backups.descriptor(older.point)
             except VerificationFailed as error:
                 backups.warnings.append(f"cannot complete the manifests from {older.point.id}: {error.message}")
-            else:
-                earlier += [copy for copy in copies if (copy.name, copy.vault) == (entry.name, older.source.vault)]
+                continue
+
+            for source in descriptor.sources:
+                if source.name == entry.name and source.vault == older.source.vault:
+                    earlier.append(source)
+
         return partial_manifests.with_earlier(entry, earlier)
 
     def extract(self, extraction: ExtractCall) -> None:
         if extraction.items:
             _extract_selected(extraction)
             return
+
         source = extraction.source
         earlier = partial_manifests.earlier_files(extraction.vaults, source, extraction.warn)
         with open_checked(extraction.vault, source) as reader:
@@ -97,6 +111,7 @@ class ObjectRestorer(Restorer):
 def _extract_selected(extraction: ExtractCall) -> None:
     objects = read_objects(extraction.vaults, extraction.source, extraction.warn)
     selected = select_objects(objects, [parse_selector(text) for text in extraction.items])
+
     with extraction.directory() as directory:
         for kind, obj in read_export.restorable_objects(selected):
             file = directory / manifest_path(kind, fields.namespace(obj), fields.name(obj))
@@ -105,9 +120,29 @@ def _extract_selected(extraction: ExtractCall) -> None:
             file.write_text(dump_yaml(obj), encoding="utf-8")
 
 
-def _apply_selected(draft: PlanDraft) -> ApplySelectedObjects:
-    selectors = [str(parse_selector(selector)) for selector in object_selectors(draft.request)]
+def _plan_selected_objects(draft: PlanDraft) -> None:
+    selectors = [parse_selector(text) for text in object_selectors(draft.request)]
+
+    new_names = dict(draft.request.namespaces)
     for namespace in selected_namespaces(draft.request):
         draft.require_own_namespace(namespace)
-        draft.namespaces.append(dict(draft.request.namespaces).get(namespace, namespace))
-    return ApplySelectedObjects(objects=", ".join(selector.partition("/")[2] for selector in selectors))
+        draft.namespaces.append(new_names.get(namespace, namespace))
+
+    names = [str(selector).removeprefix(f"{MANIFESTS_SOURCE}/") for selector in selectors]
+    draft.add(RestorePhase.OBJECTS, ApplySelectedObjects(objects=", ".join(names)))
+
+
+def _plan_end_of_rebuild(draft: PlanDraft) -> None:
+    before_comparison: list[str] = []
+    if draft.config.all_patches:
+        patch_step = draft.add(RestorePhase.FINAL_STATE, ApplyPatches())
+        before_comparison.append(patch_step)
+
+    if MANIFESTS_SOURCE in draft.sources:
+        draft.add(RestorePhase.FINAL_STATE, VerifyObjects(), *before_comparison)
+        draft.add(RestorePhase.HANDOVER, AwaitWorkloadReplicas())
+    else:
+        draft.warn(
+            "no manifests were backed up: object counts are not compared, and the next server-side apply may need"
+            " --force-conflicts"
+        )

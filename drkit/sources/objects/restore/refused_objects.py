@@ -16,12 +16,26 @@ class AppliedObjects(StepResult):
 
     applied: int = 0
     excluded: int = 0
+    """The number of objects that the step left out on purpose, or left to a later step."""
     refused: dict[str, str] = Field(default_factory=dict)
     """The reason for each refused object, by its ``--only`` selector."""
 
 
 def refusal_lookup(context: RestoreContext) -> Callable[[str], str]:
-    """Return a function from a selector to the reason why an earlier step could not apply that object, if any."""
-    reasons = dict(pair for result in context.results_of(AppliedObjects) for pair in result.refused.items())
-    # The journal masks secrets, even inside names.
-    return lambda selector: (reasons.get(selector) or reasons.get(mask(selector), "")) if reasons else ""
+    """Return a function that finds the reason why an earlier step could not apply an object.
+
+    The function takes an ``ObjectEntry.selector``, such as ``manifests/shop/deployments.apps/web``. It returns an empty
+    string if that object was not refused.
+    """
+    reasons: dict[str, str] = {}
+    for result in context.results_of(AppliedObjects):
+        reasons.update(result.refused)
+
+    def find_reason(selector: str) -> str:
+        if not reasons:
+            return ""
+
+        # The results may come from the journal, which masks secrets even inside names.
+        return reasons.get(selector) or reasons.get(mask(selector), "")
+
+    return find_reason

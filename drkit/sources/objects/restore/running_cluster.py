@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from drkit.cluster.kube import fields, object_diff, restorable
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists
@@ -21,6 +21,7 @@ from drkit.steps.plan_contents import PendingData, PlannedChange
 from drkit.target.live_objects import LiveObjects
 
 _MAX_LISTED_FIELDS = 5
+_DATABASE_CHANGING_KINDS = frozenset({*APPLIED_AFTER_LOAD, (POOLERS.group, POOLERS.kind)})
 
 
 def waiting_for_data(api: KubeApi, context: RestoreContext, admit: Transform) -> Transform:
@@ -33,19 +34,26 @@ def waiting_for_data(api: KubeApi, context: RestoreContext, admit: Transform) ->
     missing = [cluster for cluster in pending.clusters if get_if_exists(api, CLUSTERS.object_path(*cluster)) is None]
 
     def transform(obj: Object) -> Object | None:
-        if follows_databases(obj, pending) or (_is_cluster(obj) and fields.namespaced_name(obj) in missing):
+        is_missing_cluster = _is_cluster(obj) and fields.namespaced_name(obj) in missing
+        if is_missing_cluster or follows_databases(obj, pending):
             return None
+
         admitted = admit(obj)
         sources = awaited.get(object_identity(obj))
-        return withhold(admitted, sources) if admitted and sources else admitted
+        if admitted and sources:
+            return withhold(admitted, sources)
+        return admitted
 
     return transform
 
 
 def follows_databases(obj: Object, pending: PendingData) -> bool:
     """Return whether an object would make CloudNativePG change a database that has yet to be loaded."""
-    acts = (fields.api_group(obj), obj.get("kind")) in {*APPLIED_AFTER_LOAD, (POOLERS.group, POOLERS.kind)}
-    return acts and Ref(fields.namespace(obj), fields.text(obj, "spec", "cluster", "name")) in pending.clusters
+    if (fields.api_group(obj), fields.text(obj, "kind")) not in _DATABASE_CHANGING_KINDS:
+        return False
+
+    cluster = Ref(fields.namespace(obj), fields.text(obj, "spec", "cluster", "name"))
+    return cluster in pending.clusters
 
 
 def _is_cluster(obj: Object) -> bool:
@@ -53,52 +61,83 @@ def _is_cluster(obj: Object) -> bool:
 
 
 def _find_awaited(api: KubeApi, context: RestoreContext) -> dict[ObjectIdentity, set[str]]:
+    """Return the workloads that are missing, withheld or scaled to zero, each with the sources that it must await."""
     backup = context.shared(BackedUpObjects)
     locations = context.data_locations()
     if not locations:
         return {}
+
+    # No source is loaded yet, which for a workload is the same as if all were given up.
     objects = {kind: backup.of_kinds(kind) for kind in (*SUSPENDABLE_KINDS, CLUSTERS, SECRETS, CONFIG_MAPS)}
-    needed = workloads_without_data(objects, locations, locations.keys())
+    needed = workloads_without_data(objects, locations, given_up=locations.keys())
+
     awaited = {}
     for kind in SUSPENDABLE_KINDS:
-        for obj in objects[kind]:
-            live = get_if_exists(api, kind.object_path(*fields.namespaced_name(obj)))
-            earlier = awaited_sources(live or {})
-            if live is None or earlier or fields.at(live, "spec", "replicas") == 0:
-                awaited[object_identity(obj)] = earlier | needed.get(object_identity(obj), set())
+        for workload in objects[kind]:
+            live = get_if_exists(api, kind.object_path(*fields.namespaced_name(workload)))
+            already_awaited = awaited_sources(live or {})
+            is_scaled_to_zero = fields.at(live, "spec", "replicas") == 0
+
+            if live is None or already_awaited or is_scaled_to_zero:
+                identity = object_identity(workload)
+                awaited[identity] = already_awaited | needed.get(identity, set())
+
     return awaited
 
 
 def list_object_changes(context: RestoreContext) -> Iterator[PlannedChange]:
-    """Yield the selected objects that are missing or differ. Fields are named without their values."""
+    """Yield the selected objects that are missing or differ. Fields are named without their values.
+
+    Raises:
+        PreflightFailed: the namespace of an object is missing, and is not selected itself.
+    """
     cluster = context.shared(LiveObjects)
     objects = context.shared(BackedUpObjects).load()
-    created = {entry.name for entry in objects.entries if entry.kind.kind == "Namespace"}
-    for namespace in sorted({entry.namespace for entry in objects.entries if entry.namespace} | created):
-        if namespace not in created and not cluster.has_namespace(namespace):
-            raise PreflightFailed(f"namespace {namespace} was deleted too", f"drkit undo namespace/{namespace}")
-        if cluster.is_terminating(namespace):
-            yield PlannedChange(f"wait until namespace {namespace} is deleted")
+    yield from _check_namespaces(cluster, objects.entries)
+
     for entry in sorted(objects.entries, key=lambda entry: (entry.phase, str(entry))):
         desired = objects.load(entry)
-        live = cluster.get(entry.name if entry.kind.kind == "Namespace" else entry.namespace, entry.path)
+        namespace = entry.name if entry.kind.kind == "Namespace" else entry.namespace
+        live = cluster.get(namespace, entry.path)
+
         if live is None or fields.at(live, "metadata", "deletionTimestamp"):
             remark = ", WITHOUT its data" if _stays_empty(desired, context.plan.pending) else ""
-            yield PlannedChange(
-                f"create {entry}{remark}", creates=Ref(entry.namespace, entry.selector.split("/", 2)[2])
-            )
+            _source, _namespace, kind_and_name = entry.selector.split("/", maxsplit=2)
+            yield PlannedChange(f"create {entry}{remark}", creates=Ref(entry.namespace, kind_and_name))
         elif paths := _changed_fields(entry, desired, live):
             description = f"revert {entry}: {join_truncated(paths, _MAX_LISTED_FIELDS)}"
             yield PlannedChange(description, overwrites=entry.selector)
 
 
+def _check_namespaces(cluster: LiveObjects, entries: Sequence[ObjectEntry]) -> Iterator[PlannedChange]:
+    """Require that the objects' namespaces exist or are restored, and yield a wait for each terminating one."""
+    restored = {entry.name for entry in entries if entry.kind.kind == "Namespace"}
+    needed = {entry.namespace for entry in entries if entry.namespace}
+
+    for namespace in sorted(needed | restored):
+        if namespace not in restored and not cluster.has_namespace(namespace):
+            raise PreflightFailed(f"namespace {namespace} was deleted too", f"drkit undo namespace/{namespace}")
+        if cluster.is_terminating(namespace):
+            yield PlannedChange(f"wait until namespace {namespace} is deleted")
+
+
 def _stays_empty(obj: Object, pending: PendingData) -> bool:
+    """Return whether the object is a claim or a CloudNativePG Cluster that would be created without its data."""
+    name = fields.namespaced_name(obj)
+
     if restorable.is_claim(obj):
-        return fields.namespaced_name(obj) not in pending.claims and not fields.text(obj, "spec", "volumeName")
-    return _is_cluster(obj) and fields.namespaced_name(obj) not in pending.clusters
+        keeps_volume = bool(fields.text(obj, "spec", "volumeName"))
+        return name not in pending.claims and not keeps_volume
+    return _is_cluster(obj) and name not in pending.clusters
 
 
 def _changed_fields(entry: ObjectEntry, desired: Object, live: Object) -> list[str]:
-    current = restorable.desired_state(entry.kind, restorable.unbind_claim(live) if entry.unbound else live)
-    old, new = ([(entry.kind, {**obj, "status": {}})] for obj in (current, desired))
-    return [field.path for change in object_diff.diff_objects(old, new) for field in change.fields]
+    """Return the paths that differ, apart from the status."""
+    if entry.unbound:
+        live = restorable.unbind_claim(live)
+
+    before = {**restorable.desired_state(entry.kind, live), "status": {}}
+    after = {**desired, "status": {}}
+
+    changes = object_diff.diff_objects([(entry.kind, before)], [(entry.kind, after)])
+    return [field.path for change in changes for field in change.fields]

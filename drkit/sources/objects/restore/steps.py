@@ -1,10 +1,19 @@
-"""The steps for Kubernetes objects: apply, restore owners, patch and verify."""
+"""The steps for Kubernetes objects: apply, restore owners, patch and verify.
+
+A rebuild from manifests starts with ``ApplyManifests``. That step leaves out what would disturb the loading of data:
+limits, policies and CloudNativePG's objects. ``VerifyObjects`` applies what is still left at the end, and compares.
+
+A restore into a running cluster uses ``ApplySelectedObjects`` and ``ApplyDatabaseObjects``, which each compare what
+they have applied.
+"""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from typing import NamedTuple
 
 from drkit.cluster.declared_patches import InvalidPatch, apply_declared_patches, select_drifted
 from drkit.cluster.kube import fields
@@ -21,16 +30,11 @@ from drkit.sources.objects.restore import owners, readiness
 from drkit.sources.objects.restore.apply import ApplySummary, ObjectsRefused, Transform, apply
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects, admission_filter
 from drkit.sources.objects.restore.refused_objects import AppliedObjects, refusal_lookup
+from drkit.sources.objects.restore.report import report_applied, report_comparison, report_unreadable
 from drkit.sources.objects.restore.running_cluster import follows_databases, list_object_changes, waiting_for_data
 from drkit.sources.objects.restore.selection import MANIFESTS_SOURCE, ObjectEntry, SpooledObjects
 from drkit.sources.objects.restore.suspend_workloads import ObjectIdentity, object_identity, suspend
-from drkit.sources.objects.restore.verification import (
-    find_missing,
-    report_applied,
-    report_comparison,
-    report_unreadable,
-    verify_objects,
-)
+from drkit.sources.objects.restore.verification import find_missing, verify_objects
 from drkit.sources.postgres.restore.cnpg_spec import APPLIED_AFTER_LOAD, restored_cluster
 from drkit.sources.postgres.restore.database_steps import pending_hosts, recreated_clusters
 from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
@@ -54,6 +58,16 @@ _CNPG_GROUP = "postgresql.cnpg.io"
 
 _COMPARED = ("Kubernetes objects",)
 
+_log = logging.getLogger(__name__)
+
+
+class ApplyOutcome(NamedTuple):
+    """What ``try_apply`` has done."""
+
+    summary: ApplySummary
+    refused: Mapping[ObjectEntry, str]
+    """The reason for each refused object."""
+
 
 class _ApplyStep(Step):
     action = "apply"
@@ -68,23 +82,29 @@ class _ApplyStep(Step):
     def apply(self, call: StepCall, transform: Transform) -> tuple[AppliedObjects, Mapping[ObjectEntry, str]]:
         """Apply the objects, and return the result and the reason for each refused one."""
         backup = call.context.shared(BackedUpObjects)
-        is_new = call.context.plan.mode.is_rebuild
         for message in backup.old_namespace_warnings()[:_MAX_LISTED]:
             call.warn(message)
+
+        is_new_cluster = call.context.plan.mode.is_rebuild
+        swaps_live_data = call.context.policies.swaps_live_data
         summary, refused = try_apply(
             admin_api(call),
             backup.load(),
             transform,
-            in_use=not is_new,
-            defer_limits=is_new,
-            exact=call.context.policies.swaps_live_data,
+            in_use=not is_new_cluster,
+            defer_limits=is_new_cluster,
+            exact=swaps_live_data,
         )
+
         for message in backup.warnings:
             call.warn(message)
-        for skipped in summary.skipped if call.context.policies.swaps_live_data else ():
-            call.warn(f"{skipped.name} was not changed: it is {skipped.reason}")
+        if swaps_live_data:
+            for skipped in summary.skipped:
+                call.warn(f"{skipped.name} was not changed: it is {skipped.reason}")
         report_applied(call, backup.load(), summary)
-        return AppliedObjects(applied=summary.applied, excluded=summary.excluded, refused=by_selector(refused)), refused
+
+        result = AppliedObjects(applied=summary.applied, excluded=summary.excluded, refused=by_selector(refused))
+        return result, refused
 
 
 class ApplyManifests(_ApplyStep):
@@ -94,14 +114,16 @@ class ApplyManifests(_ApplyStep):
 
     @classmethod
     def preflight(cls, context: RestoreContext) -> None:
-        pending_hosts(context)  # reads the target's connection strings
+        pending_hosts(context)  # fails early if the target's connection strings cannot be read
 
     def run(self, call: StepCall) -> AppliedObjects:
         context = call.context
         _claim_cluster(admin_api(call), context.restore_id)
+
         backup = context.shared(BackedUpObjects)
         suspended = backup.workloads_to_suspend(pending_hosts(context), context.plan.pending.claims)
         result, _ = self.apply(call, SuspendTransform(suspended, admission_filter(context)))
+
         report_unreadable(call, call.source)
         return result
 
@@ -112,6 +134,7 @@ class ApplySelectedObjects(_ApplyStep):
     title = "apply {objects}"
 
     objects: str
+    """The selectors for the title, such as ``shop/Deployment/web, blog``."""
 
     def list_changes(self, context: RestoreContext) -> Iterable[PlannedChange]:
         return list_object_changes(context)
@@ -120,21 +143,33 @@ class ApplySelectedObjects(_ApplyStep):
         api = admin_api(call)
         backup = call.context.shared(BackedUpObjects)
         wait_for_deletions(call)
+
         transform = waiting_for_data(api, call.context, admission_filter(call.context))
-        if expires := call.context.request.expires:
+        if expires := call.context.request.expires:  # only a rehearsal expires
             labels = namespace_labels(call.context.restore_id, expires)
             create_namespaces(api, backup.namespaces.values(), labels)
             transform = NamespaceLabelTransform(labels, transform)
+
         result, refused = self.apply(call, transform)
-        # Owners have had no time to generate their objects. A claim gets its new volume in the step that fills it.
+
         objects = backup.load()
-        filled = call.context.plan.pending.claims
-        entries = [
-            entry for entry in objects.entries if not (entry.unbound and (entry.namespace, entry.name) in filled)
-        ]
-        comparison = verify_objects(api, replace(objects, entries=entries, skipped=()), transform).without_owners()
-        report_comparison(call, backup.load(), comparison, refused)
+        comparable = _comparable_now(objects, call.context.plan.pending)
+        comparison = verify_objects(api, comparable, transform).without_owners()
+        report_comparison(call, objects, comparison, refused)
         return result.replace(compared=_COMPARED, differing_objects=comparison.differing)
+
+
+def _comparable_now(objects: SpooledObjects, pending: PendingData) -> SpooledObjects:
+    """Return the objects that can be compared directly after they were applied."""
+    entries = []
+    for entry in objects.entries:
+        # Such a claim gets its new volume only in the step that fills it.
+        awaits_volume = entry.unbound and Ref(entry.namespace, entry.name) in pending.claims
+        if not awaits_volume:
+            entries.append(entry)
+
+    # The owners have had no time to generate the objects that were skipped.
+    return replace(objects, entries=entries, skipped=())
 
 
 class ApplyDatabaseObjects(Step):
@@ -147,13 +182,16 @@ class ApplyDatabaseObjects(Step):
     def run(self, call: StepCall) -> StepResult:
         api = admin_api(call)
         plan = call.context.plan
+
         objects = call.context.shared(BackedUpObjects).load()
         entries = [entry for entry in objects.entries if follows_databases(objects.load(entry), plan.pending)]
-        objects = replace(objects, entries=entries, skipped=())
+        deferred = replace(objects, entries=entries, skipped=())
+
         admit = admission_filter(call.context)
-        _, refused = try_apply(api, objects, admit, in_use=True, exact=plan.policies.swaps_live_data)
-        comparison = verify_objects(api, objects, admit).without_owners()
-        report_comparison(call, objects, comparison, refused)
+        outcome = try_apply(api, deferred, admit, in_use=True, exact=plan.policies.swaps_live_data)
+
+        comparison = verify_objects(api, deferred, admit).without_owners()
+        report_comparison(call, deferred, comparison, outcome.refused)
         return StepResult(differing_objects=comparison.differing)
 
 
@@ -170,13 +208,16 @@ class RestoreOwners(Step):
 
     def run(self, call: StepCall) -> None:
         api = admin_api(call)
+
         match call.context.plan.mode:
             case RestoreMode.ETCD:
-                dependents = owners.find_annotated(stale_objects.SECRETS, list_items(api, stale_objects.SECRETS.path))
-            case RestoreMode.MANIFESTS:
+                secrets = list_items(api, stale_objects.SECRETS.path)
+                dependents = owners.find_annotated(stale_objects.SECRETS, secrets)
+            case RestoreMode.MANIFESTS:  # VerifyObjects restores the other references
                 dependents = _dependents(call.context, cnpg_owned=True)
             case _:  # no later step restores the other references
                 dependents = call.context.shared(BackedUpObjects).load().dependents()
+
         _restore_owners(api, dependents, call)
 
 
@@ -190,10 +231,14 @@ class ApplyPatches(Step):
     def run(self, call: StepCall) -> None:
         api = admin_api(call)
         config = call.context.config
-        # Merged with those of `failover`, the user's patches keep their numbers.
-        count = len(config.patches)
-        reapply_patches(api, config.all_patches[:count])
-        for reason in try_patches(api, config.all_patches[count:]):
+
+        # The user's patches come first and keep their numbers, even if settings of `failover` are merged into them.
+        user_count = len(config.patches)
+        user_patches = config.all_patches[:user_count]
+        failover_patches = config.all_patches[user_count:]
+
+        reapply_patches(api, user_patches)
+        for reason in try_patches(api, failover_patches):
             call.warn(f"a setting of drkit harden --failover was not applied: {reason}")
 
 
@@ -201,12 +246,15 @@ class VerifiedObjects(StepResult):
     """What the final comparison found in the cluster."""
 
     equal: bool
+    """Nothing is refused or missing, and a rule explains every difference."""
     objects: dict[str, int]
+    """How many of the backed-up objects exist, by kind, such as ``apps/deployments``."""
     operators: tuple[str, ...]
+    """The operators that are ready, as ``KIND NAMESPACE/NAME``."""
 
 
 class VerifyObjects(Step):
-    """Reports missing objects, and warns about differences.
+    """Applies the objects that are left, then reports missing objects and warns about differences.
 
     An operator that is not ready only causes a warning: the data is restored, and health URLs are checked later.
     """
@@ -225,10 +273,12 @@ class VerifyObjects(Step):
     def run(self, call: StepCall) -> VerifiedObjects:
         api = admin_api(call)
         context = call.context
+
         nodes = context.shared(TargetMachines).node_names().values()
         cluster_api.wait_for_nodes(api, nodes, cluster_api.NODE_READY_SECONDS)
         objects = context.shared(BackedUpObjects).load()
         operators = _wait_for_operators(api, call, objects)
+
         refused: Mapping[ObjectEntry, str] = {}
         if context.plan.mode is RestoreMode.MANIFESTS:
             refused = _apply_remaining(api, context, objects)
@@ -236,12 +286,15 @@ class VerifyObjects(Step):
         else:  # kinds from an older export cannot be compared with the snapshot
             kinds = {kind.resource for kind in ExportDetails.of(call.source).kinds.values()}
             objects = replace(objects, entries=[entry for entry in objects.entries if entry.kind in kinds])
+
+        # Operators and k3s may still create missing objects. It is no use to wait for the refused ones.
         comparison = poll(
             partial(verify_objects, api, objects, _comparison_filter(context)),
             until=lambda current: all(entry in refused for entry in find_missing(objects, current)),
             seconds=_COMPLETE_SECONDS,
             interval=_POLL_SECONDS,
         )
+
         report_comparison(call, objects, comparison, refused)
         return VerifiedObjects(
             equal=comparison.equal and not refused,
@@ -253,28 +306,42 @@ class VerifyObjects(Step):
 
 
 def _wait_for_operators(api: KubeApi, call: StepCall, objects: SpooledObjects) -> tuple[str, ...]:
+    """Return the names of the operators that become ready, and warn about the others."""
     admit = admission_filter(call.context)
-    entries = [entry for entry in objects.entries if entry.phase is ApplyPhase.OPERATORS and admit(objects.load(entry))]
-    unready = readiness.wait_for_operators(api, entries, _OPERATORS_SECONDS)
+    operators = [entry for entry in objects.entries if entry.phase is ApplyPhase.OPERATORS]
+    admitted = [entry for entry in operators if admit(objects.load(entry))]
+
+    unready = readiness.wait_for_operators(api, admitted, _OPERATORS_SECONDS)
     for entry, reason in unready.items():
         call.warn(f"{entry}: {reason}, after {_OPERATORS_SECONDS:.0f} s of waiting")
-    return tuple(sorted(str(entry) for entry in entries if entry not in unready))
+
+    return tuple(sorted(str(entry) for entry in admitted if entry not in unready))
 
 
 def _apply_remaining(api: KubeApi, context: RestoreContext, objects: SpooledObjects) -> Mapping[ObjectEntry, str]:
-    """Apply the deferred objects, and retry refused objects now that operators and aggregated APIs run."""
-    refusal = refusal_lookup(context)
-    pending = context.plan.pending
-    refused = {entry: reason for entry in objects.entries if (reason := refusal(entry.selector))}
-    withheld = {entry: reason for entry, reason in refused.items() if _would_start_empty(api, entry, pending)}
-    entries = [
-        entry for entry in objects.entries if entry.phase.is_limit or (entry in refused and entry not in withheld)
-    ]
+    """Apply the deferred objects, and retry refused objects now that operators and aggregated APIs run.
+
+    Returns:
+        The reason for each object that is still not applied.
+    """
+    find_refusal = refusal_lookup(context)
+    withheld: dict[ObjectEntry, str] = {}
+    entries: list[ObjectEntry] = []
+
+    for entry in objects.entries:
+        refusal = find_refusal(entry.selector)
+        if refusal and _would_start_empty(api, entry, context.plan.pending):
+            _log.info("not trying %s again: it has missed the step that loads its data", entry)
+            withheld[entry] = refusal
+        elif refusal or entry.phase.is_limit:
+            entries.append(entry)
+
     entries += [entry for entry in objects.entries if (entry.kind.group, entry.kind.kind) in APPLIED_AFTER_LOAD]
     if not entries:
         return withheld
-    _, failed = try_apply(api, replace(objects, entries=entries), admission_filter(context), in_use=True)
-    return {**withheld, **failed}
+
+    outcome = try_apply(api, replace(objects, entries=entries), admission_filter(context), in_use=True)
+    return {**withheld, **outcome.refused}
 
 
 def _would_start_empty(api: KubeApi, entry: ObjectEntry, pending: PendingData) -> bool:
@@ -286,17 +353,32 @@ def _would_start_empty(api: KubeApi, entry: ObjectEntry, pending: PendingData) -
 
 
 def _comparison_filter(context: RestoreContext) -> Transform:
-    """Skip the CloudNativePG Clusters that were not recreated, and bare pods that were lost with their node."""
+    """Return the transform that gives each object's expected state at the end of a rebuild.
+
+    It excludes the CloudNativePG Clusters that were not recreated, and bare pods that were lost with their node.
+    """
     admit = admission_filter(context)
     recreated = recreated_clusters(context)
 
-    def comparable(obj: Object) -> Object | None:
-        if obj.get("kind") == stale_objects.CLUSTERS.kind and is_cnpg_cluster_or_pooler(obj):
-            admitted = admit(obj) if Ref(fields.namespace(obj), fields.name(obj)) in recreated else None
-            return admitted and restored_cluster(admitted, context.restore_id)[0]
-        return None if obj.get("kind") == "Pod" and context.plan.mode is RestoreMode.ETCD else admit(obj)
+    def expected_cluster(cluster: Object) -> Object | None:
+        if Ref(fields.namespace(cluster), fields.name(cluster)) not in recreated:
+            return None
 
-    return comparable
+        admitted = admit(cluster)
+        if admitted is None:
+            return None
+
+        restored, _warnings = restored_cluster(admitted, context.restore_id)
+        return restored
+
+    def expected_state(obj: Object) -> Object | None:
+        if obj.get("kind") == stale_objects.CLUSTERS.kind and fields.api_group(obj) == _CNPG_GROUP:
+            return expected_cluster(obj)
+        if obj.get("kind") == "Pod" and context.plan.mode is RestoreMode.ETCD:
+            return None
+        return admit(obj)
+
+    return expected_state
 
 
 def _dependents(context: RestoreContext, *, cnpg_owned: bool) -> list[owners.Dependent]:
@@ -305,7 +387,7 @@ def _dependents(context: RestoreContext, *, cnpg_owned: bool) -> list[owners.Dep
 
 
 def by_selector(refused: Mapping[ObjectEntry, str]) -> dict[str, str]:
-    """Return refusals in the form of ``AppliedObjects.refused``."""
+    """Return refusals in the form of ``AppliedObjects.refused``. No reason is empty, which would mean no refusal."""
     return {entry.selector: reason or "no reason given" for entry, reason in refused.items()}
 
 
@@ -317,11 +399,14 @@ class SuspendTransform:
         self._admit = admit
 
     def __call__(self, obj: Object) -> Object | None:
-        group_kind = fields.api_group(obj), fields.text(obj, "kind")
-        admitted = None if is_cnpg_cluster_or_pooler(obj) or group_kind in APPLIED_AFTER_LOAD else self._admit(obj)
-        if admitted is None:
+        group_kind = (fields.api_group(obj), fields.text(obj, "kind"))
+        if is_cnpg_cluster_or_pooler(obj) or group_kind in APPLIED_AFTER_LOAD:
             return None
-        return suspend(admitted) if object_identity(obj) in self._suspended else admitted
+
+        admitted = self._admit(obj)
+        if admitted is not None and object_identity(obj) in self._suspended:
+            return suspend(admitted)
+        return admitted
 
 
 class NamespaceLabelTransform:
@@ -335,8 +420,10 @@ class NamespaceLabelTransform:
         admitted = self._admit(obj)
         if admitted is None or admitted.get("kind") != "Namespace":
             return admitted
+
         metadata = admitted["metadata"]
-        return {**admitted, "metadata": {**metadata, "labels": {**(metadata.get("labels") or {}), **self._labels}}}
+        labels = {**fields.mapping(metadata, "labels"), **self._labels}
+        return {**admitted, "metadata": {**metadata, "labels": labels}}
 
 
 def try_apply(
@@ -347,12 +434,19 @@ def try_apply(
     in_use: bool,
     defer_limits: bool = False,
     exact: bool = False,
-) -> tuple[ApplySummary, Mapping[ObjectEntry, str]]:
-    """Apply the objects, and return the summary and the reason for each refused one."""
+) -> ApplyOutcome:
+    """Call ``apply``, which explains the options, but return the refused objects instead of raising an error.
+
+    Raises:
+        KubeUnreachable: the API server stayed unreachable.
+        KubeRefused: the live objects cannot be read.
+    """
     try:
-        return apply(api, objects, transform, in_use=in_use, defer_limits=defer_limits, exact=exact), {}
+        summary = apply(api, objects, transform, in_use=in_use, defer_limits=defer_limits, exact=exact)
     except ObjectsRefused as error:
-        return error.summary, error.refused
+        return ApplyOutcome(error.summary, error.refused)
+
+    return ApplyOutcome(summary, refused={})
 
 
 def _restore_owners(api: KubeApi, dependents: Sequence[owners.Dependent], call: StepCall) -> None:
@@ -368,6 +462,7 @@ def _claim_cluster(api: KubeApi, restore_id: str) -> None:
     owner = cluster_api.read_restore_id(api)
     if owner not in {"", restore_id}:
         raise TargetNotEmpty(f"the cluster belongs to restore {owner}, not to {restore_id}", "use clean machines")
+
     api.apply(stale_objects.RESTORE_RECORD_PATH, stale_objects.build_restore_record(restore_id), dry_run=False)
 
 
@@ -387,13 +482,19 @@ def reapply_patches(api: KubeApi, patches: Iterable[ObjectPatch | ChartPatch]) -
         RestoreFailed: the API server rejects a patch, or the object does not exist.
     """
     results = apply_declared_patches(api, patches, take_over=True)
-    for result in select_drifted(results):
-        raise RestoreFailed(f"patches[{result.number}]: {result.subject}: {result.reason}")
+
+    if failures := select_drifted(results):
+        first = failures[0]
+        raise RestoreFailed(f"patches[{first.number}]: {first.subject}: {first.reason}")
+
     return [result.subject for result in results]
 
 
 def try_patches(api: KubeApi, patches: Iterable[ObjectPatch | ChartPatch]) -> list[str]:
-    """Apply patches that must not stop a restore, and return the failures. A point may be older than their objects."""
+    """Apply patches that must not stop a restore, and return the failures.
+
+    A patch can fail because the recovery point is older than the object that it changes.
+    """
     failures = []
     for patch in patches:
         try:

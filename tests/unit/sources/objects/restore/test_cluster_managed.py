@@ -8,7 +8,7 @@ import pytest
 
 from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.restorable import skip_reason
-from drkit.sources.objects.restore.selection import K3sComponents, managed_reason, parse_k3s_components
+from drkit.sources.objects.restore.cluster_managed import K3sComponents, managed_reason, parse_k3s_components
 from tests.support.kube.api_server import CONFIG_MAPS, DEPLOYMENTS, resource
 
 ROLES = resource("clusterroles", "ClusterRole", "rbac.authorization.k8s.io", namespaced=False)

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from drkit.cli.restore_options import parse_namespace_renames
 from drkit.cluster.kube.api import Object, Resource
 from drkit.common.errors import NoSuchPoint, UsageError
-from drkit.sources.objects.restore.isolation import find_mentions, rename_in_object
+from drkit.sources.objects.restore.rename_namespaces import find_mentions, rename_in_object
 from drkit.sources.objects.restore.selection import parse_selector, select_objects
 from tests.support.kube import sample_objects
 from tests.support.kube.api_server import CONFIG_MAPS, DEPLOYMENTS, NAMESPACES, resource

@@ -10,9 +10,11 @@ import pytest
 
 from drkit.cluster.kube import restorable
 from drkit.cluster.kube.api import Object, Resource
+from drkit.sources.objects.restore.cluster_managed import K3sComponents
 from drkit.sources.objects.restore.difference_rules import FIELD_RULES, ObjectPair, explain_difference
-from drkit.sources.objects.restore.isolation import RehearsalFilter, rename_in_objects
-from drkit.sources.objects.restore.selection import K3sComponents, spool_objects
+from drkit.sources.objects.restore.isolation import RehearsalFilter
+from drkit.sources.objects.restore.rename_namespaces import rename_in_objects
+from drkit.sources.objects.restore.selection import spool_objects
 from drkit.sources.objects.restore.verification import (
     CLUSTER_MANAGED,
     EXPIRED,
