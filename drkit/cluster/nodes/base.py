@@ -1,11 +1,12 @@
 """The ``Node`` protocol, and its implementation with a watcher script that keeps programs from outliving drkit.
 
-The watcher reads stdin until EOF, which arrives when drkit closes the stream, dies or loses the connection. It then
-kills the program's process group. If the program exits first, the watcher reports the exit status on stderr; without
-that line the status is unknown.
+Every program on a node runs under the *watcher*, a shell script. drkit keeps the watcher's stdin open for as long as
+it wants the program to run. EOF arrives when drkit closes the stream, dies or loses the connection, and the watcher
+then kills the program's process group. Since EOF has this meaning, it cannot mark the end of the program's input: the
+watcher gets the size of the input as an argument.
 
-The script needs only POSIX tools and ``setsid``. The two halves of its pipeline share a process group and notify each
-other by signaling that group.
+When the program has ended, the watcher prints ``drkit: ended with STATUS`` as the last line of stderr. Without that
+line, the status is *lost*: drkit cannot know whether the program has finished, and raises ``NodeUnreachable``.
 """
 
 from __future__ import annotations
@@ -33,19 +34,33 @@ MAX_FILE_BYTES = 4 * 1024 * 1024
 """The limit of ``Node.read``, which is meant for configuration files and keys."""
 GRACE_SECONDS = 60
 """How long a program on a node may clean up after drkit disconnects."""
-
-
 MAX_RUN_SECONDS = 6 * 3600
 """Limits programs without a deadline, in case the node never notices the lost connection."""
+
 _MAX_OUTPUT_BYTES = 64 * 1024 * 1024
+"""The most output of one program that drkit collects in memory."""
 _TERMINATE_SECONDS = 10.0
 """How long to wait for a terminated program to clean up."""
+_DRAIN_POLL_SECONDS = 0.05
+_MIN_EXIT_WAIT_SECONDS = 0.1
 _BLOCK = 256 * 1024
 _ALL_INPUT = -1
-_EXIT_LINE = re.compile(r"\n?drkit: ended with (\d+)\n?\Z")
+"""The input size with which the watcher forwards all of stdin, and sets no time limit."""
+_EXIT_LINE = re.compile(r"\n?drkit: ended with \d+\n?\Z")
 
 _log = logging.getLogger(__name__)
 
+# Arguments: SECONDS BYTES PROGRAM [ARGUMENT…]. The script needs only POSIX tools and setsid.
+#
+# Its core is a pipeline. The first half forwards the input and then waits for EOF. The second half runs the program in
+# a session of its own. The halves share a process group, and the one that ends first stops the other by sending
+# SIGTERM to that group.
+#
+# File descriptors:
+#   3     the stdin from drkit
+#   4     the pipe between the halves, which becomes the program's stdin
+#   5     the stderr to drkit; the script's own errors are discarded
+#   6, 7  the read and write ends of a pipe from the second half back to the first
 _WATCHER = f"""
 seconds=$1 bytes=$2
 shift 2
@@ -108,9 +123,15 @@ _TRANSFER_ERRORS = {
     _EXIT_WRONG_SIZE: "arrived with the wrong size",
     _EXIT_WRONG_CHECKSUM: "arrived with the wrong checksum",
 }
+
+# Arguments: PATH. One byte more than the limit shows that the file is too large.
 _READ = f'[ -e "$1" ] || [ -L "$1" ] || exit {_EXIT_NOT_FOUND}; exec head -c {MAX_FILE_BYTES + 1} -- "$1"'
+
+# Creates the empty file $new beside the path $1, and removes it when the script ends.
+#
 # The name is chosen before the file exists, so the traps can always remove it. An existing file with this PID belongs
 # to a dead process. "set -C" refuses a planted symbolic link.
+#
 # The traps ignore TERM because it arrives twice: through the process group and from timeout. The TERM trap removes the
 # file itself because it may interrupt the EXIT trap, and its "exit" would then skip the removal.
 _CREATE_TEMP_FILE = """umask 077
@@ -118,12 +139,16 @@ new=$1.drkit-$$
 trap 'trap "" TERM; rm -f "$new"' EXIT
 trap 'trap "" TERM; rm -f "$new"; exit 143' TERM
 rm -f "$new" && (set -C && : >"$new") || exit 1"""
+
+# Arguments: PATH MODE SIZE.
 _WRITE = f"""
 {_CREATE_TEMP_FILE}
 cat >"$new" || exit 1
 [ "$(wc -c <"$new")" -eq "$3" ] || exit {_EXIT_WRONG_SIZE}
 chmod "$2" "$new" && {{ sync "$new" 2>/dev/null || sync; }} && mv -f "$new" "$1"
 """
+
+# Arguments: PATH MODE SIZE SHA256.
 _SEND = f"""
 {_CREATE_TEMP_FILE}
 cat >"$new" || exit 1
@@ -135,7 +160,7 @@ chmod "$2" "$new" && {{ sync "$new" 2>/dev/null || sync; }} && mv -f "$new" "$1"
 
 
 class Node(Protocol):
-    """A host that runs commands. Commands are argument lists and arrive unchanged.
+    """A machine that runs commands. Commands are argument lists and arrive unchanged.
 
     Programs run with low priority. When drkit exits for any reason, they get SIGTERM, and SIGKILL after
     ``GRACE_SECONDS``. All methods raise ``NodeUnreachable`` if the connection, authentication or host key check fails.
@@ -202,17 +227,104 @@ class Node(Protocol):
         ...
 
 
+class WatchedNode(ABC):
+    """Implements ``Node``, which documents the methods. A subclass adds ``_start`` and ``forward``."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+
+    def run(self, argv: Sequence[str], *, stdin: bytes = b"", deadline: float) -> Completed:
+        with self._running(argv, size=len(stdin), deadline=deadline) as running:
+            running.feed(stdin)
+            return running.collect(deadline)
+
+    @contextmanager
+    def open(self, argv: Sequence[str]) -> Iterator[ProcessOutput]:
+        with self._running(argv, size=0, deadline=None) as running:
+            yield running
+
+    def attach(self, argv: Sequence[str]) -> AbstractContextManager[WatchedProcess]:
+        return self._running(argv, size=_ALL_INPUT, deadline=None)
+
+    def read(self, path: str) -> bytes | None:
+        result = self.run(["sh", "-c", _READ, "sh", path], deadline=_FILE_TIMEOUT_SECONDS)
+        if result.status == _EXIT_NOT_FOUND:
+            return None
+
+        if result.status != 0:
+            raise SourceFailed(f"{self.name}: {path} cannot be read: {process.tail(result.stderr)}")
+        if len(result.stdout) > MAX_FILE_BYTES:
+            raise SourceFailed(f"{self.name}: {path} has more than {MAX_FILE_BYTES} bytes")
+
+        return result.stdout
+
+    def write(self, path: str, content: bytes, *, mode: int) -> None:
+        argv = ["sh", "-c", _WRITE, "sh", path, f"{mode:o}", str(len(content))]
+        result = self.run(argv, stdin=content, deadline=_FILE_TIMEOUT_SECONDS)
+
+        if result.status != 0:
+            raise SourceFailed(f"{self.name}: {path} cannot be written: {process.tail(result.stderr)}")
+
+    def send(self, path: str, blocks: Iterable[bytes], *, size: int, sha256: str, mode: int) -> None:
+        argv = ["sh", "-c", _SEND, "sh", path, f"{mode:o}", str(size), sha256]
+        result = self._run_with_stream(argv, blocks, size)
+
+        if result.status in _TRANSFER_ERRORS:
+            raise SourceFailed(f"{self.name}: {path} {_TRANSFER_ERRORS[result.status]}", "try again")
+        if result.status != 0:
+            raise SourceFailed(f"{self.name}: {path} cannot be written: {process.tail(result.stderr)}")
+
+    def pipe(self, argv: Sequence[str], blocks: Iterable[bytes], *, size: int) -> None:
+        result = self._run_with_stream(argv, blocks, size)
+        if result.status != 0:
+            reason = process.tail(result.stderr) or f"exit status {result.status}"
+            raise SourceFailed(f"{self.name}: {reason}")
+
+    def _run_with_stream(self, argv: Sequence[str], blocks: Iterable[bytes], size: int) -> Completed:
+        with self._running(argv, size=size, deadline=None) as running:
+            running.feed_all(blocks, size)
+            return running.collect(MAX_RUN_SECONDS)
+
+    @contextmanager
+    def _running(self, argv: Sequence[str], size: int, deadline: float | None) -> Iterator[WatchedProcess]:
+        """Start a program that is terminated when the block is left, or when this thread's work is canceled."""
+        watchdog.raise_if_canceled()
+
+        with closing(self._start(argv, size, deadline)) as running, watchdog.on_cancel(running.disconnect):
+            yield running
+
+        watchdog.note_progress()
+
+    @abstractmethod
+    def _start(self, argv: Sequence[str], size: int, deadline: float | None) -> WatchedProcess:
+        """Start the ``watcher_command`` for these arguments on the node.
+
+        Raises:
+            NodeUnreachable: the node is unreachable or untrusted.
+        """
+
+
 def watcher_command(argv: Sequence[str], *, size: int = 0, deadline: float | None = None) -> list[str]:
-    """Wrap a command in the watcher, which forwards ``size`` bytes of stdin.
+    """Wrap a command in the watcher.
+
+    Args:
+        size: how many bytes of stdin the program gets.
+        deadline: the seconds that drkit will wait. The node's own limit is about one second longer, or
+            ``MAX_RUN_SECONDS`` without a deadline.
 
     Raises:
         SourceFailed: an argument contains a NUL.
     """
     if any("\0" in argument for argument in argv):
         raise SourceFailed("an argument for a program on a node contains a NUL")
-    seconds = MAX_RUN_SECONDS if deadline is None else round(deadline) + 1
+
     if size == _ALL_INPUT:
-        seconds = 0  # no limit, for timeout(1)
+        seconds = 0  # timeout(1) takes this as no limit
+    elif deadline is None:
+        seconds = MAX_RUN_SECONDS
+    else:
+        seconds = round(deadline) + 1
+
     return ["sh", "-c", _WATCHER, "sh", str(seconds), str(size), *argv]
 
 
@@ -251,18 +363,21 @@ class WatchedProcess:
         assert child.stdin is not None  # noqa: S101 - opened by spawn
         assert child.stdout is not None  # noqa: S101 - opened by spawn
         assert child.stderr is not None  # noqa: S101 - opened by spawn
+
         self._child = child
-        self._program = f"{node}: {argv[0]}"
-        self._on_lost_status = on_lost_status
         self._node = node
         self._argv = argv
+        self._label = f"{node}: {argv[0]}"
+        self._on_lost_status = on_lost_status
         self._started = time.monotonic()
+
         self._stdin: IO[bytes] = child.stdin
         self._stdout: IO[bytes] = child.stdout
         self._stderr = process.TailReader(child.stderr)
         child.stderr.close()  # the reader has a duplicate
 
     def fileno(self) -> int:
+        """Return the file descriptor of the program's stdout."""
         return self._stdout.fileno()
 
     def write(self, data: bytes) -> None:
@@ -273,8 +388,8 @@ class WatchedProcess:
             raise self._on_lost_status(self._stderr.text()) from error
 
     def feed(self, data: bytes) -> None:
-        """Write to stdin in the background."""
-        # Duplicated because close() may run during the write.
+        """Write to stdin in the background, so that the caller can read the output meanwhile."""
+        # The thread gets its own descriptor, because close() may run during the write.
         fd = os.dup(self._stdin.fileno())
 
         def write() -> None:
@@ -282,7 +397,7 @@ class WatchedProcess:
                 write_all(fd, memoryview(data))
             os.close(fd)
 
-        threading.Thread(target=write, name=f"feed {self._program}", daemon=True).start()
+        threading.Thread(target=write, name=f"feed {self._label}", daemon=True).start()
 
     def feed_all(self, blocks: Iterable[bytes], size: int) -> None:
         """Stream blocks to stdin for as long as the program reads.
@@ -297,8 +412,9 @@ class WatchedProcess:
                 written += len(block)
         except BrokenPipeError:
             return  # the exit status gives the reason
+
         if written < size:
-            raise SourceFailed(f"{self._program}: expected {size} bytes of input, got {written}")
+            raise SourceFailed(f"{self._label}: expected {size} bytes of input, got {written}")
 
     def collect(self, deadline: float) -> Completed:
         """Wait for the program and return its output and exit status.
@@ -311,127 +427,97 @@ class WatchedProcess:
         expires_at = time.monotonic() + deadline
         blocks: list[bytes] = []
         size = 0
-        while select.select([self.fileno()], [], [], max(0.0, expires_at - time.monotonic()))[0]:
+
+        while self._becomes_readable(_seconds_until(expires_at)):
             block = os.read(self.fileno(), _BLOCK)
             if not block:
-                return self._wait(deadline, expires_at, b"".join(blocks))
+                return self._wait_for_exit(deadline, expires_at, stdout=b"".join(blocks))
+
             blocks.append(block)
             size += len(block)
             if size > _MAX_OUTPUT_BYTES:
-                raise SourceFailed(f"{self._program} printed more than {_MAX_OUTPUT_BYTES} bytes")
+                raise SourceFailed(f"{self._label} printed more than {_MAX_OUTPUT_BYTES} bytes")
+
         raise self._deadline_error(deadline)
 
-    def _wait(self, deadline: float, expires_at: float, stdout: bytes) -> Completed:
-        try:
-            status = self._child.wait(max(0.1, expires_at - time.monotonic()))
-        except subprocess.TimeoutExpired as error:
-            raise self._deadline_error(deadline) from error
-        stderr = self._stderr.text() + "\n"
-        match = _EXIT_LINE.search(stderr)
-        if match is None or status < 0:
-            raise self._on_lost_status(stderr)
-        return Completed(status, stdout, stderr[: match.start()])
-
-    def _deadline_error(self, deadline: float) -> DeadlineExceeded:
-        return DeadlineExceeded(f"{self._program} did not end within {round(deadline, 2):g} s and was stopped")
-
     def finish(self) -> None:
-        result = self._wait(MAX_RUN_SECONDS, time.monotonic() + MAX_RUN_SECONDS, b"")
+        """Wait for a program whose output the caller has read, and check that it succeeded.
+
+        Raises:
+            SourceFailed: the program failed. The message includes the end of stderr.
+            NodeUnreachable: the exit status never arrived.
+        """
+        expires_at = time.monotonic() + MAX_RUN_SECONDS
+        result = self._wait_for_exit(MAX_RUN_SECONDS, expires_at, stdout=b"")
+
         if result.status != 0:
-            raise SourceFailed(f"{self._program} ended with status {result.status}\n{process.tail(result.stderr)}")
+            raise SourceFailed(f"{self._label} ended with status {result.status}\n{process.tail(result.stderr)}")
 
     def disconnect(self) -> None:
         """End the session with the node, whose watcher then terminates the program. Thread-safe."""
         self._stdin.close()
-        if not isinstance(self._child, subprocess.Popen):  # a local child is the watcher itself
+
+        # A local child is the watcher itself, which must live to terminate the program.
+        if not isinstance(self._child, subprocess.Popen):
             self._child.kill()
 
     def terminate(self) -> None:
+        """Have the watcher terminate the program, and wait a few seconds for that. Unread output is discarded."""
         with suppress(OSError):
             self._stdin.close()
+
         # Drain stdout, because the program may be blocked on a write.
         expires_at = time.monotonic() + _TERMINATE_SECONDS
         while self._child.poll() is None and time.monotonic() < expires_at:
-            if select.select([self.fileno()], [], [], 0.05)[0] and not os.read(self.fileno(), _BLOCK):
+            if not self._becomes_readable(_DRAIN_POLL_SECONDS):
+                continue
+
+            block = os.read(self.fileno(), _BLOCK)
+            if not block:
                 with suppress(subprocess.TimeoutExpired):
-                    self._child.wait(max(0.0, expires_at - time.monotonic()))
+                    self._child.wait(_seconds_until(expires_at))
+
         if self._child.poll() is None:
             self._child.kill()
 
     def close(self) -> None:
+        """Terminate the program if it still runs, and release its pipes."""
         self.terminate()
         self._stdout.close()
         if isinstance(self._child, subprocess.Popen):
             process.stop(self._child)
+
         command = shlex.join("SCRIPT" if "\n" in word else mask(word) for word in self._argv)
-        _log.info(
-            "%s: %s: status %s in %.3f s", self._node, command, self._child.poll(), time.monotonic() - self._started
-        )
+        seconds = time.monotonic() - self._started
+        _log.info("%s: %s: status %s in %.3f s", self._node, command, self._child.poll(), seconds)
 
+    def _becomes_readable(self, seconds: float) -> bool:
+        """Wait up to ``seconds`` until stdout has data or is at EOF."""
+        readable, _, _ = select.select([self.fileno()], [], [], seconds)
+        return bool(readable)
 
-class WatchedNode(ABC):
-    """Implements ``Node``, except for ``forward``, on top of ``_start``."""
+    def _wait_for_exit(self, deadline: float, expires_at: float, *, stdout: bytes) -> Completed:
+        """Return the program's result, without the watcher's line in stderr.
 
-    def __init__(self, name: str) -> None:
-        self.name = name
-
-    @abstractmethod
-    def _start(self, argv: Sequence[str], size: int, deadline: float | None) -> WatchedProcess:
-        """Start ``watcher_command(argv)`` on the node.
-
-        Raises:
-            NodeUnreachable: the node is unreachable or untrusted.
+        Args:
+            deadline: the program's time limit in seconds, for the message.
+            expires_at: the monotonic time at which that limit ends.
         """
+        try:
+            status = self._child.wait(max(_MIN_EXIT_WAIT_SECONDS, _seconds_until(expires_at)))
+        except subprocess.TimeoutExpired as error:
+            raise self._deadline_error(deadline) from error
 
-    @contextmanager
-    def _running(self, argv: Sequence[str], size: int, deadline: float | None) -> Iterator[WatchedProcess]:
-        watchdog.raise_if_canceled()
-        with closing(self._start(argv, size, deadline)) as running, watchdog.on_cancel(running.disconnect):
-            yield running
-        watchdog.note_progress()
+        stderr = self._stderr.text() + "\n"
+        exit_line = _EXIT_LINE.search(stderr)
+        if exit_line is None or status < 0:
+            raise self._on_lost_status(stderr)
 
-    def run(self, argv: Sequence[str], *, stdin: bytes = b"", deadline: float) -> Completed:
-        with self._running(argv, len(stdin), deadline) as running:
-            running.feed(stdin)
-            return running.collect(deadline)
+        return Completed(status, stdout, stderr[: exit_line.start()])
 
-    @contextmanager
-    def open(self, argv: Sequence[str]) -> Iterator[ProcessOutput]:
-        with self._running(argv, 0, None) as running:
-            yield running
+    def _deadline_error(self, deadline: float) -> DeadlineExceeded:
+        return DeadlineExceeded(f"{self._label} did not end within {round(deadline, 2):g} s and was stopped")
 
-    def attach(self, argv: Sequence[str]) -> AbstractContextManager[WatchedProcess]:
-        return self._running(argv, _ALL_INPUT, None)
 
-    def read(self, path: str) -> bytes | None:
-        result = self.run(["sh", "-c", _READ, "sh", path], deadline=_FILE_TIMEOUT_SECONDS)
-        if result.status == _EXIT_NOT_FOUND:
-            return None
-        if result.status != 0:
-            raise SourceFailed(f"{self.name}: {path} cannot be read: {process.tail(result.stderr)}")
-        if len(result.stdout) > MAX_FILE_BYTES:
-            raise SourceFailed(f"{self.name}: {path} has more than {MAX_FILE_BYTES} bytes")
-        return result.stdout
-
-    def write(self, path: str, content: bytes, *, mode: int) -> None:
-        argv = ["sh", "-c", _WRITE, "sh", path, f"{mode:o}", str(len(content))]
-        result = self.run(argv, stdin=content, deadline=_FILE_TIMEOUT_SECONDS)
-        if result.status != 0:
-            raise SourceFailed(f"{self.name}: {path} cannot be written: {process.tail(result.stderr)}")
-
-    def _feed(self, argv: Sequence[str], blocks: Iterable[bytes], size: int) -> Completed:
-        with self._running(argv, size, None) as running:
-            running.feed_all(blocks, size)
-            return running.collect(MAX_RUN_SECONDS)
-
-    def pipe(self, argv: Sequence[str], blocks: Iterable[bytes], *, size: int) -> None:
-        result = self._feed(argv, blocks, size)
-        if result.status != 0:
-            raise SourceFailed(f"{self.name}: {process.tail(result.stderr) or f'exit status {result.status}'}")
-
-    def send(self, path: str, blocks: Iterable[bytes], *, size: int, sha256: str, mode: int) -> None:
-        result = self._feed(["sh", "-c", _SEND, "sh", path, f"{mode:o}", str(size), sha256], blocks, size)
-        if result.status in _TRANSFER_ERRORS:
-            raise SourceFailed(f"{self.name}: {path} {_TRANSFER_ERRORS[result.status]}", "try again")
-        if result.status != 0:
-            raise SourceFailed(f"{self.name}: {path} cannot be written: {process.tail(result.stderr)}")
+def _seconds_until(monotonic_time: float) -> float:
+    return max(0.0, monotonic_time - time.monotonic())

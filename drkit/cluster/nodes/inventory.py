@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+import logging
 import re
 import socket
 import subprocess
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from operator import attrgetter, itemgetter
 from typing import Any
 
 from drkit.cluster.kube.api import KubeApi, Object, list_items
@@ -21,11 +23,10 @@ from drkit.config.sections import ClusterConfig, Server, SshConfig
 
 NODES = "/api/v1/nodes"
 
-
 _PROBE_SECONDS = 3.0
 
-
-# One script, because an SSH session takes longer to open than all of these take to run.
+# Prints the output of each command, followed by a NUL.
+# It is one script, because an SSH session takes longer to open than all of these commands take to run.
 _INSPECT_SCRIPT = """
 run() { "$@" && printf '\\0' || { echo "$1 exited with status $?" >&2; exit 1; }; }
 run cat /proc/meminfo
@@ -42,75 +43,120 @@ _CAPACITY_FIELDS = ("cpu", "memory", "ephemeral-storage")
 _VIRTUAL_INTERFACE_TYPES = ("veth", "bridge", "vxlan", "dummy", "tun", "ipip")
 """Interface types that the cluster network creates."""
 
+_log = logging.getLogger(__name__)
+
 
 def list_nodes(api: KubeApi) -> list[Object]:
-    """Return the cluster's Node objects."""
+    """Return the cluster's Node objects as raw documents."""
     return list_items(api, NODES)
 
 
-def merge_members(configured: Sequence[Server], listed: Iterable[NodeView]) -> tuple[NodeView, ...]:
-    """Merge the configured servers with the API's nodes, servers first. The configuration takes precedence.
+def cluster_machines(cluster: ClusterConfig, client: KubeApi | None) -> tuple[NodeView, ...]:
+    """Return the cluster's nodes, as ``merge_members`` does.
 
-    Servers that only the API lists are included, unless a configured server matches no node by name or address: that
-    server could be one of them under another name.
+    Without a client, or if the API request fails, return only the configured k3s servers.
+    """
+    listed: list[NodeView] = []
+    if client is not None:
+        try:
+            listed = NodeView.read_all(client)
+        except (KubeUnreachable, KubeRefused):
+            _log.info("using only the nodes in cluster.servers: the API server did not list the nodes")
+
+    return merge_members(cluster.servers, listed)
+
+
+def merge_members(configured: Sequence[Server], listed: Iterable[NodeView]) -> tuple[NodeView, ...]:
+    """Merge the configured k3s servers with the API's nodes. The configured names and addresses take precedence.
+
+    The k3s servers come first and the agents after them, each sorted by name.
+
+    k3s servers that only the API lists are included, unless a configured one matches no node by name or address: it
+    could be one of them under another name.
 
     Args:
         listed: empty if the API server is unreachable.
     """
-    from_api = {member.name: member for member in listed}
-    servers = [_configured_member(server, from_api) for server in configured]
+    api_nodes = {node.name: node for node in listed}
+    servers = [_configured_member(server, api_nodes) for server in configured]
+
     identifiers = {server.name for server in servers} | {server.address for server in servers}
-    others = [member for member in from_api.values() if not {member.name, member.address} & identifiers]
-    if len(from_api) - len(others) >= len(servers):
-        servers += [member for member in others if member.is_server]
-    agents = [member for member in others if not member.is_server]
-    return (*sorted(servers, key=lambda member: member.name), *sorted(agents, key=lambda member: member.name))
+    unconfigured = [node for node in api_nodes.values() if identifiers.isdisjoint({node.name, node.address})]
+    further_servers = [node for node in unconfigured if node.is_server]
+    agents = [node for node in unconfigured if not node.is_server]
+
+    matched_count = len(api_nodes) - len(unconfigured)
+    if matched_count >= len(servers):
+        servers += further_servers
+    elif further_servers:
+        names = ", ".join(node.name for node in further_servers)
+        _log.info("skipping k3s servers %s: an entry of cluster.servers matches no node, and may be one of them", names)
+
+    servers.sort(key=attrgetter("name"))
+    agents.sort(key=attrgetter("name"))
+    return (*servers, *agents)
 
 
-def _configured_member(server: Server, from_api: dict[str, NodeView]) -> NodeView:
-    """Complete a configured server from its Node. Without an address it keeps its name, which ssh may resolve."""
-    by_address = (member for member in from_api.values() if member.address == server.address)
-    listed = from_api.get(server.name) or next(by_address, NodeView(name=server.name))
-    return listed.as_server(server.name, server.address or listed.address)
+def _configured_member(server: Server, api_nodes: dict[str, NodeView]) -> NodeView:
+    """Complete a configured k3s server from the node with its name, or else from the node with its address.
 
+    If neither the configuration nor the API has an address, the name serves as one, since it may resolve.
+    """
+    node = api_nodes.get(server.name)
+    if node is None:
+        same_address = (candidate for candidate in api_nodes.values() if candidate.address == server.address)
+        node = next(same_address, NodeView(name=server.name))
 
-def cluster_machines(cluster: ClusterConfig, client: KubeApi | None) -> tuple[NodeView, ...]:
-    """Return the cluster's machines, or only the configured servers if the API request fails."""
-    try:
-        listed = NodeView.read_all(client) if client is not None else []
-    except (KubeUnreachable, KubeRefused):
-        listed = []
-    return merge_members(cluster.servers, listed)
+    return node.as_server(server.name, server.address or node.address)
 
 
 def etcd_machines(cluster: ClusterConfig) -> tuple[NodeView, ...]:
-    """Return the hosts of an external etcd. One that is a configured node too gets that node's name."""
-    configured = {host.name: host.address for host in (*cluster.servers, *cluster.agents)}
-    addresses = {host.name: host.address or configured.get(host.name) or host.name for host in cluster.etcd}
-    nodes = {address: name for name, address in configured.items()}
-    return tuple(
-        NodeView(name=nodes.get(address, name), addresses=(NodeAddress(type=INTERNAL_IP, address=address),))
-        for name, address in addresses.items()
-    )
+    """Return the machines of an external etcd, each with only a name and an address.
+
+    A machine that has the address of a configured node gets that node's name.
+    """
+    node_addresses = {node.name: node.address for node in (*cluster.servers, *cluster.agents)}
+    node_names = {address: name for name, address in node_addresses.items()}
+
+    machines = {}
+    for member in cluster.etcd:
+        address = member.address or node_addresses.get(member.name) or member.name
+        machines[member.name] = NodeView(
+            name=node_names.get(address, member.name),
+            addresses=(NodeAddress(type=INTERNAL_IP, address=address),),
+        )
+
+    return tuple(machines.values())
 
 
 def ssh_address(cluster: ClusterConfig, machine: NodeView) -> str:
-    """Return the address at which this machine logs in to a node."""
+    """Return the address at which drkit logs in to a machine. One in ``cluster.agents`` takes precedence."""
     configured = {agent.name: agent.address for agent in cluster.agents}
     return configured.get(machine.name) or machine.address
 
 
 def connect_machine(cluster: ClusterConfig, machine: NodeView) -> Node:
-    """Return a connection to one of the cluster's machines."""
+    """Return a connection to one of the cluster's machines. It logs in with ``cluster.ssh`` on first use."""
     return connect_node(machine.name, ssh_address(cluster, machine), cluster.ssh)
 
 
+def connect_node(name: str, address: str, ssh: SshConfig) -> Node:
+    """Return a node that connects on first use. If the address belongs to this machine, programs run without SSH."""
+    # Behind a jump host, the address belongs to another network, even if this machine has the same one.
+    if not ssh.jump and is_local_address(address):
+        _log.info("using no SSH for node %s: its address belongs to this machine", name)
+        return LocalNode(name)
+
+    return SshNode(name, address, ssh)
+
+
 def is_local_address(address: str) -> bool:
-    """Return whether a host name or IP address belongs to this machine."""
+    """Return whether a host name or IP address belongs to this machine, by trying to bind to it."""
     try:
         candidates = socket.getaddrinfo(address, 0, type=socket.SOCK_STREAM)
     except OSError:
         return False
+
     return any(_can_listen(family, sockaddr) for family, _, _, _, sockaddr in candidates)
 
 
@@ -120,6 +166,7 @@ def _can_listen(family: int, sockaddr: tuple[object, ...]) -> bool:
             probe.bind(sockaddr)  # port 0 picks a free port
     except OSError:
         return False
+
     return True
 
 
@@ -140,14 +187,8 @@ class LocalNode(WatchedNode):
         yield host, port
 
 
-def connect_node(name: str, address: str, ssh: SshConfig) -> Node:
-    """Return a node that connects on first use."""
-    # Behind a jump host, the address belongs to another network, even if this machine has the same one.
-    return LocalNode(name) if not ssh.jump and is_local_address(address) else SshNode(name, address, ssh)
-
-
 def is_port_open(host: str, port: int) -> bool:
-    """Return whether a TCP connection succeeds."""
+    """Return whether a TCP connection from this machine succeeds within a few seconds."""
     try:
         with socket.create_connection((host, port), _PROBE_SECONDS):
             return True
@@ -156,49 +197,77 @@ def is_port_open(host: str, port: int) -> bool:
 
 
 def describe_node(node: Object) -> dict[str, Any]:
-    """Return the settings, addresses and machine details of a Node object that a rebuild needs."""
+    """Return the settings, addresses and machine details of a Node object that a rebuild needs.
+
+    Backups store the result in the source ``topology``.
+    """
     metadata = node["metadata"]
     spec = node.get("spec", {})
     status = node.get("status", {})
-    info = status.get("nodeInfo", {})
+    node_info = status.get("nodeInfo", {})
     capacity = status.get("capacity", {})
+
+    # The control plane manages the node.kubernetes.io taints.
+    taints = [taint for taint in spec.get("taints", []) if not taint["key"].startswith("node.kubernetes.io/")]
+    addresses = sorted(status.get("addresses", []), key=itemgetter("type", "address"))
+
     return {
         "name": metadata["name"],
         "labels": metadata.get("labels", {}),
         "annotations": metadata.get("annotations", {}),
-        # The control plane manages the node.kubernetes.io taints.
-        "taints": [taint for taint in spec.get("taints", []) if not taint["key"].startswith("node.kubernetes.io/")],
+        "taints": taints,
         "unschedulable": bool(spec.get("unschedulable")),
         "pod_cidrs": spec.get("podCIDRs", []),
         "provider_id": spec.get("providerID", ""),
-        "addresses": [
-            {"type": address["type"], "address": address["address"]}
-            for address in sorted(
-                status.get("addresses", []), key=lambda address: (address["type"], address["address"])
-            )
-        ],
-        **{name: info[name] for name in _NODE_INFO_FIELDS if name in info},
+        "addresses": [{"type": entry["type"], "address": entry["address"]} for entry in addresses],
+        **{name: node_info[name] for name in _NODE_INFO_FIELDS if name in node_info},
         "capacity": {name: capacity[name] for name in _CAPACITY_FIELDS if name in capacity},
     }
 
 
 def node_ip_addresses(nodes: list[dict[str, Any]]) -> set[str]:
-    """Return the IP addresses of nodes described by ``describe_node``."""
-    return {
-        address["address"]
-        for node in nodes
-        for address in node["addresses"]
-        if address["type"] in {"InternalIP", "ExternalIP"}
-    }
+    """Return the internal and external IP addresses of nodes described by ``describe_node``."""
+    ips: set[str] = set()
+    for node in nodes:
+        for entry in node["addresses"]:
+            if entry["type"] in {"InternalIP", "ExternalIP"}:
+                ips.add(entry["address"])
+
+    return ips
 
 
-def host_addresses(host: Mapping[str, Any]) -> set[str]:
-    """Return the interface addresses of a host described by ``inspect_host``."""
-    return {address.partition("/")[0] for interface in host.get("interfaces", ()) for address in interface["addresses"]}
+def host_addresses(facts: Mapping[str, Any]) -> set[str]:
+    """Return the IP addresses of all interfaces in the result of ``inspect_host``, without their prefix lengths."""
+    ips: set[str] = set()
+    for interface in facts.get("interfaces", ()):
+        for address in interface["addresses"]:
+            ip, _, _ = address.partition("/")
+            ips.add(ip)
+
+    return ips
+
+
+def without_pod_routes(facts: Mapping[str, Any], pod_ranges: Collection[str]) -> dict[str, Any]:
+    """Return the result of ``inspect_host`` without the routes to pod networks, such as ``10.42.1.0/24``."""
+    routes = [route for route in facts["routes"] if route["dst"] not in pod_ranges]
+    return {**facts, "routes": routes}
 
 
 def inspect_host(node: Node) -> dict[str, Any]:
-    """Return a host's operating system, processors, memory (bytes), disks, interfaces and routes.
+    """Return the facts about a machine that backups store in the source ``topology``.
+
+    Sizes are in bytes. For example::
+
+        {
+            "system": {"id": "debian", "version_id": "12", "pretty_name": "Debian GNU/Linux 12 (bookworm)"},
+            "architecture": "x86_64",
+            "processors": 2,
+            "memory": 4008992768,
+            "swap": 0,
+            "disks": [{"name": "sda", "size": 40961572864}],
+            "interfaces": [{"name": "eth0", "mac": "96:00:00:00:00:01", "mtu": 1500, "addresses": ["10.0.0.2/32"]}],
+            "routes": [{"dst": "default", "gateway": "10.0.0.1", "dev": "eth0"}],
+        }
 
     Raises:
         SourceFailed: a command fails or its output cannot be parsed.
@@ -207,11 +276,14 @@ def inspect_host(node: Node) -> dict[str, Any]:
         result = node.run(["sh", "-c", _INSPECT_SCRIPT], deadline=_COMMAND_TIMEOUT_SECONDS)
     except DeadlineExceeded as error:
         raise SourceFailed(f"{node.name}: {error}") from error
+
     if result.status != 0:
         raise SourceFailed(f"{node.name}: cannot inspect the host: {tail(result.stderr)}")
+
     try:
         outputs = result.stdout.decode(errors="replace").split("\0")[:-1]
         meminfo, os_release, architecture, processors, disks, interfaces, routes = outputs
+
         return {
             "system": parse_os_release(os_release),
             "architecture": architecture.strip(),
@@ -228,17 +300,22 @@ def inspect_host(node: Node) -> dict[str, Any]:
 
 def parse_os_release(os_release: str) -> dict[str, str]:
     """Return the operating system's name and version from the text of os-release(5)."""
-    pairs = (line.partition("=") for line in os_release.splitlines())
-    values = {key: value.strip("\"'") for key, equals, value in pairs if equals}
+    values = {}
+    for line in os_release.splitlines():
+        key, equals, value = line.partition("=")
+        if equals:
+            values[key] = value.strip("\"'")
+
     return {name.lower(): values[name] for name in ("ID", "VERSION_ID", "PRETTY_NAME") if name in values}
 
 
 def parse_meminfo(meminfo: str, field: str = "MemTotal") -> int:
     """Return a field of /proc/meminfo, such as ``MemTotal:  3915032 kB``, in bytes, or raise ``ValueError``."""
-    match = re.search(rf"^{field}:[ \t]*(\d+) kB", meminfo, re.MULTILINE)
+    match = re.search(rf"^{field}:[ \t]*(?P<kibibytes>\d+) kB", meminfo, re.MULTILINE)
     if match is None:
         raise ValueError(f"/proc/meminfo has no {field}")
-    return int(match[1]) * 1024
+
+    return int(match["kibibytes"]) * 1024
 
 
 def parse_disks(output: Mapping[str, Any]) -> list[dict[str, Any]]:
@@ -252,30 +329,33 @@ def parse_disks(output: Mapping[str, Any]) -> list[dict[str, Any]]:
 
 
 def parse_interfaces(output: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Return name, MAC address, MTU and addresses of each interface that the cluster did not create."""
-    return [
-        {
-            "name": link["ifname"],
-            "mac": link.get("address", ""),
-            "mtu": link.get("mtu", 0),
-            "addresses": sorted(f"{info['local']}/{info['prefixlen']}" for info in link.get("addr_info", [])),
-        }
-        for link in output
-        if (
-            link.get("link_type") != "loopback"
-            and link.get("linkinfo", {}).get("info_kind") not in _VIRTUAL_INTERFACE_TYPES
-        )
-        # In a container, even the main interface is a veth.
-        or link["ifname"].startswith("eth")
-    ]
+    """Return the interfaces in the output of ``ip address``, except loopback and those that the cluster created."""
+    return [_describe_interface(link) for link in output if _belongs_to_machine(link)]
+
+
+def _belongs_to_machine(link: dict[str, Any]) -> bool:
+    # In a container, even the main interface is a veth.
+    if link["ifname"].startswith("eth"):
+        return True
+    if link.get("link_type") == "loopback":
+        return False
+
+    return link.get("linkinfo", {}).get("info_kind") not in _VIRTUAL_INTERFACE_TYPES
+
+
+def _describe_interface(link: dict[str, Any]) -> dict[str, Any]:
+    return {
+        "name": link["ifname"],
+        "mac": link.get("address", ""),
+        "mtu": link.get("mtu", 0),
+        "addresses": sorted(f"{info['local']}/{info['prefixlen']}" for info in link.get("addr_info", [])),
+    }
 
 
 def parse_routes(output: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Return the routes that use a gateway."""
-    keys = ("dst", "gateway", "dev", "metric")
-    return [{key: route[key] for key in keys if key in route} for route in output if "gateway" in route]
+    """Return the routes in the output of ``ip route`` that use a gateway."""
+    return [_describe_route(route) for route in output if "gateway" in route]
 
 
-def without_pod_routes(host: Mapping[str, Any], pod_ranges: Collection[str]) -> dict[str, Any]:
-    """Return the host facts without the routes to pod networks."""
-    return {**host, "routes": [route for route in host["routes"] if route["dst"] not in pod_ranges]}
+def _describe_route(route: dict[str, Any]) -> dict[str, Any]:
+    return {key: route[key] for key in ("dst", "gateway", "dev", "metric") if key in route}

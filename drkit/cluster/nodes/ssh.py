@@ -30,12 +30,13 @@ if TYPE_CHECKING:
 
 
 CONNECT_SECONDS = 15
+"""The time limit for each stage of a login."""
+
 _BLOCK = 256 * 1024
 _STATUS_LOST = -1
-
-
-_RELAY_BLOCK = 256 * 1024
 _ACCEPT_RETRY_SECONDS = 0.1
+_SOCKET_TABLE_READS = 3
+"""How often to search /proc/net/tcp. The kernel may skip a row while other sockets come and go."""
 
 _log = logging.getLogger(__name__)
 
@@ -47,9 +48,11 @@ class SshNode(WatchedNode):
         super().__init__(name)
         self._address = address
         self._ssh = ssh
+
         user = f"{ssh.user}@" if ssh.user else ""
         port = f":{ssh.port}" if ssh.port else ""
         self._label = f"node {name} ({user}{address}{port})"
+
         self._connect_lock = threading.Lock()
         self._session_lock = threading.Lock()
         self._connections: list[SshConnection] = []
@@ -67,6 +70,8 @@ class SshNode(WatchedNode):
     def _start(self, argv: Sequence[str], size: int, deadline: float | None) -> WatchedProcess:
         # The login shell splits this into arguments again, and "exec" replaces that shell.
         command = "exec " + shlex.join(watcher_command(argv, size=size, deadline=deadline))
+
+        # Log in first: in the thread that opens the session, a failed login would only show as a lost status.
         self._connect()
         child = _RemoteCommand(self._open_session, os.fsencode(command))
         return WatchedProcess(child, self.name, argv, self._lost_status_error)
@@ -80,19 +85,29 @@ class SshNode(WatchedNode):
             for connection in self._connections:
                 if connection not in avoid:
                     return connection
+
             connection = SshConnection(self._label, self._address, self._ssh, timeout=CONNECT_SECONDS)
             self._connections.append(connection)
             return connection
 
     def _open_session(self, killed: threading.Event) -> Channel:
-        """Open a session, on a new connection if the others are at sshd's MaxSessions or predate a reboot."""
+        """Open a session on the first connection that accepts one, or else on a new connection.
+
+        A connection that looks open refuses if it has reached sshd's MaxSessions, or if the node has rebooted.
+
+        Args:
+            killed: set when the caller has given up, so that no new connection is needed.
+        """
         with self._session_lock:
             existing = tuple(self._connections)
             for connection in existing:
                 with suppress(ConnectionError):
                     return connection.open_session()
+
             if killed.is_set():
                 raise ConnectionAbortedError
+
+            _log.info("connecting to node %s again: no existing SSH connection accepts another session", self.name)
             return self._connect(avoid=existing).open_session()
 
     def _lost_status_error(self, stderr: str) -> NodeUnreachable:
@@ -109,14 +124,17 @@ class _RemoteCommand:
     """
 
     def __init__(self, open_session: Callable[[threading.Event], Channel], command: bytes) -> None:
-        self._input, self.stdin = _pipe()
-        self.stdout, self._output = _pipe()
-        self.stderr, self._errors = _pipe()
-        widen_pipe(self._output.fileno())
+        # The caller uses the public end of each pipe, and this object's threads use the other end.
+        self._stdin_reader, self.stdin = _pipe()
+        self.stdout, self._stdout_writer = _pipe()
+        self.stderr, self._stderr_writer = _pipe()
+        widen_pipe(self._stdout_writer.fileno())
+
         self._channel: Channel | None = None
         self._status = _STATUS_LOST
         self._killed = threading.Event()
         self._ended = threading.Event()
+
         threading.Thread(target=self._run, args=(open_session, command), name="ssh stdout", daemon=True).start()
 
     def poll(self) -> int | None:
@@ -134,37 +152,42 @@ class _RemoteCommand:
             self._channel.close()
 
     def _run(self, open_session: Callable[[threading.Event], Channel], command: bytes) -> None:
+        """Run the command to its end. If that fails, the status stays lost, and the reason goes to stderr."""
         try:
             with closing(open_session(self._killed)) as channel:
                 self._channel = channel
                 if self._killed.is_set() or self.stdin.closed:
                     raise ConnectionAbortedError  # noqa: TRY301 - a program must not start after its caller gave up
+
                 channel.exec_command(command)
                 self._status = self._copy_streams(channel)
         except (Exception, KeyboardInterrupt) as error:  # noqa: BLE001 - the caller reports it as a lost status
-            self._input.close()
+            self._stdin_reader.close()
             with suppress(OSError):
-                self._errors.write(str(error).encode(errors="replace"))
+                self._stderr_writer.write(str(error).encode(errors="replace"))
         finally:
-            self._errors.close()
+            self._stderr_writer.close()
             self._ended.set()
-            self._output.close()
+            self._stdout_writer.close()
 
     def _copy_streams(self, channel: Channel) -> int:
+        """Copy all three streams until the output ends, and return the exit status."""
         threading.Thread(target=self._send_input, args=(channel,), name="ssh stdin", daemon=True).start()
-        errors = threading.Thread(
-            target=_receive, args=(channel.recv_stderr, self._errors), name="ssh stderr", daemon=True
+        stderr_thread = threading.Thread(
+            target=_receive, args=(channel.recv_stderr, self._stderr_writer), name="ssh stderr", daemon=True
         )
-        errors.start()
-        _receive(channel.recv, self._output)
-        errors.join()
-        status = channel.recv_exit_status()
+        stderr_thread.start()
+
+        _receive(channel.recv, self._stdout_writer)
+        stderr_thread.join()
+
         # sshd may send the status before the last output. Only EOF proves that the output is complete.
+        status = channel.recv_exit_status()
         return status if channel.eof_received else _STATUS_LOST
 
     def _send_input(self, channel: Channel) -> None:
-        with self._input, suppress(OSError):
-            while block := self._input.read(_BLOCK):
+        with self._stdin_reader, suppress(OSError):
+            while block := self._stdin_reader.read(_BLOCK):
                 channel.sendall(block)
             channel.shutdown_write()
 
@@ -188,17 +211,6 @@ def forward_port(connection: SshConnection, target: tuple[str, int], *, private:
     distinguish a broken tunnel from a target that is down.
     """
 
-    def accept() -> None:
-        while True:
-            try:
-                client, _ = listener.accept()
-            except OSError as error:
-                if error.errno in {errno.EINVAL, errno.EBADF}:  # the listener was shut down
-                    return
-                time.sleep(_ACCEPT_RETRY_SECONDS)
-            else:
-                threading.Thread(target=serve, args=(client,), name="relay", daemon=True).start()
-
     def serve(client: socket.socket) -> None:
         with client:
             try:
@@ -208,9 +220,10 @@ def forward_port(connection: SshConnection, target: tuple[str, int], *, private:
                 _log.info("tunnel to %s:%d: %s", *target, error)
 
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        port = listener.getsockname()[1]
-        thread = threading.Thread(target=accept, name="tunnel", daemon=True)
+        _, port = listener.getsockname()
+        thread = threading.Thread(target=_accept_clients, args=(listener, serve), name="tunnel", daemon=True)
         thread.start()
+
         try:
             connection.attach(listener)
             yield port
@@ -220,35 +233,63 @@ def forward_port(connection: SshConnection, target: tuple[str, int], *, private:
             thread.join()
 
 
+def _accept_clients(listener: socket.socket, serve: Callable[[socket.socket], None]) -> None:
+    """Serve each client in a thread of its own, until the listener is shut down."""
+    while True:
+        try:
+            client, _ = listener.accept()
+        except OSError as error:
+            is_shut_down = error.errno in {errno.EINVAL, errno.EBADF}
+            if is_shut_down:
+                return
+
+            time.sleep(_ACCEPT_RETRY_SECONDS)
+        else:
+            threading.Thread(target=serve, args=(client,), name="relay", daemon=True).start()
+
+
 def _relay(client: socket.socket, channel: Channel) -> None:
-    downstream = threading.Thread(target=_copy, args=(channel, client), name="relay", daemon=True)
-    # No client of drkit half-closes. Waiting for a frozen target would cost a socket per abandoned probe request.
+    """Copy data in both directions, and close the channel as soon as the client stops sending.
+
+    No client of drkit half-closes its connection, so none expects an answer after that. Waiting for a frozen target
+    would cost one socket for each request that a drill's probe has abandoned.
+    """
+    to_client = threading.Thread(target=_copy, args=(channel, client), name="relay", daemon=True)
+
     with closing(channel):
         client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        downstream.start()
+        to_client.start()
         _copy(client, channel)
-    downstream.join()
+
+    to_client.join()
 
 
 def _copy(source: socket.socket | Channel, sink: socket.socket | Channel) -> None:
     with suppress(OSError):
-        while block := source.recv(_RELAY_BLOCK):
+        while block := source.recv(_BLOCK):
             sink.sendall(block)
+
     with suppress(OSError):
         sink.shutdown(socket.SHUT_WR)
 
 
 def _is_own_user(client: socket.socket) -> bool:
-    ends = (_kernel_address(*client.getpeername()), _kernel_address(*client.getsockname()))
-    # The kernel may skip a row while other sockets come and go.
-    for _ in range(3):
-        for row in Path("/proc/net/tcp").read_text().splitlines()[1:]:
+    """Return whether the other end of a loopback connection belongs to the user that runs drkit."""
+    client_end = _kernel_address(*client.getpeername())
+    tunnel_end = _kernel_address(*client.getsockname())
+
+    for _ in range(_SOCKET_TABLE_READS):
+        rows = Path("/proc/net/tcp").read_text().splitlines()[1:]  # without the header
+        for row in rows:
             _slot, local, remote, *_state, uid, _timeout, inode = row.split()[:10]
-            if (local, remote) == ends:
+            if local == client_end and remote == tunnel_end:
                 # A socket that its owner has closed is listed with uid 0 and no inode.
                 return int(uid) == os.geteuid() and inode != "0"
+
     return False
 
 
 def _kernel_address(host: str, port: int) -> str:
-    return f"{int.from_bytes(socket.inet_aton(host), sys.byteorder):08X}:{port:04X}"
+    """Return an address as in /proc/net/tcp. On a little-endian machine, 127.0.0.1:22 is ``0100007F:0016``."""
+    number = int.from_bytes(socket.inet_aton(host), sys.byteorder)
+    return f"{number:08X}:{port:04X}"

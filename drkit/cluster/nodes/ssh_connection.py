@@ -1,7 +1,11 @@
 """One SSH connection with paramiko: jump hosts, host key check, login and dead-peer detection.
 
-This uses ``Transport``, because ``SSHClient`` accepts only one host key per type. A new server has two while the
-host key of its first boot is being replaced.
+The route to a node consists of *hops*: its jump hosts in order, and then the node. drkit logs in to each hop, and
+reaches the next one through a TCP channel of that login. Only the first hop has a real socket, so shutting that socket
+down ends them all.
+
+This uses ``Transport``, because ``SSHClient`` accepts only one host key per type. A new machine has two while the
+host key of its first boot is being replaced. The classes at the end of this file work around problems in paramiko.
 """
 
 from __future__ import annotations
@@ -33,6 +37,7 @@ from drkit.common.errors import NodeUnreachable
 from drkit.config.sections import SshConfig
 
 ALIVE_SECONDS = 10.0
+"""The time between two keepalives."""
 ALIVE_COUNT = 3
 """A peer is dead after this many unanswered keepalives."""
 
@@ -52,9 +57,11 @@ class _Hop:
     """A machine to log in to: a jump host, or the node itself."""
 
     label: str
+    """Names the hop in messages."""
     host: str
     port: int
     user: str | None
+    """Without one, the name of the local user is used."""
 
 
 class SshConnection:
@@ -75,8 +82,11 @@ class SshConnection:
         self._lock = threading.Lock()
         self._sockets: WeakSet[socket.socket] = WeakSet()
         self._closed = False
+
         started = time.monotonic()
-        hops = [*_parse_jump_hosts(label, ssh.jump), _Hop(label, address, ssh.port or host_keys.SSH_PORT, ssh.user)]
+        node = _Hop(label=label, host=address, port=ssh.port or host_keys.SSH_PORT, user=ssh.user)
+        hops = [*_parse_jump_hosts(label, ssh.jump), node]
+
         process.add_stop_handler(self.close)
         try:
             for hop in hops:
@@ -85,9 +95,9 @@ class SshConnection:
             self.close()
             raise
         finally:
-            _log.info(
-                "%s: SSH login %s in %.3f s", label, "failed" if self._closed else "done", time.monotonic() - started
-            )
+            outcome = "failed" if self._closed else "done"
+            _log.info("%s: SSH login %s in %.3f s", label, outcome, time.monotonic() - started)
+
         threading.Thread(target=self._monitor, name="ssh keepalive", daemon=True).start()
 
     @property
@@ -95,9 +105,10 @@ class SshConnection:
         return not self._closed and self._transport.is_active()
 
     def attach(self, sock: socket.socket) -> None:
-        """Shut ``sock`` down when this connection closes."""
+        """Shut ``sock`` down when this connection closes, or at once if it is closed already."""
         with self._lock:
             self._sockets.add(sock)
+
         if self._closed:
             self.close()
 
@@ -108,6 +119,7 @@ class SshConnection:
             for sock in self._sockets:
                 with suppress(OSError):
                     sock.shutdown(socket.SHUT_RDWR)
+
         process.remove_stop_handler(self.close)
 
     def open_session(self) -> paramiko.Channel:
@@ -125,9 +137,11 @@ class SshConnection:
             raise ConnectionError(f"TCP forwarding failed: {_reason(error)}") from error
 
     def _log_in(self, hop: _Hop, *, direct: bool) -> _Transport:
+        """Log in to a hop: over a new socket if ``direct``, or else through the previous hop."""
         try:
             trusted = host_keys.trusted_host_keys(hop.host, hop.port, self._ssh.known_hosts)
             sock = self._open_socket(hop) if direct else self.open_tcp((hop.host, hop.port))
+
             transport = _exchange_keys(sock, trusted, self._timeout)
             _check_host_key(hop, transport.get_remote_server_key(), trusted, self._ssh.known_hosts)
             _authenticate(hop, transport, self._ssh.key)
@@ -142,14 +156,17 @@ class SshConnection:
                 f"{hop.label} is unreachable\n{_reason(error)}",
                 "check that the node is up, and check its address, cluster.ssh.port and the firewall",
             ) from error
+
         return transport
 
     def _open_socket(self, hop: _Hop) -> socket.socket:
         """Connect like ``socket.create_connection``, but let ``close`` abort the attempt."""
         failure = OSError("interrupted")
+
         for family, _, _, _, address in socket.getaddrinfo(hop.host, hop.port, type=socket.SOCK_STREAM):
             if self._closed:
                 break
+
             sock = None
             try:
                 sock = socket.socket(family)
@@ -163,20 +180,25 @@ class SshConnection:
                     sock.close()
             else:
                 return sock
+
         raise failure
 
     def _monitor(self) -> None:
         """Close the connection when the peer is silent. paramiko's own keepalives do not ask for a reply."""
         packetizer = self._transport.packetizer
+
         with closing(self):
             while True:
                 self._transport.join(ALIVE_SECONDS)
                 if not self.is_open:
                     return
+
                 if packetizer.unanswered >= ALIVE_COUNT:
                     _log.info("%s: no response to %d SSH keepalives, disconnecting", self._label, ALIVE_COUNT)
                     return
+
                 packetizer.unanswered += 1
+                # Sending blocks until the reply arrives, so it gets a thread of its own.
                 threading.Thread(target=self._send_keepalive, name="ssh keepalive", daemon=True).start()
 
     def _send_keepalive(self) -> None:
@@ -191,8 +213,12 @@ def _reason(error: Exception) -> str:
 
 
 def _parse_jump_hosts(label: str, jump: str | None) -> list[_Hop]:
+    """Return the hops in a setting such as ``admin@bastion:2222,10.0.0.2``."""
+    if not jump:
+        return []
+
     hops = []
-    for entry in jump.split(",") if jump else ():
+    for entry in jump.split(","):
         try:
             url = urlsplit(entry if "://" in entry else f"ssh://{entry}")
             port = url.port or host_keys.SSH_PORT
@@ -200,71 +226,105 @@ def _parse_jump_hosts(label: str, jump: str | None) -> list[_Hop]:
             raise NodeUnreachable(
                 f"{label}: invalid jump host {entry}", "write it as USER@HOST:PORT", final=True
             ) from error
-        hops.append(_Hop(f"{label}: jump host {entry}", url.hostname or "", port, unquote(url.username or "")))
+
+        user = unquote(url.username or "")
+        hops.append(_Hop(label=f"{label}: jump host {entry}", host=url.hostname or "", port=port, user=user))
+
     return hops
 
 
 def _exchange_keys(
     sock: socket.socket | paramiko.Channel, trusted: Sequence[host_keys.HostKey], timeout: float
 ) -> _Transport:
+    """Return an encrypted transport. Its host key is not checked yet."""
     transport = _Transport(sock, packetizer_class=_Packetizer)
     options = transport.get_security_options()
     options.ciphers = _CIPHERS
     options.digests = [name for name in options.digests if "sha2" in name]
-    # A host has keys of several types. Ask for a type that can be checked.
-    kinds = tuple("rsa-sha2" if key.kind == "ssh-rsa" else key.kind for key in trusted)
-    options.key_types = sorted(options.key_types, key=lambda name: not name.startswith(kinds))
-    transport.banner_timeout = transport.handshake_timeout = transport.auth_timeout = 2 * timeout
+
+    # A host has keys of several types. List the types of the trusted keys first, so that it offers one of those.
+    trusted_types = tuple("rsa-sha2" if key.kind == "ssh-rsa" else key.kind for key in trusted)
+    options.key_types = sorted(options.key_types, key=lambda name: not name.startswith(trusted_types))
+
+    transport.banner_timeout = 2 * timeout
+    transport.handshake_timeout = 2 * timeout
+    transport.auth_timeout = 2 * timeout
+
     transport.start_client(timeout=timeout)
-    if not transport.initial_kex_done:
+    if not transport.initial_kex_done:  # start_client returns without an error when its time is up
         raise TimeoutError("the SSH handshake timed out")
+
     return transport
 
 
-def _check_host_key(hop: _Hop, key: paramiko.PKey, trusted: Sequence[host_keys.HostKey], file: Path | None) -> None:
-    if any(known.fingerprint == key.fingerprint for known in trusted):
+def _check_host_key(
+    hop: _Hop, offered: paramiko.PKey, trusted: Sequence[host_keys.HostKey], known_hosts: Path | None
+) -> None:
+    """Raise ``NodeUnreachable`` unless the offered key is one of the trusted ones."""
+    if any(key.fingerprint == offered.fingerprint for key in trusted):
         return
+
+    problem = "has changed" if trusted else "is unknown"
     lines = [
-        f"{hop.label}: its host key {'has changed' if trusted else 'is unknown'}",
-        f"  offered now: {key.fingerprint} ({key.get_name()})",
-        *(f"  known_hosts: {known.fingerprint} ({known.kind})" for known in trusted),
+        f"{hop.label}: its host key {problem}",
+        f"  offered now: {offered.fingerprint} ({offered.get_name()})",
+        *(f"  known_hosts: {key.fingerprint} ({key.kind})" for key in trusted),
     ]
-    if host_keys.has_host_authority(hop.host, hop.port, file):
+    if host_keys.has_host_authority(hop.host, hop.port, known_hosts):
         lines.append("  known_hosts: @cert-authority is ignored; drkit does not support host certificates for nodes")
-    hint = "compare the fingerprint with the one on the node's console; if they match, add the key to"
-    attack = "; a changed key can be an attack" if trusted else ""
-    raise NodeUnreachable("\n".join(lines), f"{hint} {file or '~/.ssh/known_hosts'}{attack}", final=True)
+
+    file = known_hosts or "~/.ssh/known_hosts"
+    hint = f"compare the fingerprint with the one on the node's console; if they match, add the key to {file}"
+    if trusted:
+        hint += "; a changed key can be an attack"
+
+    raise NodeUnreachable("\n".join(lines), hint, final=True)
 
 
 def _authenticate(hop: _Hop, transport: _Transport, key_file: Path | None) -> None:
-    failure: Exception | None = None
-    with closing(_configured_keys(hop, key_file) if key_file else _default_keys()) as keys:
+    """Offer one key after the other until the login succeeds, or raise ``NodeUnreachable``."""
+    keys = _configured_keys(hop, key_file) if key_file else _default_keys()
+    first_rejection: Exception | None = None
+
+    with closing(keys):
         for key in keys:
             try:
                 transport.auth_publickey(hop.user or getpass.getuser(), key)
             except paramiko.SSHException as error:
-                # sshd also disconnects after too many rejected keys.
-                if failure is None and not transport.is_active():
-                    raise
-                failure = failure or error
+                # A disconnect counts as a broken connection only if no key was rejected before it,
+                # because sshd also disconnects after too many rejected keys.
+                if first_rejection is None:
+                    if not transport.is_active():
+                        raise
+                    first_rejection = error
+
             if transport.is_authenticated():
                 return
+
+    reason = first_rejection or "no key was found, or the login needs a second factor"
     raise NodeUnreachable(
-        f"{hop.label} rejected the SSH key\n{failure or 'no key was found, or the login needs a second factor'}",
+        f"{hop.label} rejected the SSH key\n{reason}",
         "add the public key to the user's authorized_keys on the node, or change cluster.ssh (user, key)",
         final=True,
-    ) from failure
+    ) from first_rejection
 
 
 def _configured_keys(hop: _Hop, file: Path) -> Generator[paramiko.PKey, None, None]:
-    """Yield only the configured key, as with IdentitiesOnly. The agent signs for an encrypted or public key file."""
+    """Yield only the configured key, as with OpenSSH's IdentitiesOnly.
+
+    If the file is encrypted or has only the public key, yield the key of ssh-agent with the same fingerprint.
+    """
     try:
         yield from _keys_in_file(file)
     except _KEY_ERRORS as error:
-        words = process.run(["ssh-keygen", "-l", "-f", str(file.expanduser())], deadline=_KEYGEN_SECONDS).stdout.split()
+        _log.info("looking for the SSH key %s in ssh-agent: its file cannot be loaded", file)
+        listing = process.run(["ssh-keygen", "-l", "-f", str(file.expanduser())], deadline=_KEYGEN_SECONDS)
+        words = listing.stdout.split()  # BITS FINGERPRINT COMMENT (TYPE)
+
         with closing(paramiko.Agent()) as agent:
             matching = [key for key in agent.get_keys() if key.fingerprint.encode() in words]
             yield from matching
+
         if not matching:
             reason = error.strerror if isinstance(error, OSError) else "it is encrypted or has an unsupported format"
             raise NodeUnreachable(
@@ -277,6 +337,7 @@ def _configured_keys(hop: _Hop, file: Path) -> Generator[paramiko.PKey, None, No
 def _default_keys() -> Generator[paramiko.PKey, None, None]:
     with suppress(*_KEY_ERRORS), closing(paramiko.Agent()) as agent:
         yield from agent.get_keys()
+
     for file in default_key_files():
         with suppress(*_KEY_ERRORS):
             yield from _keys_in_file(file)
@@ -289,16 +350,21 @@ def default_key_files() -> list[Path]:
 
 
 def _keys_in_file(file: Path) -> Generator[paramiko.PKey, None, None]:
+    """Yield the key with its certificate from ``FILE-cert.pub``, if it has one, and then the plain key."""
     key = paramiko.PKey.from_path(file)
     yield key
-    if key.public_blob is not None:  # the certificate in FILE-cert.pub was rejected, so offer the plain key
+
+    if key.public_blob is not None:
         key.public_blob = None
         yield key
 
 
 class _Packetizer(Packetizer):
+    """Takes every packet from the peer as an answer to the keepalives, and never starts a key exchange."""
+
     # Leave rekeying to sshd. paramiko deadlocks if a channel closes during a key exchange that it started itself.
-    REKEY_BYTES = REKEY_PACKETS = 2**62
+    REKEY_BYTES = 2**62
+    REKEY_PACKETS = 2**62
 
     unanswered = 0
     """The number of keepalives sent since the last packet arrived."""
@@ -310,6 +376,8 @@ class _Packetizer(Packetizer):
 
 
 class _Transport(paramiko.Transport):
+    """Closes a channel that the peer opens too late, and gives every other channel a ``_ChannelSender``."""
+
     packetizer: _Packetizer
 
     def _parse_channel_open_success(self: Any, message: paramiko.Message) -> None:
@@ -318,6 +386,7 @@ class _Transport(paramiko.Transport):
         if channel is None:  # opening it timed out, and paramiko would leave it open on the node
             self._send_message(paramiko.Message(cMSG_CHANNEL_CLOSE + remote_id))
             return
+
         channel.transport = _ChannelSender(self)
         message.rewind()
         super()._parse_channel_open_success(message)  # type: ignore[misc]
@@ -341,6 +410,7 @@ class _ChannelSender:
         with self._lock:
             if self._closed:
                 return
+
             self._closed = message.asbytes().startswith(cMSG_CHANNEL_CLOSE)
             try:
                 self._transport._send_user_message(message)  # noqa: SLF001 - the method that channels call
