@@ -11,9 +11,13 @@ from drkit.common import process
 
 
 class CancelableConnection(psycopg.Connection[tuple[Any, ...]]):
-    """Cancels on the server, where a statement would otherwise stay in a lock's queue and block other clients."""
+    """Cancels its statement on the PostgreSQL server when drkit shuts down.
+
+    The statement could otherwise stay in the queue of a lock, and block other clients.
+    """
 
     def wait(self, *args: Any, **kwargs: Any) -> Any:
+        """Wait for the PostgreSQL server. psycopg calls this method for every statement."""
         with process.cancel_on_stop(self._cancel_statement):
             return super().wait(*args, **kwargs)
 

@@ -1,10 +1,21 @@
-"""Connect to PostgreSQL without exposing the password in arguments, environment variables or files."""
+"""Connect to PostgreSQL without exposing the password in arguments, environment variables or files.
+
+The owner of a database is not trusted, but can store settings that apply to drkit's sessions (see ``stored_settings``).
+``Dsn.connect`` overrides them in these steps:
+
+1. It logs in without start-up options, because a pooler would refuse those.
+2. It refuses a pooler in transaction mode, which would hand drkit's settings on to applications.
+3. It overrides the settings with statements.
+
+A stored setting can end the session before the last step. Then the steps are repeated with start-up options.
+"""
 
 from __future__ import annotations
 
 import base64
 import hashlib
 import hmac
+import logging
 import os
 import re
 from collections.abc import Iterator, Mapping
@@ -23,6 +34,7 @@ if TYPE_CHECKING:
 
 
 ServerAddress = tuple[str | None, ...]
+"""The parameters ``host``, ``hostaddr``, ``port`` and ``service``; None for one that is not set."""
 
 APPLICATION_NAME = "drkit"
 """The default ``application_name``."""
@@ -32,7 +44,7 @@ _TRANSACTION_POOLER_MESSAGE = (
     "connect to the server itself, or to a pooler in session mode"
 )
 _POOLER_CHECKS = 3
-"""A round-robin pooler may give each client its previous backend once."""
+"""How often to compare backends. Once is not enough: a round-robin pooler may give each client its previous one."""
 
 SAFE_SETTINGS = {
     "search_path": "",
@@ -41,11 +53,16 @@ SAFE_SETTINGS = {
     "exit_on_error": "off",
 }
 """Overrides for ``ALTER DATABASE … SET``, with which an owner could change the meaning of drkit's statements."""
-# Other users keep the role: they may depend on it for their privileges, and an administrator made them its members.
+
 UNDO_DATABASE_ROLE = """
 select set_config('role', 'none', false) from pg_db_role_setting s join pg_database d on d.oid = s.setdatabase
  where d.datname = current_database() and s.setrole = 0 and 'role=' || current_setting('role') = any (s.setconfig)
    and (select rolsuper from pg_roles where rolname = session_user)"""
+"""Undoes ``ALTER DATABASE … SET role`` in the session of a superuser.
+
+Other users keep the role: they may depend on it for their privileges, and an administrator made them its members.
+"""
+
 _READ_COMMITTED = "set transaction isolation level read committed;"
 """With a stored default of SERIALIZABLE, a query can wait for other sessions, and fails on a standby."""
 _APPLY_SAFE_SETTINGS = (
@@ -55,11 +72,14 @@ _APPLY_SAFE_SETTINGS = (
     + UNDO_DATABASE_ROLE
 )
 _ENDED_BY_SETTING = re.compile(r"FATAL: .*(library|could not access file|due to .* timeout)")
+"""The login errors that a stored setting can cause: a library that cannot be preloaded, or a timeout."""
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(kw_only=True)
 class _KnownServer:
-    """What the last connection has shown about the server behind a connection string."""
+    """What the last connection has shown about the PostgreSQL server behind a connection string."""
 
     major: int = UNKNOWN_MAJOR
     is_direct: bool = False
@@ -83,8 +103,9 @@ class Dsn:
     application: str = APPLICATION_NAME
     """The ``application_name`` of drkit's sessions and of the client programs it starts."""
     trust_settings: bool = field(default=False, kw_only=True)
-    """Whether sessions keep the database's settings. Only for disposable servers that drkit has started itself."""
+    """Whether sessions keep the database's settings. Only for scratch servers that drkit has started itself."""
     _server: _KnownServer = field(default_factory=_KnownServer, kw_only=True, compare=False)
+    """Shared with every ``Dsn`` that is derived from this one, as by ``with_database``."""
 
     def __repr__(self) -> str:
         return f"Dsn({self.display_name})"
@@ -96,25 +117,27 @@ class Dsn:
 
     @property
     def display_name(self) -> str:
+        """``USER@HOST:PORT/DATABASE``, for messages."""
         host = self.parameters.get("host") or self.parameters.get("hostaddr") or "local socket"
         port = self.parameters.get("port", "5432")
         return f"{self.parameters.get('user', '')}@{host}:{port}/{self.database}"
 
     @property
     def server_address(self) -> ServerAddress:
-        """A value that is equal for connection strings which name the same server in the same way."""
+        """A value that is equal for connection strings which name the same PostgreSQL server in the same way."""
         return tuple(self.parameters.get(key) for key in ("host", "hostaddr", "port", "service"))
 
     def with_database(self, name: str) -> Dsn:
+        """Return the same login for another database of the same PostgreSQL server."""
         return replace(self, parameters={**self.parameters, "dbname": name})
 
     def with_login(self, login: Login) -> Dsn:
-        return replace(
-            self, parameters={**self.parameters, "dbname": self.database, "user": login.user}, password=login.password
-        )
+        """Return another login for the same database, even if the database's name came from the former user."""
+        parameters = {**self.parameters, "dbname": self.database, "user": login.user}
+        return replace(self, parameters=parameters, password=login.password)
 
     def connect(self) -> psycopg.Connection[tuple[Any, ...]]:
-        """Open a connection in autocommit mode.
+        """Open a connection in autocommit mode. It has the ``SAFE_SETTINGS``, unless ``trust_settings`` is set.
 
         Raises:
             psycopg.OperationalError: the connection failed, or leads to a pooler in transaction mode.
@@ -132,11 +155,14 @@ class Dsn:
                 raise
             first_error = error
 
+        _log.info("connecting to %s again with start-up options: a stored setting may have interfered", self.database)
+
         # The options depend on the version, which only a successful login reveals.
         attempts = 2 if self._server.major == UNKNOWN_MAJOR else 1
         for _ in range(attempts):
             with suppress(psycopg.Error):
-                return self._prepare(self._with_startup_options()._connect())  # noqa: SLF001 - a copy of this object
+                connection = self._with_startup_options()._connect()  # noqa: SLF001 - an instance of this class
+                return self._prepare(connection)
 
         raise first_error
 
@@ -151,24 +177,28 @@ class Dsn:
         return replace(self, parameters={**self.parameters, "options": options.strip()})
 
     def _prepare(self, connection: psycopg.Connection[tuple[Any, ...]]) -> psycopg.Connection[tuple[Any, ...]]:
+        """Check a new connection and override its settings. Close it if that fails."""
         self._server.major = connection.info.server_version // 10000
+
         try:
             self._require_dedicated_backend(connection)
-            # Poolers refuse start-up options, and in transaction mode they would hand these settings to applications.
             if not self.trust_settings:
                 connection.execute(_APPLY_SAFE_SETTINGS)
         except BaseException:
             connection.close()
             raise
+
         return connection
 
     def _require_dedicated_backend(self, connection: psycopg.Connection[Any]) -> None:
+        """Raise ``psycopg.OperationalError`` if the connection leads to a pooler in transaction mode."""
         import psycopg  # noqa: PLC0415 - slow import
 
         # A pooler reports a fake backend PID, so a match means a direct connection.
         self._server.is_direct = _backend_pid(connection) == connection.info.backend_pid
         if self._server.is_direct:
             return
+
         with self._connect() as other:
             if _is_transaction_pooled(connection, other):
                 raise psycopg.OperationalError(_TRANSACTION_POOLER_MESSAGE)
@@ -183,43 +213,51 @@ class Dsn:
             parameters["password"] = self.password
         parameters["application_name"] = self.application
         parameters["client_encoding"] = "UTF8"
+
         try:
             connection = CancelableConnection.connect(autocommit=True, **parameters)
         except psycopg.OperationalError as error:
             error.args = (_distinct_reasons(str(error)),)
             raise
-        connection.prepare_threshold = None  # works through any pooler that is in session mode
+
+        # Without prepared statements, the connection works through any pooler that is in session mode.
+        connection.prepare_threshold = None
+
         return connection
 
 
 def _distinct_reasons(message: str) -> str:
     """Return each reason once. libpq reports one for each address of the host, both with and without TLS."""
-    reasons: dict[str, str] = {}
+    line_by_reason: dict[str, str] = {}
     for line in message.splitlines():
         if not line.startswith("Multiple connection attempts failed"):
-            reasons.setdefault(line.rpartition("failed: ")[2], line)
-    return "\n".join(reasons.values())
+            _, _, reason = line.rpartition("failed: ")
+            line_by_reason.setdefault(reason, line)
+
+    return "\n".join(line_by_reason.values())
 
 
 def _is_transaction_pooled(connection: psycopg.Connection[Any], other: psycopg.Connection[Any]) -> bool:
-    """Return whether backends move between the two connections."""
-    own_pid = _backend_pid(connection)
+    """Return whether backends move between the two connections. In session mode, each keeps its own."""
+    first_pid = _backend_pid(connection)
+
     for _ in range(_POOLER_CHECKS):
         with other.transaction():
-            if _backend_pid(other) == own_pid or _backend_pid(connection) != own_pid:
+            if _backend_pid(other) == first_pid or _backend_pid(connection) != first_pid:
                 return True
+
     return False
 
 
 def _backend_pid(connection: psycopg.Connection[Any]) -> int:
     results = connection.execute(f"{_READ_COMMITTED} select pg_catalog.pg_backend_pid()")
-    results.nextset()
+    results.nextset()  # skips the result of SET
     ((pid,),) = results
     return int(pid)
 
 
 def parse_dsn(text: str, setting: str) -> Dsn:
-    """Parse a connection string in URI or keyword format.
+    """Parse a connection string in URI or keyword format, and register its password for masking.
 
     Args:
         setting: the name for error messages, such as ``databases.billing.dsn``.
@@ -239,9 +277,11 @@ def parse_dsn(text: str, setting: str) -> Dsn:
         raise ConfigurationError(
             f"{setting}: not a PostgreSQL connection string", "expected postgresql://USER:PASSWORD@HOST:PORT/DATABASE"
         ) from None
+
     password = parameters.pop("password", None)
     if password:
         register_secret(password)
+
     return Dsn(parameters, password or None)
 
 
@@ -249,7 +289,8 @@ def parse_dsn(text: str, setting: str) -> Dsn:
 def libpq_environment(dsn: Dsn) -> Iterator[tuple[dict[str, str], tuple[int, ...]]]:
     """Yield the environment and file descriptors that a client program needs to connect to ``dsn``.
 
-    The password is passed in an in-memory file (libpq, "The Password File").
+    The password is passed in an in-memory file (libpq, "The Password File"), so the program must inherit the
+    descriptors. There are none if ``dsn`` has no password.
     """
     env = process.clean_environment()
     env.update(_libpq_variables(dsn.for_programs()))
@@ -257,35 +298,46 @@ def libpq_environment(dsn: Dsn) -> Iterator[tuple[dict[str, str], tuple[int, ...
     env.setdefault("PGCONNECT_TIMEOUT", str(_CONNECT_SECONDS))
     # Timestamps are dumped in the session's time zone. A fixed zone makes dumps reproducible.
     env["PGTZ"] = "UTC"
+
     if dsn.password is None:
         yield env, ()
         return
+
     passfile = memfd_create("pgpass")
     try:
         os.fchmod(passfile, 0o600)
         escaped = dsn.password.replace("\\", "\\\\").replace(":", "\\:")
         os.write(passfile, f"*:*:*:*:{escaped}\n".encode())
+
         yield {**env, "PGPASSFILE": f"/proc/self/fd/{passfile}"}, (passfile,)
     finally:
         os.close(passfile)
 
 
 def _libpq_variables(dsn: Dsn) -> dict[str, str]:
+    """Return the parameters as variables, such as ``PGHOST``. Those for which libpq has no variable are left out."""
     from psycopg import pq  # noqa: PLC0415 - slow import
 
-    names = {option.keyword.decode(): option.envvar for option in pq.Conninfo.get_defaults()}
+    variable_by_keyword = {option.keyword.decode(): option.envvar for option in pq.Conninfo.get_defaults()}
+
     variables = {}
     for keyword, value in dsn.parameters.items():
-        variable = names.get(keyword)
+        variable = variable_by_keyword.get(keyword)
         if variable:
             variables[variable.decode()] = value
+
     return variables
 
 
 def scram_verifier(password: str, salt: bytes, iterations: int) -> str:
     """Return the SCRAM verifier of a password in the format of ``rolpassword`` (RFC 5803)."""
-    salted = hashlib.pbkdf2_hmac("sha256", password.encode(), salt, iterations)
-    stored = hashlib.sha256(hmac.digest(salted, b"Client Key", "sha256")).digest()
-    server = hmac.digest(salted, b"Server Key", "sha256")
-    parts = (base64.b64encode(part).decode() for part in (salt, stored, server))
-    return "SCRAM-SHA-256${}:{}${}:{}".format(iterations, *parts)
+    salted_password = hashlib.pbkdf2_hmac("sha256", password.encode(), salt, iterations)
+    client_key = hmac.digest(salted_password, b"Client Key", "sha256")
+    stored_key = hashlib.sha256(client_key).digest()
+    server_key = hmac.digest(salted_password, b"Server Key", "sha256")
+
+    return f"SCRAM-SHA-256${iterations}:{_base64(salt)}${_base64(stored_key)}:{_base64(server_key)}"
+
+
+def _base64(data: bytes) -> str:
+    return base64.b64encode(data).decode()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
@@ -10,23 +11,26 @@ from dataclasses import dataclass, field, replace
 from drkit.cluster.cnpg import CONTAINER
 from drkit.cluster.kube.api import PodExecutor, PodProcess
 from drkit.cluster.kube.pod_exec import terminate_on_eof
-from drkit.cluster.sql import session as sql_session
 from drkit.cluster.sql.connection import APPLICATION_NAME, SAFE_SETTINGS, Login
-from drkit.cluster.sql.session import StatementFailed
+from drkit.cluster.sql.session import PSQL_ARGUMENTS, PsqlSession, StatementFailed
 from drkit.cluster.sql.stored_settings import OVERRIDE_STORED_SETTINGS, UNKNOWN_MAJOR, startup_options
 from drkit.common.errors import SourceFailed
 
 _READ_PASSWORD_SCRIPT = 'read -r PGPASSWORD && export PGPASSWORD && exec "$@"'  # noqa: S105 - not a password
 
 SOCKET_DIRECTORY = "/controller/run"
+"""Where the PostgreSQL server has its socket in a CloudNativePG pod."""
 _USER = "postgres"
 _MAINTENANCE_DATABASE = "postgres"
 _SAFE_OPTIONS = " ".join(f"-c {name}={value}" for name, value in {**SAFE_SETTINGS, "role": "none"}.items())
 _STORED_TIMEOUT = re.compile(r"terminating connection due to (idle-session|transaction) timeout")
+"""The timeouts that start-up options can override only if the version of PostgreSQL is known."""
 
-# Makes the server notice a disconnected client during a long statement (since PostgreSQL 14).
+# Makes the PostgreSQL server notice a disconnected client during a long statement (since PostgreSQL 14).
 _ENABLE_CONNECTION_CHECK = """select pg_catalog.set_config(name, '2s', false) from pg_catalog.pg_settings
  where name = 'client_connection_check_interval'"""
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -38,8 +42,9 @@ class PodClient:
     pod: str
     database: str
     application: str = field(default=APPLICATION_NAME, kw_only=True)
+    """The ``application_name`` of its sessions."""
     login: Login | None = field(default=None, kw_only=True)
-    """Another user than the superuser."""
+    """A role to log in as instead of the superuser. It connects over TCP."""
 
     @property
     def display_name(self) -> str:
@@ -49,30 +54,44 @@ class PodClient:
     def address(self) -> str:
         return f"{self.namespace}/{self.pod}"
 
-    def connect(self) -> sql_session.PsqlSession:
-        """Open a session. Raises ``SourceFailed``."""
+    def connect(self) -> PsqlSession:
+        """Open a session with an empty search path and the time zone UTC. The caller must close it.
+
+        Raises:
+            SourceFailed: psql cannot be started, or cannot log in.
+        """
         try:
             return self._open_session(UNKNOWN_MAJOR)
         except SourceFailed as error:
             if self.database == _MAINTENANCE_DATABASE or not _STORED_TIMEOUT.search(error.message):
                 raise
 
+        _log.info("connecting to %s again with more start-up options: a timeout ended the session", self.display_name)
         return self._open_session(self._read_major())
 
+    def poll(self, query: str) -> AbstractContextManager[PodProcess]:
+        """Print a query's result once a second, and an empty line whenever it fails.
+
+        Each query has a connection of its own: an open session would delay the PostgreSQL server's smart shutdown.
+        """
+        loop = 'while :; do psql -XqtAw -c "$1" || echo; sleep 1 || exit; done'
+        argv = self._client_command("sh", "-c", loop, "poll", query, options="-c search_path=")
+        return self._execute(terminate_on_eof(argv), stdin=True)
+
     def _read_major(self) -> int:
-        with closing(replace(self, database=_MAINTENANCE_DATABASE, login=None).connect()) as session:
+        """Return PostgreSQL's major version. It is read in another database, which has other stored settings."""
+        maintenance_client = replace(self, database=_MAINTENANCE_DATABASE, login=None)
+        with closing(maintenance_client.connect()) as session:
             ((major,),) = session.execute("select current_setting('server_version_num')::int / 10000")
+
         return int(major)
 
-    def _open_session(self, major: int) -> sql_session.PsqlSession:
-        # Use UTF-8 regardless of the database's encoding.
-        argv = self._client_command("psql", *sql_session.PSQL_ARGUMENTS, major=major, PGCLIENTENCODING="UTF8")
-        # As start-up options, these two would hide the database's own values, which a backup records.
-        argv.remove("PGTZ=UTC")
-        argv = [word.replace("-c search_path= ", "") if word.startswith("PGOPTIONS=") else word for word in argv]
+    def _open_session(self, major: int) -> PsqlSession:
+        argv = self._session_command(major)
         with ExitStack() as stack:
             running = stack.enter_context(self._start_client(terminate_on_eof(argv)))
-            session = sql_session.PsqlSession(running, stack.pop_all().close)
+            session = PsqlSession(running, cleanup=stack.pop_all().close)
+
         try:
             session.execute("set search_path = ''; set timezone = 'UTC'")
             session.execute(OVERRIDE_STORED_SETTINGS)
@@ -85,16 +104,17 @@ class PodClient:
         except BaseException:
             session.close()
             raise
+
         return session
 
-    def poll(self, query: str) -> AbstractContextManager[PodProcess]:
-        """Print a query's result once a second, and an empty line whenever it fails.
+    def _session_command(self, major: int) -> list[str]:
+        """Return the psql command of a session, which uses UTF-8 whatever the database's encoding."""
+        argv = self._client_command("psql", *PSQL_ARGUMENTS, major=major, PGCLIENTENCODING="UTF8")
 
-        Each query has a connection of its own: an open session would delay the server's smart shutdown.
-        """
-        loop = 'while :; do psql -XqtAw -c "$1" || echo; sleep 1 || exit; done'
-        argv = self._client_command("sh", "-c", loop, "poll", query, options="-c search_path=")
-        return self._execute(terminate_on_eof(argv), stdin=True)
+        # A session sets its time zone and search path with a statement. As start-up options, they would hide the
+        # database's own values, which a backup records.
+        argv.remove("PGTZ=UTC")
+        return [word.replace("-c search_path= ", "") if word.startswith("PGOPTIONS=") else word for word in argv]
 
     def _execute(self, argv: Sequence[str], *, stdin: bool = False) -> AbstractContextManager[PodProcess]:
         return self.kube.execute(self.namespace, self.pod, CONTAINER, argv, stdin=stdin)
@@ -102,8 +122,10 @@ class PodClient:
     @contextmanager
     def _start_client(self, argv: Sequence[str]) -> Iterator[PodProcess]:
         """Start a program that reads stdin. A password precedes its input, because arguments are logged."""
-        prefix = ["sh", "-c", _READ_PASSWORD_SCRIPT, "login"] if self.login else []
-        with self._execute([*prefix, *argv], stdin=True) as running:
+        if self.login:
+            argv = ["sh", "-c", _READ_PASSWORD_SCRIPT, "login", *argv]
+
+        with self._execute(list(argv), stdin=True) as running:
             if self.login:
                 running.write(f"{self.login.password}\n".encode())
             yield running
@@ -111,7 +133,15 @@ class PodClient:
     def _client_command(
         self, program: str, *arguments: str, options: str = "", major: int = UNKNOWN_MAJOR, **variables: str
     ) -> list[str]:
-        """Return a command that connects through variables, since a name argument may be read as a DSN."""
+        """Return the command that runs a client program on the database.
+
+        It connects through environment variables, because a database name among the arguments may be read as a DSN.
+
+        Args:
+            options: further start-up options, such as ``-c search_path=``.
+            major: PostgreSQL's major version, which decides the stored settings that can be overridden.
+            variables: further environment variables.
+        """
         options = f"{startup_options(major)} {options}"
         environment = {
             "PGHOST": SOCKET_DIRECTORY,
@@ -124,6 +154,11 @@ class PodClient:
             "LC_ALL": "C.UTF-8",
             **variables,
         }
-        if self.login:  # the socket admits only the superuser, and only that user may set lc_messages
-            environment |= {"PGHOST": "127.0.0.1", "PGUSER": self.login.user, "PGOPTIONS": f"{_SAFE_OPTIONS} {options}"}
-        return ["env", *(f"{name}={value}" for name, value in environment.items()), program, *arguments]
+
+        if self.login:
+            environment["PGUSER"] = self.login.user
+            environment["PGHOST"] = "127.0.0.1"  # the socket admits only the superuser
+            environment["PGOPTIONS"] = f"{_SAFE_OPTIONS} {options}"  # only the superuser may set lc_messages
+
+        assignments = [f"{name}={value}" for name, value in environment.items()]
+        return ["env", *assignments, program, *arguments]

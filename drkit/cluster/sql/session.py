@@ -20,6 +20,7 @@ from drkit.common.errors import SourceFailed
 
 Row = tuple[Any, ...]
 
+# Values of SQLSTATE. Source: https://www.postgresql.org/docs/17/errcodes-appendix.html
 LOCK_NOT_AVAILABLE = "55P03"
 UNDEFINED_TABLE = "42P01"
 UNDEFINED_SCHEMA = "3F000"
@@ -31,7 +32,21 @@ INSUFFICIENT_PRIVILEGE = "42501"
 WRONG_OBJECT_TYPE = "42809"
 INVALID_PARAMETER_VALUE = "22023"
 UNTRANSLATABLE_CHARACTER = "22P05"
-"""https://www.postgresql.org/docs/17/errcodes-appendix.html"""
+
+# Prefixes of SQLSTATE that blame the connection or the PostgreSQL server, and not the statement.
+# XX000, the internal error, is not among them, because it often means bad input.
+_CONNECTION_FAILURES = "08"
+_SERVER_FAILURES = (
+    "25006",  # read-only transaction, as after a demotion
+    "40",  # transaction rollback, as after a deadlock
+    "53",  # insufficient resources
+    LOCK_NOT_AVAILABLE,
+    "57",  # operator intervention, such as a shutdown
+    "58000",  # system error
+    "58030",  # I/O error
+    "XX001",  # data corrupted
+    "XX002",  # index corrupted
+)
 
 PSQL_ARGUMENTS = ("--no-psqlrc", "--quiet", "--no-align", "--tuples-only", "--no-password")
 _BLOCK = 64 * 1024
@@ -39,29 +54,35 @@ _MAX_ROW_BYTES = 2**30
 """PostgreSQL cannot send a longer row."""
 MAX_OUTPUT_BYTES = 128 * 1024 * 1024
 """Limits a result in memory, because a namespace's administrator controls the programs in its pods."""
-_CONNECTION_FAILURES = "08"
-_SERVER_FAILURES = ("25006", "40", "53", LOCK_NOT_AVAILABLE, "57", "58000", "58030", "XX001", "XX002")
-"""Demotion, deadlocks, resources, locks, shutdowns, I/O and corruption. XX000 often means bad input."""
-# Client errors, in the C locale, that indicate a server shutdown, restart or failover.
+
+# Client errors, in the C locale, that indicate a shutdown, restart or failover of the PostgreSQL server.
 _SERVER_LOST = re.compile(
     r"terminating connection|server closed the connection|connection to server was lost|the connection was lost"
     r"|is shutting down|is starting up|in recovery mode|conflict with recovery|invalid snapshot identifier"
     r"|in a read-only transaction"  # the server was demoted, or its role is undecided
     r"|connection to server on socket \S+ failed: (No such file or directory|Connection refused)"
 )
-_QUOTED = re.compile(r"""\b[Ee]'(?>[^'\\]|\\.|'')*+'|(?<!\b[Ee])'[^']*'|"[^"]*+["]""", re.DOTALL)
+_QUOTED = re.compile(
+    r"""
+      \b[Ee]' (?> [^'\\] | \\. | '' )*+ '   # an escape string
+    | (?<!\b[Ee]) '[^']*'                   # a plain string; with a doubled quote, it matches as two strings
+    | "[^"]*+"                              # an identifier
+    """,
+    re.VERBOSE | re.DOTALL,
+)
 _PSQL_HAZARD = re.compile(r"""[\\'"$;]|--|/\*|:(LAST_ERROR|DBNAME)""")
 """Outside quotes, these could make psql run a meta-command or wait for more input. pg_dump never prints them."""
-_IDENTIFIER = re.compile(r'"((?:[^"]|"")*)"|([^\s.,"]+)')
+_IDENTIFIER = re.compile(r'"(?P<quoted>(?:[^"]|"")*)"|(?P<plain>[^\s.,"]+)')
 _QUERY_KEYWORDS = ("select", "with", "values", "table")
+"""The first words of the statements whose rows a ``PsqlSession`` returns."""
 
 
 class StatementFailed(Exception):
-    """The server rejected a statement, or the connection was lost. The message keeps no values.
+    """The PostgreSQL server rejected a statement, or the connection was lost. The message keeps no values.
 
     Args:
-        sqlstate: empty if the server reported no error.
-        lost: whether the connection or the host failed, which may be transient.
+        sqlstate: empty if the PostgreSQL server reported no error.
+        lost: whether the connection or the machine failed, which may be transient.
     """
 
     def __init__(self, message: str, sqlstate: str = "", *, lost: bool = False) -> None:
@@ -72,7 +93,8 @@ class StatementFailed(Exception):
     @property
     def reason(self) -> str:
         """The first line of the message."""
-        return str(self).partition("\n")[0]
+        first_line, _, _ = str(self).partition("\n")
+        return first_line
 
 
 class QueryResult(Protocol):
@@ -95,29 +117,34 @@ class SqlSession(Protocol):
 
 @dataclass(kw_only=True)
 class RowTotals:
-    """The number and the checksum of rows in COPY's text format."""
+    """The number and the checksum of rows in COPY's text format: a line for each row, with tabs between the values."""
 
     rows: int = 0
     checksum: int | None = None
-    """The sum of the first 64 bits of each row's MD5, because rows have no order. ``None`` disables it."""
+    """The sum of the first 64 bits of each row's MD5, because rows have no order. Pass 0, or None to only count."""
     order: Sequence[int | None] = ()
-    """The positions of the columns in the order in which they are hashed, if that is not their own. None skips one."""
+    """The positions of the columns in the order in which they are hashed. If it is empty, rows are hashed as they are.
+
+    It has one entry for each column, and None leaves a column out: ``[2, None, 0]`` hashes ``a b c`` as ``c a``.
+    """
     _partial_row: bytearray = field(default_factory=bytearray)
 
     def add(self, lines: Sequence[bytes | memoryview], *, sign: int = 1) -> None:
-        """Add rows, each with its newline. A negative sign takes them out again."""
+        """Add rows, each with its newline. ``sign=-1`` takes them out again."""
         self.rows += sign * len(lines)
-        if self.checksum is not None:
-            hashed = map(self._reorder, lines) if self.order else lines
-            self.checksum += sign * sum(
-                int.from_bytes(hashlib.md5(line, usedforsecurity=False).digest()[:8]) for line in hashed
-            )
+        if self.checksum is None:
+            return
+
+        ordered_lines = map(self._reorder, lines) if self.order else lines
+        hashes = (int.from_bytes(hashlib.md5(line, usedforsecurity=False).digest()[:8]) for line in ordered_lines)
+        self.checksum += sign * sum(hashes)
 
     def feed(self, block: bytes) -> None:
         """Add data that may start and end inside a row."""
         if self.checksum is None:
             self.rows += len(block) - len(block.replace(b"\n", b""))  # several times faster than count()
             return
+
         self._partial_row += block
         if b"\n" in block:
             *lines, rest = bytes(self._partial_row).split(b"\n")
@@ -128,15 +155,22 @@ class RowTotals:
         values = bytes(line[:-1]).split(b"\t")
         if len(values) != len(self.order):
             return line
+
         return b"\t".join([values[position] for position in self.order if position is not None]) + b"\n"
 
 
 def order_by_name(columns: Sequence[str], unchecked: Collection[str] = ()) -> Sequence[int | None]:
-    """Return the ``RowTotals.order`` that makes a checksum independent of the order of the columns."""
-    order = sorted(range(len(columns)), key=columns.__getitem__)
+    """Return the ``RowTotals.order`` that makes a checksum independent of the order of the columns.
+
+    Args:
+        unchecked: the names of the columns to leave out of the checksum.
+    """
+    order = sorted(range(len(columns)), key=lambda position: columns[position])
     if unchecked:
         return [None if columns[position] in unchecked else position for position in order]
-    return [] if order == sorted(order) else order
+
+    is_sorted_already = order == sorted(order)
+    return [] if is_sorted_already else order
 
 
 @dataclass(kw_only=True)
@@ -161,41 +195,53 @@ class ManagedSession(SqlSession, Protocol):
 
 
 def indicates_server_loss(message: str) -> bool:
-    """Return whether an error message indicates a server shutdown, restart or failover."""
+    """Return whether an error message indicates a shutdown, restart or failover of the PostgreSQL server."""
     return _SERVER_LOST.search(message) is not None
 
 
 def indicates_closed_port(message: str) -> bool:
-    """Return whether an error message says that nothing listens: the server is down, or its address is wrong."""
+    """Return whether an error message says that nothing listens: PostgreSQL is down, or its address is wrong."""
     return "Connection refused" in message
 
 
 def try_statement(session: SqlSession, statement: str) -> str:
-    """Run one statement, which may come from a dump, and return the reason if PostgreSQL refuses it.
+    """Run one statement, which may come from a dump. Return why it was refused, or an empty string if it succeeded.
 
     Raises:
-        StatementFailed: the server or the connection failed.
+        StatementFailed: the PostgreSQL server or the connection failed, so the statement itself may be valid.
     """
     statement = statement.removesuffix(";")
-    unquoted = _QUOTED.sub(" ", statement)
-    if _PSQL_HAZARD.search(unquoted) or unquoted.count("(") != unquoted.count(")"):
+    if not _is_single_statement(statement):
         return "not a single SQL statement"
+
     try:
         session.execute(statement)
     except StatementFailed as error:
-        if (
-            not error.sqlstate
-            or error.sqlstate.startswith(_SERVER_FAILURES)
-            or error.reason.startswith("tuple concurrently")
-        ):
+        if _is_server_failure(session, error):
             raise
-
-        # A foreign table reports the connection to its own server with the same codes.
-        if error.sqlstate.startswith(_CONNECTION_FAILURES) and not is_usable(session):
-            raise
-
         return error.reason or error.sqlstate
+
     return ""
+
+
+def _is_single_statement(text: str) -> bool:
+    """Return whether psql would send the text to PostgreSQL as one complete statement, and do nothing else."""
+    unquoted = _QUOTED.sub(" ", text)
+    has_balanced_parentheses = unquoted.count("(") == unquoted.count(")")
+    return has_balanced_parentheses and not _PSQL_HAZARD.search(unquoted)
+
+
+def _is_server_failure(session: SqlSession, error: StatementFailed) -> bool:
+    """Return whether an error is due to the PostgreSQL server or the connection, and not to the statement."""
+    if not error.sqlstate or error.sqlstate.startswith(_SERVER_FAILURES):
+        return True
+
+    # Another session has changed the same row of a catalog.
+    if error.reason.startswith("tuple concurrently"):
+        return True
+
+    # A foreign table reports a failed connection to its foreign server with the same codes.
+    return error.sqlstate.startswith(_CONNECTION_FAILURES) and not is_usable(session)
 
 
 def is_usable(session: SqlSession) -> bool:
@@ -209,8 +255,18 @@ def is_usable(session: SqlSession) -> bool:
 
 
 def split_identifiers(text: str) -> tuple[str, ...]:
-    """Return the unquoted parts of a qualified name, or of a list of names."""
-    return tuple(quoted.replace('""', '"') or plain.lower() for quoted, plain in _IDENTIFIER.findall(text))
+    """Return the parts of a qualified name, or of a list of names, without their quotes.
+
+    A part that has no quotes is folded to lower case: ``Shop."Order"`` gives ``("shop", "Order")``.
+    """
+    names = []
+    for quoted, plain in _IDENTIFIER.findall(text):
+        if quoted:
+            names.append(quoted.replace('""', '"'))
+        else:
+            names.append(plain.lower())
+
+    return tuple(names)
 
 
 def quote_identifier(name: str) -> str:
@@ -230,8 +286,13 @@ def quote_literal(value: str | int) -> str:
     """
     if isinstance(value, int):
         return str(value)
+
     quoted = "'" + _reject_nul(value).replace("'", "''") + "'"
-    return " E" + quoted.replace("\\", "\\\\") if "\\" in quoted else quoted
+    if "\\" not in quoted:
+        return quoted
+
+    # Only in an escape string does a backslash mean the same with both values of the setting.
+    return " E" + quoted.replace("\\", "\\\\")
 
 
 def _reject_nul(text: str) -> str:
@@ -241,7 +302,7 @@ def _reject_nul(text: str) -> str:
 
 
 class BufferedRows:
-    """The rows of one statement, in memory."""
+    """A ``QueryResult`` in memory. Like a cursor, it returns each row only once."""
 
     def __init__(self, rows: Sequence[Row]) -> None:
         self._rows = deque(rows)
@@ -257,34 +318,18 @@ class BufferedRows:
             yield self._rows.popleft()
 
 
-class _Pairs(list[tuple[str, Any]]):
-    """A JSON object as a list of pairs, because a row may have duplicate column names."""
-
-
-def psql_script(query: str, marker: str) -> str:
-    """Return psql input that prints the query's rows as JSON, then its status between two markers."""
-    if query.split(maxsplit=1)[0].lower() in _QUERY_KEYWORDS:
-        query = f"select pg_catalog.row_to_json(drkit_row) from ({query}\n) as drkit_row"  # noqa: S608 - the query is trusted
-    trailer = f"\\echo {marker} :ERROR :SQLSTATE\n\\echo :LAST_ERROR_MESSAGE\n\\echo {marker}\n"
-    return f"{query}\n;\n{trailer}"
-
-
-def parse_row(line: str) -> Row:
-    """Parse one line of ``row_to_json`` output."""
-    return tuple(_convert_value(value) for _, value in json.loads(line, object_pairs_hook=_Pairs))
-
-
-def _convert_value(value: Any) -> Any:
-    if isinstance(value, _Pairs):
-        return {name: _convert_value(item) for name, item in value}
-    return [_convert_value(item) for item in value] if isinstance(value, list) else value
-
-
 class PsqlSession:
-    """A ``ManagedSession`` over psql, for servers that are reachable only inside their pod.
+    """A ``ManagedSession`` over psql, for PostgreSQL servers that are reachable only inside their pod.
 
-    psql prints rows as JSON, which keeps values typed and unambiguous. A random marker and the status follow each
-    statement.
+    psql prints rows as JSON, which keeps values typed and unambiguous. The status follows the rows, between two
+    markers. The marker is random, so that no row can imitate it. The output for one statement is::
+
+        {"id":1,"name":"one line for each row"}
+        MARKER FAILED SQLSTATE
+        the last error message, on any number of lines
+        MARKER
+
+    ``FAILED`` is ``true`` or ``false``. ``SQLSTATE`` is missing if the connection was lost.
 
     Args:
         running: a psql started with ``PSQL_ARGUMENTS``.
@@ -294,41 +339,39 @@ class PsqlSession:
     def __init__(self, running: PodProcess, cleanup: Callable[[], None]) -> None:
         self._running = running
         self._cleanup = cleanup
-        self._lines: deque[bytes] = deque()
-        self._rest: list[bytes] = []
-        self._bytes_left = math.inf
+        self._lines: deque[bytes] = deque()  # complete lines that are not consumed yet
+        self._partial_line: list[bytes] = []  # the blocks that have arrived since the last newline
+        self._bytes_left = math.inf  # how much more the current statement may print
 
     def execute(self, query: str, /) -> BufferedRows:
-        marker = f"drkit-{secrets.token_hex(16)}"
+        """Run a statement, which must not end with a semicolon if it returns rows.
+
+        Raises:
+            StatementFailed: the statement or psql failed, or the result exceeds ``MAX_OUTPUT_BYTES``.
+        """
         self._bytes_left = MAX_OUTPUT_BYTES
-        self._send(psql_script(query, marker))
+        marker = self._send(query)
+
         rows = []
-        while not (line := self._read_line()).startswith(marker):
+        line = self._read_line()
+        while not line.startswith(marker):
             rows.append(parse_row(line))
+            line = self._read_line()
+
         self._check_status(line, marker)
         return BufferedRows(rows)
 
     def scan(self, scan: TableScan) -> None:
-        marker = f"drkit-{secrets.token_hex(16)}"
-        end = marker.encode()
         self._bytes_left = math.inf  # tables have any size, and their rows are not buffered
-        self._send(psql_script(scan.statement, marker))
-        while not (line := self._read_raw_line()).startswith(end):
+        marker = self._send(scan.statement)
+        raw_marker = marker.encode()
+
+        line = self._read_raw_line()
+        while not line.startswith(raw_marker):
             scan.add([line + b"\n"])
+            line = self._read_raw_line()
+
         self._check_status(line.decode(), marker)
-
-    def _send(self, text: str) -> None:
-        try:
-            self._running.write(text.encode())
-        except SourceFailed as error:
-            raise self._exit_error() from error
-
-    def _check_status(self, status: str, marker: str) -> None:
-        _, failed, *state = status.split()  # no SQLSTATE if the connection was lost
-        message = list(iter(self._read_line, marker))
-        watchdog.note_progress()
-        if failed != "false":
-            raise StatementFailed("\n".join(message), "".join(state), lost=not state)
 
     def cancel(self) -> None:
         """Terminate psql, which cancels the running statement."""
@@ -337,33 +380,99 @@ class PsqlSession:
     def close(self) -> None:
         self._cleanup()
 
+    def _send(self, statement: str) -> str:
+        """Send a statement to psql, and return the marker that will follow its rows."""
+        marker = f"drkit-{secrets.token_hex(16)}"
+        script = psql_script(statement, marker)
+
+        try:
+            self._running.write(script.encode())
+        except SourceFailed as error:
+            raise self._exit_error() from error
+
+        return marker
+
+    def _check_status(self, status_line: str, marker: str) -> None:
+        """Read up to the second marker, and raise ``StatementFailed`` if the status line reports an error."""
+        _, failed, *further_words = status_line.split()
+        sqlstate = "".join(further_words)
+
+        message_lines = []
+        while (line := self._read_line()) != marker:
+            message_lines.append(line)
+        watchdog.note_progress()
+
+        if failed != "false":
+            raise StatementFailed("\n".join(message_lines), sqlstate, lost=not sqlstate)
+
     def _read_line(self) -> str:
         return self._read_raw_line().decode(errors="replace")
 
     def _read_raw_line(self) -> bytes:
+        """Return the next line of psql's output, without its newline."""
         length = 0
         while not self._lines:
-            block = os.read(self._running.fileno(), _BLOCK)
-            if not block:
-                raise self._exit_error()
-            self._bytes_left -= len(block)
-            watchdog.note_progress(len(block))
-            if self._bytes_left < 0:
-                raise StatementFailed(f"psql returned more than {MAX_OUTPUT_BYTES} bytes for one statement")
-            self._rest.append(block)
+            block = self._read_block()
+            self._partial_line.append(block)
+
             length += len(block)
             if length > _MAX_ROW_BYTES:
                 raise StatementFailed(f"psql returned more than {_MAX_ROW_BYTES} bytes in one row")
+
             if b"\n" in block:
-                *lines, rest = b"".join(self._rest).split(b"\n")
+                *lines, rest = b"".join(self._partial_line).split(b"\n")
                 self._lines.extend(lines)
-                self._rest = [rest]
+                self._partial_line = [rest]
+
         return self._lines.popleft()
 
+    def _read_block(self) -> bytes:
+        block = os.read(self._running.fileno(), _BLOCK)
+        if not block:
+            raise self._exit_error()
+
+        self._bytes_left -= len(block)
+        watchdog.note_progress(len(block))
+        if self._bytes_left < 0:
+            raise StatementFailed(f"psql returned more than {MAX_OUTPUT_BYTES} bytes for one statement")
+
+        return block
+
     def _exit_error(self) -> StatementFailed:
+        """Return the error that explains why psql has ended."""
         try:
             self._running.finish()
         except SourceFailed as error:
             return StatementFailed(error.message, lost=error.transient)
+
         # psql exits cleanly only at EOF, but the API server also reports success when the node loses power.
         return StatementFailed("psql exited before returning a result", lost=True)
+
+
+def psql_script(query: str, marker: str) -> str:
+    """Return psql input that prints the query's rows as JSON, then its status between two markers."""
+    first_word = query.split(maxsplit=1)[0].lower()
+    if first_word in _QUERY_KEYWORDS:
+        query = f"select pg_catalog.row_to_json(drkit_row) from ({query}\n) as drkit_row"  # noqa: S608 - the query is trusted
+
+    trailer = f"\\echo {marker} :ERROR :SQLSTATE\n\\echo :LAST_ERROR_MESSAGE\n\\echo {marker}\n"
+    return f"{query}\n;\n{trailer}"
+
+
+class _Pairs(list[tuple[str, Any]]):
+    """A JSON object as a list of pairs, because a row may have duplicate column names."""
+
+
+def parse_row(line: str) -> Row:
+    """Return the values in one line of ``row_to_json`` output, in the order of the columns."""
+    columns = json.loads(line, object_pairs_hook=_Pairs)
+    return tuple(_convert_value(value) for _, value in columns)
+
+
+def _convert_value(value: Any) -> Any:
+    """Turn the ``_Pairs`` inside a column's value into dictionaries."""
+    if isinstance(value, _Pairs):
+        return {name: _convert_value(item) for name, item in value}
+    if isinstance(value, list):
+        return [_convert_value(item) for item in value]
+    return value

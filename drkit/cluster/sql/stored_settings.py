@@ -2,7 +2,7 @@
 
 The owner of a database chooses the settings of every session in it, also of a superuser's. Some of them end a session
 before its first statement. Only start-up options take precedence early enough (PostgreSQL, "Setting Parameters"), but
-poolers refuse such options, and a server refuses the names that its version does not know.
+poolers refuse such options, and a PostgreSQL server refuses the names that its version does not know.
 """
 
 from __future__ import annotations
@@ -21,17 +21,24 @@ _OVERRIDES = {
     "jit": "off",
 }
 _FIRST_MAJOR = {"idle_session_timeout": 14, "transaction_timeout": 17}
+"""The major version that introduced a setting, for the settings that not every version has."""
 _OVERRIDE_ROWS = ", ".join(f"('{name}', '{value}')" for name, value in _OVERRIDES.items())
 
 UNKNOWN_MAJOR = 0
+"""The version of a PostgreSQL server before the first login. It gets only the overrides that every version has."""
 
 OVERRIDE_STORED_SETTINGS = f"""
 select set_config(name, value, false) from pg_settings join (values {_OVERRIDE_ROWS}) as own (name, value) using (name)
  where source in ('global', 'database', 'user', 'database user')"""  # noqa: S608 - constants
-"""A query for a session that has started without the options. It needs an empty search path."""
+"""Overrides the stored settings in a session that has started without the options. It needs an empty search path."""
 
 
 def startup_options(major: int) -> str:
-    """Return the overrides that a major version knows, in the format of ``PGOPTIONS``."""
-    known = [f"{name}={value}" for name, value in _OVERRIDES.items() if major >= _FIRST_MAJOR.get(name, UNKNOWN_MAJOR)]
-    return " ".join("-c " + assignment.replace(" ", "\\ ") for assignment in known)
+    """Return the overrides that a major version knows, in the format of ``PGOPTIONS``: ``-c NAME=VALUE -c …``."""
+    options = []
+    for name, value in _OVERRIDES.items():
+        if major >= _FIRST_MAJOR.get(name, UNKNOWN_MAJOR):
+            escaped_value = value.replace(" ", "\\ ")
+            options.append(f"-c {name}={escaped_value}")
+
+    return " ".join(options)
