@@ -1,5 +1,12 @@
 """The base classes of views. A view declares the fields that drkit reads, and where they are in the document.
 
+For example, ``PodView.of(document).node`` is the document's ``spec.nodeName``::
+
+    class PodView(ObjectView):
+        resource = api_resource("v1", "pods", "Pod")
+
+        node: str = at("spec.nodeName", default="")
+
 Objects are untrusted: a field of the wrong type has its default, and an item of the wrong type is left out.
 """
 
@@ -28,7 +35,9 @@ from drkit.common.values import Ref, Timestamp, Value
 T = TypeVar("T")
 
 Items = tuple[OnErrorOmit[T], ...]
+"""A list without its malformed items."""
 Strings = dict[str, OnErrorOmit[str]]
+"""A mapping without the entries whose value is not a string."""
 IsSet = Annotated[bool, BeforeValidator(bool)]
 """Whether a field has a value that is not empty."""
 
@@ -39,7 +48,7 @@ def at(path: str, *, default: T) -> T:
 
 
 def api_resource(api_version: str, plural: str, kind: str, *, namespaced: bool = True) -> Resource:
-    """Declare the resource of a view."""
+    """Declare where the API serves the objects of a view. ``api_version`` has the form ``v1`` or ``apps/v1``."""
     group, _, version = api_version.rpartition("/")
     return Resource(group, version, plural, kind, namespaced=namespaced, verbs=frozenset())
 
@@ -51,7 +60,10 @@ class View(Value):
 
     @classmethod
     def of(cls, document: object) -> Self:
-        """Return the view of a document of any shape. A stray key with a field's name does not fill that field."""
+        """Return the view of a document of any shape.
+
+        A field is read only from its declared place. A stray key ``node`` in a pod does not fill ``PodView.node``.
+        """
         return cls.model_validate(document if isinstance(document, dict) else {}, by_name=False)
 
     @field_validator("*", mode="wrap")
@@ -68,6 +80,7 @@ class StatusCondition(View):
 
     type: str = ""
     status: str = ""
+    """The text ``True``, ``False`` or ``Unknown``."""
     message: str = ""
     last_transition_time: Timestamp | None = None
 
@@ -85,7 +98,7 @@ class ObjectView(View):
 
     @classmethod
     def read_all(cls, api: KubeApi) -> list[Self]:
-        """Return all objects of this kind; none if the cluster does not serve it."""
+        """Return all objects of this kind in all namespaces; none if the cluster does not serve the kind."""
         return [cls.of(document) for document in list_if_served(api, cls.resource.path)]
 
     @classmethod
@@ -95,6 +108,7 @@ class ObjectView(View):
             path = cls.resource.object_path(*ref)
         except ValueError:  # another object may refer to an impossible name
             return None
+
         document = get_if_exists(api, path)
         return None if document is None else cls.of(document)
 
@@ -104,16 +118,21 @@ class ObjectView(View):
 
     @property
     def subject(self) -> str:
-        """Such as ``Deployment kube-system/coredns``."""
+        """The kind and name for messages, such as ``Deployment kube-system/coredns``."""
         return f"{self.resource.kind} {self.ref}"
 
     @property
     def ready(self) -> bool:
+        """Whether the condition ``Ready`` is true. Always false for a kind that has no such condition."""
         return self.condition("Ready").status == "True"
 
     def condition(self, name: str) -> StatusCondition:
         """Return a condition. Its status is empty if the object does not report it."""
-        return next((entry for entry in self.conditions if entry.type == name), None) or StatusCondition()
+        for entry in self.conditions:
+            if entry.type == name:
+                return entry
+
+        return StatusCondition()
 
 
 class LabelSelector(View):
@@ -127,5 +146,6 @@ class LabelSelector(View):
         return not (self.match_labels or self.match_expressions)
 
     def matches(self, labels: Mapping[str, str]) -> bool:
+        """Return whether the labels meet every requirement. An expression with an unknown operator is never met."""
         selector = {"matchLabels": self.match_labels, "matchExpressions": list(self.match_expressions)}
         return fields.selector_matches(selector, labels)

@@ -38,6 +38,7 @@ _FIELD_BY_VIEW: dict[type[ObjectView], str] = {
     NetworkPolicyView: "network_policies",
     UpgradePlanView: "upgrade_plans",
 }
+"""The field of ``ClusterView`` that holds the objects of each kind."""
 ALL_VIEWS = tuple(_FIELD_BY_VIEW)
 
 
@@ -45,13 +46,14 @@ class IngressRoute(NamedTuple):
     """A host and path of an Ingress, and the workload that serves them."""
 
     host: str
+    """Empty if the route applies to all hosts."""
     path: str
     workload: WorkloadView
 
 
 @dataclass(frozen=True, kw_only=True)
 class ClusterView:
-    """The objects of each kind, sorted by name. A kind that was not listed is empty."""
+    """The objects of each kind, sorted by namespace and name. A kind that was not listed is empty."""
 
     nodes: tuple[NodeView, ...] = ()
     pods: tuple[PodView, ...] = ()
@@ -70,33 +72,38 @@ class ClusterView:
     upgrade_plans: tuple[UpgradePlanView, ...] = ()
 
     def with_objects(self, objects: Iterable[ObjectView]) -> Self:
-        """Return a copy in which these objects replace those of their kinds."""
+        """Return a new view in which these objects replace those of their kinds."""
         by_field: defaultdict[str, list[ObjectView]] = defaultdict(list)
         for view in sorted(objects, key=attrgetter("ref")):
             by_field[_FIELD_BY_VIEW[type(view)]].append(view)
+
         changes: dict[str, Any] = {name: tuple(views) for name, views in by_field.items()}
         return replace(self, **changes)
 
     def read(self, api: KubeApi, kinds: Iterable[type[ObjectView]]) -> Self:
-        """Return a copy with the cluster's objects of further kinds.
+        """Return a new view with the cluster's objects of further kinds.
 
         Raises:
             KubeUnreachable: the API does not respond.
             KubeRefused: listing is denied.
         """
         with ThreadPoolExecutor(_LIST_THREADS, "list") as pool:
-            return self.with_objects(chain.from_iterable(pool.map(lambda kind: kind.read_all(api), kinds)))
+            objects_by_kind = pool.map(lambda kind: kind.read_all(api), kinds)
+            return self.with_objects(chain.from_iterable(objects_by_kind))
 
     @property
     def servers(self) -> list[NodeView]:
+        """The nodes that run a k3s server."""
         return [node for node in self.nodes if node.is_server]
 
     @property
     def agents(self) -> list[NodeView]:
+        """The nodes that run no k3s server."""
         return [node for node in self.nodes if not node.is_server]
 
     @property
     def etcd_members(self) -> list[NodeView]:
+        """The nodes that run the embedded etcd; empty with another datastore."""
         return [node for node in self.nodes if node.is_etcd_member]
 
     def node(self, name: str) -> NodeView | None:
@@ -117,15 +124,24 @@ class ClusterView:
         return [pooler for pooler in self.poolers if pooler.cluster == cluster.ref]
 
     def workload_behind(self, service: ServiceView) -> WorkloadView | None:
-        selected = (workload for workload in self.workloads if service.selects(workload.namespace, workload.pod_labels))
-        return next(selected, None)
+        """Return the first workload whose pods the Service selects, or None."""
+        for workload in self.workloads:
+            if service.selects(workload.namespace, workload.pod_labels):
+                return workload
+
+        return None
 
     def routes(self) -> list[IngressRoute]:
         """Return the routes of all Ingresses that lead to a workload, longest path first."""
-        routes = [
-            IngressRoute(host, path, workload)
-            for ingress in self.ingresses
-            for host, path, backend in ingress.backends()
-            if (service := self.service(backend)) and (workload := self.workload_behind(service))
-        ]
+        routes = []
+        for ingress in self.ingresses:
+            for backend in ingress.backends():
+                service = self.service(backend.service)
+                if service is None:
+                    continue
+
+                workload = self.workload_behind(service)
+                if workload is not None:
+                    routes.append(IngressRoute(backend.host, backend.path, workload))
+
         return sorted(routes, key=lambda route: (-len(route.path), route.host, route.workload.ref))

@@ -11,16 +11,17 @@ from drkit.common.values import Timestamp
 
 
 class ClaimView(ObjectView):
-    """A claim. ``volume`` is empty until it is bound."""
+    """A PersistentVolumeClaim. ``volume`` is empty until it is bound."""
 
     resource = api_resource("v1", "persistentvolumeclaims", "PersistentVolumeClaim")
 
     volume: str = at("spec.volumeName", default="")
     mode: str = at("spec.volumeMode", default="Filesystem")
+    """``Filesystem`` or ``Block``."""
 
 
 class VolumeView(ObjectView):
-    """The storage behind a claim."""
+    """The storage behind a claim. With ``local`` or ``host_path``, it is on the disk of one node."""
 
     resource = api_resource("v1", "persistentvolumes", "PersistentVolume", namespaced=False)
 
@@ -44,7 +45,7 @@ class SecretView(ObjectView):
     data: Strings = Field(default={}, repr=False)
 
     def decode(self, key: str) -> bytes:
-        """Return a value; empty if it is missing or malformed."""
+        """Return the value of a key, decoded from Base64; empty if it is missing or malformed."""
         try:
             return base64.b64decode(self.data.get(key, ""))
         except ValueError:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from datetime import datetime
+from typing import NamedTuple
 
 from drkit.cluster.views.base import Items, LabelSelector, ObjectView, Strings, View, api_resource, at
 from drkit.cluster.views.pods import PodView
@@ -15,6 +16,7 @@ class ServicePort(View):
 
     port: int = 0
     node_port: int = 0
+    """0 if the port is not published on the nodes."""
 
 
 class ServiceView(ObjectView):
@@ -29,12 +31,18 @@ class ServiceView(ObjectView):
 
     @property
     def cluster_ports(self) -> list[int]:
-        """The ports at its cluster IP, if it has one."""
-        return [] if self.cluster_ip in {"", "None"} else [entry.port for entry in self.ports if entry.port]
+        """The ports at the Service's cluster IP; empty if it has no such address."""
+        if self.cluster_ip in {"", "None"}:
+            return []
+
+        return [entry.port for entry in self.ports if entry.port]
 
     def selects(self, namespace: str, labels: Mapping[str, str]) -> bool:
-        """Return whether it sends requests to such pods."""
-        return namespace == self.namespace and bool(self.selector) and self.selector.items() <= labels.items()
+        """Return whether the Service sends requests to pods with these labels. Without a selector, it selects none."""
+        if namespace != self.namespace or not self.selector:
+            return False
+
+        return self.selector.items() <= labels.items()
 
 
 class EndpointView(View):
@@ -63,6 +71,7 @@ class SliceView(ObjectView):
 
     @property
     def service(self) -> Ref:
+        """The Service that the slice belongs to."""
         return Ref(self.namespace, self.labels.get("kubernetes.io/service-name") or self.name)
 
     @property
@@ -92,6 +101,15 @@ class IngressTls(View):
     secret_name: str = ""
 
 
+class IngressBackend(NamedTuple):
+    """A host and path of an Ingress, and the Service that answers them."""
+
+    host: str
+    """Empty for all hosts."""
+    path: str
+    service: Ref
+
+
 class IngressView(ObjectView):
     """Routes from host names to the Services of its namespace."""
 
@@ -105,13 +123,14 @@ class IngressView(ObjectView):
     def tls_secrets(self) -> set[Ref]:
         return {Ref(self.namespace, entry.secret_name) for entry in self.tls if entry.secret_name}
 
-    def backends(self) -> Iterator[tuple[str, str, Ref]]:
-        """Yield each host and path with its Service."""
+    def backends(self) -> Iterator[IngressBackend]:
+        """Yield the backend of each path of each rule, and then the default backend."""
         for rule in self.rules:
             for entry in rule.paths:
-                yield rule.host, entry.path or "/", Ref(self.namespace, entry.service)
+                yield IngressBackend(host=rule.host, path=entry.path or "/", service=Ref(self.namespace, entry.service))
+
         if self.default_service:
-            yield "", "/", Ref(self.namespace, self.default_service)
+            yield IngressBackend(host="", path="/", service=Ref(self.namespace, self.default_service))
 
 
 class PolicyPeer(View):
@@ -129,11 +148,18 @@ class PolicyPort(View):
     protocol: str = "TCP"
     port: int | str | None = None
     end_port: int = 0
+    """The last port of a range; 0 for a single port."""
 
     def covers(self, name: str, number: int) -> bool:
-        """Return whether it includes a container's TCP port."""
-        in_range = isinstance(self.port, int) and self.port <= number <= max(self.port, self.end_port)
-        return self.protocol == "TCP" and (in_range or self.port in {None, name})
+        """Return whether this entry includes a container's TCP port, which has this name and number."""
+        if self.protocol != "TCP":
+            return False
+
+        if isinstance(self.port, int):
+            last_port = max(self.port, self.end_port)
+            return self.port <= number <= last_port
+
+        return self.port is None or self.port == name
 
 
 class PolicyRule(View):
@@ -153,5 +179,10 @@ class NetworkPolicyView(ObjectView):
     ingress: Items[PolicyRule] = at("spec.ingress", default=())
 
     def restricts_ingress(self, pod: PodView) -> bool:
-        selected = pod.namespace == self.namespace and (self.selector is None or self.selector.matches(pod.labels))
-        return selected and (not self.policy_types or "Ingress" in self.policy_types)
+        """Return whether the policy applies to the connections that the pod receives."""
+        if pod.namespace != self.namespace:
+            return False
+
+        selects_pod = self.selector is None or self.selector.matches(pod.labels)
+        covers_ingress = not self.policy_types or "Ingress" in self.policy_types
+        return selects_pod and covers_ingress

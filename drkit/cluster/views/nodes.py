@@ -32,7 +32,7 @@ class NodeTaint(View):
 
 
 class NodeView(ObjectView):
-    """A server or an agent."""
+    """A k3s server or an agent."""
 
     resource = api_resource("v1", "nodes", "Node", namespaced=False)
 
@@ -43,10 +43,13 @@ class NodeView(ObjectView):
     pod_cidrs: Items[str] = at("spec.podCIDRs", default=())
     addresses: Items[NodeAddress] = at("status.addresses", default=())
     version: str = at("status.nodeInfo.kubeletVersion", default="")
+    """The version of k3s, such as ``v1.34.4+k3s1``."""
     architecture: str = at("status.nodeInfo.architecture", default="")
+    """As Kubernetes names it, such as ``amd64``."""
 
     @property
     def is_server(self) -> bool:
+        """Whether the node runs the control plane of k3s."""
         return CONTROL_PLANE_LABEL in self.labels or _MASTER_LABEL in self.labels
 
     @property
@@ -61,12 +64,18 @@ class NodeView(ObjectView):
     @property
     def accepts_workloads(self) -> bool:
         """Whether no permanent taint keeps ordinary pods off the node."""
+        # The control plane adds and removes the node.kubernetes.io taints as the state of the node changes.
         permanent = (taint for taint in self.taints if not taint.key.startswith("node.kubernetes.io/"))
         return not any(taint.effect in {"NoSchedule", "NoExecute"} for taint in permanent)
 
     @property
     def pod_ranges(self) -> tuple[str, ...]:
-        return self.pod_cidrs or tuple(filter(None, [self.pod_cidr]))
+        """The networks of the pods on this node, such as ``10.42.1.0/24``; empty if it has none."""
+        if self.pod_cidrs:
+            return self.pod_cidrs
+        if self.pod_cidr:
+            return (self.pod_cidr,)
+        return ()
 
     @property
     def ips(self) -> tuple[str, ...]:
@@ -80,14 +89,18 @@ class NodeView(ObjectView):
 
     @property
     def address(self) -> str:
-        """The address for SSH. An external one is preferred, because drkit rarely runs inside the private network."""
+        """The address for SSH, or the name of a node that has no IP address.
+
+        An external address is preferred, because drkit rarely runs inside the private network.
+        """
         return self.ips[-1] if self.ips else self.name
 
     def addresses_of(self, address_type: str) -> list[str]:
+        """Return the addresses of one type, such as ``InternalIP``."""
         return [entry.address for entry in self.addresses if entry.type == address_type and entry.address]
 
     def as_server(self, name: str, address: str) -> NodeView:
-        """Return the node as ``cluster.servers`` describes it."""
+        """Return the node as ``cluster.servers`` describes it: a k3s server with this name and address for SSH."""
         return self.replace(
             name=name,
             labels={**self.labels, CONTROL_PLANE_LABEL: "true"},
@@ -96,20 +109,22 @@ class NodeView(ObjectView):
 
     @property
     def k3s_args(self) -> tuple[str, ...]:
-        """The arguments of k3s, including those from its configuration files."""
+        """The arguments of k3s, including those from its configuration files; empty if they are not recorded."""
         try:
             args = json.loads(self.annotations.get("k3s.io/node-args", ""))
         except (ValueError, RecursionError):
             return ()
+
         return tuple(arg for arg in fields.items(args) if isinstance(arg, str))
 
     @property
     def api_port(self) -> int:
+        """The port of the API server on a k3s server."""
         return k3s.port_argument(self.k3s_args, "https-listen-port") or k3s.API_PORT
 
     @property
     def supervisor_port(self) -> int:
-        """The port on which other nodes join a server."""
+        """The port on which other nodes join a k3s server."""
         return k3s.port_argument(self.k3s_args, "supervisor-port") or self.api_port
 
     @property
@@ -130,14 +145,15 @@ class UpgradePlanView(ObjectView):
     resource = api_resource("upgrade.cattle.io/v1", "plans", "Plan")
 
     concurrency: int = at("spec.concurrency", default=0)
+    """How many nodes are upgraded at the same time."""
     selector: LabelSelector | None = at("spec.nodeSelector", default=None)
     drain: DrainSettings | None = at("spec.drain", default=None)
 
     @property
     def evicts(self) -> bool:
-        """Whether it drains a node first, and respects disruption budgets in doing so."""
+        """Whether the plan drains a node first, and respects disruption budgets in doing so."""
         return self.drain is not None and not self.drain.disable_eviction
 
     def selects(self, node: NodeView) -> bool:
-        """Return whether it upgrades a node. Without a selector, it upgrades none."""
+        """Return whether the plan upgrades a node. Without a selector, it upgrades none."""
         return self.selector is not None and self.selector.matches(node.labels)

@@ -24,7 +24,9 @@ class ContainerStatus(View):
     id: str = at("containerID", default="")
     ready: bool = False
     running: View | None = at("state.running", default=None)
+    """None unless the container is running."""
     waiting_for: str = at("state.waiting.reason", default="")
+    """Why the container does not run yet, such as ``ImagePullBackOff``."""
 
 
 class PodView(ObjectView):
@@ -36,6 +38,7 @@ class PodView(ObjectView):
     owners: Items[OwnerReference] = at("metadata.ownerReferences", default=())
     terminating: IsSet = at("metadata.deletionTimestamp", default=False)
     deletion_deadline: Timestamp | None = at("metadata.deletionTimestamp", default=None)
+    """When the grace period of a terminating pod ends."""
     grace_seconds: int = at("metadata.deletionGracePeriodSeconds", default=0)
     node: str = at("spec.nodeName", default="")
     host_network: bool = at("spec.hostNetwork", default=False)
@@ -48,8 +51,12 @@ class PodView(ObjectView):
 
     @property
     def deletion_requested(self) -> datetime | None:
+        """When the grace period began; None if the pod is not terminating."""
+        if self.deletion_deadline is None:
+            return None
+
         try:
-            return self.deletion_deadline and self.deletion_deadline - timedelta(seconds=self.grace_seconds)
+            return self.deletion_deadline - timedelta(seconds=self.grace_seconds)
         except OverflowError:
             return self.deletion_deadline
 
@@ -59,9 +66,13 @@ class PodView(ObjectView):
         controller = next((owner for owner in self.owners if owner.controller and owner.kind), None)
         if controller is None:
             return ""
-        digest = self.labels.get("pod-template-hash")
-        if controller.kind == "ReplicaSet" and digest and controller.name.endswith(f"-{digest}"):
-            return f"Deployment/{controller.name.removesuffix(f'-{digest}')}"
+
+        # A Deployment names its ReplicaSets NAME-HASH, and labels their pods with the hash.
+        template_hash = self.labels.get("pod-template-hash")
+        if controller.kind == "ReplicaSet" and template_hash and controller.name.endswith(f"-{template_hash}"):
+            deployment = controller.name.removesuffix(f"-{template_hash}")
+            return f"Deployment/{deployment}"
+
         return f"{controller.kind}/{controller.name}"
 
     @property

@@ -26,6 +26,7 @@ class PostgresView(ObjectView):
 
     instances: int = at("spec.instances", default=1)
     failover_delay: int = at("spec.failoverDelay", default=0)
+    """The seconds for which the primary must be unhealthy before a failover starts."""
     lease_seconds: int = at("spec.primaryLease.leaseDurationSeconds", default=15)
     anti_affinity: bool = at("spec.affinity.enablePodAntiAffinity", default=True)
     isolation_check: bool = at("spec.probes.liveness.isolationCheck.enabled", default=True)
@@ -37,6 +38,8 @@ class PostgresView(ObjectView):
     max_standby_names: int | None = at(f"{_SYNCHRONOUS}.maxStandbyNamesFromCluster", default=None)
     standby_names_pre: Items[str] = at(f"{_SYNCHRONOUS}.standbyNamesPre", default=())
     standby_names_post: Items[str] = at(f"{_SYNCHRONOUS}.standbyNamesPost", default=())
+
+    # The legacy settings for synchronous replication.
     min_sync_replicas: int = at("spec.minSyncReplicas", default=0)
     max_sync_replicas: int = at("spec.maxSyncReplicas", default=0)
 
@@ -55,7 +58,7 @@ class PostgresView(ObjectView):
 
     @property
     def readiness(self) -> str:
-        """Such as ``1 of 2``."""
+        """How many instances are ready, for messages: ``1 of 2``."""
         return f"{self.ready_instances or 0} of {self.instances}"
 
     @property
@@ -70,10 +73,12 @@ class PostgresView(ObjectView):
 
     @property
     def external_standbys(self) -> int:
+        """How many synchronous standbys are listed by name, besides the instances of this cluster."""
         return len(self.standby_names_pre) + len(self.standby_names_post)
 
     @property
     def has_asynchronous_replicas(self) -> bool:
+        """Whether the cluster has replicas, but commits wait for none of them."""
         return self.instances > 1 and not self.awaited_standbys
 
     def service(self, role: str) -> Ref:
@@ -82,25 +87,27 @@ class PostgresView(ObjectView):
 
     def owns(self, pod: PodView) -> bool:
         """Return whether a pod is one of its instances. Poolers and bootstrap jobs carry the cluster's label too."""
-        return (
-            Ref(pod.namespace, pod.labels.get(CLUSTER_LABEL, "")) == self.ref
-            and pod.labels.get("cnpg.io/podRole", "instance") == "instance"
-            and POOLER_LABEL not in pod.labels
-            and not any(owner.kind == "Job" for owner in pod.owners)
-        )
+        if Ref(pod.namespace, pod.labels.get(CLUSTER_LABEL, "")) != self.ref:
+            return False
+
+        has_instance_role = pod.labels.get("cnpg.io/podRole", "instance") == "instance"
+        is_pooler = POOLER_LABEL in pod.labels
+        is_job = any(owner.kind == "Job" for owner in pod.owners)
+        return has_instance_role and not is_pooler and not is_job
 
 
 class PoolerView(ObjectView):
-    """A PgBouncer in front of one Service of a PostgreSQL cluster. Its own Service has its name."""
+    """A PgBouncer in front of one Service of a PostgreSQL cluster. Clients use the Service with the Pooler's name."""
 
     resource = api_resource("postgresql.cnpg.io/v1", "poolers", "Pooler")
 
     cluster_name: str = at("spec.cluster.name", default="")
     role: str = at("spec.type", default="rw")
+    """The instances that it connects to, as in ``PostgresView.service``."""
     instances: int = at("spec.instances", default=1)
     parameters: Strings = at("spec.pgbouncer.parameters", default={})
     raw_pod_spec: Object = at("spec.template.spec", default={})
-    """For a patch that has to repeat an entire list."""
+    """The pod template's spec as a raw document, for a patch that has to repeat an entire list."""
 
     @property
     def cluster(self) -> Ref:
@@ -108,7 +115,9 @@ class PoolerView(ObjectView):
 
     @property
     def upstream_service(self) -> Ref:
+        """The Service of the PostgreSQL cluster that PgBouncer connects to."""
         return Ref(self.namespace, f"{self.cluster_name}-{self.role}")
 
     def owns(self, pod: PodView) -> bool:
+        """Return whether a pod is labeled as an instance of this Pooler."""
         return Ref(pod.namespace, pod.labels.get(POOLER_LABEL, "")) == self.ref

@@ -36,6 +36,7 @@ class ContainerPort(View):
     name: str = ""
     container_port: int = 0
     host_port: int = 0
+    """0 if the port is not published."""
 
 
 class EnvVariable(View):
@@ -90,13 +91,18 @@ class Toleration(View):
     toleration_seconds: int | None = None
 
     def delays_eviction(self, taint: str) -> bool:
-        """Return whether it matches the ``NoExecute`` taint with this key and no value."""
-        matches = self.key in {"", taint} if self.operator == "Exists" else self.key == taint and not self.value
-        return matches and self.effect in {"", "NoExecute"}
+        """Return whether the toleration matches the ``NoExecute`` taint with this key and no value."""
+        if self.effect not in {"", "NoExecute"}:
+            return False
+
+        if self.operator == "Exists":
+            return self.key in {"", taint}  # an empty key matches every taint
+
+        return self.key == taint and not self.value
 
 
 class SpreadTerm(View):
-    """A spread constraint or anti-affinity term. A preferred term wraps the actual one."""
+    """A spread constraint or anti-affinity term. A preferred term has its values in ``pod_affinity_term``."""
 
     topology_key: str = ""
     label_selector: LabelSelector | None = None
@@ -129,44 +135,60 @@ class WorkloadView(ObjectView):
         f"{_ANTI_AFFINITY}.preferredDuringSchedulingIgnoredDuringExecution", default=()
     )
     raw_pod_spec: Object = at("spec.template.spec", default={})
-    """For a patch that has to repeat an entire list."""
+    """The pod template's spec as a raw document, for a patch that has to repeat an entire list."""
 
     @property
     def selector_labels(self) -> dict[str, str]:
         """The labels that identify its pods. Their other labels, such as a version, change between releases."""
-        return (self.selector.match_labels if self.selector else {}) or self.pod_labels
+        if self.selector is not None and self.selector.match_labels:
+            return self.selector.match_labels
+        return self.pod_labels
 
     @property
     def readiness_probe(self) -> KubeletProbe | None:
         """The first readiness probe. An earlier container may be a sidecar without one."""
-        return next(filter(None, (container.readiness_probe for container in self.containers)), None)
+        for container in self.containers:
+            if container.readiness_probe is not None:
+                return container.readiness_probe
+
+        return None
 
     @property
     def is_dns(self) -> bool:
+        """Whether the workload is the cluster's DNS server."""
         return self.namespace == "kube-system" and self.pod_labels.get("k8s-app") == "kube-dns"
 
     @property
     def is_ingress(self) -> bool:
-        """Whether it is an ingress controller, judging by its host ports or its labels."""
-        ports = {port.host_port for container in self.containers for port in container.ports}
-        names = {self.pod_labels.get(NAME_LABEL), self.pod_labels.get("app")}
-        return bool(ports & _WEB_PORTS or names & _INGRESS_CONTROLLERS)
+        """Whether the workload is an ingress controller, judging by its host ports or its labels."""
+        host_ports = {port.host_port for container in self.containers for port in container.ports}
+        if host_ports & _WEB_PORTS:
+            return True
+
+        app_names = {self.pod_labels.get(NAME_LABEL), self.pod_labels.get("app")}
+        return bool(app_names & _INGRESS_CONTROLLERS)
 
     @property
     def claims(self) -> dict[str, str]:
-        """The claims of its first pod, by volume name."""
+        """The names of the claims of the workload's first pod, by volume name."""
+        declared = {volume.name: volume.claim for volume in self.volumes if volume.claim}
+
+        # A StatefulSet names the claims that it creates TEMPLATE-NAME-ORDINAL.
         generated = {template.name: f"{template.name}-{self.name}-0" for template in self.claim_templates}
-        return {volume.name: volume.claim for volume in self.volumes if volume.claim} | generated
+        return declared | generated
 
     @property
     def secrets(self) -> set[Ref]:
+        """The Secrets behind volumes and variables. Projected volumes and init containers are not searched."""
         return {Ref(self.namespace, use.secret) for use in self._references() if use.secret}
 
     @property
     def config_maps(self) -> set[Ref]:
+        """The ConfigMaps behind volumes and variables, with the same limits as ``secrets``."""
         return {Ref(self.namespace, use.config_map) for use in self._references() if use.config_map}
 
     def owns(self, pod: PodView) -> bool:
+        """Return whether the workload's selector matches the pod. Owner references are not checked."""
         return pod.namespace == self.namespace and self.selector is not None and self.selector.matches(pod.labels)
 
     def _references(self) -> Iterator[EnvVariable | EnvSource | PodVolume]:
@@ -187,13 +209,13 @@ class DeploymentView(WorkloadView):
 
 
 class StatefulSetView(WorkloadView):
-    """Its pods are replaced only after their termination is confirmed."""
+    """A workload whose pods are replaced only after their termination is confirmed."""
 
     resource = api_resource("apps/v1", "statefulsets", "StatefulSet")
 
 
 class DaemonSetView(WorkloadView):
-    """Its number of replicas follows from the nodes."""
+    """A workload whose number of replicas follows from the nodes."""
 
     resource = api_resource("apps/v1", "daemonsets", "DaemonSet")
 
@@ -210,7 +232,8 @@ class AutoscalerView(ObjectView):
     target_name: str = at("spec.scaleTargetRef.name", default="")
 
     def scales(self, view: ObjectView) -> bool:
-        return (view.resource.kind, view.ref) == (self.target_kind, Ref(self.namespace, self.target_name))
+        """Return whether an object is the target of this autoscaler."""
+        return view.resource.kind == self.target_kind and view.ref == Ref(self.namespace, self.target_name)
 
 
 WORKLOAD_VIEWS = (DeploymentView, StatefulSetView, DaemonSetView)
