@@ -52,8 +52,12 @@ class CommandSourceConfig(Model):
     def _require_preset_or_commands(self) -> Self:
         if (self.preset is None) == (self.commands is None):
             raise ValueError("expected either a preset or commands: {backup: […], restore: […]}")
-        if (self.preset == "sqlite") != (self.path is not None):
+
+        needs_path = self.preset == "sqlite"
+        has_path = self.path is not None
+        if needs_path != has_path:
             raise ValueError("expected preset: sqlite and the path of its file, or neither of them")
+
         return self
 
     @property
@@ -62,8 +66,10 @@ class CommandSourceConfig(Model):
 
     @property
     def source(self) -> str:
-        """The name in recovery points."""
-        return f"command/{self.workload}" + (f"/{self.name}" if self.name else "")
+        """The name of the dump in recovery points, such as ``command/shop/mariadb``."""
+        if self.name:
+            return f"command/{self.workload}/{self.name}"
+        return f"command/{self.workload}"
 
 
 class VerifyConfig(Model):
@@ -75,4 +81,5 @@ class VerifyConfig(Model):
     """Shell patterns for the sources whose restore you test yourself. They are only read, and ``status`` notes that."""
 
     def skips_restore(self, source: str) -> bool:
+        """Return whether the name of a source matches a pattern in ``skip_restore``."""
         return any(fnmatchcase(source, pattern) for pattern in self.skip_restore)

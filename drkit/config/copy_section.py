@@ -19,8 +19,16 @@ _HETZNER_DOMAINS = (
     ".hetzner.com",
     ".hetzner.cloud",
 )
-_REGION_IN_HOST = re.compile(r"s3\.([a-z]+(?:-[a-z]+)*-\d+)\..+|(\w+)\.your-objectstorage\.com")
+_REGION_IN_HOST = re.compile(
+    r"""
+      s3\. (?P<region> [a-z]+ (?:-[a-z]+)* -\d+ ) \..+      # s3.eu-central-1.amazonaws.com
+    | (?P<hetzner_location> \w+ ) \.your-objectstorage\.com  # fsn1.your-objectstorage.com
+    """,
+    re.VERBOSE,
+)
+_DEFAULT_REGION = "us-east-1"
 _BUCKET_PATH = re.compile(r"/[a-z0-9][a-z0-9.-]{1,61}[a-z0-9](/[\w-][\w.-]*)*/?", re.ASCII)
+"""``/BUCKET``, optionally followed by a prefix such as ``/drkit/production``."""
 
 
 class CopyConfig(Model):
@@ -54,18 +62,30 @@ class CopyConfig(Model):
         _ = parts.port  # raises ValueError for an invalid port
         if parts.username is not None:
             raise ValueError("expected no credentials in the address; use access_key and secret_key")
+
         is_endpoint = parts.scheme in {"http", "https"} and parts.hostname and not (parts.query or parts.fragment)
         if not (is_endpoint and _BUCKET_PATH.fullmatch(parts.path)):
             raise ValueError("expected https://ENDPOINT/BUCKET or https://ENDPOINT/BUCKET/PREFIX")
+
         return url.rstrip("/")
 
     @property
     def signing_region(self) -> str:
         """The region that requests are signed for."""
+        if self.region:
+            return self.region
+
         match = _REGION_IN_HOST.fullmatch(urlsplit(self.url).hostname or "")
-        return self.region or (match[1] or match[2] if match else "us-east-1")
+        if match is None:
+            return _DEFAULT_REGION
+
+        return match["region"] or match["hetzner_location"]
 
 
 def is_at_hetzner(url: str) -> bool:
     """Return whether the address of a vault or a bucket belongs to Hetzner's storage."""
-    return "://" in url and (urlsplit(url).hostname or "").endswith(_HETZNER_DOMAINS)
+    if "://" not in url:  # a local directory
+        return False
+
+    host = urlsplit(url).hostname or ""
+    return host.endswith(_HETZNER_DOMAINS)

@@ -9,6 +9,8 @@ from pydantic import Field, model_validator
 from drkit.config.patch_section import Patches
 from drkit.config.sections import Model
 
+_DEFAULT_LEASE_SECONDS = 40
+
 
 class NodeTiming(Model):
     """How soon Kubernetes notices a lost node."""
@@ -20,12 +22,12 @@ class NodeTiming(Model):
 
     @property
     def heartbeat(self) -> float:
-        """The kubelet renews its Lease after a quarter of the duration."""
-        return (self.lease or 40) / 4
+        """The seconds between two heartbeats. The kubelet renews its Lease after a quarter of the duration."""
+        return (self.lease or _DEFAULT_LEASE_SECONDS) / 4
 
     @property
     def tolerance(self) -> float:
-        """The longest stall that goes unnoticed, with one second for the next heartbeat to arrive."""
+        """The seconds that a node can stall unnoticed, allowing one second for the next heartbeat to arrive."""
         return self.grace - self.heartbeat - 1
 
     @model_validator(mode="after")

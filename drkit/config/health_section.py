@@ -24,6 +24,7 @@ class HealthUrl(Model):
 
     @property
     def is_tcp(self) -> bool:
+        """Whether the service is checked over plain TCP or TLS, and not with an HTTP request."""
         return self.url.startswith(("tcp://", "tls://"))
 
     @model_validator(mode="after")
@@ -32,11 +33,15 @@ class HealthUrl(Model):
             if self.expect or self.send or self.proxy_protocol:
                 raise ValueError("expected expect, send and proxy_protocol only with tcp:// or tls://")
             return self
+
         parts = urlsplit(self.url)
-        if not (parts.hostname and parts.port) or parts.path or parts.username:
+        has_host_and_port = bool(parts.hostname and parts.port)
+        if not has_host_and_port or parts.path or parts.username:
             raise ValueError("expected tcp://HOST:PORT or tls://HOST:PORT")
+
         if not self.expect:
             raise ValueError('expected a text, such as expect: "220 ": a load balancer accepts every connection')
         if self.proxy_protocol and parts.scheme == "tls":
             raise ValueError("expected proxy_protocol only with tcp://")
+
         return self

@@ -2,6 +2,9 @@
 
 The chart mounts its values as ``drkit.yaml``, and the Secrets that the pod needs as the directory ``keys`` beside it.
 Each secret is read from the key that has the name of its setting, wherever ``drkit.yaml`` says that it is.
+
+The loader adapts the configuration in two steps. ``for_pods`` makes the changes that all pods need. ``for_component``
+then removes the settings whose keys are not mounted in this kind of pod, which the chart calls a *component*.
 """
 
 from __future__ import annotations
@@ -23,14 +26,21 @@ from drkit.config.sections import DATABASES, IN_CLUSTER, WAL, DsnDatabase, Secre
 COMPONENT_VARIABLE = "DRKIT_COMPONENT"
 """The chart sets it to the pod's label ``app.kubernetes.io/component``."""
 DRILLS_COMPONENT = "drills"
+
 KEYS_DIRECTORY = Path("keys")
+"""Relative to ``drkit.yaml``. Each key of the mounted Secrets is a file in it."""
 SETUP_KEY = "setup.json"
+"""Holds the ``PodSetup``."""
 DATABASES_SIGNING_KEY = "signing_key.databases"
+"""Replaces ``signing_key`` in the pod that backs up the databases."""
 AUTHORITIES_KEY = "authorities.pem"
 """The chart names this file in ``SSL_CERT_FILE``. The image's public authorities stay trusted."""
 BUNDLE_KEY = "escrow.age"
+"""Holds the escrow bundle."""
+
 UPDATE_HINT = "update drkit in the cluster: drkit init, then helm upgrade"
 
+# The components, by the keys that the chart mounts for them.
 _DATABASE_BACKUP = "backup-databases"
 _WITH_PRUNE_KEYS = ("prune", "check")
 _WITH_COPY_KEYS = ("service", "copy", "verify", "verify-deep", "check")
@@ -43,8 +53,9 @@ class PodSetup(Value):
     restore: str
     """The restore that had built the cluster when its Secrets were written; empty for the original cluster."""
     restored_by: str
+    """The value of ``cluster.restored_by``."""
     servers: list[Server]
-    """With the addresses that they have inside the cluster."""
+    """The k3s servers, with the addresses that they have inside the cluster."""
     ssh_user: str | None
     ssh_port: int | None
     drills_address: str | None
@@ -52,7 +63,7 @@ class PodSetup(Value):
 
 
 def own_component() -> str:
-    """Return which of the chart's pods this process runs in, or an empty string."""
+    """Return which of the chart's pods this process runs in, such as ``prune``; empty outside them."""
     return os.environ.get(COMPONENT_VARIABLE, "")
 
 
@@ -63,9 +74,11 @@ def read_pod_setup(config_file: Path) -> PodSetup:
         ConfigurationError: they are missing, or another version of drkit has written them.
     """
     path = config_file.parent / KEYS_DIRECTORY / SETUP_KEY
-    if setup := StateFile[PodSetup | None](path, PodSetup, default=None).read():
-        return setup
-    raise ConfigurationError(f"{path} cannot be read", UPDATE_HINT)
+    setup = StateFile[PodSetup | None](path, PodSetup, default=None).read()
+    if setup is None:
+        raise ConfigurationError(f"{path} cannot be read", UPDATE_HINT)
+
+    return setup
 
 
 def for_pods(config: Config, setup: PodSetup) -> Config:
@@ -74,34 +87,51 @@ def for_pods(config: Config, setup: PodSetup) -> Config:
     Args:
         config: as it was validated: its paths are not resolved, and it has no derived vault.
     """
+    config = _as_seen_from_inside(config, setup)
+
+    changes: dict[KeyPath, Any] = {}
+    for reference in find_secret_references(config):
+        file = KEYS_DIRECTORY / secret_key(config, reference.config_path)
+        changes[reference.config_path] = Secret(file=file) if isinstance(reference.value, Secret) else file
+
+    return _with_changes(config, changes)
+
+
+def _as_seen_from_inside(config: Config, setup: PodSetup) -> Config:
+    # A pod needs these files even if drkit.yaml relies on ~/.ssh. Any path makes for_pods fill in the mounted one.
     placeholder = Path()
     ssh = SshConfig(user=setup.ssh_user, port=setup.ssh_port, key=placeholder, known_hosts=placeholder)
-    cluster = {"kubeconfig": IN_CLUSTER, "ssh": ssh, "servers": setup.servers, "agents": []}
-    changes: dict[KeyPath, Any] = {("cluster", key): value for key, value in cluster.items()}
-    changes |= {("vaults", name, "ssh", "known_hosts"): placeholder for name in config.vaults}
-    if config.cluster.restored_by != setup.restored_by:  # the values are older than the last restore
-        changes["cluster", "restored_by"] = setup.restored_by
-        changes |= {("drills", "address"): setup.drills_address, ("drills", "watchdog"): setup.drills_watchdog}
-    config = _with_changes(config, changes)
 
-    keys: dict[KeyPath, Any] = {}
-    for reference in find_secret_references(config):
-        path = KEYS_DIRECTORY / secret_key(config, reference.config_path)
-        keys[reference.config_path] = Secret(file=path) if isinstance(reference.value, Secret) else path
-    return _with_changes(config, keys)
+    changes: dict[KeyPath, Any] = {
+        ("cluster", "kubeconfig"): IN_CLUSTER,
+        ("cluster", "ssh"): ssh,
+        ("cluster", "servers"): setup.servers,
+        ("cluster", "agents"): [],
+    }
+    for name in config.vaults:
+        changes["vaults", name, "ssh", "known_hosts"] = placeholder
+
+    values_predate_restore = config.cluster.restored_by != setup.restored_by
+    if values_predate_restore:
+        changes["cluster", "restored_by"] = setup.restored_by
+        changes["drills", "address"] = setup.drills_address
+        changes["drills", "watchdog"] = setup.drills_watchdog
+
+    return _with_changes(config, changes)
 
 
 def secret_key(config: Config, setting: KeyPath) -> str:
-    """Return the key of a setting in the Secrets, such as ``databases.shop.dsn``.
+    """Return the key of a setting in the Secrets, such as ``databases.shop.dsn`` for ``("databases", 0, "dsn")``.
 
-    A database is named, not numbered. The Secrets change before the values do, and until then a number could lead to
-    another database.
+    A database is named, not numbered. The Secrets change before the chart's values do, and until then a number could
+    lead to another database.
     """
     parts = []
-    node: Any = config
+    value: Any = config
     for key in setting:
-        node = _child(node, key)
-        parts.append(node.name if isinstance(node, DsnDatabase) else str(key))
+        value = _child(value, key)
+        parts.append(value.name if isinstance(value, DsnDatabase) else str(key))
+
     return key_file_name(".".join(parts))
 
 
@@ -110,24 +140,32 @@ def for_component(config: Config, component: str) -> Config:
     changes: dict[KeyPath, Any] = {("metrics", "textfile"): None}
     if config.staging:
         changes[("staging",)] = Path(tempfile.gettempdir())
-    for name in () if component in _WITH_PRUNE_KEYS else config.vaults:
-        changes |= {("vaults", name, "ssh", "prune_key"): None, ("vaults", name, "storage_box", "prune_token"): None}
-    if component in _WITHOUT_NODE_KEYS:
-        changes |= {("vaults", name, "ssh", "volume_key"): None for name in config.vaults}
     if component not in _WITH_COPY_KEYS:
         changes[("copies",)] = {}
+
+    for name in config.vaults:
+        if component not in _WITH_PRUNE_KEYS:
+            changes["vaults", name, "ssh", "prune_key"] = None
+            changes["vaults", name, "storage_box", "prune_token"] = None
+        if component in _WITHOUT_NODE_KEYS:
+            changes["vaults", name, "ssh", "volume_key"] = None
+
     config = _with_changes(config, changes)
-    if component != _DATABASE_BACKUP:
-        return config
-    return _with_changes(
-        config,
-        {
-            ("vaults",): {name: config.vaults[name] for name in database_vaults(config)},
-            ("signing_key",): Secret(file=KEYS_DIRECTORY / DATABASES_SIGNING_KEY),
-            ("cluster", "token"): None,
-            **{path: [] for path in (("cluster", "servers"), ("volumes",), ("command_sources",))},
-        },
-    )
+    if component == _DATABASE_BACKUP:
+        return _for_database_backup(config)
+    return config
+
+
+def _for_database_backup(config: Config) -> Config:
+    changes: dict[KeyPath, Any] = {
+        ("vaults",): {name: config.vaults[name] for name in database_vaults(config)},
+        ("signing_key",): Secret(file=KEYS_DIRECTORY / DATABASES_SIGNING_KEY),
+        ("cluster", "token"): None,
+        ("cluster", "servers"): [],
+        ("volumes",): [],
+        ("command_sources",): [],
+    }
+    return _with_changes(config, changes)
 
 
 def database_vaults(config: Config) -> list[str]:
@@ -141,17 +179,22 @@ def _with_changes(config: Config, changes: dict[KeyPath, Any]) -> Config:
     return config
 
 
-def _child(node: Any, key: str | int) -> Any:
-    return getattr(node, str(key)) if isinstance(node, BaseModel) else node[key]
-
-
-def _replace(node: Any, path: KeyPath, value: Any) -> Any:
+def _replace(parent: Any, path: KeyPath, value: Any) -> Any:
+    """Return a new model, dictionary or list that has ``value`` at ``path``. The value is not validated."""
     if not path:
         return value
+
     key = path[0]
-    child = _replace(_child(node, path[0]), path[1:], value)
-    if isinstance(node, BaseModel):
-        return node.model_copy(update={str(key): child})
-    copy = node.copy()
-    copy[key] = child
-    return copy
+    new_child = _replace(_child(parent, key), path[1:], value)
+    if isinstance(parent, BaseModel):
+        return parent.model_copy(update={str(key): new_child})
+
+    new_parent = parent.copy()
+    new_parent[key] = new_child
+    return new_parent
+
+
+def _child(parent: Any, key: str | int) -> Any:
+    if isinstance(parent, BaseModel):
+        return getattr(parent, str(key))
+    return parent[key]

@@ -99,6 +99,7 @@ def validate_gateway_url(url: str) -> str:
         raise ValueError("expected http://HOST:PORT, or https")
     if parts.username is not None or parts.password is not None:
         raise ValueError("expected no user name or password in the URL: use a proxy that adds them")
+
     _ = parts.port  # raises ValueError for an invalid port
     return url
 

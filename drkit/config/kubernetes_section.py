@@ -15,7 +15,9 @@ STATE_CLAIM = "drkit-state"
 Label = Annotated[str, Field(pattern=r"^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$")]
 """An RFC 1123 label."""
 Image = Annotated[str, Field(pattern=r"^[a-z0-9][A-Za-z0-9._/:@-]*$")]
+"""A reference to a container image, such as ``registry.example.com/drkit:1.0``."""
 Size = Annotated[str, Field(pattern=r"^[1-9]\d{0,5}[MGT]i$")]
+"""A Kubernetes quantity in Mi, Gi or Ti, such as ``10Gi``."""
 
 
 class KubernetesConfig(Model):

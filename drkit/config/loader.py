@@ -6,11 +6,11 @@ Errors name the file, line, column, key and expected value. Edits preserve comme
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import reduce
 from io import StringIO
 from pathlib import Path
 from typing import Any
 
+from pydantic import BaseModel
 from ruamel.yaml import YAML
 from ruamel.yaml.comments import CommentedMap, CommentedSeq
 from ruamel.yaml.error import CommentMark
@@ -32,6 +32,13 @@ _CONFIG_DOCUMENT = yaml_validation.DocumentType(
 
 _LINE_WIDTH = 100_000
 """Large enough that editing never wraps a line."""
+_MIN_INDENT = 2
+_DASH_WIDTH = len("- ")
+
+# For each entry of a mapping or list, ruamel keeps a list of four comments in ``ca.items``.
+# These are the positions of the comment that follows the value.
+_AFTER_MAPPING_VALUE = 2
+_AFTER_LIST_ITEM = 0
 
 TRUSTED_KEYS = "trusted_keys"
 
@@ -40,25 +47,39 @@ ABSENT = object()
 
 
 def load_config(path: Path) -> Config:
-    """Read and validate a configuration file. Relative paths are resolved against its directory.
+    """Read and validate a configuration file, and add the default vault for WAL if it is needed.
+
+    Relative paths are resolved against the file's directory. In a pod of the Helm chart, the configuration is adapted
+    as ``in_pod`` describes.
 
     Raises:
         ConfigurationError: the file is unreadable or invalid.
     """
     directory = path.resolve().parent
     config = validate_config(path, read_config_text(path))
+
     if component := own_component():
-        config = for_component(for_pods(config, read_pod_setup(path)), component)
-    return _resolve_paths(config, lambda relative: directory / relative.expanduser()).with_wal_vault()
+        config = for_pods(config, read_pod_setup(path))
+        config = for_component(config, component)
+
+    config = _resolve_paths(config, lambda relative: directory / relative.expanduser())
+    return config.with_wal_vault()
 
 
 def validate_config(path: Path, text: str) -> Config:
-    """Return a configuration as it is written, or raise ``ConfigurationError``."""
+    """Return a configuration as it is written: its paths are not resolved, and no vault is added.
+
+    Args:
+        path: the file name for error messages.
+
+    Raises:
+        ConfigurationError: the text is invalid.
+    """
     return yaml_validation.validate(path, text, _CONFIG_DOCUMENT, Config)
 
 
 def parse_config(path: Path, text: str, resolve: Callable[[Path], Path]) -> Config:
-    """Validate the text of a configuration.
+    """Validate the text of a configuration, resolve its paths, and add the default vault for WAL if it is needed.
 
     Args:
         path: the file name for error messages.
@@ -67,7 +88,8 @@ def parse_config(path: Path, text: str, resolve: Callable[[Path], Path]) -> Conf
     Raises:
         ConfigurationError: the text is invalid.
     """
-    return _resolve_paths(validate_config(path, text), resolve).with_wal_vault()
+    config = validate_config(path, text)
+    return _resolve_paths(config, resolve).with_wal_vault()
 
 
 def read_config_text(path: Path) -> str:
@@ -87,35 +109,55 @@ def _resolve_paths(config: Config, resolve: Callable[[Path], Path]) -> Config:
             return [walk(item) for item in value]
         if isinstance(value, dict):
             return {key: walk(item) for key, item in value.items()}
-        if hasattr(value, "model_fields_set"):
-            return value.model_copy(update={name: walk(getattr(value, name)) for name in type(value).model_fields})
+        if isinstance(value, BaseModel):
+            fields = {name: walk(getattr(value, name)) for name in type(value).model_fields}
+            return value.model_copy(update=fields)
         return value
 
     resolved: Config = walk(config)
-    vaults = {
-        name: vault if vault.is_remote else vault.model_copy(update={"url": str(resolve(Path(vault.url)))})
-        for name, vault in resolved.vaults.items()
-    }
+
+    # The URL of a local vault is a path too, but has the type str.
+    vaults = dict(resolved.vaults)
+    for name, vault in resolved.vaults.items():
+        if not vault.is_remote:
+            directory = resolve(Path(vault.url))
+            vaults[name] = vault.model_copy(update={"url": str(directory)})
+
     return resolved.model_copy(update={"vaults": vaults})
 
 
+def update_config(file: Path, changes: Mapping[KeyPath, Any]) -> None:
+    """Change a configuration file atomically. It is not written if the settings stay the same.
+
+    Args:
+        changes: such as ``{("cluster", "name"): "shop"}``. The value None removes a key.
+
+    Raises:
+        ConfigurationError: the file is unreadable or invalid, or the changes would make it invalid.
+    """
+    old_text = read_config_text(file)
+    edits = {key_path: ABSENT if value is None else value for key_path, value in changes.items()}
+    new_text = edit_config(old_text, edits)
+
+    # Parsing also makes sure that an invalid file never replaces a valid one.
+    new_config = parse_config(file, new_text, resolve=lambda path: path)
+    old_config = parse_config(file, old_text, resolve=lambda path: path)
+    if new_config != old_config:
+        state.write_durably(file, new_text, like=file)
+
+
 def edit_config(text: str, changes: Mapping[KeyPath, Any]) -> str:
-    """Return a valid configuration's text with ``changes`` applied, creating missing parent mappings."""
+    """Return a valid configuration's text with ``changes`` applied. The result is not validated.
+
+    Missing parent mappings are created. The value ``ABSENT`` removes a key.
+    """
     document, yaml = _load_round_trip(text)
     for key_path, value in changes.items():
         _set_value(document, key_path, value)
+
     output = StringIO()
     yaml.dump(document, output)
     return output.getvalue()
-
-
-def update_config(file: Path, changes: Mapping[KeyPath, Any]) -> None:
-    """Change a configuration file atomically. The value None removes a key."""
-    before = read_config_text(file)
-    text = edit_config(before, {key: ABSENT if value is None else value for key, value in changes.items()})
-    # This also makes sure that an invalid file never replaces a valid one.
-    if parse_config(file, text, lambda path: path) != parse_config(file, before, lambda path: path):
-        state.write_durably(file, text, like=file)
 
 
 def block_style(value: Mapping[str, Any]) -> CommentedMap:
@@ -124,73 +166,161 @@ def block_style(value: Mapping[str, Any]) -> CommentedMap:
 
 
 def read_settings(text: str, key_paths: Iterable[KeyPath]) -> dict[KeyPath, Any]:
-    """Return values of a valid configuration as they are written, or None for those that are not."""
+    """Return values of a valid configuration as they are written. A missing key gives None, and not its default.
+
+    The paths may lead only through mappings.
+    """
     document = safe_yaml.load(text, YAML(typ="safe", pure=True))
-    return {path: reduce(lambda node, key: (node or {}).get(key), path, document) for path in key_paths}
+    return {key_path: _written_value(document, key_path) for key_path in key_paths}
+
+
+def _written_value(document: Any, key_path: KeyPath) -> Any:
+    value = document
+    for key in key_path:
+        if not value:
+            return None
+        value = value.get(key)
+
+    return value
 
 
 def with_trusted_key(text: str, key: str) -> str:
     """Return a valid configuration's text with ``key`` added to ``trusted_keys``, leaving other lines unchanged."""
     document, _ = _load_round_trip(text)
-    keys = document.get(TRUSTED_KEYS)
-    if not keys:
-        if TRUSTED_KEYS in document:
-            return edit_config(text, {(TRUSTED_KEYS,): [key]})
+    if TRUSTED_KEYS not in document:
         return f'{text.rstrip()}\n{TRUSTED_KEYS}:\n  - "{key}"\n'
+
+    keys = document[TRUSTED_KEYS]
+    if not keys:
+        return edit_config(text, {(TRUSTED_KEYS,): [key]})
+
+    # The new key goes before the first one, whose position the parser has recorded.
+    line_index, column = keys.lc.item(0)
     lines = text.splitlines(keepends=True)
-    line, column = keys.lc.item(0)
-    before = lines[line][:column]
-    after = lines[line][column:]
-    is_flow = keys.fa.flow_style()
-    lines[line] = f'{before}"{key}", {after}' if is_flow else f'{before}"{key}"\n{before}{after}'
+    before = lines[line_index][:column]
+    after = lines[line_index][column:]
+
+    if keys.fa.flow_style():
+        lines[line_index] = f'{before}"{key}", {after}'
+    else:
+        lines[line_index] = f'{before}"{key}"\n{before}{after}'
+
     return "".join(lines)
 
 
 def _load_round_trip(text: str) -> tuple[Any, YAML]:
-    _, indent, offset = load_yaml_guess_indent(text)
+    """Return the document with its comments, and a writer that keeps the text's quotes and indentation."""
+    _, guessed_indent, guessed_offset = load_yaml_guess_indent(text)
+    indent = guessed_indent or _MIN_INDENT
+    dash_offset = guessed_offset or 0
+
+    # If lists are indented under their key, the guessed indentation includes the dash and its space.
+    if dash_offset:
+        indent -= _DASH_WIDTH
+
     yaml = YAML(typ="rt", pure=True)
     yaml.preserve_quotes = True
     yaml.width = _LINE_WIDTH
-    # If lists are indented under their key, the guessed indentation includes the dash and its space.
-    offset = offset or 0
-    yaml.indent(mapping=max((indent or 2) - (2 if offset else 0), 2), sequence=offset + 2, offset=offset)
+    yaml.indent(mapping=max(indent, _MIN_INDENT), sequence=dash_offset + _DASH_WIDTH, offset=dash_offset)
+
     return safe_yaml.load(text, yaml), yaml
 
 
 def _set_value(document: Any, key_path: Sequence[str | int], value: Any) -> None:
-    node = document
-    for key in key_path[:-1]:
-        if isinstance(node, CommentedMap) and not isinstance(node.get(key), CommentedMap | CommentedSeq):
-            node[key] = CommentedMap()
-        node = node[key]
-    key = key_path[-1]
+    *parent_path, key = key_path
+    parent = _find_or_create(document, parent_path)
+
     if value is ABSENT:
-        node.pop(key, None)
-    elif isinstance(value, CommentedMap):  # it has its own style
-        node[key] = value
-    elif isinstance(node, CommentedMap) and (comment := _comment_below(node.get(key))):
-        node[key] = _flow_style(value, lists=True)
-        node.ca.items[key] = [None, None, CommentToken(f"\n{comment}", CommentMark(0)), None]
-    elif isinstance(node, CommentedMap) and node is not document and key not in node and _comment_below(node):
-        node.insert(min(1, len(node) - 1), key, _flow_style(value))  # not below the heading of the next section
+        parent.pop(key, None)
+    elif isinstance(value, CommentedMap):  # it has its own style, as from block_style
+        parent[key] = value
+    elif isinstance(parent, CommentedMap):
+        _set_in_mapping(parent, key, value, is_root=parent is document)
     else:
-        old = node.get(key) if isinstance(node, CommentedMap) else None
-        node[key] = _flow_style(value, lists=isinstance(old, CommentedSeq) and bool(not old or old.fa.flow_style()))
+        parent[key] = _flow_style(value)
+
+
+def _find_or_create(document: Any, key_path: Sequence[str | int]) -> Any:
+    """Return the mapping or list at a path. A missing key or a scalar on the way becomes an empty mapping."""
+    block = document
+    for key in key_path:
+        if isinstance(block, CommentedMap) and not isinstance(block.get(key), CommentedMap | CommentedSeq):
+            block[key] = CommentedMap()
+        block = block[key]
+
+    return block
+
+
+def _set_in_mapping(mapping: CommentedMap, key: str | int, value: Any, *, is_root: bool) -> None:
+    """Set a key so that each comment stays above the key that it is about."""
+    old_value = mapping.get(key)
+
+    # This comment would disappear with the old value.
+    if comment := _comment_below(old_value):
+        mapping[key] = _flow_style(value, lists=True)
+        after_value = CommentToken(f"\n{comment}", CommentMark(0))
+        mapping.ca.items[key] = [None, None, after_value, None]
+        return
+
+    # At the end of this section, a new key would stand below the heading of the next one.
+    if not is_root and key not in mapping and _comment_below(mapping):
+        position = 1 if len(mapping) > 1 else 0
+        mapping.insert(position, key, _flow_style(value))
+        return
+
+    was_list_on_one_line = isinstance(old_value, CommentedSeq) and bool(not old_value or old_value.fa.flow_style())
+    mapping[key] = _flow_style(value, lists=was_list_on_one_line)
 
 
 def _comment_below(block: Any) -> str:
-    """Return the comment lines after a block. They are about the next key, but ruamel stores them inside the block."""
+    """Return the comment lines after a mapping or list; empty for any other value.
+
+    They are about the next key, but ruamel stores them inside the block: at its end, inside its last value, or with its
+    last entry.
+    """
     if not block or not isinstance(block, CommentedMap | CommentedSeq):
         return ""
-    last, slot = (list(block)[-1], 2) if isinstance(block, CommentedMap) else (len(block) - 1, 0)
-    after_last = block.ca.items.get(last, [None] * 4)[slot]
-    lines = "".join(" " * token.column * token.value.startswith("#") + token.value for token in block.ca.end or ())
-    return lines or _comment_below(block[last]) or (after_last.value.partition("\n")[2] if after_last else "")
+
+    if isinstance(block, CommentedMap):
+        last_key = list(block)[-1]
+        position = _AFTER_MAPPING_VALUE
+    else:
+        last_key = len(block) - 1
+        position = _AFTER_LIST_ITEM
+
+    comment = _comment_at_end(block) or _comment_below(block[last_key])
+    if comment:
+        return comment
+
+    tokens = block.ca.items.get(last_key)
+    if not tokens or not tokens[position]:
+        return ""
+
+    # The token starts with the rest of the line that the last entry is on.
+    token_text: str = tokens[position].value
+    _, _, lines_below = token_text.partition("\n")
+    return lines_below
+
+
+def _comment_at_end(block: CommentedMap | CommentedSeq) -> str:
+    text = ""
+    for token in block.ca.end or ():
+        if token.value.startswith("#"):
+            text += " " * token.column
+        text += token.value
+
+    return text
 
 
 def _flow_style(value: Any, *, lists: bool = False) -> Any:
     """Put a mapping on one line, the usual style for secret references, and with ``lists`` also a list."""
-    if isinstance(value, dict) or (lists and isinstance(value, list)):
-        value = CommentedMap(value) if isinstance(value, dict) else CommentedSeq(value)
-        value.fa.set_flow_style()
-    return value
+    styled: CommentedMap | CommentedSeq
+    if isinstance(value, dict):
+        styled = CommentedMap(value)
+    elif lists and isinstance(value, list):
+        styled = CommentedSeq(value)
+    else:
+        return value
+
+    styled.fa.set_flow_style()
+    return styled

@@ -54,6 +54,8 @@ from drkit.config.web_section import WebConfig
 UNION_TAGS = frozenset({"cnpg-database", "dsn-database"}) | PATCH_TAGS
 """Parts of pydantic's error locations that are not keys in the file."""
 _COLLECTIONS = ("copies", "databases", "volumes", "patches", "health", "targets")
+"""The sections that may be null in the file, which means that they are empty."""
+_BYTES_PER_STALL_TIMEOUT = 100e6
 
 
 class Config(Model):
@@ -110,7 +112,11 @@ class Config(Model):
     @property
     def all_patches(self) -> list[Patch]:
         """The user's patches, followed by those for a fast failover."""
-        return merge_patches((*self.patches, *(self.failover.patches if self.failover else ())))
+        patches = list(self.patches)
+        if self.failover is not None:
+            patches += self.failover.patches
+
+        return merge_patches(patches)
 
     @property
     def is_in_pod(self) -> bool:
@@ -125,16 +131,21 @@ class Config(Model):
     @property
     def volume_job_image(self) -> str | None:
         """The image of the Jobs that read and fill volumes, if any."""
-        return self.volume_image or (self.kubernetes.image if self.kubernetes else None)
+        if self.volume_image:
+            return self.volume_image
+        if self.kubernetes is not None:
+            return self.kubernetes.image
+        return None
 
     @property
     def volume_job_namespace(self) -> str:
-        """The namespace of those Jobs. They mount directories of the nodes, which no other pod of drkit may do."""
-        return f"{(self.kubernetes or KubernetesConfig()).namespace}-volumes"
+        """The namespace of the volume Jobs. They mount the nodes' directories, which no other pod of drkit may do."""
+        chart = self.kubernetes or KubernetesConfig()
+        return f"{chart.namespace}-volumes"
 
     @property
     def derived_vaults(self) -> Mapping[str, str]:
-        """The default vault for WAL, mapped to the configured vault whose credentials it uses."""
+        """The vault that ``with_wal_vault`` has added, if any, and its parent: ``{"wal": "databases"}``."""
         return self._derived_vaults
 
     @property
@@ -149,8 +160,11 @@ class Config(Model):
 
     @property
     def live_target(self) -> LiveTarget:
+        """The cluster and the databases that are backed up, as the target ``here``."""
+        servers = [node.model_copy(update={"address": node.address or node.name}) for node in self.cluster.servers]
+
         return LiveTarget(
-            servers=[host.model_copy(update={"address": host.address or host.name}) for host in self.cluster.servers],
+            servers=list(servers),
             agents=list(self.cluster.agents),
             databases=[entry for entry in self.databases if isinstance(entry, DsnDatabase)],
             has_cluster=self.cluster.is_configured,
@@ -163,20 +177,27 @@ class Config(Model):
 
     @property
     def rebuild_targets(self) -> list[str]:
-        """The targets that would not be lost with the cluster. If the runbooks name one of them, only that."""
-        live = {server.address or server.name for server in self.cluster.servers}
-        spare = [
-            name
-            for name, target in self.targets.items()
-            if not target.databases_only
-            and (
-                target.creates_servers
-                or live.isdisjoint(host.address for host in target.servers if isinstance(host, Server))
-            )
-        ]
-        return [NEW_CLUSTER] if NEW_CLUSTER in spare else spare
+        """The names of the targets that can take the cluster, and would not be lost with it.
+
+        If ``new-cluster``, which the runbooks name, is among them, the others are left out.
+        """
+        names = [name for name, target in self.targets.items() if self._can_rebuild_on(target)]
+        if NEW_CLUSTER in names:
+            return [NEW_CLUSTER]
+        return names
+
+    def _can_rebuild_on(self, target: Target) -> bool:
+        if target.databases_only:
+            return False
+        if target.creates_servers:
+            return True
+
+        live_addresses = {server.address or server.name for server in self.cluster.servers}
+        target_addresses = {server.address for server in target.servers if isinstance(server, Server)}
+        return live_addresses.isdisjoint(target_addresses)
 
     def skips_volume(self, claim: Ref) -> bool:
+        """Return whether a claim needs no backup: it holds the state of drkit, or matches ``skip_volumes``."""
         return self.is_own_claim(claim) or any(fnmatchcase(str(claim), pattern) for pattern in self.skip_volumes)
 
     def is_own_claim(self, claim: Ref) -> bool:
@@ -184,34 +205,64 @@ class Config(Model):
         return self.kubernetes is not None and claim == Ref(self.kubernetes.namespace, STATE_CLAIM)
 
     def stall_seconds(self, size: int) -> float:
-        """Return how long a server may work in silence on a source of ``size`` bytes, as it does to build an index."""
-        return self.stall_timeout * (1 + size / 100e6)
+        """Return how long a database server may work in silence on ``size`` bytes, as it does to build an index."""
+        return self.stall_timeout * (1 + size / _BYTES_PER_STALL_TIMEOUT)
 
     def with_wal_vault(self) -> Self:
-        """Add the vault ``wal`` if it is needed and not configured."""
-        parent = self.wal_databases[0].vaults[0] if self.wal_databases else ""
-        if WAL in self.vaults or parent not in self.vaults:
+        """Return the configuration with the vault ``wal``, if that is needed and not configured.
+
+        The vault is *derived* from its *parent*, the first vault of the first database with ``continuous: true``. It
+        lies beside the parent, and uses the same passphrase and SSH keys.
+        """
+        if WAL in self.vaults or not self.wal_databases:
             return self
-        url = default_wal_url(self.vaults[parent].url)
-        vault = self.vaults[parent].model_copy(update={"url": url, "schedule": None, "key_file": None})
-        copy = self.model_copy(update={"vaults": {**self.vaults, WAL: vault}})
-        copy._derived_vaults = {WAL: parent}  # noqa: SLF001 - a new instance of this class
-        return copy
+
+        parent_name = self.wal_databases[0].vaults[0]
+        parent = self.vaults.get(parent_name)
+        if parent is None:
+            return self
+
+        wal_vault = parent.model_copy(update={"url": default_wal_url(parent.url), "schedule": None, "key_file": None})
+        config = self.model_copy(update={"vaults": {**self.vaults, WAL: wal_vault}})
+        config._derived_vaults = {WAL: parent_name}  # noqa: SLF001 - a new instance of this class
+        return config
 
     @property
     def unused_vaults(self) -> frozenset[str]:
-        """The default vault ``cluster``, in a setup that has only databases and stores them elsewhere."""
-        has_cluster = bool(self.cluster.kubeconfig or self.cluster.servers or self.volumes)
-        has_cluster = has_cluster or not all(isinstance(database, DsnDatabase) for database in self.databases)
-        if has_cluster or not self.databases or CLUSTER in self._referenced_vaults(DATABASES):
-            return frozenset()
-        return frozenset({CLUSTER})
+        """The default vault ``cluster``, in a setup that has only databases and stores them elsewhere; else empty."""
+        has_cnpg_database = not all(isinstance(database, DsnDatabase) for database in self.databases)
+        has_cluster = bool(self.cluster.kubeconfig or self.cluster.servers or self.volumes or has_cnpg_database)
+        has_only_databases = bool(self.databases) and not has_cluster
+
+        if has_only_databases and CLUSTER not in self._referenced_vaults(DATABASES):
+            return frozenset({CLUSTER})
+        return frozenset()
 
     @property
     def unscheduled_vaults(self) -> tuple[str, ...]:
         """The default vaults that are in use but have no backup schedule."""
         used = {CLUSTER, DATABASES} - self.unused_vaults
         return tuple(name for name, vault in self.vaults.items() if vault.schedule is None and name in used)
+
+    def vaults_for_group(self, group: str) -> tuple[str, ...]:
+        """Return the configured vaults that store the sources of ``group`` (``cluster`` or ``databases``)."""
+        distinct_names = dict.fromkeys(self._referenced_vaults(group))
+        return tuple(name for name in distinct_names if name in self.vaults)
+
+    def _referenced_vaults(self, group: str) -> list[str]:
+        """Return the vaults that the sources of a group name, with repetitions, whether or not they are configured."""
+        if group == CLUSTER:
+            names = list(self.cluster.vaults)
+            for selector in self.volumes:
+                names += selector.vaults
+            for command_source in self.command_sources:
+                names += command_source.vaults
+            return names
+
+        names = [DATABASES]  # discovered databases without an entry go to the default vault
+        for database in self.databases:
+            names += database.vaults
+        return names
 
     @model_validator(mode="before")
     @classmethod
@@ -225,9 +276,11 @@ class Config(Model):
     def _require_unique_names(self) -> Self:
         names = [database.name for database in self.databases if isinstance(database, DsnDatabase)]
         names += [entry.source for entry in self.command_sources]
+
         duplicates = sorted({name for name in names if names.count(name) > 1})
         if duplicates:
             raise ValueError(f"expected each database name once; {', '.join(duplicates)} appears twice")
+
         return self
 
     @model_validator(mode="after")
@@ -238,29 +291,41 @@ class Config(Model):
 
     @model_validator(mode="after")
     def _validate_rehearsal_target(self) -> Self:
-        target = self.schedule.rehearsal and self.schedule.rehearsal.to
-        if target and (target not in self.targets or not self.targets[target].supports_rehearsals):
+        rehearsal = self.schedule.rehearsal
+        if rehearsal is None or not rehearsal.to:
+            return self
+
+        target = rehearsal.to
+        if target not in self.targets or not self.targets[target].supports_rehearsals:
             raise ValueError(f"schedule.rehearsal.to: expected a target under clusters that has servers, not {target}")
+
         return self
 
     @model_validator(mode="after")
     def _validate_watchdog(self) -> Self:
-        if (self.is_in_pod or self.kubernetes) and self.drills.watchdog == LOCAL_WATCHDOG:
+        jobs_run_in_pods = self.is_in_pod or self.kubernetes is not None
+        if jobs_run_in_pods and self.drills.watchdog == LOCAL_WATCHDOG:
             raise ValueError("drills.watchdog: expected a host; a local watchdog would stop with drkit's pod")
         return self
 
     @model_validator(mode="after")
     def _validate_vault_references(self) -> Self:
-        """Reject undefined vaults, and unused ones, which would look like a second copy."""
+        """Reject undefined vaults, and unused ones, which would look as if they held duplicates of the backups."""
         referenced = {*self._referenced_vaults(CLUSTER), *self._referenced_vaults(DATABASES)}
+
         if self.wal_databases and WAL in referenced:
             raise ValueError(f"expected no source that goes to vault {WAL}: it holds the WAL of continuous archiving")
         if any(entry.vaults[0] not in self.vaults for entry in self.wal_databases):
             raise ValueError("expected a vault for the dumps of each database with continuous: true")
-        if absent := sorted(referenced - set(self.vaults) - {CLUSTER, DATABASES}):
-            raise ValueError(f"expected a vault {', '.join(absent)} under vaults, since a source names it")
-        for name in sorted(set(self.vaults) - {CLUSTER, DATABASES}):
-            if name not in referenced and not (name == WAL and self.wal_databases):
+
+        default_vaults = {CLUSTER, DATABASES}
+        undefined = sorted(referenced - set(self.vaults) - default_vaults)
+        if undefined:
+            raise ValueError(f"expected a vault {', '.join(undefined)} under vaults, since a source names it")
+
+        for name in sorted(set(self.vaults) - default_vaults):
+            holds_wal = name == WAL and bool(self.wal_databases)
+            if name not in referenced and not holds_wal:
                 raise ValueError(
                     f"expected a source that goes to vault {name}, as in cluster: {{vaults: [cluster, {name}]}}"
                 )
@@ -269,34 +334,31 @@ class Config(Model):
                     f"expected no schedule at vault {name}: a source goes to all its vaults at once, on the schedule "
                     "of vaults.cluster or vaults.databases"
                 )
+
         return self
-
-    def vaults_for_group(self, group: str) -> tuple[str, ...]:
-        """Return the configured vaults that store the sources of ``group`` (``cluster`` or ``databases``)."""
-        return tuple(name for name in dict.fromkeys(self._referenced_vaults(group)) if name in self.vaults)
-
-    def _referenced_vaults(self, group: str) -> list[str]:
-        if group == CLUSTER:
-            lists = [entry.vaults for entry in self.volumes] + [entry.vaults for entry in self.command_sources]
-            return [*self.cluster.vaults, *(name for names in lists for name in names)]
-        # Discovered databases without an entry go to the default vault.
-        return [DATABASES, *(name for entry in self.databases for name in entry.vaults)]
 
 
 def default_wal_url(dumps_url: str) -> str:
     """Return the address of the WAL's repository: ``./k3s-wal`` next to the dumps' ``./k3s-db``."""
-    return f"{dumps_url.rstrip('/').removesuffix('-db')}-{WAL}"
+    stem = dumps_url.rstrip("/").removesuffix("-db")
+    return f"{stem}-{WAL}"
 
 
 def config_schema() -> dict[str, Any]:
     """Return the JSON schema of ``drkit.yaml`` for editors, including the short forms that validators expand."""
     schema = Config.model_json_schema()
-    _add_descriptions(Config, schema, dict(schema["$defs"]))
+    _add_descriptions(Config, schema, pending=dict(schema["$defs"]))
+
     for key in _COLLECTIONS:
-        schema["properties"][key]["type"] = [schema["properties"][key]["type"], "null"]
+        section = schema["properties"][key]
+        section["type"] = [section["type"], "null"]
+
+    # A job may be written as its cron expression alone.
     for definition in schema["$defs"].values():
-        if definition.get("required") == ["cron"]:
+        is_job = definition.get("required") == ["cron"]
+        if is_job:
             definition["type"] = ["object", "string"]
+
     return {"$schema": "https://json-schema.org/draft/2020-12/schema", **schema, "title": "drkit.yaml"}
 
 
@@ -305,6 +367,7 @@ def _add_descriptions(model: type[BaseModel], schema: dict[str, Any], pending: d
     descriptions = field_descriptions(model)
     for name, field in model.model_fields.items():
         schema["properties"][field.alias or name]["description"] = descriptions[name]
+
         for child in nested_models(field.annotation):
             if definition := pending.pop(child.__name__, None):
                 _add_descriptions(child, definition, pending)
@@ -317,14 +380,37 @@ def field_descriptions(model: type[BaseModel]) -> dict[str, str]:
     """
     descriptions = {}
     for name, field in model.model_fields.items():
-        summaries = (str(child.__doc__).partition("\n")[0] for child in nested_models(field.annotation))
-        descriptions[name] = next(summaries, "")
-    for base in reversed(model.__mro__[: model.__mro__.index(BaseModel)]):
-        for pair in pairwise(ast.iter_child_nodes(ast.parse(inspect.getsource(base)).body[0])):
-            match pair:
-                case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(value=ast.Constant(value=str(text))):
-                    descriptions[name] = " ".join(text.split())
+        descriptions[name] = _model_summary(field.annotation)
+
+    # Base classes come first, so that the docstrings of a subclass replace theirs.
+    classes = model.__mro__[: model.__mro__.index(BaseModel)]
+    for model_class in reversed(classes):
+        descriptions.update(_attribute_docstrings(model_class))
+
     return descriptions
+
+
+def _model_summary(annotation: Any) -> str:
+    """Return the first line of the docstring of the first model in a field's type; empty if it has no model."""
+    model = next(nested_models(annotation), None)
+    if model is None:
+        return ""
+
+    summary, _, _ = str(model.__doc__).partition("\n")
+    return summary
+
+
+def _attribute_docstrings(model_class: type) -> dict[str, str]:
+    """Return the string below each annotated attribute, by name. Python does not keep these, so parse the source."""
+    class_definition = ast.parse(inspect.getsource(model_class)).body[0]
+
+    docstrings = {}
+    for statement, following in pairwise(ast.iter_child_nodes(class_definition)):
+        match statement, following:
+            case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(value=ast.Constant(value=str(text))):
+                docstrings[name] = " ".join(text.split())
+
+    return docstrings
 
 
 def nested_models(annotation: Any) -> Iterator[type[BaseModel]]:

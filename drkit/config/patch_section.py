@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Discriminator, Field, JsonValue, Tag
 
@@ -76,6 +76,7 @@ class ChartPatch(BaseModel):
 
 
 def _patch_tag(value: Any) -> str:
+    """Choose the model for an entry of ``patches``, which is a mapping from the file or a model already."""
     is_chart = "chart" in value if isinstance(value, dict) else isinstance(value, ChartPatch)
     return _CHART if is_chart else _OBJECT
 
@@ -91,42 +92,73 @@ def _require_unique_objects(patches: list[Patch]) -> list[Patch]:
 
     Server-side apply removes the fields that a manager no longer sends, so the patches would keep undoing each other.
     """
-    first: dict[tuple[str, ...], int] = {}
+    index_by_object: dict[PatchedObject, int] = {}
     for index, patch in enumerate(patches):
         key = object_key(patch)
-        if key in first:
-            raise ValueError(f"expected one patch for each object; {first[key]} and {index} patch the same object")
-        first[key] = index
+        if key in index_by_object:
+            earlier = index_by_object[key]
+            raise ValueError(f"expected one patch for each object; {earlier} and {index} patch the same object")
+        index_by_object[key] = index
+
     return patches
 
 
-def object_key(patch: ObjectPatch | ChartPatch) -> tuple[str, ...]:
-    """Return the group, kind, namespace and name of the patched object."""
+Patches = Annotated[list[Patch], AfterValidator(_require_unique_objects)]
+
+
+class PatchedObject(NamedTuple):
+    """Identifies an object, whatever the version of its API."""
+
+    group: str
+    """Empty for the core group."""
+    kind: str
+    namespace: str
+    """Empty for a cluster-scoped object."""
+    name: str
+
+
+def object_key(patch: ObjectPatch | ChartPatch) -> PatchedObject:
+    """Return the object that a patch changes. For a chart, that is its HelmChartConfig."""
     if isinstance(patch, ChartPatch):
-        return "helm.cattle.io", "HelmChartConfig", patch.namespace, patch.chart
-    group = patch.api_version.rpartition("/")[0]
-    return group, patch.kind, patch.metadata.namespace or "", patch.metadata.name
+        return PatchedObject("helm.cattle.io", "HelmChartConfig", patch.namespace, patch.chart)
+
+    group, _, _ = patch.api_version.rpartition("/")
+    return PatchedObject(group, patch.kind, patch.metadata.namespace or "", patch.metadata.name)
 
 
 def merge_patches(patches: Iterable[Patch]) -> list[Patch]:
-    """Return one patch for each object. Later fields win; ``create``, ``take_over`` and ``own`` are the first's."""
-    merged: dict[tuple[str, ...], Patch] = {}
+    """Return one patch for each object.
+
+    The fields of a later patch win, but ``create``, ``take_over`` and ``own`` stay as the first patch has them.
+    Patches of charts are not merged: only the first is kept.
+    """
+    merged: dict[PatchedObject, Patch] = {}
     for patch in patches:
-        first = merged.setdefault(object_key(patch), patch)
-        if first is not patch and isinstance(first, ObjectPatch) and isinstance(patch, ObjectPatch):
-            document = merge_fields(first.model_dump(by_alias=True, exclude_unset=True), patch.desired_object)
-            merged[object_key(patch)] = ObjectPatch.model_validate(document)
+        key = object_key(patch)
+        earlier = merged.get(key)
+
+        if earlier is None or earlier is patch:
+            merged[key] = patch
+        elif isinstance(earlier, ObjectPatch) and isinstance(patch, ObjectPatch):
+            earlier_fields = earlier.model_dump(by_alias=True, exclude_unset=True)
+            merged[key] = ObjectPatch.model_validate(merge_fields(earlier_fields, patch.desired_object))
+
     return list(merged.values())
 
 
 def merge_fields(base: Any, changes: Any, key: str = "") -> Any:
-    """Return ``base`` with ``changes``. Containers are merged by name, and other lists are replaced."""
+    """Return ``base`` with ``changes``. Mappings are merged by key and containers by name. Other values are replaced.
+
+    Args:
+        key: the name of the field that has these values.
+    """
     if isinstance(base, dict) and isinstance(changes, dict):
-        return base | {name: merge_fields(base.get(name), value, name) for name, value in changes.items()}
+        changed_fields = {name: merge_fields(base.get(name), value, name) for name, value in changes.items()}
+        return base | changed_fields
+
     if key == "containers" and isinstance(base, list) and isinstance(changes, list):
-        old, new = ({entry.get("name"): entry for entry in entries} for entries in (base, changes))
-        return list(merge_fields(old, new).values())
+        base_by_name = {container.get("name"): container for container in base}
+        changes_by_name = {container.get("name"): container for container in changes}
+        return list(merge_fields(base_by_name, changes_by_name).values())
+
     return changes
-
-
-Patches = Annotated[list[Patch], AfterValidator(_require_unique_objects)]

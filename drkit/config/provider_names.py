@@ -8,14 +8,21 @@ from pydantic import AfterValidator
 
 BUILT_IN_PROVIDERS = ("hetzner", "ssh")
 PROVIDER_ENTRY_POINTS = "drkit.providers"
+"""The group of entry points in which other packages register their providers."""
 
 
 def provider_validator(*built_in: str) -> AfterValidator:
-    """Accept these providers, and those of installed packages."""
+    """Return a validator that accepts these providers, and those of installed packages."""
 
     def validate(name: str) -> str:
-        if name in built_in or name in (installed := entry_points(group=PROVIDER_ENTRY_POINTS).names):
+        if name in built_in:
             return name
-        raise ValueError(f"expected one of the installed providers: {', '.join((*built_in, *sorted(installed)))}")
+
+        plugins = entry_points(group=PROVIDER_ENTRY_POINTS).names
+        if name in plugins:
+            return name
+
+        choices = ", ".join([*built_in, *sorted(plugins)])
+        raise ValueError(f"expected one of the installed providers: {choices}")
 
     return AfterValidator(validate)

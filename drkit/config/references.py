@@ -14,7 +14,7 @@ from drkit.config.model import Config
 from drkit.config.sections import ClusterConfig, Secret, SshConfig, VaultConfig, VaultSsh
 
 KeyPath = tuple[str | int, ...]
-"""The keys and list indexes that lead from the document's root to a value."""
+"""The keys and list indexes that lead from the document's root to a value: ``("databases", 0, "dsn")``."""
 
 _KEY_FILE_SETTINGS: tuple[tuple[type[BaseModel], str], ...] = (
     (SshConfig, "key"),
@@ -26,8 +26,9 @@ _KEY_FILE_SETTINGS: tuple[tuple[type[BaseModel], str], ...] = (
     (VaultConfig, "key_file"),
     (ClusterConfig, "kubeconfig"),
 )
-"""All other paths in the configuration are specific to this machine."""
+"""The model and field of each setting that names a key file. All other paths are specific to this machine."""
 _UNSAFE_CHARACTERS = re.compile(r"[^A-Za-z0-9_-]+")
+_MAX_NAME_LENGTH = 150
 
 
 @dataclass(frozen=True)
@@ -45,25 +46,17 @@ class SecretReference:
 
 def find_secret_references(config: Config) -> list[SecretReference]:
     """Return all settings that refer to a secret or a key file, including defaults."""
-    # A derived vault uses the credentials of its parent.
-    return [
-        reference
-        for reference in _walk_config(config, ())
-        if reference.config_path[0] != "vaults" or reference.config_path[1] not in config.derived_vaults
-    ]
+    # A derived vault uses the credentials of its parent, so it has none of its own.
+    derived_vaults: set[KeyPath] = {("vaults", name) for name in config.derived_vaults}
+    return [reference for reference in _walk_config(config, ()) if reference.config_path[:2] not in derived_vaults]
 
 
 def _walk_config(value: Any, path: KeyPath) -> Iterator[SecretReference]:
+    """Yield the references in the value at ``path``, and in all values below it."""
     if isinstance(value, Secret):
         yield SecretReference(path, value)
     elif isinstance(value, BaseModel):
-        for name in type(value).model_fields:
-            child = getattr(value, name)
-            if isinstance(child, Path):
-                if any(isinstance(value, kind) and name == field for kind, field in _KEY_FILE_SETTINGS):
-                    yield SecretReference((*path, name), child)
-            else:
-                yield from _walk_config(child, (*path, name))
+        yield from _walk_model(value, path)
     elif isinstance(value, dict):
         for key, child in value.items():
             yield from _walk_config(child, (*path, str(key)))
@@ -72,6 +65,28 @@ def _walk_config(value: Any, path: KeyPath) -> Iterator[SecretReference]:
             yield from _walk_config(child, (*path, index))
 
 
+def _walk_model(model: BaseModel, path: KeyPath) -> Iterator[SecretReference]:
+    for name in type(model).model_fields:
+        value = getattr(model, name)
+        if not isinstance(value, Path):
+            yield from _walk_config(value, (*path, name))
+        elif _names_key_file(model, name):
+            yield SecretReference((*path, name), value)
+
+
+def _names_key_file(model: BaseModel, field: str) -> bool:
+    return any(isinstance(model, model_class) and field == name for model_class, name in _KEY_FILE_SETTINGS)
+
+
 def key_file_name(setting: str) -> str:
-    """Return a dotted key in the characters that are safe in a file name, and in the key of a Secret."""
-    return ".".join(_UNSAFE_CHARACTERS.sub("-", part).strip("-") or "x" for part in setting.split("."))[:150]
+    """Return a dotted key in the characters that are safe in a file name, and in the key of a Secret.
+
+    For example, ``notify.ping.backup/cluster`` becomes ``notify.ping.backup-cluster``. Different keys can get the same
+    name.
+    """
+    safe_parts = []
+    for part in setting.split("."):
+        safe_part = _UNSAFE_CHARACTERS.sub("-", part).strip("-")
+        safe_parts.append(safe_part or "x")
+
+    return ".".join(safe_parts)[:_MAX_NAME_LENGTH]

@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 
 ENVIRONMENT_FILE = "/etc/drkit/environment"
 """The file from which the systemd service reads its environment variables."""
-_COMMAND_DEADLINE = 60.0
-_RESTORE_COPY_HINT = (
+_COMMAND_SECONDS = 60.0
+_LOST_CREDENTIAL_HINT = (
     "restore your copy of the passphrase, or open your escrow bundle with drkit keys open: a new passphrase does not "
     "open existing backups. Only before the first backup, choose a random one (file mode 0600)"
 )
@@ -42,7 +42,7 @@ def fetch(secret: Secret, name: str) -> str:
         name: the secret's name in messages, such as ``vaults.databases.passphrase``.
 
     Raises:
-        ConfigurationError: the secret is missing or empty.
+        ConfigurationError: the secret is missing, unreadable or empty, or its command fails.
     """
     if secret.file is not None:
         value: str | None = _from_file(secret.file, name)
@@ -53,17 +53,18 @@ def fetch(secret: Secret, name: str) -> str:
     else:
         value = _from_command(secret, name)
         origin = "the command"
+
     if value is None:
         raise ConfigurationError(
             f"{name}: {origin} is not set",
             f"set it: export {secret.env}=…; for the scheduler service, add it to {ENVIRONMENT_FILE}",
         )
+
     value = value.rstrip("\r\n")
     if not value:
-        raise ConfigurationError(
-            f"{name}: {origin} is empty; expected a secret",
-            _RESTORE_COPY_HINT if name.endswith("passphrase") else "",
-        )
+        hint = _LOST_CREDENTIAL_HINT if name.endswith("passphrase") else ""
+        raise ConfigurationError(f"{name}: {origin} is empty; expected a secret", hint)
+
     return register_secret(value)
 
 
@@ -71,60 +72,75 @@ def _from_file(path: Path, name: str) -> str:
     try:
         return path.read_text(encoding="utf-8")
     except FileNotFoundError as error:
-        hint = "write the secret into that file, mode 0600"
         if name.endswith("passphrase"):
-            hint = _RESTORE_COPY_HINT
+            hint = _LOST_CREDENTIAL_HINT
+        else:
+            hint = "write the secret into that file, mode 0600"
         raise ConfigurationError(f"{name}: {path} does not exist", hint) from error
     except (OSError, UnicodeDecodeError) as error:
         raise ConfigurationError(f"{name}: {path} cannot be read: {error}") from None
 
 
 def _from_command(secret: Secret, name: str) -> str:
-    command = secret.command
-    try:
-        argv = shlex.split(command) if isinstance(command, str) else list(command or ())
-    except ValueError as error:
-        raise ConfigurationError(f"{name}: the command cannot be split into words: {error}") from None
+    argv = _command_words(secret, name)
     if not argv:
         raise ConfigurationError(f"{name}: the command is empty")
+
+    subject = f"{name}: the command {argv[0]}"
     try:
         # The user's command may depend on any environment variable.
-        result = process.run(argv, deadline=_COMMAND_DEADLINE, env=os.environ, log_arguments=False)
+        result = process.run(argv, deadline=_COMMAND_SECONDS, env=os.environ, log_arguments=False)
     except (OSError, process.DeadlineExceeded) as error:
-        raise ConfigurationError(f"{name}: the command {argv[0]} failed: {error}") from None
+        raise ConfigurationError(f"{subject} failed: {error}") from None
+
     if result.status != 0:
-        raise ConfigurationError(
-            f"{name}: the command {argv[0]} exited with {result.status}: {process.tail(result.stderr)}"
-        )
+        raise ConfigurationError(f"{subject} exited with {result.status}: {process.tail(result.stderr)}")
+
     try:
         return result.stdout.decode()
     except UnicodeDecodeError:
-        raise ConfigurationError(f"{name}: the command {argv[0]} printed something that is not UTF-8") from None
+        raise ConfigurationError(f"{subject} printed something that is not UTF-8") from None
+
+
+def _command_words(secret: Secret, name: str) -> list[str]:
+    if not isinstance(secret.command, str):
+        return list(secret.command or ())
+
+    try:
+        return shlex.split(secret.command)
+    except ValueError as error:
+        raise ConfigurationError(f"{name}: the command cannot be split into words: {error}") from None
 
 
 def find_shared_credentials(config: Config, identify: Callable[[Credential], Hashable] = repr) -> list[str]:
     """Return one message for each credential that several vaults use.
 
     Args:
-        config: the configuration. The default vault for WAL counts as its parent.
+        config: its default vault for WAL is ignored, since that always has the credentials of another vault.
         identify: returns equal values for equal credentials. The default compares locations and reads nothing.
     """
-    users: defaultdict[tuple[str, Hashable], set[str]] = defaultdict(set)
+    vaults_by_credential: defaultdict[tuple[str, Hashable], set[str]] = defaultdict(set)
     for name, vault in config.vaults.items():
         if name not in config.derived_vaults:
             for kind, credential in _credentials(vault):
-                users[kind, identify(credential)].add(name)
-    messages = [
-        f"vaults {' and '.join(sorted(names))} share the same {kind}"
-        for (kind, _), names in users.items()
-        if len(names) > 1
-    ]
-    return list(dict.fromkeys(messages))  # several of a vault's SSH keys may be shared
+                vaults_by_credential[kind, identify(credential)].add(name)
+
+    messages = []
+    for (kind, _), names in vaults_by_credential.items():
+        if len(names) > 1:
+            messages.append(f"vaults {' and '.join(sorted(names))} share the same {kind}")
+
+    # Vaults that share several SSH keys get their message only once.
+    return list(dict.fromkeys(messages))
 
 
 def _credentials(vault: VaultConfig) -> Iterator[tuple[str, Credential]]:
+    """Yield each credential of a vault, after the word for it in messages."""
     yield "passphrase", vault.passphrase
-    if vault.is_remote:
-        yield "SSH key", vault.ssh.key
-        for key in filter(None, (vault.ssh.prune_key, vault.ssh.volume_key)):
+    if not vault.is_remote:
+        return
+
+    yield "SSH key", vault.ssh.key  # if it is not set, the default key is used, which can be shared too
+    for key in (vault.ssh.prune_key, vault.ssh.volume_key):
+        if key is not None:
             yield "SSH key", key

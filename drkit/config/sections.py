@@ -12,7 +12,9 @@ from drkit.common.values import Ref
 from drkit.config.provider_names import BUILT_IN_PROVIDERS, provider_validator
 from drkit.config.time_formats import Cron, DayHours, Seconds
 
-CLUSTER, DATABASES = SOURCE_GROUPS = ("cluster", "databases")
+CLUSTER = "cluster"
+DATABASES = "databases"
+SOURCE_GROUPS = (CLUSTER, DATABASES)
 """The groups of sources that are backed up together. The vault of the same name sets a group's schedule."""
 WAL = "wal"
 """The vault of continuous archiving."""
@@ -20,6 +22,12 @@ IN_CLUSTER = "in-cluster"
 """The value of ``cluster.kubeconfig`` in a pod."""
 NEW_CLUSTER = "new-cluster"
 """The target that ``drkit init`` writes and the runbooks name."""
+LIVE_TARGET = "here"
+"""The built-in target: the cluster and the databases that are backed up."""
+LOCAL_WATCHDOG = "local"
+"""The value of ``drills.watchdog`` that selects this machine."""
+
+_EXPECTED_VAULT_URL = "expected ssh://USER@HOST:PORT/./PATH or a local path"
 
 
 class Model(BaseModel):
@@ -40,7 +48,8 @@ class Secret(Model):
 
     @model_validator(mode="after")
     def _exactly_one(self) -> Self:
-        if sum(value is not None for value in (self.file, self.env, self.command)) != 1:
+        origins = [origin for origin in (self.file, self.env, self.command) if origin is not None]
+        if len(origins) != 1:
             raise ValueError("expected exactly one of {file: PATH}, {env: NAME} or {command: COMMAND}")
         return self
 
@@ -177,25 +186,32 @@ class VaultConfig(Model):
     @field_validator("url")
     @classmethod
     def _validate_url(cls, url: str) -> str:
-        if "://" not in url:
+        # Borg and ssh would read a leading dash as an option. For Borg, "::" starts the name of an archive.
+        is_local = "://" not in url
+        if is_local:
             if not url or url.startswith("-") or "::" in url:
-                raise ValueError("expected ssh://USER@HOST:PORT/./PATH or a local path")
+                raise ValueError(_EXPECTED_VAULT_URL)
             return url
+
         parts = urlsplit(url)
         try:
             _ = parts.port
         except ValueError:
             raise ValueError("expected a port from 1 to 65535") from None
-        if parts.scheme != "ssh" or not parts.hostname or len(parts.path) <= 1 or "::" in parts.path:
-            raise ValueError("expected ssh://USER@HOST:PORT/./PATH or a local path")
+
+        names_repository = len(parts.path) > 1 and "::" not in parts.path
+        if parts.scheme != "ssh" or not parts.hostname or not names_repository:
+            raise ValueError(_EXPECTED_VAULT_URL)
         if parts.password is not None:
             raise ValueError("expected no password in the address; log in with a key (ssh: {key: PATH})")
         if parts.hostname.startswith("-") or (parts.username or "").startswith("-"):
             raise ValueError("expected a host and user name that do not begin with '-'")
+
         return url
 
     @property
     def is_remote(self) -> bool:
+        """Whether the vault is reached over SSH. Otherwise ``url`` is a directory on this machine."""
         return self.url.startswith("ssh://")
 
 
@@ -243,11 +259,12 @@ def source_names(database: Database) -> tuple[str, ...]:
 
 
 def source_matches(source: str, name: str) -> bool:
-    """Return whether ``source`` equals ``name`` or has it as a path prefix."""
+    """Return whether ``source`` equals ``name`` or lies below it, as ``database/shop`` lies below ``database``."""
     return source == name or source.startswith(f"{name}/")
 
 
 def _database_tag(value: Any) -> str:
+    """Choose the model for an entry of ``databases``, which is a mapping from the file or a model already."""
     is_cnpg = "cnpg" in value if isinstance(value, dict) else isinstance(value, CnpgDatabase)
     return "cnpg-database" if is_cnpg else "dsn-database"
 
@@ -256,10 +273,6 @@ Database = Annotated[
     Annotated[CnpgDatabase, Tag("cnpg-database")] | Annotated[DsnDatabase, Tag("dsn-database")],
     Discriminator(_database_tag),
 ]
-
-
-LOCAL_WATCHDOG = "local"
-"""The value of ``drills.watchdog`` that selects this machine."""
 
 
 class DrillsConfig(Model):
@@ -290,8 +303,11 @@ class DrillsConfig(Model):
 
     @model_validator(mode="after")
     def _require_provider_token(self) -> Self:
-        if (self.provider == "hetzner") != (self.token is not None):
+        needs_token = self.provider == "hetzner"
+        has_token = self.token is not None
+        if needs_token != has_token:
             raise ValueError("expected provider: hetzner and its token, or neither of them")
+
         return self
 
 
@@ -347,7 +363,7 @@ class DnsName(Model):
 
 
 DownloadUrl = Annotated[str, Field(pattern=r"^https?://[^\s@]+$")]
-"""Without credentials: it becomes an argument of a program on the server."""
+"""Without credentials: it becomes an argument of a program on the node."""
 
 
 class K3sInstallation(Model):
@@ -364,8 +380,11 @@ class K3sInstallation(Model):
     def _validate_sources(self) -> Self:
         if self.mirror and self.binary:
             raise ValueError("expected either mirror or binary")
+
+        # A URL that DownloadUrl rejects is parsed as a Path, which collapses its two slashes.
         if isinstance(self.installer, Path) and ":/" in str(self.installer):
             raise ValueError("installer: expected a file, or an http(s) URL without credentials")
+
         return self
 
 
@@ -433,17 +452,14 @@ class Target(Model):
 
     @property
     def supports_rehearsals(self) -> bool:
-        """Whether a rehearsal can leave servers or namespaces on this target."""
-        has_hosts = any(isinstance(server, Server) and server.address for server in self.servers)
-        return self.creates_servers or has_hosts
+        """Whether a rehearsal can leave machines or namespaces on this target."""
+        has_machines = any(isinstance(server, Server) and server.address for server in self.servers)
+        return self.creates_servers or has_machines
 
     @property
     def creates_servers(self) -> bool:
-        """Whether a restore creates the servers instead of using existing ones."""
+        """Whether a restore creates the machines instead of using existing ones."""
         return self.provider not in {None, "ssh"}
-
-
-LIVE_TARGET = "here"
 
 
 class LiveTarget(Target):
@@ -469,6 +485,7 @@ class PostgresqlConfig(Model):
     """The image for scratch servers if PostgreSQL is not installed. ``{major}`` is replaced by the version."""
 
     def scratch_image_for(self, major: int) -> str:
+        """Return the image for a major version of PostgreSQL, such as ``postgres:17``."""
         return self.scratch_image.replace("{major}", str(major))
 
 

@@ -2,13 +2,15 @@
 
 Records of verifications, jobs, notifications, drills and escrow are stored under that name, so one setup would report
 the other's results. The first configuration that is backed up owns the name. Configurations with a vault in common are
-copies of one setup, and share the records on purpose.
+variants of one setup, and share the records on purpose.
 """
 
 from __future__ import annotations
 
+import logging
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from drkit.common import state
 from drkit.common.errors import ConfigurationError
@@ -16,34 +18,62 @@ from drkit.common.state_files import StateFile
 from drkit.config.loader import load_config
 from drkit.config.model import Config
 
+_log = logging.getLogger(__name__)
 
-def find_name_owner(name: str, *, besides: Path) -> tuple[Path, Config] | None:
-    """Return the other configuration that owns ``name``, unless it was removed or has another name now."""
-    owner = _owners_file().read().get(name)
-    if owner is None or owner == besides.resolve():
-        return None
-    try:
-        config = load_config(owner)
-    except ConfigurationError:
-        return None
-    return (owner, config) if config.cluster.name == name else None
+
+class NameOwner(NamedTuple):
+    """The configuration that owns a cluster name on this machine."""
+
+    file: Path
+    config: Config
 
 
 def require_own_name(config: Config, file: Path, *, claim: bool = False) -> None:
     """Raise ``ConfigurationError`` if another setup owns the name. With ``claim``, become the owner of a free name."""
     name = config.cluster.name
-    if owner := find_name_owner(name, besides=file):
-        if _vault_urls(config).isdisjoint(_vault_urls(owner[1])):
-            raise ConfigurationError(
-                f"cluster.name: {owner[0]} also uses the name {name}, so the two setups would share their records",
-                f"choose another name in {file}, or remove the other file; if both have backups under this name,"
-                " give each its own $XDG_STATE_HOME",
-            )
-    elif claim:
-        with suppress(OSError):  # a full disk must not stop a backup here
-            owners = _owners_file().read()
-            if owners.get(name) != file.resolve():
-                _owners_file().write(owners | {name: file.resolve()})
+    owner = find_name_owner(name, besides=file)
+    if owner is None:
+        if claim:
+            _record_owner(name, file)
+        return
+
+    is_other_setup = _vault_urls(config).isdisjoint(_vault_urls(owner.config))
+    if is_other_setup:
+        raise ConfigurationError(
+            f"cluster.name: {owner.file} also uses the name {name}, so the two setups would share their records",
+            f"choose another name in {file}, or remove the other file; if both have backups under this name,"
+            " give each its own $XDG_STATE_HOME",
+        )
+
+    _log.info("sharing the records of cluster %s with %s: both files have a vault in common", name, owner.file)
+
+
+def find_name_owner(name: str, *, besides: Path) -> NameOwner | None:
+    """Return the configuration that owns ``name``, or None if the name is free or the file ``besides`` owns it.
+
+    A name becomes free when the owner's file is removed, is invalid, or has another name.
+    """
+    file = _owners_file().read().get(name)
+    if file is None or file == besides.resolve():
+        return None
+
+    try:
+        config = load_config(file)
+    except ConfigurationError:
+        _log.info("treating the cluster name %s as free: its owner %s cannot be loaded", name, file)
+        return None
+
+    if config.cluster.name != name:
+        return None
+
+    return NameOwner(file, config)
+
+
+def _record_owner(name: str, file: Path) -> None:
+    with suppress(OSError):  # a full disk must not stop a backup here
+        owners = _owners_file().read()
+        if owners.get(name) != file.resolve():
+            _owners_file().write(owners | {name: file.resolve()})
 
 
 def _vault_urls(config: Config) -> set[str]:

@@ -11,6 +11,7 @@ from drkit.config.sections import CLUSTER, Model, VaultNames
 from drkit.config.time_formats import Seconds
 
 _EXCLUDE = r"^/?[^/.\x00][^\x00]*$|^/?\.[^/.\x00][^\x00]*$"
+"""After an optional slash, a pattern starts with a name such as ``cache`` or ``.cache``, never ``./`` or ``..``."""
 
 
 class VolumeHooks(Model):
@@ -56,8 +57,11 @@ class VolumeSelector(Model):
 
     @model_validator(mode="after")
     def _require_claim_or_namespace(self) -> Self:
-        if (self.claim is None) == (self.namespace is None) or (self.claim is not None and self.labels):
+        selects_one_claim = self.claim is not None and self.namespace is None and not self.labels
+        selects_namespace = self.claim is None and self.namespace is not None
+        if not (selects_one_claim or selects_namespace):
             raise ValueError("expected {claim: NAMESPACE/NAME}, or {namespace: NAME} with or without labels")
+
         return self
 
 
