@@ -43,35 +43,43 @@ def stream_archive(
 
 
 def checked_blocks(vault: Vault, source: SourceEntry, task: Task | None) -> Generator[bytes]:
-    """Yield the blocks of an archive. See ``stream_archive``."""
+    """Yield the blocks of an archive, with the checks of ``stream_archive``. Close the generator to stop early."""
     digest = hashlib.sha256()
     size = 0
+    withheld = b""
+
     with attribute_errors_to(source), vault.open(source.archive, source.path) as reader:
-        pending = b""
         while block := reader.read(_BLOCK_BYTES):
-            if pending:
-                yield pending
-            pending = block
+            if withheld:
+                yield withheld
+            withheld = block
+
             digest.update(block)
             size += len(block)
+
             watchdog.note_progress()
             watchdog.raise_if_canceled()
             if task is not None:
                 task.update(size, source.file_size)
+
         verify_checksum(source, size, digest.hexdigest())
-    yield pending
+
+    yield withheld
 
 
 @contextmanager
 def open_checked(vault: Vault, source: SourceEntry) -> Iterator[ChecksumReader]:
-    """Open a source's archive as a reader that verifies the checksum at end of file."""
+    """Open a source's archive. Its checksum is verified only if the caller reads to the end of the file."""
     with attribute_errors_to(source), vault.open(source.archive, source.path) as reader:
         yield ChecksumReader(reader, source)
 
 
 @contextmanager
 def attribute_errors_to(source: SourceEntry) -> Iterator[None]:
-    """Mark the errors of a vault, so that the caller can try another copy of the source."""
+    """Record in an error of the vault which entry could not be read, unless an inner block has done so.
+
+    ``SourceArchives.with_fallback`` then tries the source's archive in another vault.
+    """
     try:
         yield
     except (VerificationFailed, NoSuchPoint, VaultUnreachable, VaultLocked, WrongKey) as error:
@@ -85,7 +93,7 @@ class ChecksumReader:
     def __init__(self, reader: VaultReader, source: SourceEntry) -> None:
         self._reader = reader
         self._source = source
-        self._count = 0
+        self._bytes_read = 0
         self._digest = hashlib.sha256()
 
     def read(self, size: int) -> bytes:
@@ -97,16 +105,21 @@ class ChecksumReader:
         block = self._reader.read(size)
         watchdog.note_progress()
         watchdog.raise_if_canceled()
-        self._count += len(block)
+
+        self._bytes_read += len(block)
         self._digest.update(block)
-        if self._count > self._source.file_size or (size and not block):
-            verify_checksum(self._source, self._count, self._digest.hexdigest())
+
+        is_too_long = self._bytes_read > self._source.file_size
+        is_at_end = size != 0 and not block
+        if is_too_long or is_at_end:
+            verify_checksum(self._source, self._bytes_read, self._digest.hexdigest())
+
         return block
 
 
 def verify_checksum(source: SourceEntry, size: int, sha256: str) -> None:
-    """Raise ``VerificationFailed`` unless size and checksum match the descriptor."""
-    if (size, sha256) != (source.file_size, source.sha256):
+    """Raise ``VerificationFailed`` unless the size in bytes and the SHA-256 (hex) match the descriptor's entry."""
+    if size != source.file_size or sha256 != source.sha256:
         raise VerificationFailed(
             f"{source.name}: the archive {source.archive} does not match its checksum "
             f"({size} bytes, SHA-256 {sha256}; expected {source.file_size}, {source.sha256})",
@@ -122,15 +135,20 @@ def read_json_archive(vaults: Mapping[str, Vault], source: SourceEntry) -> dict[
     """Read an archive that contains one JSON object.
 
     Raises:
-        VerificationFailed: the archive does not match its checksum, is too large, or is not a JSON object.
+        VerificationFailed: the archive does not match its checksum, is larger than 64 MiB, or is not a JSON object.
     """
+    message = f"{source.name}: the archive {source.archive} is not a JSON document"
+    if source.file_size > _MAX_JSON_BYTES:
+        raise VerificationFailed(message)
+
     blocks: list[bytes] = []
-    if source.file_size <= _MAX_JSON_BYTES:
-        stream_archive(vaults[source.vault], source, blocks.append)
+    stream_archive(vaults[source.vault], source, blocks.append)
+
     try:
-        parsed = json.loads(b"".join(blocks))
+        document = json.loads(b"".join(blocks))
     except (ValueError, RecursionError):
-        parsed = None
-    if not isinstance(parsed, dict):
-        raise VerificationFailed(f"{source.name}: the archive {source.archive} is not a JSON document")
-    return parsed
+        document = None
+    if not isinstance(document, dict):
+        raise VerificationFailed(message)
+
+    return document

@@ -1,15 +1,23 @@
-"""The catalog of recovery points, built from vault listings, and cached access to their descriptors."""
+"""The catalog of recovery points, built from vault listings, and cached access to their descriptors.
+
+A listing has the names and ids of a vault's archives, and the signed comments of its descriptors and records. That is
+enough to tell which points exist, which of their archives are missing, and what was verified. ``list_vaults`` fetches
+the listings, ``build_catalog`` evaluates them without any I/O, and ``read_catalog`` does both.
+
+Unless stated otherwise, ``cluster`` is the cluster's slug.
+"""
 
 from __future__ import annotations
 
 import hashlib
+import logging
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime
-from itertools import chain
+from typing import NamedTuple
 
 from drkit.common import process, state
 from drkit.common.errors import DrkitError, NoRepository, NoSuchPoint, VerificationFailed, WrongKey
@@ -17,6 +25,7 @@ from drkit.common.state_files import StateFile
 from drkit.config.sections import CLUSTER
 from drkit.vault.base import Archive, Vault, VaultListing
 from drkit.vault.points import accepted_losses, archive_names, descriptor_cache
+from drkit.vault.points.archive_names import ArchiveName
 from drkit.vault.points.descriptor import (
     MAX_DESCRIPTOR_BYTES,
     Descriptor,
@@ -25,10 +34,19 @@ from drkit.vault.points.descriptor import (
     decode_summary,
     decode_verification,
 )
-from drkit.vault.points.model import Point, fallback_message, regular_points
+from drkit.vault.points.model import Point, SourceInVault, fallback_message, regular_points
 from drkit.vault.points.signing import Verifier
 
-_BLOCK = 1024 * 1024
+_log = logging.getLogger(__name__)
+
+_BLOCK_BYTES = 1024 * 1024
+_PARTS_WITH_COMMENT = (
+    archive_names.DESCRIPTOR,
+    archive_names.VERIFIED,
+    archive_names.ACCEPTED,
+    accepted_losses.ROLLBACK_PREFIX,
+)
+"""How the last part of the name starts, for each type of archive whose comment the catalog needs."""
 
 
 @dataclass(frozen=True)
@@ -39,12 +57,13 @@ class Catalog:
     problems: tuple[DrkitError, ...] = ()
     """The errors of untrusted descriptors and unreachable vaults."""
     unsealed: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
-    """For each vault, the archives of runs that never sealed a point."""
+    """For each vault, the archives whose point has no descriptor there, such as those of an interrupted backup."""
     missing: tuple[Point, ...] = ()
     """Points that this machine has recorded and no vault lists; filled in for a restore."""
     replaced_by_copies: Mapping[str, str] = field(default_factory=dict)
     """For each vault that may still exist but cannot be read, the locked copy that is listed in its place."""
     listings: Sequence[VaultListing] = field(default=(), compare=False, repr=False)
+    """What the catalog was built from."""
 
     def find(self, point: str) -> Point:
         """Return the point for an id, the start of an id or of its random part, or ``latest``.
@@ -56,56 +75,83 @@ class Catalog:
         if not self.points and self.problems:
             raise self.problems[0]
         if point == "latest":
-            if not self.points:
-                raise NoSuchPoint("there is no recovery point yet", "create one: drkit backup")
-            return (regular_points(self.points) or self.points)[0]
+            return self._latest()
+
         matches = [candidate for candidate in self.points if candidate.id.startswith(point)]
-        matches = matches or [candidate for candidate in self.points if f"-{point}" in candidate.id]
+        if not matches:
+            matches = [candidate for candidate in self.points if f"-{point}" in candidate.id]
+
         if len(matches) != 1:
-            count = "no recovery point" if not matches else f"{len(matches)} recovery points"
+            count = f"{len(matches)} recovery points" if matches else "no recovery point"
             raise NoSuchPoint(f"{count} with the id {point}", "list them: drkit points")
+
         return matches[0]
+
+    def _latest(self) -> Point:
+        """Return the newest backup. What an undo has saved counts only if there is nothing else."""
+        if not self.points:
+            raise NoSuchPoint("there is no recovery point yet", "create one: drkit backup")
+
+        backups = regular_points(self.points)
+        return backups[0] if backups else self.points[0]
 
     @property
     def newest_cluster_point(self) -> Point | None:
-        """The newest backup of the cluster, or else the newest point. Namespaced pods cannot list volumes."""
-        of_cluster = (point for point in self.points if point.has_group(CLUSTER))
-        return next(chain(of_cluster, regular_points(self.points)), None)
+        """The newest backup of the cluster, or else the newest backup of any kind. None if there is no backup.
+
+        A backup of only databases may come from a pod that is confined to its namespace, and cannot list volumes.
+        """
+        for point in self.points:
+            if point.has_group(CLUSTER):
+                return point
+
+        backups = regular_points(self.points)
+        return backups[0] if backups else None
 
     def from_vault(self, vault: str) -> Catalog:
-        """Return a catalog in which sources that are backed up to this vault can be read only from there."""
-        if not any(point.copies_in(vault) for point in self.points):
+        """Return a catalog in which sources that are backed up to this vault can be read only from there.
+
+        Raises:
+            NoSuchPoint: the vault has no archive of any point.
+        """
+        if not any(point.entries_in(vault) for point in self.points):
             raise NoSuchPoint(f"no recovery point found in vault {vault}", "choose another vault: drkit points")
-        sources = {source.name for point in self.points for source in point.summary.sources if source.vault == vault}
 
-        def restrict(point: Point) -> Point:
-            others = (source for source in point.summary.sources if source.name in sources and source.vault != vault)
-            return replace(
-                point,
-                excluded=frozenset((source.name, source.vault) for source in others),
-                vaults={vault: point.vaults[vault]} if vault in point.vaults else point.vaults,
-            )
+        sources: set[str] = set()
+        for point in self.points:
+            sources.update(entry.name for entry in point.summary.sources if entry.vault == vault)
 
-        return replace(self, points=tuple(map(restrict, self.points)))
+        points = tuple(_without_duplicates(point, vault, sources) for point in self.points)
+        return replace(self, points=points)
 
     def restrict_to_vaults(self, vaults: Collection[str]) -> Catalog:
-        """Return a copy in which the archives in all other vaults count as missing."""
+        """Return a catalog in which the archives in all other vaults count as missing."""
+        points: list[Point] = []
+        for point in self.points:
+            outside = {(entry.name, entry.vault) for entry in point.summary.stored_sources if entry.vault not in vaults}
+            points.append(replace(point, missing_archives=point.missing_archives | outside))
 
-        def restrict(point: Point) -> Point:
-            outside = {
-                (source.name, source.vault) for source in point.summary.stored_sources if source.vault not in vaults
-            }
-            return replace(point, missing_archives=point.missing_archives | outside)
+        return replace(self, points=tuple(points))
 
-        return replace(self, points=tuple(map(restrict, self.points)))
+
+def _without_duplicates(point: Point, vault: str, sources: Collection[str]) -> Point:
+    """Rule out the other vaults for these sources, and for the descriptor if this vault has it."""
+    duplicates = (entry for entry in point.summary.sources if entry.name in sources and entry.vault != vault)
+    excluded = frozenset((entry.name, entry.vault) for entry in duplicates)
+
+    if vault in point.vaults:
+        return replace(point, excluded=excluded, vaults={vault: point.vaults[vault]})
+
+    return replace(point, excluded=excluded)
 
 
 @dataclass(frozen=True)
 class VaultListings:
-    """The listings and errors of all vaults. A vault without a repository appears in both."""
+    """The listings and errors of all vaults. A vault without a repository has both: an empty listing and its error."""
 
     listings: tuple[VaultListing, ...]
     failed: Mapping[str, DrkitError]
+    """The errors by the vault's name."""
 
     @property
     def unreachable(self) -> tuple[DrkitError, ...]:
@@ -114,212 +160,277 @@ class VaultListings:
 
     @property
     def fatal_error(self) -> DrkitError | None:
-        """The error to raise if failures left nothing to list; see ``read_catalog``."""
-        listed = [result for result in self.listings if result.vault not in self.failed]
-        if any(result.archives for result in listed) or (listed and not self.unreachable):
+        """The error to raise instead of reporting that there are no backups, or None if the listings can be used."""
+        successful = [listing for listing in self.listings if listing.vault not in self.failed]
+        if any(listing.archives for listing in successful):
             return None
-        return (*self.unreachable, *self.failed.values())[0]
 
+        if self.unreachable:
+            return self.unreachable[0]
+        if not successful:  # no vault has a repository
+            return next(iter(self.failed.values()))
 
-def build_catalog(cluster: str, listings: Iterable[VaultListing], verifier: Verifier) -> Catalog:
-    """Merge vault listings into a catalog for the cluster with this slug.
-
-    A point in several vaults appears once. A vault without a repository has an empty listing, so all archives that were
-    sealed there count as missing.
-    """
-    points: dict[str, Point] = {}
-    problems: list[DrkitError] = []
-    unsealed: dict[str, tuple[str, ...]] = {}
-    listings = list(listings)
-    present = {
-        listing.vault: {archive.name: archive.archive_id for archive in listing.archives} for listing in listings
-    }
-    for listing in listings:
-        parsed = {
-            name: parts
-            for name in present[listing.vault]
-            if (parts := archive_names.parse_archive_name(name)) and parts.cluster == cluster
-        }
-        sealed = {parts.point for parts in parsed.values() if parts.part == archive_names.DESCRIPTOR}
-        unsealed[listing.vault] = tuple(name for name, parts in parsed.items() if parts.point not in sealed)
-        for name, parts in parsed.items():
-            if parts.part != archive_names.DESCRIPTOR:
-                continue
-            comment = listing.comments.get(name, "")
-            try:
-                point = _decode_point(cluster, parts.point, comment, listing.vault, present, verifier)
-            except DrkitError as error:
-                message = f"recovery point {parts.point} in vault {listing.vault}: {error.message}"
-                problems.append(type(error)(message, error.hint))
-            else:
-                before = points.get(point.id)
-                points[point.id] = replace(point, vaults={**before.vaults, **point.vaults}) if before else point
-    records = _verifications_by_point(cluster, listings, verifier)
-    rollbacks = {listing.vault: accepted_losses.accepted_rollbacks(cluster, listing, verifier) for listing in listings}
-    points = {point.id: _with_rollbacks(point, rollbacks) for point in points.values()}
-    newest_first = _newest_first(_with_shrinkage(cluster, points.values(), listings, verifier))
-    return Catalog(
-        tuple(replace(point, verifications=_unique_by_time(records[point.id])) for point in newest_first),
-        tuple(problems),
-        unsealed,
-        listings=listings,
-    )
-
-
-def _with_shrinkage(
-    cluster: str, points: Iterable[Point], listings: Iterable[VaultListing], verifier: Verifier
-) -> list[Point]:
-    accepted = {
-        listing.vault: accepted_losses.points_with_accepted_shrinkage(cluster, listing.comments, verifier)
-        for listing in listings
-    }
-    updated = []
-    for point in points:
-        unaccepted_in = {vault for vault, ids in accepted.items() if point.id not in ids}
-        updated.append(
-            replace(point, shrinkage=tuple(loss for loss in point.summary.shrinkage if loss.vault in unaccepted_in))
-        )
-    return updated
-
-
-def _newest_first(points: Sequence[Point]) -> list[Point]:
-    """Sort by date, except that a point ranks below every point that ``follows`` it."""
-    cluster_points = {point.id for point in points if point.has_group(CLUSTER)}
-    followed_at: dict[str, datetime] = {}
-    for point in sorted(points, key=lambda point: point.created):
-        for earlier in point.summary.follows:
-            if not (point.summary.delegated and earlier in cluster_points):
-                followed_at.setdefault(earlier, point.created)
-
-    def rank(point: Point) -> tuple[datetime, bool, str]:
-        return followed_at.get(point.id, point.created), point.id not in followed_at, point.id
-
-    return sorted(points, key=rank, reverse=True)
-
-
-def _decode_point(
-    cluster: str, point: str, comment: str, vault: str, present: Mapping[str, Mapping[str, str]], verifier: Verifier
-) -> Point:
-    summary = decode_summary(comment, verifier)
-    if summary.id != point or archive_names.slug(summary.cluster) != cluster:
-        raise VerificationFailed(f"its summary belongs to {summary.id} of cluster {summary.cluster}")
-    missing = frozenset(
-        (source.name, source.vault)
-        for source in summary.stored_sources
-        if source.vault in present and present[source.vault].get(source.archive) != source.archive_id
-    )
-    unreachable = frozenset(source.vault for source in summary.sources) - present.keys()
-    descriptor_name = archive_names.descriptor_name(cluster, point)
-    return Point(summary, {vault: present[vault][descriptor_name]}, missing, unreachable)
-
-
-def _with_rollbacks(point: Point, rollbacks: Mapping[str, Sequence[accepted_losses.Rollback]]) -> Point:
-    lost = {vault for vault, records in rollbacks.items() if any(record.lost(point.id) for record in records)}
-    if not lost:
-        return point
-    return replace(point, acknowledged=frozenset(copy for copy in point.missing_archives if copy[1] in lost))
-
-
-def _unique_by_time(records: Iterable[Verification]) -> tuple[Verification, ...]:
-    return tuple(sorted(dict.fromkeys(records), key=lambda record: record.at))
-
-
-def _verifications_by_point(
-    cluster: str, listings: Iterable[VaultListing], verifier: Verifier
-) -> defaultdict[str, list[Verification]]:
-    records: defaultdict[str, list[Verification]] = defaultdict(list)
-    for listing in listings:
-        for name, comment in listing.comments.items():
-            parts = archive_names.parse_archive_name(name)
-            if parts is None or parts.cluster != cluster or not parts.part.startswith(archive_names.VERIFIED):
-                continue
-            try:
-                records[parts.point].append(decode_verification(parts.point, comment, verifier))
-            except DrkitError:
-                continue  # ignore forged or damaged records
-    return records
+        return None
 
 
 def read_catalog(cluster: str, vaults: Mapping[str, Vault], verifier: Verifier) -> Catalog:
-    """List all vaults and return the catalog.
+    """List all vaults and return the catalog. Here ``cluster`` is the configured name, not the slug.
 
     A vault without a repository counts as empty. An unreachable vault is added to ``problems`` if another one has
     archives.
 
     Raises:
         NoRepository: no vault has a repository. A mistyped path must not look like an empty vault.
-        DrkitError: no vault could be listed.
+        DrkitError: a vault could not be listed, and no other has any archive.
     """
-    cluster = archive_names.slug(cluster)
-    result = list_vaults(cluster, vaults)
-    if result.fatal_error is not None:
-        raise result.fatal_error
-    catalog = build_catalog(cluster, result.listings, verifier)
-    return replace(catalog, problems=(*result.unreachable, *catalog.problems))
+    slug = archive_names.slug(cluster)
+    listed = list_vaults(slug, vaults)
+    if listed.fatal_error is not None:
+        raise listed.fatal_error
+
+    catalog = build_catalog(slug, listed.listings, verifier)
+    return replace(catalog, problems=(*listed.unreachable, *catalog.problems))
+
+
+# From listings to points
+
+
+def build_catalog(cluster: str, listings: Iterable[VaultListing], verifier: Verifier) -> Catalog:
+    """Merge vault listings into a catalog for the cluster with this slug.
+
+    A point in several vaults appears once. A vault without a repository has an empty listing, so all archives that were
+    sealed there count as missing. A vault without a listing counts as unreachable.
+    """
+    listings = list(listings)
+    catalog = _read_summaries(cluster, listings, verifier)
+
+    points = _with_rollbacks(cluster, catalog.points, listings, verifier)
+    points = _with_shrinkage(cluster, points, listings, verifier)
+    points = _with_verifications(cluster, points, listings, verifier)
+
+    return replace(catalog, points=tuple(_newest_first(points)))
+
+
+def archive_ids(listing: VaultListing) -> dict[str, str]:
+    """Return Borg's id of each listed archive, by the archive's name."""
+    return {archive.name: archive.archive_id for archive in listing.archives}
+
+
+def _read_summaries(cluster: str, listings: Sequence[VaultListing], verifier: Verifier) -> Catalog:
+    """Return a catalog whose points are not sorted yet, and do not reflect the vaults' other records."""
+    ids_by_vault = {listing.vault: archive_ids(listing) for listing in listings}
+    points: dict[str, Point] = {}
+    problems: list[DrkitError] = []
+    unsealed: dict[str, tuple[str, ...]] = {}
+
+    for listing in listings:
+        archives = archive_names.point_archives(cluster, ids_by_vault[listing.vault])
+        descriptors = [parts for parts in archives.values() if parts.is_descriptor]
+        sealed = {descriptor.point for descriptor in descriptors}
+        unsealed[listing.vault] = tuple(name for name, parts in archives.items() if parts.point not in sealed)
+
+        for descriptor in descriptors:
+            try:
+                point = _decode_point(descriptor, listing, ids_by_vault, verifier)
+            except DrkitError as error:
+                message = f"recovery point {descriptor.point} in vault {listing.vault}: {error.message}"
+                problems.append(type(error)(message, error.hint))
+                continue
+
+            if in_other_vaults := points.get(point.id):
+                point = replace(point, vaults={**in_other_vaults.vaults, **point.vaults})
+            points[point.id] = point
+
+    return Catalog(points=tuple(points.values()), problems=tuple(problems), unsealed=unsealed, listings=listings)
+
+
+def _decode_point(
+    descriptor: ArchiveName, listing: VaultListing, ids_by_vault: Mapping[str, Mapping[str, str]], verifier: Verifier
+) -> Point:
+    """Verify a descriptor's summary, and compare its entries with the archives that the vaults list."""
+    name = str(descriptor)
+    summary = decode_summary(listing.comments.get(name, ""), verifier)
+
+    # The archive's name is not signed, so a valid summary could have been stored under another point's name.
+    if summary.id != descriptor.point or archive_names.slug(summary.cluster) != descriptor.cluster:
+        raise VerificationFailed(f"its summary belongs to {summary.id} of cluster {summary.cluster}")
+
+    missing: set[SourceInVault] = set()
+    unreachable: set[str] = set()
+    for entry in summary.sources:
+        listed_ids = ids_by_vault.get(entry.vault)
+        if listed_ids is None:
+            unreachable.add(entry.vault)
+        elif entry.stored and listed_ids.get(entry.archive) != entry.archive_id:
+            missing.add((entry.name, entry.vault))
+
+    return Point(
+        summary=summary,
+        vaults={listing.vault: ids_by_vault[listing.vault][name]},
+        missing_archives=frozenset(missing),
+        unreachable_vaults=frozenset(unreachable),
+    )
+
+
+def _with_rollbacks(
+    cluster: str, points: Iterable[Point], listings: Iterable[VaultListing], verifier: Verifier
+) -> list[Point]:
+    """Mark the archives as acknowledged that a vault has lost in an accepted rollback."""
+    rollbacks: list[accepted_losses.Rollback] = []
+    for listing in listings:
+        rollbacks += accepted_losses.accepted_rollbacks(cluster, listing, verifier)
+    if not rollbacks:
+        return list(points)
+
+    updated: list[Point] = []
+    for point in points:
+        lost_in = {rollback.vault for rollback in rollbacks if rollback.lost(point.id)}
+        acknowledged = frozenset((source, vault) for source, vault in point.missing_archives if vault in lost_in)
+        updated.append(replace(point, acknowledged=acknowledged))
+
+    return updated
+
+
+def _with_shrinkage(
+    cluster: str, points: Iterable[Point], listings: Iterable[VaultListing], verifier: Verifier
+) -> list[Point]:
+    """Give each point the shrinkage that concerns a listed vault, and is not accepted there."""
+    accepted_by_vault = {
+        listing.vault: accepted_losses.points_with_accepted_shrinkage(cluster, listing.comments, verifier)
+        for listing in listings
+    }
+
+    updated: list[Point] = []
+    for point in points:
+        unaccepted_in = {vault for vault, point_ids in accepted_by_vault.items() if point.id not in point_ids}
+        shrinkage = tuple(loss for loss in point.summary.shrinkage if loss.vault in unaccepted_in)
+        updated.append(replace(point, shrinkage=shrinkage))
+
+    return updated
+
+
+def _with_verifications(
+    cluster: str, points: Iterable[Point], listings: Iterable[VaultListing], verifier: Verifier
+) -> list[Point]:
+    """Give each point its verification records, oldest first. Forged and damaged records are ignored."""
+    records: defaultdict[str, list[Verification]] = defaultdict(list)
+    for listing in listings:
+        for name, parts in archive_names.point_archives(cluster, listing.comments).items():
+            if parts.is_verification:
+                with suppress(DrkitError):
+                    records[parts.point].append(decode_verification(parts.point, listing.comments[name], verifier))
+
+    updated: list[Point] = []
+    for point in points:
+        distinct = dict.fromkeys(records[point.id])  # several vaults may have the same record
+        oldest_first = sorted(distinct, key=lambda record: record.at)
+        updated.append(replace(point, verifications=tuple(oldest_first)))
+
+    return updated
+
+
+def _newest_first(points: Sequence[Point]) -> list[Point]:
+    """Sort by date, except that a point ranks below every point that ``follows`` it.
+
+    A point from a clock that was ahead would otherwise stay the newest until its date has come. It takes the date of
+    its first follower instead, and ranks just below that follower.
+    """
+    cluster_point_ids = {point.id for point in points if point.has_group(CLUSTER)}
+
+    corrected_dates: dict[str, datetime] = {}
+    for follower in sorted(points, key=lambda point: point.created):
+        for earlier_id in follower.summary.follows:
+            if follower.summary.delegated and earlier_id in cluster_point_ids:
+                continue  # a delegated key has no authority over backups of the cluster
+            corrected_dates.setdefault(earlier_id, follower.created)
+
+    def rank(point: Point) -> tuple[datetime, bool, str]:
+        date = corrected_dates.get(point.id, point.created)
+        has_own_date = point.id not in corrected_dates
+        return date, has_own_date, point.id
+
+    return sorted(points, key=rank, reverse=True)
+
+
+# From vaults to listings
 
 
 def list_vaults(cluster: str, vaults: Mapping[str, Vault]) -> VaultListings:
-    """List all vaults in parallel for the cluster with this slug."""
+    """List all vaults in parallel for the cluster with this slug. A vault's error is returned, not raised."""
     listings: list[VaultListing] = []
     failed: dict[str, DrkitError] = {}
+
     with process.thread_pool(len(vaults), "list") as pool:
         futures = {name: pool.submit(list_vault, cluster, vault) for name, vault in vaults.items()}
+
         for name, future in futures.items():
             try:
                 listings.append(future.result())
             except NoRepository as error:
-                listings.append(VaultListing(name, (), {}))
+                _log.info("treating vault %s as empty: it has no repository", name)
+                listings.append(VaultListing(name, archives=(), comments={}))
                 failed[name] = error
             except DrkitError as error:
+                _log.info("leaving out vault %s: it cannot be listed (%s)", name, type(error).__name__)
                 failed[name] = error
+
     return VaultListings(tuple(listings), failed)
 
 
 def list_vault(cluster: str, vault: Vault) -> VaultListing:
-    """List one vault, using cached comments where possible."""
+    """List all archives of one vault, with the unverified comments of the cluster's descriptors and records.
+
+    Raises:
+        NoRepository: the vault's address is reachable but has no repository.
+        DrkitError: the vault cannot be listed.
+    """
     archives = vault.archives()
-    commented = {archive.name: archive.archive_id for archive in archives if _has_comment(cluster, archive.name)}
-    return VaultListing(
-        vault.name, archives, _cached_comments(vault, commented, {archive.archive_id for archive in archives})
-    )
+    return VaultListing(vault.name, archives, _cached_comments(cluster, vault, archives))
+
+
+def _cached_comments(cluster: str, vault: Vault, archives: Sequence[Archive]) -> dict[str, str]:
+    """Return comments by archive name, and evict the cache entries of archives that the vault no longer has.
+
+    An archive id is a content hash, so entries never become stale. Signatures are still checked on every use.
+    """
+    needed_ids = {archive.name: archive.archive_id for archive in archives if _has_comment(cluster, archive.name)}
+
+    cache = _comment_cache(vault)
+    cached = cache.read()
+    comments = {name: cached[archive_id] for name, archive_id in needed_ids.items() if archive_id in cached}
+
+    uncached = needed_ids.keys() - comments.keys()
+    if uncached:
+        comments.update(_fetch_comments(vault, uncached))
+
+    has_unneeded_entries = len(cached) > len(needed_ids)
+    if uncached or has_unneeded_entries:
+        listed_ids = {archive.archive_id for archive in archives}
+        for removed_id in cached.keys() - listed_ids:
+            descriptor_cache.remove(removed_id)
+        cache.write({needed_ids[name]: comment for name, comment in comments.items()})
+
+    return comments
 
 
 def _has_comment(cluster: str, name: str) -> bool:
     if archive_names.is_acceptance(cluster, name) or accepted_losses.is_rollback_record(cluster, name):
         return True
+
     parts = archive_names.parse_archive_name(name)
     if parts is None or parts.cluster != cluster:
         return False
-    return parts.part == archive_names.DESCRIPTOR or parts.part.startswith(archive_names.VERIFIED)
+
+    return parts.is_descriptor or parts.is_verification
 
 
-def _comment_cache(vault: Vault) -> StateFile[dict[str, str]]:
-    return StateFile(state.cache_dir() / f"comments-{vault.identity}.json", dict[str, str], default={})
+def _fetch_comments(vault: Vault, archives: AbstractSet[str]) -> dict[str, str]:
+    """Request each type of archive separately: Borg opens every archive that matches the names' common pattern."""
+    comments: dict[str, str] = {}
+    for prefix in _PARTS_WITH_COMMENT:
+        of_one_type = {name for name in archives if name.split(".")[-1].startswith(prefix)}
+        comments.update(_intact_comments(vault, of_one_type))
 
-
-def _cached_comments(vault: Vault, archive_ids: Mapping[str, str], present: AbstractSet[str]) -> dict[str, str]:
-    """Return comments by archive name, and evict the cache entries of archives that are not ``present``.
-
-    An archive id is a content hash, so entries never become stale. Signatures are still checked on every use.
-    """
-    file = _comment_cache(vault)
-    cached = file.read()
-    comments = {name: cached[archive_id] for name, archive_id in archive_ids.items() if archive_id in cached}
-    uncached = archive_ids.keys() - comments.keys()
-    if uncached:
-        for part in (
-            archive_names.DESCRIPTOR,
-            archive_names.VERIFIED,
-            archive_names.ACCEPTED,
-            accepted_losses.ROLLBACK_PREFIX,
-        ):
-            comments.update(
-                _intact_comments(vault, {name for name in uncached if name.rpartition(".")[2].startswith(part)})
-            )
-    if uncached or len(cached) > len(archive_ids):
-        for stale_id in cached.keys() - present:
-            descriptor_cache.remove(stale_id)
-        file.write({archive_ids[name]: comment for name, comment in comments.items()})
     return comments
 
 
@@ -327,80 +438,108 @@ def _intact_comments(vault: Vault, archives: AbstractSet[str]) -> Mapping[str, s
     """Return the comments that can be read: Borg fails the whole listing if one archive is damaged."""
     with suppress(VerificationFailed):
         return vault.comments(archives)
+
+    _log.info("reading %d comments of vault %s one by one: an archive is damaged", len(archives), vault.name)
     comments: dict[str, str] = {}
     for name in archives:
         with suppress(VerificationFailed):
             comments.update(vault.comments([name]))
+
     return comments
+
+
+def _comment_cache(vault: Vault) -> StateFile[dict[str, str]]:
+    """Return the file with a vault's comments, by archive id."""
+    return StateFile(state.cache_dir() / f"comments-{vault.identity}.json", dict[str, str], default={})
 
 
 def cache_comment(vault: Vault, archive: Archive, comment: str) -> None:
     """Cache the comment of a newly stored archive, so that the next listing need not open it."""
-    file = _comment_cache(vault)
-    file.write({**file.read(), archive.archive_id: comment})
+    cache = _comment_cache(vault)
+    cache.write({**cache.read(), archive.archive_id: comment})
 
 
-def cache_descriptor(vault: Vault, archive: Archive, comment: str, full_text: bytes) -> None:
-    """Cache a newly stored descriptor and its summary."""
-    cache_comment(vault, archive, comment)
-    descriptor_cache.write(vault, archive.archive_id, full_text)
+# Full descriptors
+
+
+class SignedDescriptor(NamedTuple):
+    """A verified descriptor, and its full text as the vault stores it."""
+
+    text: bytes
+    descriptor: Descriptor
 
 
 def open_descriptor(
     point: Point, vaults: Mapping[str, Vault], verifier: Verifier, warn: Callable[[str], None] = lambda _: None
 ) -> Descriptor:
-    """Return a point's full descriptor from the first vault that has an intact copy.
+    """Return a point's full descriptor, from the local cache or from the first vault in which it is intact.
+
+    Args:
+        warn: receives a message for each fallback to another vault.
 
     Raises:
-        VerificationFailed: no copy is intact.
+        DrkitError: no vault can provide it. The error is that of the last vault, such as ``VerificationFailed``.
     """
-    return read_descriptor(point, vaults, verifier, warn)[1]
+    return read_descriptor(point, vaults, verifier, warn).descriptor
 
 
 def read_descriptor(
     point: Point, vaults: Mapping[str, Vault], verifier: Verifier, warn: Callable[[str], None] = lambda _: None
-) -> tuple[bytes, Descriptor]:
+) -> SignedDescriptor:
     """Return the signed text as well as the result of ``open_descriptor``."""
     name = archive_names.descriptor_name(archive_names.slug(point.summary.cluster), point.id)
     sha256 = point.summary.sha256
+
+    failed_vault = ""
     last_error: DrkitError = NoSuchPoint(f"no vault that holds {point.id} is configured")
-    failed = ""
     for vault, archive_id in point.vaults.items():
-        if failed:
-            warn(fallback_message(f"the descriptor of {point.id}", failed, vault, last_error))
-        failed = vault
+        if failed_vault:
+            warn(fallback_message(f"the descriptor of {point.id}", failed_vault, vault, last_error))
+
         try:
             text = _cached_descriptor_text(vaults[vault], name, archive_id, sha256)
-            return text, decode_descriptor(text, verifier, sha256)
+            return SignedDescriptor(text, decode_descriptor(text, verifier, sha256))
         except (VerificationFailed, WrongKey, NoSuchPoint) as error:
             last_error = error
         except DrkitError as error:  # the vault became unreachable after it was listed
             if len(point.vaults) == 1:
                 raise
             last_error = error
+        failed_vault = vault
+
     raise type(last_error)(f"recovery point {point.id}: {last_error.message}", last_error.hint)
 
 
 def _cached_descriptor_text(vault: Vault, name: str, archive_id: str, expected_sha256: str) -> bytes:
-    text = descriptor_cache.read(vault, archive_id)
-    if hashlib.sha256(text).hexdigest() != expected_sha256:
-        text = read_descriptor_text(vault, name)
-        descriptor_cache.write(vault, archive_id, text)
+    cached = descriptor_cache.read(vault, archive_id)
+    if hashlib.sha256(cached).hexdigest() == expected_sha256:
+        return cached
+
+    text = read_descriptor_text(vault, name)
+    descriptor_cache.write(vault, archive_id, text)
     return text
 
 
 def read_descriptor_text(vault: Vault, name: str) -> bytes:
-    """Read a descriptor from the vault, bypassing the cache.
+    """Return the unverified content of the descriptor's archive ``name``, bypassing the cache.
 
     Raises:
         VerificationFailed: the archive exceeds the size limit.
     """
     blocks: list[bytes] = []
     size = 0
+
     with vault.open(name) as reader:
-        while block := reader.read(_BLOCK):
+        while block := reader.read(_BLOCK_BYTES):
             size += len(block)
             if size > MAX_DESCRIPTOR_BYTES:
                 raise VerificationFailed(f"{name} is larger than {MAX_DESCRIPTOR_BYTES} bytes, the descriptor limit")
             blocks.append(block)
+
     return b"".join(blocks)
+
+
+def cache_descriptor(vault: Vault, archive: Archive, comment: str, full_text: bytes) -> None:
+    """Cache a newly stored descriptor, and the summary in its comment, so that neither has to be downloaded."""
+    cache_comment(vault, archive, comment)
+    descriptor_cache.write(vault, archive.archive_id, full_text)

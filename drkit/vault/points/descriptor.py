@@ -1,8 +1,13 @@
-"""The descriptor of a recovery point, its full text and its summary, both signed.
+"""The descriptor of a recovery point: the signed list of its sources and their archives.
 
-The full text is JSON: ``{"descriptor": {…}, "key": "ed25519:…", "signature": "…"}``, signed over the canonical form
-of ``descriptor``. The summary is stored in the comment of the archive that holds the full text, so that a listing
-opens nothing: ``drkit1.<zlib+base64 of canonical JSON>.<signature>``. It carries the SHA-256 of the full text.
+A descriptor is stored in two forms, each with its own signature:
+
+- The *full text* is the file in the descriptor's archive: ``{"descriptor": {…}, "key": "ed25519:…", "signature": "…"}``
+  in JSON. The signature covers the canonical form of ``descriptor``.
+- The *summary* is the comment of that archive, so that listing the points reads no file: ``drkit1.BODY.SIGNATURE``.
+  The body is canonical JSON, compressed with zlib and encoded in base64. It carries the SHA-256 of the full text.
+
+The field names in this module are part of the stored format, which ``docs/design/formats.md`` describes.
 """
 
 from __future__ import annotations
@@ -26,22 +31,26 @@ DESCRIPTOR_FILE = "descriptor.json"
 """The file name inside the descriptor's archive."""
 MAX_DESCRIPTOR_BYTES = 64 * 1024 * 1024
 """A bound for untrusted input. A descriptor with 100,000 tables takes 10 MB."""
+
 _SUMMARY_MARKER = "drkit1"
 _MALFORMED = "the summary of a recovery point is malformed"
 _MAX_SUMMARY_BYTES = 4 * 1024 * 1024
 _MAX_COMMENT_BYTES = 120 * 1024
 """Borg accepts a comment only as an argument, which Linux limits to 128 KiB (MAX_ARG_STRLEN)."""
 _OPTIONAL_SUMMARY_FIELDS = frozenset({"sha256", "file", "started", "ended", "error", "description"})
-"""Omitted from a summary that would be too large. The full text always has them."""
+"""Fields of ``SourceEntry`` and ``Shrinkage`` that a summary omits if it is too large. The full text has them."""
 
+# The values of SourceEntry.status
 OK = "ok"
 PARTIAL = "partial"
 """Stored, but without the items that ``error`` names. See ``Point.restorable_sources``."""
 FAILED = "failed"
 
+# The values of Verification.level
 CHECKSUMS = "checksums"
+"""The archives were read, and matched their checksums."""
 RESTORED = "restored"
-"""The verification levels: read and checksummed, or also restored and compared."""
+"""The archives were also restored, and matched their fingerprints."""
 READ = "read"
 """A routine read of one vault's archives. It does not make a point verified, so retention ignores it."""
 
@@ -66,7 +75,7 @@ class FileLocation(NamedTuple):
 
 
 class SourceTraits(Value):
-    """How retention and selection treat a kind of source. Each entry records them, so a vault needs to know no kind."""
+    """How retention and selection treat a kind of source. Each entry records them, so this package knows no kind."""
 
     group: str = CLUSTER
     """``cluster`` or ``databases``: the sources of a group share a schedule, and retention counts them together."""
@@ -75,9 +84,9 @@ class SourceTraits(Value):
     usable_if_partial: bool = False
     """Whether a restore uses a partial backup, and completes it from older ones."""
     removable: bool = False
-    """Whether a source can cease to exist."""
+    """Whether a source can cease to exist, as a database does when it is dropped."""
     comes_and_goes: bool = False
-    """Whether that is routine, as for nodes, and needs no warning."""
+    """Whether such a removal is routine, as for nodes, and needs no warning."""
     listed_with: tuple[str, ...] = ()
     """Other kinds whose presence in a point shows that the backup has looked for this kind too."""
     listed_through: tuple[str, ...] = ()
@@ -85,47 +94,52 @@ class SourceTraits(Value):
 
 
 class LinkedArchive(Value):
-    """An archive in a linked repository (``Vault.linked``). Several points may refer to the same one."""
+    """An archive in a linked repository, which a volume has beside the vault. Several points may refer to it."""
 
     repository: str
+    """The name to pass to ``Vault.linked``: 32 hexadecimal digits."""
     archive: str
     archive_id: str
 
     def record(self) -> bytes:
-        """Return the file that stands for the archive in the vault, so that Borg alone can find it."""
+        """Return the file that the vault has in place of the content. It lets a user find the archive with Borg."""
         return f"repository={self.repository}\narchive={self.archive}\nid={self.archive_id}\n".encode()
 
 
 class SourceEntry(Value):
-    """One source of a point in one vault. Each vault's copy has its own entry and fingerprint.
-
-    ``size`` is the number of bytes read, and ``added`` the number that were new to the vault.
-    A small source is the file ``path`` in a shared archive, and ``added`` is its share by size of that archive's.
-    """
+    """One source of a point in one vault. A duplicate in another vault has its own entry and fingerprint."""
 
     name: str
+    """The kind, followed by a path if there can be several such sources: ``datastore``, ``database/shop``."""
     kind: str
     vault: str
     status: str
+    """``OK``, ``PARTIAL`` or ``FAILED``. A failed source has no archive."""
     archive: str = ""
     archive_id: str = ""
+    """Borg's id of the archive. It differs if the archive was replaced by another one of the same name."""
     file: str = ""
+    """The name of the source's file, without a directory, such as ``database.dump``."""
     size: int = 0
+    """The bytes that were read from the source."""
     sha256: str = ""
+    """The checksum (hex) of the file in the vault."""
     added: int = 0
+    """The bytes that were new to the vault. Those of a shared archive are divided among its sources by size."""
     started: Timestamp | None = None
     ended: Timestamp | None = None
     error: str = ""
     details: dict[str, Any] = {}
     """The document of the kind's ``Details``. A summary omits it."""
     path: str = ""
+    """The path of a small source's file in a shared archive. Empty if the source has an archive of its own."""
     traits: SourceTraits = SourceTraits()
     linked: LinkedArchive | None = None
     """Where the content is, if the vault has only its record."""
 
     @property
     def file_size(self) -> int:
-        """The size of the file in the vault."""
+        """The bytes of the file in the vault. For a linked source, that file is only the record."""
         return len(self.linked.record()) if self.linked else self.size
 
     @property
@@ -139,12 +153,12 @@ class SourceEntry(Value):
 
     @property
     def stored(self) -> bool:
-        """Whether the source has an archive, complete or partial."""
+        """Whether the backup has written an archive, complete or partial. It may be missing by now."""
         return self.status in {OK, PARTIAL}
 
 
 class Shrinkage(Value):
-    """A source lost most of its content since the point ``last_good`` in one vault."""
+    """A report that a source has lost most of its content since the point with the id ``last_good`` in one vault."""
 
     source: str
     vault: str
@@ -165,8 +179,8 @@ class UncoveredVolume:
     """The workloads that mount the volume, such as ``StatefulSet/name``."""
 
     def __str__(self) -> str:
-        facts = ", ".join(filter(None, (self.size, self.storage_class, *self.used_by)))
-        return f"{self.namespace}/{self.claim} ({facts})"
+        facts = [fact for fact in (self.size, self.storage_class, *self.used_by) if fact]
+        return f"{self.namespace}/{self.claim} ({', '.join(facts)})"
 
 
 class PointContents(Value):
@@ -174,45 +188,57 @@ class PointContents(Value):
 
     id: str
     cluster: str
+    """The configured name, not its slug."""
     created: Timestamp
+    """The start of the backup."""
     finished: Timestamp
     sources: tuple[SourceEntry, ...]
+    """One entry for each source and vault, failed ones included."""
     versions: dict[str, Any]
     warnings: tuple[str, ...] = ()
     volumes: tuple[UncoveredVolume, ...] = ()
+    """The volumes that are *not* backed up. The others are among ``sources``."""
     shrinkage: tuple[Shrinkage, ...] = ()
     follows: tuple[str, ...] = ()
     """The ids of earlier points that have a later date than this one, because one of the clocks was wrong."""
     before_undo: bool = False
     """The point has what an undo was about to overwrite. It is no backup, and is restored only by its id."""
     restored_by: str = ""
-    """The setting ``cluster.restored_by``. A later cluster has a greater one."""
+    """The id of the restore that built the cluster, if one did. The id of a later restore sorts after it."""
     format: int = FORMAT
 
     def label(self, source: SourceEntry) -> str:
-        """Return a source's name for messages, including the vault if there are several copies."""
-        several = sum(other.name == source.name for other in self.sources) > 1
-        return f"{source.name} in vault {source.vault}" if several else source.name
+        """Return a source's name for messages, including the vault if the source is backed up to several."""
+        vaults = [entry.vault for entry in self.sources if entry.name == source.name]
+        if len(vaults) > 1:
+            return f"{source.name} in vault {source.vault}"
+
+        return source.name
 
 
 class Descriptor(PointContents):
     """The full description of a recovery point, as it is signed."""
 
     earlier: dict[str, dict[str, tuple[str, str]]] = {}
-    """The sealing machine's records of earlier points, by vault; see ``drkit.vault.points.missing_archives``."""
+    """What the sealing machine knew of earlier points: ``{vault: {archive name: (archive id, signed comment)}}``.
+
+    It lets another machine notice that those points were deleted; see ``drkit.vault.points.missing_archives``.
+    """
 
     @property
     def complete(self) -> bool:
         """Whether every source was stored completely in at least one vault."""
-        return {source.name for source in self.sources} == {source.name for source in self.sources if source.ok}
+        complete_names = {source.name for source in self.sources if source.ok}
+        return all(source.name in complete_names for source in self.sources)
 
     @property
     def incomplete_in(self) -> tuple[str, ...]:
-        """The vaults with a failed or partial source."""
-        return tuple(sorted({source.vault for source in self.sources if not source.ok}))
+        """The sorted names of the vaults with a failed or partial source."""
+        vaults = {source.vault for source in self.sources if not source.ok}
+        return tuple(sorted(vaults))
 
     def summarize(self, sha256: str = "") -> Summary:
-        """Return the summary for a full text with this checksum."""
+        """Return the summary for a full text with this checksum. A summary that is not stored needs none."""
         return Summary(
             id=self.id,
             cluster=self.cluster,
@@ -228,7 +254,7 @@ class Descriptor(PointContents):
 
 
 class Summary(Value):
-    """The subset of a descriptor that is available from a vault listing."""
+    """The subset of a descriptor that is available from a vault listing. ``PointContents`` explains the fields."""
 
     id: str
     cluster: str
@@ -236,12 +262,13 @@ class Summary(Value):
     complete: bool
     sources: tuple[SourceEntry, ...]
     sha256: str
+    """The checksum (hex) of the descriptor's full text."""
     shrinkage: tuple[Shrinkage, ...] = ()
     follows: tuple[str, ...] = ()
     before_undo: bool = False
     restored_by: str = ""
     delegated: bool = False
-    """Whether it is signed with a delegated key, which has no authority over backups of the cluster."""
+    """Whether it is signed with a delegated key, which has no authority over backups of the cluster. Set on reading."""
 
     @property
     def complete_sources(self) -> tuple[SourceEntry, ...]:
@@ -250,79 +277,8 @@ class Summary(Value):
 
     @property
     def stored_sources(self) -> tuple[SourceEntry, ...]:
-        """The sources that have an archive, complete or partial."""
+        """The completely or partially stored sources, one entry per vault."""
         return tuple(source for source in self.sources if source.stored)
-
-
-_Signed = TypeVar("_Signed", Descriptor, Summary)
-
-
-def canonical_json(value: Any) -> bytes:
-    """Serialize a value deterministically for signing."""
-    return json.dumps(value, sort_keys=True, separators=(",", ":"), ensure_ascii=False).encode()
-
-
-def encode_descriptor(descriptor: Descriptor, signer: Signer) -> bytes:
-    """Return the signed full text, or raise ``DescriptorTooLarge``."""
-    body = {**to_document(descriptor), "complete": descriptor.complete}
-    document = {"descriptor": body, "key": signer.public, "signature": signer.sign(canonical_json(body))}
-    text = (json.dumps(document, sort_keys=True, indent=1, ensure_ascii=False) + "\n").encode()
-    if len(text) > MAX_DESCRIPTOR_BYTES:
-        raise DescriptorTooLarge(len(descriptor.sources), in_summary=False)
-    return text
-
-
-def decode_descriptor(text: bytes, verifier: Verifier, expected_sha256: str) -> Descriptor:
-    """Parse a full text, checking its signature and the SHA-256 from its summary.
-
-    Raises:
-        VerificationFailed: the text is malformed or was modified.
-        WrongKey: the signing key is not trusted.
-    """
-    if hashlib.sha256(text).hexdigest() != expected_sha256:
-        raise VerificationFailed("a descriptor does not match its summary (SHA-256 differs)")
-    try:
-        document = json.loads(text)
-        body = document["descriptor"]
-        key = document["key"]
-        signature = document["signature"]
-    except (ValueError, KeyError, TypeError, RecursionError) as error:
-        raise VerificationFailed("a descriptor is malformed") from error
-    verifier.check(canonical_json(body), key, signature, database_kinds=_database_kinds(body))
-    return _parse(Descriptor, body)
-
-
-def _database_kinds(document: Any) -> set[str] | None:
-    """Return the kinds of a document's sources, or None if a delegated key may not sign one of them."""
-    with suppress(KeyError, TypeError, AttributeError, ValueError):  # its signature is not checked yet
-        if all(map(_is_database, document["sources"])):
-            return {item["kind"] for item in document["sources"]}
-    return None
-
-
-def _is_database(entry: Any) -> bool:
-    """With other traits, a planted source could stay in every restore after the attacker has lost access."""
-    traits = SourceTraits.model_validate(entry["traits"])
-    return (
-        entry["name"].partition("/")[0] == entry["kind"]
-        and not entry.get("linked")
-        and traits.group == DATABASES
-        and traits.removable
-        and not (traits.usable_if_partial or traits.listed_with)
-    )
-
-
-def _parse(model: type[_Signed], document: dict[str, Any]) -> _Signed:
-    name = model.__name__.lower()
-    if document.get("format") != FORMAT:
-        raise VerificationFailed(
-            f"a {name} has format {document.get('format')!r}; this version reads {FORMAT}",
-            "read it with the version that wrote it; if that is an earlier one, give this one a new repository",
-        )
-    try:
-        return model.model_validate(document)
-    except ValueError as error:
-        raise VerificationFailed(f"a {name} is malformed") from error
 
 
 class Verification(Value):
@@ -330,12 +286,114 @@ class Verification(Value):
 
     at: Timestamp
     level: str
+    """``READ``, ``CHECKSUMS`` or ``RESTORED``."""
     sources: tuple[int, ...] | None = None
     """Indexes into the summary's sources, or None for all complete ones. Names might not fit a comment."""
 
+    def covers(self, index: int, entry: SourceEntry) -> bool:
+        """Return whether the record includes an entry, which has this index in the summary's sources."""
+        if self.sources is None:
+            return entry.ok
+
+        return index in self.sources
+
+
+_Signed = TypeVar("_Signed", Descriptor, Summary)
+
+
+def canonical_json(value: Any) -> bytes:
+    """Return the form of a value that is signed: JSON in UTF-8, with sorted keys and without spaces."""
+    return json.dumps(value, sort_keys=True, separators=(",", ":"), ensure_ascii=False).encode()
+
+
+def encode_descriptor(descriptor: Descriptor, signer: Signer) -> bytes:
+    """Return the signed full text, or raise ``DescriptorTooLarge``."""
+    body = {**to_document(descriptor), "complete": descriptor.complete}
+    signature = signer.sign(canonical_json(body))
+
+    envelope = {"descriptor": body, "key": signer.public, "signature": signature}
+    text = json.dumps(envelope, sort_keys=True, indent=1, ensure_ascii=False).encode() + b"\n"
+    if len(text) > MAX_DESCRIPTOR_BYTES:
+        raise DescriptorTooLarge(len(descriptor.sources), in_summary=False)
+
+    return text
+
+
+def decode_descriptor(text: bytes, verifier: Verifier, expected_sha256: str) -> Descriptor:
+    """Parse a full text, checking its signature and the SHA-256 from its summary.
+
+    Raises:
+        VerificationFailed: the text is malformed, has another format, or was modified.
+        WrongKey: the signing key is not trusted.
+    """
+    if hashlib.sha256(text).hexdigest() != expected_sha256:
+        raise VerificationFailed("a descriptor does not match its summary (SHA-256 differs)")
+
+    try:
+        envelope = json.loads(text)
+        body = envelope["descriptor"]
+        key = envelope["key"]
+        signature = envelope["signature"]
+    except (ValueError, KeyError, TypeError, RecursionError) as error:
+        raise VerificationFailed("a descriptor is malformed") from error
+
+    # The signature covers the raw document, including any field that this version's model would drop.
+    verifier.check(canonical_json(body), key, signature, database_kinds=_database_kinds(body))
+    return _parse(Descriptor, body)
+
+
+def encode_summary(descriptor: Descriptor, full_text: bytes, signer: Signer) -> str:
+    """Return the signed summary as an archive comment, without its optional fields if it is too large with them.
+
+    Raises:
+        DescriptorTooLarge: the point has more sources than fit in a comment (about 2,000).
+    """
+    summary = descriptor.summarize(hashlib.sha256(full_text).hexdigest())
+
+    comment = _pack_summary(summary, signer, omitted_fields=frozenset())
+    if comment is None:
+        comment = _pack_summary(summary, signer, omitted_fields=_OPTIONAL_SUMMARY_FIELDS)
+    if comment is None:
+        raise DescriptorTooLarge(len(descriptor.sources), in_summary=True)
+
+    return comment
+
+
+def decode_summary(comment: str, verifier: Verifier) -> Summary:
+    """Parse and verify the summary in an archive comment.
+
+    Raises:
+        VerificationFailed: the summary is malformed, has another format, or has a bad signature.
+        WrongKey: the signing key is not trusted.
+    """
+    body, signature = _unpack_summary(comment)
+    try:
+        document = json.loads(body)
+        key = document["key"]
+    except (ValueError, KeyError, TypeError, RecursionError) as error:
+        raise VerificationFailed(_MALFORMED) from error
+
+    verifier.check(body, key, signature, database_kinds=_database_kinds(document))
+
+    # A key that has passed the check is either trusted itself, or certified by a trusted key.
+    is_delegated = key not in verifier.keys
+    return _parse(Summary, {**document, "delegated": is_delegated})
+
+
+def linked_repositories(comment: str) -> set[str]:
+    """Return the names of the repositories that a summary refers to, whichever key has signed it.
+
+    The summary is not verified, so it is only searched for well-formed names.
+
+    Raises:
+        VerificationFailed: the comment is not a summary.
+    """
+    body, _ = _unpack_summary(comment)
+    return set(re.findall(r'"repository":"(?P<name>[0-9a-f]{32})"', body.decode(errors="replace")))
+
 
 def encode_verification(point: str, record: Verification, signer: Signer) -> str:
-    """Return the record as a signed comment, so that write access to the vault cannot forge it."""
+    """Return the record of the point with this id as a signed comment. Write access to the vault cannot forge it."""
     return encode_record("verified", {**to_document(record), "point": point}, signer)
 
 
@@ -347,6 +405,7 @@ def decode_verification(point: str, comment: str, verifier: Verifier) -> Verific
         WrongKey: the signing key is not trusted.
     """
     record = decode_record("verified", comment, verifier)
+
     try:
         if record["point"] != point:
             raise VerificationFailed(f"the verification record does not belong to {point}")
@@ -355,54 +414,70 @@ def decode_verification(point: str, comment: str, verifier: Verifier) -> Verific
         raise VerificationFailed("the verification record is malformed") from error
 
 
-def encode_summary(descriptor: Descriptor, full_text: bytes, signer: Signer) -> str:
-    """Return the signed summary as an archive comment.
+def _pack_summary(summary: Summary, signer: Signer, *, omitted_fields: frozenset[str]) -> str | None:
+    """Return the signed comment, or None if it is too large."""
+    in_each = {"__all__": set(omitted_fields)}  # pydantic's way to exclude fields from every item of a list
+    document = summary.model_dump(exclude_defaults=True, exclude={"sources": in_each, "shrinkage": in_each})
+    body = canonical_json({**document, "format": FORMAT, "key": signer.public})
 
-    Raises:
-        DescriptorTooLarge: the point has more sources than fit in a comment (about 2,000).
-    """
-    summary = descriptor.summarize(hashlib.sha256(full_text).hexdigest())
-    for omitted in (frozenset(), _OPTIONAL_SUMMARY_FIELDS):
-        in_each = {"__all__": set(omitted)}
-        document = summary.model_dump(exclude_defaults=True, exclude={"sources": in_each, "shrinkage": in_each})
-        body = canonical_json({**document, "format": FORMAT, "key": signer.public})
-        comment = f"{_SUMMARY_MARKER}.{base64.urlsafe_b64encode(zlib.compress(body, 9)).decode()}.{signer.sign(body)}"
-        if len(comment) <= _MAX_COMMENT_BYTES and len(body) < _MAX_SUMMARY_BYTES:
-            return comment
-    raise DescriptorTooLarge(len(descriptor.sources), in_summary=True)
+    packed = base64.urlsafe_b64encode(zlib.compress(body, zlib.Z_BEST_COMPRESSION)).decode()
+    comment = f"{_SUMMARY_MARKER}.{packed}.{signer.sign(body)}"
 
-
-def decode_summary(comment: str, verifier: Verifier) -> Summary:
-    """Parse and verify the summary in an archive comment.
-
-    Raises:
-        VerificationFailed: the summary is malformed or has a bad signature.
-        WrongKey: the signing key is not trusted.
-    """
-    body, signature = _unpack_summary(comment)
-    try:
-        document = json.loads(body)
-        key = document["key"]
-    except (ValueError, KeyError, TypeError, RecursionError) as error:
-        raise VerificationFailed(_MALFORMED) from error
-    verifier.check(body, key, signature, database_kinds=_database_kinds(document))
-    return _parse(Summary, {**document, "delegated": key not in verifier.keys})
-
-
-def linked_repositories(comment: str) -> set[str]:
-    """Return the repositories that a summary refers to, whichever key has signed it."""
-    return set(re.findall(r'"repository":"([0-9a-f]{32})"', _unpack_summary(comment)[0].decode(errors="replace")))
+    fits = len(comment) <= _MAX_COMMENT_BYTES and len(body) < _MAX_SUMMARY_BYTES
+    return comment if fits else None
 
 
 def _unpack_summary(comment: str) -> tuple[bytes, str]:
     """Return the signed bytes and the signature. The size is limited to stop decompression bombs."""
     marker, _, rest = comment.partition(".")
     packed, _, signature = rest.partition(".")
-    unpacker = zlib.decompressobj()
+
+    decompressor = zlib.decompressobj()
     try:
-        body = unpacker.decompress(base64.urlsafe_b64decode(packed), _MAX_SUMMARY_BYTES)
+        body = decompressor.decompress(base64.urlsafe_b64decode(packed), max_length=_MAX_SUMMARY_BYTES)
     except (ValueError, zlib.error) as error:
         raise VerificationFailed(_MALFORMED) from error
-    if marker != _SUMMARY_MARKER or not unpacker.eof:
+
+    if marker != _SUMMARY_MARKER or not decompressor.eof:
         raise VerificationFailed(_MALFORMED)
+
     return body, signature
+
+
+def _database_kinds(document: Any) -> set[str] | None:
+    """Return the kinds of a document's sources, or None if a delegated key may not sign one of the sources.
+
+    The signature is not checked yet, so the document may have any shape.
+    """
+    with suppress(KeyError, TypeError, AttributeError, ValueError):
+        entries = document["sources"]
+        if all(_is_database(entry) for entry in entries):
+            return {entry["kind"] for entry in entries}
+
+    return None
+
+
+def _is_database(entry: Any) -> bool:
+    """Return whether an unverified entry is one that a delegated key may sign."""
+    traits = SourceTraits.model_validate(entry["traits"])
+    kind_in_name, _, _ = entry["name"].partition("/")
+    if kind_in_name != entry["kind"] or entry.get("linked"):
+        return False
+
+    # With other traits, a source that a thief of the key has planted could stay in every restore,
+    # even after the thief has lost access.
+    return traits.group == DATABASES and traits.removable and not traits.usable_if_partial and not traits.listed_with
+
+
+def _parse(model: type[_Signed], document: dict[str, Any]) -> _Signed:
+    name = model.__name__.lower()
+    if document.get("format") != FORMAT:
+        raise VerificationFailed(
+            f"a {name} has format {document.get('format')!r}; this version reads {FORMAT}",
+            "read it with the version that wrote it; if that is an earlier one, give this one a new repository",
+        )
+
+    try:
+        return model.model_validate(document)
+    except ValueError as error:
+        raise VerificationFailed(f"a {name} is malformed") from error

@@ -12,12 +12,13 @@ from drkit.vault.base import Vault
 
 
 def write(vault: Vault, archive_id: str, text: bytes) -> None:
-    """Cache the content of a descriptor's archive."""
-    state.write_durably(_file(archive_id), _cipher(vault).encrypt(text).decode())
+    """Cache the content of a descriptor's archive, under a key that is derived from the vault's passphrase."""
+    encrypted = _cipher(vault).encrypt(text)
+    state.write_durably(_file(archive_id), encrypted.decode())
 
 
 def read(vault: Vault, archive_id: str) -> bytes:
-    """Return the cached text, or nothing if it is missing, damaged or was cached under another passphrase."""
+    """Return the cached text, or no bytes if it is missing, damaged or was cached under another passphrase."""
     try:
         return _cipher(vault).decrypt(_file(archive_id).read_bytes())
     except (FileNotFoundError, InvalidToken):

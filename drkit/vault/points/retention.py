@@ -1,4 +1,8 @@
-"""Retention: the rules of ``borg prune``, applied to recovery points in UTC, and the points that are always kept."""
+"""Retention: the rules of ``borg prune``, applied to recovery points in UTC, and the points that are always kept.
+
+Ages are measured from the newest point, never from the clock, so no point expires while no backups are made.
+In this module, ``points`` are always newest first.
+"""
 
 from __future__ import annotations
 
@@ -6,25 +10,40 @@ from collections import defaultdict
 from collections.abc import Sequence
 from datetime import datetime, timedelta
 from itertools import groupby
+from typing import NamedTuple
 
 from drkit.config.sections import SOURCE_GROUPS, RetentionPolicy
+from drkit.vault.points.descriptor import Shrinkage
 from drkit.vault.points.model import Point, regular_points, superseded_points
 
 _KEEP_REMOVED_SOURCES = timedelta(days=180)
 _KEEP_BEFORE_UNDO = timedelta(days=14)
 _KEEP_REPLACED_CLUSTER = timedelta(days=30)
-_MAX_PARTIAL_COPIES = 5
-"""An error whose text changes with every backup must not keep every point."""
-_PERIODS = (
-    ("hourly", "%Y-%m-%d %H"),
-    ("daily", "%Y-%m-%d"),
-    ("weekly", "%G-%V"),
-    ("monthly", "%Y-%m"),
-    ("yearly", "%Y"),
-)
+_MAX_PARTIAL_BACKUPS = 5
+"""The limit for each source. Without one, an error whose text changes with every backup would keep every point."""
+
+_PERIOD_FORMATS = {
+    "hourly": "%Y-%m-%d %H",
+    "daily": "%Y-%m-%d",
+    "weekly": "%G-%V",
+    "monthly": "%Y-%m",
+    "yearly": "%Y",
+}
+"""For each rule of ``RetentionPolicy``, a format that gives the same text for all times in one period."""
+
+Reasons = dict[str, str]
+"""Why each point is kept, by its id: ``{"20260301T030000Z-1a2b3c": "daily 1"}``."""
 
 
-def points_to_keep(points: Sequence[Point], rules: RetentionPolicy, vault: str) -> dict[str, str]:
+class _Candidate(NamedTuple):
+    """A point as the rules see it, with the names of its complete sources of one group in one vault."""
+
+    id: str
+    created: datetime
+    complete_sources: set[str]
+
+
+def points_to_keep(points: Sequence[Point], rules: RetentionPolicy, vault: str) -> Reasons:
     """Return the reason for each point that a vault keeps, by id. ``points`` are newest first.
 
     As in ``borg prune``, each rule keeps the newest point of the last N periods, skipping points that are already kept,
@@ -35,9 +54,9 @@ def points_to_keep(points: Sequence[Point], rules: RetentionPolicy, vault: str) 
     These points are always kept:
 
     - the newest complete point and the newest verified point;
-    - the last complete copy of each source, or else its last partial copy, so that weeks of failures do not cost the
+    - the last complete backup of each source, or else its last partial one, so that weeks of failures do not cost the
       last good backup. A removed source, such as a dropped database, is protected for 180 days;
-    - the partial copies from which a restore completes the newest one;
+    - the partial backups from which a restore completes the newest one;
     - the point in which a source shrank by half or more, and the last point before that loss, until the user runs
       ``drkit accept``;
     - the last backup of a cluster that a restore has replaced, for 30 days: the restore may have used an earlier one;
@@ -45,135 +64,220 @@ def points_to_keep(points: Sequence[Point], rules: RetentionPolicy, vault: str) 
 
     Only this vault's archives count. Otherwise two vaults would each keep a point because the other does.
     """
-    saved = _recently_saved(points, vault)
-    points = regular_points(points)
-    reasons: dict[str, str] = {}
-    for source_group in SOURCE_GROUPS:
-        in_group = (point for point in points if _has_group(point, vault, source_group))
-        reasons = _apply_rules([_Candidate(point, vault, source_group) for point in in_group], rules) | reasons
-    for point in points:
-        if point.complete_in(vault):
-            reasons.setdefault(point.id, "newest complete")
-            break
-    for point in points:
-        if point.verified_in(vault):
-            reasons.setdefault(point.id, "newest verified")
-            break
-    covered_or_expired = _expired_sources(points)
-    for point in points:
-        new = {source.name for source in point.copies_in(vault) if source.ok} - covered_or_expired
-        if new:
-            covered_or_expired |= new
-            reasons.setdefault(point.id, f"last copy of {', '.join(sorted(new))}")
-    for point in points:
-        new = {source.name for source in point.copies_in(vault)} - covered_or_expired
-        if new:
-            covered_or_expired |= new
-            reasons.setdefault(point.id, f"last partial copy of {', '.join(sorted(new))}")
-    saved |= _last_of_replaced_clusters(points, vault) | _needed_partial_copies(points, vault)
-    return saved | reasons | protected_points(points, vault)
+    backups = regular_points(points)
 
+    main_reasons = _merge_first_reasons(
+        _kept_by_rules(backups, rules, vault),
+        _newest_complete(backups, vault),
+        _newest_verified(backups, vault),
+        _last_backup_of_each_source(backups, vault),
+    )
 
-def _last_of_replaced_clusters(points: Sequence[Point], vault: str) -> dict[str, str]:
-    own = [point for point in points if point.copies_in(vault)]
-    last = {
-        (point.summary.restored_by, source.name): point.id
-        for point in reversed(superseded_points(own))
-        for source in point.copies_in(vault)
-        if source.ok and own[0].created - point.created <= _KEEP_REPLACED_CLUSTER
+    # `drkit prune` lists the points in this order. If a point is in several of these, it shows the last reason.
+    return {
+        **_saved_by_undo(points, vault),
+        **_last_of_replaced_clusters(backups, vault),
+        **_needed_partial_backups(backups, vault),
+        **main_reasons,
+        **protected_points(backups, vault),
     }
-    return dict.fromkeys(last.values(), "last before a restore")
 
 
-def _recently_saved(points: Sequence[Point], vault: str) -> dict[str, str]:
-    own = [point for point in points if point.copies_in(vault)]
-    recent = (point for point in own if own[0].created - point.created <= _KEEP_BEFORE_UNDO)
-    return {point.id: "saved by an undo" for point in recent if point.summary.before_undo}
+def _merge_first_reasons(*alternatives: Reasons) -> Reasons:
+    """Return all kept points, each with the first of its reasons."""
+    merged: Reasons = {}
+    for reasons in alternatives:
+        for point_id, reason in reasons.items():
+            merged.setdefault(point_id, reason)
+
+    return merged
 
 
-def _needed_partial_copies(points: Sequence[Point], vault: str) -> dict[str, str]:
-    """Keep the newest partial copy with each error, back to the last complete one: a restore combines them."""
-    reasons: dict[str, str] = {}
-    errors: defaultdict[str, set[str]] = defaultdict(set)
-    done: set[str] = set()
+def _saved_by_undo(points: Sequence[Point], vault: str) -> Reasons:
+    in_vault = [point for point in points if point.entries_in(vault)]
+
+    reasons: Reasons = {}
+    for point in in_vault:
+        age = in_vault[0].created - point.created
+        if point.summary.before_undo and age <= _KEEP_BEFORE_UNDO:
+            reasons[point.id] = "saved by an undo"
+
+    return reasons
+
+
+def _last_of_replaced_clusters(points: Sequence[Point], vault: str) -> Reasons:
+    """Keep each source's last complete backup from each cluster that a restore has recently replaced."""
+    in_vault = [point for point in points if point.entries_in(vault)]
+
+    last_point_ids: dict[tuple[str, str], str] = {}
+    for point in reversed(superseded_points(in_vault)):  # oldest first, so that the newest one remains
+        age = in_vault[0].created - point.created
+        if age > _KEEP_REPLACED_CLUSTER:
+            continue
+
+        cluster = point.summary.restored_by
+        for source in point.entries_in(vault):
+            if source.ok:
+                last_point_ids[cluster, source.name] = point.id
+
+    return dict.fromkeys(last_point_ids.values(), "last before a restore")
+
+
+def _needed_partial_backups(points: Sequence[Point], vault: str) -> Reasons:
+    """Keep the newest partial backup with each error, back to the last complete one: a restore combines them.
+
+    The error names what a backup is missing, so an older backup with the same error adds nothing.
+    """
+    reasons: Reasons = {}
+    errors_by_source: defaultdict[str, set[str]] = defaultdict(set)
+    finished_sources: set[str] = set()
+
     for point in points:
-        for source in point.copies_in(vault):
-            if source.ok or not source.traits.usable_if_partial or len(errors[source.name]) == _MAX_PARTIAL_COPIES:
-                done.add(source.name)
-            elif source.name not in done and source.error not in errors[source.name]:
-                errors[source.name].add(source.error)
+        for source in point.entries_in(vault):
+            if source.name in finished_sources:
+                continue
+
+            errors = errors_by_source[source.name]
+            if source.ok or not source.traits.usable_if_partial or len(errors) == _MAX_PARTIAL_BACKUPS:
+                finished_sources.add(source.name)
+            elif source.error not in errors:
+                errors.add(source.error)
                 reasons[point.id] = f"newest copy of some {source.name}"
+
+    return reasons
+
+
+def _last_backup_of_each_source(points: Sequence[Point], vault: str) -> Reasons:
+    reasons: Reasons = {}
+    covered_or_expired = _expired_sources(points)
+
+    for point in points:
+        complete = {source.name for source in point.entries_in(vault) if source.ok}
+        if uncovered := complete - covered_or_expired:
+            covered_or_expired |= uncovered
+            reasons.setdefault(point.id, f"last copy of {', '.join(sorted(uncovered))}")
+
+    # A source that is still not covered has only partial backups.
+    for point in points:
+        stored = {source.name for source in point.entries_in(vault)}
+        if uncovered := stored - covered_or_expired:
+            covered_or_expired |= uncovered
+            reasons.setdefault(point.id, f"last partial copy of {', '.join(sorted(uncovered))}")
+
     return reasons
 
 
 def _expired_sources(points: Sequence[Point]) -> set[str]:
-    """Return the sources that have long been absent while others of their kind were backed up."""
-    last_seen: dict[str, datetime] = {}
-    newest: dict[str, datetime] = {}
+    """Return the names of the sources that have long been absent while others of their kind were backed up."""
     kinds: dict[str, str] = {}
+    source_last_seen: dict[str, datetime] = {}
+    kind_last_seen: dict[str, datetime] = {}
+
     for point in points:
         for source in point.summary.sources:
             if source.traits.removable:
                 kinds[source.name] = source.kind
-                last_seen.setdefault(source.name, point.created)
-                newest.setdefault(source.kind, point.created)
-    return {name for name, last in last_seen.items() if newest[kinds[name]] - last > _KEEP_REMOVED_SOURCES}
+                source_last_seen.setdefault(source.name, point.created)
+                kind_last_seen.setdefault(source.kind, point.created)
+
+    absences = {name: kind_last_seen[kind] - source_last_seen[name] for name, kind in kinds.items()}
+    return {name for name, absence in absences.items() if absence > _KEEP_REMOVED_SOURCES}
 
 
-def _has_group(point: Point, vault: str, source_group: str) -> bool:
-    return any(source.vault == vault and source.traits.group == source_group for source in point.summary.sources)
+def _newest_verified(points: Sequence[Point], vault: str) -> Reasons:
+    for point in points:
+        if point.verified_in(vault):
+            return {point.id: "newest verified"}
+
+    return {}
 
 
-class _Candidate:
-    """A point's id, time, and complete sources of one group in one vault."""
+def _newest_complete(points: Sequence[Point], vault: str) -> Reasons:
+    for point in points:
+        if point.complete_in(vault):
+            return {point.id: "newest complete"}
 
-    def __init__(self, point: Point, vault: str, source_group: str) -> None:
-        self.id = point.id
-        self.created = point.created
-        self.complete = {
-            source.name for source in point.copies_in(vault) if source.ok and source.traits.group == source_group
-        }
+    return {}
 
 
-def _apply_rules(candidates: Sequence[_Candidate], rules: RetentionPolicy) -> dict[str, str]:
-    reasons: dict[str, str] = {}
-    for rule, period in _PERIODS:
-        _apply_rule(candidates, getattr(rules, rule), rule, period, reasons)
+def _kept_by_rules(points: Sequence[Point], rules: RetentionPolicy, vault: str) -> Reasons:
+    reasons: Reasons = {}
+    for group in SOURCE_GROUPS:
+        candidates = _candidates(points, vault, group)
+
+        group_reasons: Reasons = {}
+        for rule in _PERIOD_FORMATS:
+            _apply_rule(candidates, rule, periods=getattr(rules, rule), reasons=group_reasons)
+
+        reasons = group_reasons | reasons  # a point that both groups keep shows the first group's reason
+
     return reasons
 
 
-def _apply_rule(candidates: Sequence[_Candidate], count: int, rule: str, period: str, reasons: dict[str, str]) -> None:
-    used = 0
-    for _, in_period in groupby(candidates, lambda candidate: candidate.created.strftime(period)):
-        if used == count:
+def _candidates(points: Sequence[Point], vault: str, group: str) -> list[_Candidate]:
+    """Return the points that have tried to store a source of the group in the vault, successfully or not."""
+    candidates: list[_Candidate] = []
+    for point in points:
+        has_tried = any(source.vault == vault and source.traits.group == group for source in point.summary.sources)
+        if has_tried:
+            complete = {source.name for source in point.entries_in(vault) if source.ok and source.traits.group == group}
+            candidates.append(_Candidate(point.id, point.created, complete))
+
+    return candidates
+
+
+def _apply_rule(candidates: Sequence[_Candidate], rule: str, *, periods: int, reasons: Reasons) -> None:
+    """Add the points that one rule keeps to ``reasons``, which already has those of the rules with shorter periods."""
+    period_format = _PERIOD_FORMATS[rule]
+    used_periods = 0
+
+    for _, in_period in groupby(candidates, lambda candidate: candidate.created.strftime(period_format)):
+        if used_periods == periods:
             return
+
         newest, *earlier = in_period
         if newest.id not in reasons:
-            used += 1
-            reasons[newest.id] = f"{rule} {used}"
-        covered = set(newest.complete)
+            used_periods += 1
+            reasons[newest.id] = f"{rule} {used_periods}"
+
+        # A source may have failed in the period's newest point.
+        covered = set(newest.complete_sources)
         for candidate in earlier:
-            if new := candidate.complete - covered:
-                covered |= new
-                reasons.setdefault(candidate.id, f"{rule}, for {', '.join(sorted(new))}")
-    if candidates and used < count:
+            if uncovered := candidate.complete_sources - covered:
+                covered |= uncovered
+                reasons.setdefault(candidate.id, f"{rule}, for {', '.join(sorted(uncovered))}")
+
+    if candidates and used_periods < periods:
         reasons.setdefault(candidates[-1].id, f"{rule} oldest")
 
 
-def protected_points(points: Sequence[Point], vault: str) -> dict[str, str]:
+def protected_points(points: Sequence[Point], vault: str) -> Reasons:
     """Return the reason for each point that a vault keeps because of unaccepted shrinkage, by id.
 
     ``points`` are those in the vault, newest first.
     """
-    reasons: dict[str, str] = {}
+    reasons: Reasons = {}
     for index, point in enumerate(points):
         for loss in point.shrinkage:
             if loss.vault != vault:
                 continue
+
             reasons.setdefault(point.id, f"reports that {loss.source} shrank")
-            # Another machine may have pruned the named point before the loss was found: then the one before it stays.
-            for older in points[index + 1 :]:
-                if older.id <= loss.last_good and any(copy.name == loss.source for copy in older.copies_in(vault)):
-                    reasons[older.id] = f"last before {loss.source} shrank"
-                    break
+
+            last_good = _last_point_before(loss, older_points=points[index + 1 :])
+            if last_good is not None:
+                reasons[last_good.id] = f"last before {loss.source} shrank"
+
     return reasons
+
+
+def _last_point_before(loss: Shrinkage, older_points: Sequence[Point]) -> Point | None:
+    """Return the newest point that still has the source as it was before the loss.
+
+    That is usually ``loss.last_good``. But another machine may have pruned that point before the loss was found.
+    """
+    for point in older_points:
+        if point.id <= loss.last_good and any(entry.name == loss.source for entry in point.entries_in(loss.vault)):
+            return point
+
+    return None

@@ -1,10 +1,19 @@
-"""Selection of the archives to restore, and detection of removed sources, such as dropped databases."""
+"""Selection of the archives to restore, and detection of removed sources, such as dropped databases.
+
+A restore rarely uses a single recovery point: the cluster and the databases have their own schedules, and a source can
+fail in one backup. ``select_newest`` therefore takes each source from the newest point that has it.
+
+That alone would bring a dropped database back from an old point. So a source is left out if it was *removed*: a later
+backup has looked for such sources, and has not found this one. A failed search shows nothing; see ``is_removed``.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+import logging
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from enum import Enum
 
 from drkit.common.clock import format_timestamp
 from drkit.common.errors import NoSuchPoint, PreflightFailed
@@ -13,8 +22,17 @@ from drkit.vault.base import unconfigured_vault_error
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.points.model import Point, regular_points
 
-_BY_THAT_TIME = "by that time"
+_log = logging.getLogger(__name__)
+
 _TIMES_HINT = "list the times of all backups: drkit points"
+
+
+class _Scope(Enum):
+    """Which points were searched. Each value completes a message such as "no complete backup of SOURCE …"."""
+
+    ALL_POINTS = "yet"
+    UP_TO_A_TIME = "by that time"
+    ONE_POINT = "in this point"
 
 
 @dataclass(frozen=True)
@@ -22,6 +40,7 @@ class SelectedSource:
     """One source of a recovery set and the point it comes from."""
 
     source: SourceEntry
+    """The entry in the point's summary, so without ``details``."""
     point: Point
 
 
@@ -35,16 +54,25 @@ class RecoverySet:
     """The last backup of each source that is left out because it was removed."""
 
 
-def matches_selector(source: SourceEntry, selector: str) -> bool:
-    """Return whether a source matches a resolved selector: a kind, a full name, or a prefix that ends with a slash."""
-    if selector in {source.name, source.kind} or (selector.endswith("/") and source.name.startswith(selector)):
-        return True
-    return DATABASES in {selector, f"{selector}s"} and source.traits.group == DATABASES
+@dataclass(frozen=True)
+class ExpectedSources:
+    """The sources that a configuration defines.
 
+    Attributes:
+        names: the sources that exist regardless of discovery.
+        servers: for each PostgreSQL server in ``databases``, how the names of its sources start.
+    """
 
-def is_selected(source: SourceEntry, only: Sequence[str]) -> bool:
-    """Return whether a source matches any ``--only`` value. Without values, every source matches."""
-    return not only or any(matches_selector(source, selector) for selector in only)
+    names: frozenset[str] = frozenset()
+    servers: tuple[str, ...] = ()
+
+    def server(self, source: SourceEntry) -> str:
+        """Return the longest prefix in ``servers`` that a source belongs to, or an empty string."""
+        if source.traits.group != DATABASES:
+            return ""
+
+        prefixes = (prefix for prefix in self.servers if belongs_to(source.name, prefix))
+        return max(prefixes, key=len, default="")
 
 
 def select_newest(
@@ -55,7 +83,7 @@ def select_newest(
     expected: ExpectedSources | None = None,
     taken: Sequence[SelectedSource] = (),
 ) -> RecoverySet:
-    """Select the newest restorable archive of each source at or before ``at``.
+    """Select the newest restorable archive of each source at or before ``at``, sorted by the source's name.
 
     Using an incomplete point always causes a warning. A removed source, such as a dropped database, is omitted unless
     ``only`` selects it by name.
@@ -70,46 +98,42 @@ def select_newest(
         NoSuchPoint: there is no matching backup by that time.
     """
     eligible = [point for point in regular_points(points) if at is None or point.created <= at]
+
+    available: dict[str, SelectedSource] = {}
+    removed: list[SelectedSource] = []
+    for name, choice in _newest_of_each_source(eligible, at).items():
+        if expected is not None and name not in only and is_removed(choice.source, eligible, expected):
+            _log.info("treating %s as removed: a backup after %s has not found it", name, choice.point.id)
+            removed.append(choice)
+        else:
+            available[name] = choice
+
+    available |= {choice.source.name: choice for choice in taken}
+    omitted = [choice for choice in removed if is_selected(choice.source, only) and choice.source.name not in available]
+
+    scope = _Scope.ALL_POINTS if at is None else _Scope.UP_TO_A_TIME
+    chosen = _apply_selectors(available.values(), only, scope, omitted)
+
+    automatic = [choice for choice in chosen if choice not in taken]
+    warnings = (
+        *_incomplete_point_warnings(automatic),
+        *fallback_warnings(automatic),
+        *_older_backup_warnings(automatic, eligible),
+        *_removed_source_warnings(omitted),
+    )
+    return RecoverySet(chosen, warnings, tuple(omitted))
+
+
+def _newest_of_each_source(points: Iterable[Point], at: datetime | None) -> dict[str, SelectedSource]:
     newest: dict[str, SelectedSource] = {}
-    for point in eligible:
+    for point in points:
         for source in point.restorable_sources:
-            # The exact time that drkit points lists for a point selects that point.
+            # `drkit points` lists the start of each backup. That exact time selects the point,
+            # although its sources were captured a little later.
             if at is None or at == point.created or _captured_at(source, point) <= at:
                 newest.setdefault(source.name, SelectedSource(source, point))
-    dropped = [choice for choice in newest.values() if expected and _is_dropped(choice, eligible, only, expected)]
-    for choice in dropped:
-        del newest[choice.source.name]
-    newest |= {choice.source.name: choice for choice in taken}
-    omitted = [choice for choice in dropped if is_selected(choice.source, only) and choice.source.name not in newest]
-    chosen = _apply_selectors(newest.values(), only, _BY_THAT_TIME if at else "yet", omitted)
-    automatic = [choice for choice in chosen if choice not in taken]
-    missed = [choice for choice in omitted if not choice.source.traits.comes_and_goes]
-    return RecoverySet(chosen, _selection_warnings(automatic, missed, eligible), tuple(omitted))
 
-
-def _selection_warnings(
-    chosen: Sequence[SelectedSource], omitted: Iterable[SelectedSource], eligible: Sequence[Point]
-) -> tuple[str, ...]:
-    incomplete = {choice.point.id: choice.point for choice in chosen if not choice.point.complete}
-    warnings = [
-        f"recovery point {point.id} is incomplete: {_describe_incomplete(point)}" for point in incomplete.values()
-    ]
-    warnings += fallback_warnings(chosen)
-    for choice in chosen:
-        last = next(
-            point for point in eligible if any(choice.source.name == other.name for other in point.summary.sources)
-        )
-        if last.id != choice.point.id:
-            warnings.append(
-                f"{choice.source.name} comes from {choice.point.id}: the newer {last.id} has no complete backup of it"
-            )
-    for choice in sorted(omitted, key=lambda choice: choice.source.name):
-        name = choice.source.name
-        when = format_timestamp(choice.point.created)
-        warnings.append(
-            f"{name} is skipped: it was removed after {when}; to restore it, select it by that name, or add --at {when}"
-        )
-    return tuple(warnings)
+    return newest
 
 
 def _captured_at(source: SourceEntry, point: Point) -> datetime:
@@ -118,190 +142,290 @@ def _captured_at(source: SourceEntry, point: Point) -> datetime:
     return recorded or point.created  # very large summaries omit the times
 
 
-def _is_dropped(
-    choice: SelectedSource, points: Sequence[Point], only: Sequence[str], expected: ExpectedSources
-) -> bool:
-    return choice.source.name not in only and is_removed(choice.source, points, expected)
+def select_point(point: Point, *, only: Sequence[str] = (), accept_data_loss: bool) -> RecoverySet:
+    """Select sources from exactly one point, sorted by name.
+
+    Raises:
+        PreflightFailed: a requested source is incomplete, and ``accept_data_loss`` is false.
+        NoSuchPoint: the point has no source that matches ``only``.
+    """
+    requested = {source.name for source in point.sources if is_selected(source, only)}
+    complete = {source.name for source in point.complete_sources}
+
+    warnings: list[str] = []
+    if not requested <= complete:
+        if not accept_data_loss:
+            raise _incomplete_point_error(point)
+        warnings.append(_describe_incomplete(point))
+
+    available = [SelectedSource(source, point) for source in point.stored_sources]
+    chosen = _apply_selectors(available, only, _Scope.ONE_POINT)
+    warnings += fallback_warnings(chosen)
+
+    return RecoverySet(chosen, tuple(warnings))
+
+
+def _incomplete_point_error(point: Point) -> PreflightFailed:
+    hint = "restore what it has with --allow-data-loss, or choose another: drkit points"
+    if point.pruned_sources:
+        hint += f"; or use the newest backup of each source at that time: --at {format_timestamp(point.created)}"
+
+    return PreflightFailed(_describe_incomplete(point), hint)
 
 
 def align_with_source(selected: RecoverySet, anchor: str, kinds: Collection[str]) -> RecoverySet:
-    """Take the sources of ``kinds`` from the same point as ``anchor``, if they are complete there.
+    """Take the sources of ``kinds`` from the same point as the source ``anchor``, if they are restorable there.
 
     For example, the token and object counts of a newer point may not match the datastore snapshot.
     """
     point = next((choice.point for choice in selected.chosen if choice.source.name == anchor), None)
     if point is None:
         return selected
-    same_point = {source.name: SelectedSource(source, point) for source in point.restorable_sources}
-    choices = (
-        same_point.get(choice.source.name, choice) if choice.source.kind in kinds else choice
-        for choice in selected.chosen
-    )
-    return RecoverySet(tuple(choices), selected.warnings)
 
+    in_same_point = {source.name: source for source in point.restorable_sources}
+    aligned: list[SelectedSource] = []
+    for choice in selected.chosen:
+        name = choice.source.name
+        if choice.source.kind not in kinds or name not in in_same_point:
+            aligned.append(choice)
+            continue
 
-def select_point(point: Point, *, only: Sequence[str] = (), accept_data_loss: bool) -> RecoverySet:
-    """Select sources from exactly one point.
+        if choice.point.id != point.id:
+            _log.info("taking %s from %s instead of %s: it must match %s", name, point.id, choice.point.id, anchor)
+        aligned.append(SelectedSource(in_same_point[name], point))
 
-    Raises:
-        PreflightFailed: a requested source is incomplete, and ``accept_data_loss`` is false.
-        NoSuchPoint: the point has no source that matches ``only``.
-    """
-    warnings: tuple[str, ...] = ()
-    complete = {source.name for source in point.complete_sources}
-    if any(entry.name not in complete and is_selected(entry, only) for entry in point.sources):
-        text = f"recovery point {point.id} is incomplete: {_describe_incomplete(point)}"
-        if not accept_data_loss:
-            hint = "restore what it has with --allow-data-loss, or choose another: drkit points"
-            if point.pruned_sources:
-                hint += (
-                    f"; or use the newest backup of each source at that time: --at {format_timestamp(point.created)}"
-                )
-            raise PreflightFailed(text, hint)
-        warnings = (text,)
-    chosen = _apply_selectors((SelectedSource(source, point) for source in point.stored_sources), only, "in this point")
-    return RecoverySet(chosen, (*warnings, *fallback_warnings(chosen)))
+    return RecoverySet(tuple(aligned), selected.warnings)
 
 
 def require_configured_vaults(chosen: Iterable[SelectedSource], vaults: Collection[str]) -> None:
     """Raise ``ConfigurationError`` if a selected archive is in a vault that is no longer configured."""
-    absent: dict[str, list[str]] = {}
-    for choice in chosen:
-        if choice.source.vault not in vaults and not choice.point.recovered:
-            absent.setdefault(choice.source.vault, []).append(f"{choice.source.name} of {choice.point.id}")
-    if absent:
-        vault, names = next(iter(absent.items()))
-        error = unconfigured_vault_error(vault, ", ".join(names))
-        error.hint += "; or restore without these sources: --allow-data-loss"
-        raise error
+    unreadable = [choice for choice in chosen if choice.source.vault not in vaults and not choice.point.recovered]
+    if not unreadable:
+        return
+
+    vault = unreadable[0].source.vault
+    contents = [f"{choice.source.name} of {choice.point.id}" for choice in unreadable if choice.source.vault == vault]
+
+    error = unconfigured_vault_error(vault, ", ".join(contents))
+    error.hint += "; or restore without these sources: --allow-data-loss"
+    raise error
 
 
-def fallback_warnings(chosen: Iterable[SelectedSource]) -> list[str]:
-    """Return warnings for sources whose copy in their first vault is missing or incomplete."""
-    fallbacks: dict[tuple[str, str, str], list[str]] = {}
-    for choice in chosen:
-        first = next(other.vault for other in choice.point.summary.sources if other.name == choice.source.name)
-        if first != choice.source.vault and (choice.source.name, first) not in choice.point.excluded:
-            fallbacks.setdefault((choice.point.id, first, choice.source.vault), []).append(choice.source.name)
-    return [
-        f"recovery point {point} is incomplete in vault {first}: {', '.join(names)} from vault {instead}"
-        for (point, first, instead), names in fallbacks.items()
-    ]
+# Selectors
+
+
+def matches_selector(source: SourceEntry, selector: str) -> bool:
+    """Return whether a source matches a resolved selector: a kind, a full name, or a prefix that ends with a slash.
+
+    Both ``database`` and ``databases`` select the whole group, which includes the roles of the PostgreSQL servers.
+    """
+    if selector in {source.name, source.kind}:
+        return True
+    if selector.endswith("/"):
+        return source.name.startswith(selector)
+
+    selects_group = DATABASES in {selector, f"{selector}s"}
+    return selects_group and source.traits.group == DATABASES
+
+
+def is_selected(source: SourceEntry, only: Sequence[str]) -> bool:
+    """Return whether a source matches any ``--only`` value. Without values, every source matches."""
+    return not only or any(matches_selector(source, selector) for selector in only)
 
 
 def _apply_selectors(
-    chosen: Iterable[SelectedSource], only: Sequence[str], scope: str, omitted: Sequence[SelectedSource] = ()
+    available: Iterable[SelectedSource], only: Sequence[str], scope: _Scope, omitted: Sequence[SelectedSource] = ()
 ) -> tuple[SelectedSource, ...]:
-    chosen = sorted(chosen, key=lambda choice: choice.source.name)
+    """Return the sources that ``only`` selects. Raise ``NoSuchPoint`` if there are none, or a selector has no match."""
+    candidates = sorted(available, key=lambda choice: choice.source.name)
     for selector in only:
-        if not any(matches_selector(choice.source, selector) for choice in chosen):
-            raise _unmatched_error(selector, scope, chosen, omitted)
-    selected = tuple(choice for choice in chosen if is_selected(choice.source, only))
+        if not any(matches_selector(choice.source, selector) for choice in candidates):
+            raise _unmatched_error(selector, scope, candidates, omitted)
+
+    selected = tuple(choice for choice in candidates if is_selected(choice.source, only))
     if not selected:
-        hint = _TIMES_HINT if scope == _BY_THAT_TIME else "create one: drkit backup"
-        raise NoSuchPoint(f"no recovery point {scope}", hint)
+        hint = _TIMES_HINT if scope is _Scope.UP_TO_A_TIME else "create one: drkit backup"
+        raise NoSuchPoint(f"no recovery point {scope.value}", hint)
+
     return selected
 
 
 def _unmatched_error(
-    selector: str, scope: str, chosen: Sequence[SelectedSource], omitted: Sequence[SelectedSource]
+    selector: str, scope: _Scope, available: Sequence[SelectedSource], omitted: Sequence[SelectedSource]
 ) -> NoSuchPoint:
-    """Name no option in the hint: some commands take selectors as arguments."""
-    names = [choice.source.name for choice in chosen]
-    if longer := [name for name in names if name.endswith(f"/{selector}")]:
-        return NoSuchPoint(f"no source is named {selector}", f"did you mean {longer[0]}?")
+    """Explain why a selector has no match. No hint names ``--only``: some commands take selectors as arguments."""
+    names = [choice.source.name for choice in available]
+    for name in names:
+        if name.endswith(f"/{selector}"):
+            return NoSuchPoint(f"no source is named {selector}", f"did you mean {name}?")
 
-    message = f"no complete backup of {selector} {scope} (available: {', '.join(names) or 'nothing'})"
-    if removed := [choice.source.name for choice in omitted if matches_selector(choice.source, selector)]:
-        return NoSuchPoint(message, f"select removed sources by their full names: {' '.join(removed)}")
-    if scope == _BY_THAT_TIME:
-        return NoSuchPoint(message, _TIMES_HINT)
-    return NoSuchPoint(message, "list them: drkit points show")
+    removed = [choice.source.name for choice in omitted if matches_selector(choice.source, selector)]
+    if removed:
+        hint = f"select removed sources by their full names: {' '.join(removed)}"
+    elif scope is _Scope.UP_TO_A_TIME:
+        hint = _TIMES_HINT
+    else:
+        hint = "list them: drkit points show"
+
+    alternatives = ", ".join(names) or "nothing"
+    return NoSuchPoint(f"no complete backup of {selector} {scope.value} (available: {alternatives})", hint)
+
+
+# Warnings
+
+
+def _incomplete_point_warnings(chosen: Iterable[SelectedSource]) -> list[str]:
+    incomplete = {choice.point.id: choice.point for choice in chosen if not choice.point.complete}
+    return [_describe_incomplete(point) for point in incomplete.values()]
 
 
 def _describe_incomplete(point: Point) -> str:
-    failed = [
-        f"{source.name} is partial ({source.error})" if source.stored else f"{source.name} failed"
-        for source in point.sources
-        if not source.ok
+    reasons: list[str] = []
+    for source in point.sources:
+        if not source.stored:
+            reasons.append(f"{source.name} failed")
+        elif not source.ok:
+            reasons.append(f"{source.name} is partial ({source.error})")
+
+    pruned = point.pruned_sources
+    reasons += [f"the archive of {name} is missing or changed" for name in point.missing_sources if name not in pruned]
+    reasons += [f"{name} was removed by retention" for name in pruned]
+
+    return f"recovery point {point.id} is incomplete: {', '.join(reasons)}"
+
+
+def fallback_warnings(chosen: Iterable[SelectedSource]) -> list[str]:
+    """Return warnings for the sources that do not come from their first vault, unless ``--from-vault`` is the cause."""
+    fallbacks: dict[tuple[str, str, str], list[str]] = {}
+    for choice in chosen:
+        name = choice.source.name
+        first_vault = next(entry.vault for entry in choice.point.summary.sources if entry.name == name)
+
+        is_requested = (name, first_vault) in choice.point.excluded
+        if choice.source.vault != first_vault and not is_requested:
+            fallbacks.setdefault((choice.point.id, first_vault, choice.source.vault), []).append(name)
+
+    return [
+        f"recovery point {point_id} is incomplete in vault {first_vault}: {', '.join(names)} from vault {used_vault}"
+        for (point_id, first_vault, used_vault), names in fallbacks.items()
     ]
-    lost = [
-        f"the archive of {name} is missing or changed"
-        for name in point.missing_sources
-        if name not in point.pruned_sources
-    ]
-    return ", ".join(failed + lost + [f"{name} was removed by retention" for name in point.pruned_sources])
+
+
+def _older_backup_warnings(chosen: Iterable[SelectedSource], points: Sequence[Point]) -> Iterator[str]:
+    for choice in chosen:
+        name = choice.source.name
+        last_attempt = next(point for point in points if _has_entry(point, name))
+        if last_attempt.id != choice.point.id:
+            yield f"{name} comes from {choice.point.id}: the newer {last_attempt.id} has no complete backup of it"
+
+
+def _has_entry(point: Point, source: str) -> bool:
+    return any(entry.name == source for entry in point.summary.sources)
+
+
+def _removed_source_warnings(omitted: Iterable[SelectedSource]) -> Iterator[str]:
+    for choice in sorted(omitted, key=lambda choice: choice.source.name):
+        if choice.source.traits.comes_and_goes:
+            continue
+
+        name = choice.source.name
+        when = format_timestamp(choice.point.created)
+        yield (
+            f"{name} is skipped: it was removed after {when}; to restore it, select it by that name, or add --at {when}"
+        )
+
+
+# Removed sources
+
+
+def is_removed(source: SourceEntry, points: Sequence[Point], expected: ExpectedSources) -> bool:
+    """Return whether the latest backup that looked for this source has succeeded in that, and has not found it.
+
+    Pods in different namespaces create separate points. So for a source on a configured PostgreSQL server, only the
+    points that include that server count.
+
+    Args:
+        points: newest first.
+    """
+    if not source.traits.removable or source.name in expected.names:
+        return False
+
+    server = expected.server(source)
+    for point in regular_points(points):
+        # A point that was recovered from the WAL covers one configured PostgreSQL server, and says nothing else.
+        if point.recovered and not server:
+            continue
+
+        entries = point.summary.sources
+        if _has_looked_for(source, server, entries):
+            return not any(_may_stand_for(entry, source) for entry in entries)
+
+    return False
+
+
+def _has_looked_for(source: SourceEntry, server: str, entries: Iterable[SourceEntry]) -> bool:
+    """Return whether a backup with these entries has tried to discover sources like this one."""
+    if server:
+        return any(entry.traits.group == DATABASES and belongs_to(entry.name, server) for entry in entries)
+
+    kinds = {source.kind, *source.traits.listed_with}
+    return any(entry.kind in kinds for entry in entries)
+
+
+def _may_stand_for(entry: SourceEntry, source: SourceEntry) -> bool:
+    """Return whether an entry is the source itself, or a failure that may have hidden it.
+
+    For example, the failed entry ``database/shop/main`` hides all databases of that CloudNativePG cluster.
+    """
+    if entry.name == source.name:
+        return True
+    if entry.ok:
+        return False
+
+    is_needed_for_discovery = entry.kind in {source.kind, *source.traits.listed_through}
+    return is_needed_for_discovery and belongs_to(source.name, entry.name)
+
+
+def belongs_to(name: str, parent: str) -> bool:
+    """Return whether a source is at or under ``parent``. Only the paths after the kinds are compared.
+
+    ``database/a/b/c`` and ``globals/a/b`` belong to ``database/a/b``. Every source belongs to a parent without a path.
+    """
+    _, _, path = name.partition("/")
+    _, _, parent_path = parent.partition("/")
+    if not parent_path:
+        return True
+
+    return path == parent_path or path.startswith(f"{parent_path}/")
 
 
 def compare_source_names(
     before: Collection[str] | None, entries: Iterable[SourceEntry]
 ) -> tuple[list[str], frozenset[str]]:
-    """Return warnings about added and removed sources, and the names to compare with next time.
+    """Return warnings about added and removed sources of the group ``databases``, and the names for the next call.
 
-    ``before`` is None for the first backup. Sources under a failed entry are not reported as removed.
+    Sources under a failed entry are not reported as removed, and stay among the names.
+
+    Args:
+        before: the names from the previous call, or None for the first backup.
+        entries: those of the new recovery point.
     """
+    previous = frozenset(before or ())
     discovered = [entry for entry in entries if entry.traits.group == DATABASES]
-    current = frozenset(entry.name for entry in discovered if entry.ok)
-    failed = [entry.name for entry in discovered if not entry.ok]
     if not discovered:
-        return [], frozenset(before or ())
-    unknown = frozenset(name for name in before or () if any(belongs_to(name, parent) for parent in failed))
+        return [], previous
+
+    current = frozenset(entry.name for entry in discovered if entry.ok)
     if before is None:
         return [], current
-    added = sorted(current - frozenset(before))
-    removed = sorted(frozenset(before) - current - unknown)
-    warnings = [f"new since the last recovery point: {', '.join(added)}"] if added else []
-    warnings += [f"removed since the last recovery point: {', '.join(removed)}"] if removed else []
-    return warnings, current | unknown
 
+    failed = [entry.name for entry in discovered if not entry.ok]
+    undecided = frozenset(name for name in previous if any(belongs_to(name, parent) for parent in failed))
 
-def belongs_to(name: str, parent: str) -> bool:
-    """Return whether a source is at or under ``parent``. ``globals/a/b`` belongs to ``database/a/b``."""
-    path = name.partition("/")[2]
-    parent_path = parent.partition("/")[2]
-    return name == parent or not parent_path or path == parent_path or path.startswith(f"{parent_path}/")
+    warnings: list[str] = []
+    if added := current - previous:
+        warnings.append(f"new since the last recovery point: {', '.join(sorted(added))}")
+    if removed := previous - current - undecided:
+        warnings.append(f"removed since the last recovery point: {', '.join(sorted(removed))}")
 
-
-@dataclass(frozen=True)
-class ExpectedSources:
-    """The sources that a configuration defines.
-
-    Attributes:
-        names: the sources that exist regardless of discovery.
-        servers: the source name prefix of each entry of ``databases``.
-    """
-
-    names: frozenset[str] = frozenset()
-    servers: tuple[str, ...] = ()
-
-    def server(self, source: SourceEntry) -> str:
-        """Return the prefix of the entry that a source belongs to, or an empty string."""
-        if source.traits.group != DATABASES:
-            return ""
-        return max((prefix for prefix in self.servers if belongs_to(source.name, prefix)), key=len, default="")
-
-
-def is_removed(source: SourceEntry, points: Sequence[Point], expected: ExpectedSources) -> bool:
-    """Return whether the latest discovery that covered this source succeeded without finding it.
-
-    Pods in different namespaces create separate points, so only points that include the source's server count.
-    """
-    if not source.traits.removable or source.name in expected.names:
-        return False
-    server = expected.server(source)
-
-    def shows_discovery(other: SourceEntry) -> bool:
-        if server:
-            return other.traits.group == DATABASES and belongs_to(other.name, server)
-        return other.kind in {source.kind, *source.traits.listed_with}
-
-    def may_be_source(other: SourceEntry) -> bool:
-        has_failed = not other.ok and other.kind in {source.kind, *source.traits.listed_through}
-        return other.name == source.name or (has_failed and belongs_to(source.name, other.name))
-
-    for point in regular_points(points):
-        if point.recovered and not server:
-            continue  # it covers one configured server and says nothing about others
-        if any(map(shows_discovery, point.summary.sources)):
-            return not any(map(may_be_source, point.summary.sources))
-    return False
+    return warnings, current | undecided

@@ -1,17 +1,25 @@
 """Ed25519 signatures: signing of descriptors and records, and verification against trusted public keys.
 
-The signing key can certify a delegated key, which is valid only for the recovery points and the WAL of databases.
-Its public form is ``ISSUER KEY KINDS CERTIFICATE``, so verifiers need no new trusted key.
+A public key is written as ``ed25519:BASE64``. Each signed document names the public key that has signed it.
+
+The main signing key can certify a *delegated key*, which is valid only for the recovery points and the WAL of
+databases. A delegated key's public form carries its certificate, so verifiers need no new trusted key:
+
+    ISSUER KEY KINDS CERTIFICATE
+
+``ISSUER`` and ``KEY`` are the main and the delegated public key. ``KINDS`` lists the kinds of source that ``KEY`` may
+sign, with commas. ``CERTIFICATE`` is the issuer's signature of ``KEY`` and ``KINDS``.
 """
 
 from __future__ import annotations
 
 import base64
 import json
+import logging
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import serialization
@@ -22,96 +30,173 @@ from drkit.common.errors import ConfigurationError, VerificationFailed, WrongKey
 from drkit.config import secrets
 from drkit.config.model import Config
 
-_PREFIX = "ed25519:"
-_DELEGATION = "Delegation: "
-"""Starts the line before the PEM block of a delegated key."""
-_CERTIFICATE_PREFIX = b"drkit key for databases only: "
+_log = logging.getLogger(__name__)
 
+_KEY_PREFIX = "ed25519:"
+_DELEGATION_HEADER = "Delegation: "
+"""In the file of a delegated key, this and the key's public form are the line before the PEM block."""
 
 RecordKind = Literal["verified", "accepted", "rollback", "wal", "image", "copy"]
 
 
+class _Delegation(NamedTuple):
+    """The public form of a delegated key."""
+
+    issuer: str
+    key: str
+    kinds: str
+    certificate: str
+
+
 class Signer:
-    """A private key."""
+    """A private key.
+
+    Args:
+        delegation: the public form of a delegated key. Empty for a main key.
+
+    Attributes:
+        public: the key as signed documents name it.
+        issuer: the public key that verifiers must trust. For a main key, it equals ``public``.
+    """
 
     def __init__(self, key: Ed25519PrivateKey, delegation: str = "") -> None:
         self._key = key
         self.public = delegation or _encode_public_key(key.public_key())
-        self.issuer = self.public.partition(" ")[0]
-        """The public key that verifiers must trust."""
+        self.issuer, _, _ = self.public.partition(" ")
 
     def sign(self, message: bytes) -> str:
         """Return the signature in URL-safe base64, which contains no dots or braces."""
         return base64.urlsafe_b64encode(self._key.sign(message)).decode()
 
     def delegate(self, kinds: Iterable[str]) -> str:
-        """Return a new private key, in its file format, that can sign only backups of these kinds of source."""
+        """Return a new private key, in its file format, that can sign only backups of these kinds of source.
+
+        Raises:
+            WrongKey: this key is a delegated one itself.
+        """
         if self.public != self.issuer:
             raise WrongKey("cannot delegate: signing_key is a delegated key", "run this where the main signing key is")
-        key = Ed25519PrivateKey.generate()
-        grant = f"{_encode_public_key(key.public_key())} {','.join(kinds)}"
-        return f"{_DELEGATION}{self.public} {grant} {self.sign(_CERTIFICATE_PREFIX + grant.encode())}\n{_pem(key)}"
+
+        private_key = Ed25519PrivateKey.generate()
+        public_key = _encode_public_key(private_key.public_key())
+
+        kind_list = ",".join(kinds)
+        certificate = self.sign(_certified_text(public_key, kind_list))
+        delegation = _Delegation(issuer=self.public, key=public_key, kinds=kind_list, certificate=certificate)
+
+        return f"{_DELEGATION_HEADER}{' '.join(delegation)}\n{_encode_private_key(private_key)}"
 
 
 @dataclass(frozen=True)
 class Verifier:
-    """The trusted public keys."""
+    """The trusted public keys, each as ``ed25519:BASE64``."""
 
     keys: frozenset[str]
 
     def check(self, message: bytes, key: object, signature: object, *, database_kinds: set[str] | None = None) -> None:
         """Verify that ``key`` is trusted and has signed ``message``.
 
-        A delegated key is accepted only for a backup of databases, and if it is certified for all ``database_kinds``.
+        ``key`` and ``signature`` come from untrusted JSON, so they may have any type.
+
+        Args:
+            database_kinds: the kinds for which a delegated key must be certified. None accepts no delegated key,
+                and an empty set accepts any that a trusted key has certified.
 
         Raises:
             WrongKey: the key is not trusted.
             VerificationFailed: the signature is invalid.
         """
-        if isinstance(key, str) and key.isascii() and key.count(" ") == 3:  # noqa: PLR2004 - the four parts below
-            issuer, key, kinds, certificate = key.split(" ")
-            self.check(_CERTIFICATE_PREFIX + f"{key} {kinds}".encode(), issuer, certificate)
-            if database_kinds is None or not database_kinds <= set(kinds.split(",")):
-                raise WrongKey(
-                    f"signed with {key}, which may sign backups of databases only",
-                    "give other jobs the main signing key; if none of your jobs signed this, the key was stolen",
-                )
-        elif not isinstance(key, str) or key not in self.keys:
+        public_key = self._require_trusted(key, database_kinds)
+
+        try:
+            raw_key = base64.b64decode(public_key.removeprefix(_KEY_PREFIX))
+            raw_signature = base64.urlsafe_b64decode(str(signature))
+            Ed25519PublicKey.from_public_bytes(raw_key).verify(raw_signature, message)
+        except (InvalidSignature, ValueError) as error:
+            raise VerificationFailed("a signature does not match the signed data") from error
+
+    def _require_trusted(self, key: object, database_kinds: set[str] | None) -> str:
+        """Return the public key with which to verify the signature."""
+        delegation = _parse_delegation(key)
+        if delegation is not None:
+            self._require_certified(delegation, database_kinds)
+            return delegation.key
+
+        if not isinstance(key, str) or key not in self.keys:
             trusted = ", ".join(sorted(self.keys)) or "none"
             raise WrongKey(
                 f"signed with {key!s:.60}, which is not trusted (trusted: {trusted})",
                 "restore the signing key or its .pub file, or, if you know this key, add it to trusted_keys",
             )
-        try:
-            public = Ed25519PublicKey.from_public_bytes(base64.b64decode(key.removeprefix(_PREFIX)))
-            public.verify(base64.urlsafe_b64decode(str(signature)), message)
-        except (InvalidSignature, ValueError) as error:
-            raise VerificationFailed("a signature does not match the signed data") from error
+
+        return key
+
+    def _require_certified(self, delegation: _Delegation, database_kinds: set[str] | None) -> None:
+        self.check(_certified_text(delegation.key, delegation.kinds), delegation.issuer, delegation.certificate)
+
+        certified_kinds = set(delegation.kinds.split(","))
+        if database_kinds is None or not database_kinds <= certified_kinds:
+            raise WrongKey(
+                f"signed with {delegation.key}, which may sign backups of databases only",
+                "give other jobs the main signing key; if none of your jobs signed this, the key was stolen",
+            )
 
 
-def _encode_public_key(key: Ed25519PublicKey) -> str:
-    raw = key.public_bytes(serialization.Encoding.Raw, serialization.PublicFormat.Raw)
-    return _PREFIX + base64.b64encode(raw).decode()
+def _parse_delegation(key: object) -> _Delegation | None:
+    if not isinstance(key, str) or not key.isascii():
+        return None
+
+    parts = key.split(" ")
+    if len(parts) != len(_Delegation._fields):
+        return None
+
+    return _Delegation(*parts)
+
+
+def _certified_text(key: str, kinds: str) -> bytes:
+    return f"drkit key for databases only: {key} {kinds}".encode()
 
 
 def load_verifier(config: Config) -> Verifier:
-    """Return a verifier for ``trusted_keys`` and this machine's own public key."""
+    """Return a verifier for ``trusted_keys`` and this machine's own public keys.
+
+    The own keys come from the ``.pub`` file beside the signing key, or else from the signing key. Both may be missing.
+
+    Raises:
+        ConfigurationError: the signing key is needed, and cannot be read.
+    """
     keys = set(config.trusted_keys)
-    public_path = None if config.signing_key.file is None else public_key_path(config.signing_key.file)
-    if public_path is not None and public_path.exists():
-        keys |= _read_public(public_path)
-    elif config.signing_key.file is None or config.signing_key.file.exists():
-        keys.add(_load_signer(config).issuer)
+
+    key_file = config.signing_key.file
+    if key_file is not None and public_key_path(key_file).exists():
+        keys |= _read_public_keys(public_key_path(key_file))
+    elif signer := existing_signer(config):
+        keys.add(signer.issuer)
+
     return Verifier(frozenset(keys))
 
 
 def public_key_path(key: Path) -> Path:
-    """Return the path of the public key that belongs to a private key file."""
+    """Return the path of the public key that belongs to a private key file, such as ``signing.key.pub``."""
     return key.with_name(key.name + ".pub")
 
 
-def _read_public(file: Path) -> set[str]:
-    return {line for line in file.read_text(encoding="utf-8").split() if line.startswith(_PREFIX)}
+def _read_public_keys(file: Path) -> set[str]:
+    words = file.read_text(encoding="utf-8").split()
+    return {word for word in words if word.startswith(_KEY_PREFIX)}
+
+
+def existing_signer(config: Config) -> Signer | None:
+    """Return the signing key, or None if its file is not on this machine.
+
+    Raises:
+        ConfigurationError: the key cannot be read, or is not an Ed25519 key.
+    """
+    file = config.signing_key.file
+    if file is not None and not file.exists():
+        return None
+
+    return _load_signer(config)
 
 
 def load_or_create_signer(config: Config, *, may_create: bool) -> Signer:
@@ -126,49 +211,58 @@ def load_or_create_signer(config: Config, *, may_create: bool) -> Signer:
     file = config.signing_key.file
     if file is None or file.exists():
         return _load_signer(config)
+
     if not may_create:
         raise WrongKey(
             f"{file} is missing, but the vault holds recovery points that it signed",
             "restore the key; or, to continue with a new one, add the old public key to trusted_keys",
         )
+
+    _log.info("creating a signing key: %s does not exist", file.name)
     try:
         state.write_durably(file, generate_signing_key())
-        created = _load_signer(config)
-        state.write_durably(public_key_path(file), f"{created.public}\n")
+        signer = _load_signer(config)
+        state.write_durably(public_key_path(file), f"{signer.public}\n")
     except OSError as error:
         raise ConfigurationError(
             f"signing_key: {file} cannot be written: {error.strerror}",
             "choose a writable path: signing_key: {file: PATH}",
         ) from error
-    return created
 
-
-def generate_signing_key() -> str:
-    """Return a new private key in PEM format."""
-    return _pem(Ed25519PrivateKey.generate())
-
-
-def _pem(key: Ed25519PrivateKey) -> str:
-    form = serialization.PrivateFormat.PKCS8
-    return key.private_bytes(serialization.Encoding.PEM, form, serialization.NoEncryption()).decode()
-
-
-def existing_signer(config: Config) -> Signer | None:
-    """Return the signing key, or None if this machine does not have it."""
-    file = config.signing_key.file
-    return None if file is not None and not file.exists() else _load_signer(config)
+    return signer
 
 
 def _load_signer(config: Config) -> Signer:
     text = secrets.fetch(config.signing_key, "signing_key")
+
     try:
         key = serialization.load_pem_private_key(text.encode(), password=None)
     except (ValueError, TypeError):
         raise ConfigurationError("signing_key: not an unencrypted private key; expected Ed25519 in PEM form") from None
     if not isinstance(key, Ed25519PrivateKey):
         raise ConfigurationError("signing_key: wrong key type; expected Ed25519 in PEM form")
-    first_line = text.partition("\n")[0].strip()
-    return Signer(key, first_line.removeprefix(_DELEGATION) if first_line.startswith(_DELEGATION) else "")
+
+    first_line, _, _ = text.partition("\n")
+    header = first_line.strip()
+    if header.startswith(_DELEGATION_HEADER):
+        return Signer(key, delegation=header.removeprefix(_DELEGATION_HEADER))
+
+    return Signer(key)
+
+
+def generate_signing_key() -> str:
+    """Return a new private key as unencrypted PKCS #8 in PEM form."""
+    return _encode_private_key(Ed25519PrivateKey.generate())
+
+
+def _encode_private_key(key: Ed25519PrivateKey) -> str:
+    pem = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    return pem.decode()
+
+
+def _encode_public_key(key: Ed25519PublicKey) -> str:
+    raw = key.public_bytes(serialization.Encoding.Raw, serialization.PublicFormat.Raw)
+    return _KEY_PREFIX + base64.b64encode(raw).decode()
 
 
 def encode_record(kind: RecordKind, record: Mapping[str, Any], signer: Signer) -> str:
@@ -176,13 +270,15 @@ def encode_record(kind: RecordKind, record: Mapping[str, Any], signer: Signer) -
 
     The body is JSON in URL-safe base64. It repeats the kind, so that the signature covers the kind too.
     """
-    document = {"kind": kind, "key": signer.public, "record": record}
-    body = json.dumps(document, sort_keys=True, separators=(",", ":")).encode()
-    return f"drkit1-{kind}.{base64.urlsafe_b64encode(body).decode()}.{signer.sign(body)}"
+    envelope = {"kind": kind, "key": signer.public, "record": record}
+    body = json.dumps(envelope, sort_keys=True, separators=(",", ":")).encode()
+
+    packed = base64.urlsafe_b64encode(body).decode()
+    return f"drkit1-{kind}.{packed}.{signer.sign(body)}"
 
 
 def decode_record(kind: RecordKind, comment: str, verifier: Verifier) -> dict[str, Any]:
-    """Return the record in a comment.
+    """Verify a result of ``encode_record``, and return its record as JSON data. The caller validates the fields.
 
     Raises:
         VerificationFailed: the comment is malformed, is of another kind or has a bad signature.
@@ -191,13 +287,20 @@ def decode_record(kind: RecordKind, comment: str, verifier: Verifier) -> dict[st
     try:
         marker, packed, signature = comment.split(".")
         body = base64.urlsafe_b64decode(packed)
-        document = json.loads(body)
-        key = document["key"]
-        signed_kind = document["kind"]
-        record = dict(document["record"])
+
+        envelope = json.loads(body)
+        key = envelope["key"]
+        signed_kind = envelope["kind"]
+        record = dict(envelope["record"])
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise VerificationFailed("the signed record is malformed") from error
-    verifier.check(body, key, signature, database_kinds=set() if kind == "wal" else None)
-    if (marker, signed_kind) != (f"drkit1-{kind}", kind):
+
+    if kind == "wal":
+        verifier.check(body, key, signature, database_kinds=set())  # every delegated key may sign WAL
+    else:
+        verifier.check(body, key, signature)
+
+    if marker != f"drkit1-{kind}" or signed_kind != kind:
         raise VerificationFailed(f"the signed record is not of the kind {kind}")
+
     return record
