@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import hashlib
+import logging
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import Future
-from contextlib import suppress
 from datetime import datetime, timedelta
+from pathlib import Path
 
 from drkit.common import process
 from drkit.common.state_files import Journal, StateFile
@@ -26,108 +27,154 @@ from drkit.vault.copies.stored import StoredCopy
 from drkit.vault.points.archive_names import new_point_id
 from drkit.vault.points.signing import Signer, encode_record
 
+_log = logging.getLogger(__name__)
+
 _PARALLEL_UPLOADS = 3
+_JOURNAL_SUFFIX = ".upload"
 
 
 class _Uploaded(Value):
+    """An entry of the journal."""
+
     piece: Piece
     locked_until: Timestamp
 
 
 class CopyUpload:
-    """The upload of one subject, such as a recovery point. The caller must keep other processes from starting it too.
+    """The upload of one subject. The caller must keep other processes from starting it too.
+
+    Add the files, put their pieces into the result of ``start_index``, and pass that to ``seal``.
+
+    Args:
+        subject: a recovery point's id, ``wal`` or ``escrow``. It names the journal.
+        recipients: the public keys to encrypt to, besides the copy's own.
 
     Attributes:
-        locked_until: that of an interrupted upload, if at least half of its time is left.
+        locked_until: the end of the lock on all pieces. An interrupted upload continues with its original lock if more
+            than half of that is left. Otherwise it starts again.
     """
 
     def __init__(self, copy: StoredCopy, subject: str, recipients: Sequence[AgeRecipient], now: datetime) -> None:
         self._copy = copy
         self._recipients = [copy.age_keys[0].to_public(), *recipients]
-        # Not redacted: a key or a version id may contain the text of a short secret.
-        self._journal = Journal[_Uploaded](copy.directory / f"{subject}.upload", _Uploaded, redact=lambda entry: entry)
+        self._sent_sizes: list[int] = []  # a list, because several threads add to it
+
+        # Redaction would damage a key or a version id that happens to contain the text of a short secret.
+        self._journal = Journal[_Uploaded](_journal_path(copy, subject), _Uploaded, redact=lambda entry: entry)
         self._journal.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+
         keep = timedelta(seconds=copy.settings.keep)
-        earlier = []
-        with suppress(OSError, ValueError):
-            earlier = [entry for entry in self._journal.read() if entry.locked_until > now + keep / 2]
-        self._finished = {(entry.piece.key, entry.piece.sha256): entry.piece for entry in earlier}
-        self.locked_until = min((entry.locked_until for entry in earlier), default=now.replace(microsecond=0) + keep)
-        self._sizes: list[int] = []
+        reusable = self._read_journal(locked_beyond=now + keep / 2)
+        self._finished = {(entry.piece.key, entry.piece.sha256): entry.piece for entry in reusable}
+
+        if reusable:
+            _log.info("continuing the upload of %s to copy %s: %d pieces are stored", subject, copy.name, len(reusable))
+            self.locked_until = min(entry.locked_until for entry in reusable)
+        else:
+            self.locked_until = now.replace(microsecond=0) + keep
+
+    def _read_journal(self, *, locked_beyond: datetime) -> list[_Uploaded]:
+        try:
+            return [entry for entry in self._journal.read() if entry.locked_until > locked_beyond]
+        except (OSError, ValueError):
+            return []
 
     @property
     def sent(self) -> int:
         """The bytes that this run has uploaded."""
-        return sum(self._sizes)
+        return sum(self._sent_sizes)
 
     def add_file(self, name: str, blocks: Iterable[bytes], *, compress: bool = True) -> Pieces:
-        """Store a file under the cluster's prefix, except for the pieces that an interrupted run has stored."""
+        """Store a file as ``CLUSTER/NAME.000000.gz.age`` and so on, and return its pieces in order.
+
+        A piece that an interrupted run has stored with the same content is not uploaded again.
+        """
         pieces: list[Piece] = []
         running: deque[Future[Piece]] = deque()
+
         with process.thread_pool(_PARALLEL_UPLOADS, "upload") as pool:
             for number, content in enumerate(_split(blocks)):
+                # Without this wait, the whole file would queue up in memory.
                 if len(running) == _PARALLEL_UPLOADS:
                     pieces.append(running.popleft().result())
+
                 key = f"{self._copy.root}{name}.{number:06}{SUFFIX}"
                 running.append(pool.submit(self._add_piece, key, content, compress=compress))
-            return (*pieces, *(future.result() for future in running))
+
+            pieces += [future.result() for future in running]
+
+        return tuple(pieces)
 
     def _add_piece(self, key: str, content: bytes, *, compress: bool) -> Piece:
         sha256 = hashlib.sha256(content).hexdigest()
         if finished := self._finished.get((key, sha256)):
             return finished
-        piece = self._put(key, encode_piece(content, self._recipients, compress=compress), sha256)
+
+        stored = encode_piece(content, self._recipients, compress=compress)
+        piece = self._put(key, stored, sha256)
+
         self._journal.append(_Uploaded(piece=piece, locked_until=self.locked_until), sync=False)
         return piece
 
     def add_encrypted(self, name: str, content: bytes) -> Piece:
-        """Store a file that is encrypted already, as it is."""
+        """Store a file that is encrypted already, unchanged, as the single object ``CLUSTER/NAME``."""
         return self._put(self._copy.root + name, content, hashlib.sha256(content).hexdigest())
 
     def _put(self, key: str, stored: bytes, sha256: str) -> Piece:
-        self._sizes.append(len(stored))
-        return Piece(**self._copy.bucket.put(key, stored, self.locked_until)._asdict(), sha256=sha256)
+        self._sent_sizes.append(len(stored))
+        location = self._copy.bucket.put(key, stored, self.locked_until)
+        return Piece(key=location.key, version=location.version, size=location.size, sha256=sha256)
 
     def start_index(self, now: datetime) -> CopyIndex:
-        """Return an index without contents."""
+        """Return an index with a new key and without contents. Nothing is stored yet."""
         key = f"{self._copy.root}{INDEX}/{new_point_id(now)}{SUFFIX}"
         return CopyIndex(key=key, created=now, locked_until=self.locked_until)
 
     def seal(self, index: CopyIndex, signer: Signer) -> None:
-        """Store the signed index, which makes the files visible to readers."""
+        """Store the signed index, which makes the files visible to readers, and add it to ``sealed_indexes``."""
         text = encode_record("copy", to_document(index), signer).encode()
         self._put(index.key, encode_piece(text, self._recipients), hashlib.sha256(text).hexdigest())
         self._journal.path.unlink(missing_ok=True)
+
         record = sealed_indexes(self._copy)
-        locked = {key: until for key, until in record.read().items() if until > index.created}
-        record.write({**locked, index.key: index.locked_until})
+        still_locked = {key: until for key, until in record.read().items() if until > index.created}
+        record.write({**still_locked, index.key: index.locked_until})
 
 
 def _split(blocks: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield the content of each piece. Only the last can be shorter than ``PIECE_BYTES``, and there is always one."""
     pending = bytearray()
     for block in blocks:
         pending += block
         while len(pending) > PIECE_BYTES:
             yield bytes(pending[:PIECE_BYTES])
             del pending[:PIECE_BYTES]
+
     yield bytes(pending)
+
+
+def _journal_path(copy: StoredCopy, subject: str) -> Path:
+    return copy.directory / f"{subject}{_JOURNAL_SUFFIX}"
 
 
 def interrupted_subjects(copy: StoredCopy) -> set[str]:
     """Return the subjects whose upload has started on this machine, and has not ended."""
-    return {path.stem for path in copy.directory.glob("*.upload")}
+    return {path.stem for path in copy.directory.glob(f"*{_JOURNAL_SUFFIX}")}
 
 
 def abandon_upload(copy: StoredCopy, subject: str) -> None:
-    """Forget an interrupted upload. Its pieces expire with their locks."""
-    (copy.directory / f"{subject}.upload").unlink(missing_ok=True)
+    """Forget an interrupted upload, if there is one. Its pieces expire with their locks."""
+    _journal_path(copy, subject).unlink(missing_ok=True)
 
 
 def sealed_indexes(copy: StoredCopy) -> StateFile[dict[str, datetime]]:
-    """Return the end of the lock of each index that this machine has stored, by key."""
+    """Return the record of the indexes that this machine has stored: the end of each lock, by the index's key."""
     return StateFile(copy.directory / "sealed.json", dict[str, Timestamp], default={})
 
 
 def damaged_indexes(copy: StoredCopy) -> StateFile[dict[str, bool]]:
-    """Return the keys of the indexes with missing objects, and whether a complete run has followed their discovery."""
+    """Return the record of the indexes whose objects a verification has found missing, by key.
+
+    A value is true once a later ``drkit copy`` has run to its end, and so has stored the newest backups again.
+    """
     return StateFile(copy.directory / "damaged.json", dict[str, bool], default={})
