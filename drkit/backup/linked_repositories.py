@@ -39,7 +39,7 @@ def written_repositories(vault: Vault, cluster: str) -> StateFile[dict[str, str]
 def entries_by_repository(points: Iterable[Point], vault: str) -> dict[str, list[SourceEntry]]:
     """Return the backups in each linked repository of a vault, in the order of the points."""
     entries: dict[str, list[SourceEntry]] = {}
-    for entry in (entry for point in points for entry in point.copies_in(vault)):
+    for entry in (entry for point in points for entry in point.entries_in(vault)):
         if entry.linked:
             entries.setdefault(entry.linked.repository, []).append(entry)
     return entries

@@ -144,7 +144,7 @@ class _VaultHistory:
         with_new = [Point(new.summarize(), {}), *points]
         seen = {source.name for source in new.sources}
         for point in points:
-            for source in point.copies_in(self._vault.name):
+            for source in point.entries_in(self._vault.name):
                 name = source.name
                 if name in seen or not self._is_watched(source):
                     continue

@@ -15,7 +15,7 @@ from drkit.sources.kinds import expected_sources, kind_of
 from drkit.vault.base import Vault
 from drkit.vault.points.catalog import open_descriptor
 from drkit.vault.points.descriptor import Descriptor, SourceEntry
-from drkit.vault.points.model import Point, SourceCopies, regular_points
+from drkit.vault.points.model import Point, SourceArchives, regular_points
 from drkit.vault.points.selection import ExpectedSources, is_removed
 from drkit.vault.site import Site
 
@@ -79,7 +79,7 @@ def _diff_pair(
 
     before = read(old)
     after = read(new)
-    yield from diff_descriptors(renamed(old.with_best_copies(before)), renamed(new.with_best_copies(after)))
+    yield from diff_descriptors(renamed(old.with_best_entries(before)), renamed(new.with_best_entries(after)))
     yield from diff_archives(
         before.replace(sources=tuple(old.usable(before.sources))),
         after.replace(sources=tuple(new.usable(after.sources))),
@@ -119,11 +119,11 @@ def diff_archives(
     Raises:
         VerificationFailed: an archive does not match its descriptor.
     """
-    before, after = (SourceCopies(source for source in point.sources if source.archive) for point in (old, new))
+    before, after = (SourceArchives(source for source in point.sources if source.archive) for point in (old, new))
     return before.with_fallback(lambda: after.with_fallback(lambda: _compare(before, after, vaults), warn), warn)
 
 
-def _compare(before: SourceCopies, after: SourceCopies, vaults: Mapping[str, Vault]) -> tuple[PointDifference, ...]:
+def _compare(before: SourceArchives, after: SourceArchives, vaults: Mapping[str, Vault]) -> tuple[PointDifference, ...]:
     changes: list[PointDifference] = []
     for source in sorted(after.values(), key=lambda source: source.name):
         earlier = before.get(source.name)

@@ -17,7 +17,7 @@ from drkit.steps.request import parse_paths
 from drkit.vault.base import Vault
 from drkit.vault.points.catalog import Catalog, open_descriptor
 from drkit.vault.points.descriptor import SourceEntry
-from drkit.vault.points.model import SourceCopies
+from drkit.vault.points.model import SourceArchives
 from drkit.vault.points.selection import SelectedSource, require_configured_vaults, select_newest, select_point
 from drkit.vault.site import Site
 
@@ -77,7 +77,7 @@ def read_backup(site: Site, backup: SelectedSource, read: Callable[[SourceEntry,
     require_configured_vaults([backup], site.vaults)
     point = backup.point
     name = backup.source.name
-    copies = SourceCopies(point.usable(open_descriptor(point, site.vaults, site.verifier, reporter.warn).sources))
+    copies = SourceArchives(point.usable(open_descriptor(point, site.vaults, site.verifier, reporter.warn).sources))
     return copies.with_fallback(lambda: read(copies[name], site.vaults[copies[name].vault]), reporter.warn)
 
 

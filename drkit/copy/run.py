@@ -38,7 +38,7 @@ from drkit.vault.points import archive_names, signing
 from drkit.vault.points.archive_reader import checked_blocks
 from drkit.vault.points.catalog import Catalog, open_descriptor, read_descriptor
 from drkit.vault.points.descriptor import SourceEntry
-from drkit.vault.points.model import Point, SourceCopies
+from drkit.vault.points.model import Point, SourceArchives
 from drkit.vault.points.selection import select_newest
 from drkit.vault.site import Site
 
@@ -224,7 +224,7 @@ class _CopyRun:
     def _copy_point(self, catalog: Catalog, point: Point, sources: Iterable[SourceEntry]) -> None:
         site = self._site
         upload = self._start(point.id)
-        copies = SourceCopies(point.usable(open_descriptor(point, site.vaults, site.verifier).sources))
+        copies = SourceArchives(point.usable(open_descriptor(point, site.vaults, site.verifier).sources))
         contents = _PointContents(site, point, upload, self._reporter, self._copy.name)
         for source in sorted(sources, key=lambda source: source.linked is not None):
             try:
@@ -330,7 +330,7 @@ class _PointContents:
         self.archives: list[CopiedArchive] = []
         self.linked: dict[str, Pieces] = {}
 
-    def add_source(self, copies: SourceCopies, source: str) -> None:
+    def add_source(self, copies: SourceArchives, source: str) -> None:
         entry = copies[source]
         vault = self._site.vaults[entry.vault]
         name = f"{self._point.id}/{entry.vault}/{archive_names.slug(source)}"

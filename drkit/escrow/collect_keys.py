@@ -25,7 +25,7 @@ from drkit.vault.base import Vault
 from drkit.vault.borg import BorgVault, open_vaults
 from drkit.vault.points import catalog, signing
 from drkit.vault.points.archive_names import sealed_point_ids, slug
-from drkit.vault.points.model import SourceCopies
+from drkit.vault.points.model import SourceArchives
 from drkit.vault.points.signing import load_verifier
 
 SIGNING_KEY = "signing_key"
@@ -285,13 +285,13 @@ def token_from_backup(config: Config, vaults: Mapping[str, Vault]) -> str:
     except NoRepository:
         return ""
     for point in contents.points:
-        copies = SourceCopies(point.usable(point.summary.complete_sources))
+        copies = SourceArchives(point.usable(point.summary.complete_sources))
         if token := copies.with_fallback(partial(_find_token, copies, vaults), lambda _: None):
             return token
     return ""
 
 
-def _find_token(copies: SourceCopies, vaults: Mapping[str, Vault]) -> str:
+def _find_token(copies: SourceArchives, vaults: Mapping[str, Vault]) -> str:
     from drkit.sources.k3s.server_files import read_stored_token  # noqa: PLC0415 - only an export needs it
 
     for source in copies.values():

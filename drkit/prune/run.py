@@ -115,7 +115,7 @@ def drop_point(site: Site, name: str, confirm: Confirm, clock: Clock, reporter: 
             require_linked_archives(site, vault, (other for other in points if other.id != point_id), reporter)
         _snapshot_storage_boxes(site, survey, now, reporter)
         for vault in site.vaults:
-            if vault in point.vaults or point.copies_in(vault):
+            if vault in point.vaults or point.entries_in(vault):
                 _remove_points(site, survey, vault, [point_id], {other.id for other in points}, now, reporter)
     prune_linked(site, survey.catalog.points, {vault: [point_id] for vault in site.vaults}, now, reporter)
     return point_id

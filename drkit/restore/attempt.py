@@ -133,7 +133,7 @@ class Attempt:
         context.results = self._history.results
         context.stopped = self._earlier.stopped
 
-        if self._earlier.copies:
+        if self._earlier.source_vaults:
             self._stay_with_earlier_vaults(context)
         return context
 
@@ -144,10 +144,10 @@ class Attempt:
         vault even if that is unavailable by now.
         """
         loaded = {step.source for step in context.plan.steps if step.loads_source and step.id in context.results}
-        earlier_vaults = self._earlier.copies
+        earlier_vaults = self._earlier.source_vaults
 
         for choice in self._backups.planned(context.plan):
-            for entry in self._backups.all_copies(choice):
+            for entry in self._backups.all_entries(choice):
                 was_used = earlier_vaults.get(entry.name) == entry.vault
                 if was_used and (entry.name in loaded or context.sources.is_usable(entry)):
                     context.sources.use(entry)

@@ -21,7 +21,7 @@ from drkit.steps.request import RestoreRequest
 from drkit.vault.base import Vault
 from drkit.vault.points.archive_names import slug
 from drkit.vault.points.descriptor import SourceEntry
-from drkit.vault.points.model import SourceCopies
+from drkit.vault.points.model import SourceArchives
 from drkit.vault.site import Site
 
 
@@ -44,7 +44,7 @@ def extract(site: Site, request: RestoreRequest, directory: Path, reporter: Repo
         reporter.warn(warning)
 
     with recovering(preparation) as plan:
-        archives = backups.copies(backups.planned(plan))
+        archives = backups.archives(backups.planned(plan))
         for warning in dict.fromkeys((*plan.warnings, *backups.warnings)):
             warn(warning)
 
@@ -61,7 +61,7 @@ def extract(site: Site, request: RestoreRequest, directory: Path, reporter: Repo
 
 def extract_sources(
     directory: Path,
-    copies: SourceCopies,
+    archives: SourceArchives,
     vaults: Mapping[str, Vault],
     reporter: Reporter,
     warn: Callable[[str], None] | None = None,
@@ -77,22 +77,28 @@ def extract_sources(
     """
     warn = warn or reporter.warn
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    outputs = {name: directory / _output_name(source, paths) for name, source in copies.items()}
+    outputs = {name: directory / _output_name(source, paths) for name, source in archives.items()}
 
     def write(name: str) -> None:
         items = [] if name in only else [text for text in only if text.startswith(f"{name}/")]
         with reporter.task(name) as task:
             extraction = ExtractCall(
-                source=copies[name], vaults=vaults, output=outputs[name], paths=paths, items=items, task=task, warn=warn
+                source=archives[name],
+                vaults=vaults,
+                output=outputs[name],
+                paths=paths,
+                items=items,
+                task=task,
+                warn=warn,
             )
-            kind_of(copies[name]).restorer.extract(extraction)
+            kind_of(archives[name]).restorer.extract(extraction)
 
     with _lock_directory(directory):
         if existing := ", ".join(str(path) for path in outputs.values() if os.path.lexists(path)):
             raise TargetNotEmpty(f"{existing} already exists; nothing was written", "choose an empty directory")
 
-        for name in copies:
-            copies.with_fallback(partial(write, name), warn)
+        for name in archives:
+            archives.with_fallback(partial(write, name), warn)
         state.sync_directory(directory)
 
     return list(outputs.values())

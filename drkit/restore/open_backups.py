@@ -29,7 +29,7 @@ from drkit.vault.copies.copied_vault import report_to
 from drkit.vault.points.catalog import Catalog, open_descriptor
 from drkit.vault.points.descriptor import Descriptor, SourceEntry
 from drkit.vault.points.missing_archives import missing_point_warnings, require_point
-from drkit.vault.points.model import Point, SourceCopies
+from drkit.vault.points.model import Point, SourceArchives
 from drkit.vault.points.selection import (
     RecoverySet,
     SelectedSource,
@@ -113,11 +113,11 @@ class Backups:
             )
         return self.descriptors[point.id]
 
-    def copies(self, chosen: Iterable[SelectedSource]) -> SourceCopies:
+    def archives(self, chosen: Iterable[SelectedSource]) -> SourceArchives:
         """Return the archives that a restore may read, with the details that only the full descriptors have."""
-        return SourceCopies(entry for choice in chosen for entry in choice.point.usable(self.all_copies(choice)))
+        return SourceArchives(entry for choice in chosen for entry in choice.point.usable(self.all_entries(choice)))
 
-    def all_copies(self, choice: SelectedSource) -> list[SourceEntry]:
+    def all_entries(self, choice: SelectedSource) -> list[SourceEntry]:
         """Return the source's entry for each vault, whether its archive is available or not."""
         entries = [entry for entry in self.descriptor(choice.point).sources if entry.name == choice.source.name]
         if choice.source.ok:
@@ -126,7 +126,7 @@ class Backups:
         # Older points may have what is missing from a partial backup.
         return [kind_of(entry).restorer.complete(entry, choice, self) if entry.stored else entry for entry in entries]
 
-    def topology(self, sources: SourceCopies) -> dict[str, Any]:
+    def topology(self, sources: SourceArchives) -> dict[str, Any]:
         """Return what the sources record about the old cluster's machines."""
 
         def read(name: str) -> dict[str, Any]:
@@ -157,7 +157,7 @@ class Backups:
 
     def context(self, plan: RestorePlan, stack: ExitStack, *, restore_id: str = "") -> RestoreContext:
         """Return what the steps of a plan need in order to run."""
-        sources = self.copies(self.planned(plan))
+        sources = self.archives(self.planned(plan))
         return RestoreContext(
             plan=plan,
             config=self.config,

@@ -103,7 +103,7 @@ def _plan_steps(
         return _plan_table(backups.config, request, selection.requested), selection.requested
 
     available = {choice.source.name: choice for choice in selection.available}
-    sources = backups.copies(available.values())
+    sources = backups.archives(available.values())
     draft = PlanDraft(
         config=backups.config,
         request=request,

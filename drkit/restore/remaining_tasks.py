@@ -23,7 +23,7 @@ def pending_adoption(plan: RestorePlan, history: RestoreHistory) -> tuple[Findin
 
     # A source from the WAL has no point to return to. Archiving would make the empty database its newest state.
     given_up = {source for result in history.results_of(GivenUp) for source in result.sources}
-    waiting = sorted(source for source in given_up if history.copies.get(source) == RECOVERED)
+    waiting = sorted(source for source in given_up if history.source_vaults.get(source) == RECOVERED)
     if waiting:
         return (NOT_ADOPTED.replace(hint=f"restore {', '.join(waiting)}, then: drkit adopt"),)
 

@@ -177,7 +177,7 @@ def build_report(plan: RestorePlan, history: RestoreHistory) -> RestoreReport:
         mode=plan.mode,
         request=plan.request,
         sources=plan.sources,
-        copies=history.copies,
+        copies=history.source_vaults,
         locked_copies=history.locked_copies,
         partial=tuple(item for items in unrestored.values() for item in items),
         differing_objects=sum(result.differing_objects for result in results.values()),

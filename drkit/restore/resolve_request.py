@@ -108,7 +108,7 @@ def backups_of_source(backups: Backups, source: str) -> list[SelectedSource]:
 
 def read_contents(backups: Backups, request: RestoreRequest, choice: SelectedSource) -> Contents | NoSuchPoint:
     """Return the contents of the selected items in a backup, or the error that names a missing item."""
-    archives = backups.copies([choice])
+    archives = backups.archives([choice])
     restorer = kind_of(choice.source).restorer
 
     def read() -> Contents:

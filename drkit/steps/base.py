@@ -44,7 +44,7 @@ from drkit.steps.results import (
 from drkit.vault.base import Vault
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.descriptor import SourceEntry
-from drkit.vault.points.model import SourceCopies
+from drkit.vault.points.model import SourceArchives
 
 T = TypeVar("T")
 S = TypeVar("S", bound="Step")
@@ -328,7 +328,7 @@ class RestoreContext:
     config: Config
     vaults: Mapping[str, Vault]
     catalog: Catalog
-    sources: SourceCopies
+    sources: SourceArchives
     """The sources that the plan reads. Look one up each time: after a read error, it comes from another vault."""
     topology: Mapping[str, Any]
     reporter: Reporter

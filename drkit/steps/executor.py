@@ -30,7 +30,7 @@ from drkit.common.waiting import poll
 from drkit.steps.base import RestoreContext, RestorePlan, Step, StepCall, StepCategory
 from drkit.steps.early_start import EarlyStarts
 from drkit.steps.give_up import run_or_give_up, run_with_deadline
-from drkit.steps.restore_journal import CopiesEntry, RestoreEntry, StatusEntry
+from drkit.steps.restore_journal import RestoreEntry, StatusEntry, VaultsEntry
 from drkit.steps.restore_summaries import RunStatus
 from drkit.steps.results import StepMessage, StepResult
 from drkit.vault.copies.copied_vault import used_copies
@@ -88,7 +88,7 @@ class PlanExecutor:
         self._failed = threading.Event()
         """Set after a failure that ends the attempt. No step starts or retries from then on."""
         self._lock = threading.Lock()
-        self._recorded_copies = CopiesEntry(copies={})
+        self._recorded_vaults = VaultsEntry(copies={})
         self._unrecorded_warnings: list[str] = []
 
     def preflight(self) -> None:
@@ -228,13 +228,13 @@ class PlanExecutor:
 
     def _run_once(self, call: StepCall) -> StepResult:
         with self._context.reporter.task(call.step.id) as call.task, self._diagnose(call):
-            return self._context.sources.with_fallback(lambda: self._run_with_copies(call), self._warn_of_fallback)
+            return self._context.sources.with_fallback(lambda: self._run_recording_vaults(call), self._warn_of_fallback)
 
-    def _run_with_copies(self, call: StepCall) -> StepResult:
+    def _run_recording_vaults(self, call: StepCall) -> StepResult:
         with self._lock:
             while self._unrecorded_warnings:
                 call.warn(self._unrecorded_warnings.pop(0))
-        self._record_copies()
+        self._record_vaults()
 
         call.unrestored.clear()
         try:
@@ -242,19 +242,19 @@ class PlanExecutor:
         finally:
             call.is_retry = True  # the next run has to clean up after this one
 
-        self._record_copies()  # a damaged archive shows only when it is read
+        self._record_vaults()  # a damaged archive shows only when it is read
         return result
 
-    def _record_copies(self) -> None:
+    def _record_vaults(self) -> None:
         sources = self._context.sources
         with self._lock:
-            in_use = CopiesEntry(
+            in_use = VaultsEntry(
                 copies={name: entry.vault for name, entry in sources.items()},
                 locked_copies=used_copies(self._context.vaults, sources.values()),
             )
-            if in_use != self._recorded_copies:
+            if in_use != self._recorded_vaults:
                 self._record(in_use)
-                self._recorded_copies = in_use
+                self._recorded_vaults = in_use
 
     def _warn_of_fallback(self, message: str) -> None:
         self._context.reporter.warn(message)

@@ -58,7 +58,7 @@ class StatusEntry(Value):
     unrestored: tuple[UnrestoredItem, ...] = ()
 
 
-class CopiesEntry(Value):
+class VaultsEntry(Value):
     """The vault from which each source is read. A new entry follows each fallback to another vault."""
 
     entry: Literal["copies"] = "copies"
@@ -68,7 +68,7 @@ class CopiesEntry(Value):
 
 
 RestoreEntry = Annotated[
-    PlanEntry | AttemptEntry | StatusEntry | CopiesEntry | StepMessage, Field(discriminator="entry")
+    PlanEntry | AttemptEntry | StatusEntry | VaultsEntry | StepMessage, Field(discriminator="entry")
 ]
 
 
@@ -107,15 +107,15 @@ class RestoreHistory:
         return [result for result in self.results.values() if isinstance(result, result_class)]
 
     @property
-    def copies(self) -> dict[str, str]:
+    def source_vaults(self) -> dict[str, str]:
         """The vault from which each source was last read."""
-        entries = self.entries_of(CopiesEntry)
+        entries = self.entries_of(VaultsEntry)
         return entries[-1].copies if entries else {}
 
     @property
     def locked_copies(self) -> dict[str, str]:
         """The locked copy for each source that any attempt has read from one."""
-        return {name: copy for entry in self.entries_of(CopiesEntry) for name, copy in entry.locked_copies.items()}
+        return {name: copy for entry in self.entries_of(VaultsEntry) for name, copy in entry.locked_copies.items()}
 
 
 def open_journal(target: str, restore_id: str) -> Journal[RestoreEntry]:

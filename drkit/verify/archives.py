@@ -216,7 +216,7 @@ class VerifyRun:
     def verify_checksums(self, point: Point) -> None:
         """Check a point's signature and archive ids, and read every archive to compare its SHA-256."""
         descriptor = self._check_descriptor(point, bypass_cache=True)
-        present = {(copy.name, copy.vault) for copy in point.copies if copy.vault in self._selected_vaults}
+        present = {(copy.name, copy.vault) for copy in point.available_entries if copy.vault in self._selected_vaults}
         if descriptor is not None:
             sources = [source for source in descriptor.sources if (source.name, source.vault) in present]
             self._read_archives(point, sources, descriptor.label)
@@ -224,7 +224,7 @@ class VerifyRun:
                 label = descriptor.label(source)
                 with self._track_read(point, source, label), self._reporter.task(f"reading {label}") as task:
                     kind_of(source).read(self._vaults[source.vault], source, task)
-        intact = [copy for copy in point.copies if self._intact.get(copy.location)]
+        intact = [copy for copy in point.available_entries if self._intact.get(copy.location)]
         if (
             not self._report_unconfigured_vaults(point.sources)
             and len(self.findings.problems) == self._tolerated_problems
@@ -294,7 +294,7 @@ class VerifyRun:
 
     def _read_point_in_vault(self, point: Point, vault: str) -> None:
         """Read a point's descriptor and archives in one vault, except those that this run has just restored."""
-        unread = {copy.location for copy in point.copies_in(vault)} - self._intact.keys()
+        unread = {copy.location for copy in point.entries_in(vault)} - self._intact.keys()
         sources: Sequence[SourceEntry] = ()
         with self._collect_or_skip(f"descriptor of {point.id} in vault {vault}") as messages:
             messages.extend(self._descriptor_read_errors(point, [vault]))
@@ -303,10 +303,10 @@ class VerifyRun:
         place = f"of {point.id} in vault {vault}"
         self._read_archives(point, due, lambda source: f"{'record of ' if source.linked else ''}{source.name} {place}")
         if not messages and self._log_if_intact(point, vault) and unread and vault not in self._suspect_vaults:
-            self._store_verification(point, READ, point.copies_in(vault), point.vaults.keys() & {vault})
+            self._store_verification(point, READ, point.entries_in(vault), point.vaults.keys() & {vault})
 
     def _log_if_intact(self, point: Point, vault: str) -> bool:
-        intact = all(self._intact.get(copy.location) for copy in point.copies_in(vault))
+        intact = all(self._intact.get(copy.location) for copy in point.entries_in(vault))
         if intact:
             read_log.update_read_log(self._config.cluster.name, point, vault, self._clock.now())
         return intact

@@ -70,7 +70,7 @@ def last_reads(points: Iterable[Point], vault: str, log: Mapping[str, ReadOutcom
     reads = []
     for point in points:
         logged = log.get(read_log_key(point, vault))
-        for source in point.copies_in(vault):
+        for source in point.entries_in(vault):
             recorded = [] if logged == DAMAGED else [*point.read_times(source), logged]
             times = [time for time in recorded if isinstance(time, datetime) and time <= now + _CLOCK_SKEW]
             reads.append(LastRead(point=point, source=source, at=max(times, default=None), damaged=logged == DAMAGED))

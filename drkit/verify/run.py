@@ -190,7 +190,7 @@ def find_point(catalog: Catalog, request: VerifyRequest) -> Point | None:
         return None
     point = catalog.find(request.point)
     vault = request.from_vault
-    if vault in {listing.vault for listing in catalog.listings} and not point.copies_in(vault):
+    if vault in {listing.vault for listing in catalog.listings} and not point.entries_in(vault):
         raise NoSuchPoint(f"no archive of {point.id} found in vault {vault}", f"drkit points show {point.id}")
     return point
 

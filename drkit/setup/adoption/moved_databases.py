@@ -24,7 +24,7 @@ from drkit.vault.points.archive_names import slug
 
 def find_moved_databases(config: Config, history: RestoreHistory) -> Iterator[tuple[DsnDatabase, Secret]]:
     """Yield each entry of ``databases`` that still has its old address, with the new one."""
-    restored = set(history.copies).difference(
+    restored = set(history.source_vaults).difference(
         *(result.sources for result in history.results.values() if isinstance(result, GivenUp))
     )
     addresses = {entry.name: entry.dsn for entry in config.targets.get(history.plan.target, Target()).databases}

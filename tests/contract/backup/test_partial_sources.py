@@ -83,11 +83,11 @@ def test_each_kind_comes_from_the_newest_backup_that_could_read_it(site: Cluster
     assert "v1/secrets" in selection.warnings[0]
     backups = make_backups(site.config, vaults=vaults, verifier=load_verifier(site.config), catalog=catalog)
     expected = {("secrets", "first"), ("things", "second"), ("configmaps", "third")}
-    runner = StepRunner(make_plan(), backups.copies(selection.chosen).values(), vaults)
+    runner = StepRunner(make_plan(), backups.archives(selection.chosen).values(), vaults)
     backup = BackedUpObjects(runner.context)
     assert {(entry.kind.plural, entry.name) for entry in backup.load().entries} == expected
     assert [text.partition(": taken from")[0] for text in backup.warnings] == ["example.com/things", "core/secrets"]
-    (directory,) = extract_sources(tmp_path / "out", backups.copies(selection.chosen), vaults, PlainReporter())
+    (directory,) = extract_sources(tmp_path / "out", backups.archives(selection.chosen), vaults, PlainReporter())
     assert {(path.parent.name, path.stem) for path in directory.rglob("*.yaml")} == expected
 
 

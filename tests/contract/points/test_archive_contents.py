@@ -20,7 +20,7 @@ from drkit.common.progress import PlainReporter
 from drkit.config.sections import SshConfig
 from drkit.restore.extract_files import extract_sources
 from drkit.vault.points.descriptor import Descriptor
-from drkit.vault.points.model import SourceCopies
+from drkit.vault.points.model import SourceArchives
 from drkit.vault.points.selection import select_newest, select_point
 from tests.support.kube.api_server import CONFIG_MAPS, NAMESPACES, resource
 from tests.support.kube.cluster_site import ClusterSite, cluster_site
@@ -157,11 +157,11 @@ def test_manifests_are_written_out_as_a_tree(site: ClusterSite, tmp_path: Path) 
     sealed = site.backup(topology=True)
     out = tmp_path / "out"
     vaults = {"cluster": site.vault}
-    trees = extract_sources(out, SourceCopies(sealed.sources), vaults, PlainReporter())
+    trees = extract_sources(out, SourceArchives(sealed.sources), vaults, PlainReporter())
     assert [path.name for path in trees] == ["manifests", "topology-topology.json"]
     paths = [path.relative_to(out) for path in out.rglob("*.yaml")]
     assert any("hours" in path.name and "shop" in path.parts for path in paths), paths
     assert json.loads((out / "topology-topology.json").read_text())["nodes"][0]["name"] == "w1"
     assert {path.stat().st_mode & 0o077 for path in out.rglob("*")} == {0}
     with pytest.raises(TargetNotEmpty):
-        extract_sources(out, SourceCopies(sealed.sources), vaults, PlainReporter())
+        extract_sources(out, SourceArchives(sealed.sources), vaults, PlainReporter())

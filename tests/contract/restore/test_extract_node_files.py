@@ -12,7 +12,7 @@ from drkit.common.progress import PlainReporter
 from drkit.restore.extract_files import extract_sources
 from drkit.sources.k3s.server_files import ServerFilesSource
 from drkit.vault.points.descriptor import SourceEntry
-from drkit.vault.points.model import SourceCopies
+from drkit.vault.points.model import SourceArchives
 from tests.support.vault.memory_vault import MemoryVault, store_source
 
 
@@ -30,7 +30,7 @@ def test_files_are_extracted_with_their_original_layout(vault: MemoryVault, tmp_
     (source_dir / "link").symlink_to(source_dir / "sub/file")
     (source_dir / "sub").chmod(0o500)
     entry = store_source(vault, ServerFilesSource(LocalNode("k3s-w1"), (str(source_dir),)))
-    (out,) = extract_sources(tmp_path / "out", SourceCopies([entry]), {"cluster": vault}, PlainReporter())
+    (out,) = extract_sources(tmp_path / "out", SourceArchives([entry]), {"cluster": vault}, PlainReporter())
     assert out.is_dir()
     extracted = out / str(source_dir).lstrip("/")
     assert (extracted / "sub/file").read_text() == "content"
@@ -43,7 +43,7 @@ def test_checksum_mismatch_leaves_no_files(vault: MemoryVault, tmp_path: Path) -
     entry = store_source(vault, ServerFilesSource(LocalNode("k3s-w1"), (str(tmp_path / "own"),)))
     other = SourceEntry(**{**entry.__dict__, "sha256": "0" * 64})
     with pytest.raises(VerificationFailed):
-        extract_sources(tmp_path / "out", SourceCopies([other]), {"cluster": vault}, PlainReporter())
+        extract_sources(tmp_path / "out", SourceArchives([other]), {"cluster": vault}, PlainReporter())
     assert not list((tmp_path / "out").iterdir())
 
 

@@ -125,7 +125,7 @@ class TwoVaultSite:
         config = config.model_copy(update={"targets": {"new": Target()}})
         backups = make_backups(config, vaults=self.vaults, verifier=load_verifier(config), catalog=points)
         chosen = select_newest(points.points).chosen
-        backups.topology(backups.copies(chosen))
+        backups.topology(backups.archives(chosen))
         plan = make_plan(*STEPS).replace(
             sources=planned_sources(chosen), machines=(MACHINE,), findings=PlanCode.WARNING.findings(*backups.warnings)
         )

@@ -16,7 +16,7 @@ from drkit.restore.fencing import MovedTraffic
 from drkit.restore.provision import CreateNetwork
 from drkit.restore.report import build_report
 from drkit.steps.recovered_points import RECOVERED
-from drkit.steps.restore_journal import AttemptEntry, CopiesEntry, RestoreHistory, StatusEntry, read_history
+from drkit.steps.restore_journal import AttemptEntry, RestoreHistory, StatusEntry, VaultsEntry, read_history
 from drkit.steps.restore_summaries import RunStatus
 from drkit.steps.results import StepResult
 from drkit.target.machines import CreatedServer, NewNode
@@ -53,7 +53,7 @@ class Machine:
             machine_plan(load_config(self.file), "new", "k3s-w1", **options).replace(steps=(CreateNetwork(),)),
             AttemptEntry(at=NOON),
             *(StatusEntry(step="network", status=status, since=1) for status in (RunStatus.STARTED, RunStatus.DONE)),
-            CopiesEntry(copies={"database/shop": RECOVERED}),
+            VaultsEntry(copies={"database/shop": RECOVERED}),
             *(StatusEntry(step=step, status=RunStatus.DONE, result=item) for step, item in (done | others).items()),
             StatusEntry(status=RunStatus.FINISHED),
             restore_id=restore_id,

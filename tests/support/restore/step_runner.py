@@ -29,7 +29,7 @@ from drkit.target.machines import CreatedServer, NewNode, TargetMachines, server
 from drkit.vault.base import Vault
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.descriptor import SourceEntry
-from drkit.vault.points.model import SourceCopies
+from drkit.vault.points.model import SourceArchives
 from tests.support.builders import verifier
 from tests.support.hetzner.old_cluster import RecordingReporter
 
@@ -113,7 +113,7 @@ class StepRunner:
             config=config or make_config(targets={plan.target: {}}),
             vaults=vaults or {},
             catalog=Catalog(),
-            sources=SourceCopies(sources),
+            sources=SourceArchives(sources),
             topology={},
             reporter=RecordingReporter(),
             stack=ExitStack(),

@@ -45,7 +45,7 @@ from drkit.vault.base import VaultReader
 from drkit.vault.points.archive_reader import stream_archive
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.descriptor import SourceEntry
-from drkit.vault.points.model import SourceCopies
+from drkit.vault.points.model import SourceArchives
 from tests.support.builders import NOON, descriptor, failed, point, point_id, source
 from tests.support.restore.planning import actions
 from tests.support.restore.step_runner import (
@@ -298,7 +298,7 @@ def test_concurrent_extraction_into_one_directory_is_refused(tmp_path: Path, mon
 
     def write() -> list[Path]:
         return extract_files.extract_sources(
-            tmp_path, SourceCopies([source()]), {"databases": MemoryVault()}, PlainReporter()
+            tmp_path, SourceArchives([source()]), {"databases": MemoryVault()}, PlainReporter()
         )
 
     def write_concurrently(*_: object) -> None:

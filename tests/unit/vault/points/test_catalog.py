@@ -66,7 +66,7 @@ def test_best_copy_of_a_source_is_chosen(statuses: tuple[str, str], drawn: str, 
     assert point.complete is sealed.complete is complete
     incomplete = {vault for vault, status in zip(store.archives, statuses, strict=True) if status != OK}
     assert set(point.incomplete_in) == set(sealed.incomplete_in) == incomplete
-    assert [source.vault for source in point.with_best_copies(sealed).sources] == [drawn]
+    assert [source.vault for source in point.with_best_entries(sealed).sources] == [drawn]
 
 
 def test_emptied_or_unreachable_vault_is_skipped() -> None:
@@ -80,7 +80,7 @@ def test_emptied_or_unreachable_vault_is_skipped() -> None:
     (point,) = store.catalog("databases").points
     assert (point.complete, point.incomplete_in, point.unreachable_vaults) == (True, (), frozenset({"cluster"}))
     assert [source.vault for source in point.complete_sources] == ["databases"]
-    assert [source.vault for source in point.copies_in("databases")] == ["databases"]
+    assert [source.vault for source in point.entries_in("databases")] == ["databases"]
 
 
 def test_archive_with_same_name_but_other_id_counts_as_missing() -> None:
