@@ -232,10 +232,10 @@ def revert(config_file: ConfigOption = None, as_json: JsonOption = False) -> Non
 
     Covers the nodes, the provider and the Kubernetes API. Safe to run again.
     """
-    from drkit.drill.revert import undo_drills
+    from drkit.drill.revert import revert_drills
 
     with reporter() as progress:
-        result = undo_drills(config_file, progress)
+        result = revert_drills(config_file, progress)
     if as_json:
         show_json(result)
     else:

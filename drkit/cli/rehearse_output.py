@@ -32,4 +32,4 @@ def format_upgrade(report: UpgradeReport, *, verbose: bool) -> Iterator[str]:
     yield from (printable_message(f"error: {reason}") for reason in verdict.reasons)
     if verdict.files:
         yield f"time line: {verdict.files.page}"
-    yield f"{report.title} {'did not pass' if report.exit_code else 'passed'} on a copy of {report.point}"
+    yield f"{report.title} {'did not pass' if report.exit_code else 'passed'} in a rehearsal of {report.point}"

@@ -19,6 +19,7 @@ from drkit.cluster.views.pods import PodView
 from drkit.common.errors import PreflightFailed
 from drkit.common.text_format import join_host_port
 from drkit.drill.probes.database import DATABASE
+from drkit.drill.refusals import UnresolvedScenario
 from drkit.drill.resolved_scenario import VIA_AFFECTED, Drill, Injection, Probe
 from drkit.drill.scenario_model import (
     EACH_SERVER,
@@ -81,9 +82,9 @@ def resolve_scenario(name: str, scenario: Scenario, snapshot: ClusterSnapshot) -
             problems.append(error)
 
     if problems:
-        messages = [f"{name}: {problem.message}" for problem in problems]
+        reasons = [problem.message for problem in problems]
         distinct_hints = dict.fromkeys(problem.hint for problem in problems if problem.hint)
-        raise PreflightFailed("\n".join(messages), "; ".join(distinct_hints))
+        raise UnresolvedScenario(name, reasons, hint="; ".join(distinct_hints))
 
     return Drill(
         scenario=name,

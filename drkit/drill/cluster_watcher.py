@@ -30,7 +30,7 @@ from drkit.cluster.views.pods import PodView
 from drkit.cluster.views.postgres import PostgresView
 from drkit.common.errors import DrkitError, KubeExpired, KubeRefused, KubeUnreachable
 from drkit.drill.object_changes import ChangeWriter, ClusterChange, Views, diff_views, target_views
-from drkit.drill.record import API_LOST, API_RESTORED, Recorder
+from drkit.drill.record import API_LOST, API_RESTORED, EventDetails, Recorder
 from drkit.providers.base import TargetHealth
 
 WATCHED_KINDS: dict[str, type[ObjectView]] = {
@@ -269,7 +269,7 @@ class ApiServerPool:
 
             server.is_lost = True
             server.abort_watches()
-            details = {"message": server.last_error} if server.last_error else {}
+            details = EventDetails(message=server.last_error)
 
         self._writer.write([ClusterChange(API_LOST, server.api.server, details)], within=silent_seconds)
 

@@ -30,14 +30,14 @@ from drkit.drill.faults.base import Fault, FaultContext
 from drkit.drill.faults.fill_disk import FillDisk
 from drkit.drill.faults.kubernetes_api import Cordon, DeletePod, Drain
 from drkit.drill.faults.network_partitions import BlockClient, Isolate, IsolateFromApi
-from drkit.drill.faults.processes import KillProcess, RestartService, UpgradeK3s
+from drkit.drill.faults.processes import KillProcess, RestartService
 from drkit.drill.faults.provider import Detach, PowerOff
 from drkit.drill.faults.stall_node import Stall
+from drkit.drill.faults.upgrade_k3s import UpgradeK3s
 from drkit.drill.record import (
     ACKNOWLEDGED,
     ARMED,
     CONFIRMED,
-    NOTHING_TO_REVERT,
     REVERTED,
     REVERTING,
     SENT,
@@ -59,6 +59,7 @@ _POLL_SECONDS = 0.2
 
 _REVERT_ATTEMPTS = 3
 _RETRY_SECONDS = 3.0
+_NOTHING_LEFT = "nothing was left"
 _REVERTED_EARLIER = "reverted by an earlier attempt whose response was lost"
 
 FACTORIES: Mapping[str, Callable[[Injection, FaultContext, int], Fault]] = {
@@ -324,15 +325,16 @@ class FaultInjector:
 
         self._reverted[number].set()
 
-        # The judge would take NOTHING_TO_REVERT to mean that the fault ended before its time.
-        if failures and message == NOTHING_TO_REVERT:
+        # The judge takes a revert that found nothing to mean that the fault ended before its time.
+        if failures and message is None:
             message = _REVERTED_EARLIER
         with suppress(ProberFailed):
-            self._record_phase(number, REVERTED, message)
+            self._record_phase(number, REVERTED, message or _NOTHING_LEFT, found_nothing=message is None)
 
-    def _record_phase(self, number: int, phase: str, message: str = "") -> None:
+    def _record_phase(self, number: int, phase: str, message: str = "", *, found_nothing: bool = False) -> None:
+        entry = FaultPhase(self._recorder.at(), number, phase, message, found_nothing=found_nothing)
         try:
-            self._recorder.write(FaultPhase(self._recorder.at(), number, phase, message), durably=True)
+            self._recorder.write(entry, durably=True)
         except OSError as error:
             raise ProberFailed(f"the drill's record cannot be written: {error.strerror}") from error
 

@@ -20,11 +20,8 @@ from drkit.cluster.views.pods import PodView
 from drkit.cluster.views.postgres import PostgresView
 from drkit.common.values import Ref
 from drkit.drill import record
-from drkit.drill.record import WATCH_ERROR, Recorder
+from drkit.drill.record import WATCH_ERROR, EventDetails, Recorder
 from drkit.providers.base import HEALTHY, TargetHealth
-
-REMOVED = "removed"
-"""The key in ``details`` that marks an event caused by the removal of its object."""
 
 _MAX_ERROR_LENGTH = 400
 
@@ -44,7 +41,7 @@ class ClusterChange:
 
     kind: str
     subject: str
-    details: Mapping[str, str] = field(default_factory=dict)
+    details: EventDetails = field(default_factory=EventDetails)
     timestamp: datetime | None = None
 
     def to_event(self, at: float, within: float | None = None) -> record.ClusterEvent:
@@ -54,9 +51,9 @@ class ClusterChange:
             at: when the change was observed, in seconds since the start of the record.
             within: how many seconds earlier it may have happened. None if it was observed immediately.
         """
-        details = dict(self.details)
+        details = self.details
         if within is not None:
-            details[record.WITHIN] = f"{within:.3f}"
+            details = details.replace(within=round(within, 3))
 
         return record.ClusterEvent(at, self.kind, self.subject, details, self.timestamp)
 
@@ -106,11 +103,11 @@ def _diff_view(name: str, old: WatchedView | None, new: WatchedView) -> Iterator
 def _removal_changes(name: str, old: WatchedView) -> Iterator[ClusterChange]:
     match old:
         case NodeView():
-            yield ClusterChange(record.NODE_NOT_READY, name, {REMOVED: "yes"})
+            yield ClusterChange(record.NODE_NOT_READY, name, EventDetails(removed=True))
         case PodView():
             yield _pod_removed(old)
         case TargetHealth():
-            yield ClusterChange(record.TARGET_UNHEALTHY, name, {REMOVED: "yes"})
+            yield ClusterChange(record.TARGET_UNHEALTHY, name, EventDetails(removed=True))
 
 
 def _diff_target(name: str, old: TargetHealth | None, new: TargetHealth) -> Iterator[ClusterChange]:
@@ -119,7 +116,7 @@ def _diff_target(name: str, old: TargetHealth | None, new: TargetHealth) -> Iter
 
     if old is None or was_healthy != is_healthy:
         kind = record.TARGET_HEALTHY if is_healthy else record.TARGET_UNHEALTHY
-        yield ClusterChange(kind, name, {"status": new.status})
+        yield ClusterChange(kind, name, EventDetails(status=new.status))
 
 
 def _diff_node(old: NodeView | None, new: NodeView) -> Iterator[ClusterChange]:
@@ -131,9 +128,9 @@ def _diff_node(old: NodeView | None, new: NodeView) -> Iterator[ClusterChange]:
     old_taints = _taints(old) if old else {}
     new_taints = _taints(new)
     for taint in sorted(new_taints.keys() - old_taints.keys()):
-        yield ClusterChange(record.NODE_TAINTED, subject, {"taint": taint}, timestamp=new_taints[taint])
+        yield ClusterChange(record.NODE_TAINTED, subject, EventDetails(taint=taint), timestamp=new_taints[taint])
     for taint in sorted(old_taints.keys() - new_taints.keys()):
-        yield ClusterChange(record.NODE_UNTAINTED, subject, {"taint": taint})
+        yield ClusterChange(record.NODE_UNTAINTED, subject, EventDetails(taint=taint))
 
 
 def _taints(node: NodeView) -> dict[str, datetime | None]:
@@ -166,9 +163,8 @@ def _pod_removed(pod: PodView) -> ClusterChange:
     return ClusterChange(record.POD_REMOVED, str(pod.ref), _pod_details(pod))
 
 
-def _pod_details(pod: PodView) -> dict[str, str]:
-    details = {"node": pod.node, "owner": pod.workload, "uid": pod.uid}
-    return {key: value for key, value in details.items() if value}
+def _pod_details(pod: PodView) -> EventDetails:
+    return EventDetails(node=pod.node, owner=pod.workload, uid=pod.uid)
 
 
 def _diff_postgres(old: PostgresView | None, new: PostgresView) -> Iterator[ClusterChange]:
@@ -177,16 +173,16 @@ def _diff_postgres(old: PostgresView | None, new: PostgresView) -> Iterator[Clus
 
     old_target = old.target_primary if old else ""
     if new.target_primary not in {old_target, new.current_primary}:
-        details = {"from": new.current_primary, "to": new.target_primary, "phase": new.phase}
+        details = EventDetails(old_primary=new.current_primary, new_primary=new.target_primary, phase=new.phase)
         yield ClusterChange(record.FAILING_OVER, subject, details, timestamp=new.target_primary_since)
 
     old_primary = old.current_primary if old else ""
     if new.current_primary != old_primary:
-        details = {"from": old_primary, "to": new.current_primary, "phase": new.phase}
+        details = EventDetails(old_primary=old_primary, new_primary=new.current_primary, phase=new.phase)
         yield ClusterChange(record.NEW_PRIMARY, subject, details, timestamp=new.current_primary_since)
 
     if old is None or new.phase != old.phase or new.readiness != old.readiness:
-        yield ClusterChange(record.CLUSTER_PHASE, subject, {"phase": new.phase, "ready": new.readiness})
+        yield ClusterChange(record.CLUSTER_PHASE, subject, EventDetails(phase=new.phase, ready=new.readiness))
 
 
 class _Backend(NamedTuple):
@@ -197,8 +193,8 @@ class _Backend(NamedTuple):
     node: str
 
     @property
-    def details(self) -> dict[str, str]:
-        return {key: value for key, value in self._asdict().items() if value}
+    def details(self) -> EventDetails:
+        return EventDetails(address=self.address, pod=self.pod, node=self.node)
 
 
 def _ready_backends(views: Mapping[str, WatchedView], service: Ref) -> dict[_Backend, datetime | None]:
@@ -254,7 +250,7 @@ class ChangeWriter:
                 return
             self._last_errors[subject] = summary
 
-        self.write([ClusterChange(WATCH_ERROR, subject, {"message": summary})])
+        self.write([ClusterChange(WATCH_ERROR, subject, EventDetails(message=summary))])
 
     def clear_error(self, subject: str) -> None:
         """Forget the last error for ``subject``, so that a recurrence is recorded."""

@@ -7,7 +7,6 @@ have a second over a long-lived session.
 
 from __future__ import annotations
 
-import json
 import logging
 import os
 import subprocess
@@ -16,7 +15,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol
+from typing import Annotated, Protocol
+
+from pydantic import AliasPath, BaseModel, Field, ValidationError
 
 from drkit.common import process
 from drkit.common.errors import DrkitError, Interrupted
@@ -40,6 +41,7 @@ from drkit.drill.record import (
     BeginEntry,
     ClusterEvent,
     EndEntry,
+    EventDetails,
     FaultPhase,
     ProbeResult,
     RecordEntry,
@@ -190,7 +192,7 @@ class _PhaseRunner:
         for phase in (SENT, ACKNOWLEDGED, CONFIRMED):
             self._recorder.write(FaultPhase(self._recorder.at(), injection=0, phase=phase))
 
-        with self._reporter.task("upgrading the copy"):
+        with self._reporter.task("upgrading the rehearsal cluster"):
             upgrade()
 
         end = FaultPhase(self._recorder.at(), injection=0, phase=REVERTED, message="the upgrade has ended")
@@ -234,7 +236,7 @@ class _PhaseRunner:
         ]
 
     def _record_steady_state(self, when: str, problems: Sequence[str]) -> None:
-        check = SteadyStateCheck(self._recorder.at(), when, healthy=not problems, message="; ".join(problems))
+        check = SteadyStateCheck(self._recorder.at(), when, healthy=not problems, problems=tuple(problems))
         self._recorder.write(check, durably=True)
 
 
@@ -362,15 +364,22 @@ def run_concurrently(command: str, config_file: Path, recorder: Recorder) -> Ite
     finally:
         process.stop(child)
 
-    details = {"status": str(child.returncode), "message": _backup_message(output)}
+    details = EventDetails(status=str(child.returncode), message=_backup_message(output))
     recorder.write(ClusterEvent(recorder.at(), BACKUP_ENDED, command, details), durably=True)
+
+
+class _BackupOutput(BaseModel):
+    """The two values that a drill needs from the output of ``drkit backup --json``."""
+
+    point_id: Annotated[str, Field(validation_alias=AliasPath("point", "id"))] = ""
+    error_message: Annotated[str, Field(validation_alias=AliasPath("error", "message"))] = ""
 
 
 def _backup_message(output: bytes) -> str:
     """Return the recovery point's id or else the error from ``drkit backup --json``; empty for any other output."""
     try:
-        document = json.loads(output)
-        point_id = str(document.get("point", {}).get("id", ""))
-        return point_id or str(document.get("error", {}).get("message", ""))
-    except (ValueError, AttributeError):
+        backup = _BackupOutput.model_validate_json(output)
+    except ValidationError:
         return ""
+
+    return backup.point_id or backup.error_message

@@ -26,7 +26,7 @@ from drkit.drill.preconditions import (
     affected_hosts,
     collect_preconditions,
     find_local_node,
-    find_mismatched_servers,
+    find_mismatched_machines,
     find_missing_redundancy,
     replication_problems,
     unfinished_restores,
@@ -202,7 +202,7 @@ def _create_faults(
         run=run,
         cluster=cluster.name,
         nodes=cluster.machines,
-        servers=cluster.servers,
+        k3s_servers=cluster.k3s_servers,
         kube=cluster.kube,
         power=cluster.power,
         watchdog=watchdog,
@@ -242,7 +242,7 @@ def _read_preconditions(
         nodes=tuple(cluster.nodes),
         restores=(*running_restores(config.targets), *unfinished_restores(snapshot)),
         local_node=find_local_node(cluster.nodes, snapshot.pods, cluster.own_pod),
-        mismatched_servers=find_mismatched_servers(cluster.power, drill, assessments, snapshot.nodes),
+        mismatched_machines=find_mismatched_machines(cluster.power, drill, assessments, snapshot.nodes),
         unreachable=unreachable_services(cluster.kube, snapshot, drill.probes, unaffected_nodes, affected_nodes),
     )
 

@@ -105,7 +105,7 @@ def collect_preconditions(
     )
 
 
-def find_mismatched_servers(
+def find_mismatched_machines(
     power: PowerControl | None, drill: Drill, assessments: Sequence[FaultAssessment], nodes: Iterable[NodeView]
 ) -> tuple[str, ...]:
     """Describe the provider's machines that have the name of a targeted node, but none of its addresses.

@@ -13,14 +13,15 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass, field
+from enum import StrEnum
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal
 
-from pydantic import Field
+from pydantic import ConfigDict, Field
 
 from drkit.common.redaction import mask_document
 from drkit.common.state_files import Journal
-from drkit.common.values import PreciseTimestamp
+from drkit.common.values import PreciseTimestamp, Value
 from drkit.drill.resolved_scenario import Drill, RequestPath
 
 # The outcomes of a request.
@@ -31,11 +32,22 @@ SKIPPED = "skipped"
 
 SESSION_BUSY = "session busy"
 """The message of every skipped request."""
-TUNNEL = "tunnel"
-"""The message of a request that failed because its tunnel was down."""
 
 _OMIT_IF_UNSET = Field(exclude_if=lambda value: value is None or value is False or value == "")
 """Keeps a record small: most of its entries are requests, and most of those need none of their optional fields."""
+
+
+class FailureKind(StrEnum):
+    """What a failed request shows about its cause. Most failures, such as a timeout, fit any cause and have no kind."""
+
+    TUNNEL = "tunnel"
+    """drkit's own SSH tunnel was down, so the request says nothing about the target."""
+    REJECTED = "rejected"
+    """The target was reached, and gave an answer that no failover explains, such as a wrong password."""
+    NO_SLOTS = "no-slots"
+    """PostgreSQL or PgBouncer had no free connection."""
+    APPLICATION = "application"
+    """The application was reached, and answered with HTTP status 500."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +91,8 @@ class ProbeResult(RecordEntry):
         sent: the actual send time.
         outcome: ``ok``, ``failed``, or ``unknown`` for a write that may have been committed.
         session: whether the request used the long-lived connection.
-        message: a short error, such as ``refused``, ``timeout`` or ``503``.
+        message: a short error, such as ``refused``, ``timeout`` or ``503``. It is only shown.
+        failure: the kind of that error, by which the judge decides.
         row: the number of the written row, unique within the drill.
         server: the address of the PostgreSQL server that responded.
         timeline: that server's timeline, which every promotion increments.
@@ -94,6 +107,7 @@ class ProbeResult(RecordEntry):
     _: KW_ONLY
     session: Annotated[bool, _OMIT_IF_UNSET] = False
     message: Annotated[str, _OMIT_IF_UNSET] = ""
+    failure: Annotated[FailureKind | None, _OMIT_IF_UNSET] = None
     row: Annotated[int | None, _OMIT_IF_UNSET] = None
     server: Annotated[str, _OMIT_IF_UNSET] = ""
     timeline: Annotated[int | None, _OMIT_IF_UNSET] = None
@@ -131,12 +145,15 @@ class FaultPhase(RecordEntry):
         phase: in order: ``armed`` (the revert timer runs), ``sent``, ``acknowledged``, ``confirmed`` (the effect was
             observed) or ``unconfirmed``, ``reverting``, ``reverted``.
         message: the observation or error.
+        found_nothing: whether the revert found no active fault. If the fault was confirmed, it has ended early.
     """
 
     entry: Literal["phase"] = field(default="phase", kw_only=True)
     injection: int
     phase: str
     message: str = ""
+    _: KW_ONLY
+    found_nothing: Annotated[bool, _OMIT_IF_UNSET] = False
 
 
 # The values of FaultPhase.phase.
@@ -148,8 +165,49 @@ UNCONFIRMED = "unconfirmed"
 REVERTING = "reverting"
 REVERTED = "reverted"
 
-NOTHING_TO_REVERT = "nothing was left"
-"""The message of a revert that found no active fault. After a confirmed fault, it means that the fault ended early."""
+_OptionalText = Annotated[str, _OMIT_IF_UNSET]
+
+
+class EventDetails(Value):
+    """What is known about a ``ClusterEvent``. Each type of event sets a few fields, and only those are stored."""
+
+    model_config = ConfigDict(validate_by_name=True, serialize_by_alias=True)
+
+    # Endpoints, pods and nodes.
+    address: _OptionalText = ""
+    pod: _OptionalText = ""
+    node: _OptionalText = ""
+    owner: _OptionalText = ""
+    """The pod's workload, as ``Kind/name``."""
+    uid: _OptionalText = ""
+    taint: _OptionalText = ""
+    """As ``key:effect``."""
+
+    # PostgreSQL clusters. An empty name means that the cluster has no primary.
+    old_primary: str | None = Field(
+        default=None, validation_alias="from", serialization_alias="from", exclude_if=lambda name: name is None
+    )
+    new_primary: str | None = Field(
+        default=None, validation_alias="to", serialization_alias="to", exclude_if=lambda name: name is None
+    )
+    phase: _OptionalText = ""
+    ready: _OptionalText = ""
+
+    # Waits: on this instance, the sessions of these clients were in this PostgreSQL wait event for so many seconds.
+    instance: _OptionalText = ""
+    clients: _OptionalText = ""
+    event: _OptionalText = ""
+    seconds: Annotated[float | None, _OMIT_IF_UNSET] = None
+
+    status: _OptionalText = ""
+    """The health of a load balancer's target, or the exit status of a backup."""
+    message: _OptionalText = ""
+    severity: _OptionalText = ""
+
+    removed: Annotated[bool, _OMIT_IF_UNSET] = False
+    """Whether the event was caused by the removal of its subject."""
+    within: Annotated[float | None, _OMIT_IF_UNSET] = None
+    """For an event that was observed late: it happened at most this many seconds earlier."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,14 +217,13 @@ class ClusterEvent(RecordEntry):
     Attributes:
         type: one of the event types below.
         subject: a node, ``namespace/pod``, ``namespace/service`` or ``target:port``.
-        details: such as ``{"from": "main-db-1", "to": "main-db-2"}`` for a promotion.
         timestamp: the cluster's own time for the change, if any.
     """
 
     entry: Literal["event"] = field(default="event", kw_only=True)
     type: str
     subject: str
-    details: Mapping[str, str] = field(default_factory=dict)
+    details: EventDetails = field(default_factory=EventDetails)
     timestamp: PreciseTimestamp | None = None
 
 
@@ -212,12 +269,9 @@ BACKUP_ENDED = "backup-ended"
 LEFT_BEHIND = "left-behind"
 """The drill could not revert a side effect on the subject. ``details`` has the ``message`` and its ``severity``."""
 
-# The values of "clients" in the details of WAIT_ENDED.
+# The values of EventDetails.clients.
 PROBES = "probes"
 APPLICATIONS = "applications"
-
-WITHIN = "within"
-"""A key in ``details`` of a delayed event: it happened at most this many seconds before ``at``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -228,7 +282,7 @@ class SteadyStateCheck(RecordEntry):
     when: str
     _: KW_ONLY
     healthy: bool
-    message: str = ""
+    problems: tuple[str, ...] = ()
 
 
 # The values of SteadyStateCheck.when.
@@ -317,7 +371,7 @@ AnyRecordEntry = Annotated[
     Field(discriminator="entry"),
 ]
 
-_FORMAT_FIELDS = frozenset({"entry", "outcome", "started", "timestamp"})
+_FORMAT_FIELDS = frozenset({"entry", "outcome", "failure", "started", "timestamp"})
 """Their values are never masked: the record must stay readable if a secret is a word such as ``event``."""
 
 

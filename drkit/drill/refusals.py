@@ -66,6 +66,18 @@ class NotApplicable(PreflightFailed):
     """A scenario does not fit this cluster, or is not allowed on it. A suite skips it."""
 
 
+class UnresolvedScenario(PreflightFailed):
+    """The cluster has no targets for some faults or probes of a scenario.
+
+    Attributes:
+        reasons: one for each of them. Unlike the lines of the message, they do not name the scenario.
+    """
+
+    def __init__(self, scenario: str, reasons: Sequence[str], hint: str) -> None:
+        super().__init__("\n".join(f"{scenario}: {reason}" for reason in reasons), hint)
+        self.reasons = tuple(reasons)
+
+
 class NeedsOtherNode(NotApplicable):
     """A drill would break the node that drkit's pod runs on, and a pod on another node takes it over."""
 
@@ -112,7 +124,7 @@ class Preconditions:
         unreachable: descriptions of the services that probes cannot reach.
         not_redundant: descriptions of what the probes depend on and could not fail over.
         local_node: the node that drkit runs on, if any.
-        mismatched_servers: descriptions of the provider's machines that have a target's name but not its address.
+        mismatched_machines: descriptions of the provider's machines that have a target's name but not its address.
         asynchronous: the primary's node for each PostgreSQL cluster with asynchronous replication.
     """
 
@@ -133,7 +145,7 @@ class Preconditions:
     unreachable: tuple[str, ...] = ()
     not_redundant: tuple[str, ...] = ()
     local_node: str = ""
-    mismatched_servers: tuple[str, ...] = ()
+    mismatched_machines: tuple[str, ...] = ()
     asynchronous: Mapping[Ref, str] = field(default_factory=dict)
 
 
@@ -233,7 +245,7 @@ def _check_possible(faults: Sequence[_PlannedFault], facts: Preconditions) -> It
 
 
 def _check_same_machine(facts: Preconditions) -> Iterator[Finding]:
-    for mismatch in facts.mismatched_servers:
+    for mismatch in facts.mismatched_machines:
         yield Finding(code=OTHER_MACHINE, message=f"the server may belong to another cluster: {mismatch}")
 
 

@@ -31,7 +31,7 @@ _API_WAIT_SECONDS = 240.0
 """Allows a k3s server to boot and start etcd after it is powered on."""
 
 
-def undo_drills(config_file: Path | None, reporter: Reporter) -> CleanupResult:
+def revert_drills(config_file: Path | None, reporter: Reporter) -> CleanupResult:
     """Revert the faults of earlier drills, drop their databases, and spread the pods as before.
 
     What cannot be reverted is listed in the result.

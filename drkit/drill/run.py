@@ -32,7 +32,7 @@ from drkit.drill.phases import DrillComponents, run_concurrently, run_phases
 from drkit.drill.plan import DrillPlan, DrillTask, plan_drill
 from drkit.drill.pod_spread import read_spread
 from drkit.drill.probes.database import LedgerInstance, create_database, read_all_instances
-from drkit.drill.record import LEASE_ACQUIRED, LEFT_BEHIND, BeginEntry, RecordEntry, Recorder, read_record
+from drkit.drill.record import LEASE_ACQUIRED, LEFT_BEHIND, BeginEntry, EventDetails, RecordEntry, Recorder, read_record
 from drkit.drill.refusals import FORCEABLE, NOT_ALLOWED, NeedsOtherNode, blocking_refusals, require_applicable
 from drkit.drill.resolved_scenario import PATCHES_KEPT, SQL_KINDS, SQL_WRITE
 from drkit.drill.side_effects import drop_probe_databases, record_side_effects, revert_side_effects
@@ -84,7 +84,7 @@ def run_drill(cluster: DrillCluster, task: DrillTask, lease: HeldLease, reporter
         return _judge_and_report(record)
 
 
-def run_on_copy(
+def run_on_rehearsal_cluster(
     cluster: DrillCluster, plan: DrillPlan, upgrade: Callable[[], None], record: Path, reporter: Reporter
 ) -> Verdict:
     """Run ``upgrade`` on a rehearsal cluster while the probes measure it, and judge the record.
@@ -222,7 +222,7 @@ def _final_entries(cluster: DrillCluster, plan: DrillPlan, recorder: Recorder) -
         yield from _acquired_leases(cluster, plan, recorder)
 
     for finding in revert_side_effects(cluster):
-        details = {"message": finding.message, "severity": finding.severity.value}
+        details = EventDetails(message=finding.message, severity=finding.severity.value)
         yield ClusterChange(LEFT_BEHIND, finding.subject, details).to_event(recorder.at())
 
 

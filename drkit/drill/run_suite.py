@@ -20,7 +20,14 @@ from drkit.config.in_pod import DRILLS_COMPONENT, own_component
 from drkit.drill import history
 from drkit.drill.baseline import GoalPolicy
 from drkit.drill.plan import DrillPlan, DrillTask, plan_drill
-from drkit.drill.refusals import NeedsOtherNode, NotApplicable, blocking_refusals, check_forceable, require_applicable
+from drkit.drill.refusals import (
+    NeedsOtherNode,
+    NotApplicable,
+    UnresolvedScenario,
+    blocking_refusals,
+    check_forceable,
+    require_applicable,
+)
 from drkit.drill.report.suite import (
     CLAIMS,
     FAILED,
@@ -260,8 +267,12 @@ def _not_run(task: DrillTask, error: DrkitError) -> SkippedScenario:
     else:
         state = FAILED
 
+    # On a healthy cluster, plan_drill wraps the error in NotApplicable.
+    cause = error.__cause__ if isinstance(error, NotApplicable) else error
+
     # The reason is shown after the scenario's name, so it need not repeat that name.
-    reasons = [line.removeprefix(f"{task.name}: ") for line in mask(error.message).splitlines()]
+    message = "\n".join(cause.reasons) if isinstance(cause, UnresolvedScenario) else error.message
+    reasons = mask(message).splitlines()
 
     return SkippedScenario(
         scenario=drill_name(task.name, task.database),

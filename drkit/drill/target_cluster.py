@@ -27,7 +27,7 @@ from drkit.config import secrets
 from drkit.config.model import Config
 from drkit.config.sections import LOCAL_WATCHDOG
 from drkit.drill.faults.base import FaultAssessment
-from drkit.drill.faults.revert_watchdog import HostWatchdog, LocalWatchdog, RevertWatchdog
+from drkit.drill.faults.revert_watchdog import LocalWatchdog, RemoteWatchdog, RevertWatchdog
 from drkit.providers.base import TargetHealth
 from drkit.providers.factory import create_power_control
 from drkit.providers.hetzner.project import cloud_endpoint
@@ -59,7 +59,7 @@ class DrillCluster:
         apis: one client per reachable API server, ``fail_fast_api`` first.
         access: the API's address and credentials.
         nodes: by node name, k3s servers first.
-        servers: the names of the control plane nodes.
+        k3s_servers: the names of the control plane nodes.
         etcd_machines: the members of an external etcd, by name.
         power: the provider's control of the machines' power and of the load balancer, if configured.
         watchdog: reverts the provider's faults if drkit dies; None unless ``drills.watchdog`` is set.
@@ -75,7 +75,7 @@ class DrillCluster:
     apis: tuple[HttpApi, ...]
     access: ApiAccess
     nodes: Mapping[str, Node]
-    servers: tuple[str, ...]
+    k3s_servers: tuple[str, ...]
     power: PowerControl | None
     watchdog: RevertWatchdog | None
     disposable: bool
@@ -106,7 +106,7 @@ class DrillCluster:
             if assessment.disrupts_ssh or assessment.powers_off:
                 disconnected.update(assessment.affected_nodes)
 
-        by_preference = sorted(self.nodes, key=lambda name: (name in affected, name not in self.servers))
+        by_preference = sorted(self.nodes, key=lambda name: (name in affected, name not in self.k3s_servers))
 
         return TunnelNodes(
             reachable=[self.nodes[name] for name in by_preference if name not in disconnected],
@@ -157,7 +157,7 @@ def open_target_cluster(config: Config, config_file: Path, reporter: Reporter) -
         apis=(fail_fast_api, *_other_api_clients(access, k3s_servers)),
         access=access,
         nodes=nodes,
-        servers=tuple(server.name for server in k3s_servers),
+        k3s_servers=tuple(server.name for server in k3s_servers),
         power=power,
         watchdog=_create_watchdog(config, nodes),
         disposable=disposable,
@@ -222,7 +222,7 @@ def _connect_provider(config: Config, reporter: Reporter) -> PowerControl | None
         return None
 
     token = secrets.fetch(config.drills.token, "drills.token")
-    spec = PowerControlSpec("hetzner", {"token": token, "endpoint": cloud_endpoint()})
+    spec = PowerControlSpec("hetzner", token=token, endpoint=cloud_endpoint())
     return create_power_control(spec, reporter)
 
 
@@ -235,7 +235,7 @@ def _create_watchdog(config: Config, nodes: Mapping[str, Node]) -> RevertWatchdo
 
     machine = nodes.get(host) or connect_node(host, host, config.cluster.ssh)
     other_nodes = [node for node in nodes.values() if node is not machine]
-    return HostWatchdog(machine, other_nodes)
+    return RemoteWatchdog(machine, other_nodes)
 
 
 def _connect_external_etcd(config: Config, nodes: Mapping[str, Node]) -> dict[str, Node]:

@@ -226,6 +226,8 @@ class Verdict(Value):
     Attributes:
         outcome: the worst of ``OUTCOMES`` that applies.
         reasons: why the outcome is not ``PASSED``.
+        outage_reasons: those of the reasons that report an outage beyond its window.
+        failover_reasons: those of the reasons that report a failover which the scenario forbids.
         notes: remarks that do not affect the outcome.
         series: in the drill's order, new connections before the session, the control probe last.
         ledgers: the checked writes, by probe.
@@ -245,6 +247,8 @@ class Verdict(Value):
     started: PreciseTimestamp
     outcome: str = Field(pattern=f"^({'|'.join(OUTCOMES)})$")
     reasons: tuple[str, ...]
+    outage_reasons: tuple[str, ...] = ()
+    failover_reasons: tuple[str, ...] = ()
     notes: tuple[str, ...]
     faults: tuple[FaultTimes, ...]
     recoveries: tuple[Milestone, ...]

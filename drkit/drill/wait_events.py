@@ -23,6 +23,7 @@ from drkit.common.values import Ref
 from drkit.drill import record
 from drkit.drill.object_changes import ChangeWriter, ClusterChange
 from drkit.drill.probes.database import DATABASE
+from drkit.drill.record import EventDetails
 
 _SILENCE_SECONDS: Final = 10.0
 """Reconnect after this long without output, because a node that loses its power closes no connection."""
@@ -144,10 +145,7 @@ class _WaitEventSampler:
         self._waiting_since = waiting_since
 
     def _record_end(self, wait: _Wait, seconds: float) -> None:
-        details = {
-            "instance": self._instance.pod,
-            "clients": wait.clients,
-            "event": wait.event,
-            "seconds": f"{seconds:.3f}",
-        }
+        details = EventDetails(
+            instance=self._instance.pod, clients=wait.clients, event=wait.event, seconds=round(seconds, 3)
+        )
         self._writer.write([ClusterChange(record.WAIT_ENDED, str(self._cluster), details)])

@@ -87,11 +87,11 @@ def create_power_control(spec: PowerControlSpec, reporter: Reporter) -> PowerCon
         PreflightFailed: a plugin's provider is unavailable.
     """
     if plugin := find_plugin(spec.provider):
-        return plugin.create_power_control(spec.arguments["cluster"])
+        return plugin.create_power_control(spec.cluster)
 
     if spec.provider == "hetzner":
         from drkit.providers.hetzner.power import HetznerPower  # noqa: PLC0415 - slow to import
 
-        return HetznerPower(spec.arguments["token"], spec.arguments["endpoint"], reporter)
+        return HetznerPower(spec.token, spec.endpoint, reporter)
 
     raise ProviderFailed(f"unknown provider {spec.provider}")

@@ -80,10 +80,18 @@ class RemoteRevertScript:
 
 @dataclass(frozen=True)
 class PowerControlSpec:
-    """The provider name and arguments, including the token, from which a ``PowerControl`` is created."""
+    """What another process needs to create the same ``PowerControl``.
+
+    Attributes:
+        token: the secret for Hetzner's API.
+        endpoint: the URL of that API.
+        cluster: the cluster's name, by which a plugin finds its machines.
+    """
 
     provider: str
-    arguments: Mapping[str, str] = field(repr=False)
+    token: str = field(default="", repr=False)
+    endpoint: str = field(default="", repr=False)
+    cluster: str = ""
 
 
 class PowerControl(Protocol):

@@ -419,7 +419,7 @@ class LabPower:
         return None
 
     def spec(self) -> PowerControlSpec:
-        return PowerControlSpec("lab", {"cluster": self._lab})
+        return PowerControlSpec("lab", cluster=self._lab)
 
     def _server_container(self, lab: LabTopology, server: str) -> Container:
         container = running.find_member(self._engine, lab, server)

@@ -68,7 +68,7 @@ class FaultSuite:
         assert fault.revert()
         assert not has_effect()
         assert list_leftovers() == ""
-        assert fault.revert()
+        assert fault.revert() is None
         assert not has_effect()
 
     def test_revert_before_injection_leaves_nothing(

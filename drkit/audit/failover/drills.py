@@ -107,7 +107,7 @@ class FailoverDrills:
             if reused:
                 _log.info("reusing %d runs of %s: they are recent and had these settings", len(reused), file.name)
 
-            adapted = follow_primary(scenario, len(self.cluster.servers))
+            adapted = follow_primary(scenario, len(self.cluster.k3s_servers))
             verdicts += self._repeat(file, adapted, runs=runs, reused=reused)
 
         if not verdicts:
@@ -120,7 +120,7 @@ class FailoverDrills:
 
         changes: dict[str, object] = {"options": StallOptions(seconds=seconds)}
         if not PostgresView.read_all(self.cluster.kube):
-            has_agents = len(self.cluster.nodes) > len(self.cluster.servers)
+            has_agents = len(self.cluster.nodes) > len(self.cluster.k3s_servers)
             changes["on"] = NodeSelector(node="worker" if has_agents else "any")
 
         faults = [fault.model_copy(update=changes) for fault in scenario.faults]

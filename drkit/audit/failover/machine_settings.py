@@ -78,7 +78,7 @@ class CheckChange(NamedTuple):
 def node_steps(cluster: DrillCluster, timing: NodeTiming | None) -> NodeStages:
     """Read the files of every node, and return the steps that give it this timing. None removes drkit's files."""
     nodes = {name: _NodeFiles(cluster, name) for name in cluster.nodes}
-    servers = [nodes[name] for name in cluster.servers]
+    servers = [nodes[name] for name in cluster.k3s_servers]
     first_server, *other_servers = servers
 
     kubelet_steps: list[RolloutStep] = []
@@ -102,7 +102,7 @@ class _NodeFiles:
     def __init__(self, cluster: DrillCluster, name: str) -> None:
         self._api = cluster.fail_fast_api
         self._node = cluster.nodes[name]
-        self._unit = k3s.SERVER_UNIT if name in cluster.servers else _find_agent_unit(self._node)
+        self._unit = k3s.SERVER_UNIT if name in cluster.k3s_servers else _find_agent_unit(self._node)
 
         settings = read_k3s_settings(self._node, self._unit)
         self.kubelet_path = f"{settings.data_directory}/{k3s.HEARTBEAT_DROP_IN}"
@@ -205,7 +205,7 @@ def _manager_drop_in(timing: NodeTiming | None) -> bytes | None:
 def without_lost_agents(cluster: DrillCluster, reporter: Reporter) -> DrillCluster:
     """Leave out the agents that SSH cannot reach. That is safe unless the grace period becomes shorter."""
     nodes = dict(cluster.nodes)
-    agents = nodes.keys() - set(cluster.servers)
+    agents = nodes.keys() - set(cluster.k3s_servers)
 
     for name in agents:
         try:
@@ -224,7 +224,7 @@ def require_configurable(cluster: DrillCluster, nodes: Iterable[NodeView]) -> No
             f"no SSH access to node {', '.join(missing)}", "the grace period needs all nodes: drkit check"
         )
 
-    for name in cluster.servers:
+    for name in cluster.k3s_servers:
         units = read_matching_files(cluster.nodes[name], k3s.unit_paths(k3s.SERVER_UNIT))
         command_line = k3s.parse_service(units, k3s.SERVER_UNIT).argv
         if any(fields.flag_values(command_line, _MANAGER_OPTION)):

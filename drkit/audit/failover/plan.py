@@ -128,7 +128,7 @@ def _read_snapshot(cluster: DrillCluster) -> AuditSnapshot:
         _log.info("hardening no database but %s: drills.database names it", chosen)
         databases = tuple(database for database in databases if str(database.ref) == chosen)
 
-    arguments = {name: read_k3s_args(cluster.nodes[name]) for name in cluster.servers}
+    arguments = {name: read_k3s_args(cluster.nodes[name]) for name in cluster.k3s_servers}
     return replace(snapshot, postgres=databases, configured_args=arguments)
 
 

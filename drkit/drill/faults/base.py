@@ -1,7 +1,13 @@
-"""The ``Fault`` protocol, and base classes for faults injected over SSH or through the provider."""
+"""The ``Fault`` protocol, and base classes for faults injected over SSH or through the provider.
+
+A fault must never outlive its drill. So its revert is *armed* first: scheduled in a place that works without drkit.
+For a fault on a node, that is a systemd timer on the same node. A machine that is powered off cannot help itself, so
+the provider's faults use a *watchdog*, which runs elsewhere. Normally drkit reverts first, and cancels the timer.
+"""
 
 from __future__ import annotations
 
+import logging
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
@@ -12,15 +18,25 @@ from typing import ClassVar, Protocol
 from drkit.cluster.kube.api import KubeApi
 from drkit.cluster.nodes.base import Node
 from drkit.common.errors import FaultFailed, PreflightFailed
-from drkit.drill.faults import revert_timer, revert_watchdog
+from drkit.drill.faults import revert_timer
 from drkit.drill.faults.revert_timer import RevertTimer
-from drkit.drill.faults.revert_watchdog import RevertNote, RevertWatchdog, finish_revert
-from drkit.drill.record import NOTHING_TO_REVERT
+from drkit.drill.faults.revert_watchdog import RevertNote, RevertWatchdog, finish_revert, note_file
 from drkit.drill.resolved_scenario import Injection
 from drkit.providers.power_control import PowerControl, ProviderRevert, apply_revert
 
+_log = logging.getLogger(__name__)
+
 _RUN_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9-]{0,150}")
 """Characters that are safe in the names of systemd units, files and nftables tables."""
+
+_REVERT_AFTER_REBOOT_TEMPLATE = """
+marker=$1 message=$2
+[ -e "$marker" ] || exit 0
+revert() {{
+{body}
+}}
+revert && echo "$message"
+"""
 
 
 @dataclass(frozen=True)
@@ -71,8 +87,8 @@ class Fault(Protocol):
         """Return the observed effect of the fault, or an empty string if there is none yet."""
         ...
 
-    def revert(self) -> str:
-        """Revert the fault if necessary, cancel its timer, and return a description of what was done."""
+    def revert(self) -> str | None:
+        """Revert the fault, cancel its timer, and describe what was done. Return None if nothing was left to revert."""
         ...
 
 
@@ -82,9 +98,9 @@ class FaultContext:
 
     Attributes:
         run: the drill's id, used in the name of every unit, file and table that a fault creates.
-        servers: the control plane nodes. Faults that use the API arm their revert there.
-        power: the provider's control of server power and the load balancer.
-        watchdog: runs the revert for servers that are powered off.
+        k3s_servers: the control plane nodes. Faults that use the API arm their revert there.
+        power: the provider's control of the machines' power and the load balancer.
+        watchdog: runs the revert for machines that are powered off.
         allow_unwatched: whether provider faults may be injected without a watchdog.
         k3s_binary: the binary that ``upgrade-k3s`` installs.
         pod: the pod that drkit runs in, if any.
@@ -93,7 +109,7 @@ class FaultContext:
     run: str
     cluster: str
     nodes: Mapping[str, Node]
-    servers: tuple[str, ...] = ()
+    k3s_servers: tuple[str, ...] = ()
     kube: KubeApi | None = field(default=None, repr=False)
     power: PowerControl | None = field(default=None, repr=False)
     watchdog: RevertWatchdog | None = field(default=None, repr=False)
@@ -136,6 +152,11 @@ class FaultContext:
 class NodeFault(ABC):
     """Base class for faults injected over SSH. The revert timer runs on the target node.
 
+    Attributes:
+        required_programs: what the fault's scripts need on the node.
+        reverted_message: describes the state after a successful revert.
+        marker_path: where a fault that survives a reboot records what it has left on the disk.
+
     Raises:
         PreflightFailed: no SSH access is configured for the node.
     """
@@ -150,6 +171,7 @@ class NodeFault(ABC):
         self.target = injection.target
         self.options = injection.options
         self.context = context
+
         self.node = context.node(injection.target)
         self.timer = RevertTimer(self.node, context.name(number))
         self.marker_path = f"{revert_timer.PERSISTENT_DIR}/{self.timer.name}"
@@ -159,10 +181,8 @@ class NodeFault(ABC):
         return revert_timer.script_output(self.node, script, *arguments)
 
     def prepare(self) -> FaultAssessment:
-        problem = revert_timer.unmet_requirements(self.node, self.required_programs)
-        return FaultAssessment(
-            problem or self.find_obstacle(), affected_nodes=(self.target,), disrupts_ssh=self.disrupts_ssh
-        )
+        obstacle = revert_timer.unmet_requirements(self.node, self.required_programs) or self.find_obstacle()
+        return FaultAssessment(obstacle, affected_nodes=(self.target,), disrupts_ssh=self.disrupts_ssh)
 
     def arm(self, seconds: float) -> str:
         return self.timer.arm(self.revert_script(), self.reverted_message, seconds)
@@ -181,19 +201,23 @@ class NodeFault(ABC):
     @abstractmethod
     def confirm(self) -> str: ...
 
-    def revert(self) -> str:
+    def revert(self) -> str | None:
         message = self.timer.fire()
-        if message != NOTHING_TO_REVERT or not self.survives_reboot:
+        if message is not None or not self.survives_reboot:
             return message
-        script = f'[ -e "$1" ] || exit 0\nundo() {{\n{self.revert_script()}\n}}\nundo && echo "$2"'
+
+        _log.info("looking for the fault's marker on %s: a reboot may have removed its revert script", self.target)
+        script = _REVERT_AFTER_REBOOT_TEMPLATE.format(body=self.revert_script())
         reverted_message = f"{self.reverted_message}, after a reboot"
-        return revert_timer.script_output(self.node, script, self.marker_path, reverted_message) or message
+
+        output = revert_timer.script_output(self.node, script, self.marker_path, reverted_message)
+        return output or None
 
 
 class ProviderFault(ABC):
     """Base class for faults injected through the provider.
 
-    The revert is armed on the watchdog and also recorded in a local note.
+    The revert is armed on the watchdog and also recorded in a local note, from which a later run can revert too.
 
     Raises:
         PreflightFailed: no provider is configured.
@@ -221,58 +245,84 @@ class ProviderFault(ABC):
 
     def find_obstacle(self) -> str:
         """Return why the provider cannot inject the fault, or an empty string."""
-        return "" if self.power.has_server(self.target) else f"{self.power.name} has no machine {self.target}"
+        if not self.power.has_server(self.target):
+            return f"{self.power.name} has no machine {self.target}"
+        return ""
 
     def prepare(self) -> FaultAssessment:
         obstacle = self.find_obstacle()
         if not obstacle and self.context.watchdog is not None:
-            obstacle = self.context.watchdog.find_obstacle(self._note(), self.power)
+            obstacle = self.context.watchdog.find_obstacle(self._pending_or_new_note(), self.power)
+
         return FaultAssessment(
-            obstacle, (self.target,), disrupts_ssh=self.powers_off, powers_off=self.powers_off, needs_watchdog=True
+            obstacle,
+            affected_nodes=(self.target,),
+            disrupts_ssh=self.powers_off,
+            powers_off=self.powers_off,
+            needs_watchdog=True,
         )
 
     def arm(self, seconds: float) -> str:
-        note = self._note()
-        if self.context.watchdog is not None:
-            if obstacle := self.context.watchdog.find_obstacle(note, self.power):
-                raise PreflightFailed(obstacle)
-            revert_watchdog.note_file(note.name).write(note)
-            return self.context.watchdog.arm(note, self.power, seconds)
-        if not self.context.allow_unwatched:
-            raise PreflightFailed(
-                f"{self.kind} of {self.target}: no watchdog would revert it if drkit were killed",
-                "set drills.watchdog in drkit.yaml, or pass --force no-watchdog",
-            )
-        revert_watchdog.note_file(note.name).write(note)
-        return "nowhere: only this or the next drkit run can revert it"
+        note = self._pending_or_new_note()
+        watchdog = self.context.watchdog
+
+        if watchdog is None:
+            if not self.context.allow_unwatched:
+                raise PreflightFailed(
+                    f"{self.kind} of {self.target}: no watchdog would revert it if drkit were killed",
+                    "set drills.watchdog in drkit.yaml, or pass --force no-watchdog",
+                )
+            note_file(note.name).write(note)
+            return "nowhere: only this or the next drkit run can revert it"
+
+        if obstacle := watchdog.find_obstacle(note, self.power):
+            raise PreflightFailed(obstacle)
+
+        note_file(note.name).write(note)
+        return watchdog.arm(note, self.power, seconds)
 
     def inject(self) -> str:
-        note = revert_watchdog.note_file(self.name).read()
+        note = note_file(self.name).read()
         if note is None or not self._is_armed(note):
             raise FaultFailed(
                 f"{self.kind} of {self.target}: the revert is not armed, nothing was done", "arm the fault first"
             )
+
         message = self.apply(note.original)
         if not self._is_armed(note):
             # The timer fired during the provider call, so the revert may have preceded the fault.
             apply_revert(self.power, note.original)
             raise FaultFailed(f"{self.kind} of {self.target}: took effect too late and was reverted")
+
         return message
 
-    def revert(self) -> str:
-        note = revert_watchdog.note_file(self.name).read()
+    def revert(self) -> str | None:
+        note = note_file(self.name).read()
         if note is None or note.reverted:
-            return NOTHING_TO_REVERT
-        message = apply_revert(self.power, note.original)
-        warning = finish_revert(note, self.context.watchdog)
-        return message + warning if message else NOTHING_TO_REVERT
+            return None
 
-    def _note(self) -> RevertNote:
+        changes = apply_revert(self.power, note.original)
+        warning = finish_revert(note, self.context.watchdog)
+        if not changes:
+            return None
+
+        return changes + warning
+
+    def _pending_or_new_note(self) -> RevertNote:
         """Return the pending note from an earlier ``arm``, or a new one for the current state."""
-        host = self.context.watchdog.host(self.target) if self.context.watchdog is not None else ""
-        return revert_watchdog.note_file(self.name).read() or RevertNote(
-            name=self.name, cluster=self.context.cluster, fault=self.kind, original=self.plan_revert(), watchdog=host
+        pending_note = note_file(self.name).read()
+        if pending_note is not None:
+            return pending_note
+
+        watchdog = self.context.watchdog
+        return RevertNote(
+            name=self.name,
+            cluster=self.context.cluster,
+            fault=self.kind,
+            original=self.plan_revert(),
+            watchdog="" if watchdog is None else watchdog.choose_machine(self.target),
         )
 
     def _is_armed(self, note: RevertNote) -> bool:
+        """Return whether the revert is still pending. Without a watchdog, the note alone counts as armed."""
         return self.context.watchdog is None or self.context.watchdog.is_armed(note)

@@ -5,6 +5,7 @@ The cleanup is idempotent and safe to run while revert timers are armed.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
@@ -13,30 +14,35 @@ from drkit.cluster.nodes.base import Node
 from drkit.cluster.views.nodes import NodeView
 from drkit.common.errors import DrkitError
 from drkit.common.process import tail
-from drkit.drill.faults import revert_timer
 from drkit.drill.faults.fill_disk import FILLER_SUFFIX
 from drkit.drill.faults.kubernetes_api import ANNOTATION, UNCORDON_PATCH
 from drkit.drill.faults.network_partitions import TABLE_PREFIX
-from drkit.drill.faults.processes import OLD_SUFFIX, RESTORE_BINARY_SCRIPT
+from drkit.drill.faults.revert_timer import NAME_PREFIX, PERSISTENT_DIR, RUNTIME_DIR, run_script
 from drkit.drill.faults.revert_watchdog import RevertNote, RevertWatchdog, finish_revert, list_notes
+from drkit.drill.faults.upgrade_k3s import OLD_SUFFIX, RESTORE_BINARY_SCRIPT
 from drkit.providers.power_control import PowerControl, apply_revert
 
-_CLEANUP_TIMEOUT = 240.0
-# Run the revert scripts first. If a reboot removed them, find the leftovers by name.
+_log = logging.getLogger(__name__)
+
+_CLEANUP_TIMEOUT_SECONDS = 240.0
+
 _CLEANUP_SCRIPT = f"""
+# Run the revert scripts that are still there.
 failed=0
-for script in {revert_timer.RUNTIME_DIR}/*/undo; do
+for script in {RUNTIME_DIR}/*/revert; do
     [ -e "$script" ] || continue
-    name=${{script%/undo}} name=${{name##*/}}
+    name=${{script%/revert}} name=${{name##*/}}
     if output=$(sh "$script"); then echo "$name: $output"; else echo "$name could not be reverted" >&2; failed=1; fi
 done
-for entry in {revert_timer.RUNTIME_DIR}/*/; do
+for entry in {RUNTIME_DIR}/*/; do
     # A process that was killed while arming left no script, but may have left a token.
-    [ -e "${{entry}}undo" ] || rm -rf "$entry"
+    [ -e "${{entry}}revert" ] || rm -rf "$entry"
 done
 [ "$failed" = 0 ] || exit 1
-systemctl list-units --all --plain --no-legend '{revert_timer.NAME_PREFIX}*' 2>/dev/null | while read -r unit _; do
-    case $unit in {revert_timer.NAME_PREFIX}*) ;; *) continue ;; esac
+
+# Find by name what has no script any more: units, then nftables tables.
+systemctl list-units --all --plain --no-legend '{NAME_PREFIX}*' 2>/dev/null | while read -r unit _; do
+    case $unit in {NAME_PREFIX}*) ;; *) continue ;; esac
     systemctl kill --signal=KILL "$unit" 2>/dev/null
     systemctl stop "$unit" 2>/dev/null
     systemctl reset-failed "$unit" 2>/dev/null
@@ -44,19 +50,22 @@ done
 nft list tables 2>/dev/null | while read -r _ family name; do
     case $name in {TABLE_PREFIX}*) nft delete table "$family" "$name" && echo "table $name was removed" ;; esac
 done
+
+# Files outlast a reboot. Each has a marker that holds its path.
 restore_k3s() {{
 {RESTORE_BINARY_SCRIPT}
 }}
-for marker in {revert_timer.PERSISTENT_DIR}/*; do
+for marker in {PERSISTENT_DIR}/*; do
     [ -f "$marker" ] || continue
     old=$(cat "$marker")
     case ${{old##*/}} in
-        {revert_timer.NAME_PREFIX}*{FILLER_SUFFIX}) rm -f "$old" && rm -f "$marker" && echo "$old was removed" ;;
-        *.{revert_timer.NAME_PREFIX}*{OLD_SUFFIX})
-            restore_k3s && echo "${{old%.{revert_timer.NAME_PREFIX}*}} was restored" || exit 1 ;;
+        {NAME_PREFIX}*{FILLER_SUFFIX}) rm -f "$old" && rm -f "$marker" && echo "$old was removed" ;;
+        *.{NAME_PREFIX}*{OLD_SUFFIX})
+            restore_k3s && echo "${{old%.{NAME_PREFIX}*}} was restored" || exit 1 ;;
     esac
 done
-rmdir {revert_timer.PERSISTENT_DIR} {revert_timer.RUNTIME_DIR} 2>/dev/null
+
+rmdir {PERSISTENT_DIR} {RUNTIME_DIR} 2>/dev/null
 exit 0
 """
 
@@ -81,45 +90,66 @@ def revert_leftovers(
     Faults at the provider need ``power``, and cordons need ``kube``.
     """
     result = CleanupResult()
+
     # Restore power first, so that the nodes are reachable over SSH.
     for note in list_notes(cluster):
-        _revert_note(note, power, watchdog, result)
+        _revert_provider_fault(note, power, watchdog, result)
+
     for node in nodes:
-        try:
-            completed = revert_timer.run_script(node, _CLEANUP_SCRIPT, deadline=_CLEANUP_TIMEOUT)
-        except DrkitError as error:
-            result.failed.append(f"{node.name}: {error.message}")
-            continue
-        result.reverted += [f"{node.name}: {line}" for line in completed.stdout.decode(errors="replace").splitlines()]
-        if completed.status != 0:
-            result.failed.append(f"{node.name}: {tail(completed.stderr)}")
+        _clean_node(node, result)
+
     if kube is not None:
         try:
             result.reverted += _uncordon(kube)
         except DrkitError as error:
             result.failed.append(error.message)
+
     return result
 
 
-def _revert_note(
+def _revert_provider_fault(
     note: RevertNote, power: PowerControl | None, watchdog: RevertWatchdog | None, result: CleanupResult
 ) -> None:
     if note.reverted:
-        # Already reverted. An unreachable watchdog is no reason to refuse a drill.
-        if not finish_revert(note, watchdog):
+        # Only the timer is left. If it cannot be removed now, that is no reason to refuse a drill.
+        warning = finish_revert(note, watchdog)
+        if not warning:
             result.reverted.append(f"{note.name}: removed the revert timer on {note.watchdog}")
         return
+
+    description = f"{note.fault} of {note.original.server} ({note.name})"
     if power is None:
-        result.failed.append(f"{note.fault} of {note.original.server} ({note.name}): no provider configured")
+        result.failed.append(f"{description}: no provider configured")
         return
-    try:
-        # Do not revert twice: the operator may have changed the server since.
-        reverted = watchdog is not None and _watchdog_reverted(watchdog, note)
-        message = "reverted by the watchdog" if reverted else apply_revert(power, note.original) or "nothing to revert"
-    except DrkitError as error:
-        result.failed.append(f"{note.fault} of {note.original.server} ({note.name}): {error.message}")
+
+    if watchdog is not None and _watchdog_reverted(watchdog, note):
+        # A second revert could override what the user has done to the machine since.
+        _log.info("not reverting %s: the watchdog has done it", note.name)
+        message = "reverted by the watchdog"
     else:
-        result.reverted.append(f"{note.name}: {message}{finish_revert(note, watchdog)}")
+        try:
+            message = apply_revert(power, note.original) or "nothing to revert"
+        except DrkitError as error:
+            result.failed.append(f"{description}: {error.message}")
+            return
+
+    warning = finish_revert(note, watchdog)
+    result.reverted.append(f"{note.name}: {message}{warning}")
+
+
+def _clean_node(node: Node, result: CleanupResult) -> None:
+    try:
+        completed = run_script(node, _CLEANUP_SCRIPT, deadline=_CLEANUP_TIMEOUT_SECONDS)
+    except DrkitError as error:
+        result.failed.append(f"{node.name}: {error.message}")
+        return
+
+    # The script prints a line for each leftover that it has reverted, even if it fails later.
+    for line in completed.stdout.decode(errors="replace").splitlines():
+        result.reverted.append(f"{node.name}: {line}")
+
+    if completed.status != 0:
+        result.failed.append(f"{node.name}: {tail(completed.stderr)}")
 
 
 def _watchdog_reverted(watchdog: RevertWatchdog, note: RevertNote) -> bool:
@@ -134,7 +164,8 @@ def _uncordon(kube: KubeApi) -> list[str]:
     """Uncordon the nodes that a drill cordoned."""
     messages = []
     for node in NodeView.read_all(kube):
-        if owner := node.annotations.get(ANNOTATION):
+        if injection_name := node.annotations.get(ANNOTATION):
             kube.patch(NodeView.resource.object_path(*node.ref), UNCORDON_PATCH)
-            messages.append(f"{node.name} was uncordoned ({owner})")
+            messages.append(f"{node.name} was uncordoned ({injection_name})")
+
     return messages

@@ -1,4 +1,4 @@
-"""The fault ``fill-disk``: fill a file system with one large file.
+"""The fault ``fill-disk``: fill a file system with one large file, the *filler*.
 
 The file survives a reboot, so its path is recorded in ``PERSISTENT_DIR`` for later cleanup.
 """
@@ -13,9 +13,12 @@ from drkit.drill.faults.base import FaultContext, NodeFault
 from drkit.drill.resolved_scenario import Injection
 
 FILLER_SUFFIX = ".fill"
+
 _DISK_SLACK_BYTES = 4 * 1024 * 1024
 """Tolerance for file system metadata and block rounding."""
 _FILL_SECONDS = 300.0
+
+# Prints one line for each reason not to fill the disk.
 _CHECK_DISK_SCRIPT = """
 path=$1 leave=$2
 [ -d "$path" ] || { echo "there is no directory $path"; exit 0; }
@@ -24,7 +27,7 @@ free=$(df -B1 --output=avail "$path" | tail -n 1)
 [ "$free" -gt "$leave" ] || echo "its disk already has only $free bytes free"
 case $kind in
     tmpfs)
-        # tmpfs uses memory.
+        # Filling a tmpfs uses up memory, which would be a different fault.
         available=$(awk '$1 == "MemAvailable:" {printf "%.0f", $2 * 1024}' /proc/meminfo)
         [ $((free - leave)) -lt $((available / 2)) ] || echo "$path is in memory, and would take more than half of it"
         ;;
@@ -36,6 +39,8 @@ case $kind in
         ;;
 esac
 """
+
+# Prints the filler's size in bytes. The marker is written first, so that no filler exists without one.
 _FILL_SCRIPT = """
 path=$1 leave=$2 file=$3 marker=$4
 umask 077
@@ -47,10 +52,14 @@ fallocate --length "$size" "$file" 2>/dev/null || head -c "$size" /dev/zero >"$f
 [ -s "$file" ] || { echo "$file could not be written" >&2; exit 1; }
 echo "$(stat --format=%s "$file")"
 """
+
 _REMOVE_FILLER_SCRIPT = "rm -f {file} && rm -f {marker} && {{ rmdir {directory} 2>/dev/null || :; }}"
+
+# Prints the free bytes, or nothing if there is no filler.
 _CONFIRM_DISK_SCRIPT = """
-[ -s "$2" ] || exit 0
-df -B1 --output=avail "$1" | tail -n 1
+path=$1 file=$2
+[ -s "$file" ] || exit 0
+df -B1 --output=avail "$path" | tail -n 1
 """
 
 
@@ -68,23 +77,28 @@ class FillDisk(NodeFault):
         super().__init__(injection, context, number)
         self._path = str(self.options["path"])
         self._leave_bytes = int(self.options.get("leave_bytes", 0))
-        self._file = f"{self._path.rstrip('/')}/{self.timer.unit}{FILLER_SUFFIX}"
+        self._filler = f"{self._path.rstrip('/')}/{self.timer.unit}{FILLER_SUFFIX}"
 
     def find_obstacle(self) -> str:
-        return "; ".join(self.query(_CHECK_DISK_SCRIPT, self._path, str(self._leave_bytes)).splitlines())
+        obstacles = self.query(_CHECK_DISK_SCRIPT, self._path, str(self._leave_bytes)).splitlines()
+        return "; ".join(obstacles)
 
     def revert_script(self) -> str:
-        file, marker, directory = map(shlex.quote, (self._file, self.marker_path, revert_timer.PERSISTENT_DIR))
-        return _REMOVE_FILLER_SCRIPT.format(file=file, marker=marker, directory=directory)
+        return _REMOVE_FILLER_SCRIPT.format(
+            file=shlex.quote(self._filler),
+            marker=shlex.quote(self.marker_path),
+            directory=shlex.quote(revert_timer.PERSISTENT_DIR),
+        )
 
     def inject(self) -> str:
         size = self.timer.run_guarded(
-            _FILL_SCRIPT, self._path, str(self._leave_bytes), self._file, self.marker_path, deadline=_FILL_SECONDS
+            _FILL_SCRIPT, self._path, str(self._leave_bytes), self._filler, self.marker_path, deadline=_FILL_SECONDS
         )
-        return f"{self._file} has {size} bytes"
+        return f"{self._filler} has {size} bytes"
 
     def confirm(self) -> str:
-        free_bytes = self.query(_CONFIRM_DISK_SCRIPT, self._path, self._file)
+        free_bytes = self.query(_CONFIRM_DISK_SCRIPT, self._path, self._filler)
         if not free_bytes or int(free_bytes) > self._leave_bytes + _DISK_SLACK_BYTES:
             return ""
+
         return f"{free_bytes} bytes are left on the disk of {self._path}"

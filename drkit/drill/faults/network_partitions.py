@@ -15,7 +15,7 @@ import ipaddress
 import json
 from abc import abstractmethod
 from collections.abc import Iterable, Sequence
-from typing import ClassVar
+from typing import ClassVar, NamedTuple
 
 from drkit.drill.faults import revert_timer
 from drkit.drill.faults.base import FaultContext, NodeFault
@@ -23,21 +23,33 @@ from drkit.drill.resolved_scenario import Injection
 
 TABLE_PREFIX = "drkit_drill_"
 SSH_PORT = 22
+KUBELET_PORT = 10250
+_MAX_PORT = 65535
+_FAMILY_BY_IP_VERSION = {4: "ip", 6: "ip6"}
+
+# SSH_CONNECTION holds the client's address and port, and then the SSH server's.
 _SSH_PORT_SCRIPT = """set -- ${SSH_CONNECTION:-}; echo "${4:-22}" """
-_CHECK = "nft --check --file -"
-_APPLY = "nft --file -"
-_LIST = 'nft --json list table inet "$1"'
-_REMOVE = """
+
+_CHECK_SCRIPT = "nft --check --file -"
+_APPLY_SCRIPT = "nft --file -"
+_LIST_SCRIPT = 'nft --json list table inet "$1"'
+_REMOVE_SCRIPT = """
 nft delete table inet {table} 2>/dev/null && return 0
 ! nft list table inet {table} >/dev/null 2>&1
 """
 
-
-KUBELET_PORT = 10250
 _LOCAL_ADDRESSES_SCRIPT = "ip -o addr show | sed -n 's/.* inet6\\{0,1\\} \\([^/ ]*\\).*/\\1/p'"
-_CONNECTIONS = "ss --no-header --tcp --numeric state established | awk '{ print $4 }'"
-"""Prints the remote addresses of the host's connections, excluding those of pods."""
+_CONNECTIONS_SCRIPT = "ss --no-header --tcp --numeric state established | awk '{ print $4 }'"
+"""Prints the remote addresses of the node's connections, excluding those of pods."""
+
 HostPort = tuple[str, int]
+
+
+class DropRules(NamedTuple):
+    """The nftables expressions that match the packets to drop, such as ``ip saddr { 10.0.0.2/32 }``."""
+
+    incoming: Sequence[str]
+    outgoing: Sequence[str]
 
 
 def table_name(name: str) -> str:
@@ -51,16 +63,16 @@ def match_expressions(direction: str, ranges: Iterable[str]) -> list[str]:
     Raises:
         ValueError: a range is malformed.
     """
-    by_version: dict[int, list[str]] = {4: [], 6: []}
-    for cidr in ranges:
-        network = ipaddress.ip_network(cidr, strict=False)
-        by_version[network.version].append(str(network))
-    families = {4: "ip", 6: "ip6"}
-    return [
-        f"{families[version]} {direction} {{ {', '.join(sorted(set(networks)))} }}"
-        for version, networks in by_version.items()
-        if networks
-    ]
+    networks = {ipaddress.ip_network(cidr, strict=False) for cidr in ranges}
+
+    # An nftables set cannot mix IPv4 and IPv6.
+    expressions = []
+    for version, family in _FAMILY_BY_IP_VERSION.items():
+        members = sorted(str(network) for network in networks if network.version == version)
+        if members:
+            expressions.append(f"{family} {direction} {{ {', '.join(members)} }}")
+
+    return expressions
 
 
 def render_ruleset(table: str, incoming: Sequence[str], outgoing: Sequence[str], *, ssh_port: int = SSH_PORT) -> str:
@@ -68,22 +80,42 @@ def render_ruleset(table: str, incoming: Sequence[str], outgoing: Sequence[str],
 
     Packets from or to ``ssh_port`` are accepted.
     """
-    lines = [f"table inet {table}", f"delete table inet {table}", f"table inet {table} {{"]
-    accept_ssh = [f"tcp dport {ssh_port} accept", f"tcp sport {ssh_port} accept"]
-    for chain, hook, rules in (("incoming", "prerouting", incoming), ("outgoing", "postrouting", outgoing)):
-        if rules:
-            lines.append(f"  chain {chain} {{")
-            lines.append(f"    type filter hook {hook} priority {'raw' if hook == 'prerouting' else 'filter'};")
-            lines += [f"    {line}" for line in (*accept_ssh, *(f"{rule} counter drop" for rule in rules))]
-            lines.append("  }")
-    return "\n".join([*lines, "}", ""])
+    # Deleting a table that does not exist is an error, so it is declared first.
+    lines = [f"table inet {table}", f"delete table inet {table}"]
+
+    lines.append(f"table inet {table} {{")
+    if incoming:
+        lines += _render_chain("incoming", "prerouting priority raw", incoming, ssh_port)
+    if outgoing:
+        lines += _render_chain("outgoing", "postrouting priority filter", outgoing, ssh_port)
+    lines.append("}")
+
+    return "\n".join(lines) + "\n"
+
+
+def _render_chain(name: str, hook: str, matches: Sequence[str], ssh_port: int) -> list[str]:
+    return [
+        f"  chain {name} {{",
+        f"    type filter hook {hook};",
+        f"    tcp dport {ssh_port} accept",
+        f"    tcp sport {ssh_port} accept",
+        *(f"    {match} counter drop" for match in matches),
+        "  }",
+    ]
 
 
 def count_packets(output: bytes) -> int:
     """Return the sum of the packet counters in the output of ``nft --json list table``."""
     entries = json.loads(output)["nftables"]
-    rules = [entry["rule"]["expr"] for entry in entries if "rule" in entry]
-    return sum(expression["counter"]["packets"] for rule in rules for expression in rule if "counter" in expression)
+    rules = [entry["rule"] for entry in entries if "rule" in entry]
+
+    packets = 0
+    for rule in rules:
+        for expression in rule["expr"]:
+            if "counter" in expression:
+                packets += expression["counter"]["packets"]
+
+    return packets
 
 
 class PacketDropFault(NodeFault):
@@ -97,7 +129,7 @@ class PacketDropFault(NodeFault):
         return table_name(self.timer.name)
 
     @abstractmethod
-    def rules(self) -> tuple[Sequence[str], Sequence[str]]:
+    def rules(self) -> DropRules:
         """Return the match expressions for the incoming and the outgoing packets to drop.
 
         Raises:
@@ -106,40 +138,52 @@ class PacketDropFault(NodeFault):
 
     def find_obstacle(self) -> str:
         try:
-            if not any(self.rules()):
+            rules = self.rules()
+            if not rules.incoming and not rules.outgoing:
                 return "there are no addresses to block"
             ruleset = self._ruleset()
         except ValueError as error:
             return str(error)
-        result = revert_timer.run_script(self.node, _CHECK, stdin=ruleset.encode())
-        return "" if result.status == 0 else f"nftables rejected the rules: {result.stderr.strip()}"
+
+        result = revert_timer.run_script(self.node, _CHECK_SCRIPT, stdin=ruleset.encode())
+        if result.status != 0:
+            return f"nftables rejected the rules: {result.stderr.strip()}"
+        return ""
 
     def revert_script(self) -> str:
-        return _REMOVE.format(table=self.table)
+        return _REMOVE_SCRIPT.format(table=self.table)
 
     def inject(self) -> str:
-        self.timer.run_guarded(_APPLY, stdin=self._ruleset().encode())
+        self.timer.run_guarded(_APPLY_SCRIPT, stdin=self._ruleset().encode())
         return f"{self.target} has the nftables table {self.table}"
 
     def confirm(self) -> str:
-        listing = revert_timer.run_script(self.node, _LIST, self.table)
-        packets = count_packets(listing.stdout) if listing.status == 0 else 0
+        """Confirm that the table has dropped packets. Its mere existence would not show that the rules match."""
+        listing = revert_timer.run_script(self.node, _LIST_SCRIPT, self.table)
+        if listing.status != 0:
+            return ""
+
+        packets = count_packets(listing.stdout)
         return f"{self.target} has dropped {packets} packets" if packets else ""
 
     def _ruleset(self) -> str:
-        return render_ruleset(self.table, *self.rules(), ssh_port=int(self.query(_SSH_PORT_SCRIPT)))
+        rules = self.rules()
+        ssh_port = int(self.query(_SSH_PORT_SCRIPT))
+        return render_ruleset(self.table, rules.incoming, rules.outgoing, ssh_port=ssh_port)
 
 
-def split_host_port(endpoint: str) -> tuple[str, int]:
+def split_host_port(endpoint: str) -> HostPort:
     """Split ``10.0.0.2:6443`` or ``[2001:db8::1]:6443`` into address and port.
 
     Raises:
         ValueError: the endpoint is malformed.
     """
     host, _, port = endpoint.rpartition(":")
-    if not port.isdecimal() or not 0 < int(port) < 1 << 16:
+    if not port.isdecimal() or not 0 < int(port) <= _MAX_PORT:
         raise ValueError(f"expected an address with a port, got {endpoint!r}")
-    return str(ipaddress.ip_address(host.removeprefix("[").removesuffix("]"))), int(port)
+
+    address = ipaddress.ip_address(host.removeprefix("[").removesuffix("]"))
+    return str(address), int(port)
 
 
 class Isolate(PacketDropFault):
@@ -150,9 +194,9 @@ class Isolate(PacketDropFault):
 
     disrupts_ssh: ClassVar[bool] = True
 
-    def rules(self) -> tuple[Sequence[str], Sequence[str]]:
+    def rules(self) -> DropRules:
         peers = [str(peer) for peer in self.options.get("peers", ())]
-        return match_expressions("saddr", peers), match_expressions("daddr", peers)
+        return DropRules(incoming=match_expressions("saddr", peers), outgoing=match_expressions("daddr", peers))
 
 
 class IsolateFromApi(PacketDropFault):
@@ -166,17 +210,24 @@ class IsolateFromApi(PacketDropFault):
     def find_obstacle(self) -> str:
         local_addresses = set(self.query(_LOCAL_ADDRESSES_SCRIPT).split())
         try:
-            served_here = local_addresses & {host for host, _ in self._servers()}
+            api_addresses = {host for host, _ in self._api_endpoints()}
         except ValueError as error:
             return str(error)
-        return "it runs an API server itself" if served_here else super().find_obstacle()
 
-    def rules(self) -> tuple[Sequence[str], Sequence[str]]:
-        incoming, outgoing = _connection_rules(self._servers())
-        from_servers = match_expressions("saddr", [host for host, _ in self._servers()])
-        return [*incoming, *(f"{match} tcp dport {KUBELET_PORT}" for match in from_servers)], outgoing
+        if local_addresses & api_addresses:
+            return "it runs an API server itself"
+        return super().find_obstacle()
 
-    def _servers(self) -> list[tuple[str, int]]:
+    def rules(self) -> DropRules:
+        endpoints = self._api_endpoints()
+        api_rules = _connection_rules(endpoints)
+
+        from_api_servers = match_expressions("saddr", [host for host, _ in endpoints])
+        to_kubelet = [f"{match} tcp dport {KUBELET_PORT}" for match in from_api_servers]
+
+        return DropRules(incoming=[*api_rules.incoming, *to_kubelet], outgoing=api_rules.outgoing)
+
+    def _api_endpoints(self) -> list[HostPort]:
         return [split_host_port(str(endpoint)) for endpoint in self.options.get("servers", ())]
 
 
@@ -193,11 +244,14 @@ class BlockClient(PacketDropFault):
         self._remote_addresses = ""
 
     def inject(self) -> str:
-        """Block the server that the node uses now, which may have changed since planning."""
-        self._remote_addresses = self.query(_CONNECTIONS)
-        return f"{super().inject()} and cannot reach {', '.join(host for host, _ in self._blocked_endpoints())}"
+        """Block the API server that the node uses now, which may have changed since planning."""
+        self._remote_addresses = self.query(_CONNECTIONS_SCRIPT)
+        message = super().inject()
 
-    def rules(self) -> tuple[Sequence[str], Sequence[str]]:
+        blocked_hosts = ", ".join(host for host, _ in self._blocked_endpoints())
+        return f"{message} and cannot reach {blocked_hosts}"
+
+    def rules(self) -> DropRules:
         return _connection_rules(self._blocked_endpoints())
 
     def _blocked_endpoints(self) -> Sequence[HostPort]:
@@ -206,26 +260,33 @@ class BlockClient(PacketDropFault):
 
 
 def most_used_server(servers: Sequence[Sequence[HostPort]], remote_addresses: str) -> Sequence[HostPort]:
-    """Return the endpoints of the server with the most connections. The first server wins a tie.
+    """Return the endpoints of the API server with the most connections. The first wins a tie.
 
     Args:
         remote_addresses: one per line, as printed by ``ss``.
     """
-    used = [_parse_remote(line) for line in remote_addresses.splitlines()]
-    return max(servers, key=lambda endpoints: sum(remote in endpoints for remote in used), default=())
+    remotes = [_parse_remote(line) for line in remote_addresses.splitlines()]
+
+    def count_connections(endpoints: Sequence[HostPort]) -> int:
+        return sum(remote in endpoints for remote in remotes)
+
+    return max(servers, key=count_connections, default=())
 
 
 def _parse_remote(address: str) -> HostPort | None:
+    """Parse an address from ``ss``, which shows IPv4 on an IPv6 socket as ``[::ffff:10.0.0.2]:6443``."""
     try:
         return split_host_port(address.replace("[::ffff:", "["))
     except ValueError:
         return None
 
 
-def _connection_rules(endpoints: Sequence[HostPort]) -> tuple[list[str], list[str]]:
+def _connection_rules(endpoints: Sequence[HostPort]) -> DropRules:
+    """Return rules for both directions of the TCP connections to the endpoints."""
     incoming = []
     outgoing = []
     for host, port in endpoints:
         incoming += [f"{match} tcp sport {port}" for match in match_expressions("saddr", [host])]
         outgoing += [f"{match} tcp dport {port}" for match in match_expressions("daddr", [host])]
-    return incoming, outgoing
+
+    return DropRules(incoming, outgoing)

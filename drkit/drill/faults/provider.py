@@ -1,6 +1,6 @@
 """Faults that the provider injects.
 
-- ``power-off``: cut a server's power. The revert powers it on again.
+- ``power-off``: cut a machine's power. The revert powers it on again.
 - ``detach``: remove a running node from the load balancer's targets.
 """
 
@@ -14,13 +14,17 @@ from drkit.providers.power_control import ProviderRevert
 
 
 class PowerOff(ProviderFault):
-    """Powers off a server through the provider."""
+    """Powers off a machine through the provider."""
 
     kind: ClassVar[str] = "power-off"
     powers_off: ClassVar[bool] = True
 
     def find_obstacle(self) -> str:
-        return super().find_obstacle() or (f"{self.target} is already off" if self.power.is_off(self.target) else "")
+        if obstacle := super().find_obstacle():
+            return obstacle
+        if self.power.is_off(self.target):
+            return f"{self.target} is already off"
+        return ""
 
     def plan_revert(self) -> ProviderRevert:
         return ProviderRevert(self.target)
@@ -44,9 +48,11 @@ class Detach(ProviderFault):
         self._detached: ProviderRevert | None = None
 
     def find_obstacle(self) -> str:
-        if reason := super().find_obstacle():
-            return reason
-        return "" if self.power.attachments(self.target) else f"{self.target} is not a direct target of a load balancer"
+        if obstacle := super().find_obstacle():
+            return obstacle
+        if not self.power.attachments(self.target):
+            return f"{self.target} is not a direct target of a load balancer"
+        return ""
 
     def plan_revert(self) -> ProviderRevert:
         return ProviderRevert(self.target, self.power.attachments(self.target))
@@ -55,6 +61,7 @@ class Detach(ProviderFault):
         self._detached = original
         for attachment in original.attachments:
             self.power.detach(attachment)
+
         balancers = ", ".join(attachment.balancer for attachment in original.attachments)
         return f"{self.power.name} removed {self.target} from {balancers}"
 
@@ -64,4 +71,5 @@ class Detach(ProviderFault):
             return ""
         if self.power.attachments(self.target) or self.power.target_health({self.target}):
             return ""
+
         return f"no load balancer has {self.target} as its target"

@@ -5,6 +5,13 @@ survive a reboot, such as a file on disk, are recorded in ``PERSISTENT_DIR`` and
 
 The script is idempotent: it holds a lock and deletes itself last. An injection takes the same lock and first checks
 that the script and its timer exist, so a fault can never be injected after its revert.
+
+Each injection has a directory in ``RUNTIME_DIR``::
+
+    revert      the script
+    lock        held while the fault is injected or reverted
+    injected    exists once the injection has started
+    header      a secret that the script needs, if any
 """
 
 from __future__ import annotations
@@ -18,7 +25,6 @@ from drkit.cluster.nodes.base import Node
 from drkit.common import process
 from drkit.common.errors import FaultFailed
 from drkit.common.process import Completed, DeadlineExceeded
-from drkit.drill.record import NOTHING_TO_REVERT
 
 RUNTIME_DIR: Final = "/run/drkit-drill"
 """Contains one root-only directory per revert."""
@@ -27,60 +33,83 @@ PERSISTENT_DIR: Final = "/var/lib/drkit-drill"
 NAME_PREFIX: Final = "drkit-drill-"
 
 _REQUIRED_PROGRAMS = ("flock", "systemd-run", "systemctl")
-_SCRIPT_TIMEOUT = 30.0
-_REVERT_TIMEOUT = 180.0
+_SCRIPT_TIMEOUT_SECONDS = 30.0
+_REVERT_TIMEOUT_SECONDS = 180.0
+
+# Exit statuses of the scripts below.
 _NOT_ARMED = 75
+_NO_SCRIPT = 76
 
 _REQUIREMENTS_SCRIPT = """
 [ "$(id -u)" = 0 ] || echo "its user is not root"
 [ -d /run/systemd/system ] || echo "systemd is not running"
 for program; do command -v "$program" >/dev/null || echo "$program is not installed"; done
 """
+
 _LOCK_SCRIPT = """
 exec 9>>lock
 flock 9
 """
+
 _REVERT_TEMPLATE = """#!/bin/sh
 # drkit drill: reverts a fault on this machine. Run by {unit}.timer or by drkit. Safe to run again.
 PATH=$PATH:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 cd {directory} 2>/dev/null || exit 0
 {lock}
-[ -e undo ] || exit 0
-undo() {{
+[ -e revert ] || exit 0
+revert() {{
 {body}
 }}
-undo || exit 1
+revert || exit 1
 if [ -e injected ]; then echo {message}; else echo "nothing had been done"; fi
-rm -f undo
+rm -f revert
 rm -rf {directory}
 """
-_SETUP_SCRIPT = """
+
+_CANCEL_TIMER_SCRIPT = """
+systemctl stop "$unit.timer" "$unit.service" 2>/dev/null
+systemctl reset-failed "$unit.timer" "$unit.service" 2>/dev/null
+"""
+
+_SETUP_SCRIPT = f"""
+directory=$1 unit=$2
 umask 077
-mkdir -p "$1"
-systemctl stop "$2.timer" "$2.service" 2>/dev/null
-systemctl reset-failed "$2.timer" "$2.service" 2>/dev/null
+mkdir -p "$directory"
+{_CANCEL_TIMER_SCRIPT}
 exit 0
 """
+
+# Precedes the script of an injection, which then runs in the revert's directory and holds its lock.
 _GUARD_SCRIPT = f"""
 cd "$1" 2>/dev/null || exit {_NOT_ARMED}
 unit=$2
 shift 2
 {_LOCK_SCRIPT}
-[ -e undo ] && systemctl is-active --quiet "$unit.timer" || exit {_NOT_ARMED}
+[ -e revert ] && systemctl is-active --quiet "$unit.timer" || exit {_NOT_ARMED}
 : >injected
 """
+
 _FIRE_SCRIPT = f"""
-message="{NOTHING_TO_REVERT}"
-if [ -e "$1/undo" ]; then message=$(sh "$1/undo") || exit 1; fi
-systemctl stop "$2.timer" "$2.service" 2>/dev/null
-systemctl reset-failed "$2.timer" "$2.service" 2>/dev/null
+directory=$1 unit=$2
+message= status={_NO_SCRIPT}
+if [ -e "$directory/revert" ]; then
+    message=$(sh "$directory/revert") || exit 1
+    status=0
+fi
+{_CANCEL_TIMER_SCRIPT}
 echo "$message"
+exit "$status"
 """
-_IS_ARMED_SCRIPT = '[ -e "$1/undo" ] && systemctl is-active --quiet "$2.timer"'
-_DISARM_SCRIPT = """
-systemctl stop "$2.timer" "$2.service" 2>/dev/null
-systemctl reset-failed "$2.timer" "$2.service" 2>/dev/null
-rm -rf "$1"
+
+_IS_ARMED_SCRIPT = """
+directory=$1 unit=$2
+[ -e "$directory/revert" ] && systemctl is-active --quiet "$unit.timer"
+"""
+
+_DISARM_SCRIPT = f"""
+directory=$1 unit=$2
+{_CANCEL_TIMER_SCRIPT}
+rm -rf "$directory"
 """
 
 
@@ -90,11 +119,12 @@ def unmet_requirements(node: Node, programs: Iterable[str] = ()) -> str:
     Raises:
         NodeUnreachable: the node does not respond.
     """
-    return "; ".join(script_output(node, _REQUIREMENTS_SCRIPT, *_REQUIRED_PROGRAMS, *programs).splitlines())
+    problems = script_output(node, _REQUIREMENTS_SCRIPT, *_REQUIRED_PROGRAMS, *programs).splitlines()
+    return "; ".join(problems)
 
 
 def run_script(
-    node: Node, script: str, *arguments: str, stdin: bytes = b"", deadline: float = _SCRIPT_TIMEOUT
+    node: Node, script: str, *arguments: str, stdin: bytes = b"", deadline: float = _SCRIPT_TIMEOUT_SECONDS
 ) -> Completed:
     """Run a shell script on a node.
 
@@ -108,7 +138,7 @@ def run_script(
         raise FaultFailed(str(error), f"check the state of {node.name}") from error
 
 
-def script_output(node: Node, script: str, *arguments: str, deadline: float = _SCRIPT_TIMEOUT) -> str:
+def script_output(node: Node, script: str, *arguments: str, deadline: float = _SCRIPT_TIMEOUT_SECONDS) -> str:
     """Run a shell script on a node and return its output.
 
     Raises:
@@ -120,7 +150,9 @@ def script_output(node: Node, script: str, *arguments: str, deadline: float = _S
 
 def _checked_output(node: Node, result: Completed) -> str:
     if result.status != 0:
-        raise FaultFailed(f"{node.name}: {process.tail(result.stderr) or f'status {result.status}'}")
+        reason = process.tail(result.stderr) or f"status {result.status}"
+        raise FaultFailed(f"{node.name}: {reason}")
+
     return result.stdout.decode(errors="replace").strip()
 
 
@@ -155,6 +187,7 @@ class RevertTimer:
         run_script(self.node, _SETUP_SCRIPT, self.directory, self.unit)
         if header:
             self.node.write(f"{self.directory}/header", header.encode(), mode=0o600)
+
         script = _REVERT_TEMPLATE.format(
             unit=self.unit,
             directory=shlex.quote(self.directory),
@@ -162,15 +195,23 @@ class RevertTimer:
             body=body,
             message=shlex.quote(message),
         )
-        self.node.write(f"{self.directory}/undo", script.encode(), mode=0o700)
-        timer = ["--on-active", f"{seconds:.1f}s", "--timer-property=AccuracySec=100ms", "--collect"]
-        service = ["--property=Restart=on-failure", "--property=RestartSec=5s"]
-        identity = ["--unit", self.unit, "--description", "drkit drill: undo", "--quiet"]
-        command = ["systemd-run", *identity, *timer, *service, "/bin/sh", f"{self.directory}/undo"]
-        script_output(self.node, '"$@"', *command)
+        self.node.write(f"{self.directory}/revert", script.encode(), mode=0o700)
+
+        self._start_timer(seconds)
         return f"{self.unit}.timer on {self.node.name}, in {seconds:.0f} s"
 
-    def run_guarded(self, script: str, *arguments: str, stdin: bytes = b"", deadline: float = _SCRIPT_TIMEOUT) -> str:
+    def _start_timer(self, seconds: float) -> None:
+        identity = ["--unit", self.unit, "--description", "drkit drill: revert", "--quiet"]
+        # By default, systemd may fire a timer up to a minute late.
+        schedule = ["--on-active", f"{seconds:.1f}s", "--timer-property=AccuracySec=100ms", "--collect"]
+        retries = ["--property=Restart=on-failure", "--property=RestartSec=5s"]
+
+        command = ["systemd-run", *identity, *schedule, *retries, "/bin/sh", f"{self.directory}/revert"]
+        script_output(self.node, '"$@"', *command)
+
+    def run_guarded(
+        self, script: str, *arguments: str, stdin: bytes = b"", deadline: float = _SCRIPT_TIMEOUT_SECONDS
+    ) -> str:
         """Run a script only while the revert is armed, and return its output.
 
         Raises:
@@ -181,14 +222,24 @@ class RevertTimer:
         )
         if result.status == _NOT_ARMED:
             raise FaultFailed(f"{self.node.name}: the revert is not armed, nothing was done", "arm the fault first")
+
         return _checked_output(self.node, result)
 
     def is_armed(self) -> bool:
+        """Return whether the script exists and its timer is active."""
         return run_script(self.node, _IS_ARMED_SCRIPT, self.directory, self.unit).status == 0
 
-    def fire(self) -> str:
-        """Revert now, cancel the timer, and return a description of what was done."""
-        return script_output(self.node, _FIRE_SCRIPT, self.directory, self.unit, deadline=_REVERT_TIMEOUT)
+    def fire(self) -> str | None:
+        """Revert now, cancel the timer, and describe what was done.
+
+        Returns:
+            None if there is no script: it was never installed, has already run, or was removed by a reboot.
+        """
+        result = run_script(self.node, _FIRE_SCRIPT, self.directory, self.unit, deadline=_REVERT_TIMEOUT_SECONDS)
+        if result.status == _NO_SCRIPT:
+            return None
+
+        return _checked_output(self.node, result)
 
     def disarm(self) -> None:
         """Remove the script and the timer without reverting."""

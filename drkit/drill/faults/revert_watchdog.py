@@ -1,8 +1,10 @@
 """Watchdogs, which revert provider faults if drkit dies, and the local notes of pending reverts.
 
-A server that is powered off cannot run its own revert timer. ``HostWatchdog`` arms the timer on another host, which
-works even if this machine loses its network. ``LocalWatchdog`` starts a detached process that survives a SIGKILL of
-drkit. That suits a cluster that runs on this machine anyway.
+A machine that is powered off cannot run its own revert timer, so a watchdog runs it elsewhere:
+
+- ``RemoteWatchdog`` arms the timer on another machine. That works even if this machine loses its network.
+- ``LocalWatchdog`` starts a detached process that survives a SIGKILL of drkit. That suits a cluster that runs on this
+  machine anyway.
 """
 
 from __future__ import annotations
@@ -27,26 +29,37 @@ from drkit.drill.faults import revert_timer
 from drkit.drill.faults.revert_timer import RevertTimer
 from drkit.providers.power_control import PowerControl, PowerControlSpec, ProviderRevert
 
-_PROCESS_TIMEOUT = 60.0
+_PROCESS_TIMEOUT_SECONDS = 60.0
+_PROGRAM = "drkit.drill.faults.watchdog_process"
 _INHERITED_VARIABLES = ("DOCKER_HOST", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH", "XDG_STATE_HOME")
+
 _REACHABILITY_SCRIPT = """
 curl --silent --output /dev/null --max-time 15 "$1" || echo "it cannot reach $1, which the revert needs"
 """
 """The request is unauthenticated, so any HTTP status counts as success."""
-_PROGRAM = "drkit.drill.faults.watchdog_process"
+
 _FIRED_DIR = "/run/drkit-reverted"
 """Contains one file per revert that the watchdog ran, until drkit has seen it."""
 
+# The provider's script is wrapped in a function, so that its `return` does not skip the marker.
+_REVERT_AND_MARK_TEMPLATE = """restore() {{
+{script}
+}}
+restore && mkdir -p {directory} && : >{marker}"""
+_REMOVE_MARKER_SCRIPT = 'rm -f "$1"; rmdir "${1%/*}" 2>/dev/null; exit 0'
+
 
 def watchdog_obstacle(node: Node, address: str) -> str:
-    """Return why a host cannot run reverts that call the provider's API URL, or an empty string.
+    """Return why a machine cannot run reverts that call the provider's API URL, or an empty string.
 
     Raises:
-        NodeUnreachable: the host does not respond.
+        NodeUnreachable: the machine does not respond.
     """
+    if problem := revert_timer.unmet_requirements(node, ["curl", "grep"]):
+        return problem
+
     # A node without a public address often has no outbound route either.
-    problem = revert_timer.unmet_requirements(node, ["curl", "grep"])
-    return problem or revert_timer.script_output(node, _REACHABILITY_SCRIPT, address)
+    return revert_timer.script_output(node, _REACHABILITY_SCRIPT, address)
 
 
 class RevertNote(Value):
@@ -57,7 +70,7 @@ class RevertNote(Value):
     Attributes:
         name: the unique name of the injection.
         original: the state to restore.
-        watchdog: the host with the revert timer; empty if it is local or there is none.
+        watchdog: the machine with the revert timer; empty if it is local or there is none.
         reverted: whether the fault is reverted and only the timer remains to be removed.
     """
 
@@ -84,8 +97,8 @@ class RevertWatchdog(Protocol):
         """Return a watchdog that arms no revert on the affected nodes."""
         ...
 
-    def host(self, server: str) -> str:
-        """Return the host that reverts faults of a server; empty if it is local or there is none."""
+    def choose_machine(self, target: str) -> str:
+        """Return the machine that reverts faults of ``target``; empty if it is local or there is none."""
         ...
 
     def find_obstacle(self, note: RevertNote, power: PowerControl) -> str:
@@ -97,7 +110,7 @@ class RevertWatchdog(Protocol):
 
         Raises:
             PreflightFailed: the revert cannot be armed.
-            DrkitError: the watchdog's host failed.
+            DrkitError: the watchdog's machine failed.
         """
         ...
 
@@ -118,7 +131,7 @@ def finish_revert(note: RevertNote, watchdog: RevertWatchdog | None) -> str:
     """Disarm the watchdog and remove the note of a reverted fault.
 
     If the watchdog is unreachable, keep the note and return a warning to append to the result. A later run then removes
-    the timer, which could otherwise revert a deliberate change by the operator.
+    the timer, which could otherwise revert a deliberate change by the user.
     """
     if watchdog is not None:
         try:
@@ -126,30 +139,33 @@ def finish_revert(note: RevertNote, watchdog: RevertWatchdog | None) -> str:
         except DrkitError as error:
             note_file(note.name).write(note.replace(reverted=True))
             return f"; the revert timer on {note.watchdog or 'this machine'} is still armed: {error.message}"
+
     note_file(note.name).remove()
     return ""
 
 
-class HostWatchdog:
-    """A systemd timer on another host that calls the provider's API.
+class RemoteWatchdog:
+    """A systemd timer on another machine that calls the provider's API.
 
     Args:
-        node: the preferred host.
-        fallbacks: tried in order if the drill affects the preferred host.
+        node: the preferred machine.
+        fallbacks: tried in order if the drill affects the preferred machine.
     """
 
     def __init__(self, node: Node, fallbacks: Sequence[Node] = (), affected_nodes: Collection[str] = ()) -> None:
         self._nodes = (node, *fallbacks)
         self._affected_nodes = frozenset(affected_nodes)
 
-    def avoiding(self, affected_nodes: Collection[str]) -> HostWatchdog:
-        first, *others = self._nodes
-        return HostWatchdog(first, others, affected_nodes)
+    def avoiding(self, affected_nodes: Collection[str]) -> RemoteWatchdog:
+        preferred, *fallbacks = self._nodes
+        return RemoteWatchdog(preferred, fallbacks, affected_nodes)
 
-    def host(self, server: str) -> str:
-        return next(
-            (node.name for node in self._nodes if node.name != server and node.name not in self._affected_nodes), ""
-        )
+    def choose_machine(self, target: str) -> str:
+        for node in self._nodes:
+            if node.name != target and node.name not in self._affected_nodes:
+                return node.name
+
+        return ""
 
     def _node(self, note: RevertNote) -> Node | None:
         return next((node for node in self._nodes if node.name == note.watchdog), None)
@@ -162,9 +178,11 @@ class HostWatchdog:
         node = self._node(note)
         if node is None:
             return f"the drill affects the watchdog {self._nodes[0].name} and all of its fallbacks"
+
         remote_revert = power.revert_script(note.original)
         if remote_revert is None:
-            return f"{power.name} cannot be called from another host: the watchdog has to be local"
+            return f"{power.name} cannot be called from another machine: the watchdog has to be local"
+
         obstacle = watchdog_obstacle(node, remote_revert.address)
         return f"the watchdog {node.name}: {obstacle}" if obstacle else ""
 
@@ -174,11 +192,11 @@ class HostWatchdog:
         timer = self._timer(note)
         if remote_revert is None or timer is None:
             raise PreflightFailed(self.find_obstacle(note, power))
-        # Wrap the script in a function, so that its `return` does not skip the marker.
-        body = (
-            f"restore() {{\n{remote_revert.script}\n}}\nrestore && mkdir -p {_FIRED_DIR} && : >{_FIRED_DIR}/{note.name}"
+
+        body = _REVERT_AND_MARK_TEMPLATE.format(
+            script=remote_revert.script, directory=_FIRED_DIR, marker=_fired_marker(note)
         )
-        return timer.arm(body, f"{note.original.server} was restored", seconds, remote_revert.header)
+        return timer.arm(body, f"{note.original.server} was restored", seconds, header=remote_revert.header)
 
     def is_armed(self, note: RevertNote) -> bool:
         timer = self._timer(note)
@@ -186,17 +204,23 @@ class HostWatchdog:
 
     def has_reverted(self, note: RevertNote) -> bool:
         node = self._node(note)
-        return (
-            node is not None and revert_timer.run_script(node, '[ -e "$1" ]', f"{_FIRED_DIR}/{note.name}").status == 0
-        )
+        if node is None:
+            return False
+
+        result = revert_timer.run_script(node, '[ -e "$1" ]', _fired_marker(note))
+        return result.status == 0
 
     def disarm(self, note: RevertNote) -> None:
         timer = self._timer(note)
-        if timer is not None:
-            timer.disarm()
-            revert_timer.run_script(
-                timer.node, 'rm -f "$1"; rmdir "${1%/*}" 2>/dev/null; exit 0', f"{_FIRED_DIR}/{note.name}"
-            )
+        if timer is None:
+            return
+
+        timer.disarm()
+        revert_timer.run_script(timer.node, _REMOVE_MARKER_SCRIPT, _fired_marker(note))
+
+
+def _fired_marker(note: RevertNote) -> str:
+    return f"{_FIRED_DIR}/{note.name}"
 
 
 class LocalWatchdog:
@@ -205,7 +229,7 @@ class LocalWatchdog:
     def avoiding(self, affected_nodes: Collection[str]) -> LocalWatchdog:  # noqa: ARG002 - drills never affect this machine
         return self
 
-    def host(self, server: str) -> str:  # noqa: ARG002 - always local
+    def choose_machine(self, target: str) -> str:  # noqa: ARG002 - always local
         return ""
 
     def find_obstacle(self, note: RevertNote, power: PowerControl) -> str:  # noqa: ARG002 - supports every revert
@@ -213,29 +237,12 @@ class LocalWatchdog:
 
     def arm(self, note: RevertNote, power: PowerControl, seconds: float) -> str:
         """Start the process, passing its job and the token through a pipe."""
+        # Ending an earlier process removes the note, so it is written again.
         self.disarm(note)
         note_file(note.name).write(note)
-        job = WatchdogJob(note=note.name, seconds=seconds, access=power.spec())
-        inherited = {name: os.environ[name] for name in _INHERITED_VARIABLES if name in os.environ}
-        # The kernel kills drkit's direct children when drkit dies. With --fork, that is only setsid.
-        child = process.spawn(
-            ["setsid", "--fork", sys.executable, "-P", "-m", _PROGRAM],
-            env={**process.clean_environment(), **inherited},
-            stdin=subprocess.PIPE,
-            stderr=subprocess.DEVNULL,
-        )
-        assert child.stdin is not None  # noqa: S101 - requested above
-        assert child.stdout is not None  # noqa: S101 - spawn's default is a pipe
-        try:
-            child.stdin.write(job.model_dump_json().encode())
-            child.stdin.close()
-            ready, _, _ = select.select([child.stdout], [], [], _PROCESS_TIMEOUT)
-            pid_line = child.stdout.readline() if ready else b""
-        finally:
-            process.stop(child)
-        if not pid_line.strip():
-            raise FaultFailed("the local watchdog process did not start")
-        return f"process {pid_line.decode().strip()} on this machine, in {seconds:.0f} s, for {note.name}"
+
+        pid = _start_process(WatchdogJob(note=note.name, seconds=seconds, access=power.spec()))
+        return f"process {pid} on this machine, in {seconds:.0f} s, for {note.name}"
 
     def has_reverted(self, note: RevertNote) -> bool:  # noqa: ARG002 - the process removes the note itself
         return False
@@ -251,11 +258,41 @@ class LocalWatchdog:
         """Remove the note and wait for the process to notice and exit."""
         if not self.is_armed(note):
             return
+
         # The lock belongs to the open file, so it outlasts the unlink.
         with note_file(note.name).path.open("rb") as file, process.cleaning_up():
             note_file(note.name).remove()
-            if not poll(lambda: _try_lock(file), seconds=_PROCESS_TIMEOUT, interval=0.05):
+            if not poll(lambda: _try_lock(file), seconds=_PROCESS_TIMEOUT_SECONDS, interval=0.05):
                 raise FaultFailed(f"the local watchdog process for {note.name} did not exit")
+
+
+def _start_process(job: WatchdogJob) -> str:
+    """Start the local watchdog process, and return its PID once it has locked the note."""
+    inherited = {name: os.environ[name] for name in _INHERITED_VARIABLES if name in os.environ}
+
+    # The kernel kills drkit's direct children when drkit dies. With --fork, that is only setsid.
+    child = process.spawn(
+        ["setsid", "--fork", sys.executable, "-P", "-m", _PROGRAM],
+        env={**process.clean_environment(), **inherited},
+        stdin=subprocess.PIPE,
+        stderr=subprocess.DEVNULL,
+    )
+    assert child.stdin is not None  # noqa: S101 - requested above
+    assert child.stdout is not None  # noqa: S101 - spawn's default is a pipe
+
+    try:
+        child.stdin.write(job.model_dump_json().encode())
+        child.stdin.close()
+
+        readable, _, _ = select.select([child.stdout], [], [], _PROCESS_TIMEOUT_SECONDS)
+        pid_line: bytes = child.stdout.readline() if readable else b""
+    finally:
+        process.stop(child)
+
+    pid = pid_line.decode().strip()
+    if not pid:
+        raise FaultFailed("the local watchdog process did not start")
+    return pid
 
 
 def _try_lock(file: BinaryIO) -> bool:
@@ -278,4 +315,4 @@ def list_notes(cluster: str) -> list[RevertNote]:
 
 
 def _notes_dir() -> Path:
-    return state_dir() / "drills" / "undo"
+    return state_dir() / "drills" / "reverts"

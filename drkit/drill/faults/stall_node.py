@@ -10,8 +10,13 @@ from typing import ClassVar
 from drkit.drill.faults.base import NodeFault
 
 _CGROUPS = r"kubepods|/k3s(-agent)?\.service"
+"""Matches the control groups of pods and of k3s."""
+
+# Writes the PIDs in the control groups that match $2 to the file "processes", which the revert reads too.
 _LIST_SCRIPT = 'grep -lsE "$2" /proc/[0-9]*/cgroup | cut -d/ -f3 >processes\n'
 _RESUME_SCRIPT = "[ ! -s processes ] || { pids=$(cat processes); kill -s CONT $pids; } 2>/dev/null || true"
+
+# The traps resume the processes even if the script is ended early. Counting runs during the sleep, to add no time.
 STALL_SCRIPT = f"""
 trap '{_RESUME_SCRIPT}' EXIT
 trap 'exit 1' HUP INT TERM
@@ -32,7 +37,8 @@ class Stall(NodeFault):
     disrupts_ssh: ClassVar[bool] = True
     """SSH keeps working, but drkit and the probes' tunnels must not be on the node."""
     reverted_message: ClassVar[str] = "the processes are running"
-    _stopped = 0
+
+    _stopped_count = 0
 
     def find_obstacle(self) -> str:
         shares_cgroup = self.query('grep -E "$1" /proc/self/cgroup; exit 0', _CGROUPS)
@@ -44,8 +50,9 @@ class Stall(NodeFault):
     def inject(self) -> str:
         seconds = f"{self.options['seconds']:g}"
         count = self.timer.run_guarded(_LIST_SCRIPT + STALL_SCRIPT, seconds, _CGROUPS)
-        self._stopped = int(count) if count.isdecimal() else 0
+        self._stopped_count = int(count) if count.isdecimal() else 0
+
         return f"k3s and the pods were stopped for {seconds} s"
 
     def confirm(self) -> str:
-        return f"{self._stopped} processes stood still" if self._stopped else ""
+        return f"{self._stopped_count} processes stood still" if self._stopped_count else ""

@@ -14,10 +14,10 @@ from typing import NamedTuple, TypeVar
 from drkit.drill.record import (
     DONE,
     OK,
-    TUNNEL,
     BeginEntry,
     ClusterEvent,
     EndEntry,
+    FailureKind,
     FaultPhase,
     InstanceRows,
     PatchSurvival,
@@ -52,6 +52,7 @@ class SentRequest(NamedTuple):
     at: float
     outcome: str
     error: str = ""
+    failure: FailureKind | None = None
 
     @property
     def ok(self) -> bool:
@@ -60,7 +61,7 @@ class SentRequest(NamedTuple):
     @property
     def tunnel_failed(self) -> bool:
         """Whether the request failed in drkit's tunnel, before it reached the target."""
-        return self.error == TUNNEL
+        return self.failure is FailureKind.TUNNEL
 
     @property
     def lateness(self) -> float:
@@ -171,7 +172,9 @@ def group_entries(entries: Sequence[RecordEntry]) -> GroupedEntries:
 def _sent_by_series(results: Iterable[ProbeResult]) -> dict[SeriesKey, list[SentRequest]]:
     by_series = defaultdict(list)
     for entry in results:
-        request = SentRequest(entry.due, entry.number, entry.sent, entry.at, entry.outcome, entry.message)
+        request = SentRequest(
+            entry.due, entry.number, entry.sent, entry.at, entry.outcome, entry.message, entry.failure
+        )
         by_series[entry.probe, entry.session].append(request)
 
     return {series: sorted(requests) for series, requests in by_series.items()}

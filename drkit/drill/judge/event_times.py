@@ -21,7 +21,6 @@ from drkit.drill.record import (
     FAILING_OVER,
     NEW_PRIMARY,
     NODE_NOT_READY,
-    NOTHING_TO_REVERT,
     POD_CREATED,
     POD_DELETED,
     POD_READY,
@@ -30,7 +29,6 @@ from drkit.drill.record import (
     SENT,
     UNCONFIRMED,
     WATCH_ERROR,
-    WITHIN,
     BeginEntry,
     ClusterEvent,
     FaultPhase,
@@ -99,7 +97,7 @@ def build_fault_history(drill: Drill, phases: Sequence[FaultPhase]) -> FaultHist
             progress = "sent and never confirmed" if SENT in reached else "never sent"
             unconfirmed.append(f"{name} was {progress}")
 
-        revert_found_nothing = REVERTED in reached and reached[REVERTED].message == NOTHING_TO_REVERT
+        revert_found_nothing = REVERTED in reached and reached[REVERTED].found_nothing
         if CONFIRMED in reached and revert_found_nothing:
             ended_early.append(name)
 
@@ -165,7 +163,7 @@ class TimedEvent:
     @property
     def node(self) -> str:
         """The node on which the event happened, or an empty string."""
-        return self.event.details.get("node", "")
+        return self.event.details.node
 
     def concerns(self, targets: AbstractSet[str]) -> bool:
         """Return whether the event's node or its subject is among the targets of the faults."""
@@ -180,7 +178,7 @@ def time_events(begin: BeginEntry, events: Iterable[ClusterEvent]) -> list[Timed
 
 def _time_event(event: ClusterEvent, record_started: datetime) -> TimedEvent:
     description = f"{event.type}: {event.subject}"
-    max_delay = float(event.details.get(WITHIN, 0))
+    max_delay = event.details.within or 0.0
     was_seen_late = max_delay > _TIMESTAMP_RESOLUTION_SECONDS
 
     if event.timestamp is None:
@@ -210,11 +208,11 @@ def find_promotions(events: Sequence[TimedEvent], faults: FaultHistory) -> list[
 
 
 def _is_promotion(event: ClusterEvent) -> bool:
-    if event.type != NEW_PRIMARY or event.details.get("to") == "":
+    if event.type != NEW_PRIMARY or event.details.new_primary == "":
         return False
 
-    new_primary = event.details.get("to", event.subject)
-    return new_primary != event.details.get("from")
+    new_primary = event.details.new_primary or event.subject
+    return new_primary != event.details.old_primary
 
 
 def find_rescheduled_pods(drill: Drill, events: Sequence[TimedEvent], faults: FaultHistory) -> list[TimedEvent]:
@@ -245,7 +243,7 @@ def find_rescheduled_pods(drill: Drill, events: Sequence[TimedEvent], faults: Fa
 
 
 def _pod_id(event: ClusterEvent) -> str:
-    return event.details.get("uid") or event.subject
+    return event.details.uid or event.subject
 
 
 def workload_of(event: ClusterEvent) -> str:
@@ -254,7 +252,7 @@ def workload_of(event: ClusterEvent) -> str:
     If the event names no owner, the workload is derived from the pod's name and has no kind: ``shop/web``.
     """
     namespace, _, name = event.subject.rpartition("/")
-    owner = event.details.get("owner") or _POD_NAME_SUFFIX.sub("", name)
+    owner = event.details.owner or _POD_NAME_SUFFIX.sub("", name)
     return f"{namespace}/{owner}"
 
 
@@ -270,7 +268,7 @@ def list_recoveries(
             recoveries.append(Milestone(kind=kind, subject=subject, at=at, after=round(at - fault_sent, 6)))
 
     for promotion in promoted:
-        new_primary = promotion.event.details.get("to") or promotion.event.subject
+        new_primary = promotion.event.details.new_primary or promotion.event.subject
         add(PROMOTED, new_primary, promotion.at)
 
     for replacement in rescheduled:
@@ -299,12 +297,11 @@ def check_no_failover(drill: Drill, events: Sequence[TimedEvent], faults: FaultH
 
     targets = fault_targets(drill)
     for timed in events:
-        is_job = timed.event.details.get("owner", "").startswith("Job/")
+        is_job = timed.event.details.owner.startswith("Job/")
         is_eviction = timed.kind == POD_DELETED and timed.node in targets and not is_job
         is_failover = timed.kind in {NODE_NOT_READY, FAILING_OVER, NEW_PRIMARY}
 
         if timed.at >= first_fault and (is_eviction or is_failover):
-            # Reports find this reason in a stored verdict by the invariant's name at its start.
             yield exceeded(f"{NO_FAILOVER} was expected, but there was {timed.kind}: {timed.event.subject}")
 
 
@@ -318,16 +315,16 @@ def check_concurrent_backup(drill: Drill, events: Iterable[ClusterEvent]) -> Ite
         yield invalid("the result of the concurrent backup was not recorded")
         return
 
-    exit_code = backup_end.details.get("status", "")
+    exit_code = backup_end.details.status
     if exit_code != "0":
-        reason = backup_end.details.get("message", "")
+        reason = backup_end.details.message
         yield exceeded(with_reason(f"the concurrent backup failed with exit code {exit_code}", reason))
 
 
 def check_watch_errors(events: Sequence[TimedEvent]) -> Iterator[Finding]:
     """Yield a note for each watch of the cluster that failed and may have missed events."""
     errors = [timed.event for timed in events if timed.kind == WATCH_ERROR]
-    distinct_errors = {(event.subject, event.details.get("message", "")) for event in errors}
+    distinct_errors = {(event.subject, event.details.message) for event in errors}
 
     for subject, reason in sorted(distinct_errors):
         problem = with_reason(f"the watch of {subject} was incomplete", reason)

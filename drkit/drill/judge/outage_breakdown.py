@@ -24,7 +24,6 @@ with the probe's errors. Points in time are seconds since the start of the recor
 
 from __future__ import annotations
 
-import re
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
@@ -44,6 +43,7 @@ from drkit.drill.judge.event_times import (
     find_rescheduled_pods,
     workload_of,
 )
+from drkit.drill.record import FailureKind
 from drkit.drill.resolved_scenario import SQL_KINDS, SQL_READ, Drill, Probe, RequestPath
 from drkit.drill.verdict import (
     BALANCER,
@@ -85,22 +85,6 @@ _POOLED_RECONNECT_SECONDS = 32.0
 
 SYNC_REP: Final = "IPC:SyncRep"
 """PostgreSQL's wait event for a commit that waits for a synchronous replica."""
-
-# A probe's error starts with an SQLSTATE or an HTTP status if it has one: "57P01 terminating connection", "503".
-_SQLSTATE: Final = re.compile(r"([0-9][0-9A-Z]|XX|P0|F0|HV)[0-9A-Z]{3} ")
-_NO_SLOTS: Final = re.compile(r"53300 |08P01 no more connections")
-"""PostgreSQL (53300) or PgBouncer (08P01) has no free connection."""
-_SERVER_LOST: Final = ("08", "57P", "25006")
-"""Connection exception, server stopping or starting, read-only transaction (PostgreSQL, appendix "Error Codes")."""
-_REJECTED: Final = re.compile(
-    r"""
-      certificate:[ ]                                       # an invalid TLS certificate
-    | 08P01[ ].*(config[ ]error|authentication[ ]failed)    # PgBouncer rejected the login
-    | (?!404|408)[234]\d\d\b                                # an HTTP status below 500
-    """,
-    re.VERBOSE,
-)
-"""Errors of a target that was reached. 404 is not one: an ingress may send it for a Service without endpoints."""
 
 
 class _Step(NamedTuple):
@@ -189,7 +173,7 @@ def collect_causes(drill: Drill, events: Sequence[TimedEvent], faults: FaultHist
 def _is_detection(timed: TimedEvent, targets: AbstractSet[str]) -> bool:
     """Return whether the event shows that Kubernetes noticed one of the faults."""
     if timed.kind == record.NODE_TAINTED:
-        taint = timed.event.details.get("taint", "")
+        taint = timed.event.details.taint
         is_failure_taint = not taint or any(key in taint for key in _FAILURE_TAINTS)
         return timed.event.subject in targets and is_failure_taint
 
@@ -206,7 +190,7 @@ def _was_targeted(endpoint: TimedEvent, targets: AbstractSet[str]) -> bool:
         return True
 
     namespace, _, _ = endpoint.event.subject.partition("/")
-    pod = endpoint.event.details.get("pod")
+    pod = endpoint.event.details.pod
     return endpoint.node in targets or f"{namespace}/{pod}" in targets
 
 
@@ -219,9 +203,9 @@ def _waits_on_primaries(events: Iterable[TimedEvent]) -> list[TimedEvent]:
         cluster = timed.event.subject
         details = timed.event.details
         if timed.kind == record.NEW_PRIMARY:
-            new_primaries[cluster] = details.get("to")
+            new_primaries[cluster] = details.new_primary
         elif timed.kind == record.WAIT_ENDED:
-            was_replaced = cluster in new_primaries and new_primaries[cluster] != details.get("instance")
+            was_replaced = cluster in new_primaries and new_primaries[cluster] != details.instance
             if not was_replaced:
                 waits.append(timed)
 
@@ -317,7 +301,7 @@ class _CauseSearch:
         if not self._errors_fit(REPLICATION, started, wait.at):
             return False
 
-        return _blocks_probe(wait, self.probe_kind, self.path, self._errors(started, wait.at))
+        return _blocks_probe(wait, self.probe_kind, self.path, self._failures(started, wait.at))
 
     def _steps_until(self, name: str, timed: TimedEvent) -> Iterator[_Step]:
         """Yield the steps that the step ``name`` depends on, and then that step, which the event ``timed`` ended."""
@@ -375,8 +359,8 @@ class _CauseSearch:
         elif started - self.begin > _SAMPLING_ERROR_SECONDS:
             yield _Step(OTHER, started, self._with_errors("no session was seen waiting yet"))
 
-        instance = wait.event.details.get("instance")
-        wait_event = wait.event.details.get("event")
+        instance = wait.event.details.instance
+        wait_event = wait.event.details.event
         name = REPLICATION if wait_event == SYNC_REP else OTHER
         yield _Step(name, wait.at, self._with_errors(f"sessions on {instance} waited for {wait_event}"))
 
@@ -427,15 +411,15 @@ class _CauseSearch:
 
     def _errors_fit(self, cause: str, since: float, until: float) -> bool:
         """Return whether a cause can produce at least half of the errors in a period. Without errors, any fits."""
-        errors = self._errors(since, until)
-        fitting = sum(_can_produce(cause, error) for error in errors)
-        return 2 * fitting >= len(errors)
+        failures = self._failures(since, until)
+        fitting = sum(_can_produce(cause, failure) for failure in failures)
+        return 2 * fitting >= len(failures)
 
-    def _errors(self, since: float, until: float) -> list[str]:
-        """Return the errors of this outage's requests that were due in a period."""
+    def _failures(self, since: float, until: float) -> list[FailureKind | None]:
+        """Return the kinds of failure of this outage's requests that were due in a period."""
         start = bisect_left(self.failed, max(since, self.begin), key=attrgetter("due"))
         stop = bisect_left(self.failed, min(until, self.end), key=attrgetter("due"))
-        return [request.error for request in self.failed[start:stop]]
+        return [request.failure for request in self.failed[start:stop]]
 
     def _with_errors(self, evidence: str) -> str:
         if not self.outage.top_errors:
@@ -467,25 +451,23 @@ def _is_on_path(timed: TimedEvent, path: RequestPath) -> bool:
     return workload in path.workloads
 
 
-def _can_produce(cause: str, error: str) -> bool:
-    # Commits that wait for a replica keep their connections, until none is left.
-    if _NO_SLOTS.match(error):
-        return cause == REPLICATION
-
-    if _REJECTED.match(error):
-        return False
-    if _SQLSTATE.match(error):
-        return error.startswith(_SERVER_LOST)
-
-    # Status 500 comes from an application, so the load balancer chose a target that works.
-    if error == "500":
-        return cause != BALANCER
-    return True
+def _can_produce(cause: str, failure: FailureKind | None) -> bool:
+    match failure:
+        case FailureKind.NO_SLOTS:
+            # Commits that wait for a replica keep their connections, until none is left.
+            return cause == REPLICATION
+        case FailureKind.APPLICATION:
+            # The application has answered, so the load balancer chose a target that works.
+            return cause != BALANCER
+        case FailureKind.REJECTED:
+            return False
+        case _:
+            return True
 
 
-def _blocks_probe(wait: TimedEvent, probe_kind: str, path: RequestPath, errors: Iterable[str]) -> bool:
+def _blocks_probe(wait: TimedEvent, probe_kind: str, path: RequestPath, failures: Sequence[FailureKind | None]) -> bool:
     """Return whether the sessions that waited serve the probe's requests, or took the connections that it needs."""
-    if any(_NO_SLOTS.match(error) for error in errors):
+    if FailureKind.NO_SLOTS in failures:
         return True
 
     # A read commits nothing. It waits only if the writes have filled its pool.
@@ -493,10 +475,10 @@ def _blocks_probe(wait: TimedEvent, probe_kind: str, path: RequestPath, errors: 
         return False
 
     clients = record.PROBES if probe_kind in SQL_KINDS else record.APPLICATIONS
-    return wait.event.details.get("clients") == clients
+    return wait.event.details.clients == clients
 
 
 def _wait_start(wait: TimedEvent) -> float:
     """Return when a wait started. Its event marks the end."""
-    seconds = max(0.0, float(wait.event.details["seconds"]))
+    seconds = max(0.0, wait.event.details.seconds or 0.0)
     return round(wait.at - seconds, 6)

@@ -353,7 +353,6 @@ def _describe_excess(name: str, too_long: Sequence[Outage], window: float) -> st
     if worst.unobserved:
         excess = f"at least {excess}"
 
-    # Reports find this reason in a stored verdict by its start, "NAME was down".
     message = (
         f"{name} was down for {format_seconds(worst.seconds)} ± {format_seconds(worst.error)},"
         f" {excess} more than its window of {format_seconds(window)}"

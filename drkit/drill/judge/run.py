@@ -46,7 +46,17 @@ from drkit.drill.judge.validity import (
 from drkit.drill.judge.write_safety import check_has_write_probe, check_ledgers
 from drkit.drill.record import AFTER, BACKUP_ENDED, LEFT_BEHIND, RecordEntry, SteadyStateCheck
 from drkit.drill.resolved_scenario import CONTROL, CONTROL_PROBE, Drill, direct_path
-from drkit.drill.verdict import INVALID, ProbeSeries, Verdict, combine_findings, exceeded, format_seconds, invalid, note
+from drkit.drill.verdict import (
+    EXCEEDED,
+    INVALID,
+    ProbeSeries,
+    Verdict,
+    combine_findings,
+    exceeded,
+    format_seconds,
+    invalid,
+    note,
+)
 
 _BASELINE_PERCENTILE = 0.9
 """The percentile of latencies before the fault that counts as normal. It excludes outliers."""
@@ -75,6 +85,7 @@ def judge_record(entries: Iterable[RecordEntry]) -> Verdict:
     promoted = find_promotions(events, faults)
     rescheduled = find_rescheduled_pods(drill, events, faults)
     recoveries = list_recoveries(promoted, rescheduled, faults)
+    failovers = list(check_no_failover(drill, events, faults))
 
     ledger_checks = check_ledgers(drill, grouped)
     had_two_primaries = any(check.ledger.two_primaries for check in ledger_checks)
@@ -91,7 +102,7 @@ def judge_record(entries: Iterable[RecordEntry]) -> Verdict:
         *series_findings,
         *check_lateness(all_series, grouped),
         *aftermath,
-        *check_no_failover(drill, events, faults),
+        *failovers,
         *check_expected_events(drill, recoveries, faults),
         *check_concurrent_backup(drill, grouped.events),
         *check_watch_errors(events),
@@ -111,6 +122,8 @@ def judge_record(entries: Iterable[RecordEntry]) -> Verdict:
         started=begin.started,
         outcome=outcome,
         reasons=reasons,
+        outage_reasons=tuple(finding.message for finding in series_findings if finding.code == EXCEEDED),
+        failover_reasons=tuple(finding.message for finding in failovers),
         notes=notes,
         faults=faults.observed,
         recoveries=tuple(recoveries),
@@ -210,7 +223,8 @@ def _check_recovery(drill: Drill, grouped: GroupedEntries, faults: FaultHistory)
 
     healthy_since = _healthy_since(checks)
     if healthy_since is None:
-        yield exceeded(with_reason("the cluster did not become healthy again after the fault", checks[-1].message))
+        problems = "; ".join(checks[-1].problems)
+        yield exceeded(with_reason("the cluster did not become healthy again after the fault", problems))
         return
 
     recovery_seconds = healthy_since - _health_checks_start(grouped, reverted)
@@ -244,7 +258,7 @@ def _check_leftovers(grouped: GroupedEntries) -> Iterator[Finding]:
         if event.type != LEFT_BEHIND:
             continue
 
-        if event.details["severity"] == Severity.ERROR:
-            yield exceeded(event.details["message"])
+        if event.details.severity == Severity.ERROR:
+            yield exceeded(event.details.message)
         else:
-            yield note(event.details["message"])
+            yield note(event.details.message)

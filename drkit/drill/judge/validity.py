@@ -66,8 +66,7 @@ def _validate_injection(steady: SteadyStateCheck | None, faults: FaultHistory) -
     """Check that the faults hit a healthy cluster, took effect, and lasted until their revert."""
     # A failed steady state comes first, because it is the cause of what follows.
     if steady is not None and not steady.healthy:
-        problems = steady.message.split("; ")
-        reason = "; ".join(first_lines(problems, _MAX_LISTED_PROBLEMS))
+        reason = "; ".join(first_lines(steady.problems, _MAX_LISTED_PROBLEMS))
         if faults.first_sent is None:
             yield invalid(with_reason("the cluster was unhealthy before the drill, so no fault was injected", reason))
             return

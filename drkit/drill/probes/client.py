@@ -19,7 +19,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
-from drkit.drill.record import TUNNEL
+from drkit.drill.record import FailureKind
 
 if TYPE_CHECKING:
     from drkit.drill.probes.prober_config import ProbeAddress
@@ -52,9 +52,10 @@ _MAX_REASON_LENGTH = 80
 class RequestFailed(Exception):
     """A failed probe request, with a short reason such as ``refused`` or ``503``."""
 
-    def __init__(self, reason: str) -> None:
+    def __init__(self, reason: str, kind: FailureKind | None = None) -> None:
         super().__init__(reason)
         self.reason = reason
+        self.kind = kind
 
 
 class LocalProberError(Exception):
@@ -279,6 +280,15 @@ def failure_reason(error: BaseException) -> str:
     raise error
 
 
+def failure_kind(error: BaseException) -> FailureKind | None:
+    """Return what the error of a request shows about its cause, or None if it fits any."""
+    if isinstance(error, RequestFailed):
+        return error.kind
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return FailureKind.REJECTED
+    return None
+
+
 class TunnelAddresses:
     """The current local addresses of the tunnels. The parent process reopens tunnels that are reported broken.
 
@@ -295,7 +305,7 @@ class TunnelAddresses:
         """Return the local address of a tunnel. Raises ``RequestFailed`` if the tunnel is broken."""
         address = self.addresses.get(tunnel)
         if address is None:
-            raise RequestFailed(TUNNEL)
+            raise RequestFailed("tunnel", FailureKind.TUNNEL)
         return address
 
     def mark_broken(self, tunnel: str, address: Address) -> None:
@@ -339,7 +349,7 @@ class Dialer:
         except ConnectionRefusedError as error:
             # The local end of a working tunnel accepts every connection, even if the target is down.
             self._tunnels.mark_broken(self._tunnel, address)
-            raise RequestFailed(TUNNEL) from error
+            raise RequestFailed("tunnel", FailureKind.TUNNEL) from error
 
     async def connect(self, context: ssl.SSLContext | None = None, server_name: str | None = None) -> ProbeStream:
         """Open a TCP connection, with TLS if ``context`` is given.

@@ -12,6 +12,7 @@ import socket
 import ssl
 from collections.abc import Mapping
 from contextlib import suppress
+from http import HTTPStatus
 from urllib.parse import quote, urlsplit
 
 import dns.exception
@@ -37,6 +38,7 @@ from drkit.drill.probes.client import (
     sanitize_reason,
 )
 from drkit.drill.probes.prober_config import DnsRequest, HttpRequest, KubeApiRequest, ProbeAddress, TcpRequest
+from drkit.drill.record import FailureKind
 
 _HTTP_PORT = 80
 _HTTPS_PORT = 443
@@ -156,11 +158,11 @@ class HttpProbeConnection(StreamConnection):
 
         lowest, highest = self._accept
         if not lowest <= status <= highest:
-            raise RequestFailed(str(status))
+            raise http_failure(status)
 
         # A redirect to HTTPS proves nothing: an ingress sends it even if its backend is down.
         if self._https_prefix and location.lower().startswith(self._https_prefix):
-            raise RequestFailed(f"{status} to https")
+            raise RequestFailed(f"{status} to https", FailureKind.REJECTED)
 
         return EMPTY_REPLY
 
@@ -217,6 +219,19 @@ def create_kube_api_client(request: KubeApiRequest, tunnels: TunnelAddresses) ->
         server_name=connection.server_name,
         headers=connection.headers,
     )
+
+
+def http_failure(status: int) -> RequestFailed:
+    """Return the failure for a status that the probe does not accept."""
+    if status == HTTPStatus.INTERNAL_SERVER_ERROR:
+        return RequestFailed(str(status), FailureKind.APPLICATION)
+
+    # An ingress may send 404 for a Service without endpoints.
+    may_be_outage = status in {HTTPStatus.NOT_FOUND, HTTPStatus.REQUEST_TIMEOUT}
+    if HTTPStatus.OK <= status < HTTPStatus.INTERNAL_SERVER_ERROR and not may_be_outage:
+        return RequestFailed(str(status), FailureKind.REJECTED)
+
+    return RequestFailed(str(status))
 
 
 class TcpProbeClient:

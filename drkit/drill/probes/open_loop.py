@@ -34,6 +34,7 @@ from drkit.drill.probes.client import (
     ProbeConnection,
     ProbeReply,
     RequestFailed,
+    failure_kind,
     failure_reason,
 )
 from drkit.drill.record import FAILED, OK, UNKNOWN, ProbeResult, RecordEntry, Recorder, SkippedRequest
@@ -272,9 +273,11 @@ class SeriesRunner:
         except (RequestFailed, OSError, EOFError) as error:  # a timeout is an OSError too
             outcome = UNKNOWN if pending.in_doubt else FAILED
             reason = failure_reason(error)
+            failure = failure_kind(error)
         else:
             outcome = OK
             reason = ""
+            failure = None
 
         entry = ProbeResult(
             at=self._recorder.at(),
@@ -285,6 +288,7 @@ class SeriesRunner:
             outcome=outcome,
             session=self._timetable.session,
             message=reason,
+            failure=failure,
             row=row,
             server=reply.server,
             timeline=reply.timeline,

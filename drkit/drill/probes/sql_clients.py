@@ -25,6 +25,7 @@ from drkit.cluster.sql.session import quote_literal
 from drkit.drill.probes.client import Dialer, ProbeReply, RequestFailed, TunnelAddresses, sanitize_reason
 from drkit.drill.probes.database import TABLE
 from drkit.drill.probes.prober_config import ProbeAddress, SqlRequest
+from drkit.drill.record import FailureKind
 
 APPLICATION_NAME = "drkit-drill"
 _DEFAULT_PORT = 5432
@@ -40,10 +41,15 @@ _LOGIN_SQLSTATES = {
     "28000": r"pg_hba\.conf|^role .* (does not exist|is not permitted)",
     "3D000": r"^database .* does not exist",
 }
-"""Patterns of messages, by SQLSTATE. The judge needs the code, but libpq gives only the message of a rejected login."""
+"""Patterns of messages, by SQLSTATE. libpq gives only the message of a rejected login."""
 _LOGIN_REJECTION = re.compile(r"(?:FATAL|ERROR):  (?P<message>.*)")
 _POOLER_SQLSTATE = "08P01"
 """PgBouncer's code for its own errors."""
+_POOLER_FULL = "no more connections"
+_POOLER_REJECTION = re.compile(r"config error|authentication failed")
+_TOO_MANY_CONNECTIONS = "53300"
+_SERVER_LOST_SQLSTATES = ("08", "57P", "25006")
+"""Connection exception, server stopping or starting, read-only transaction (PostgreSQL, appendix "Error Codes")."""
 _UNDECIDED_SQLSTATES = ("08", "40003")
 """A connection exception (class 08) or "statement completion unknown" may be reported after the commit."""
 _LIBPQ_REASONS = {
@@ -167,13 +173,13 @@ def _convert_error(error: psycopg.Error) -> RequestFailed | OSError:
     A message of PostgreSQL or PgBouncer starts with its SQLSTATE: ``57P03 the database system is starting up``.
     """
     if error.sqlstate:
-        return RequestFailed(sanitize_reason(f"{error.sqlstate} {error.diag.message_primary}"))
+        return sql_failure(error.sqlstate, error.diag.message_primary or "")
 
     text = str(error)
     if rejection := _LOGIN_REJECTION.search(text):
         message = rejection["message"]
         sqlstate = _classify(message, _LOGIN_SQLSTATES) or _POOLER_SQLSTATE
-        return RequestFailed(sanitize_reason(f"{sqlstate} {message}"))
+        return sql_failure(sqlstate, message)
 
     # libpq ends the first line with strerror(3), as in "connection failed: Connection refused".
     first_line, _, _ = text.partition("\n")
@@ -182,6 +188,21 @@ def _convert_error(error: psycopg.Error) -> RequestFailed | OSError:
         return OSError(_ERRNO_BY_MESSAGE[reason], reason)
 
     return RequestFailed(_classify(text, _LIBPQ_REASONS) or sanitize_reason(reason))
+
+
+def sql_failure(sqlstate: str, message: str) -> RequestFailed:
+    """Return the failure for an error of PostgreSQL or PgBouncer. PgBouncer's errors differ only in their text."""
+    reason = sanitize_reason(f"{sqlstate} {message}")
+    is_from_pooler = sqlstate == _POOLER_SQLSTATE
+
+    if sqlstate == _TOO_MANY_CONNECTIONS or (is_from_pooler and message.startswith(_POOLER_FULL)):
+        return RequestFailed(reason, FailureKind.NO_SLOTS)
+    if is_from_pooler and _POOLER_REJECTION.search(message):
+        return RequestFailed(reason, FailureKind.REJECTED)
+    if sqlstate.startswith(_SERVER_LOST_SQLSTATES):
+        return RequestFailed(reason)
+
+    return RequestFailed(reason, FailureKind.REJECTED)
 
 
 def _classify(message: str, patterns: Mapping[str, str]) -> str:

@@ -192,7 +192,7 @@ def _subject_label(event: ClusterEvent) -> str:
     """Return the short name of the event's subject, or of the new primary for a promotion."""
     subject = event.subject
     if event.type == NEW_PRIMARY:
-        subject = event.details.get("to", subject)
+        subject = event.details.new_primary or subject
 
     _namespace, _, name = subject.rpartition("/")
     return truncate_label(name, _MAX_SUBJECT_LENGTH)

@@ -81,9 +81,7 @@ def _title_needs_reason(verdict: Verdict) -> bool:
 
 def _reasons_by_urgency(verdict: Verdict) -> list[str]:
     """Return the reasons with those about outages last, because ``impact_lines`` shows outages."""
-    # A verdict stores its reasons only as text. The judge's check_window writes these.
-    outage_prefixes = tuple(f"{series_label(series)} was down" for series in verdict.series)
-    return sorted(verdict.reasons, key=lambda reason: reason.startswith(outage_prefixes))
+    return sorted(verdict.reasons, key=lambda reason: reason in verdict.outage_reasons)
 
 
 def _needs_baseline(verdict: Verdict) -> bool:
@@ -378,10 +376,8 @@ def _patches_requirement(verdict: Verdict) -> DrillRequirement:
 
 
 def _no_failover_requirement(verdict: Verdict) -> DrillRequirement:
-    # A verdict stores its reasons only as text. The judge's check_no_failover writes these.
-    reactions = [reason for reason in verdict.reasons if reason.startswith(NO_FAILOVER)]
-    if reactions:
-        return DrillRequirement(NO_FAILOVER, met=False, evidence="; ".join(reactions))
+    if verdict.failover_reasons:
+        return DrillRequirement(NO_FAILOVER, met=False, evidence="; ".join(verdict.failover_reasons))
 
     return DrillRequirement(NO_FAILOVER, met=True, evidence="none was observed")
 
@@ -502,7 +498,7 @@ def describe_recovery(recovery: Milestone) -> str:
 
 def describe_details(event: ClusterEvent) -> str:
     """Describe an event's details: ``from main-db-1, to main-db-2``."""
-    return ", ".join(f"{key} {value}" for key, value in event.details.items())
+    return ", ".join(f"{key} {value}" for key, value in event.details.model_dump().items())
 
 
 def describe_ledger(ledger: WriteSummary) -> list[str]:

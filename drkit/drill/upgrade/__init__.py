@@ -1,1 +1,1 @@
-"""Rehearse an upgrade on a restored copy of the cluster."""
+"""Rehearse an upgrade on a rehearsal cluster: one that is restored from a backup onto new machines."""

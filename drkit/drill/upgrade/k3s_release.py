@@ -15,22 +15,30 @@ from drkit.cluster.nodes.base import Node
 from drkit.common import process
 from drkit.common.errors import PreflightFailed, UsageError
 
-_RELEASES = "https://github.com/k3s-io/k3s/releases/download"
+_RELEASES_URL = "https://github.com/k3s-io/k3s/releases/download"
 _VERSION = re.compile(r"v\d+\.\d+\.\d+(-\w+)?\+\w+")
-_STAGED = "/var/lib/k3s.rehearsed"
-_SECONDS = 900.0
+"""Matches ``v1.35.0+k3s1`` and ``v1.35.0-rc1+k3s1``."""
+
+_STAGED_BINARY = "/var/lib/k3s.rehearsed"
+"""Where the new binary waits on a node, so that its download is no part of the measured upgrade."""
+_STAGING_SECONDS = 900.0
+
 _DOWNLOAD_SCRIPT = """set -e
+url=$1 staged=$2
 get() { if command -v curl >/dev/null; then curl -sSfL --connect-timeout 20 "$1"; else wget -qO- -T 20 "$1"; fi; }
 case $(uname -m) in aarch64) arch=arm64 name=k3s-arm64 ;; *) arch=amd64 name=k3s ;; esac
-get "$1/$name" >"$2"
-get "$1/sha256sum-$arch.txt" | sed -n "s: $name\\$: $2:p" | sha256sum -c >&2
-chmod 755 "$2"
+get "$url/$name" >"$staged"
+get "$url/sha256sum-$arch.txt" | sed -n "s: $name\\$: $staged:p" | sha256sum -c >&2
+chmod 755 "$staged"
 """
+
+# A running binary cannot be overwritten, so it is replaced by a rename. restorecon gives it its SELinux label.
 _REPLACE_SCRIPT = """set -e
+staged=$1 unit=$2
 program=$(readlink -f "$(command -v k3s)")
-cp "$1" "$program.new" && mv -f "$program.new" "$program"
+cp "$staged" "$program.new" && mv -f "$program.new" "$program"
 if command -v restorecon >/dev/null; then restorecon -i "$program"; fi
-systemctl restart "$2" || { journalctl --unit "$2" --lines 10 --output cat >&2; exit 1; }
+systemctl restart "$unit" || { journalctl --unit "$unit" --lines 10 --output cat >&2; exit 1; }
 """
 
 
@@ -38,6 +46,7 @@ def parse_release(text: str) -> str | Path:
     """Return the version or the binary that ``--k3s`` names, or raise ``UsageError``."""
     if _VERSION.fullmatch(text):
         return text
+
     if not Path(text).is_file():
         raise UsageError(f"--k3s {text}: expected a version such as v1.35.0+k3s1, or a k3s binary on this machine")
     return Path(text)
@@ -45,7 +54,8 @@ def parse_release(text: str) -> str | Path:
 
 def require_upgrade(version: str, current: Iterable[str]) -> None:
     """Raise ``PreflightFailed`` unless Kubernetes supports the step from each of the current versions."""
-    if unsupported := sorted(old for old in current if not is_compatible(version, old)):
+    unsupported = sorted(installed for installed in current if not is_compatible(version, installed))
+    if unsupported:
         raise PreflightFailed(
             f"k3s {unsupported[0]} cannot be upgraded to {version}",
             "name a later patch release, or one of the next minor version",
@@ -53,27 +63,53 @@ def require_upgrade(version: str, current: Iterable[str]) -> None:
 
 
 def stage_release(node: Node, release: str | Path, mirror: str | None) -> str:
-    """Put the new binary on a node, and return its version. Raise ``PreflightFailed`` if it does not run there."""
+    """Put the new binary on a node without starting it, and return its version.
+
+    Args:
+        release: a version for the node to download, or a binary on this machine.
+        mirror: a URL to use instead of k3s's releases on GitHub.
+
+    Raises:
+        PreflightFailed: the download failed, or the binary does not run on the node.
+    """
     if isinstance(release, Path):
-        content = release.read_bytes()
-        node.send(_STAGED, [content], size=len(content), sha256=hashlib.sha256(content).hexdigest(), mode=0o755)
+        _upload(node, release)
     else:
-        url = f"{(mirror or _RELEASES).rstrip('/')}/{release}"
-        result = node.run(["sh", "-c", _DOWNLOAD_SCRIPT, "sh", url, _STAGED], deadline=_SECONDS)
-        if result.status:
-            hint = "check the version, set targets.NAME.k3s.mirror, or name a binary on this machine"
-            raise PreflightFailed(f"{node.name}: cannot download {url}: {process.tail(result.stderr)}", hint)
-    version = _VERSION.search(node.run([_STAGED, "--version"], deadline=_SECONDS).stdout.decode(errors="replace"))
+        _download(node, release, mirror or _RELEASES_URL)
+
+    result = node.run([_STAGED_BINARY, "--version"], deadline=_STAGING_SECONDS)
+    version = _VERSION.search(result.stdout.decode(errors="replace"))
     if version is None:
         raise PreflightFailed(f"{release} does not run on {node.name}", "use k3s for the servers' architecture")
-    return version[0]
+
+    return version.group()
+
+
+def _upload(node: Node, binary: Path) -> None:
+    content = binary.read_bytes()
+    checksum = hashlib.sha256(content).hexdigest()
+    node.send(_STAGED_BINARY, [content], size=len(content), sha256=checksum, mode=0o755)
+
+
+def _download(node: Node, version: str, releases_url: str) -> None:
+    url = f"{releases_url.rstrip('/')}/{version}"
+
+    result = node.run(["sh", "-c", _DOWNLOAD_SCRIPT, "sh", url, _STAGED_BINARY], deadline=_STAGING_SECONDS)
+    if result.status != 0:
+        raise PreflightFailed(
+            f"{node.name}: cannot download {url}: {process.tail(result.stderr)}",
+            "check the version, set targets.NAME.k3s.mirror, or name a binary on this machine",
+        )
 
 
 def start_release(node: Node, seconds: float, *, is_server: bool) -> str:
     """Restart k3s with the staged binary. Return why it did not start, or an empty string."""
-    argv = ["sh", "-c", _REPLACE_SCRIPT, "sh", _STAGED, SERVER_UNIT if is_server else AGENT_UNIT]
+    unit = SERVER_UNIT if is_server else AGENT_UNIT
     try:
-        result = node.run(argv, deadline=seconds)
+        result = node.run(["sh", "-c", _REPLACE_SCRIPT, "sh", _STAGED_BINARY, unit], deadline=seconds)
     except process.DeadlineExceeded:
         return f"k3s did not start within {seconds:.0f} s"
-    return f"k3s did not start: {process.tail(result.stderr)}" if result.status else ""
+
+    if result.status != 0:
+        return f"k3s did not start: {process.tail(result.stderr)}"
+    return ""

@@ -1,10 +1,15 @@
-"""The file of ``drkit rehearse --apply``."""
+"""Read and apply the file of ``drkit rehearse --apply``.
+
+drkit parses the file itself, so that each object can be isolated from production before kubectl gets it. The parser
+must therefore read YAML as kubectl would.
+"""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 from ruamel.yaml import YAML
 from ruamel.yaml.constructor import SafeConstructor
@@ -17,7 +22,7 @@ from drkit.cluster.nodes.base import Node
 from drkit.common import process
 from drkit.common.errors import UsageError
 
-_APPLY = (
+_APPLY_COMMAND = (
     "k3s",
     "kubectl",
     "apply",
@@ -27,7 +32,7 @@ _APPLY = (
     "-f",
     "-",
 )
-_SECONDS = 600.0
+_APPLY_SECONDS = 600.0
 
 
 class _KubectlResolver(VersionedResolver):
@@ -45,33 +50,53 @@ for _tag in ("timestamp", "value", "binary"):
 
 
 def read_manifests(file: Path) -> list[Object]:
-    """Return the objects in a YAML or JSON file, or raise ``UsageError``."""
-    loader = YAML(typ="safe", pure=True)
-    loader.Resolver = _KubectlResolver
-    loader.Constructor = _JsonConstructor
-    try:
-        documents = [document for document in loader.load_all(file.read_bytes()) if document]
-    except OSError as error:
-        raise UsageError(f"--apply {file}: {error.strerror}") from error
-    except YAMLError as error:
-        mark = error.problem_mark if isinstance(error, MarkedYAMLError) else None
-        raise UsageError(f"--apply {file}: invalid YAML{f' in line {mark.line + 1}' if mark else ''}") from None
-    objects = [obj for document in documents for obj in fields.items(document, "items") or [document]]
-    if not objects or not all(map(_is_object, objects)):
+    """Return the objects in a YAML or JSON file. A ``List`` is replaced by its items.
+
+    Raises:
+        UsageError: the file is unreadable or empty, or has something other than Kubernetes objects.
+    """
+    objects: list[Object] = []
+    for document in _read_documents(file):
+        if items := fields.items(document, "items"):
+            objects.extend(items)
+        else:
+            objects.append(document)
+
+    if not objects or not all(_is_object(obj) for obj in objects):
         raise UsageError(
             f"--apply {file}: expected Kubernetes objects with apiVersion, kind and metadata.name",
             "render a chart first: helm template",
         )
+
     return objects
+
+
+def _read_documents(file: Path) -> list[Any]:
+    """Return the file's YAML documents, without the empty ones."""
+    loader = YAML(typ="safe", pure=True)
+    loader.Resolver = _KubectlResolver
+    loader.Constructor = _JsonConstructor
+
+    try:
+        return [document for document in loader.load_all(file.read_bytes()) if document]
+    except OSError as error:
+        raise UsageError(f"--apply {file}: {error.strerror}") from error
+    except YAMLError as error:
+        # The parser's own message quotes the file, which may contain Secrets.
+        message = f"--apply {file}: invalid YAML"
+        if isinstance(error, MarkedYAMLError) and error.problem_mark:
+            message += f" in line {error.problem_mark.line + 1}"
+        raise UsageError(message) from None
 
 
 def _is_object(obj: Object) -> bool:
     """Refuse a list within a list, whose items kubectl would apply without the rehearsal's isolation."""
-    return bool(fields.text(obj, "apiVersion") and fields.text(obj, "kind") and fields.name(obj) and "items" not in obj)
+    identity = (fields.text(obj, "apiVersion"), fields.text(obj, "kind"), fields.name(obj))
+    return all(identity) and "items" not in obj
 
 
-def apply_manifests(server: Node, objects: Sequence[Object]) -> str:
-    """Apply objects with a server's kubectl. Return what it has refused, or an empty string."""
+def apply_manifests(k3s_server: Node, objects: Sequence[Object]) -> str:
+    """Apply objects with a k3s server's kubectl. Return what it has refused, or an empty string."""
     document = json.dumps({"apiVersion": "v1", "kind": "List", "items": objects})
-    result = server.run(_APPLY, stdin=document.encode(), deadline=_SECONDS)
+    result = k3s_server.run(_APPLY_COMMAND, stdin=document.encode(), deadline=_APPLY_SECONDS)
     return process.tail(result.stderr) if result.status else ""

@@ -1,4 +1,4 @@
-"""The copy on which an upgrade is rehearsed: a configuration that leads only to it, and the state of its data."""
+"""The cluster on which an upgrade is rehearsed: a configuration that leads only to it, and the state of its data."""
 
 from __future__ import annotations
 
@@ -27,69 +27,104 @@ from drkit.vault.points.descriptor import OK, SourceEntry
 from drkit.vault.site import Site
 
 DATA = "data"
+"""The code of the findings about databases and volumes."""
+
 DataState = Mapping[str, SourceEntry | str]
 """The fingerprints of each source, or why it cannot be read."""
+
+_MAX_LISTED_CHANGES = 5
 _BLOCK_BYTES = 1024 * 1024
 
 
-def open_copy(site: Site, report: RestoreReport, directory: Path, reporter: Reporter) -> DrillCluster:
-    """Connect to a rehearsal's servers, without production's addresses, tokens, external databases and own commands."""
-    config = site.config
+def open_rehearsal_cluster(site: Site, report: RestoreReport, directory: Path, reporter: Reporter) -> DrillCluster:
+    """Connect to the cluster that a rehearsal has restored. Its host keys are written to ``directory``.
+
+    Raises:
+        TargetNotEmpty: the cluster that answers was not built by this restore.
+    """
+    config = _rehearsal_config(site.config, report, directory)
+    cluster = open_target_cluster(config, site.file, reporter)
+
+    if read_restore_id(cluster.kube) != report.restore:
+        address = config.cluster.servers[0].address
+        raise TargetNotEmpty(f"{address} is not the rehearsal's cluster", "nothing was upgraded")
+
+    return cluster
+
+
+def _rehearsal_config(production: Config, report: RestoreReport, directory: Path) -> Config:
+    """Return the configuration without production's addresses, drill settings, external databases and own commands."""
     history = read_history(open_journal(report.target, report.restore).path)
     cluster = ClusterConfig(
-        name=config.cluster.name,
+        name=production.cluster.name,
         kubeconfig="ssh",
-        ssh=write_host_keys(directory / "known_hosts", config, history),
-        servers=[Server(**host) for host in list_hosts(history, "server")],
-        agents=[Server(**host) for host in list_hosts(history, "agent")],
+        ssh=write_host_keys(directory / "known_hosts", production, history),
+        servers=[Server(**machine) for machine in list_hosts(history, "server")],
+        agents=[Server(**machine) for machine in list_hosts(history, "agent")],
     )
+
     settings = {
         "cluster": cluster,
         "drills": DrillsConfig(),
-        "databases": [entry for entry in config.databases if isinstance(entry, CnpgDatabase)],
-        "command_sources": [entry for entry in config.command_sources if entry.preset],
+        "databases": [entry for entry in production.databases if isinstance(entry, CnpgDatabase)],
+        "command_sources": [entry for entry in production.command_sources if entry.preset],
         "fingerprints": "content",
     }
-    copy = open_target_cluster(config.model_copy(update=settings), site.file, reporter)
-    if read_restore_id(copy.kube) != report.restore:
-        raise TargetNotEmpty(f"{cluster.servers[0].address} is not the rehearsal's cluster", "nothing was upgraded")
-    return copy
+    return production.model_copy(update=settings)
 
 
 def read_data(config: Config) -> DataState:
     """Read the databases and volumes as a backup would, and keep only their fingerprints."""
     state: dict[str, SourceEntry | str] = {}
+
     for source in discover_sources(start_discovery(config)):
-        if kind_of(source).is_namespaced(source.name):
-            try:
-                state[source.name] = watchdog.Watchdog(config.stall_timeout).run(partial(_fingerprint, source))
-            except DrkitError as error:
-                state[source.name] = error.message
+        if not kind_of(source).is_namespaced(source.name):
+            continue
+
+        try:
+            stall_watchdog = watchdog.Watchdog(config.stall_timeout)
+            state[source.name] = stall_watchdog.run(partial(_fingerprint, source))
+        except DrkitError as error:
+            state[source.name] = error.message
+
     return state
 
 
 def _fingerprint(source: Source) -> SourceEntry:
+    """Read a source to its end and discard the data. The stream's details then have its fingerprints."""
     with source.open() as stream:
         while block := os.read(stream.fileno(), _BLOCK_BYTES):
             watchdog.note_progress(len(block))
+
         stream.finish()
         return SourceEntry(name=source.name, kind=source.kind, vault="", status=OK, details=stream.details())
 
 
 def compare_data(before: DataState, after: DataState, config: Config) -> Iterator[Finding]:
-    """Yield a finding for each source. Applications write to the copy too, so only a shrinkage is an error."""
+    """Yield a finding for each source that existed before the upgrade.
+
+    Applications keep writing during a rehearsal, so a change is only a warning. It is an error if a source has shrunk
+    or can no longer be read.
+    """
     for name, old in before.items():
         new = after.get(name, "no longer found")
-        finding = partial(Finding, code=DATA, subject=name)
-        if isinstance(old, str):
-            yield finding(severity=Severity.WARNING, message=f"not compared: {old}")
-        elif isinstance(new, str):
-            yield finding(message=new)
-        elif losses := list(
-            detect_shrinkage(new, {"": kind_of(old).measure(old)}, config.shrinkage.ignore, partial=())
-        ):
-            yield finding(message=f"shrank: {losses[0].description}")
-        elif changes := [change.item for change in kind_of(new).diff(old, new)]:
-            yield finding(severity=Severity.WARNING, message=f"changed: {join_truncated(changes, 5)}")
-        else:
-            yield finding(severity=Severity.OK, message="equal")
+        severity, message = _compare_source(old, new, config)
+        yield Finding(severity=severity, code=DATA, subject=name, message=message)
+
+
+def _compare_source(old: SourceEntry | str, new: SourceEntry | str, config: Config) -> tuple[Severity, str]:
+    if isinstance(old, str):
+        return Severity.WARNING, f"not compared: {old}"
+    if isinstance(new, str):
+        return Severity.ERROR, new
+
+    earlier_sizes = {"": kind_of(old).measure(old)}  # they belong to no recovery point
+    losses = list(detect_shrinkage(new, earlier_sizes, config.shrinkage.ignore, partial=()))
+    if losses:
+        return Severity.ERROR, f"shrank: {losses[0].description}"
+
+    changed_items = [change.item for change in kind_of(new).diff(old, new)]
+    if changed_items:
+        return Severity.WARNING, f"changed: {join_truncated(changed_items, _MAX_LISTED_CHANGES)}"
+
+    return Severity.OK, "equal"

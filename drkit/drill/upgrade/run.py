@@ -1,12 +1,17 @@
-"""``drkit rehearse --k3s`` and ``--apply``: restore a copy, upgrade it under probes, compare, and remove it.
+"""``drkit rehearse --k3s`` and ``--apply``: try an upgrade on a rehearsal cluster.
 
-Production's API and nodes are never contacted. If drkit is killed, the copy expires like any other rehearsal.
+1. Restore a recovery point onto new machines.
+2. Repeat production's manual edits there, and record the objects, the declared patches and the data.
+3. Upgrade, while the probes of a drill measure the outage.
+4. Compare with what was recorded, and remove the machines.
+
+Production's API and nodes are never contacted. If drkit is killed, the machines expire as those of any rehearsal do.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -29,7 +34,7 @@ from drkit.common.waiting import poll
 from drkit.drill.target_cluster import DrillCluster
 from drkit.drill.upgrade.k3s_release import require_upgrade, stage_release, start_release
 from drkit.drill.upgrade.manifest_file import apply_manifests
-from drkit.drill.upgrade.rehearsal_cluster import compare_data, open_copy, read_data
+from drkit.drill.upgrade.rehearsal_cluster import compare_data, open_rehearsal_cluster, read_data
 from drkit.drill.upgrade.under_probes import ProbedUpgrade
 from drkit.drill.verdict import EXCEEDED, EXIT_CODES, LOST, Verdict
 from drkit.providers import naming
@@ -44,9 +49,12 @@ from drkit.steps.request import RestoreRequest
 from drkit.vault.points.catalog import open_descriptor
 from drkit.vault.site import Site
 
+# The codes of findings.
 FAILED = "failed"
 LEFT_OUT = "left out"
 NOT_REMOVED = "not removed"
+
+_MAX_LISTED_FIELDS = 3
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -58,12 +66,13 @@ class UpgradeRequest:
     k3s: str | Path | None
     objects: Sequence[Object]
     seconds: float
-    """How long each node, and then the whole copy, may take to become healthy."""
+    """How long each node, and then the whole cluster, may take to become healthy."""
     keep: bool
+    """Whether the machines stay until they expire."""
 
 
 class UpgradeReport(Value):
-    """What the probes have measured, and what the upgrade did to the copy of a recovery point."""
+    """What the probes have measured, and what the upgrade did to the cluster restored from a recovery point."""
 
     title: str
     point: str
@@ -73,12 +82,16 @@ class UpgradeReport(Value):
     @computed_field  # type: ignore[prop-decorator]
     @property
     def exit_code(self) -> int:
+        """The verdict's exit code. A failure among the findings counts as ``exceeded``, unless writes were lost."""
         has_failures = any(finding.is_failure for finding in self.findings)
-        return EXIT_CODES[EXCEEDED] if has_failures and self.verdict.outcome != LOST else self.verdict.exit_code
+        if has_failures and self.verdict.outcome != LOST:
+            return EXIT_CODES[EXCEEDED]
+
+        return self.verdict.exit_code
 
 
 def rehearse_upgrade(site: Site, request: UpgradeRequest, reporter: Reporter) -> UpgradeReport:
-    """Rehearse an upgrade on new servers, which are removed whatever happens unless the request keeps them.
+    """Rehearse an upgrade on new machines, which are removed whatever happens unless the request keeps them.
 
     Raises:
         UsageError, PreflightFailed: the target or the upgrade is unsuitable.
@@ -89,129 +102,188 @@ def rehearse_upgrade(site: Site, request: UpgradeRequest, reporter: Reporter) ->
             f"--to {request.restore.target}: expected a target whose servers drkit creates and removes",
             "HCLOUD_TOKEN=… drkit init adds one",
         )
-    objects = _read_objects(site, request.restore, reporter)
+
+    effects = _read_production_objects(site, request.restore, reporter)
+
+    # A version can be checked before any machine costs money. A binary reports its version only on a node.
     if isinstance(request.k3s, str):
-        require_upgrade(request.k3s, objects.k3s_versions)
-    with _removing_servers(site, request, reporter) as leftovers, state.workspace(Path(gettempdir())) as directory:
-        restored = restore(site, request.restore, _refuse, reporter)
-        copy = open_copy(site, restored, directory, reporter)
-        verdict, findings = _Rehearsal(request, restored, copy, objects, reporter).run()
+        require_upgrade(request.k3s, effects.k3s_versions)
+
+    with _removing_machines(site, request, reporter) as leftovers, state.workspace(Path(gettempdir())) as directory:
+        restored = restore(site, request.restore, _refuse_confirmation, reporter)
+        cluster = open_rehearsal_cluster(site, restored, directory, reporter)
+
+        rehearsal = _Rehearsal(request, restored, cluster, effects, reporter)
+        verdict, findings = rehearsal.run()
+
     return UpgradeReport(title=request.title, point=restored.point, verdict=verdict, findings=(*leftovers, *findings))
 
 
-def _refuse(consequence: str) -> None:
+def _refuse_confirmation(consequence: str) -> None:
     raise PreflightFailed(f"a rehearsal must change nothing that exists, but {consequence}")
 
 
-def _read_objects(site: Site, request: RestoreRequest, reporter: Reporter) -> UpgradeEffects:
+def _read_production_objects(site: Site, request: RestoreRequest, reporter: Reporter) -> UpgradeEffects:
+    """Read the Kubernetes objects from the backup that the restore will use."""
     for planned in preview_restore(site, request, reporter).sources:
         if planned.source == Manifests.name:
             point = site.read_catalog().find(planned.point)
             entries = point.usable(open_descriptor(point, site.vaults, site.verifier).sources)
             entry = next(entry for entry in entries if entry.name == planned.source)
             return UpgradeEffects(read_stored_objects(site.vaults[entry.vault], entry))
+
     raise NoSuchPoint("there is no backup of the cluster's objects", "create one: drkit backup")
 
 
 @contextmanager
-def _removing_servers(site: Site, request: UpgradeRequest, reporter: Reporter) -> Iterator[list[Finding]]:
-    """Yield a list that has a finding after the block if the servers still exist."""
-    target = request.restore.target
-    leftovers = list[Finding]()
-    left = partial(Finding, code=NOT_REMOVED, hint=f"drkit rehearsals stop --to {target}")
+def _removing_machines(site: Site, request: UpgradeRequest, reporter: Reporter) -> Iterator[list[Finding]]:
+    """Remove the machines after the block, however it ends. If they stay, the yielded list gets a finding."""
+    leftovers: list[Finding] = []
+
     with shutdown.reverting():
         try:
             yield leftovers
         except DrkitError as error:
+            # A restore cannot be resumed once its machines are gone.
             if error.explains_resume and not request.keep:
                 error.hint = "run the command again; --keep leaves the servers for a closer look"
             raise
         finally:
-            try:
-                if request.keep:
-                    leftovers.append(left(severity=Severity.WARNING, message="the servers stay until they expire"))
-                else:
-                    process.allow_spawning()
-                    with reporter.task("removing the servers"):
-                        stop_rehearsals(site, target, reporter, expiring=request.restore.expires)
-            except DrkitError as error:
-                leftovers.append(left(message=f"the servers still cost money: {error.message}"))
-                reporter.warn(f"{leftovers[0].message}; run: {leftovers[0].hint}")
+            leftovers.extend(_remove_machines(site, request, reporter))
+
+
+def _remove_machines(site: Site, request: UpgradeRequest, reporter: Reporter) -> list[Finding]:
+    """Remove the machines unless the request keeps them. Return a finding if they still exist."""
+    target = request.restore.target
+    hint = f"drkit rehearsals stop --to {target}"
+
+    if request.keep:
+        message = "the servers stay until they expire"
+        return [Finding(severity=Severity.WARNING, code=NOT_REMOVED, message=message, hint=hint)]
+
+    try:
+        process.allow_spawning()  # the machines must go even after an interruption
+        with reporter.task("removing the servers"):
+            stop_rehearsals(site, target, reporter, expiring=request.restore.expires)
+    except DrkitError as error:
+        # Warn at once, because a rehearsal that has failed gives no report.
+        message = f"the servers still cost money: {error.message}"
+        reporter.warn(f"{message}; run: {hint}")
+        return [Finding(code=NOT_REMOVED, message=message, hint=hint)]
+
+    return []
 
 
 @dataclass(frozen=True)
 class _Rehearsal:
+    """The steps between the restore and the removal of the rehearsal cluster."""
+
     request: UpgradeRequest
     restored: RestoreReport
-    copy: DrillCluster
-    objects: UpgradeEffects
+    cluster: DrillCluster
+    effects: UpgradeEffects
     reporter: Reporter
 
     def run(self) -> tuple[Verdict, list[Finding]]:
-        api = self.copy.kube
-        config = self.copy.config
+        api = self.cluster.kube
+        config = self.cluster.config
         findings = [_left_out(f"not restored: {item.what}: {item.reason}") for item in self.restored.partial]
+
         with self.reporter.task("recording the state before the upgrade"):
             self._stage_k3s()
             manifests = self._isolate_manifests(findings)
-            findings += self.objects.repeat_edits(api)
-            upgrade = ProbedUpgrade(self.copy, partial(self._upgrade, manifests), self.request.seconds)
-            self.objects.capture(api)
-            patches = {result.number for result in check_patches(api, config.all_patches) if result.in_effect}
-            data = read_data(config)
+            findings += self.effects.repeat_edits(api)
+
+            # This waits for the cluster to settle after the edits, so it precedes the recording.
+            upgrade = ProbedUpgrade(self.cluster, partial(self._upgrade, manifests), self.request.seconds)
+
+            self.effects.capture(api)
+            patches_before = {patch.number for patch in check_patches(api, config.all_patches) if patch.in_effect}
+            data_before = read_data(config)
+
         record = self.restored.report.with_name(f"{self.restored.restore}-upgrade.jsonl")
         verdict = upgrade.run(self.request.title, record, self.reporter)
         findings += upgrade.findings
+
         try:
             with self.reporter.task("comparing objects and data"):
-                findings += self.objects.compare(api)
-                findings += compare_data(data, read_data(config), config)
-                findings += self._lost_patches(patches)
+                findings += self.effects.compare(api)
+                findings += compare_data(data_before, read_data(config), config)
+                findings += self._lost_patches(patches_before)
         except DrkitError as error:
-            findings.append(Finding(code=FAILED, message=f"cannot compare the upgraded copy: {error.message}"))
+            findings.append(Finding(code=FAILED, message=f"cannot compare the upgraded cluster: {error.message}"))
+
         return verdict, findings
 
     def _stage_k3s(self) -> None:
-        if release := self.request.k3s:
-            mirror = get_target(self.copy.config, self.restored.target).k3s.mirror
-            for node in self.copy.nodes.values():
-                require_upgrade(stage_release(node, release, mirror), self.objects.k3s_versions)
+        """Put the new binary on every node, and check the version that it reports there."""
+        release = self.request.k3s
+        if not release:
+            return
+
+        mirror = get_target(self.cluster.config, self.restored.target).k3s.mirror
+        for node in self.cluster.nodes.values():
+            version = stage_release(node, release, mirror)
+            require_upgrade(version, self.effects.k3s_versions)
 
     def _isolate_manifests(self, findings: list[Finding]) -> list[Object]:
+        """Return the objects in a form that cannot affect production. Add a finding for each that has no such form."""
         expires = self.restored.request.expires
         labels = naming.mark_created(self.restored.restore, expires=format_timestamp(expires) if expires else "")
+
         isolated = []
         for obj in self.request.objects:
-            if admitted := self.objects.isolate(obj, labels):
+            if admitted := self.effects.isolate(obj, labels):
                 isolated.append(admitted)
             else:
                 findings.append(_left_out(f"{obj['kind']} {fields.name(obj)} could affect production"))
+
         return isolated
 
     def _upgrade(self, manifests: Sequence[Object]) -> Iterator[Finding]:
-        """Upgrade one node at a time, servers first, and stop at the first failure."""
-        copy = self.copy
+        """Upgrade one node at a time, k3s servers first, then apply the objects. Yield the first failure and stop."""
+        if self.request.k3s:
+            for name in self.cluster.nodes:
+                if failure := self._upgrade_node(name):
+                    yield Finding(code=FAILED, subject=f"node {name}", message=failure)
+                    return
+
+        if manifests:
+            k3s_server = self.cluster.nodes[self.cluster.k3s_servers[0]]
+            if refusal := apply_manifests(k3s_server, manifests):
+                yield Finding(code=FAILED, subject="kubectl apply", message=refusal)
+
+    def _upgrade_node(self, name: str) -> str:
+        """Start the staged k3s on a node. Return why that failed, or an empty string once the node is ready."""
+        self.reporter.note(f"upgrading k3s on {name}")
+        node = self.cluster.nodes[name]
         seconds = self.request.seconds
-        for name, node in copy.nodes.items() if self.request.k3s else ():
-            self.reporter.note(f"upgrading k3s on {name}")
-            failure = start_release(node, seconds, is_server=name in copy.servers)
-            if failure or not poll(partial(self._is_ready, name), seconds=seconds):
-                yield Finding(code=FAILED, subject=f"node {name}", message=failure or "did not become ready")
-                return
-        if manifests and (refusal := apply_manifests(copy.nodes[copy.servers[0]], manifests)):
-            yield Finding(code=FAILED, subject="kubectl apply", message=refusal)
+
+        if failure := start_release(node, seconds, is_server=name in self.cluster.k3s_servers):
+            return failure
+        if not poll(lambda: self._is_ready(name), seconds=seconds):
+            return "did not become ready"
+        return ""
 
     def _is_ready(self, name: str) -> bool:
-        with suppress(DrkitError):
-            return any(node.name == name and node.ready for node in NodeView.read_all(self.copy.fail_fast_api))
-        return False
+        try:
+            return any(node.name == name and node.ready for node in NodeView.read_all(self.cluster.fail_fast_api))
+        except DrkitError:  # the API may be down while k3s restarts
+            return False
 
     def _lost_patches(self, applied: set[int]) -> Iterator[Finding]:
-        for result in check_patches(self.copy.kube, self.copy.config.all_patches):
-            if result.number in applied and not result.in_effect:
-                message = f"the declared patch was reverted: {join_truncated(result.fields, 3) or result.reason}"
-                hint = "run drkit harden after the upgrade; for a manifest of k3s, own: true keeps the patch"
-                yield Finding(code=LOST_PATCH, subject=result.subject, message=message, hint=hint)
+        """Yield a finding for each patch that is no longer in effect, although its number is in ``applied``."""
+        for patch in check_patches(self.cluster.kube, self.cluster.config.all_patches):
+            if patch.in_effect or patch.number not in applied:
+                continue
+
+            lost_fields = join_truncated(patch.fields, _MAX_LISTED_FIELDS)
+            yield Finding(
+                code=LOST_PATCH,
+                subject=patch.subject,
+                message=f"the declared patch was reverted: {lost_fields or patch.reason}",
+                hint="run drkit harden after the upgrade; for a manifest of k3s, own: true keeps the patch",
+            )
 
 
 def _left_out(message: str) -> Finding:

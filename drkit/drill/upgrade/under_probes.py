@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
+from datetime import datetime
+from http.client import HTTP_PORT, HTTPS_PORT
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -15,13 +17,14 @@ from drkit.common.findings import Finding, Severity
 from drkit.common.progress import Reporter
 from drkit.common.text_format import join_host_port
 from drkit.common.waiting import poll
+from drkit.config.health_section import HealthUrl
 from drkit.drill import history
 from drkit.drill.choose_targets import resolve_probes, with_unique_names
 from drkit.drill.cluster_health import HealthBaseline, find_problems
 from drkit.drill.measurement import unreachable_services
 from drkit.drill.plan import DrillPlan, trace_paths
 from drkit.drill.resolved_scenario import CONTROL_PROBE, NOTHING_LOST, ONE_PRIMARY, SQL_WRITE, Drill, Injection, Probe
-from drkit.drill.run import run_on_copy
+from drkit.drill.run import run_on_rehearsal_cluster
 from drkit.drill.scenario_model import (
     DnsProbeSpec,
     HttpProbeSpec,
@@ -34,48 +37,58 @@ from drkit.drill.snapshot import SNAPSHOT_VIEWS, ClusterSnapshot
 from drkit.drill.target_cluster import DrillCluster
 from drkit.drill.verdict import Verdict
 
+# The codes of findings.
 NOT_READY = "not ready"
 NOT_PROBED = "not probed"
+
 _QUIET_SECONDS = 20.0
-"""Operators start their rollouts a moment later, and k3s applies its manifests every 15 s."""
+"""How long the cluster must stay healthy before the upgrade counts as over.
+
+Operators start their rollouts a moment later, and k3s applies its manifests every 15 s.
+"""
 _START_SECONDS = 120.0
+"""How long the restored cluster may take to become healthy before the upgrade."""
+_STEADY_SECONDS = 5.0
+_SUCCESSES_TO_END_OUTAGE = 25
 
 
 class ProbedUpgrade:
-    """One upgrade of a restored copy. What is unhealthy when this object is created is not blamed on the upgrade.
+    """One upgrade of a rehearsal cluster.
+
+    Creating it waits for the cluster to become healthy. What stays unhealthy is not blamed on the upgrade.
+
+    Attributes:
+        findings: what has failed, was not ready or was not probed. It is complete after ``run``.
 
     Args:
-        seconds: how long the copy may take to become healthy after the upgrade.
+        upgrade: performs the upgrade, and yields its failures.
+        seconds: how long the cluster may take to become healthy after the upgrade.
     """
 
-    def __init__(self, copy: DrillCluster, upgrade: Callable[[], Iterator[Finding]], seconds: float) -> None:
-        self._copy = copy
+    def __init__(self, cluster: DrillCluster, upgrade: Callable[[], Iterator[Finding]], seconds: float) -> None:
+        self._cluster = cluster
         self._upgrade = upgrade
         self._seconds = seconds
+
         clock = SystemClock()
         self._snapshot = poll(
-            lambda: ClusterSnapshot().read(copy.kube, SNAPSHOT_VIEWS),
-            until=lambda cluster: not (find_problems(cluster, clock.now()) or any(map(_is_unready, cluster.pods))),
+            lambda: ClusterSnapshot().read(cluster.kube, SNAPSHOT_VIEWS),
+            until=lambda snapshot: _is_healthy(snapshot, clock.now()),
             seconds=_START_SECONDS,
         )
-        self._baseline = HealthBaseline(copy.fail_fast_api, clock)
+
+        self._baseline = HealthBaseline(cluster.fail_fast_api, clock)
         self.findings = [
             Finding(severity=Severity.WARNING, code=NOT_READY, message=f"already before the upgrade, {problem.message}")
             for problem in self._baseline.capture(self._snapshot)
         ]
 
     def run(self, title: str, record: Path, reporter: Reporter) -> Verdict:
-        probes = with_unique_names(self._find_probes())
-        drill = Drill(
-            scenario="upgrade",
-            title=f"Rehearsal of {title}",
-            steady_seconds=5.0,
-            probes=(*probes, CONTROL_PROBE),
-            injections=(Injection(fault="upgrade", target=title, after=0.0, duration=0.0),),
-            needed=25,
-            settle_seconds=_QUIET_SECONDS,
-            invariants=(NOTHING_LOST, ONE_PRIMARY) if any(probe.kind == SQL_WRITE for probe in probes) else (),
-        )
+        """Upgrade under the probes, write the drill's record to the file ``record``, and judge it."""
+        drill = self._describe_drill(title)
+        paths, _ = trace_paths(self._cluster, self._snapshot, drill)
+
+        # The plan has no faults to arm or to refuse: the upgrade takes their place, and is never reverted.
         plan = DrillPlan(
             run=history.run_name(drill.scenario, SystemClock().now()),
             drill=drill,
@@ -85,66 +98,111 @@ class ProbedUpgrade:
             baseline=self._baseline,
             refusals=(),
             applied_patches=frozenset(),
-            paths=trace_paths(self._copy, self._snapshot, drill)[0],
+            paths=paths,
         )
-        return run_on_copy(self._copy, plan, self._upgrade_and_wait, record, reporter)
+        return run_on_rehearsal_cluster(self._cluster, plan, self._upgrade_and_wait, record, reporter)
+
+    def _describe_drill(self, title: str) -> Drill:
+        probes = with_unique_names(self._find_probes())
+        has_write_probe = any(probe.kind == SQL_WRITE for probe in probes)
+
+        return Drill(
+            scenario="upgrade",
+            title=f"Rehearsal of {title}",
+            steady_seconds=_STEADY_SECONDS,
+            probes=(*probes, CONTROL_PROBE),
+            injections=(Injection(fault="upgrade", target=title, after=0.0, duration=0.0),),
+            needed=_SUCCESSES_TO_END_OUTAGE,
+            settle_seconds=_QUIET_SECONDS,
+            invariants=(NOTHING_LOST, ONE_PRIMARY) if has_write_probe else (),
+        )
 
     def _find_probes(self) -> Iterator[Probe]:
         """Yield the probes that can succeed now, and record why the others cannot."""
-        databases = [SqlWriteProbeSpec(kind="sql-write", cluster=str(view.ref)) for view in self._snapshot.postgres]
-        for spec in (*self._page_probes(), *databases, DnsProbeSpec(kind="dns"), KubeApiProbeSpec(kind="kube-api")):
+        cluster = self._cluster
+        writes = [SqlWriteProbeSpec(kind="sql-write", cluster=str(view.ref)) for view in self._snapshot.postgres]
+        specs = (*self._page_probes(), *writes, DnsProbeSpec(kind="dns"), KubeApiProbeSpec(kind="kube-api"))
+
+        for spec in specs:
             try:
                 probes = resolve_probes(spec, self._snapshot, ())
-                reasons = unreachable_services(self._copy.kube, self._snapshot, probes, *self._copy.tunnel_nodes(()))
+                obstacles = unreachable_services(cluster.kube, self._snapshot, probes, *cluster.tunnel_nodes(()))
             except PreflightFailed as error:
-                probes = []
-                reasons = (error.message,)
-            self.findings += map(_not_probed, reasons)
-            yield from () if reasons else probes
+                self.findings.append(_not_probed(error.message))
+                continue
+
+            if obstacles:
+                self.findings += [_not_probed(obstacle) for obstacle in obstacles]
+            else:
+                yield from probes
 
     def _page_probes(self) -> Iterator[ProbeSpec]:
-        """Give each a node's address: the copy has no load balancer, and DNS would lead to production."""
-        cluster = self._copy.config.cluster
-        for check in self._copy.config.health:
-            url = check.url
-            addresses = (str(host.address) for host in (*cluster.agents, *cluster.servers))
-            if address := next((address for address in addresses if not check_health_url(check, address)), None):
-                port = urlsplit(url).port or (443 if url.startswith("https") else 80)
-                endpoint = join_host_port(address, port)
-                if check.is_tcp:
-                    yield TcpProbeSpec.of_health(check).model_copy(update={"address": endpoint})
-                else:
-                    yield HttpProbeSpec(kind="http", url=url, address=endpoint)
+        """Yield a probe for each health URL, addressed to the first node that serves it.
+
+        The rehearsal cluster has no load balancer, and DNS would lead to production.
+        """
+        config = self._cluster.config
+        node_addresses = [str(node.address) for node in (*config.cluster.agents, *config.cluster.servers)]
+
+        for check in config.health:
+            for address in node_addresses:
+                problem = check_health_url(check, address)
+                if not problem:
+                    yield _probe_at(address, check)
+                    break
             else:
-                self.findings.append(_not_probed(f"no node of the copy serves {url} to this machine"))
+                reason = f"no node of the rehearsal cluster serves {check.url} to this machine"
+                self.findings.append(_not_probed(reason))
 
     def _upgrade_and_wait(self) -> None:
         failures = list(self._upgrade())
         self.findings += failures
-        problems = self._wait_until_quiet(_QUIET_SECONDS if failures else self._seconds)
+
+        # After a failure the result is decided, so a long wait would gain nothing.
+        seconds = _QUIET_SECONDS if failures else self._seconds
+        problems = self._wait_until_quiet(seconds)
         self.findings += [Finding(code=NOT_READY, message=problem) for problem in problems]
 
     def _wait_until_quiet(self, seconds: float) -> list[str]:
-        """Wait until the copy has been healthy for a while, and return the problems that are left."""
-        last_problem = time.monotonic()
+        """Wait until the cluster has been healthy for a while, and return the problems that are left."""
+        last_problem_at = time.monotonic()
 
         def is_quiet(problems: list[str]) -> bool:
-            nonlocal last_problem
+            nonlocal last_problem_at
             if problems:
-                last_problem = time.monotonic()
-            return time.monotonic() - last_problem >= _QUIET_SECONDS
+                last_problem_at = time.monotonic()
+            return time.monotonic() - last_problem_at >= _QUIET_SECONDS
 
         return poll(self._find_problems, until=is_quiet, seconds=max(seconds, _QUIET_SECONDS))
 
     def _find_problems(self) -> list[str]:
-        """Look at pods too: a Deployment counts as ready while its old pod runs and the new one crashes."""
-        known = {_owner(pod) for pod in self._snapshot.pods if _is_unready(pod)}
+        """Describe the problems that are new since the upgrade.
+
+        That includes single pods: a Deployment counts as ready while its old pod runs and the new one crashes.
+        """
+        unready_before = {_owner(pod) for pod in self._snapshot.pods if _is_unready(pod)}
         try:
-            pods = [pod for pod in PodView.read_all(self._copy.fail_fast_api) if _is_unready(pod)]
+            pods = [pod for pod in PodView.read_all(self._cluster.fail_fast_api) if _is_unready(pod)]
         except DrkitError as error:
             return [error.message]
-        unready = [f"pod {pod.ref}: {_reason(pod)}" for pod in pods if _owner(pod) not in known]
+
+        unready = [f"pod {pod.ref}: {_unready_reason(pod)}" for pod in pods if _owner(pod) not in unready_before]
         return [*unready, *self._baseline.problems()]
+
+
+def _probe_at(address: str, check: HealthUrl) -> ProbeSpec:
+    default_port = HTTPS_PORT if check.url.startswith("https") else HTTP_PORT
+    endpoint = join_host_port(address, urlsplit(check.url).port or default_port)
+
+    if check.is_tcp:
+        return TcpProbeSpec.of_health(check).model_copy(update={"address": endpoint})
+    return HttpProbeSpec(kind="http", url=check.url, address=endpoint)
+
+
+def _is_healthy(snapshot: ClusterSnapshot, now: datetime) -> bool:
+    if find_problems(snapshot, now):
+        return False
+    return not any(_is_unready(pod) for pod in snapshot.pods)
 
 
 def _is_unready(pod: PodView) -> bool:
@@ -152,10 +210,11 @@ def _is_unready(pod: PodView) -> bool:
 
 
 def _owner(pod: PodView) -> tuple[str, str]:
+    """Return an identity that a pod shares with its replacements."""
     return pod.namespace, pod.workload or pod.name
 
 
-def _reason(pod: PodView) -> str:
+def _unready_reason(pod: PodView) -> str:
     return next((container.waiting_for for container in pod.containers if container.waiting_for), pod.phase)
 
 

@@ -185,7 +185,7 @@ class HetznerPower:
         )
 
     def spec(self) -> PowerControlSpec:
-        return PowerControlSpec("hetzner", {"token": self._token, "endpoint": self._endpoint})
+        return PowerControlSpec("hetzner", token=self._token, endpoint=self._endpoint)
 
     def _power_on_script(self, server: str) -> str:
         url = f"{self._endpoint}/servers/{self._server(server).id}"

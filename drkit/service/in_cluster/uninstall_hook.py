@@ -11,7 +11,7 @@ from drkit.common.progress import Reporter
 from drkit.common.waiting import NotReady, wait_for
 from drkit.config.in_pod import own_component, read_pod_setup
 from drkit.config.loader import load_config
-from drkit.drill.revert import undo_drills
+from drkit.drill.revert import revert_drills
 from drkit.service.in_cluster.chart_release import COMPONENT_LABEL, ChartRelease
 from drkit.service.schedule.job_queue import JobQueue
 from drkit.sources.kinds import continuous_kinds
@@ -35,7 +35,7 @@ def prepare_uninstall(file: Path, reporter: Reporter) -> None:
     JobQueue(config.cluster.name).release()
     for kind in continuous_kinds():
         kind.release(config, reporter, everything=True)
-    cleanup = undo_drills(file, reporter)
+    cleanup = revert_drills(file, reporter)
     for line in cleanup.reverted:
         reporter.note(line)
     if cleanup.failed:

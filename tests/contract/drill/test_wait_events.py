@@ -62,7 +62,7 @@ def test_commit_that_waits_is_recorded_while_no_slot_is_free(directory: Path) ->
         until(lambda: not pod.find_leftovers(), 30, 0.1)
     (event,) = record.read_record(recorder.path)
     assert isinstance(event, record.ClusterEvent)
-    details = dict(event.details)
+    details = event.details.model_dump()
     assert waited - 1 < float(details.pop("seconds")) <= event.at
     assert (event.type, event.subject) == (record.WAIT_ENDED, "postgres/db")
     assert details == {"instance": "db-2", "clients": record.PROBES, "event": SYNC_REP}

@@ -34,10 +34,10 @@ def machine(booted: Machine) -> Iterator[Machine]:
     """Yield the machine when it is healthy, and revert leftover faults afterwards."""
     booted.wait_until_healthy()
     yield booted
-    booted.sh("for entry in /run/drkit-drill/*/undo; do [ -e $entry ] && sh $entry; done")
+    booted.sh("for entry in /run/drkit-drill/*/revert; do [ -e $entry ] && sh $entry; done")
 
 
 @pytest.fixture
 def context(machine: Machine) -> FaultContext:
     """Return the context for faults on the machine."""
-    return FaultContext(RUN, "of-the-test", {NAME: machine.node}, servers=(NAME,))
+    return FaultContext(RUN, "of-the-test", {NAME: machine.node}, k3s_servers=(NAME,))

@@ -63,9 +63,8 @@ class FakeRevertTimer:
     def is_armed(self) -> bool:
         return self.waiting
 
-    def fire(self) -> str:
+    def fire(self) -> None:
         self.waiting = False
-        return "nothing was left"
 
 
 @pytest.fixture
@@ -81,7 +80,7 @@ def revert_timer(monkeypatch: pytest.MonkeyPatch) -> FakeRevertTimer:
 @pytest.fixture
 def context(api: MemoryApi) -> FaultContext:
     """Return a fault context. The ``revert_timer`` fixture keeps commands from running on the local node."""
-    return FaultContext(RUN, "of-the-test", {"s1": LocalNode("s1")}, servers=("s1",), kube=connect(api.access))
+    return FaultContext(RUN, "of-the-test", {"s1": LocalNode("s1")}, k3s_servers=("s1",), kube=connect(api.access))
 
 
 def stored_node(api: MemoryApi) -> dict[str, Any]:

@@ -11,7 +11,6 @@ from drkit.drill import inject_faults
 from drkit.drill.faults.base import Fault, FaultContext
 from drkit.drill.faults.cleanup import revert_leftovers
 from drkit.drill.faults.revert_timer import RevertTimer
-from drkit.drill.record import NOTHING_TO_REVERT
 from tests.contract.fault_suite import LONG, EffectCheck
 from tests.contract.node_fault_suite import NodeFaultSuite, injection
 from tests.support.lab.machine import NAME, PEER, PEER_PORT, SMALL_DISK, Machine
@@ -163,8 +162,8 @@ def test_revert_removes_filler_file_after_reboot(context: FaultContext, machine:
     fault.arm(LONG)
     fault.inject()
     machine.sh("systemctl stop 'drkit-drill-*.timer'; rm -rf /run/drkit-drill")
-    assert "was removed, after a reboot" in fault.revert()
-    assert fault.revert() == NOTHING_TO_REVERT
+    assert "was removed, after a reboot" in (fault.revert() or "")
+    assert fault.revert() is None
     assert machine.list_leftovers() == ""
 
 

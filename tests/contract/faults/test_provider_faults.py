@@ -21,9 +21,8 @@ from drkit.drill import inject_faults
 from drkit.drill.faults import revert_timer
 from drkit.drill.faults.base import Fault, FaultAssessment, FaultContext
 from drkit.drill.faults.cleanup import revert_leftovers
-from drkit.drill.faults.revert_watchdog import HostWatchdog, LocalWatchdog, RevertNote, list_notes, note_file
-from drkit.drill.preconditions import find_mismatched_servers
-from drkit.drill.record import NOTHING_TO_REVERT
+from drkit.drill.faults.revert_watchdog import LocalWatchdog, RemoteWatchdog, RevertNote, list_notes, note_file
+from drkit.drill.preconditions import find_mismatched_machines
 from drkit.drill.resolved_scenario import Drill, Injection
 from drkit.providers.factory import create_power_control
 from drkit.providers.hetzner.power import HetznerPower
@@ -172,7 +171,7 @@ def test_watchdog_must_reach_the_provider(power: HetznerPower, monkeypatch: pyte
     note = RevertNote(
         name="n", cluster=CLUSTER, fault="power-off", original=ProviderRevert(TARGET_NODE), watchdog="elsewhere"
     )
-    watchdog = HostWatchdog(LocalNode("elsewhere"))
+    watchdog = RemoteWatchdog(LocalNode("elsewhere"))
     assert watchdog.find_obstacle(note, power) == ""
     remote = power.revert_script(note.original)
     assert remote is not None
@@ -197,7 +196,7 @@ class TestPowerOff(ProviderFaultSuite):
             short_timeout_power.power_off(TARGET_NODE)
         api.project.injected.seconds = 0.0
         assert not is_off(api)
-        assert "is powered on again" in fault.revert()
+        assert "is powered on again" in (fault.revert() or "")
         assert not is_off(api)
         assert leftover_notes() == ""
 
@@ -207,7 +206,7 @@ class TestPowerOff(ProviderFaultSuite):
         fault.arm(LONG)
         fault.inject()
         power.power_on(TARGET_NODE)
-        assert fault.revert() == NOTHING_TO_REVERT
+        assert fault.revert() is None
 
 
 class TestDetach(ProviderFaultSuite):
@@ -233,16 +232,16 @@ class TestDetach(ProviderFaultSuite):
 
 def test_watchdog_falls_back_to_an_unaffected_host(power: HetznerPower) -> None:
     configured, worker, server = (LocalNode(name) for name in ("k3s-w2", "k3s-w1", "k3s-mgr"))
-    watchdog = HostWatchdog(configured, [server, worker])
-    assert (watchdog.host("k3s-w1"), watchdog.host("k3s-w2")) == ("k3s-w2", "k3s-mgr")
+    watchdog = RemoteWatchdog(configured, [server, worker])
+    assert (watchdog.choose_machine("k3s-w1"), watchdog.choose_machine("k3s-w2")) == ("k3s-w2", "k3s-mgr")
     avoiding_both = watchdog.avoiding(["k3s-w2", "k3s-mgr"])
-    assert (avoiding_both.host("k3s-mgr"), avoiding_both.host("k3s-w1")) == ("k3s-w1", "")
+    assert (avoiding_both.choose_machine("k3s-mgr"), avoiding_both.choose_machine("k3s-w1")) == ("k3s-w1", "")
     note = RevertNote(
         name="n",
         cluster=CLUSTER,
         fault="power-off",
         original=ProviderRevert("k3s-w1"),
-        watchdog=avoiding_both.host("k3s-w1"),
+        watchdog=avoiding_both.choose_machine("k3s-w1"),
     )
     assert "and all of its fallbacks" in avoiding_both.find_obstacle(note, power)
 
@@ -260,7 +259,7 @@ def test_cleanup_reverts_once_when_watchdog_is_unreachable(api: HetznerStandIn, 
             name="n", cluster=CLUSTER, fault="power-off", original=ProviderRevert(TARGET_NODE), watchdog="k3s-w2"
         )
     )
-    dead = HostWatchdog(UnreachableNode("k3s-w2"))
+    dead = RemoteWatchdog(UnreachableNode("k3s-w2"))
     cleaned = revert_leftovers(CLUSTER, [], power, watchdog=dead)
     assert [message.partition(";")[0] for message in cleaned.reverted] == ["n: k3s-w1 is powered on again"]
     assert "revert timer on k3s-w2 is still armed: k3s-w2 does not answer" in cleaned.reverted[0]
@@ -269,7 +268,7 @@ def test_cleanup_reverts_once_when_watchdog_is_unreachable(api: HetznerStandIn, 
     power.power_off(TARGET_NODE)  # the owner does this on purpose, days later
     second_run = revert_leftovers(CLUSTER, [], power, watchdog=dead)
     assert not second_run.reverted + second_run.failed
-    assert revert_leftovers(CLUSTER, [], power, watchdog=HostWatchdog(LocalNode("k3s-w2"))).reverted
+    assert revert_leftovers(CLUSTER, [], power, watchdog=RemoteWatchdog(LocalNode("k3s-w2"))).reverted
     assert is_off(api)
     assert not list_notes(CLUSTER)
 
@@ -384,7 +383,7 @@ def test_server_with_same_name_in_another_project_is_detected(power: HetznerPowe
             "metadata": {"name": TARGET_NODE},
             "status": {"addresses": [{"type": "InternalIP", "address": address}]},
         }
-        return find_mismatched_servers(power, drill, prepared, [NodeView.of(node)])
+        return find_mismatched_machines(power, drill, prepared, [NodeView.of(node)])
 
     assert find_mismatches(server.private_net[0].ip) == ()
     (message,) = find_mismatches("192.0.2.99")

@@ -16,7 +16,7 @@ from drkit.common.errors import PreflightFailed
 from drkit.config.sections import SshConfig
 from drkit.drill import inject_faults
 from drkit.drill.faults.base import FaultContext
-from drkit.drill.faults.revert_watchdog import HostWatchdog
+from drkit.drill.faults.revert_watchdog import RemoteWatchdog
 from drkit.drill.resolved_scenario import Injection
 from drkit.providers.hetzner.power import HetznerPower
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
@@ -40,7 +40,7 @@ class TestCordon(NodeFaultSuite):
     def context(self, machine: Machine) -> Iterator[FaultContext]:
         """Yield a fault context that reaches the API through an SSH tunnel."""
         with closing(SshTransport([machine.node])) as tunnel:
-            yield FaultContext(RUN, "of-the-test", {NAME: machine.node}, servers=(NAME,), kube=HttpApi(tunnel))
+            yield FaultContext(RUN, "of-the-test", {NAME: machine.node}, k3s_servers=(NAME,), kube=HttpApi(tunnel))
 
     @pytest.fixture
     def no_op(self, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -67,7 +67,7 @@ def api(machine: Machine) -> Iterator[HetznerStandIn]:
 def watchdog_context(machine: Machine, api: HetznerStandIn) -> FaultContext:
     """Return a fault context with the machine as watchdog."""
     power = HetznerPower(api.token, api.endpoint, RecordingReporter(), timeout=20.0, pause=0.005)
-    return FaultContext(RUN, "of-the-test", {}, power=power, watchdog=HostWatchdog(machine.node))
+    return FaultContext(RUN, "of-the-test", {}, power=power, watchdog=RemoteWatchdog(machine.node))
 
 
 @pytest.mark.parametrize(("kind", "seen"), [("power-off", is_off), ("detach", is_detached)])
@@ -112,7 +112,7 @@ def test_target_cannot_be_its_own_watchdog(watchdog_context: FaultContext) -> No
     target_node = SshNode(TARGET_NODE, "192.0.2.1", SshConfig())
     fault = inject_faults.create_fault(
         Injection(fault="power-off", target=TARGET_NODE, after=0.0, duration=1.0),
-        replace(watchdog_context, watchdog=HostWatchdog(target_node)),
+        replace(watchdog_context, watchdog=RemoteWatchdog(target_node)),
     )
     assert "affects the watchdog" in fault.prepare().obstacle
     with pytest.raises(PreflightFailed):

@@ -28,7 +28,7 @@ from drkit.drill.faults.base import FaultContext
 from drkit.drill.resolved_scenario import Injection
 given = json.loads(sys.stdin.readline())
 node = SshNode(given["name"], given["address"], SshConfig(**given["ssh"]))
-context = FaultContext(given["run"], "of-the-test", {node.name: node}, servers=(node.name,))
+context = FaultContext(given["run"], "of-the-test", {node.name: node}, k3s_servers=(node.name,))
 injection = Injection(fault=given["kind"], target=node.name, after=0, duration=1, options=given["options"])
 fault = factory.create_fault(injection, context)
 calls = 0

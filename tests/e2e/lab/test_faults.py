@@ -12,7 +12,7 @@ from docker import DockerClient
 from drkit.drill import inject_faults
 from drkit.drill.faults import revert_watchdog
 from drkit.drill.faults.base import FaultContext
-from drkit.drill.faults.revert_watchdog import HostWatchdog, LocalWatchdog
+from drkit.drill.faults.revert_watchdog import LocalWatchdog, RemoteWatchdog
 from drkit.drill.resolved_scenario import Injection
 from drkit.providers.power_control import ProviderRevert
 from drkit_lab import containers, running
@@ -133,7 +133,7 @@ def test_lab_requires_a_local_watchdog(context: FaultContext, power: LabPower) -
         original=ProviderRevert("server-1"),
         watchdog=TARGET_NODE,
     )
-    assert "has to be local" in HostWatchdog(context.nodes[TARGET_NODE]).find_obstacle(note, power)
+    assert "has to be local" in RemoteWatchdog(context.nodes[TARGET_NODE]).find_obstacle(note, power)
 
 
 def test_all_machines_run_after_the_fault_tests(

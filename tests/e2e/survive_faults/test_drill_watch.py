@@ -16,7 +16,7 @@ from drkit.cluster.lease import LeaseTiming, acquire_lease, read_holder
 from drkit.common.errors import ClusterBusy
 from drkit.drill import record
 from drkit.drill.cluster_watcher import SILENCE_SECONDS, ClusterWatcher
-from drkit.drill.record import ClusterEvent, Recorder
+from drkit.drill.record import ClusterEvent, EventDetails, Recorder
 from tests.support.lab.planes import Plane, plane
 from tests.support.waiting import until
 
@@ -60,10 +60,10 @@ def test_watcher_records_changes_across_an_api_server_restart(cluster: Plane) ->
             cluster.api.delete(f"{slices}/web-1")
             until(lambda: events(record.ENDPOINT_REMOVED))
         (added,) = events(record.ENDPOINT_ADDED)
-        assert (added.subject, added.details) == ("default/web", {"address": "10.42.1.5"})
+        assert (added.subject, added.details) == ("default/web", EventDetails(address="10.42.1.5"))
         assert added.timestamp
         (lost,) = events(record.API_LOST)
-        assert float(lost.details[record.WITHIN]) >= SILENCE_SECONDS
+        assert (lost.details.within or 0) >= SILENCE_SECONDS
         assert not events(record.WATCH_ERROR)
 
 

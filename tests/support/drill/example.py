@@ -7,7 +7,17 @@ from functools import cache
 
 from drkit.common.clock import parse_timestamp
 from drkit.drill import record
-from drkit.drill.record import FAILED, OK, UNKNOWN, BeginEntry, ClusterEvent, FaultPhase, ProbeResult, RecordEntry
+from drkit.drill.record import (
+    FAILED,
+    OK,
+    UNKNOWN,
+    BeginEntry,
+    ClusterEvent,
+    EventDetails,
+    FaultPhase,
+    ProbeResult,
+    RecordEntry,
+)
 from drkit.drill.resolved_scenario import NOTHING_LOST, ONE_PRIMARY, PROMOTED, RESCHEDULED, Drill, Injection, Probe
 from drkit.drill.verdict import (
     BALANCER,
@@ -111,7 +121,10 @@ def events() -> list[ClusterEvent]:
         (107.0, record.TARGET_HEALTHY, "k3s-w2:443", {}),
         (112.4, record.POD_READY, "postgres/main-db-1", {"node": "k3s-w2"}),
     ]
-    return [ClusterEvent(at, event_kind, subject, details) for at, event_kind, subject, details in timeline]
+    return [
+        ClusterEvent(at, event_kind, subject, EventDetails.model_validate(details))
+        for at, event_kind, subject, details in timeline
+    ]
 
 
 def entries() -> list[RecordEntry]:

@@ -14,7 +14,7 @@ class FakeFault:
     """A fault that only sets a flag.
 
     Attributes:
-        failing_step: the step that fails: ``arm``, ``inject`` (after taking effect) or ``undo``. With ``no-op``,
+        failing_step: the step that fails: ``arm``, ``inject`` (after taking effect) or ``revert``. With ``no-op``,
             injection succeeds but has no effect.
         checked: set by the first attempt to confirm the fault.
     """
@@ -44,8 +44,8 @@ class FakeFault:
         self.checked.set()
         return "it is on" if self.on else ""
 
-    def revert(self) -> str:
-        if self.failing_step == "undo":
+    def revert(self) -> str | None:
+        if self.failing_step == "revert":
             raise NodeUnreachable("gone")
         self.on = self.armed = False
         return "off"

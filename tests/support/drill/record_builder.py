@@ -31,6 +31,7 @@ from drkit.drill.record import (
     BeginEntry,
     ClusterEvent,
     EndEntry,
+    EventDetails,
     FaultPhase,
     InstanceRows,
     ProbeResult,
@@ -184,7 +185,11 @@ class RecordBuilder:
         """Add a cluster event, observed ``after`` seconds after the fault."""
         self.events.append(
             ClusterEvent(
-                round(self.fault_at + after, 6), kind, subject, details, parse_timestamp(stamp) if stamp else None
+                round(self.fault_at + after, 6),
+                kind,
+                subject,
+                EventDetails.model_validate(details),
+                parse_timestamp(stamp) if stamp else None,
             )
         )
         return self
@@ -265,14 +270,14 @@ class RecordBuilder:
 
     def _phases(self) -> list[FaultPhase]:
         sent = self.fault_at
-        undone = self.reverted_at
+        reverted = self.reverted_at
         return [
-            FaultPhase(sent - 1, 0, record.ARMED, "timer drkit-undo on k3s-mgr"),
+            FaultPhase(sent - 1, 0, record.ARMED, "timer drkit-revert on k3s-mgr"),
             FaultPhase(sent, 0, record.SENT),
             FaultPhase(sent + 0.3, 0, record.ACKNOWLEDGED, "power-off accepted"),
             FaultPhase(sent + 1.1, 0, record.CONFIRMED, "the host does not answer"),
-            FaultPhase(undone - 0.5, 0, record.REVERTING),
-            FaultPhase(undone, 0, record.REVERTED, "powered on"),
+            FaultPhase(reverted - 0.5, 0, record.REVERTING),
+            FaultPhase(reverted, 0, record.REVERTED, "powered on"),
         ]
 
     def _steady(self) -> list[SteadyStateCheck]:

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import TypeVar
 
 from drkit.drill.judge.run import judge_record
-from drkit.drill.record import FAILED, OK, ProbeResult, RecordEntry
+from drkit.drill.record import FAILED, OK, FailureKind, ProbeResult, RecordEntry
 from drkit.drill.resolved_scenario import CONTROL, HTTP
 from drkit.drill.verdict import Verdict
 from tests.support.drill.record_builder import RecordBuilder
@@ -39,12 +39,16 @@ def edit_requests(
 
 
 def fail_requests(
-    entries: Iterable[RecordEntry], *numbers: int, probe: str = PAGE, error: str = "refused"
+    entries: Iterable[RecordEntry], *numbers: int, probe: str = PAGE, failure: FailureKind | None = None
 ) -> list[RecordEntry]:
     """Mark the requests with these numbers as failed."""
     return edit_requests(
         entries,
-        lambda request: replace(request, outcome=FAILED, message=error) if request.number in numbers else request,
+        lambda request: (
+            replace(request, outcome=FAILED, message="refused", failure=failure)
+            if request.number in numbers
+            else request
+        ),
         probe,
     )
 

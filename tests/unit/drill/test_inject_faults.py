@@ -14,7 +14,7 @@ from drkit.common.errors import NodeUnreachable, PreflightFailed, ProberFailed
 from drkit.common.findings import Finding
 from drkit.drill.cluster_health import health_problem
 from drkit.drill.inject_faults import FaultInjector
-from drkit.drill.record import NOTHING_TO_REVERT, FaultPhase, RecordEntry, Recorder, read_record
+from drkit.drill.record import FaultPhase, RecordEntry, Recorder, read_record
 from drkit.drill.resolved_scenario import Injection
 from tests.support.drill.fake_fault import FakeFault
 from tests.support.waiting import until
@@ -84,7 +84,7 @@ def test_failed_revert_blocks_next_fault(tmp_path: Path, monkeypatch: pytest.Mon
     second = Injection(fault="power-off", target="w2", after=0.3, duration=0.1)
     recorder = Recorder(tmp_path / "record", 0.0)
     injector = FaultInjector(
-        [FakeFault(failing_step="undo"), FakeFault()], [INJECTION, second], recorder, no_node_problems
+        [FakeFault(failing_step="revert"), FakeFault()], [INJECTION, second], recorder, no_node_problems
     )
     injector.start()
     wait_until_done(injector)
@@ -260,7 +260,7 @@ def test_revert_is_retried_on_unreachable_node(tmp_path: Path) -> None:
     class Busy(FakeFault):
         since = 0.0
 
-        def revert(self) -> str:
+        def revert(self) -> str | None:
             self.since = self.since or time.monotonic()
             if time.monotonic() - self.since < 0.3:
                 raise NodeUnreachable("busy")
@@ -278,11 +278,11 @@ def test_revert_is_retried_on_unreachable_node(tmp_path: Path) -> None:
 def test_lost_revert_response_is_not_mistaken_for_early_end(tmp_path: Path) -> None:
 
     class Disconnecting(FakeFault):
-        def revert(self) -> str:
+        def revert(self) -> str | None:
             if self.on:
                 super().revert()
                 raise NodeUnreachable("the connection broke")
-            return NOTHING_TO_REVERT
+            return None
 
     recorder = Recorder(tmp_path / "record", 0.0)
     injector = FaultInjector([Disconnecting()], [INJECTION], recorder, no_node_problems)
@@ -298,7 +298,7 @@ def test_lost_revert_response_is_not_mistaken_for_early_end(tmp_path: Path) -> N
 
 def test_failed_revert_is_reported(tmp_path: Path) -> None:
     recorder = Recorder(tmp_path / "record", 0.0)
-    injector = FaultInjector([FakeFault(failing_step="undo")], [INJECTION], recorder, no_node_problems)
+    injector = FaultInjector([FakeFault(failing_step="revert")], [INJECTION], recorder, no_node_problems)
     injector.start()
     wait_until_done(injector)
     assert [str(error) for error in injector.errors] == ["gone"]
@@ -310,7 +310,7 @@ def test_interrupt_does_not_abort_revert(tmp_path: Path, monkeypatch: pytest.Mon
     interrupted = threading.Event()
 
     class Slow(FakeFault):
-        def revert(self) -> str:
+        def revert(self) -> str | None:
             reverting.set()
             assert interrupted.wait(60)
             return super().revert()

@@ -18,7 +18,8 @@ from drkit.cluster.views.pods import PodView
 from drkit.cluster.views.postgres import PostgresView
 from drkit.common.clock import parse_timestamp
 from drkit.drill import record
-from drkit.drill.object_changes import REMOVED, ClusterChange, WatchedView, diff_views, target_views
+from drkit.drill.object_changes import ClusterChange, WatchedView, diff_views, target_views
+from drkit.drill.record import EventDetails
 from drkit.providers.base import HEALTHY, UNHEALTHY, UNKNOWN, TargetHealth
 from tests.support.cluster_views import readiness
 
@@ -101,19 +102,19 @@ def replay(before: FlatState, events: list[ClusterChange]) -> FlatState:
 def _replay_node(state: FlatState, change: ClusterChange) -> None:
     match change.kind:
         case record.NODE_TAINTED:
-            state["taint", change.subject, change.details["taint"]] = True
+            state["taint", change.subject, change.details.taint] = True
         case record.NODE_UNTAINTED:
-            del state["taint", change.subject, change.details["taint"]]
+            del state["taint", change.subject, change.details.taint]
         case _:
             state["node", change.subject] = change.kind == record.NODE_READY
-    if REMOVED in change.details:
+    if change.details.removed:
         for key in [key for key in state if key[:2] in {("node", change.subject), ("taint", change.subject)}]:
             del state[key]
 
 
 def _replay_endpoint(state: FlatState, change: ClusterChange) -> None:
     details = change.details
-    key = ("endpoint", change.subject, details["address"], details.get("pod", ""), details.get("node", ""))
+    key = ("endpoint", change.subject, details.address, details.pod, details.node)
     assert (key in state) == (change.kind == record.ENDPOINT_REMOVED)
     state[key] = True
     if change.kind == record.ENDPOINT_REMOVED:
@@ -123,13 +124,13 @@ def _replay_endpoint(state: FlatState, change: ClusterChange) -> None:
 def _replay_status(state: FlatState, change: ClusterChange) -> None:
     match change.kind:
         case record.NEW_PRIMARY:
-            assert state.get(("primary", change.subject), "") == change.details["from"]
-            state["primary", change.subject] = change.details["to"]
+            assert state.get(("primary", change.subject), "") == change.details.old_primary
+            state["primary", change.subject] = change.details.new_primary
         case record.CLUSTER_PHASE:
-            state["phase", change.subject] = (change.details["phase"], change.details["ready"])
+            state["phase", change.subject] = (change.details.phase, change.details.ready)
         case record.TARGET_HEALTHY | record.TARGET_UNHEALTHY:
             state["target", change.subject] = change.kind == record.TARGET_HEALTHY
-            if REMOVED in change.details:
+            if change.details.removed:
                 del state["target", change.subject]
 
 
@@ -138,15 +139,15 @@ def _replay_pod(state: FlatState, change: ClusterChange) -> None:
     details = change.details
     if change.kind == record.POD_CREATED:
         assert key not in state
-        state[key] = (details["uid"], details.get("node", ""), False, False)
+        state[key] = (details.uid, details.node, False, False)
         return
     uid, node_name, ready, terminating = state[key]
-    assert uid == details["uid"]
+    assert uid == details.uid
     match change.kind:
         case record.POD_REMOVED:
             del state[key]
         case record.POD_SCHEDULED:
-            state[key] = (uid, details.get("node", ""), ready, terminating)
+            state[key] = (uid, details.node, ready, terminating)
         case record.POD_READY | record.POD_NOT_READY:
             state[key] = (uid, node_name, change.kind == record.POD_READY, terminating)
         case record.POD_DELETED:
@@ -208,11 +209,11 @@ def test_node_loss_and_recovery_report_readiness_and_taints() -> None:
     ready = _node("True", "2026-03-01T11:00:00Z")
     lost = _node("Unknown", "2026-03-01T12:00:10Z", ("node.kubernetes.io/unreachable", "NoExecute"))
     assert diff_views(_by_name(NodeView.of(ready)), _by_name(NodeView.of(lost))) == [
-        ClusterChange(record.NODE_NOT_READY, "w1", {}, parse_timestamp("2026-03-01T12:00:10Z")),
+        ClusterChange(record.NODE_NOT_READY, "w1", EventDetails(), parse_timestamp("2026-03-01T12:00:10Z")),
         ClusterChange(
             record.NODE_TAINTED,
             "w1",
-            {"taint": "node.kubernetes.io/unreachable:NoExecute"},
+            EventDetails(taint="node.kubernetes.io/unreachable:NoExecute"),
             parse_timestamp("2026-03-01T12:00:15Z"),
         ),
     ]
@@ -256,7 +257,7 @@ def test_pod_deletion_time_excludes_grace_period() -> None:
         ClusterChange(
             record.POD_DELETED,
             "docfast/docfast-5d9-x1",
-            {"node": "w1", "owner": "Deployment/docfast", "uid": "u1"},
+            EventDetails(node="w1", owner="Deployment/docfast", uid="u1"),
             parse_timestamp("2026-03-01T12:00:15Z"),
         )
     ]
@@ -272,7 +273,7 @@ def test_unready_endpoint_counts_as_removed() -> None:
         ClusterChange(
             record.ENDPOINT_REMOVED,
             "docfast/docfast",
-            {"address": "10.42.1.5"},
+            EventDetails(address="10.42.1.5"),
             parse_timestamp("2026-03-01T12:00:11Z"),
         )
     ]
@@ -305,7 +306,7 @@ def test_failover_reports_target_changes_then_new_primary() -> None:
     ]
     views = [PostgresView.of(_cluster(*step)) for step in steps]
     events = [
-        (change.kind, change.details.get("from"), change.details.get("to"), change.timestamp)
+        (change.kind, change.details.old_primary, change.details.new_primary, change.timestamp)
         for before, after in pairwise(views)
         for change in diff_views(_by_name(before), _by_name(after))
         if change.kind != record.CLUSTER_PHASE
@@ -336,7 +337,7 @@ def test_target_with_unknown_status_is_not_healthy() -> None:
     observed = [target_views([TargetHealth("w1", 443, status)]) for status in (UNKNOWN, UNHEALTHY, HEALTHY)]
     assert diff_views(observed[0], observed[1]) == []
     assert [change.kind for change in diff_views(observed[1], observed[2])] == [record.TARGET_HEALTHY]
-    assert diff_views(observed[2], {}) == [ClusterChange(record.TARGET_UNHEALTHY, "w1:443", {REMOVED: "yes"})]
+    assert diff_views(observed[2], {}) == [ClusterChange(record.TARGET_UNHEALTHY, "w1:443", EventDetails(removed=True))]
 
 
 @given(

@@ -169,7 +169,7 @@ def test_no_fault_is_injected_while_probes_fail(tmp_path: Path) -> None:
 def test_no_fault_is_injected_into_unhealthy_cluster(tmp_path: Path) -> None:
     entries = run_and_read(tmp_path / "record", FakeCluster(problems=["node w2 is not ready"]))
     assert entry_labels(FaultPhase, entries) == []
-    assert [entry.message for entry in entries if isinstance(entry, SteadyStateCheck)] == ["node w2 is not ready"]
+    assert [entry.problems for entry in entries if isinstance(entry, SteadyStateCheck)] == [("node w2 is not ready",)]
 
 
 @pytest.mark.usefixtures("never_steady")
@@ -192,17 +192,19 @@ def test_cluster_that_does_not_recover_is_recorded(tmp_path: Path) -> None:
     cluster = FakeCluster()
 
     class DamagingFault(FakeFault):
-        def revert(self) -> str:
+        def revert(self) -> str | None:
             cluster.problems = ["node w1 is not ready"]
             return super().revert()
 
     cluster.fault = DamagingFault()
     entries = run_and_read(tmp_path / "record", cluster, DRILL.replace(settle_seconds=2.0))
     after = [entry for entry in entries if isinstance(entry, SteadyStateCheck)][-1]
-    assert (after.when, after.healthy, after.message) == (AFTER, False, "node w1 is not ready")
+    assert (after.when, after.healthy, after.problems) == (AFTER, False, ("node w1 is not ready",))
 
 
-@pytest.mark.parametrize(("failing_step", "message"), [("", "the faults are reverted"), ("undo", "NOT reverted: gone")])
+@pytest.mark.parametrize(
+    ("failing_step", "message"), [("", "the faults are reverted"), ("revert", "NOT reverted: gone")]
+)
 def test_interrupt_reverts_fault_or_reports_failed_revert(tmp_path: Path, failing_step: str, message: str) -> None:
     cluster = FakeCluster(FakeFault(failing_step=failing_step))
     drill = DRILL.replace(injections=(DRILL.injections[0].replace(duration=600.0),))

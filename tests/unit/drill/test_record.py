@@ -13,6 +13,7 @@ from drkit.drill.record import (
     BeginEntry,
     ClusterEvent,
     EndEntry,
+    EventDetails,
     FaultPhase,
     InstanceRows,
     PatchSurvival,
@@ -34,8 +35,10 @@ ENTRIES: tuple[RecordEntry, ...] = (
     ),
     SkippedRequest(1.6, "write", 4, 1.6, 3),
     FaultPhase(2.0, 0, "sent"),
-    ClusterEvent(2.0, "promoted", "postgres/main-db", {"to": "main-db-2"}, datetime(2026, 1, 1, tzinfo=UTC)),
-    SteadyStateCheck(3.0, "before", healthy=False, message="w1"),
+    ClusterEvent(
+        2.0, "promoted", "postgres/main-db", EventDetails(new_primary="main-db-2"), datetime(2026, 1, 1, tzinfo=UTC)
+    ),
+    SteadyStateCheck(3.0, "before", healthy=False, problems=("w1",)),
     InstanceRows(4.0, "write", "main-db-1", "primary", ((0, 5), (7, 9)), {4: 2}),
     PatchSurvival(4.5, 2, 1, lost="coredns"),
     ProberUsage(5.0, 0.0, 1.0),
@@ -61,5 +64,9 @@ def test_line_that_a_crash_truncated_is_skipped(rest: bytes, tmp_path: Path) -> 
 def test_secret_that_resembles_the_format_does_not_corrupt_the_record(secret: str, tmp_path: Path) -> None:
     """Only the values are masked."""
     redaction.register_secret(secret)
-    Recorder(tmp_path / "record", 0.0).write(record.ClusterEvent(1234.5, "wait", f"user {secret}", {"seconds": "2"}))
-    assert read_record(tmp_path / "record")[0] == record.ClusterEvent(1234.5, "wait", "user ***", {"seconds": "2"})
+    Recorder(tmp_path / "record", 0.0).write(
+        record.ClusterEvent(1234.5, "wait", f"user {secret}", EventDetails(seconds=2))
+    )
+    assert read_record(tmp_path / "record")[0] == record.ClusterEvent(
+        1234.5, "wait", "user ***", EventDetails(seconds=2)
+    )

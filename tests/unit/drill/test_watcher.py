@@ -19,7 +19,7 @@ from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.common.errors import ProviderFailed
 from drkit.drill import cluster_watcher, record
 from drkit.drill.cluster_watcher import WATCHED_KINDS, ClusterWatcher
-from drkit.drill.record import ClusterEvent, Recorder
+from drkit.drill.record import ClusterEvent, EventDetails, Recorder
 from drkit.providers.base import HEALTHY, UNHEALTHY, TargetHealth
 from tests.support.kube.api_server import NAMESPACES, MemoryApi, memory_api, resource
 from tests.support.waiting import until
@@ -103,9 +103,9 @@ def test_changes_are_recorded_immediately_with_cluster_timestamp(api: MemoryApi,
     with run_watcher(tmp_path, [api]) as log:
         api.put(NODES, node(ready=False))
         event = log.wait(record.NODE_NOT_READY)
-        assert (event.subject, event.timestamp, event.details) == ("w1", CHANGED_AT["False"], {})
+        assert (event.subject, event.timestamp, event.details) == ("w1", CHANGED_AT["False"], EventDetails())
         api.remove(NODES, node(ready=False))
-        assert log.wait(record.NODE_NOT_READY, 2).details == {"removed": "yes"}
+        assert log.wait(record.NODE_NOT_READY, 2).details == EventDetails(removed=True)
         assert len(log.events()) == 2
 
 
@@ -128,7 +128,7 @@ def test_interrupted_watch_resumes_and_reports_missed_changes(api: MemoryApi, tm
         with api.lock:  # change the node without a watch event
             api.objects[NODES.path] = [node(ready=False)]
         event = log.wait(record.NODE_NOT_READY)
-        assert 0 < float(event.details[record.WITHIN]) < time.monotonic() - started + cluster_watcher.PING_SECONDS + 1
+        assert 0 < (event.details.within or 0) < time.monotonic() - started + cluster_watcher.PING_SECONDS + 1
 
 
 def test_unresponsive_api_is_reported_lost_and_recovered(
@@ -141,16 +141,16 @@ def test_unresponsive_api_is_reported_lost_and_recovered(
         api.responsive.clear()
         lost = log.wait(record.API_LOST)
         assert lost.subject == api.url
-        assert float(lost.details[record.WITHIN]) >= 1.0
+        assert (lost.details.within or 0) >= 1.0
         with api.lock:
             api.objects[NODES.path] = [node(ready=False)]
         api.responsive.set()
         restored = log.wait(record.API_RESTORED)
         event = log.wait(record.NODE_NOT_READY)
-        assert float(event.details[record.WITHIN]) >= event.at - lost.at
+        assert (event.details.within or 0) >= event.at - lost.at
         assert event.at - restored.at < 1.0 + 1.0  # allow for a slow listing on a busy host
         api.put(NODES, node(ready=True))
-        assert record.WITHIN not in log.wait(record.NODE_READY).details
+        assert log.wait(record.NODE_READY).details.within is None
 
 
 def test_watch_fails_over_to_another_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -175,9 +175,9 @@ def test_watch_fails_over_to_another_server(tmp_path: Path, monkeypatch: pytest.
 def test_forbidden_watch_falls_back_to_polling(api: MemoryApi, tmp_path: Path) -> None:
     api.fail("nodes.*watch=true", times=1000, status=403)
     with run_watcher(tmp_path, [api]) as log:
-        assert "403" in log.wait(record.WATCH_ERROR).details["message"]
+        assert "403" in log.wait(record.WATCH_ERROR).details.message
         api.put(NODES, node(ready=False))
-        assert float(log.wait(record.NODE_NOT_READY).details[record.WITHIN]) > 0
+        assert (log.wait(record.NODE_NOT_READY).details.within or 0) > 0
         assert [event.subject for event in log.events(record.WATCH_ERROR)] == ["nodes"]
 
 
@@ -221,9 +221,9 @@ def test_load_balancer_targets_are_polled_and_errors_reported_once(api: MemoryAp
         responses[0] = [TargetHealth("w1", 443, UNHEALTHY)]
         event = log.wait(record.TARGET_UNHEALTHY)
         assert event.subject == "w1:443"
-        assert float(event.details[record.WITHIN]) > 0
+        assert (event.details.within or 0) > 0
         last_response = responses.pop()
-        assert log.wait(record.WATCH_ERROR).details["message"] == "it does not answer"
+        assert log.wait(record.WATCH_ERROR).details.message == "it does not answer"
         responses.append([TargetHealth("w1", 443, HEALTHY)])
         log.wait(record.TARGET_HEALTHY)
         assert len(log.events(record.WATCH_ERROR)) == 1

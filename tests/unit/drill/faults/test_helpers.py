@@ -21,8 +21,8 @@ from drkit.drill.faults.network_partitions import (
     split_host_port,
     table_name,
 )
-from drkit.drill.faults.processes import UpgradeK3s, upgrade_obstacle
 from drkit.drill.faults.revert_timer import RevertTimer
+from drkit.drill.faults.upgrade_k3s import UpgradeK3s, upgrade_obstacle
 from drkit.drill.inject_faults import FACTORIES, create_fault
 from drkit.drill.resolved_scenario import Injection
 

@@ -2,26 +2,33 @@
 
 from __future__ import annotations
 
+import ssl
 from dataclasses import replace
 
 import pytest
 
 from drkit.drill import record
 from drkit.drill.judge.run import judge_record
+from drkit.drill.probes.client import RequestFailed, failure_kind
+from drkit.drill.probes.network_clients import http_failure
+from drkit.drill.probes.sql_clients import sql_failure
 from drkit.drill.resolved_scenario import DNS, HTTP, KUBE_API, SQL_READ, SQL_WRITE, TCP
 from drkit.drill.verdict import DETECTION, NO_API, OTHER, PROMOTION, RECONNECTION, REPLICATION, OutagePart
 from tests.support.drill.record_builder import WORKER, RecordBuilder
 
-NO_SLOTS = "53300 remaining connection slots are reserved"
+TIMEOUT = RequestFailed("timeout")
+NO_SLOTS = sql_failure("53300", "remaining connection slots are reserved")
 
 
 def explain(
-    drill: RecordBuilder, kind: str, end: float = 61, error: str = "timeout", since: float = 0
+    drill: RecordBuilder, kind: str, end: float = 61, error: Exception = TIMEOUT, since: float = 0
 ) -> tuple[OutagePart, ...]:
     """Return the parts of an outage whose requests time out at first and fail with ``error`` from ``since`` on."""
     drill.probe("it", kind, window=None, outages=[(0, end)])
     drill.requests = [
-        replace(request, message=error) if request.message and request.due >= drill.fault_at + since else request
+        replace(request, message=str(error), failure=failure_kind(error))
+        if request.message and request.due >= drill.fault_at + since
+        else request
         for request in drill.requests
     ]
     return next(series for series in judge_record(drill.entries()).series if series.probe == "it").outages[0].parts
@@ -57,13 +64,13 @@ def test_commits_that_wait_for_a_dead_standby_are_named() -> None:
     assert all(text in parts[3].evidence for text in ("main-db-2", "SyncRep", "53300"))
 
 
-@pytest.mark.parametrize("error", ["timeout", NO_SLOTS])
+@pytest.mark.parametrize("error", [TIMEOUT, NO_SLOTS])
 @pytest.mark.parametrize("workload", ["blog/web", "postgres/pgadmin", "postgres/main-db-pooler"])
-def test_without_wait_events_the_same_failover_is_not_explained(workload: str, error: str) -> None:
+def test_without_wait_events_the_same_failover_is_not_explained(workload: str, error: Exception) -> None:
     """Neither an unrelated pod, nor a pooler pod beside one that survived, nor 41 s of reconnecting explains it."""
     parts = explain(node_lost(workload).promotion(17, 20), SQL_WRITE, error=error, since=21)
     assert seconds(parts) == [(DETECTION, 17), (PROMOTION, 3), (OTHER, 41)]
-    assert error in parts[-1].evidence
+    assert str(error) in parts[-1].evidence
 
 
 @pytest.mark.parametrize("kind", [HTTP, TCP, SQL_READ, SQL_WRITE, DNS, KUBE_API])
@@ -80,14 +87,14 @@ def test_events_off_the_path_explain_nothing(kind: str) -> None:
     ("kind", "error"),
     [
         (SQL_WRITE, NO_SLOTS),
-        (SQL_WRITE, "53100 could not extend file"),
-        (SQL_READ, "28P01 password authentication failed"),
-        (SQL_READ, "08P01 bouncer config error"),
-        (HTTP, "401"),
-        (HTTP, "certificate: certificate has expired"),
+        (SQL_WRITE, sql_failure("53100", "could not extend file")),
+        (SQL_READ, sql_failure("28P01", "password authentication failed")),
+        (SQL_READ, sql_failure("08P01", "bouncer config error")),
+        (HTTP, http_failure(401)),
+        (HTTP, ssl.SSLCertVerificationError("certificate has expired")),
     ],
 )
-def test_errors_that_no_failover_causes_rule_it_out(kind: str, error: str) -> None:
+def test_errors_that_no_failover_causes_rule_it_out(kind: str, error: Exception) -> None:
     """A server that refuses a request for its own reasons was reachable."""
     drill = node_lost().promotion(55, 60).event(60, record.TARGET_UNHEALTHY, f"{WORKER}:443")
     assert seconds(explain(drill, kind, error=error)) == [(OTHER, 61)]

@@ -13,13 +13,12 @@ from drkit.drill.record import (
     CONFIRMED,
     DONE,
     INTERRUPTED,
-    NOTHING_TO_REVERT,
     REVERTED,
     SENT,
-    TUNNEL,
     UNCONFIRMED,
     BeginEntry,
     EndEntry,
+    FailureKind,
     FaultPhase,
     ProbeResult,
     ProberUsage,
@@ -50,7 +49,7 @@ def _set_initial_steady_state(entries: list[RecordEntry], *, healthy: bool | Non
             if entry.when != BEFORE
             else None
             if healthy is None
-            else replace(entry, healthy=healthy, message="w2 is down")
+            else replace(entry, healthy=healthy, problems=("w2 is down",))
         ),
     )
 
@@ -59,7 +58,7 @@ def test_fault_that_ended_early_invalidates_run() -> None:
     entries = edit_entries(
         page_drill().entries(),
         FaultPhase,
-        lambda entry: replace(entry, message=NOTHING_TO_REVERT) if entry.phase == REVERTED else entry,
+        lambda entry: replace(entry, found_nothing=True) if entry.phase == REVERTED else entry,
     )
     verdict = judge_record(entries)
     assert verdict.outcome == INVALID
@@ -68,13 +67,15 @@ def test_fault_that_ended_early_invalidates_run() -> None:
 
 def test_tunnel_failures_are_noted() -> None:
     """The target may have been available while the tunnel was down."""
-    entries = fail_requests(page_drill(0).entries(), 40, 41, error=TUNNEL)
+    entries = fail_requests(page_drill(0).entries(), 40, 41, failure=FailureKind.TUNNEL)
     assert has_note(judge_record(entries), "2 requests of page failed in the tunnel")
     assert not has_note(judge_record(fail_requests(page_drill(0).entries(), 40)), "failed in the tunnel")
 
 
 def test_tunnel_failure_longer_than_window_invalidates_run() -> None:
-    verdict = judge_record(fail_requests(page_drill(0, window=2.0).entries(), *range(40, 46), error=TUNNEL))
+    verdict = judge_record(
+        fail_requests(page_drill(0, window=2.0).entries(), *range(40, 46), failure=FailureKind.TUNNEL)
+    )
     assert verdict.outcome == INVALID
     assert has_reason(
         verdict, "6 requests of page failed in the tunnel: the target was unobserved for 3 s, longer than its window"
@@ -94,7 +95,9 @@ def test_tunnel_failure_longer_than_window_invalidates_run() -> None:
 def test_tunnel_failure_next_to_outage_invalidates_run_if_result_is_ambiguous(
     tunnel_down: range, refused: range, outcome: str
 ) -> None:
-    entries = fail_requests(fail_requests(page_drill(0, window=4.0).entries(), *refused), *tunnel_down, error=TUNNEL)
+    entries = fail_requests(
+        fail_requests(page_drill(0, window=4.0).entries(), *refused), *tunnel_down, failure=FailureKind.TUNNEL
+    )
     verdict = judge_record(entries)
     assert verdict.outcome == outcome
     assert has_reason(verdict, "was down for 3 s to 5 s, and its window is 4 s") is (outcome == INVALID)

@@ -11,7 +11,15 @@ from hypothesis import strategies as st
 
 from drkit.drill import record
 from drkit.drill.judge.run import judge_record
-from drkit.drill.record import BeginEntry, ClusterEvent, InstanceRows, ProbeResult, RecordEntry, SkippedRequest
+from drkit.drill.record import (
+    BeginEntry,
+    ClusterEvent,
+    EventDetails,
+    InstanceRows,
+    ProbeResult,
+    RecordEntry,
+    SkippedRequest,
+)
 from drkit.drill.resolved_scenario import HTTP, NOTHING_LOST, ONE_PRIMARY, PROMOTED, RESCHEDULED, SQL_WRITE, Probe
 from drkit.drill.verdict import EXCEEDED, INVALID, LOST, PASSED
 from tests.support.drill.record_builder import NEW_PRIMARY, OLD_PRIMARY, WORKER, RecordBuilder
@@ -164,6 +172,6 @@ def test_reasons_match_outcome_and_requests_are_counted_once(drill: RecordBuilde
 )
 def test_arbitrary_text_in_cluster_events_is_tolerated(kinds: list[str], text: str, stamp: datetime | None) -> None:
     drill = _build_drill([(0, 8)], [], 5.0)
-    details = {"node": text, "owner": text, "within": "9", "uid": text, "to": text, "taint": text}
+    details = EventDetails(node=text, owner=text, within=9, uid=text, new_primary=text, taint=text)
     events = [ClusterEvent(drill.fault_at + 1, kind, text, details, stamp) for kind in kinds]
     assert judge_record([*drill.entries(), *events]).outcome == PASSED

@@ -106,7 +106,7 @@ def test_cluster_that_never_recovers_fails_drill() -> None:
     drill = page_drill()
     entries = [
         *drill.entries(),
-        SteadyStateCheck(drill.stopped_at + 1, "after", healthy=False, message="k3s-w1 is not ready"),
+        SteadyStateCheck(drill.stopped_at + 1, "after", healthy=False, problems=("k3s-w1 is not ready",)),
     ]
     verdict = judge_record(entries)
     assert verdict.outcome == EXCEEDED

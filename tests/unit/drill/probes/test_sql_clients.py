@@ -21,7 +21,7 @@ from drkit.drill.probes.sql_clients import (
     create_sql_read_client,
     create_sql_write_client,
 )
-from drkit.drill.record import FAILED, OK, TUNNEL, UNKNOWN, ProbeResult
+from drkit.drill.record import FAILED, OK, UNKNOWN, ProbeResult
 from drkit_lab.postgres import LabPostgres
 from tests.support.drill.probe_clients import TLS_NAME
 from tests.support.drill.probe_runner import run_probes
@@ -162,7 +162,7 @@ def test_closed_tunnel_is_not_blamed_on_the_server() -> None:
         not_listening.bind(("127.0.0.1", 0))
         tunnels = TunnelAddresses({"db": not_listening.getsockname()}, broken.append)
         client = create_sql_read_client(SqlRequest("host=db.test", "run", ProbeAddress("", 0, "db")), tunnels)
-        with pytest.raises(RequestFailed, match=TUNNEL):
+        with pytest.raises(RequestFailed, match="tunnel"):
             asyncio.run(client.open())
     assert broken == ["db"]
 

@@ -15,7 +15,7 @@ from drkit.common.errors import NodeUnreachable
 from drkit.config.sections import SshConfig
 from drkit.drill.probes.prober import EchoServer, TunnelPool, start_prober
 from drkit.drill.probes.prober_config import ConfiguredProbe, ProbeAddress, TcpRequest
-from drkit.drill.record import OK, TUNNEL, Recorder
+from drkit.drill.record import OK, FailureKind, Recorder
 from drkit.drill.resolved_scenario import TCP, Probe
 from drkit_lab.storage_box_server import BorgServer
 from tests.contract.node_suite import cut_connection
@@ -50,7 +50,9 @@ def test_broken_tunnel_is_reported_and_reopened(node: SshNode, tmp_path: Path) -
             until(lambda: len(read_results(recorder.path, "t")) > 10)
             assert {result.outcome for result in read_results(recorder.path, "t")} == {OK}
             cut_connection(node)
-            until(lambda: [result for result in read_results(recorder.path, "t") if result.message == TUNNEL])
+            until(
+                lambda: [result for result in read_results(recorder.path, "t") if result.failure is FailureKind.TUNNEL]
+            )
             broken_at = recorder.at()
             until(
                 lambda: (
@@ -64,7 +66,7 @@ def test_broken_tunnel_is_reported_and_reopened(node: SshNode, tmp_path: Path) -
             )
         assert tunnels.addresses["db"] != before
     errors = {result.message for result in read_results(recorder.path, "t")}
-    assert errors <= {"", TUNNEL, "reset", "closed", "session ended"}
+    assert errors <= {"", "tunnel", "reset", "closed", "session ended"}
 
 
 def test_refusing_target_is_not_reported_as_broken_tunnel(node: SshNode, tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.drill import record
-from drkit.drill.record import FAILED, OK, SKIPPED, UNKNOWN, ClusterEvent, ProbeResult, SkippedRequest
+from drkit.drill.record import FAILED, OK, SKIPPED, UNKNOWN, ClusterEvent, EventDetails, ProbeResult, SkippedRequest
 from drkit.drill.report import timeline, timeline_rows
 from tests.support.drill import example
 
@@ -81,7 +81,7 @@ def test_labels_do_not_overlap_or_leave_the_chart(observed: list[tuple[float, st
 def test_most_important_events_are_labeled_first() -> None:
     events = [ClusterEvent(10.0 + 0.3 * number, record.POD_DELETED, f"ns/pod-{number}") for number in range(100)]
     events += [
-        ClusterEvent(12.0, record.NEW_PRIMARY, "postgres/main-db", {"to": "main-db-2"}),
+        ClusterEvent(12.0, record.NEW_PRIMARY, "postgres/main-db", EventDetails(new_primary="main-db-2")),
         ClusterEvent(11.0, record.NODE_NOT_READY, "k3s-w2"),
     ]
     placed = timeline.place_markers(timeline.build_markers(events, lambda at: 262 + 6.5 * at), 6, _CHAR_WIDTH, 262, 914)

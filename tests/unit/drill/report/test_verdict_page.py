@@ -10,7 +10,7 @@ from xml.etree import ElementTree as ET
 import pytest
 
 from drkit.drill import record
-from drkit.drill.record import ClusterEvent, RecordEntry
+from drkit.drill.record import ClusterEvent, EventDetails, RecordEntry
 from drkit.drill.report import verdict_page
 from drkit.drill.verdict import PASSED, Verdict
 from tests.support import html_checks
@@ -41,7 +41,9 @@ def _crowded_drill() -> tuple[Verdict, list[RecordEntry]]:
     ]
     faults.append(faults[0].replace(sent=None, acknowledged=None, observed=None, reverted=None))
     crowd = [ClusterEvent(34.0 + number, record.POD_DELETED, f"{EVIL}/{'y' * 60}-{number}") for number in range(100)]
-    crowd += [ClusterEvent(40.0 + number, record.NEW_PRIMARY, EVIL, {"to": EVIL}) for number in range(9)]
+    crowd += [
+        ClusterEvent(40.0 + number, record.NEW_PRIMARY, EVIL, EventDetails(new_primary=EVIL)) for number in range(9)
+    ]
     entries = [entry for entry in example.entries() if getattr(entry, "probe", "") != example.PAGE.name]
     crowded = verdict.replace(
         title=EVIL,

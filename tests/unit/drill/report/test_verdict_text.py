@@ -7,10 +7,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.common.values import to_document
+from drkit.drill.judge.run import judge_record
+from drkit.drill.record import LEFT_BEHIND
 from drkit.drill.report import verdict_text
 from drkit.drill.report.suite import SkippedScenario, SuiteResult, render_suite
+from drkit.drill.resolved_scenario import HTTP
 from drkit.drill.verdict import EXCEEDED, INVALID, LOST, PASSED, Verdict
 from tests.support.drill import example
+from tests.support.drill.record_builder import RecordBuilder
 from tests.support.html_checks import EVIL
 
 _NO_LOSS = "none of 1262 acknowledged writes lost"
@@ -126,3 +130,14 @@ def test_which_gaps_fail_a_suite(suite: str, verdicts: list[Verdict], state: str
     assert total.exit_code == status
     assert to_document(total)["not_run"] == [{"scenario": "disk-full", "reason": "why", "state": state, "moved": ""}]
     assert render_suite(total)[-1].split() == ["disk-full", state, "–", "why"]
+
+
+@pytest.mark.parametrize("outage_seconds", [10, 10_000], ids=["ended", "ongoing"])
+def test_summary_names_harm_before_an_outage(outage_seconds: float) -> None:
+    drill = RecordBuilder().probe("page", HTTP, window=1.0, outages=[(0, outage_seconds)])
+    drill.event(5, LEFT_BEHIND, "shop/web", severity="error", message="all pods are on one node")
+
+    verdict = judge_record(drill.entries())
+
+    assert verdict.outage_reasons
+    assert "all pods are on one node" in verdict_text.render_verdict_summary(verdict)[0]
