@@ -1,10 +1,13 @@
-"""Creating a recovery point: store every source in its vaults, then store a signed descriptor in each.
+"""Create a recovery point: store every source in its vaults, then *seal* the point with a signed descriptor in each.
+
+Nothing counts as backed up until the descriptor is stored. So a run can end at any moment before that, and leaves only
+archives that no restore uses.
 
 Vaults are written in parallel. A source with several vaults is read once per vault, so a stalled or lost vault cannot
-delay or corrupt the others, and each copy has its own fingerprint. Nothing counts as backed up until its descriptor
-is stored.
+delay or corrupt the others, and each vault's archive has its own fingerprint.
 
-Linked sources are transferred first. If that takes long, the other sources get incomplete points in the meantime.
+Linked sources, such as volumes, are transferred first, which can take days. Meanwhile, the other sources are stored in
+*interim* points, in which each running transfer counts as a failed source.
 """
 
 from __future__ import annotations
@@ -15,13 +18,15 @@ from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from threading import Lock
+from typing import NoReturn
 
 from drkit import __version__
 from drkit.backup import prepare_vaults, sealing
 from drkit.backup.descriptor_budget import make_room
 from drkit.backup.linked_repositories import unsealed_transfers
 from drkit.backup.prepare_vaults import PreparedVault, prepare_all_vaults
-from drkit.backup.sealing import Seal, review_point
+from drkit.backup.review_point import PointReview, review_point
+from drkit.backup.sealing import Seal
 from drkit.backup.store_sources import VaultWriter
 from drkit.backup.transfer_sources import Transfers, start_transfers
 from drkit.common import process
@@ -44,8 +49,11 @@ from drkit.vault.site import Site
 _MAX_WARNINGS = 500
 _ONE_SECOND = timedelta(seconds=1)
 _MAX_POSTDATING = timedelta(days=1)
+"""How far a point may be dated ahead of the clock, so that it sorts after the newest one."""
+
 FIRST_INTERIM_SECONDS = 1800.0
 _NEXT_INTERIM_SECONDS = 86400.0
+"""How long transfers may run until the first interim point, and from then until each further one."""
 
 
 @dataclass(frozen=True)
@@ -82,6 +90,12 @@ def create_point(
 ) -> BackupOutcome:
     """Store every source, and seal the recovery point.
 
+    Args:
+        uncovered: the volumes that no source backs up. The descriptor lists them.
+        warnings: messages to report, and to keep in the descriptor.
+        before_undo: whether the point saves what an undo is about to overwrite. Such a point is not compared with
+            earlier ones, and no interim point precedes it.
+
     Raises:
         BackupFailed: every source failed; nothing was sealed.
         VaultLocked: another run holds a vault.
@@ -90,40 +104,55 @@ def create_point(
         Interrupted: a signal arrived; the stored archives were removed.
     """
 
-    def seal_point() -> BackupOutcome:
-        results = transfers.results()
-        by_vault = {
-            name: [results.get((source.name, name), source) for source in sources if name in source.vaults]
-            for name in dict.fromkeys(name for source in sources for name in source.vaults)
-        }
+    def seal_point(transfers: Transfers) -> BackupOutcome:
+        by_vault = _sources_by_vault(sources, transfers)
         return _store_and_seal(site, by_vault, clock, reporter, uncovered, warnings, before_undo=before_undo)
 
     with ExitStack() as stack:
         if any(isinstance(source, LinkedSource) for source in sources):
             stack.enter_context(unsealed_transfers(site))
+
         with start_transfers(site, sources, clock, reporter) as transfers:
-            _seal_until_transferred(transfers, seal_point, None if before_undo else FIRST_INTERIM_SECONDS, reporter)
-        return seal_point()
+            if before_undo:
+                transfers.wait(None)
+            else:
+                _wait_with_interim_points(transfers, seal_point, reporter)
+
+        return seal_point(transfers)
 
 
-def _seal_until_transferred(
-    transfers: Transfers, seal_point: Callable[[], object], seconds: float | None, reporter: Reporter
+def _sources_by_vault(sources: Sequence[Source], transfers: Transfers) -> dict[str, list[Source]]:
+    """Return what to store in each vault. The result of a finished transfer takes the place of its linked source."""
+    results = transfers.results()
+    vaults = dict.fromkeys(vault for source in sources for vault in source.vaults)
+
+    by_vault = {}
+    for vault in vaults:
+        by_vault[vault] = [results.get((source.name, vault), source) for source in sources if vault in source.vaults]
+    return by_vault
+
+
+def _wait_with_interim_points(
+    transfers: Transfers, seal_point: Callable[[Transfers], object], reporter: Reporter
 ) -> None:
+    """Wait for all transfers. An interim point that fails is only a warning, so that they can continue."""
+    seconds = FIRST_INTERIM_SECONDS
     while not transfers.wait(seconds):
-        seconds = _NEXT_INTERIM_SECONDS
         reporter.note("sealing a recovery point without the transfers that are still running")
         try:
-            seal_point()
+            seal_point(transfers)
         except Interrupted:
             process.stop_all()
             raise
         except DrkitError as error:
             reporter.warn(error.message_with_hint)
 
+        seconds = _NEXT_INTERIM_SECONDS
+
 
 def _store_and_seal(
     site: Site,
-    sources: Mapping[str, Sequence[Source]],
+    sources_by_vault: Mapping[str, Sequence[Source]],
     clock: Clock,
     reporter: Reporter,
     uncovered: Sequence[UncoveredVolume],
@@ -132,83 +161,96 @@ def _store_and_seal(
     before_undo: bool,
 ) -> BackupOutcome:
     config = site.config
-    vaults = {name: site.vaults[name] for name in sources}
+    vaults = {name: site.vaults[name] for name in sources_by_vault}
+
     with (
         site.lock_vaults(vaults, "drkit backup", reporter),
-        closing(_NewPoint(site, sources, clock, reporter)) as point,
+        closing(_NewPoint(site, sources_by_vault, clock, reporter)) as point,
     ):
         for warning in (*warnings, *describe_unreadable_records(vaults.values(), site.slug)):
             point.warn(warning)
+
         ready, failed = prepare_all_vaults(config, vaults, site.vaults, clock, reporter)
         if config.staging is not None and config.staging.exists():
             remove_orphans(config.staging)
+
         signer = signing.load_or_create_signer(config, may_create=_may_create_key(config, ready.values()))
         point.date_after(ready.values())
+
         with point.removed_if_interrupted(ready):
             entries = point.store_sources(ready, failed)
-            outcome = point.seal(point.describe(entries, uncovered, before_undo=before_undo), signer, ready)
+            draft = point.describe(entries, uncovered, before_undo=before_undo)
+            outcome = point.seal(draft, signer, ready)
+
         point.record_archives()
         return outcome
 
 
 def _may_create_key(config: Config, ready: Iterable[PreparedVault]) -> bool:
+    """Return whether a missing signing key may be generated.
+
+    If a vault has archives of a point, the key was lost. With a new one, those points would no longer be trusted,
+    unless the user has listed the old public key in ``trusted_keys``.
+    """
     if config.trusted_keys:
         return True
-    return not any(archive_names.parse_archive_name(archive.name) for vault in ready for archive in vault.archives)
+
+    archives = (archive for vault in ready for archive in vault.archives)
+    return not any(archive_names.parse_archive_name(archive.name) for archive in archives)
 
 
 class _NewPoint:
-    """A recovery point while it is written. ``sources`` are by vault. The caller must ``close`` it."""
+    """A recovery point while it is written. ``_store_and_seal`` shows the order of the calls."""
 
-    def __init__(self, site: Site, sources: Mapping[str, Sequence[Source]], clock: Clock, reporter: Reporter) -> None:
+    def __init__(
+        self, site: Site, sources_by_vault: Mapping[str, Sequence[Source]], clock: Clock, reporter: Reporter
+    ) -> None:
         self._config = site.config
         self._cluster = site.slug
         self._vaults = site.vaults
-        self._sources = sources
+        self._sources_by_vault = sources_by_vault
+        self._sources_by_name = {source.name: source for sources in sources_by_vault.values() for source in sources}
         self._clock = clock
         self._reporter = reporter
+
         self._writers: dict[str, VaultWriter] = {}
         self._warnings: list[str] = []
         self._source_names: dict[str, frozenset[str]] = {}
+        """For each vault, the names with which the next backup will compare its sources."""
         self._sealed: list[VaultListing] = []
-        self._begin(clock.now().replace(microsecond=0))
+        """The point's archives in each vault that has its descriptor."""
 
-    @contextmanager
-    def removed_if_interrupted(self, vaults: Collection[str]) -> Iterator[None]:
-        """Remove the point's archives after a signal. After a crash, a marker tells the next run to do that."""
-        for name in vaults:
-            prepare_vaults.write_run_marker(self._vaults[name], self._id)
-        try:
-            yield
-        except KeyboardInterrupt:
-            self._remove_own_archives()
-            self._remove_markers(vaults)
-            raise Interrupted("interrupted; the archives of this run were removed") from None
-        self._remove_markers(name for name in vaults if not self._writers[name].ran_out_of_space)
+        self._begin(clock.now().replace(microsecond=0))
 
     def _begin(self, created: datetime) -> None:
         """Choose the point id and start preparing the first archives while the vaults are opened."""
         self._created = created
         self._id = archive_names.new_point_id(created)
-        source_locks = {source.name: Lock() for sources in self._sources.values() for source in sources}
-        self._writers = {
-            name: VaultWriter(
-                self._vaults[name],
-                self._id,
-                sources,
-                source_locks,
-                self._clock,
-                self._reporter,
+
+        source_locks = {name: Lock() for name in self._sources_by_name}
+        for name, sources in self._sources_by_vault.items():
+            self._writers[name] = VaultWriter(
+                vault=self._vaults[name],
+                point=self._id,
+                sources=sources,
+                source_locks=source_locks,
+                clock=self._clock,
+                reporter=self._reporter,
                 config=self._config,
             )
-            for name, sources in self._sources.items()
-        }
+
         for writer in self._writers.values():
             writer.prepare_first()
 
     def close(self) -> None:
+        """Discard prepared archives that were not used."""
         for writer in self._writers.values():
             writer.close()
+
+    def warn(self, warning: str) -> None:
+        """Report a warning, and keep it for the descriptor."""
+        self._warnings.append(warning)
+        self._reporter.warn(warning)
 
     def date_after(self, ready: Iterable[PreparedVault]) -> None:
         """Date the point just after the newest one, if the clock went back by less than a day.
@@ -216,9 +258,10 @@ class _NewPoint:
         After a larger jump, ``Descriptor.follows`` keeps the order, and later points get their real date.
         """
         now = self._created
-        newest = max((vault.newest for vault in ready if vault.newest), default=now - _ONE_SECOND)
-        if now > newest:
+        newest = max((vault.newest for vault in ready if vault.newest), default=None)
+        if newest is None or now > newest:
             return
+
         if newest - now > _MAX_POSTDATING:
             self.warn(
                 f"an earlier recovery point is dated {format_timestamp(newest)}, but "
@@ -226,33 +269,77 @@ class _NewPoint:
                 "check the clock with timedatectl"
             )
             return
+
         self.warn(
             f"this machine's clock ({format_timestamp(now)}) is not after the newest recovery point "
             f"({format_timestamp(newest)}); the new one is dated one second after it"
         )
-        self.close()
+        self.close()  # the prepared archives have the old date in their names
         self._begin(newest + _ONE_SECOND)
+
+    # Interruptions
+
+    @contextmanager
+    def removed_if_interrupted(self, vaults: Collection[str]) -> Iterator[None]:
+        """Remove the point's archives after a signal. After a crash, a marker tells the next run to do that."""
+        for name in vaults:
+            prepare_vaults.write_run_marker(self._vaults[name], self._id)
+
+        try:
+            yield
+        except KeyboardInterrupt:
+            self._remove_own_archives()
+            self._remove_markers(vaults)
+            raise Interrupted("interrupted; the archives of this run were removed") from None
+
+        # A vault that filled up keeps its marker, so that the next run removes what did not fit.
+        self._remove_markers(name for name in vaults if not self._writers[name].ran_out_of_space)
+
+    def _remove_own_archives(self) -> None:
+        """Remove this run's archives. If that fails, the next run finds the marker file and removes them."""
+        process.allow_spawning()
+
+        for writer in self._writers.values():
+            if writer.archives:
+                writer.vault.delete(writer.archives)
+                writer.archives = []
+
+    def _remove_markers(self, vaults: Iterable[str]) -> None:
+        for name in vaults:
+            prepare_vaults.remove_run_marker(self._vaults[name], self._id)
+
+    # Storing
 
     def store_sources(
         self, ready: Mapping[str, PreparedVault], failed: Mapping[str, DrkitError]
     ) -> tuple[SourceEntry, ...]:
-        entries = [
-            self._writers[name].report_failure(source, error)
-            for name, error in failed.items()
-            for source in self._sources[name]
-        ]
+        """Write to the ready vaults in parallel. Return an entry for each source and vault, stored or failed."""
+        entries: list[SourceEntry] = []
+        for name, error in failed.items():
+            for source in self._sources_by_vault[name]:
+                entries.append(self._writers[name].report_failure(source, error))
+
         with ThreadPoolExecutor(max_workers=len(ready), thread_name_prefix="vault") as pool:
             futures = [pool.submit(self._writers[name].store_all) for name in ready]
             try:
                 for future in futures:
                     entries += future.result()
             except BaseException:
-                process.stop_all()
+                process.stop_all()  # otherwise, leaving the pool would wait until the other vaults are done
                 raise
+
+        # A source with several vaults gives the same warning in each.
         warnings = [warning for writer in self._writers.values() for warning in writer.warnings]
         self._warnings += dict.fromkeys(warnings)
-        vault_order = {source.name: list(source.vaults) for sources in self._sources.values() for source in sources}
-        return tuple(sorted(entries, key=lambda entry: (entry.name, vault_order[entry.name].index(entry.vault))))
+
+        return tuple(sorted(entries, key=self._order_in_descriptor))
+
+    def _order_in_descriptor(self, entry: SourceEntry) -> tuple[str, int]:
+        """Sort by name, and then in the order of the source's vaults: a restore prefers the first."""
+        vaults = self._sources_by_name[entry.name].vaults
+        return entry.name, vaults.index(entry.vault)
+
+    # Describing
 
     def describe(
         self, stored: Sequence[SourceEntry], uncovered: Sequence[UncoveredVolume], *, before_undo: bool
@@ -262,110 +349,118 @@ class _NewPoint:
         used_vaults = {entry.vault for entry in entries if entry.stored}
         if not used_vaults:
             self._raise_nothing_stored(entries)
-        self._report_shared_errors()
-        for name in () if before_undo else used_vaults:
-            in_vault = [entry for entry in entries if entry.vault == name]
-            self._source_names[name] = self._report_source_changes(name, in_vault)
-        cluster = self._config.cluster
+
+        self._report_vault_errors()
+        if not before_undo:
+            for name in used_vaults:
+                in_vault = [entry for entry in entries if entry.vault == name]
+                self._source_names[name] = self._report_source_changes(name, in_vault)
+
+        vaults = [self._vaults[name] for name in sorted(used_vaults)]
         return Descriptor(
             id=self._id,
-            cluster=cluster.name,
-            restored_by=cluster.restored_by,
+            cluster=self._config.cluster.name,
+            restored_by=self._config.cluster.restored_by,
             created=self._created,
             finished=self._clock.now().replace(microsecond=0),
             sources=entries,
             versions={"drkit": __version__},
-            warnings=tuple(map(shorten, first_lines(self._warnings, _MAX_WARNINGS))),
+            warnings=tuple(shorten(warning) for warning in first_lines(self._warnings, _MAX_WARNINGS)),
             volumes=tuple(uncovered),
             before_undo=before_undo,
-            earlier=records_for_descriptor((self._vaults[name] for name in sorted(used_vaults)), self._cluster),
+            earlier=records_for_descriptor(vaults, self._cluster),
         )
-
-    def seal(self, draft: Descriptor, signer: Signer, ready: Mapping[str, PreparedVault]) -> BackupOutcome:
-        """Compare the point with earlier ones, sign its descriptor and store it in each vault that got a source."""
-        used_vaults = {entry.vault for entry in draft.sources if entry.stored}
-        vaults = [self._vaults[name] for name in sorted(used_vaults)]
-        empty = [name for name in used_vaults if ready[name].empty]
-        while True:
-            reviewed = review_point(self._config, draft, vaults, self._reporter, empty=empty)
-            sealed = reviewed.descriptor
-            try:
-                seal = sealing.sign_descriptor(sealed, signer)
-                break
-            except DescriptorTooLarge as error:
-                draft, failed = make_room(draft, error)
-                self._reporter.warn(f"{failed.name}: {failed.error}")
-
-        def seal_vault(name: str) -> None:
-            self._seal_in(self._writers[name], sealed, seal)
-            if (names := self._source_names.get(name)) is not None:
-                prepare_vaults.last_source_names(self._vaults[name], self._cluster).write(sorted(names))
-
-        unsealed = sealing.seal_vaults(used_vaults, seal_vault, self._reporter)
-        return BackupOutcome(sealed, unsealed, reviewed.shrinkage)
-
-    def _report_source_changes(self, vault: str, entries: Sequence[SourceEntry]) -> frozenset[str]:
-        """Warn of added and removed sources, and return the names to compare the next point with."""
-        warnings, source_names = selection.compare_source_names(
-            prepare_vaults.last_source_names(self._vaults[vault], self._cluster).read(), entries
-        )
-        for warning in warnings:
-            if warning not in self._warnings:
-                self.warn(warning)
-        return source_names
-
-    def warn(self, warning: str) -> None:
-        self._warnings.append(warning)
-        self._reporter.warn(warning)
-
-    def _seal_in(self, writer: VaultWriter, sealed: Descriptor, seal: Seal) -> None:
-        # Listed first, so that a rollback never leaves a descriptor without its archives.
-        writer.archives.insert(0, str(seal.name))
-        archive = sealing.store_seal(writer.vault, seal)
-        self._sealed.append(sealing.sealed_listing(writer.vault.name, sealed, seal, archive))
-
-    def record_archives(self) -> None:
-        """Record the sealed archives locally. Call this only when the run can no longer be rolled back."""
-        verifier = signing.load_verifier(self._config)
-        for sealed in self._sealed:
-            rules = self._config.vaults[sealed.vault].keep
-            record_sealed_point(self._vaults[sealed.vault], self._cluster, sealed, rules, verifier)
-
-    def _report_shared_errors(self, *, raised: DrkitError | None = None) -> None:
-        for writer in self._writers.values():
-            if (error := writer.error_to_report) and error is not raised:
-                self._reporter.warn(error.message_with_hint)
-
-    def _raise_nothing_stored(self, entries: Sequence[SourceEntry]) -> None:
-        """Raise the vault's error if no vault was usable, and ``BackupFailed`` otherwise."""
-        tried = [writer for writer in self._writers.values() if writer.attempted]
-        if tried[0].vault_error is not None and all(writer.unusable for writer in tried):
-            self._report_shared_errors(raised=tried[0].vault_error)
-            raise tried[0].vault_error
-        self._report_shared_errors()
-        failures = "\n".join(dict.fromkeys(f"  {entry.name}: {entry.error}" for entry in entries))
-        transient = all(writer.transient for writer in self._writers.values())
-        raise BackupFailed(
-            f"every source failed; nothing was sealed\n{failures}",
-            "test each connection: drkit check",
-            transient=transient,
-        )
-
-    def _remove_own_archives(self) -> None:
-        """Remove this run's archives. If that fails, the next run finds the marker file and removes them."""
-        process.allow_spawning()
-        for writer in self._writers.values():
-            if writer.archives:
-                writer.vault.delete(writer.archives)
-                writer.archives = []
 
     def _fail_if_vault_full(self, entry: SourceEntry) -> SourceEntry:
         """Mark an entry as failed if its vault filled up: it is never sealed, and the next run removes it."""
         writer = self._writers.get(entry.vault)
-        if entry.stored and writer is not None and writer.vault_is_full and writer.vault_error is not None:
+        if writer is None or writer.vault_error is None:
+            return entry
+
+        if entry.stored and writer.vault_is_full:
             return entry.replace(status=FAILED, error=writer.vault_error.message)
         return entry
 
-    def _remove_markers(self, vaults: Iterable[str]) -> None:
-        for name in vaults:
-            prepare_vaults.remove_run_marker(self._vaults[name], self._id)
+    def _raise_nothing_stored(self, entries: Sequence[SourceEntry]) -> NoReturn:
+        """Raise the first vault's error if no vault was usable, and ``BackupFailed`` otherwise."""
+        tried = [writer for writer in self._writers.values() if writer.attempted]
+        first_error = tried[0].vault_error
+        if first_error is not None and all(writer.unusable for writer in tried):
+            self._report_vault_errors(except_for=first_error)
+            raise first_error
+
+        self._report_vault_errors()
+        failures = "\n".join(dict.fromkeys(f"  {entry.name}: {entry.error}" for entry in entries))
+        raise BackupFailed(
+            f"every source failed; nothing was sealed\n{failures}",
+            "test each connection: drkit check",
+            transient=all(writer.transient for writer in self._writers.values()),
+        )
+
+    def _report_vault_errors(self, *, except_for: DrkitError | None = None) -> None:
+        """Warn once for each failed vault, instead of once for each of its sources."""
+        for writer in self._writers.values():
+            error = writer.error_to_report
+            if error is not None and error is not except_for:
+                self._reporter.warn(error.message_with_hint)
+
+    def _report_source_changes(self, vault: str, entries: Sequence[SourceEntry]) -> frozenset[str]:
+        """Warn of added and removed sources, and return the names to compare the next point with."""
+        names_before = prepare_vaults.last_source_names(self._vaults[vault], self._cluster).read()
+        warnings, source_names = selection.compare_source_names(names_before, entries)
+
+        for warning in warnings:
+            if warning not in self._warnings:
+                self.warn(warning)
+
+        return source_names
+
+    # Sealing
+
+    def seal(self, draft: Descriptor, signer: Signer, ready: Mapping[str, PreparedVault]) -> BackupOutcome:
+        """Compare the point with earlier ones, sign its descriptor and store it in each vault that got a source."""
+        used_vaults = {entry.vault: ready[entry.vault] for entry in draft.sources if entry.stored}
+        review, seal = self._review_and_sign(draft, signer, used_vaults)
+
+        def seal_vault(name: str) -> None:
+            self._seal_in(name, review.descriptor, seal)
+
+        unsealed = sealing.seal_vaults(used_vaults, seal_vault, self._reporter)
+        return BackupOutcome(review.descriptor, unsealed, review.shrinkage)
+
+    def _review_and_sign(
+        self, draft: Descriptor, signer: Signer, used_vaults: Mapping[str, PreparedVault]
+    ) -> tuple[PointReview, Seal]:
+        """Review and sign the draft. While it is too large, give up sources and start again."""
+        vaults = [self._vaults[name] for name in sorted(used_vaults)]
+        empty = [name for name, prepared in used_vaults.items() if prepared.empty]
+
+        while True:
+            review = review_point(self._config, draft, vaults, self._reporter, empty=empty)
+            try:
+                return review, sealing.sign_descriptor(review.descriptor, signer)
+            except DescriptorTooLarge as error:
+                draft, failed = make_room(draft, error)
+                self._reporter.warn(f"{failed.name}: {failed.error}")
+
+    def _seal_in(self, vault: str, descriptor: Descriptor, seal: Seal) -> None:
+        # An interrupted run deletes this list in order, and must never leave a descriptor without its archives.
+        writer = self._writers[vault]
+        writer.archives.insert(0, str(seal.name))
+
+        archive = sealing.store_seal(writer.vault, seal)
+        self._sealed.append(sealing.sealed_listing(writer.vault.name, descriptor, seal, archive))
+
+        if vault in self._source_names:
+            record = prepare_vaults.last_source_names(writer.vault, self._cluster)
+            record.write(sorted(self._source_names[vault]))
+
+    def record_archives(self) -> None:
+        """Record the sealed archives on this machine, which then notices if they disappear.
+
+        Call this only when an interruption can no longer remove them.
+        """
+        verifier = signing.load_verifier(self._config)
+        for listing in self._sealed:
+            rules = self._config.vaults[listing.vault].keep
+            record_sealed_point(self._vaults[listing.vault], self._cluster, listing, rules, verifier)

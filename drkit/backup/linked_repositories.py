@@ -1,13 +1,18 @@
 """The linked repositories beside a vault: finding lost archives, pruning, and reading a share of each.
 
-Their host cannot list them, so they are known from the recovery points and from this machine's record.
+A linked repository is a Borg repository for a single source that another machine writes, as a node does with a volume.
+A recovery point only names an archive in it, and several points may name the same one.
+
+The storage cannot list these repositories, so they are known from the recovery points and from this machine's record.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from datetime import UTC, datetime
+from typing import NamedTuple
 
 from drkit.backup.prepare_vaults import ABANDONED_AFTER
 from drkit.common import state
@@ -30,19 +35,48 @@ _MIN_SHARE_BYTES = 64 * 1024**2
 """Reading less would take no less time."""
 _MAX_SHOWN = 20
 
+_log = logging.getLogger(__name__)
+
 
 def written_repositories(vault: Vault, cluster: str) -> StateFile[dict[str, str]]:
-    """Return the source of each repository that this machine has written to. An interrupted one is in no point."""
+    """Return the record of the repositories that this machine has written to: ``{repository: source}``.
+
+    The points alone are not enough, because none of them names a repository whose first transfer was interrupted.
+    """
     return StateFile(record_path(vault, cluster, "linked"), dict[str, str], default={})
 
 
 def entries_by_repository(points: Iterable[Point], vault: str) -> dict[str, list[SourceEntry]]:
     """Return the backups in each linked repository of a vault, in the order of the points."""
     entries: dict[str, list[SourceEntry]] = {}
-    for entry in (entry for point in points for entry in point.entries_in(vault)):
-        if entry.linked:
-            entries.setdefault(entry.linked.repository, []).append(entry)
+    for point in points:
+        for entry in point.entries_in(vault):
+            if entry.linked:
+                entries.setdefault(entry.linked.repository, []).append(entry)
+
     return entries
+
+
+def _archives(entries: Iterable[SourceEntry]) -> set[LinkedArchive]:
+    return {entry.linked for entry in entries if entry.linked}
+
+
+def _full_name(archive: LinkedArchive) -> str:
+    return f"{archive.repository}::{archive.archive}"
+
+
+def _list_archive_ids(repository: Vault) -> dict[str, str]:
+    return {archive.name: archive.archive_id for archive in repository.archives()}
+
+
+# Lost archives
+
+
+class LostBackup(NamedTuple):
+    """A linked archive that is missing or was replaced, and the name of its source."""
+
+    source: str
+    archive: MissingArchive
 
 
 def is_accepted_loss(archive: LinkedArchive | None, accepted: Mapping[str, str]) -> bool:
@@ -50,46 +84,55 @@ def is_accepted_loss(archive: LinkedArchive | None, accepted: Mapping[str, str])
     return archive is not None and accepted.get(_full_name(archive)) == archive.archive_id
 
 
-def _full_name(archive: LinkedArchive) -> str:
-    return f"{archive.repository}::{archive.archive}"
+def find_missing_linked(site: Site, name: str, points: Iterable[Point], reporter: Reporter) -> Iterator[LostBackup]:
+    """Yield each backup of these points that the linked repositories of the vault ``name`` have lost.
 
-
-def find_missing_linked(
-    site: Site, name: str, points: Iterable[Point], reporter: Reporter
-) -> Iterator[tuple[str, MissingArchive]]:
-    """Yield the source and the archive of each backup of these points that a vault's linked repositories have lost.
-
-    A repository that is in use or cannot be read is passed over.
+    Accepted losses are left out. A repository that is in use or cannot be read is skipped.
     """
     vault = site.vaults[name]
     accepted = recorded_archives(vault, site.slug).read().accepted
-    for repository, entries in entries_by_repository(points, name).items():
-        linked = vault.linked(repository)
+
+    for repository_name, entries in entries_by_repository(points, name).items():
+        source = entries[0].name
+        repository = vault.linked(repository_name)
         try:
-            with acquire_vault_lock(linked, "a search for missing archives", 0, reporter):
-                present = {archive.name: archive.archive_id for archive in linked.archives()}
+            with acquire_vault_lock(repository, "a search for missing archives", 0, reporter):
+                present = _list_archive_ids(repository)
         except NoRepository:
             present = {}
         except DrkitError:
+            _log.info("not checking the archives of %s: its repository is in use or cannot be read", source)
             continue
-        for item in sorted(_archives(entries), key=_full_name):
-            if present.get(item.archive) != item.archive_id and not is_accepted_loss(item, accepted):
-                yield entries[0].name, MissingArchive(name, "", _full_name(item), MISSING, item.archive_id)
+
+        for linked in sorted(_archives(entries), key=_full_name):
+            is_present = present.get(linked.archive) == linked.archive_id
+            if is_present or is_accepted_loss(linked, accepted):
+                continue
+
+            missing = MissingArchive(
+                vault=name, point="", archive=_full_name(linked), problem=MISSING, archive_id=linked.archive_id
+            )
+            yield LostBackup(source, missing)
 
 
 def require_linked_archives(site: Site, vault: str, points: Iterable[Point], reporter: Reporter) -> None:
     """Raise ``VerificationFailed`` if ``find_missing_linked`` finds anything."""
-    if missing := [(source, item.archive) for source, item in find_missing_linked(site, vault, points, reporter)]:
-        raise _missing_error(missing)
+    lost = list(find_missing_linked(site, vault, points, reporter))
+    if lost:
+        raise _missing_error([(source, missing.archive) for source, missing in lost])
 
 
 def _missing_error(missing: Sequence[tuple[str, str]]) -> VerificationFailed:
     lines = first_lines([f"{source}: {archive}" for source, archive in missing], _MAX_SHOWN)
     names = " ".join(dict.fromkeys(f"missing/{source}" for source, _ in missing))
+
     return VerificationFailed(
         "\n  ".join(["archives of volumes are missing or changed; no space was freed there", *lines]),
         f"to recover them: drkit runbook archives-missing; if you know why they are missing: drkit accept {names}",
     )
+
+
+# Pruning
 
 
 def unsealed_transfers(site: Site) -> AbstractContextManager[None]:
@@ -98,6 +141,7 @@ def unsealed_transfers(site: Site) -> AbstractContextManager[None]:
 
 
 def _require_no_transfers(site: Site) -> None:
+    """Raise ``VaultLocked`` at once if a backup on this machine is inside ``unsealed_transfers``."""
     with state.exclusive_lock(f"transfers-{site.slug}", "drkit prune", 0, VaultLocked, lambda _: None):
         pass
 
@@ -105,39 +149,58 @@ def _require_no_transfers(site: Site) -> None:
 def prune_linked(
     site: Site, points: Sequence[Point], removed: dict[str, list[str]], now: datetime, reporter: Reporter
 ) -> None:
-    """Delete the linked archives that no point needs after the ``removed`` ones, by vault, are gone.
+    """Delete the linked archives that none of the remaining points needs.
+
+    Args:
+        points: all points, including the removed ones.
+        removed: the ids of the removed points, by vault.
 
     Raises:
         DrkitError: the first error of a repository. The others are pruned nevertheless.
     """
-    failures = []
-    for name, point_ids in removed.items():
-        vault = site.vaults[name]
-        before = entries_by_repository(points, name)
-        after = entries_by_repository((point for point in points if point.id not in point_ids), name)
-        record = written_repositories(vault, site.slug)
-        sources = record.read() | {repository: entries[0].name for repository, entries in before.items()}
-        record.write(sources)  # a repository that is skipped now may be in no point the next time
-        accepted = recorded_archives(vault, site.slug).read().accepted
-        for repository, source in sources.items():
-            kept, known = (_archives(entries.get(repository, ())) for entries in (after, before))
-            needed = {item for item in kept if not is_accepted_loss(item, accepted)}
-            try:
-                _require_no_transfers(site)
-                _prune_repository(vault.linked(repository), source, needed, known - kept, now, reporter)
-            except VaultLocked:
-                reporter.note(f"{source}: its repository is in use, and is pruned the next time")
-            except DrkitError as error:
-                if needed or not isinstance(error, NoRepository):
-                    failures.append(error)
-    for failure in failures[1:]:
-        reporter.warn(failure.message)
+    failures: list[DrkitError] = []
+    for vault, point_ids in removed.items():
+        failures += _prune_beside_vault(site, vault, points, point_ids, now, reporter)
+
     if failures:
-        raise failures[0]
+        first, *others = failures
+        for failure in others:
+            reporter.warn(failure.message)
+        raise first
 
 
-def _archives(entries: Iterable[SourceEntry]) -> set[LinkedArchive]:
-    return {entry.linked for entry in entries if entry.linked}
+def _prune_beside_vault(
+    site: Site, name: str, points: Sequence[Point], removed: Collection[str], now: datetime, reporter: Reporter
+) -> list[DrkitError]:
+    """Prune the linked repositories of one vault, and return their errors."""
+    vault = site.vaults[name]
+    before = entries_by_repository(points, name)
+    after = entries_by_repository((point for point in points if point.id not in removed), name)
+
+    # Record all repositories first. If one is skipped now, no point may name it the next time.
+    record = written_repositories(vault, site.slug)
+    sources = record.read() | {repository: entries[0].name for repository, entries in before.items()}
+    record.write(sources)
+
+    accepted = recorded_archives(vault, site.slug).read().accepted
+    failures = []
+    for repository, source in sources.items():
+        kept = _archives(after.get(repository, ()))
+        released = _archives(before.get(repository, ())) - kept
+        needed = {archive for archive in kept if not is_accepted_loss(archive, accepted)}
+
+        try:
+            _require_no_transfers(site)
+            _prune_repository(vault.linked(repository), source, needed, released, now, reporter)
+        except VaultLocked:
+            reporter.note(f"{source}: its repository is in use, and is pruned the next time")
+        except NoRepository as error:
+            if needed:
+                failures.append(error)
+        except DrkitError as error:
+            failures.append(error)
+
+    return failures
 
 
 def _prune_repository(
@@ -148,57 +211,96 @@ def _prune_repository(
     now: datetime,
     reporter: Reporter,
 ) -> None:
-    def list_names() -> list[str]:
-        present = {archive.name: archive.archive_id for archive in repository.archives()}
-        if missing := sorted(_full_name(item) for item in needed if present.get(item.archive) != item.archive_id):
-            raise _missing_error([(source, archive) for archive in missing])
-        return list(present)
-
     with acquire_vault_lock(repository, "drkit prune", 0, reporter):
-        names = [item.archive for item in needed], [item.archive for item in released]
-        if expired := expired_archives(list_names(), *names, now):
-            with reporter.task(f"{source}: removing {len(expired)} archives"):
-                repository.delete(expired)
-                list_names()  # compaction makes a concurrent deletion final
-                repository.compact()
+        present = _list_archive_ids(repository)
+        _require_present(source, needed, present)
+
+        expired = expired_archives(
+            present,
+            needed=[linked.archive for linked in needed],
+            released=[linked.archive for linked in released],
+            now=now,
+        )
+        if not expired:
+            return
+
+        with reporter.task(f"{source}: removing {len(expired)} archives"):
+            repository.delete(expired)
+
+            # Another machine may have deleted archives in the meantime, and compaction would make that final.
+            _require_present(source, needed, _list_archive_ids(repository))
+            repository.compact()
+
+
+def _require_present(source: str, needed: Iterable[LinkedArchive], present: Mapping[str, str]) -> None:
+    missing = sorted(_full_name(linked) for linked in needed if present.get(linked.archive) != linked.archive_id)
+    if missing:
+        raise _missing_error([(source, archive) for archive in missing])
 
 
 def expired_archives(
     present: Iterable[str], needed: Sequence[str], released: Sequence[str], now: datetime
 ) -> list[str]:
-    """Return the archives to delete. One that is in no point may belong to another machine's running backup.
+    """Return the names of the archives to delete from a linked repository.
+
+    An archive that is in no point may belong to another machine's running backup. It expires only when it is older than
+    both ``ABANDONED_AFTER`` and the newest needed archive. An archive without a time in its name never expires.
 
     Args:
         needed: the archives of the points that stay.
         released: those of the removed points.
     """
-    times = {name: time for name in present if (time := archive_names.point_time(name))}
-    abandoned = now - ABANDONED_AFTER
-    limit = min(abandoned, max(filter(None, map(archive_names.point_time, needed)), default=abandoned))
-    return [name for name, time in times.items() if name not in needed and (name in released or time < limit)]
+    abandoned_before = now - ABANDONED_AFTER
+    needed_times = [time for time in map(archive_names.point_time, needed) if time]
+    if needed_times:
+        abandoned_before = min(abandoned_before, max(needed_times))
+
+    expired = []
+    for name in dict.fromkeys(present):
+        created = archive_names.point_time(name)
+        if created is None or name in needed:
+            continue
+        if name in released or created < abandoned_before:
+            expired.append(name)
+
+    return expired
+
+
+# Reading a share
 
 
 def last_shares(cluster: str) -> StateFile[dict[str, datetime]]:
-    """Return when this machine last read its share of each linked repository."""
+    """Return the record of when this machine last read its share of each linked repository."""
     path = state.state_dir() / "verify" / f"{archive_names.slug(cluster)}.shares.json"
     return StateFile(path, dict[str, Timestamp], default={})
 
 
 def suspect_repository(cluster: str, repository: str) -> None:
     """Make all of a repository due, so that its damage is found again until it is repaired."""
-    log = last_shares(cluster)
-    log.write({**log.read(), repository: datetime.fromtimestamp(0, UTC)})
+    long_ago = datetime.fromtimestamp(0, UTC)
+    record = last_shares(cluster)
+    record.write({**record.read(), repository: long_ago})
 
 
 def due_share(last: datetime | None, now: datetime, cycle: float, size: int) -> RepositoryShare:
-    """Return the share that is due. It follows the clock, so that all machines together read everything in each cycle.
+    """Return the share of a repository that a verification should read now.
+
+    Picture the repository as the face of a clock, whose hand goes round once in each cycle. The share is what the hand
+    has passed since the last read. Its position depends only on the time, so all machines together read everything.
 
     Args:
         last: the time of the previous read. Without one, the share is that of a day.
-        cycle: in seconds.
+        cycle: in seconds. It is raised to at least a day.
         size: the approximate bytes in the repository.
     """
     cycle = max(cycle, _DAY)
-    elapsed = (now - last).total_seconds() if last and last <= now else _DAY
-    share = min(1.0, max(elapsed / cycle, _MIN_SHARE_BYTES / max(size, 1)))
-    return RepositoryShare(start=(now.timestamp() / cycle - share) % 1, share=share)
+    if last is not None and last <= now:
+        elapsed = (now - last).total_seconds()
+    else:
+        elapsed = _DAY
+
+    smallest_share = _MIN_SHARE_BYTES / max(size, 1)
+    share = min(1.0, max(elapsed / cycle, smallest_share))
+
+    hand = now.timestamp() / cycle
+    return RepositoryShare(start=(hand - share) % 1, share=share)

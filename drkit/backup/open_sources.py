@@ -1,15 +1,21 @@
-"""Opening the sources of one vault: in order, and at most one ahead of its turn.
+"""Open the sources of one vault, in order.
 
-The exception is a kind that is ``read_in_parallel``, such as the files of nodes: its small sources are read ahead,
-several at once.
+A source's size is not known in advance, so opening it includes reading its beginning, the *head*. If the source ends
+there, it is *small*: it is closed at once and later shares an archive with others. Otherwise it is *large* and stays
+open.
 
-A source's size is not known in advance, so opening it includes reading its beginning. If the source ends there, it is
-*small*: it is closed at once and later shares an archive with others. Otherwise it is *large* and stays open.
+To save time, a source may be opened before its turn, in one of two ways:
+
+- *Prefetching*: while a large source is stored, the next source is opened. If that one is large too, and has to wait
+  for too long, it is closed, and opened again on its turn.
+- *Reading ahead*: the sources of a kind that is ``read_in_parallel``, such as the files of nodes, are read several at
+  once. One that turns out to be large is closed, and opened again on its turn.
 """
 
 from __future__ import annotations
 
 import io
+import logging
 import os
 import select
 import threading
@@ -39,20 +45,28 @@ MAX_PREFETCH_SECONDS = 10.0
 A dump blocks ALTER TABLE in its database, and a waiting ALTER TABLE blocks all other queries on the table.
 """
 PARALLEL_READS = 16
+
 _BLOCK_BYTES = 256 * 1024
 _POLL_MILLISECONDS = 200
+_BYTES_PER_GB = 1e9
 _MAX_CREDITED_BYTES = 10**9
-"""A large source gets more time to finish, but must not be able to buy the whole night with junk."""
+"""A source gets more time to finish the larger it is, up to this size. Otherwise junk could buy it the whole night."""
+
 T = TypeVar("T")
+_log = logging.getLogger(__name__)
 
 
 class SourceReader:
-    """The only caller of a source during a backup. Each call has a deadline, and fails with ``SourceFailed``."""
+    """The only caller of a source during a backup. Each call has a deadline, and fails with ``SourceFailed``.
+
+    Call ``read_head`` first. From then on, the reader is an ``ArchiveInput`` for the rest of the source.
+    """
 
     def __init__(self, source: Source, config: Config) -> None:
         self.watchdog = Watchdog(config.stall_timeout)
         self.details: dict[str, Any] = {}
         """Valid after ``finish``."""
+
         self._source = source
         self._config = config
         self._resources = ExitStack()
@@ -60,32 +74,41 @@ class SourceReader:
 
     def read_head(self) -> bytes:
         """Open the source. Read to its end, or until it has yielded more than a small source can have."""
-        return self._run(self._read_head)
+        return self._run(self._open_and_read_head)
 
-    def _read_head(self) -> bytes:
+    def _open_and_read_head(self) -> bytes:
         with ExitStack() as stack:
             self._stream = stack.enter_context(self._source.open())
             self.watchdog.note_progress()
+
+            readable = select.poll()
+            readable.register(self.fileno(), select.POLLIN)
+
             head = io.BytesIO()
-            poll = select.poll()
-            poll.register(self.fileno(), select.POLLIN)
             while head.tell() <= SMALL_SOURCE_BYTES:
-                process.pause(0)  # ends on a shutdown or a cancellation
-                if poll.poll(_POLL_MILLISECONDS):
-                    if not head.write(os.read(self.fileno(), _BLOCK_BYTES)):
-                        break
-                    self.note_size(head.tell())
+                process.pause(0)  # raises after a shutdown or a cancellation
+                if not readable.poll(_POLL_MILLISECONDS):
+                    continue
+
+                block = os.read(self.fileno(), _BLOCK_BYTES)
+                if not block:
+                    break
+                head.write(block)
+                self.note_size(head.tell())
+
             self._resources = stack.pop_all()
+
         return head.getvalue()
 
     def note_size(self, size: int) -> None:
-        """Record how many bytes of the source have been read. Raise ``SourceFailed`` if they are too many."""
-        if size > self._config.max_source_gb * 1e9:
+        """Record how many bytes of the source have been read so far. Raise ``SourceFailed`` if they are too many."""
+        if size > self._config.max_source_gb * _BYTES_PER_GB:
             raise SourceFailed(
                 f"stopped after {self._config.max_source_gb:g} GB",
                 "if the source really is that large, raise max_source_gb in drkit.yaml",
                 final=True,
             )
+
         self.watchdog.note_progress(max(0, size - self._size))
         self._size = size
 
@@ -93,8 +116,11 @@ class SourceReader:
         return self._stream.fileno()
 
     def finish(self) -> None:
-        self.watchdog.seconds = self._config.stall_seconds(min(self._size, _MAX_CREDITED_BYTES))
+        """Raise ``SourceFailed`` unless the data is complete, and its details are fit for the descriptor."""
+        credited_bytes = min(self._size, _MAX_CREDITED_BYTES)
+        self.watchdog.seconds = self._config.stall_seconds(credited_bytes)
         self._run(self._stream.finish)
+
         self.details = self._run(self._stream.details)
         require_valid_details(self._source, self.details)
 
@@ -110,7 +136,8 @@ class SourceReader:
             return run_isolated(self.watchdog, work)
         except SourceFailed:
             raise
-        except DrkitError as error:  # any other class would count as a failure of the vault
+        except DrkitError as error:
+            # The caller would take any other class of error for a failure of the vault.
             is_final = error.final or not error.transient  # such as a missing program
             raise SourceFailed(error.message, error.hint, transient=error.transient, final=is_final) from error
 
@@ -135,9 +162,10 @@ class LargeSource:
     """The bytes that were already read from ``stream``."""
     stream: SourceReader
     resources: ExitStack
+    """The stream, and the lock that keeps other vaults from reading the source."""
     started: datetime
     waiting_since: float
-    """Monotonic time."""
+    """When the head had been read, in monotonic seconds."""
 
 
 class PrepareArchive(Protocol):
@@ -147,11 +175,11 @@ class PrepareArchive(Protocol):
 
 
 class SourceOpener:
-    """Opens sources in a thread. The caller must ``close`` it.
+    """Opens sources in a thread. A *position* is an index into ``sources``. The caller must ``close`` the opener.
 
     Args:
         source_locks: one lock for each source name, shared by all vaults.
-        prepare: called in that thread as soon as it is known whether a source is large.
+        prepare: called as soon as it is known whether a source is large, or on its turn if it was read ahead.
     """
 
     def __init__(
@@ -162,61 +190,81 @@ class SourceOpener:
         prepare: PrepareArchive,
         config: Config,
     ) -> None:
-        self._config = config
-        self._reading = WeakValueDictionary[str, SourceReader]()
-        self._ahead_pool = ThreadPoolExecutor(PARALLEL_READS, "read ahead")
-        self._ahead: dict[int, Future[SmallSource | None]] = {}
-        self._next_ahead = 0
         self._sources = sources
         self._source_locks = source_locks
         self._clock = clock
         self._prepare = prepare
-        self._pool = ThreadPoolExecutor(1, "open source")
+        self._config = config
+
         self._closed = threading.Event()
+        self._readers = WeakValueDictionary[str, SourceReader]()
+        """The readers by source name, so that ``close`` can cancel them."""
+
+        self._pool = ThreadPoolExecutor(max_workers=1, thread_name_prefix="open source")
         self._prefetched: dict[int, Future[SmallSource | LargeSource]] = {}
         self._deferred: set[int] = set()
         """The positions of sources that waited too long and are opened again on their turn."""
 
+        self._ahead_pool = ThreadPoolExecutor(max_workers=PARALLEL_READS, thread_name_prefix="read ahead")
+        self._ahead: dict[int, Future[SmallSource | None]] = {}
+        """The sources that are read ahead, by position. The result is None for a large one."""
+        self._next_ahead = 0
+
     def open(self, position: int) -> SmallSource | LargeSource:
-        """Return the prefetched source, or open it now.
+        """Return the source if it was opened early, or open it now. Another call opens it again.
 
         Raises:
             SourceFailed: the source cannot be read.
         """
         self._read_ahead(position)
-        if (early := self._ahead.pop(position, None)) and (small := early.result()):
-            self._prepare(small.source, large=False)
-            return small
-        opening = self._prefetched.pop(position, None) or self._pool.submit(self._open, self._sources[position])
+
+        if position in self._ahead:
+            small = self._ahead.pop(position).result()
+            if small is not None:
+                self._prepare(small.source, large=False)
+                return small
+
+        opening = self._prefetched.pop(position, None)
+        if opening is None:
+            opening = self._pool.submit(self._open, self._sources[position])
         return opening.result()
 
     def prefetch(self, position: int) -> None:
         """Start opening a source if it exists. Call this repeatedly, so that it is closed if it waits too long."""
         if position >= len(self._sources) or position in self._deferred or self._is_parallel(position):
             return
+
+        source = self._sources[position]
         if position not in self._prefetched:
-            self._prefetched[position] = self._pool.submit(self._open, self._sources[position])
+            self._prefetched[position] = self._pool.submit(self._open, source)
         elif self._has_waited_too_long(self._prefetched[position]):
+            _log.info("closing %s until its turn: it has waited for %g s", source.name, MAX_PREFETCH_SECONDS)
             self._deferred.add(position)
             self._pool.submit(_close_unused, self._prefetched.pop(position))
 
     def close(self) -> None:
-        """Close a source that was prefetched in vain."""
+        """Cancel and close the sources that were opened early, and whose turn has not come."""
         self._closed.set()
         for position in (*self._prefetched, *self._ahead):
-            if reader := self._reading.get(self._sources[position].name):
+            if reader := self._readers.get(self._sources[position].name):
                 reader.watchdog.cancel()
+
         self._ahead_pool.shutdown(cancel_futures=True)
         self._pool.shutdown()
+
         while self._prefetched:
-            _close_unused(self._prefetched.popitem()[1])
+            _, opening = self._prefetched.popitem()
+            _close_unused(opening)
 
     def _is_parallel(self, position: int) -> bool:
         return kind_of(self._sources[position]).read_in_parallel
 
     def _read_ahead(self, position: int) -> None:
-        """Start reading the parallel sources from this one on. None is read ahead twice."""
-        for later in range(max(position, self._next_ahead), min(position + PARALLEL_READS, len(self._sources))):
+        """Start reading the parallel sources from this one on. No source is read ahead twice."""
+        start = max(position, self._next_ahead)
+        end = min(position + PARALLEL_READS, len(self._sources))
+
+        for later in range(start, end):
             if not self._is_parallel(later):
                 return
             self._ahead[later] = self._ahead_pool.submit(self._read_if_small, self._sources[later])
@@ -226,14 +274,19 @@ class SourceOpener:
         opened = self._open(source, is_ahead=True)
         if isinstance(opened, SmallSource):
             return opened
+
         opened.resources.close()
         return None
 
     def _has_waited_too_long(self, opening: Future[SmallSource | LargeSource]) -> bool:
         if not opening.done() or opening.exception() is not None:
             return False
+
         opened = opening.result()
-        return isinstance(opened, LargeSource) and self._clock.monotonic() - opened.waiting_since > MAX_PREFETCH_SECONDS
+        if isinstance(opened, SmallSource):
+            return False  # it is closed already
+
+        return self._clock.monotonic() - opened.waiting_since > MAX_PREFETCH_SECONDS
 
     def _open(self, source: Source, *, is_ahead: bool = False) -> SmallSource | LargeSource:
         """Open a source as soon as no other vault is reading it.
@@ -244,28 +297,37 @@ class SourceOpener:
         with ExitStack() as stack:
             stack.enter_context(self._source_locks[source.name])
             started = self._clock.now()
-            stream = self._reading[source.name] = stack.enter_context(closing(SourceReader(source, self._config)))
+
+            # Register the reader before the test, so that a concurrent ``close`` either cancels it or is noticed here.
+            reader = stack.enter_context(closing(SourceReader(source, self._config)))
+            self._readers[source.name] = reader
             if self._closed.is_set():
                 raise SourceFailed("the source is no longer needed")
-            head = stream.read_head()
-            large = len(head) > SMALL_SOURCE_BYTES
+
+            head = reader.read_head()
+            is_large = len(head) > SMALL_SOURCE_BYTES
             if not is_ahead:
-                self._prepare(source, large=large)
-            if not large:
-                stream.finish()
-                details = stream.details
-                ended = self._clock.now()
-                return SmallSource(source=source, content=head, details=details, started=started, ended=ended)
-            return LargeSource(
-                source=source,
-                head=head,
-                stream=stream,
-                resources=stack.pop_all(),
-                started=started,
-                waiting_since=self._clock.monotonic(),
-            )
+                self._prepare(source, large=is_large)
+
+            if is_large:
+                return LargeSource(
+                    source=source,
+                    head=head,
+                    stream=reader,
+                    resources=stack.pop_all(),
+                    started=started,
+                    waiting_since=self._clock.monotonic(),
+                )
+
+            reader.finish()
+            ended = self._clock.now()
+            return SmallSource(source=source, content=head, details=reader.details, started=started, ended=ended)
 
 
 def _close_unused(opening: Future[SmallSource | LargeSource]) -> None:
-    if opening.exception() is None and isinstance(opened := opening.result(), LargeSource):
+    if opening.exception() is not None:
+        return
+
+    opened = opening.result()
+    if isinstance(opened, LargeSource):
         opened.resources.close()

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from pydantic import computed_field
 
@@ -37,6 +39,8 @@ from drkit.vault.site import Site
 
 _ADD_KUBECONFIG = "add cluster: {kubeconfig: …}"
 
+_log = logging.getLogger(__name__)
+
 
 @dataclass(frozen=True, kw_only=True)
 class BackupRequest:
@@ -53,15 +57,19 @@ class BackupReport(Value):
 
     id: str | None = None
     complete: bool = True
+    """Whether every source is complete and sealed in at least one vault."""
     incomplete_in: tuple[str, ...] = ()
+    """The vaults whose part of the point is incomplete or unsealed."""
     unsealed: dict[str, str] = {}
     """The error of each vault in which the point could not be sealed."""
     shrinkage: tuple[Finding, ...] = ()
     point: PublicDescriptor | None = None
     continuous: dict[str, StreamBackup] = {}
+    """The outcome of continuous archiving, by database server."""
 
     @property
     def has_failures(self) -> bool:
+        """Whether anything failed, even a source that is complete in another vault."""
         return bool(self.incomplete_in) or any(stream.error for stream in self.continuous.values())
 
     @computed_field  # type: ignore[prop-decorator]
@@ -79,53 +87,45 @@ class BackupReport(Value):
         return f"{text}; incomplete: {', '.join(failed)}"
 
 
+class _Uncovered(NamedTuple):
+    """The volumes that no source backs up, and a warning if they could not be determined."""
+
+    volumes: Sequence[UncoveredVolume] = ()
+    warnings: Sequence[str] = ()
+
+
 def backup(site: Site, request: BackupRequest, confirm: Confirm, reporter: Reporter) -> BackupReport:
     """Back up the requested sources. One that fails does not stop the others.
 
     Raises:
         ConfigurationError: the scope has no configured sources, or a source's vault or secret is missing.
+        BackupFailed: a final backup is incomplete.
         DrkitError: see ``create_point``.
     """
     if request.final:
         confirm("--final disconnects all clients of the databases and leaves the databases read-only")
+
     discovery = start_discovery(site.config, wait_for_api=True)
     available = discover_sources(discovery)
     sources = _select_scope(site.config, available, request.scope)
+    _log.info("%d of %d sources are in the requested scope", len(sources), len(available))
+
     _require_source_vaults(site.config, sources)
-    uncovered, warnings = _find_uncovered(discovery, available, request.scope)
-    report = BackupReport()
+    uncovered = _find_uncovered(discovery, available, request.scope)
+
     with _read_only(available, reporter) if request.final else nullcontext():
         try:
-            if sources:
-                report = _build_report(_create_recorded_point(site, sources, reporter, uncovered, warnings))
+            report = _back_up_sources(site, sources, uncovered, reporter)
         except BackupFailed:
-            _back_up_streams(site, request, reporter)  # they have the last writes of a database that was dropped
+            # If a dump failed because its database was dropped, only the continuous archive gets the last writes.
+            _back_up_streams(site, request, reporter)
             raise
+
         report = report.replace(continuous=_back_up_streams(site, request, reporter))
         if request.final and report.has_failures:
             raise BackupFailed("the backup is incomplete, so it is not final", "fix the errors above and run it again")
+
     return report
-
-
-def _create_recorded_point(
-    site: Site, sources: Sequence[Source], reporter: Reporter, uncovered: list[UncoveredVolume], warnings: list[str]
-) -> BackupOutcome:
-    """Create a point, and add the outcome to the history, even if there is no point."""
-    cluster = site.config.cluster.name
-    clock = SystemClock()
-    try:
-        outcome = create_point(site, sources, clock, reporter, uncovered=uncovered, warnings=warnings)
-    except DrkitError:
-        record_event(cluster, SourceEvent(at=clock.now(), failed=tuple(source.name for source in sources)))
-        raise
-    point = outcome.descriptor
-    record_event(cluster, backup_event(point.created, point.sources, recorded_sizes(site.vaults.values())))
-    return outcome
-
-
-def _back_up_streams(site: Site, request: BackupRequest, reporter: Reporter) -> dict[str, StreamBackup]:
-    archives = continuous_archives(site, reporter) if request.scope in {"", DATABASES} else ()
-    return {name: result for archive in archives for name, result in archive.back_up().items()}
 
 
 def reopen_sources(config: Config) -> list[str]:
@@ -134,22 +134,21 @@ def reopen_sources(config: Config) -> list[str]:
     return allow_writes(sources)
 
 
-@contextmanager
-def _read_only(sources: Sequence[Source], reporter: Reporter) -> Iterator[None]:
-    with stop_writes(sources):
-        yield
-    reporter.note("the databases stay read-only; move them with drkit restore, or go back with drkit backup --reopen")
-
-
 def _select_scope(config: Config, available: Sequence[Source], scope: str) -> list[Source]:
     selected = [source for source in available if scope in {"", kind_of(source).traits.group, source.kind}]
-    if selected or (scope == DATABASES and config.cluster.kubeconfig is not None):
+
+    # Databases are discovered in the cluster, which may have none yet.
+    may_be_empty = scope == DATABASES and config.cluster.kubeconfig is not None
+    if selected or may_be_empty:
         return selected
+
     problem = f"nothing to back up: cluster {config.cluster.name} has no"
     if scope in {"", DATABASES}:
         hint = _ADD_KUBECONFIG + " for CloudNativePG, or databases: [{name: …, dsn: {env: …}}]"
         raise ConfigurationError(f"{problem} databases", hint)
-    raise ConfigurationError(f"{problem} kubeconfig{' and no servers' if scope == CLUSTER else ''}", _ADD_KUBECONFIG)
+    if scope == CLUSTER:
+        raise ConfigurationError(f"{problem} kubeconfig and no servers", _ADD_KUBECONFIG)
+    raise ConfigurationError(f"{problem} kubeconfig", _ADD_KUBECONFIG)
 
 
 def _require_source_vaults(config: Config, selected: Iterable[Source]) -> None:
@@ -163,15 +162,57 @@ def _require_source_vaults(config: Config, selected: Iterable[Source]) -> None:
                 )
 
 
-def _find_uncovered(
-    discovery: DiscoveryCall, sources: Sequence[Source], scope: str
-) -> tuple[list[UncoveredVolume], list[str]]:
-    """Return the volumes that no source backs up, or else a warning."""
+def _find_uncovered(discovery: DiscoveryCall, sources: Sequence[Source], scope: str) -> _Uncovered:
+    watchdog = Watchdog(discovery.config.stall_timeout)
     try:
-        return run_isolated(Watchdog(discovery.config.stall_timeout), lambda: find_uncovered(discovery, sources)), []
+        volumes = run_isolated(watchdog, lambda: find_uncovered(discovery, sources))
     except SourceFailed as error:
-        # A namespaced account cannot list volumes. The cluster's backup reports them anyway.
-        return [], [] if scope == DATABASES else [f"cannot determine which volumes are not backed up: {error.message}"]
+        if scope == DATABASES:
+            # An account that is limited to a namespace cannot list volumes. The backup of the cluster reports them.
+            return _Uncovered()
+        return _Uncovered(warnings=[f"cannot determine which volumes are not backed up: {error.message}"])
+
+    return _Uncovered(volumes=volumes)
+
+
+@contextmanager
+def _read_only(sources: Sequence[Source], reporter: Reporter) -> Iterator[None]:
+    with stop_writes(sources):
+        yield
+
+    reporter.note("the databases stay read-only; move them with drkit restore, or go back with drkit backup --reopen")
+
+
+def _back_up_sources(site: Site, sources: Sequence[Source], uncovered: _Uncovered, reporter: Reporter) -> BackupReport:
+    """Create a point, and add the outcome to this machine's history, even if nothing could be sealed."""
+    if not sources:
+        return BackupReport()
+
+    cluster = site.config.cluster.name
+    clock = SystemClock()
+    try:
+        outcome = create_point(site, sources, clock, reporter, uncovered=uncovered.volumes, warnings=uncovered.warnings)
+    except DrkitError:
+        failed = tuple(source.name for source in sources)
+        record_event(cluster, SourceEvent(at=clock.now(), failed=failed))
+        raise
+
+    point = outcome.descriptor
+    vault_sizes = recorded_sizes(site.vaults.values())
+    record_event(cluster, backup_event(point.created, point.sources, vault_sizes))
+
+    return _build_report(outcome)
+
+
+def _back_up_streams(site: Site, request: BackupRequest, reporter: Reporter) -> dict[str, StreamBackup]:
+    """Bring the continuous archives up to date, and return the outcome by database server."""
+    if request.scope not in {"", DATABASES}:
+        return {}
+
+    outcomes: dict[str, StreamBackup] = {}
+    for archive in continuous_archives(site, reporter):
+        outcomes.update(archive.back_up())
+    return outcomes
 
 
 def _build_report(outcome: BackupOutcome) -> BackupReport:

@@ -1,10 +1,11 @@
-"""End the alarm about a loss that an undo has made good.
+"""End the shrinkage alarm after an undo has restored the lost data.
 
-Content that grows again is no such evidence, because the new rows may be others. So a backup alone never does this.
+A backup alone never ends it: a table that has grown again may have other rows than those that it lost.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Collection
 
 from drkit.backup.run import BackupRequest, backup
@@ -20,9 +21,11 @@ from drkit.vault.points.descriptor import Shrinkage, SourceEntry
 from drkit.vault.points.model import Point
 from drkit.vault.site import Site
 
+_log = logging.getLogger(__name__)
+
 
 def settle_shrinkage(site: Site, points: Collection[Point], reporter: Reporter) -> None:
-    """Take a backup, and accept the shrinkage of each point whose losses it has back. A failure is only a warning.
+    """Take a backup, and accept the shrinkage of each point whose lost data is in it. A failure is only a warning.
 
     Args:
         points: those whose shrunken sources have just been restored to an earlier state.
@@ -30,27 +33,48 @@ def settle_shrinkage(site: Site, points: Collection[Point], reporter: Reporter) 
     groups = {find_kind(loss.source).traits.group for point in points for loss in point.shrinkage}
     if not groups:
         return
+
+    request = BackupRequest(scope=groups.pop()) if len(groups) == 1 else BackupRequest()
     reporter.note("the newest backup contains the mistake: taking another one")
+
     try:
-        new = backup(site, BackupRequest(scope=groups.pop() if len(groups) == 1 else ""), lambda _: None, reporter).id
-        catalog = site.read_catalog()
-        settled = [
-            point for point in points if new and all(_is_back(site, catalog, loss, new) for loss in point.shrinkage)
-        ]
+        report = backup(site, request, confirm=lambda _: None, reporter=reporter)
+        settled = _settled_points(site, points, report.id)
+
         signer = signing.load_or_create_signer(site.config, may_create=False)
         accept_shrinkage(settled, site.vaults, signer, SystemClock().now())
     except DrkitError as error:
         reporter.warn(f"{error.message}; run drkit backup, then drkit accept")
 
 
-def _is_back(site: Site, catalog: Catalog, loss: Shrinkage, new: str) -> bool:
-    before, after = (_read_entry(site, catalog.find(point), loss) for point in (loss.last_good, new))
-    if not (before and after and after.ok):
+def _settled_points(site: Site, points: Collection[Point], new_id: str | None) -> list[Point]:
+    catalog = site.read_catalog()
+    if not new_id:
+        return []
+
+    settled = []
+    for point in points:
+        if all(_is_back(site, catalog, loss, new_id) for loss in point.shrinkage):
+            settled.append(point)
+        else:
+            _log.info("keeping the shrinkage alarm of %s: data is still missing in %s", point.id, new_id)
+
+    return settled
+
+
+def _is_back(site: Site, catalog: Catalog, loss: Shrinkage, new_id: str) -> bool:
+    """Return whether the source is complete in the new point, and has not shrunk since its last good backup."""
+    before = _read_entry(site, catalog.find(loss.last_good), loss)
+    after = _read_entry(site, catalog.find(new_id), loss)
+    if before is None or after is None or not after.ok:
         return False
+
     earlier = {loss.last_good: kind_of(before).measure(before)}
     return not any(detect_shrinkage(after, earlier, site.config.shrinkage.ignore, partial=()))
 
 
 def _read_entry(site: Site, point: Point, loss: Shrinkage) -> SourceEntry | None:
-    entries = open_descriptor(point, site.vaults, site.verifier).sources
-    return next((entry for entry in entries if (entry.name, entry.vault) == (loss.source, loss.vault)), None)
+    for entry in open_descriptor(point, site.vaults, site.verifier).sources:
+        if entry.name == loss.source and entry.vault == loss.vault:
+            return entry
+    return None

@@ -22,6 +22,12 @@ _NOISE_ITEMS = 10
 _NOISE_BYTES = 1024 * 1024
 """Smaller losses count only if nothing is left."""
 _MAX_SHOWN = 3
+_MAX_ITEM_CHARACTERS = 200
+
+_Key = tuple[str, str]
+"""A unit and an item, such as ``("rows", "public.orders")``."""
+_TOTAL = ""
+"""The item that stands for the entire source."""
 
 
 def is_shrinkage_ignored(name: str, patterns: Iterable[str]) -> bool:
@@ -35,7 +41,8 @@ def detect_shrinkage(
     """Yield what a new backup of a source has lost.
 
     Each item is compared with every earlier point, so that a gradual loss is found too. A loss that the previous
-    point already had is not reported again.
+    point already had is not reported again. If a table has 100, 70, 45 and 40 rows in four backups, only the third
+    reports a loss, and names the first as the last good one.
 
     Args:
         source: its entry in the new descriptor.
@@ -43,75 +50,104 @@ def detect_shrinkage(
         ignore: the patterns of ``shrinkage.ignore``.
         partial: the ids of the points that have only a partial backup of the source.
     """
-    history = {point: _monitored_counts(source.name, counts, ignore) for point, counts in earlier.items()}
-    previous: dict[tuple[str, str], int] = {}
-    for point, counts in history.items():
-        previous = counts | previous
-        if point not in partial:
-            break
-    current = _monitored_counts(source.name, kind_of(source).measure(source), ignore)
-    # An item that is missing from a partial backup may only have been unreadable.
-    falling = {key for key, count in previous.items() if current.get(key, 0 if source.ok else count) < count}
+    history = {point: _watched_counts(source.name, counts, ignore) for point, counts in earlier.items()}
+    previous = _previous_counts(history, partial)
+    current = _watched_counts(source.name, kind_of(source).measure(source), ignore)
+
+    falling = {key for key, count in previous.items() if current.get(key, 0) < count}
+    if not source.ok:
+        # An item that is missing from a partial backup may only have been unreadable.
+        falling.intersection_update(current)
+
     for point, counts in history.items():
         lost = []
-        for key in sorted(falling & counts.keys(), key=lambda key: (not key[1], key)):
+        for key in sorted(falling & counts.keys(), key=_totals_last):
             unit, item = key
             before = counts[key]
             after = current.get(key, 0)
+
             if _is_halved(unit, before, after) and not _is_halved(unit, before, previous[key]):
-                falling.remove(key)
-                lost.append(f"{shorten(item, 200) or 'total'}: {before} → {after} {unit}")
+                label = shorten(item, _MAX_ITEM_CHARACTERS) or "total"
+                lost.append(f"{label}: {before} → {after} {unit}")
+                falling.remove(key)  # only its newest good point is reported
+
         if lost:
-            yield Shrinkage(
-                source=source.name, vault=source.vault, last_good=point, description=join_truncated(lost, _MAX_SHOWN)
-            )
+            description = join_truncated(lost, _MAX_SHOWN)
+            yield Shrinkage(source=source.name, vault=source.vault, last_good=point, description=description)
 
 
-def _monitored_counts(source: str, counts: Counts, ignore: Sequence[str]) -> dict[tuple[str, str], int]:
+def _watched_counts(source: str, counts: Counts, ignore: Sequence[str]) -> dict[_Key, int]:
+    """Return the counts without the ignored items, and with the total of the remaining rows."""
     watched = {}
     has_ignored_items = False
     for unit, items in counts.items():
         for item, count in items.items():
-            if item and is_shrinkage_ignored(f"{source}:{item}", ignore):
+            if item != _TOTAL and is_shrinkage_ignored(f"{source}:{item}", ignore):
                 has_ignored_items = True
             else:
                 watched[unit, item] = count
+
     if has_ignored_items:
-        watched.pop(("bytes", ""), None)  # the size of a dump includes the ignored tables
-    watched["rows", ""] = sum(count for (unit, _), count in watched.items() if unit == "rows")
+        watched.pop(("bytes", _TOTAL), None)  # the size of a dump includes the ignored tables
+
+    watched["rows", _TOTAL] = sum(count for (unit, _), count in watched.items() if unit == "rows")
     return watched
+
+
+def _previous_counts(history: Mapping[str, dict[_Key, int]], partial: Collection[str]) -> dict[_Key, int]:
+    """Return the newest counts. Older points fill the gaps of a partial one, back to the last complete point."""
+    previous: dict[_Key, int] = {}
+    for point, counts in history.items():
+        previous = counts | previous
+        if point not in partial:
+            break
+
+    return previous
+
+
+def _totals_last(key: _Key) -> tuple[bool, str, str]:
+    unit, item = key
+    return item == _TOTAL, unit, item
 
 
 def _is_halved(unit: str, before: int, after: int) -> bool:
     if after == 0:
         return before > 0
-    return after * 2 <= before and before - after >= (_NOISE_BYTES if unit == "bytes" else _NOISE_ITEMS)
 
-
-def shrinkage_findings(losses: Iterable[tuple[str, Shrinkage]]) -> tuple[Finding, ...]:
-    """Return a warning for each point and group of sources, from pairs of a point's id and a loss that it reports.
-
-    Its subject is ``shrinkage/GROUP/POINT``, which identifies notifications.
-    """
-    lines: dict[tuple[str, str], dict[tuple[str, str], str]] = {}
-    for point, loss in losses:
-        description = f" ({loss.description})" if loss.description else ""
-        line = printable(f"{loss.source} shrank{description} since recovery point {loss.last_good}")
-        group_lines = lines.setdefault((find_kind(loss.source).traits.group, point), {})
-        group_lines.setdefault((loss.source, loss.last_good), line)
-    return tuple(
-        Finding(
-            severity=Severity.WARNING,
-            code="shrinkage",
-            subject=f"{SHRINKAGE_KEY_PREFIX}{name}/{point}",
-            message=join_truncated(list(messages.values()), _MAX_SHOWN),
-            hint="the earlier point is kept: restore from it, or accept the change with:"
-            f" drkit accept shrinkage/{point}",
-        )
-        for (name, point), messages in lines.items()
-    )
+    noise = _NOISE_BYTES if unit == "bytes" else _NOISE_ITEMS
+    return after * 2 <= before and before - after >= noise
 
 
 def unaccepted_losses(points: Iterable[Point]) -> list[tuple[str, Shrinkage]]:
-    """Return each unaccepted loss with the id of the point that reports it."""
+    """Return ``(point id, loss)`` for each loss that a point reports, and that the user has not accepted."""
     return [(point.id, loss) for point in points for loss in point.shrinkage]
+
+
+def shrinkage_findings(losses: Iterable[tuple[str, Shrinkage]]) -> tuple[Finding, ...]:
+    """Return a warning for each point and group of sources, from pairs like those of ``unaccepted_losses``.
+
+    The subject of a warning is ``shrinkage/GROUP/POINT``, which identifies its notifications.
+    """
+    by_subject: dict[tuple[str, str], list[Shrinkage]] = {}
+    for point, loss in losses:
+        group = find_kind(loss.source).traits.group
+        by_subject.setdefault((group, point), []).append(loss)
+
+    return tuple(_finding(group, point, in_group) for (group, point), in_group in by_subject.items())
+
+
+def _finding(group: str, point: str, losses: Iterable[Shrinkage]) -> Finding:
+    # Each vault of a source reports the loss, and one line is enough.
+    lines: dict[tuple[str, str], str] = {}
+    for loss in losses:
+        description = f" ({loss.description})" if loss.description else ""
+        line = printable(f"{loss.source} shrank{description} since recovery point {loss.last_good}")
+        lines.setdefault((loss.source, loss.last_good), line)
+
+    return Finding(
+        severity=Severity.WARNING,
+        code="shrinkage",
+        subject=f"{SHRINKAGE_KEY_PREFIX}{group}/{point}",
+        message=join_truncated(list(lines.values()), _MAX_SHOWN),
+        hint=f"the earlier point is kept: restore from it, or accept the change with: drkit accept shrinkage/{point}",
+    )

@@ -1,4 +1,8 @@
-"""What happened to each source on each day. Retention prunes the points, so the runs also record their outcome here."""
+"""What happened to each source on each of the last days.
+
+The recovery points alone cannot show this: retention prunes them, and a backup that fails entirely leaves none. So each
+backup and verification also adds an event to a journal on this machine, which has one file for each day.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +12,6 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import date, datetime, timedelta
 from enum import StrEnum
-from pathlib import Path
 
 from drkit.common import state
 from drkit.common.findings import Finding
@@ -19,6 +22,7 @@ from drkit.vault.points.descriptor import RESTORED, SourceEntry
 from drkit.vault.points.model import Point
 
 HISTORY_DAYS = 30
+_KEPT_FILES = 2 * HISTORY_DAYS
 
 
 class DayMark(StrEnum):
@@ -35,7 +39,7 @@ class DayMark(StrEnum):
 
 
 class SourceEvent(Value):
-    """The outcome of one backup or verification."""
+    """The outcome of one backup or verification. Each tuple has the names of sources."""
 
     at: Timestamp
     backed_up: tuple[str, ...] = ()
@@ -63,86 +67,117 @@ class BackupHistory(Value):
 
 def backup_event(at: datetime, entries: Sequence[SourceEntry], vault_sizes: Mapping[str, int]) -> SourceEvent:
     """Return the event for the entries of a point. A source that failed in only one vault has both outcomes."""
+    linked_sizes = {entry.name: entry.size for entry in entries if entry.linked}
     return SourceEvent(
         at=at,
         backed_up=tuple(entry.name for entry in entries if entry.ok),
         failed=tuple(entry.name for entry in entries if not entry.ok),
-        stored={**vault_sizes, **{entry.name: entry.size for entry in entries if entry.linked}},
+        stored={**vault_sizes, **linked_sizes},
     )
 
 
 def verification_event(
     at: datetime, sources: Collection[str], restored: Iterable[str], failures: Iterable[Finding]
 ) -> SourceEvent:
-    """Return the event for a verification. The sources that its failures name count as damaged."""
+    """Return the event for a verification. Those of ``sources`` that its failures name count as damaged."""
     text = " ".join(f"{failure.subject} {failure.message}" for failure in failures)
-    damaged = [name for name in sources if name in text and re.search(rf"(?<!\S){re.escape(name)}(?![\w/.-])", text)]
-    return SourceEvent(at=at, verified=tuple(restored), damaged=tuple(sorted(damaged)))
+    damaged = sorted(name for name in sources if _mentions(text, name))
+    return SourceEvent(at=at, verified=tuple(restored), damaged=tuple(damaged))
+
+
+def _mentions(text: str, source: str) -> bool:
+    """Return whether a text has exactly this name: ``database/shop-eu`` does not mention ``database/shop``."""
+    if source not in text:
+        return False  # much faster than compiling a pattern
+
+    return re.search(rf"(?<!\S){re.escape(source)}(?![\w/.-])", text) is not None
 
 
 def record_event(cluster: str, event: SourceEvent) -> None:
     """Add an event to this machine's history. A full disk must not fail the run, so errors are ignored."""
     journal = _journal(cluster, event.at.date())
+    directory = journal.path.parent
+
     with suppress(OSError):
-        journal.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         journal.append(event, sync=False)
-        for old in sorted(journal.path.parent.glob("*.jsonl"))[: -2 * HISTORY_DAYS]:
-            old.unlink()
+
+        oldest_first = sorted(directory.glob("*.jsonl"))
+        for file in oldest_first[:-_KEPT_FILES]:
+            file.unlink()
 
 
 def read_backup_history(
     cluster: str, points: Iterable[Point], sources: Collection[str], now: datetime
 ) -> BackupHistory:
-    """Return the history of these sources. The points add what other machines have done."""
+    """Return the last ``HISTORY_DAYS`` of these sources. The points add what other machines have done."""
     days = [now.date() - timedelta(days=ago) for ago in reversed(range(HISTORY_DAYS))]
-    events = [event for point in points if point.created.date() >= days[0] for event in _events_of(point)]
+
+    events: list[SourceEvent] = []
+    for point in points:
+        if point.created.date() >= days[0]:
+            events += _events_of(point)
+
     for day in days:
         with suppress(OSError, ValueError):
             events += _journal(cluster, day).read()
+
     return summarize_events(events, sources, days)
 
 
 def summarize_events(events: Iterable[SourceEvent], sources: Collection[str], days: Sequence[date]) -> BackupHistory:
     """Return the mark of each source on each day, and the growth of the storage."""
+    oldest_first = sorted(events, key=lambda event: event.at)
+
     by_day: dict[date, list[SourceEvent]] = defaultdict(list)
-    sizes: dict[str, int] = {}
-    first_sizes: dict[str, int] = {}
-    since = None
-    for event in sorted(events, key=lambda event: event.at):
+    for event in oldest_first:
         by_day[event.at.date()].append(event)
-        if event.stored:
-            sizes = sizes | event.stored
-            first_sizes = event.stored | first_sizes
-            since = since or event.at
-    marks = [_mark_day(by_day[day]) for day in days]
+
+    daily_marks = [_mark_day(by_day[day]) for day in days]
+    marks = {name: tuple(of_day.get(name, DayMark.NONE) for of_day in daily_marks) for name in sources}
+
+    # An event may have only some of the vaults and linked sources, so each has its own first and last size.
+    with_sizes = [event for event in oldest_first if event.stored]
+    first_sizes: dict[str, int] = {}
+    last_sizes: dict[str, int] = {}
+    for event in with_sizes:
+        first_sizes = event.stored | first_sizes
+        last_sizes |= event.stored
+
     return BackupHistory(
         days=tuple(days),
-        marks={name: tuple(of_day.get(name, DayMark.NONE) for of_day in marks) for name in sources},
-        stored=sum(sizes.values()) if sizes else None,
-        growth=sum(sizes.values()) - sum(first_sizes.values()),
-        growth_since=since,
+        marks=marks,
+        stored=sum(last_sizes.values()) if with_sizes else None,
+        growth=sum(last_sizes.values()) - sum(first_sizes.values()),
+        growth_since=with_sizes[0].at if with_sizes else None,
     )
 
 
 def _mark_day(events: Sequence[SourceEvent]) -> dict[str, DayMark]:
-    """Return the marks of one day. A success never hides a failure."""
+    """Return the marks of one day, by source."""
     backed_up = {name for event in events for name in event.backed_up}
+    verified = {name for event in events for name in event.verified}
+    failed = {name for event in events for name in event.failed}
+    damaged = {name for event in events for name in event.damaged}
+
+    # Each line overrides those above it, so a success never hides a failure.
     marks = dict.fromkeys(backed_up, DayMark.BACKED_UP)
-    marks |= {name: DayMark.VERIFIED for event in events for name in event.verified}
-    for name in (name for event in events for name in event.failed):
-        marks[name] = DayMark.PARTLY_FAILED if name in backed_up else DayMark.FAILED
-    return marks | {name: DayMark.FAILED for event in events for name in event.damaged}
+    marks |= dict.fromkeys(verified, DayMark.VERIFIED)
+    marks |= dict.fromkeys(failed & backed_up, DayMark.PARTLY_FAILED)
+    marks |= dict.fromkeys(failed - backed_up, DayMark.FAILED)
+    marks |= dict.fromkeys(damaged, DayMark.FAILED)
+    return marks
 
 
 def _events_of(point: Point) -> Iterator[SourceEvent]:
-    yield backup_event(point.created, point.summary.sources, {}).replace(stored={})
+    """Yield the backup and the test restores of a point. It does not know the sizes of the vaults, so it gives none."""
+    backup = backup_event(point.created, point.summary.sources, vault_sizes={})
+    yield backup.replace(stored={})
+
     for name, at in point.verification_times(RESTORED).items():
         yield SourceEvent(at=at, verified=(name,))
 
 
 def _journal(cluster: str, day: date) -> Journal[SourceEvent]:
-    return Journal(_directory(cluster) / f"{day}.jsonl", SourceEvent)
-
-
-def _directory(cluster: str) -> Path:
-    return state.state_dir() / "history" / slug(cluster)
+    path = state.state_dir() / "history" / slug(cluster) / f"{day}.jsonl"
+    return Journal(path, SourceEvent)

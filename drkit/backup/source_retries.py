@@ -15,7 +15,7 @@ from drkit.common.retries import INTERRUPTION, RESTART_SECONDS, Backoff, is_outa
 _UNKNOWN_FAULT_ATTEMPTS = 5
 _LASTING_FAULT_ATTEMPTS = 3
 _REJECTED_LOGIN = re.compile(r"authentication failed|access denied|WRONGPASS|NOAUTH", re.IGNORECASE)
-"""In the words of PostgreSQL, MongoDB, MySQL and Redis. Servers lock an account after too many attempts."""
+"""In the words of PostgreSQL, MongoDB, MySQL and Redis. A database server may lock an account after many attempts."""
 
 
 def source_backoff(error: DrkitError, *, follows_failure: bool = False) -> Backoff | None:
@@ -27,9 +27,10 @@ def source_backoff(error: DrkitError, *, follows_failure: bool = False) -> Backo
     """
     if error.final or _is_rejection(error):
         return None
+
     if isinstance(error, SourceInterrupted):
         return INTERRUPTION
-    if not isinstance(error, SourceFailed):
+    if not isinstance(error, SourceFailed):  # the vault has failed
         return while_unreachable(RESTART_SECONDS)(error)
 
     if follows_failure:

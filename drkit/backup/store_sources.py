@@ -15,6 +15,7 @@ What happens if a source, such as a database dump, is interrupted:
 from __future__ import annotations
 
 import hashlib
+import logging
 from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
 from datetime import datetime
@@ -36,10 +37,7 @@ from drkit.common.errors import (
     VaultUnreachable,
 )
 from drkit.common.progress import Reporter, Task, unexpected_error
-from drkit.common.retries import (
-    Backoff,
-    retry,
-)
+from drkit.common.retries import Backoff, retry
 from drkit.common.text_format import first_lines, join_truncated, shorten
 from drkit.config.model import Config
 from drkit.interfaces.linked_source import TransferredSource
@@ -56,11 +54,23 @@ SHARED_ARCHIVE_BYTES = 16 * 1024**2
 _MAX_SHOWN = 3
 _MAX_WARNINGS = 50
 _SOURCE_ERRORS = (SourceFailed, PreflightFailed, VaultConnectionLost, VaultFull)
-"""Failures that concern one source; after any other error the vault is not tried again in this run."""
+"""Failures that concern one source. After any other error, the vault is not tried again in this run."""
+
+_log = logging.getLogger(__name__)
 
 
 class VaultWriter:
-    """The writer for one vault. Call ``store_all`` once; the attributes then describe the outcome."""
+    """The writer for one vault. Call ``store_all`` once; the attributes then describe the outcome.
+
+    Attributes:
+        archives: the names of the archives stored so far, which an interrupted run removes.
+        warnings: those of the stored sources, for the descriptor.
+        attempted: whether ``store_all`` was called. It is not called if the vault could not be prepared.
+        vault_error: the error that made the vault unusable for this run.
+        error_to_report: the error that failed all remaining sources. The run reports it once.
+        ran_out_of_space: whether the next run has to remove unsealed archives, or Borg's checkpoints.
+        transient: whether all errors so far were transient.
+    """
 
     def __init__(
         self,
@@ -75,27 +85,26 @@ class VaultWriter:
     ) -> None:
         self.vault = vault
         self.archives: list[str] = []
-        """The archives stored so far, which an interrupted run removes."""
-        self.vault_error: DrkitError | None = None
-        """The error that made the vault unusable for this run."""
-        self.error_to_report: DrkitError | None = None
-        """The error that failed all remaining sources. The run reports it once."""
-        self.ran_out_of_space = False
-        """Whether the next run has to remove unsealed archives, or Borg's checkpoints."""
-        self.attempted = False
-        self.transient = True
-        """Whether all errors so far were transient."""
         self.warnings: list[str] = []
+        self.attempted = False
+        self.vault_error: DrkitError | None = None
+        self.error_to_report: DrkitError | None = None
+        self.ran_out_of_space = False
+        self.transient = True
+
         self._cluster = archive_names.slug(config.cluster.name)
         self._point = point
         self._sources = sources
         self._clock = clock
         self._reporter = reporter
         self._opener = SourceOpener(sources, source_locks, clock, self._prepare, config)
+
         self._entries: dict[str, SourceEntry] = {}
         self._unstored: list[SmallSource] = []
         self._shared_number = 1
+        """The number in the name of the next shared archive."""
         self._previous_has_failed = False
+        """Whether a source has used up its retries since the last success. The next one then gets fewer."""
         self._maybe_committed: set[str] = set()
         """The archives whose connection was lost, perhaps only after the commit."""
 
@@ -112,9 +121,12 @@ class VaultWriter:
         """Start preparing the first source's archive, assuming that it is large unless it was small last time."""
         recorded = recorded_archives(self.vault, self._cluster).read().archives
         names = [name for name in map(archive_names.parse_archive_name, recorded) if name]
-        newest = max((name.point for name in names), default=None)
-        parts = {name.part for name in names if name.point == newest}
-        self._prepare(self._sources[0], large=not parts or archive_names.slug(self._sources[0].name) in parts)
+        last_point = max((name.point for name in names), default=None)
+        last_parts = {name.part for name in names if name.point == last_point}
+
+        first = self._sources[0]
+        had_own_archive = archive_names.slug(first.name) in last_parts
+        self._prepare(first, large=last_point is None or had_own_archive)
 
     def close(self) -> None:
         """Discard prepared archives that were not used."""
@@ -123,42 +135,72 @@ class VaultWriter:
     def store_all(self) -> list[SourceEntry]:
         """Store all sources and return an entry for each that still exists, whether stored or failed."""
         self.attempted = True
+
         with closing(self), closing(self._opener):
             for position in range(len(self._sources)):
                 self._back_up_with_retries(position)
+
                 is_last = position == len(self._sources) - 1
-                if is_last or sum(len(small.content) for small in self._unstored) >= SHARED_ARCHIVE_BYTES:
+                unstored_bytes = sum(len(small.content) for small in self._unstored)
+                if is_last or unstored_bytes >= SHARED_ARCHIVE_BYTES:
                     self._store_small_sources()
+
                 if self.vault_error is not None:
                     break
-        for source in self._sources:
-            if source.name not in self._entries and self.vault_error is not None:
-                self._entries[source.name] = self.report_failure(source, self.vault_error)
+
+        if self.vault_error is not None:
+            for source in self._sources:
+                if source.name not in self._entries:
+                    self._entries[source.name] = self.report_failure(source, self.vault_error)
+
         return [self._entries[source.name] for source in self._sources if source.name in self._entries]
 
-    def report_failure(self, source: Source, error: DrkitError, started: datetime | None = None) -> SourceEntry:
-        """Warn the user of a failed source and return its descriptor entry."""
-        self.transient = self.transient and error.transient
-        self.ran_out_of_space |= isinstance(error, VaultFull)
-        if error is self.vault_error or not started:
-            self.error_to_report = error
-        elif not process.is_stopping():
-            self._reporter.warn(f"{self._label(source)}: {error.message_with_hint}")
-        return self._new_entry(source, started, self._clock.now()).replace(status=FAILED, error=shorten(error.message))
+    # One source
 
-    def _new_entry(self, source: Source, started: datetime | None, ended: datetime) -> SourceEntry:
-        return SourceEntry(
-            name=source.name,
-            kind=source.kind,
-            traits=kind_of(source).traits,
-            vault=self.vault.name,
-            status=OK,
-            started=started and started.replace(microsecond=0),
-            ended=ended.replace(microsecond=0),
-        )
+    def _back_up_with_retries(self, position: int) -> None:
+        """Store a large source, keep a small one for later, or record the failure."""
+        source = self._sources[position]
+        label = self._label(source)
+        started = self._clock.now()
 
-    def _label(self, source: Source) -> str:
-        return f"{source.name} in vault {self.vault.name}" if len(source.vaults) > 1 else source.name
+        def note(message: str) -> None:
+            self._reporter.note(f"{label}: {message}")
+
+        try:
+            with self._reporter.task(label) as task:
+                retry(partial(self._back_up, position, task), partial(self._backoff_for, source), report=note)
+        except _SOURCE_ERRORS as error:
+            self._give_up_source(source, error, started)
+        except DrkitError as error:
+            vault_error = self._give_up_vault(error)
+            self._entries[source.name] = self.report_failure(source, vault_error, started)
+        except Exception as error:  # noqa: BLE001 - a defect must not keep the other sources from being saved
+            self._entries[source.name] = self.report_failure(source, unexpected_error(error), started)
+        else:
+            self._previous_has_failed = False
+
+    def _backoff_for(self, source: Source, error: DrkitError) -> Backoff | None:
+        if _reason_to_omit(source, error):
+            return None
+        return source_backoff(error, follows_failure=self._previous_has_failed)
+
+    def _back_up(self, position: int, task: Task) -> None:
+        source = self._sources[position]
+
+        # An earlier attempt may have left an archive under the name that this one needs.
+        name = self._own_archive_name(source)
+        if name in self._maybe_committed:
+            self.vault.delete([name])
+            self._maybe_committed.remove(name)
+
+        opened = self._opener.open(position)
+        if isinstance(opened, LargeSource):
+            self._entries[source.name] = self._store_large(position, opened, task)
+        else:
+            task.update(len(opened.content))
+            self._unstored.append(opened)
+
+    # Archives
 
     def _own_archive_name(self, source: Source) -> str:
         return str(archive_names.ArchiveName(self._cluster, self._point, archive_names.slug(source.name)))
@@ -175,71 +217,28 @@ class VaultWriter:
             else:
                 self.vault.prepare_files(self._shared_archive_name())
 
-    def _give_up_vault(self, error: DrkitError) -> DrkitError:
-        self.vault_error = missing_repository_error(self.vault, error) if isinstance(error, NoRepository) else error
-        return self.vault_error
-
-    def _back_up_with_retries(self, position: int) -> None:
-        """Store a large source, keep a small one for later, or record the failure."""
-        source = self._sources[position]
-        started = self._clock.now()
-
-        def note(message: str) -> None:
-            self._reporter.note(f"{self._label(source)}: {message}")
-
-        try:
-            with self._reporter.task(self._label(source)) as task:
-                retry(partial(self._back_up, position, task), partial(self._backoff_for, source), report=note)
-            self._previous_has_failed = False
-        except _SOURCE_ERRORS as error:
-            if isinstance(error, SourceFailed) and (reason := _reason_to_omit(source)):
-                self._reporter.note(f"{self._label(source)} is left out, because {reason}: {error.message}")
-            else:
-                self._previous_has_failed |= source_backoff(error) is not None
-                self._entries[source.name] = self.report_failure(source, error, started)
-        except DrkitError as error:
-            self._entries[source.name] = self.report_failure(source, self._give_up_vault(error), started)
-        except Exception as error:  # noqa: BLE001 - a defect must not keep the other sources from being saved
-            self._entries[source.name] = self.report_failure(source, unexpected_error(error), started)
-
-    def _backoff_for(self, source: Source, error: DrkitError) -> Backoff | None:
-        if isinstance(error, SourceFailed) and _reason_to_omit(source):
-            return None
-        return source_backoff(error, follows_failure=self._previous_has_failed)
-
-    def _back_up(self, position: int, task: Task) -> None:
-        source = self._sources[position]
-        name = self._own_archive_name(source)
-        if name in self._maybe_committed:
-            self.vault.delete([name])
-            self._maybe_committed.remove(name)
-
-        opened = self._opener.open(position)
-        if isinstance(opened, LargeSource):
-            self._entries[source.name] = self._store_large(position, opened, task)
-        else:
-            task.update(len(opened.content))
-            self._unstored.append(opened)
-
     def _store_large(self, position: int, large: LargeSource, task: Task) -> SourceEntry:
-        def progress(count: int) -> None:
-            self._opener.prefetch(position + 1)  # only now that data is flowing, so that this source is not delayed
-            task.update(count)
-            large.stream.note_size(count)
-
         source = large.source
-        name = self._own_archive_name(large.source)
+        stream = large.stream
+        name = self._own_archive_name(source)
+
+        def progress(size: int) -> None:
+            # The next source is opened only once data is flowing, so that it does not delay this one.
+            self._opener.prefetch(position + 1)
+            task.update(size)
+            stream.note_size(size)
+
+        store = partial(self.vault.store, name, stream, file_name=source.file_name, head=large.head, progress=progress)
         with closing(large.resources):
-            store = partial(
-                self.vault.store, name, large.stream, file_name=source.file_name, head=large.head, progress=progress
-            )
             try:
-                stored = large.stream.watchdog.run_here(store)
+                stored = stream.watchdog.run_here(store)
             except VaultUnreachable:
                 self._maybe_committed.add(name)
                 raise
             self.archives.append(name)
-        return self._describe(source, large.stream.details, large.started, self._clock.now()).replace(
+
+        entry = self._describe(source, stream.details, large.started, self._clock.now())
+        return entry.replace(
             archive=name,
             archive_id=stored.archive.archive_id,
             size=stored.size,
@@ -253,49 +252,134 @@ class VaultWriter:
         self._unstored = []
         if not sources or self.vault_error is not None:
             return
-        by_path = {f"{archive_names.slug(small.source.name)}/{small.source.file_name}": small for small in sources}
-        files = {path: small.content for path, small in by_path.items()}
+
+        files = {_path_in_shared_archive(small.source): small.content for small in sources}
+        sizes = [len(content) for content in files.values()]
         try:
             with self._reporter.task(f"storing small sources in vault {self.vault.name}") as task:
                 stored = retry(partial(self._store_files, files), source_backoff, report=self._reporter.note)
-                task.update(sum(map(len, files.values())))
+                task.update(sum(sizes))
         except DrkitError as error:
             self._give_up_vault(error)
             return
-        shares = split_in_proportion(stored.added, [len(small.content) for small in sources])
-        for (path, small), added in zip(by_path.items(), shares, strict=True):
-            source = small.source
-            entry = self._describe(source, small.details, small.started, small.ended).replace(
-                archive=stored.archive.name,
-                archive_id=stored.archive.archive_id,
-                path=path,
-                size=len(small.content),
-                sha256=hashlib.sha256(small.content).hexdigest(),
-                added=added,
-            )
-            self._entries[source.name] = source.complete(entry) if isinstance(source, TransferredSource) else entry
+
+        # The vault's growth is known only for the entire archive.
+        shares = split_in_proportion(stored.added, sizes)
+        for small, added in zip(sources, shares, strict=True):
+            self._entries[small.source.name] = self._describe_small(small, stored, added)
 
     def _store_files(self, files: Mapping[str, bytes]) -> StoredFiles:
+        # Each attempt gets a new name, because a failed one may have lost its connection only after the commit.
         name = self._shared_archive_name()
-        self._shared_number += 1  # even after a failure, because the connection may be lost after the commit
+        self._shared_number += 1
+
         stored = self.vault.store_files(name, files)
         self.archives.append(name)
         return stored
 
+    # Failures
+
+    def _give_up_source(self, source: Source, error: DrkitError, started: datetime) -> None:
+        if reason := _reason_to_omit(source, error):
+            self._reporter.note(f"{self._label(source)} is left out, because {reason}: {error.message}")
+            return
+
+        was_retryable = source_backoff(error) is not None
+        if was_retryable:
+            self._previous_has_failed = True
+
+        self._entries[source.name] = self.report_failure(source, error, started)
+
+    def _give_up_vault(self, error: DrkitError) -> DrkitError:
+        """Set ``vault_error``, and return it."""
+        _log.info("storing nothing more in vault %s: it failed with %s", self.vault.name, type(error).__name__)
+        if isinstance(error, NoRepository):
+            self.vault_error = missing_repository_error(self.vault, error)
+        else:
+            self.vault_error = error
+
+        return self.vault_error
+
+    def report_failure(self, source: Source, error: DrkitError, started: datetime | None = None) -> SourceEntry:
+        """Warn the user of a failed source and return its descriptor entry.
+
+        Args:
+            started: when the first attempt began. None for a source that only shares the fate of its vault.
+        """
+        if not error.transient:
+            self.transient = False
+        if isinstance(error, VaultFull):
+            self.ran_out_of_space = True
+
+        is_error_of_vault = error is self.vault_error or started is None
+        if is_error_of_vault:
+            self.error_to_report = error
+        elif not process.is_stopping():
+            self._reporter.warn(f"{self._label(source)}: {error.message_with_hint}")
+
+        entry = self._new_entry(source, started, self._clock.now())
+        return entry.replace(status=FAILED, error=shorten(error.message))
+
+    # Entries of the descriptor
+
+    def _describe_small(self, small: SmallSource, stored: StoredFiles, added: int) -> SourceEntry:
+        source = small.source
+        entry = self._describe(source, small.details, small.started, small.ended).replace(
+            archive=stored.archive.name,
+            archive_id=stored.archive.archive_id,
+            path=_path_in_shared_archive(source),
+            size=len(small.content),
+            sha256=hashlib.sha256(small.content).hexdigest(),
+            added=added,
+        )
+
+        if isinstance(source, TransferredSource):
+            return source.complete(entry)
+        return entry
+
     def _describe(self, source: Source, details: dict[str, Any], started: datetime, ended: datetime) -> SourceEntry:
         """Report the warnings of a stored source, and return its entry without the archive's fields."""
         entry = self._new_entry(source, started, ended).replace(file=source.file_name, details=details)
-        for text in map(shorten, first_lines([*kind_of(entry).warnings(entry)], _MAX_WARNINGS)):
-            self.warnings.append(text)
-            self._reporter.warn(text)
-        if error := shorten(_describe_unreadable(Details.of(entry).unreadable)):
-            self._reporter.warn(f"{self._label(source)}: {error}")
-            return entry.replace(status=PARTIAL, error=error)
-        return entry
+
+        warnings = list(kind_of(entry).warnings(entry))
+        for warning in map(shorten, first_lines(warnings, _MAX_WARNINGS)):
+            self.warnings.append(warning)
+            self._reporter.warn(warning)
+
+        unreadable = Details.of(entry).unreadable
+        if not unreadable:
+            return entry
+
+        error = shorten(_describe_unreadable(unreadable))
+        self._reporter.warn(f"{self._label(source)}: {error}")
+        return entry.replace(status=PARTIAL, error=error)
+
+    def _new_entry(self, source: Source, started: datetime | None, ended: datetime) -> SourceEntry:
+        return SourceEntry(
+            name=source.name,
+            kind=source.kind,
+            traits=kind_of(source).traits,
+            vault=self.vault.name,
+            status=OK,
+            started=started.replace(microsecond=0) if started else None,
+            ended=ended.replace(microsecond=0),
+        )
+
+    def _label(self, source: Source) -> str:
+        if len(source.vaults) > 1:
+            return f"{source.name} in vault {self.vault.name}"
+        return source.name
 
 
-def _reason_to_omit(source: Source) -> str:
-    return source.reason_to_omit() if isinstance(source, DispensableSource) else ""
+def _path_in_shared_archive(source: Source) -> str:
+    return f"{archive_names.slug(source.name)}/{source.file_name}"
+
+
+def _reason_to_omit(source: Source, error: DrkitError) -> str:
+    """Return why the point is complete without a failed source, such as one that no longer exists; else empty."""
+    if isinstance(error, SourceFailed) and isinstance(source, DispensableSource):
+        return source.reason_to_omit()
+    return ""
 
 
 def split_in_proportion(total: int, weights: Sequence[int]) -> list[int]:
@@ -306,9 +390,11 @@ def split_in_proportion(total: int, weights: Sequence[int]) -> list[int]:
 
 
 def _describe_unreadable(unreadable: Mapping[str, str]) -> str:
-    """Return the error message of a partial source, or an empty string for a complete one."""
+    """Return the error message of a partial source, given the reason for each item that is missing from it."""
     by_reason: dict[str, list[str]] = {}
     for name, reason in sorted(unreadable.items()):
         by_reason.setdefault(reason, []).append(name)
+
     reasons = [f"{join_truncated(items, _MAX_SHOWN)}: {reason}" for reason, items in by_reason.items()]
-    return f"some items could not be read: {'; '.join(first_lines(reasons, _MAX_SHOWN))}" if reasons else ""
+    shown = "; ".join(first_lines(reasons, _MAX_SHOWN))
+    return f"some items could not be read: {shown}"

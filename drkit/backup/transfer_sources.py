@@ -1,4 +1,9 @@
-"""The first phase of a backup: transfer the linked sources in parallel, without the lock of any vault."""
+"""The first phase of a backup: transfer the linked sources in parallel, without the lock of any vault.
+
+A linked source, such as a volume, is stored by its own node in a repository beside the vault. Each transfer ends with
+an ordinary source that takes its place in the rest of the backup: a ``TransferredSource``, whose content names the new
+archive, or an ``UnavailableSource``, which reports the error.
+"""
 
 from __future__ import annotations
 
@@ -16,11 +21,7 @@ from drkit.common.clock import Clock
 from drkit.common.errors import DrkitError, NoRepository, SourceFailed, SourceInterrupted, VaultConnectionLost
 from drkit.common.isolated_work import run_isolated
 from drkit.common.progress import Reporter, Task
-from drkit.common.retries import (
-    INTERRUPTION,
-    Backoff,
-    retry,
-)
+from drkit.common.retries import INTERRUPTION, Backoff, retry
 from drkit.common.waiting import poll
 from drkit.common.watchdog import Watchdog
 from drkit.interfaces.linked_source import PARALLEL_TRANSFERS, LinkedSource, Transfer, TransferCall, TransferredSource
@@ -31,78 +32,124 @@ from drkit.vault.site import Site
 _TRANSFERS_PER_MACHINE = 2
 """The second one keeps small sources from waiting for a large one."""
 _STABLE_SECONDS = 600.0
-"""An attempt that lasts this long starts the retries again."""
+"""An attempt that lasts this long counts as progress, so the retries after its interruption start from the first."""
+
+
+@contextmanager
+def start_transfers(site: Site, sources: Sequence[Source], clock: Clock, reporter: Reporter) -> Iterator[Transfers]:
+    """Transfer the linked sources during the block. A signal or an error in the block interrupts them."""
+    linked = [source for source in sources if isinstance(source, LinkedSource)]
+    transfers = Transfers(site, clock, reporter)
+
+    vaults = dict.fromkeys(vault for source in linked for vault in source.vaults)
+    repository_names: dict[str, dict[str, str]] = {}
+    for vault in vaults:
+        in_vault = [source for source in linked if vault in source.vaults]
+        repository_names[vault] = transfers.name_repositories(vault, in_vault)
+
+    with process.thread_pool(max(1, len(linked)), "transfer") as pool:
+        for source in linked:
+            usable_vaults = [vault for vault in source.vaults if repository_names[vault]]
+            repositories = {vault: repository_names[vault][source.name] for vault in usable_vaults}
+            transfers.futures.append(pool.submit(transfers.store, source, repositories))
+
+        yield transfers
 
 
 class Transfers:
-    """The running transfers of one backup."""
+    """The running transfers of one backup. Each source has a thread, in which it waits for its turn."""
 
     def __init__(self, site: Site, clock: Clock, reporter: Reporter) -> None:
         self._site = site
         self._clock = clock
         self._reporter = reporter
+
         self.futures: list[Future[None]] = []
         self._results: dict[tuple[str, str], Source] = {}
+
         self._turns = threading.Semaphore(PARALLEL_TRANSFERS)
-        self._machines = defaultdict[str, threading.Semaphore](lambda: threading.Semaphore(_TRANSFERS_PER_MACHINE))
+        self._turns_by_machine: dict[str, threading.Semaphore] = defaultdict(
+            lambda: threading.Semaphore(_TRANSFERS_PER_MACHINE)
+        )
 
     def wait(self, seconds: float | None) -> bool:
-        """Return whether all transfers have ended within this time."""
+        """Return whether all transfers have ended within this time. None waits without a limit."""
         done, running = wait(self.futures, seconds)
         for future in done:
-            future.result()
+            future.result()  # raises an unexpected error of the thread
+
         return not running
 
     def results(self) -> Mapping[tuple[str, str], Source]:
-        """Return what stands for each copy that was stored or has failed so far, by source and vault."""
+        """Return the source that stands for each transfer that has ended so far, by ``(source name, vault)``."""
         return self._results.copy()
 
     def name_repositories(self, vault: str, sources: Sequence[Source]) -> dict[str, str]:
-        """Return the repository of each source beside a vault, which is created if needed. Nothing if it fails."""
-        site = self._site
-        names = [source.name for source in sources]
+        """Return the name of each source's repository beside a vault, by source name.
+
+        If the vault cannot be used, the result is empty, and the transfers of these sources to it count as failed.
+        """
         try:
-            try:
-                repositories = {name: site.vaults[vault].linked_name(site.slug, name) for name in names}
-            except NoRepository:
-                with site.lock_vaults([vault], "drkit backup", self._reporter):
-                    if site.vaults[vault].create():
-                        self._reporter.note(f"vault {vault}: created the repository")
-                repositories = {name: site.vaults[vault].linked_name(site.slug, name) for name in names}
+            repositories = self._derive_names(vault, sources)
         except DrkitError as error:
-            self._results |= {(source.name, vault): _failed(source, error) for source in sources}
+            for source in sources:
+                self._results[source.name, vault] = _failed(source, error)
             return {}
-        record = written_repositories(site.vaults[vault], site.slug)
-        if (known := record.read()) != (updated := known | {name: source for source, name in repositories.items()}):
-            record.write(updated)
+
+        record = written_repositories(self._site.vaults[vault], self._site.slug)
+        before = record.read()
+        after = before | {repository: name for name, repository in repositories.items()}
+        if after != before:
+            record.write(after)
+
         return repositories
 
+    def _derive_names(self, vault_name: str, sources: Sequence[Source]) -> dict[str, str]:
+        """Ask the vault for the names. That needs its repository, which the first backup creates here."""
+        vault = self._site.vaults[vault_name]
+
+        def derive() -> dict[str, str]:
+            return {source.name: vault.linked_name(self._site.slug, source.name) for source in sources}
+
+        try:
+            return derive()
+        except NoRepository:
+            with self._site.lock_vaults([vault_name], "drkit backup", self._reporter):
+                if vault.create():
+                    self._reporter.note(f"vault {vault_name}: created the repository")
+            return derive()
+
     def store(self, source: Source, repositories: Mapping[str, str]) -> None:
-        """Transfer a source to its repositories, by vault, one after the other."""
+        """Transfer a source to its repositories, one after the other. ``repositories`` has their names by vault."""
         for vault, repository in repositories.items():
-            started = self._clock.now()
-            try:
-                with self._reporter.task(_label(source, vault)) as task:
-                    transfer = self._transfer_with_retries(source, vault, repository, task)
-            except DrkitError as error:
-                self._results[source.name, vault] = _failed(source, error)
-            else:
-                self._results[source.name, vault] = TransferredSource(
-                    name=source.name,
-                    kind=source.kind,
-                    vaults=source.vaults,
-                    transfer=transfer,
-                    started=started,
-                    ended=self._clock.now(),
-                )
+            self._results[source.name, vault] = self._store_in(source, vault, repository)
+
+    def _store_in(self, source: Source, vault: str, repository: str) -> Source:
+        started = self._clock.now()
+        try:
+            with self._reporter.task(_label(source, vault)) as task:
+                transfer = self._transfer_with_retries(source, vault, repository, task)
+        except DrkitError as error:
+            return _failed(source, error)
+
+        return TransferredSource(
+            name=source.name,
+            kind=source.kind,
+            vaults=source.vaults,
+            transfer=transfer,
+            started=started,
+            ended=self._clock.now(),
+        )
 
     def _transfer_with_retries(self, source: Source, vault: str, repository: str, task: Task) -> Transfer:
+        """Transfer a source. Each attempt continues the previous one, so a long transfer survives many outages."""
         was_interrupted = False
         stable_attempts = 0
 
         def attempt() -> Transfer:
             nonlocal was_interrupted, stable_attempts
             started = self._clock.monotonic()
+
             try:
                 return self._transfer(source, vault, repository, task)
             except (SourceInterrupted, VaultConnectionLost):
@@ -112,63 +159,57 @@ class Transfers:
                 raise
 
         def backoff_for(error: DrkitError) -> Backoff | None:
-            return INTERRUPTION if was_interrupted and error.transient else source_backoff(error)
+            # Transient errors after an interruption count as a part of it.
+            if was_interrupted and error.transient:
+                return INTERRUPTION
+            return source_backoff(error)
 
         def note(message: str) -> None:
             self._reporter.note(f"{source.name}: {message}")
 
         return retry(attempt, backoff_for, report=note, progress=lambda: stable_attempts)
 
-    def _transfer(self, source: Source, vault: str, name: str, task: Task) -> Transfer:
+    def _transfer(self, source: Source, vault: str, repository_name: str, task: Task) -> Transfer:
         assert isinstance(source, LinkedSource)  # noqa: S101 - start_transfers selects them
+
         config = self._site.config
-        repository = self._site.vaults[vault].linked(name)
+        repository = self._site.vaults[vault].linked(repository_name)
+        call = TransferCall(
+            config=config,
+            clock=self._clock,
+            task=task,
+            repository=repository,
+            repository_name=repository_name,
+            wait_for_turn=self._wait_for_turn,
+            create_repository=partial(self._create_repository, vault, repository_name),
+        )
+
         with acquire_vault_lock(repository, _label(source, vault), config.vaults[vault].lock_wait, self._reporter):
-            call = TransferCall(
-                config=config,
-                clock=self._clock,
-                task=task,
-                repository=repository,
-                repository_name=name,
-                wait_for_turn=self._wait_for_turn,
-                create_repository=partial(self._create_repository, vault, name),
-            )
             return run_isolated(Watchdog(config.stall_timeout), partial(source.transfer, call))
 
     @contextmanager
     def _wait_for_turn(self, machine: str) -> Iterator[None]:
-        with _acquired(self._machines[machine]), _acquired(self._turns):
+        # In this order, a transfer that waits for its machine holds no turn that another machine could use.
+        with _acquired(self._turns_by_machine[machine]), _acquired(self._turns):
             yield
 
-    def _create_repository(self, name: str, repository: str) -> None:
-        vault = self._site.vaults[name]
+    def _create_repository(self, vault_name: str, repository: str) -> None:
+        """Create a linked repository, but only beside an existing vault. Otherwise its disk may not be mounted."""
+        vault = self._site.vaults[vault_name]
         try:
-            vault.archives()  # without the vault, its disk may not be mounted
+            vault.archives()
         except NoRepository as error:
             raise missing_repository_error(vault, error) from error
+
         vault.linked(repository).create()
 
 
 @contextmanager
-def start_transfers(site: Site, sources: Sequence[Source], clock: Clock, reporter: Reporter) -> Iterator[Transfers]:
-    """Transfer the linked sources during the block. A signal or an error in the block interrupts them."""
-    linked = [source for source in sources if isinstance(source, LinkedSource)]
-    transfers = Transfers(site, clock, reporter)
-    names = {
-        vault: transfers.name_repositories(vault, [source for source in linked if vault in source.vaults])
-        for vault in dict.fromkeys(vault for source in linked for vault in source.vaults)
-    }
-    with process.thread_pool(max(1, len(linked)), "transfer") as pool:
-        for source in linked:
-            repositories = {vault: names[vault][source.name] for vault in source.vaults if names[vault]}
-            transfers.futures.append(pool.submit(transfers.store, source, repositories))
-        yield transfers
-
-
-@contextmanager
 def _acquired(semaphore: threading.Semaphore) -> Iterator[None]:
+    """Hold a semaphore. The wait for it does not count as a stall, and polls so that a shutdown can end it."""
     with watchdog.own_deadline():
         poll(partial(semaphore.acquire, blocking=False), seconds=float("inf"), interval=0.1)
+
     try:
         yield
     finally:
@@ -176,10 +217,12 @@ def _acquired(semaphore: threading.Semaphore) -> Iterator[None]:
 
 
 def _label(source: Source, vault: str) -> str:
-    return f"transferring {source.name}" + (f" to vault {vault}" if len(source.vaults) > 1 else "")
+    if len(source.vaults) > 1:
+        return f"transferring {source.name} to vault {vault}"
+    return f"transferring {source.name}"
 
 
 def _failed(source: Source, error: DrkitError) -> Source:
-    """Return a source that reports the error. The failure of its own repository is not one of the vault."""
+    """Return a source that reports the error as ``SourceFailed``: its own repository has failed, not the vault."""
     failure = SourceFailed(error.message, error.hint, transient=error.transient)
     return UnavailableSource(source.name, failure, source.vaults)
