@@ -1,4 +1,7 @@
-"""Differences between backups. Each kind compares its own sources."""
+"""``drkit points diff``: the differences between backups.
+
+Each kind compares its own sources in two ways: by what the descriptors record, and by the contents of the archives.
+"""
 
 from __future__ import annotations
 
@@ -36,40 +39,61 @@ class PointDiff(Value):
 
 
 def diff_points(site: Site, old: str, new: str, reporter: Reporter) -> PointDiff:
-    """Compare two points. Without ``old``, compare the last two backups of each source, up to ``new``."""
+    """Compare two points. If ``old`` is empty, compare the last two backups of each source, up to ``new``.
+
+    Raises:
+        NoSuchPoint: a point does not exist, or there is nothing to compare it with.
+    """
     catalog = site.read_catalog()
-    later = catalog.find(new)
-    points = (
-        [later, catalog.find(old)]
-        if old
-        else [later, *regular_points(catalog.points[catalog.points.index(later) + 1 :])]
-    )
-    # What is configured now says nothing about an earlier point.
-    compared = pair_backups(points, replace(expected_sources(site.config), names=frozenset()))
+    newest = catalog.find(new)
+    if old:
+        points = [newest, catalog.find(old)]
+    else:
+        older = catalog.points[catalog.points.index(newest) + 1 :]
+        points = [newest, *regular_points(older)]
+
+    # A source that is configured now need not have existed at an earlier point.
+    expected = replace(expected_sources(site.config), names=frozenset())
+    compared = pair_backups(points, expected)
     if not compared:
-        raise NoSuchPoint(f"no source of {later.id} has another backup to compare", "list the points: drkit points")
+        raise NoSuchPoint(f"no source of {newest.id} has another backup to compare", "list the points: drkit points")
+
+    all_names = current_names(points)
     changes: list[PointDifference] = []
     for pair in compared:
-        names = {name: current for name, current in current_names(points).items() if current in pair.sources}
+        names = {name: current for name, current in all_names.items() if current in pair.sources}
         changes += _diff_pair(site, catalog.find(pair.old), catalog.find(pair.new), names, reporter)
+
     return PointDiff(compared=compared, changes=tuple(changes))
 
 
 def pair_backups(points: Sequence[Point], expected: ExpectedSources) -> tuple[ComparedPoints, ...]:
-    """Return, for each source, the two newest points that have it or would have had it. Points are newest first."""
+    """Return, for each source, the two newest points that have it or would have had it. Points are newest first.
+
+    The pairs differ between sources, because a backup of only the databases says nothing about a volume.
+    """
     current = current_names(points)
-    names = {point.id: {current[source.name] for source in point.sources} for point in points}
+    sources = {current[source.name]: source for point in points for source in point.sources}
+    names_in = {point.id: {current[source.name] for source in point.sources} for point in points}
+
     pairs: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
-    for name, source in sorted({current[source.name]: source for point in points for source in point.sources}.items()):
-        match [point.id for point in points if name in names[point.id] or is_removed(source, [point], expected)]:
-            case [new, old, *_] if name in names[old] | names[new]:
-                pairs[old, new].append(name)
-    return tuple(ComparedPoints(old=old, new=new, sources=tuple(sources)) for (old, new), sources in pairs.items())
+    for name, source in sorted(sources.items()):
+        covering = [point.id for point in points if name in names_in[point.id] or is_removed(source, [point], expected)]
+        if len(covering) <= 1:
+            continue
+
+        new, old, *_ = covering
+        if name in names_in[old] or name in names_in[new]:
+            pairs[old, new].append(name)
+
+    return tuple(ComparedPoints(old=old, new=new, sources=tuple(names)) for (old, new), names in pairs.items())
 
 
 def _diff_pair(
     site: Site, old: Point, new: Point, names: Mapping[str, str], reporter: Reporter
 ) -> Iterator[PointDifference]:
+    """Yield the differences of some sources. ``names`` maps each name that they have had to the current one."""
+
     def read(point: Point) -> Descriptor:
         descriptor = open_descriptor(point, site.vaults, site.verifier)
         return descriptor.replace(sources=tuple(source for source in descriptor.sources if source.name in names))
@@ -79,19 +103,21 @@ def _diff_pair(
 
     before = read(old)
     after = read(new)
-    yield from diff_descriptors(renamed(old.with_best_entries(before)), renamed(new.with_best_entries(after)))
-    yield from diff_archives(
-        before.replace(sources=tuple(old.usable(before.sources))),
-        after.replace(sources=tuple(new.usable(after.sources))),
-        site.vaults,
-        reporter.warn,
-    )
+
+    best_before = renamed(old.with_best_entries(before))
+    best_after = renamed(new.with_best_entries(after))
+    yield from diff_descriptors(best_before, best_after)
+
+    usable_before = before.replace(sources=tuple(old.usable(before.sources)))
+    usable_after = after.replace(sources=tuple(new.usable(after.sources)))
+    yield from diff_archives(usable_before, usable_after, site.vaults, reporter.warn)
 
 
 def diff_descriptors(old: Descriptor, new: Descriptor) -> tuple[PointDifference, ...]:
     """Return the differences between two descriptors, sorted by source name."""
     before = {source.name: source for source in old.sources}
     after = {source.name: source for source in new.sources}
+
     changes: list[PointDifference] = []
     for name in sorted(before.keys() | after.keys()):
         if name not in after:
@@ -100,6 +126,7 @@ def diff_descriptors(old: Descriptor, new: Descriptor) -> tuple[PointDifference,
             changes.append(PointDifference(source=name, item="source", change="added"))
         else:
             changes += _diff_source(before[name], after[name])
+
     return tuple(changes)
 
 
@@ -114,19 +141,28 @@ def diff_archives(
 ) -> tuple[PointDifference, ...]:
     """Return the differences inside the archives of sources that both points have.
 
-    If a descriptor lists several copies of a source, the first readable one is used, and ``warn`` gets a message.
+    If an archive cannot be read, its duplicate in another vault is used, and ``warn`` gets a message.
 
     Raises:
         VerificationFailed: an archive does not match its descriptor.
     """
-    before, after = (SourceArchives(source for source in point.sources if source.archive) for point in (old, new))
-    return before.with_fallback(lambda: after.with_fallback(lambda: _compare(before, after, vaults), warn), warn)
+    before = SourceArchives(source for source in old.sources if source.archive)
+    after = SourceArchives(source for source in new.sources if source.archive)
+
+    # Each side can only replace its own archives, so one fallback runs inside the other.
+    def compare() -> tuple[PointDifference, ...]:
+        return after.with_fallback(lambda: _compare_contents(before, after, vaults), warn)
+
+    return before.with_fallback(compare, warn)
 
 
-def _compare(before: SourceArchives, after: SourceArchives, vaults: Mapping[str, Vault]) -> tuple[PointDifference, ...]:
+def _compare_contents(
+    before: SourceArchives, after: SourceArchives, vaults: Mapping[str, Vault]
+) -> tuple[PointDifference, ...]:
     changes: list[PointDifference] = []
     for source in sorted(after.values(), key=lambda source: source.name):
         earlier = before.get(source.name)
         if earlier is not None and earlier.sha256 != source.sha256:
             changes += kind_of(source).diff_archives(earlier, source, vaults)
+
     return tuple(changes)

@@ -1,12 +1,16 @@
-"""``drkit find``: when a source, an object, a table or a file last existed, and when it changed."""
+"""``drkit find``: when a source, an object, a table or a file last existed, and when it changed.
+
+The search lists the matching items in each backup of a source. Consecutive backups in which an item has the same state
+form one *version* of it.
+"""
 
 from __future__ import annotations
 
 import fnmatch
+import logging
 import re
 import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from itertools import groupby
 from typing import Final, NamedTuple
 
@@ -20,11 +24,13 @@ from drkit.interfaces.browsable_source import ItemState
 from drkit.sources.kinds import expected_sources, list_items, reads_to_list
 from drkit.sources.selectors import known_sources, resolve_selector
 from drkit.vault.points.model import Point
-from drkit.vault.points.selection import SelectedSource, is_removed
+from drkit.vault.points.selection import ExpectedSources, SelectedSource, is_removed
 from drkit.vault.site import Site
 
 _MAX_UNASKED_BYTES: Final = 2 * 10**9
 """The backups of a source are read beyond this size only if the pattern names the source."""
+
+_log = logging.getLogger(__name__)
 
 
 class ItemVersion(Value):
@@ -52,6 +58,8 @@ class FoundItems(Value):
 
 
 class _Listing(NamedTuple):
+    """The matching items of one source in one point."""
+
     point: Point
     items: Mapping[str, ItemState]
     is_complete: bool = True
@@ -65,106 +73,170 @@ def find_items(site: Site, pattern: str, reporter: Reporter) -> FoundItems:
         NoSuchPoint: there is no recovery point.
     """
     catalog = site.read_catalog()
-    catalog.find("latest")
-    search = _Search(
-        site,
-        _with_full_name(pattern, known_sources(catalog.points)),
-        reporter,
-        [problem.message for problem in catalog.problems],
-    )
-    backups: dict[str, list[SelectedSource]] = {}
-    current = current_names(catalog.points)
-    for point in catalog.points:
-        for source in point.restorable_sources:
-            backups.setdefault(current[source.name], []).append(SelectedSource(source, point))
-    found: list[FoundItem] = []
+    catalog.find("latest")  # raises if there is none
+    points = catalog.points
+
+    search = _Search(site, _with_full_name(pattern, known_sources(points)), reporter)
+    backups_by_source = _backups_by_source(points)
     expected = expected_sources(site.config)
-    with reporter.task(f"searching {len(catalog.points)} recovery points"):
-        for of_source in backups.values():
-            having = {backup.point.id for backup in of_source}
-            others = (point for point in catalog.points if point.id not in having)
-            without = [point for point in others if is_removed(of_source[0].source, [point], expected)]
-            listings = [*search.list_backups(of_source), *(_Listing(point, {}) for point in without)]
-            found += _trace_items(sorted(listings, key=lambda listing: catalog.points.index(listing.point)))
-    return FoundItems(items=tuple(sorted(found, key=lambda item: item.name)), not_searched=tuple(search.problems))
 
+    items: list[FoundItem] = []
+    with reporter.task(f"searching {len(points)} recovery points"):
+        for backups in backups_by_source.values():
+            listings = [*search.list_backups(backups), *_list_absences(backups, points, expected)]
+            listings.sort(key=lambda listing: points.index(listing.point))
 
-def _trace_items(listings: Sequence[_Listing]) -> Iterator[FoundItem]:
-    """Yield the history of each item, given the listings of one source, newest first."""
-    for name in {name for listing in listings for name in listing.items}:
-        states = [(items.get(name), point) for point, items, is_complete in listings if is_complete or name in items]
-        versions: list[ItemVersion] = []
-        missing_since = None
-        for state, period in groupby(states, key=lambda pair: pair[0]):
-            points = [point for _, point in period]
-            last = points[0]
-            first = points[-1]
-            if state is not None:
-                versions.append(
-                    ItemVersion(first_seen=first.created, last_seen=last.created, point=last.id, summary=state.summary)
-                )
-            elif not versions:
-                missing_since = first.created
-        yield FoundItem(name=name, versions=tuple(versions), missing_since=missing_since)
+            names = {name for listing in listings for name in listing.items}
+            items += [_trace_item(name, listings) for name in names]
+
+    items.sort(key=lambda item: item.name)
+    not_listed = [problem.message for problem in catalog.problems]
+    return FoundItems(items=tuple(items), not_searched=(*not_listed, *search.problems))
 
 
 def _with_full_name(pattern: str, sources: set[str]) -> str:
-    """Expand a selector that is no part of the name that it stands for, such as ``database/docfast``."""
-    with suppress(UsageError):
+    """Replace a short name of a source, such as ``database/docfast``, with the full one if it would not match that."""
+    try:
         selector = resolve_selector(pattern, sources)
-        name = f"{selector.name}:{selector.item}" if selector.item else selector.name
-        if selector.name in sources and pattern.removesuffix("/") not in name:
-            return name
+    except UsageError:
+        return pattern
+
+    full_name = f"{selector.name}:{selector.item}" if selector.item else selector.name
+    would_match = pattern.removesuffix("/") in full_name
+    if selector.name in sources and not would_match:
+        return full_name
     return pattern
 
 
+def _backups_by_source(points: Sequence[Point]) -> dict[str, list[SelectedSource]]:
+    """Return the backups of each source, newest first, under its current name."""
+    current = current_names(points)
+
+    backups: dict[str, list[SelectedSource]] = {}
+    for point in points:
+        for source in point.restorable_sources:
+            backups.setdefault(current[source.name], []).append(SelectedSource(source, point))
+
+    return backups
+
+
+def _list_absences(
+    backups: Sequence[SelectedSource], points: Sequence[Point], expected: ExpectedSources
+) -> Iterator[_Listing]:
+    """Yield an empty listing for each point whose backup looked for the source, and did not find it."""
+    source = backups[0].source
+    backed_up_in = {backup.point.id for backup in backups}
+
+    for point in points:
+        if point.id not in backed_up_in and is_removed(source, [point], expected):
+            yield _Listing(point, items={})
+
+
+def _trace_item(name: str, listings: Sequence[_Listing]) -> FoundItem:
+    """Return the history of an item, given the listings of its source, newest first."""
+    conclusive = [listing for listing in listings if listing.is_complete or name in listing.items]
+
+    versions: list[ItemVersion] = []
+    missing_since = None
+    for state, period in groupby(conclusive, key=lambda listing: listing.items.get(name)):
+        points = [listing.point for listing in period]
+        newest = points[0]
+        oldest = points[-1]
+
+        if state is not None:
+            versions.append(
+                ItemVersion(first_seen=oldest.created, last_seen=newest.created, point=newest.id, summary=state.summary)
+            )
+        elif not versions:
+            missing_since = oldest.created
+
+    return FoundItem(name=name, versions=tuple(versions), missing_since=missing_since)
+
+
 def _compile(pattern: str) -> Callable[[str], object]:
-    return re.compile(fnmatch.translate(f"*{pattern.replace('[', '[[]')}*"), re.IGNORECASE).match
+    """Return a test for names that contain the pattern. Only ``*`` and ``?`` are special."""
+    literal_brackets = pattern.replace("[", "[[]")
+    return re.compile(fnmatch.translate(f"*{literal_brackets}*"), re.IGNORECASE).match
 
 
 class _Search:
-    def __init__(self, site: Site, pattern: str, reporter: Reporter, problems: list[str]) -> None:
+    """Reads backups for one pattern. ``problems`` gets a message for each part that is not searched."""
+
+    def __init__(self, site: Site, pattern: str, reporter: Reporter) -> None:
+        self.problems: list[str] = []
+
         self._site = site
         self._pattern = pattern
         self._reporter = reporter
-        self.problems = problems
         self._matches = _compile(pattern)
-        self._last_read: dict[tuple[str, str], Mapping[str, ItemState]] = {}
+
+        self._last_archive: tuple[str, str] | None = None
+        """The source and the checksum of the backup that ``_last_items`` came from."""
+        self._last_items: Mapping[str, ItemState] = {}
 
     def list_backups(self, backups: Sequence[SelectedSource]) -> Iterator[_Listing]:
         """Yield the matching items in each readable backup of one source."""
         name = backups[0].source.name
         should_read = self._should_read(backups)
+
         for backup in backups:
             try:
                 items = self._read(backup) if should_read else {}
             except DrkitError as error:
                 self.problems.append(f"{name} in {backup.point.id}: {error.message}")
                 continue
-            if self._matches(name):  # the source stands for the items that match only through its name
-                content = hash(frozenset(items.items())) if items else backup.source.sha256
-                matching = {item: state for item, state in items.items() if self._matches(item.removeprefix(name))}
-                matching[name] = ItemState("", content)
-            else:
-                matching = {item: state for item, state in items.items() if self._matches(item)}
+
+            matching = self._select(name, items, backup.source.sha256)
             yield _Listing(backup.point, matching, is_complete=backup.source.ok)
 
+    def _select(self, source: str, items: Mapping[str, ItemState], sha256: str) -> dict[str, ItemState]:
+        if not self._matches(source):
+            return {item: state for item, state in items.items() if self._matches(item)}
+
+        # The name of an item starts with that of its source, so all items would match. Instead, the source itself
+        # is one result, which changes whenever one of its items does.
+        matching = {item: state for item, state in items.items() if self._matches(item.removeprefix(source))}
+        digest = hash(frozenset(items.items())) if items else sha256
+        matching[source] = ItemState(summary="", digest=digest)
+        return matching
+
     def _should_read(self, backups: Sequence[SelectedSource]) -> bool:
+        """Return whether to list the items of a source: always if that is cheap, and otherwise only on request."""
         source = backups[0].source
-        size = sum({backup.source.sha256: backup.source.size for backup in backups}.values())
+        sizes_by_checksum = {backup.source.sha256: backup.source.size for backup in backups}
+        size = sum(sizes_by_checksum.values())
         if not reads_to_list(source) or size <= _MAX_UNASKED_BYTES:
             return True
+
         if self._matches(source.name):
+            _log.info("not reading %s: its backups are large, and the pattern matches the source itself", source.name)
             return False
-        prefix, colon, _ = self._pattern.partition(":")
-        if self._pattern.startswith(source.name) or (colon and _compile(prefix)(source.name)):
+
+        if self._points_into(source.name):
             return True
+
         command = shlex.join(["drkit", "find", f"{source.name}*{self._pattern}"])
         self.problems.append(f"{source.name}: its backups have {format_size(size)}; to read them: {command}")
         return False
 
+    def _points_into(self, source: str) -> bool:
+        """Return whether the pattern starts with the name of a source, or with a match for it and a colon."""
+        if self._pattern.startswith(source):
+            return True
+
+        prefix, colon, _ = self._pattern.partition(":")
+        if not colon:
+            return False
+
+        matches_prefix = _compile(prefix)
+        return bool(matches_prefix(source))
+
     def _read(self, backup: SelectedSource) -> Mapping[str, ItemState]:
+        """Return all items of a backup. An archive that equals the previous one is not read again."""
         archive = (backup.source.name, backup.source.sha256)
-        if not (reads_to_list(backup.source) and archive in self._last_read):
-            self._last_read = {archive: read_backup(self._site, backup, list_items, self._reporter)}
-        return self._last_read[archive]
+        if reads_to_list(backup.source) and archive == self._last_archive:
+            return self._last_items
+
+        self._last_items = read_backup(self._site, backup, list_items, self._reporter)
+        self._last_archive = archive
+        return self._last_items

@@ -34,15 +34,18 @@ class PointCondition(Value):
 
     complete: bool
     state: str
+    """See ``describe_state``."""
     verified: LastVerified | None
     missing: tuple[str, ...]
+    """The stored sources that have no archive left."""
     removed: tuple[str, ...]
     """The missing sources that retention has removed."""
     incomplete_in: tuple[str, ...]
+    """The vaults with a failed, partial or missing source."""
 
 
 class ListedPoint(PointCondition):
-    """One line of the list. ``size`` is that of the ``intact`` sources."""
+    """One line of the list. ``intact`` is the number of complete sources, and ``size`` is their size in bytes."""
 
     id: str
     cluster: str
@@ -72,13 +75,19 @@ class ShownPoint(PointCondition, PointContents):
 
 
 def list_points(site: Site, reporter: Reporter, from_vault: str = "") -> PointList:
-    """Return the recovery points that a restore could use, and the periods that continuous archives cover."""
+    """Return the recovery points that a restore could use, and the periods that continuous archives cover.
+
+    Args:
+        from_vault: the name of a vault or of a locked copy; empty for all of them.
+    """
     catalog, vaults, _ = site.list_backups(from_vault)
     report_to(vaults, reporter)
+
     for problem in catalog.problems:
         reporter.warn(problem.message_with_hint)
+
     return PointList(
-        points=[list_entry(point) for point in catalog.points],
+        points=[_list_entry(point) for point in catalog.points],
         problems=[problem.message for problem in catalog.problems],
         continuous=read_continuous_status(site.reading_from(vaults), reporter),
         wrong_key=any(isinstance(problem, WrongKey) for problem in catalog.problems),
@@ -86,27 +95,50 @@ def list_points(site: Site, reporter: Reporter, from_vault: str = "") -> PointLi
 
 
 def show_point(site: Site, name: str) -> ShownPoint:
-    """Return the point with an id, a unique prefix of it, or ``latest``."""
+    """Return the point with an id, a unique prefix of it, or ``latest``.
+
+    Raises:
+        NoSuchPoint: no point matches, or several do.
+    """
     point = site.read_catalog().find(name)
     descriptor = public_descriptor(open_descriptor(point, site.vaults, site.verifier))
+
     missing = {}
     for source in descriptor.sources:
         if (source.name, source.vault) in point.missing_archives:
             is_pruned = source.vault in point.pruned_vaults
             missing[descriptor.label(source)] = "removed by retention" if is_pruned else "archive MISSING or changed"
-    return ShownPoint(**dict(descriptor) | dict(_condition(point)), missing_copies=missing)
+
+    # Both have the field ``complete``. The present condition replaces what was true when the point was sealed.
+    fields = dict(descriptor) | dict(_condition(point))
+    return ShownPoint(**fields, missing_copies=missing)
 
 
 def public_descriptor(descriptor: Descriptor) -> PublicDescriptor:
-    """Reduce the details of each source to what its kind allows."""
-    sources = [
-        source.replace(details=kind_of(source).details.public_part(source.details)) for source in descriptor.sources
-    ]
+    """Reduce the details of each source to what its kind allows outside the vault; see ``Details.shown``."""
+    sources = []
+    for source in descriptor.sources:
+        public_details = kind_of(source).details.public_part(source.details)
+        sources.append(source.replace(details=public_details))
+
     return PublicDescriptor.model_validate({**dict(descriptor), "sources": sources, "complete": descriptor.complete})
 
 
-def list_entry(point: Point) -> ListedPoint:
-    """Return a point's entry in the list."""
+def describe_state(point: Point) -> str:
+    """Return a few words for the user, such as ``partly pruned`` or ``complete, incomplete in vault offsite``."""
+    if not point.complete:
+        return "partly pruned" if point.partly_pruned else "INCOMPLETE"
+    if point.summary.before_undo:
+        return "saved by undo"
+
+    notes = [f"incomplete in vault {name}" for name in point.incomplete_in]
+    return ", ".join(["complete", *notes])
+
+
+def _list_entry(point: Point) -> ListedPoint:
+    intact = point.complete_sources
+    has_verified_source = bool(point.verification_times())
+
     return ListedPoint(
         **dict(_condition(point)),
         id=point.id,
@@ -115,9 +147,9 @@ def list_entry(point: Point) -> ListedPoint:
         vaults=list(point.vaults),
         shrinkage=point.shrinkage,
         sources=point.summary.sources,
-        intact=len(point.complete_sources),
-        size=sum(source.size for source in point.complete_sources),
-        partly_verified=bool(point.verification_times()) and not point.verified,
+        intact=len(intact),
+        size=sum(source.size for source in intact),
+        partly_verified=has_verified_source and not point.verified,
     )
 
 
@@ -131,13 +163,3 @@ def _condition(point: Point) -> PointCondition:
         removed=point.pruned_sources,
         incomplete_in=point.incomplete_in,
     )
-
-
-def describe_state(point: Point) -> str:
-    """Describe whether a point is complete, naming any vault whose copy is not."""
-    if point.summary.before_undo and point.complete:
-        return "saved by undo"
-    if not point.complete:
-        return "partly pruned" if point.partly_pruned else "INCOMPLETE"
-    notes = [f"incomplete in vault {name}" for name in point.incomplete_in]
-    return ", ".join(["complete", *notes])

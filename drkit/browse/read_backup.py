@@ -41,54 +41,85 @@ class PrintedItem(Value):
 
 
 def list_files(site: Site, point: str, source: str, path: str, reporter: Reporter) -> FileList:
-    """Return the entries at or below a path. The point ``latest`` is the source's newest backup."""
+    """Return the entries of a volume at or below a path. The point ``latest`` is the source's newest backup.
+
+    If ``source`` names a directory, as ``volumes/wiki/pages:uploads`` does, ``path`` is relative to that.
+
+    Raises:
+        UsageError: the source is not a volume.
+    """
     paths = parse_paths([path])
+
     catalog = site.read_catalog()
     selector = resolve_selector(source, known_sources(catalog.points))
     backup = find_backup(catalog, point, selector.name)
-    source = backup.source.name
-    paths = parse_paths([f"{selector.item}/{path}"]) if selector.item else paths
+    if selector.item:
+        paths = parse_paths([f"{selector.item}/{path}"])
 
-    kind = find_kind(source)
+    full_name = backup.source.name
+    kind = find_kind(full_name)
     if not isinstance(kind, Volumes):
-        raise UsageError(f"{source} has no list of files", "name a volume; drkit find NAMESPACE/ lists objects")
+        raise UsageError(f"{full_name} has no list of files", "name a volume; drkit find NAMESPACE/ lists objects")
 
     files = read_backup(site, backup, partial(kind.list_files, paths=paths), reporter)
-    return FileList(point=backup.point.id, source=source, files=files)
+    return FileList(point=backup.point.id, source=full_name, files=files)
 
 
 def format_item(site: Site, point: str, name: str, reporter: Reporter, *, public: bool = False) -> PrintedItem:
-    """Return an item, named as by ``drkit find``. The point ``latest`` is its source's newest backup."""
+    """Return the text of a Kubernetes object, without secrets. The point ``latest`` is its source's newest backup.
+
+    Args:
+        name: as ``drkit find`` prints it.
+        public: whether to leave out the object's other data too.
+
+    Raises:
+        UsageError: the item is not a Kubernetes object.
+    """
     catalog = site.read_catalog()
     selector = resolve_selector(name, known_sources(catalog.points))
+    item = name if selector.item else selector.name
+
     kind = find_kind(selector.name)
-    name = name if selector.item else selector.name
     backup = find_backup(catalog, point, kind.restorer.source_selector(selector.name))
     if not isinstance(kind, Manifests):
         hint = f"extract it: drkit extract --only {backup.source.name} --output DIR"
-        raise UsageError(f"{name} cannot be printed", hint)
+        raise UsageError(f"{item} cannot be printed", hint)
 
-    text = read_backup(site, backup, partial(kind.format_item, name=name, public=public), reporter)
-    return PrintedItem(point=backup.point.id, name=name, text=text)
-
-
-def read_backup(site: Site, backup: SelectedSource, read: Callable[[SourceEntry, Vault], T], reporter: Reporter) -> T:
-    """Return the result of ``read`` for the first readable copy of a backup."""
-    require_configured_vaults([backup], site.vaults)
-    point = backup.point
-    name = backup.source.name
-    copies = SourceArchives(point.usable(open_descriptor(point, site.vaults, site.verifier, reporter.warn).sources))
-    return copies.with_fallback(lambda: read(copies[name], site.vaults[copies[name].vault]), reporter.warn)
+    text = read_backup(site, backup, partial(kind.format_item, name=item, public=public), reporter)
+    return PrintedItem(point=backup.point.id, name=item, text=text)
 
 
 def find_backup(catalog: Catalog, point: str, source: str) -> SelectedSource:
-    """Return a source's backup in a point, or its newest one for the point ``latest``."""
-    named = catalog.find(point)
+    """Return a source's backup in a point, or its newest one for the point ``latest``.
+
+    Raises:
+        NoSuchPoint: the point does not exist.
+        UsageError: ``source`` is not the full name of a single source.
+    """
+    named_point = catalog.find(point)  # for ``latest``, this only requires that there is a point
     if point == "latest":
         chosen = select_newest(catalog.points, only=[source]).chosen
     else:
-        chosen = select_point(named, only=[source], accept_data_loss=False).chosen
+        chosen = select_point(named_point, only=[source], accept_data_loss=False).chosen
+
     names = [choice.source.name for choice in chosen]
     if names != [source]:
         raise UsageError(f"{source}: expected one source, such as {names[0]}")
+
     return chosen[0]
+
+
+def read_backup(site: Site, backup: SelectedSource, read: Callable[[SourceEntry, Vault], T], reporter: Reporter) -> T:
+    """Call ``read`` with a backup's entry in the full descriptor and with its vault, and return the result.
+
+    If the archive cannot be read, ``read`` is called again for its duplicate in the next vault.
+    """
+    require_configured_vaults([backup], site.vaults)
+    descriptor = open_descriptor(backup.point, site.vaults, site.verifier, reporter.warn)
+    entries = SourceArchives(backup.point.usable(descriptor.sources))
+
+    def read_entry() -> T:
+        entry = entries[backup.source.name]
+        return read(entry, site.vaults[entry.vault])
+
+    return entries.with_fallback(read_entry, reporter.warn)

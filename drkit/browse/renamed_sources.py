@@ -10,12 +10,23 @@ from drkit.vault.points.model import Point
 
 
 def current_names(points: Sequence[Point]) -> dict[str, str]:
-    """Return the newest name for each name of a source. Points are newest first."""
+    """Map every source name in the points to the newest name of that source. Points are newest first.
+
+    Two names belong to the same source if their kind gives both the same ``original_name``. But if one point has
+    several such names side by side, they are different sources, and each keeps its name.
+    """
     originals: dict[str, str] = {}
-    side_by_side: set[str] = set()
+    ambiguous: set[str] = set()
     for point in points:
         in_point = {source.name: kind_of(source).original_name(source.name) for source in point.summary.sources}
-        side_by_side |= {name for name, count in Counter(in_point.values()).items() if count > 1}
         originals |= in_point
-    newest = {original: name for name, original in reversed(originals.items()) if original not in side_by_side}
+
+        uses = Counter(in_point.values())
+        ambiguous |= {original for original, count in uses.items() if count > 1}
+
+    newest: dict[str, str] = {}
+    for name, original in originals.items():
+        if original not in ambiguous:
+            newest.setdefault(original, name)
+
     return {name: newest.get(original, name) for name, original in originals.items()}
