@@ -1,8 +1,12 @@
-"""The verification of a locked copy. Nothing is recorded in the bucket."""
+"""The verification of a locked copy. Nothing is recorded in the bucket.
+
+A copy consists of *pieces*, each a version of an object in the bucket, and of signed *indexes* that name them. It can
+be verified in three depths: list the pieces, download them, or restore the sources from them.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 
@@ -25,6 +29,8 @@ from drkit.vault.points.selection import SelectedSource
 from drkit.vault.site import ListedBackups, Site
 from drkit.verify.archives import restore_or_read
 
+_MAX_SHOWN = 3
+
 
 @dataclass(frozen=True)
 class CopyVerification:
@@ -39,89 +45,159 @@ class CopyVerification:
     def check_versions(self) -> Sequence[CopyIndex]:
         """Check that each version that should still be locked exists, and return the intact indexes."""
         copy = self.copy
+
+        # With ignore_after, indexes that this machine has stored may be hidden on purpose.
         recorded = {} if copy.settings.ignore_after else sealed_indexes(copy).read()
         with self.reporter.task(f"listing copy {copy.name}"):
             listing = copy.read_indexes(self.site.verifier, use_cache=False)
             present = set(copy.bucket.versions(copy.root))
-        for error in listing.untrusted:  # not damage: an attacker's object may be locked for years
+
+        # An untrusted index is not damage. An attacker could lock one for years, and so fail every verification.
+        for error in listing.untrusted:
             self.reporter.warn(f"ignored: {error.message}")
-        listed = {index.key for index in listing.indexes}
-        damage = {
-            key: "is missing or damaged" for key, until in recorded.items() if until > self.now and key not in listed
-        }
-        for index in listing.indexes:
-            if index.locked_until > self.now and (problem := self._find_missing(index, present)):
+
+        damage = self._find_damage(listing.indexes, recorded, present)
+        self._report_damage(damage)
+        return [index for index in listing.indexes if index.key not in damage]
+
+    def _find_damage(
+        self, indexes: Sequence[CopyIndex], recorded: Mapping[str, datetime], present: Container[ObjectVersion]
+    ) -> dict[str, str]:
+        """Return what is wrong with each index whose lock has not ended, by key."""
+        listed = {index.key for index in indexes}
+
+        damage = {}
+        for key, locked_until in recorded.items():
+            if locked_until > self.now and key not in listed:
+                damage[key] = "is missing or damaged"
+
+        for index in self._still_locked(indexes):
+            if problem := self._describe_missing_pieces(index, present):
                 damage[index.key] = problem
-        # A locked copy cannot be repaired. So its damage is an error only until the next run has stored what is due.
-        record = damaged_indexes(copy)
+
+        return damage
+
+    def _describe_missing_pieces(self, index: CopyIndex, present: Container[ObjectVersion]) -> str:
+        try:
+            missing = [piece.key for piece in self._pieces(index) if piece.location not in present]
+        except DAMAGE as error:
+            return f"cannot be used: {error.message}"
+
+        if missing:
+            return f"names missing objects: {join_truncated(missing, _MAX_SHOWN)}"
+        return ""
+
+    def _report_damage(self, damage: Mapping[str, str]) -> None:
+        """Report damaged indexes, and record them so that ``drkit copy`` does not rely on them.
+
+        A locked copy cannot be repaired. So damage is an error only until ``drkit copy`` has stored what is due again.
+        """
+        record = damaged_indexes(self.copy)
         replaced = {key for key, is_replaced in record.read().items() if is_replaced}
         record.write({key: key in replaced for key in damage})
-        with self.findings.collect(f"locked versions of copy {copy.name}") as problems:
+
+        with self.findings.collect(f"locked versions of copy {self.copy.name}") as problems:
             for key, problem in damage.items():
                 message = f"the index {key} {problem}"
                 if key in replaced:
                     self.reporter.warn(message)
                 else:
                     problems.append(f"{message}; to replace it: drkit copy")
-        return [index for index in listing.indexes if index.key not in damage]
-
-    def _find_missing(self, index: CopyIndex, present: Container[ObjectVersion]) -> str:
-        try:
-            missing = [piece.key for piece in self._pieces(index) if piece.location not in present]
-        except DAMAGE as error:
-            return f"cannot be used: {error.message}"
-        return f"names missing objects: {join_truncated(missing, 3)}" if missing else ""
-
-    def _pieces(self, index: CopyIndex) -> list[Piece]:
-        files = (pieces for listing in index.linked.values() for pieces in self.copy.repository_files(listing).values())
-        return [*index.pieces(), *(piece for pieces in files for piece in pieces), *filter(None, [index.escrow])]
 
     def read_newest(self, indexes: Sequence[CopyIndex], point: str = "") -> None:
-        """Compare with their checksums the objects of a point, or else the newest of each source, WAL and bundle."""
-        if point:
-            due = [index for index in indexes if index.point == point][-1:]
-        else:
-            locked = [index for index in indexes if index.locked_until > self.now]  # others may be expiring
-            by_age = sorted(locked or indexes, key=lambda index: (index.point, index.created))
-            newest = {subject: index for index in by_age for subject in index.sources or [_contents(index)]}
-            due = list({index.key: index for index in newest.values()}.values())
-        for index in due:
-            subject = f"{_contents(index)} in copy {self.copy.name}"
-            with self.findings.collect(subject), self.reporter.task(f"reading {subject}") as task:
-                pieces = dict.fromkeys(self._pieces(index))
-                done = 0
-                total = sum(piece.size for piece in pieces)
-                for piece in pieces:
-                    self.copy.read(piece, decrypt=piece != index.escrow)
-                    done += piece.size
-                    task.update(done, total)
+        """Download pieces, and compare them with their checksums.
+
+        These are the pieces of ``point``, or else of the newest index with each source, with WAL, and with the bundle.
+        """
+        if not point:
+            for index in self._newest_indexes(indexes):
+                self._read(index)
+            return
+
+        of_point = [index for index in indexes if index.point == point]
+        if of_point:
+            self._read(of_point[-1])
+
+    def _newest_indexes(self, indexes: Sequence[CopyIndex]) -> list[CopyIndex]:
+        # Once a lock has ended, the bucket may be deleting the pieces.
+        candidates = self._still_locked(indexes) or indexes
+
+        newest_by_subject = {}
+        for index in sorted(candidates, key=lambda index: (index.point, index.created)):
+            subjects = index.sources or (_describe_contents(index),)
+            for subject in subjects:
+                newest_by_subject[subject] = index
+
+        distinct = {index.key: index for index in newest_by_subject.values()}
+        return list(distinct.values())
+
+    def _read(self, index: CopyIndex) -> None:
+        subject = f"{_describe_contents(index)} in copy {self.copy.name}"
+
+        with self.findings.collect(subject), self.reporter.task(f"reading {subject}") as task:
+            pieces = dict.fromkeys(self._pieces(index))
+            total_bytes = sum(piece.size for piece in pieces)
+
+            bytes_read = 0
+            for piece in pieces:
+                self.copy.read(piece, decrypt=piece != index.escrow)  # the bundle is stored as it was exported
+                bytes_read += piece.size
+                task.update(bytes_read, total_bytes)
 
     def restore(self, backups: ListedBackups, chosen: Iterable[SelectedSource], *, with_wal: bool) -> None:
         """Restore sources from the copy alone, each into a scratch server."""
         report_to(backups.vaults, self.reporter)
+
         for choice in sorted(chosen, key=lambda choice: kind_of(choice.source).verified_last):
             subject = f"{choice.source.name} in copy {self.copy.name}"
             try:
                 self.findings.add(subject, self._restore_source(backups, choice, subject))
             except DAMAGE as error:
                 self.findings.add(subject, [Finding(message=error.message)])
-        for archive in continuous_archives(self.site.reading_from(backups.vaults), self.reporter) if with_wal else ():
-            archive.verify(backups.catalog, self.findings, self.now, deep=True)
+
+        if with_wal:
+            for archive in continuous_archives(self.site.reading_from(backups.vaults), self.reporter):
+                archive.verify(backups.catalog, self.findings, self.now, deep=True)
 
     def _restore_source(self, backups: ListedBackups, choice: SelectedSource, subject: str) -> list[Finding]:
-        name = descriptor_name(self.site.slug, choice.point.id)
-        text = read_descriptor_text(backups.vaults[next(iter(choice.point.vaults))], name)  # not from the cache
-        descriptor = decode_descriptor(text, self.site.verifier, choice.point.summary.sha256)
-        entry = next(entry for entry in choice.point.usable(descriptor.sources) if entry.name == choice.source.name)
+        # The descriptor must come from the bucket too, and not from this machine's cache.
+        point = choice.point
+        first_vault = next(iter(point.vaults))
+        text = read_descriptor_text(backups.vaults[first_vault], descriptor_name(self.site.slug, point.id))
+        descriptor = decode_descriptor(text, self.site.verifier, point.summary.sha256)
+
+        entry = next(entry for entry in point.usable(descriptor.sources) if entry.name == choice.source.name)
         with self.reporter.task(f"restoring {subject}") as task:
-            vault = backups.vaults[entry.vault]
-            config = self.site.config
-            return restore_or_read(
-                VerifyCall(
-                    entry=entry, descriptor=descriptor, vault=vault, config=config, reporter=self.reporter, task=task
-                )
+            call = VerifyCall(
+                entry=entry,
+                descriptor=descriptor,
+                vault=backups.vaults[entry.vault],
+                config=self.site.config,
+                reporter=self.reporter,
+                task=task,
             )
+            return restore_or_read(call)
+
+    def _still_locked(self, indexes: Iterable[CopyIndex]) -> list[CopyIndex]:
+        return [index for index in indexes if index.locked_until > self.now]
+
+    def _pieces(self, index: CopyIndex) -> list[Piece]:
+        """Return the pieces that an index names. For a linked repository, that downloads the list of its files."""
+        pieces = list(index.pieces())
+
+        for file_list in index.linked.values():
+            for pieces_of_file in self.copy.repository_files(file_list).values():
+                pieces += pieces_of_file
+
+        if index.escrow is not None:
+            pieces.append(index.escrow)
+
+        return pieces
 
 
-def _contents(index: CopyIndex) -> str:
-    return index.point or ("the escrow bundle" if index.escrow else "the newest WAL")
+def _describe_contents(index: CopyIndex) -> str:
+    if index.point:
+        return index.point
+    if index.escrow:
+        return "the escrow bundle"
+    return "the newest WAL"

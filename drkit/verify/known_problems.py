@@ -24,22 +24,35 @@ def known_problems(cluster: str) -> StateFile[dict[str, Finding]]:
 def merge_known_problems(
     before: Mapping[str, Finding], findings: Iterable[Finding], at: datetime, *, deep: bool, point: str = ""
 ) -> dict[str, Finding]:
-    """Return the known problems after a verification of all points, or of only ``point``."""
-    checked: dict[str, list[str]] = {}
+    """Return the known problems after a verification.
+
+    The findings replace what was known about their subjects. A verification of everything also clears the problems of
+    subjects that it has not met, such as pruned points. But only a deep one clears those that a deep one has found.
+
+    Args:
+        point: what the verification was limited to, such as a point's id; empty if it covered everything. It becomes
+            a prefix of the subjects.
+    """
+    failures_by_subject: dict[str, list[str]] = {}
     for finding in findings:
-        messages = checked.setdefault(f"{point} {finding.subject}".strip(), [])
+        subject = f"{point} {finding.subject}".strip()
+        messages = failures_by_subject.setdefault(subject, [])
         if finding.is_failure:
             messages.append(finding.message)
-    # Verifying all points also clears the problems of pruned points, but only a deep run clears deep problems.
-    problems = {
-        subject: problem
-        for subject, problem in before.items()
-        if subject not in checked and (point or (problem.code == _DEEP and not deep))
-    }
-    for subject, messages in checked.items():
+
+    problems = {}
+    for subject, problem in before.items():
+        was_checked = subject in failures_by_subject
+        needs_deep_run = problem.code == _DEEP and not deep
+        if not was_checked and (point or needs_deep_run):
+            problems[subject] = problem
+
+    code = _DEEP if deep else _SHALLOW
+    for subject, messages in failures_by_subject.items():
         if messages:
             message = f"{'; '.join(messages)} (found {format_timestamp(at)})"
-            problems[subject] = Finding(code=_DEEP if deep else _SHALLOW, subject=subject, message=message)
+            problems[subject] = Finding(code=code, subject=subject, message=message)
+
     return problems
 
 
@@ -49,7 +62,9 @@ def update_known_problems(
     """Record the results of a verification; see ``merge_known_problems``."""
     record = known_problems(cluster)
     before = record.read()
-    if (after := merge_known_problems(before, findings, at, deep=deep, point=point)) != before:
+
+    after = merge_known_problems(before, findings, at, deep=deep, point=point)
+    if after != before:
         record.write(after)
 
 
@@ -62,16 +77,28 @@ class FailedTrial(Value):
 
 
 def failed_trials(cluster: str) -> StateFile[dict[str, FailedTrial]]:
-    """Return the record of what this machine has read, but not restored."""
+    """Return the record of the sources and continuous archives that this machine has read but not restored, by name."""
     path = state.state_dir() / "verify" / f"{slug(cluster)}.unrestored.json"
     return StateFile(path, dict[str, FailedTrial], default={})
 
 
 def update_failed_trials(cluster: str, tried: Mapping[str, Finding | None], at: datetime, *, of_all: bool) -> None:
-    """Record the outcomes of a deep verification. One of all sources replaces the record."""
+    """Record the outcomes of a deep verification.
+
+    Args:
+        tried: by source, why it was only read, or None if its restore was carried out.
+        of_all: whether the verification covered all sources, and therefore replaces the entire record.
+    """
     record = failed_trials(cluster)
     before = record.read()
-    after = {name: trial for name, trial in before.items() if not of_all and name not in tried}
-    after |= {name: FailedTrial(at=at, message=item.message, hint=item.hint) for name, item in tried.items() if item}
+
+    after: dict[str, FailedTrial] = {}
+    if not of_all:
+        after = {name: trial for name, trial in before.items() if name not in tried}
+
+    for name, reason in tried.items():
+        if reason is not None:
+            after[name] = FailedTrial(at=at, message=reason.message, hint=reason.hint)
+
     if after != before:
         record.write(after)

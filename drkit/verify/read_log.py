@@ -20,18 +20,20 @@ from drkit.config.job_sections import ScheduleConfig
 from drkit.vault.points.archive_names import slug
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.points.model import Point
-from drkit.verify import recoverability
+from drkit.verify.recoverability import DAY, longest_interval
 
 DAMAGED: Final = "damaged"
 """The entry in the read log, instead of a time, for damaged archives."""
 ReadOutcome = Timestamp | Literal["damaged"]
+
 _CLOCK_SKEW = timedelta(hours=1)
-_UNSCHEDULED_SECONDS = 7 * recoverability.DAY
+_UNSCHEDULED_SECONDS = 7 * DAY
+"""The assumed time between verifications if they have no schedule."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class LastRead:
-    """When one copy of a source was last read and found intact; ``at`` is None if never, or if it is damaged."""
+    """When a backup in one vault was last read and found intact; ``at`` is None if never, or if it is damaged."""
 
     point: Point
     source: SourceEntry
@@ -47,7 +49,10 @@ class LastRead:
 class ReadCoverage(Value):
     """How many archives of a vault, and how many bytes, were read within the last ``period`` seconds.
 
-    ``overdue`` counts those that were not, and are older than that.
+    Attributes:
+        archives: the number of all archives, which have ``size`` bytes.
+        read: the number of those that were read within the period, which have ``read_size`` bytes.
+        overdue: the number of the others that are older than the period, and not known to be damaged.
     """
 
     period: float
@@ -66,59 +71,86 @@ def read_log_key(point: Point, vault: str) -> str:
 
 
 def last_reads(points: Iterable[Point], vault: str, log: Mapping[str, ReadOutcome], now: datetime) -> list[LastRead]:
-    """Return an entry for each copy in the vault, in the order of ``points``. Times in the future do not count."""
-    reads = []
+    """Return an entry for each backup of a source in the vault, in the order of ``points``.
+
+    Both the records in the vault and ``log``, which comes from ``load_read_log``, count. Times in the future do not.
+    """
+    reads: list[LastRead] = []
     for point in points:
         logged = log.get(read_log_key(point, vault))
-        for source in point.entries_in(vault):
-            recorded = [] if logged == DAMAGED else [*point.read_times(source), logged]
-            times = [time for time in recorded if isinstance(time, datetime) and time <= now + _CLOCK_SKEW]
-            reads.append(LastRead(point=point, source=source, at=max(times, default=None), damaged=logged == DAMAGED))
+        reads += [_last_read(point, source, logged, now) for source in point.entries_in(vault)]
+
     return reads
 
 
+def _last_read(point: Point, source: SourceEntry, logged: ReadOutcome | None, now: datetime) -> LastRead:
+    if logged == DAMAGED:
+        return LastRead(point=point, source=source, at=None, damaged=True)
+
+    times = list(point.read_times(source))
+    if isinstance(logged, datetime):
+        times.append(logged)
+
+    plausible = [time for time in times if time <= now + _CLOCK_SKEW]
+    return LastRead(point=point, source=source, at=max(plausible, default=None), damaged=False)
+
+
 def lead_time(schedule: ScheduleConfig) -> float:
-    """Return how many seconds before its deadline an archive is read, so that one run may fail."""
-    gaps = (
-        recoverability.longest_interval(job.cron) for job in (schedule.verify, schedule.verify_deep) if job is not None
-    )
-    return 2 * min(filter(None, gaps), default=_UNSCHEDULED_SECONDS)
+    """Return how many seconds before its deadline an archive is read: two intervals, so that one run may fail."""
+    jobs = [job for job in (schedule.verify, schedule.verify_deep) if job is not None]
+    intervals = [longest_interval(job.cron) for job in jobs]
+
+    shortest = min((interval for interval in intervals if interval), default=_UNSCHEDULED_SECONDS)
+    return 2 * shortest
 
 
 def choose_points_to_read(reads: Sequence[LastRead], now: datetime, within: float) -> list[Point]:
-    """Return the points to read in one vault, the most urgent first.
+    """Return the points to read in one vault, starting with the one that has waited longest.
 
-    These are the points that are damaged or were not read ``within`` so many seconds, and those with the newest, still
-    unread backup of a source. The one that has waited longest is added, which spreads the work over the runs.
+    A point is due if it has the newest backup of a source and that was never read, if it is damaged, or if it was not
+    read ``within`` so many seconds.
 
     Args:
         reads: newest point first.
         within: the period less the lead time.
     """
-    newest = {read.source.name: read for read in reversed(reads)}
-    chosen = {read.point.id for read in newest.values() if read.at is None}
-    chosen |= {
-        read.point.id for read in reads if read.damaged or abs(now - read.unread_since).total_seconds() >= within
-    }
-    waiting = {read.point.id: read.point for read in sorted(reads, key=lambda read: read.unread_since)}
-    chosen.update([point for point in waiting if point not in chosen][:1])
-    return [point for point in waiting.values() if point.id in chosen]
+    newest_by_source = {read.source.name: read for read in reversed(reads)}
+    due = {read.point.id for read in newest_by_source.values() if read.at is None}
+
+    for read in reads:
+        unread_seconds = abs(now - read.unread_since).total_seconds()  # a point may be dated in the future
+        if read.damaged or unread_seconds >= within:
+            due.add(read.point.id)
+
+    # One more point is read ahead of its time, which spreads the work over the runs.
+    longest_waiting = {read.point.id: read.point for read in sorted(reads, key=lambda read: read.unread_since)}
+    not_due = [point_id for point_id in longest_waiting if point_id not in due]
+    if not_due:
+        due.add(not_due[0])
+
+    return [point for point in longest_waiting.values() if point.id in due]
 
 
 def measure_coverage(reads: Sequence[LastRead], now: datetime, period: float) -> ReadCoverage:
-    """Return the read coverage of one vault's archives. A shared archive is read once all its sources are."""
+    """Return how much of one vault was read in the last ``period`` seconds.
+
+    An archive that small sources share counts as read once all of them are.
+    """
     start = now - timedelta(seconds=period)
     recent = [read for read in reads if read.at is not None and read.at >= start]
     times = [read.at for read in reads if read.at is not None]
+
     archives = {read.source.archive for read in reads}
     unread = {read.source.archive for read in reads if read.at is None or read.at < start}
+    overdue = {read.source.archive for read in reads if read.unread_since < start and not read.damaged}
+
     return ReadCoverage(
         period=period,
         archives=len(archives),
         size=sum(read.source.size for read in reads),
         read=len(archives - unread),
         read_size=sum(read.source.size for read in recent),
-        overdue=len({read.source.archive for read in reads if read.unread_since < start and not read.damaged}),
+        overdue=len(overdue),
         oldest_read=min(times, default=None),
         last_read=max(times, default=None),
     )
@@ -130,16 +162,24 @@ def load_read_log(cluster: str) -> dict[str, ReadOutcome]:
 
 
 def update_read_log(cluster: str, point: Point, vault: str, outcome: ReadOutcome) -> None:
-    """Record a time or ``DAMAGED``."""
-    _log_file(cluster).write({**load_read_log(cluster), read_log_key(point, vault): outcome})
+    """Record when a point's archives in a vault were found intact, or that they are ``DAMAGED``."""
+    log = load_read_log(cluster)
+    _log_file(cluster).write({**log, read_log_key(point, vault): outcome})
 
 
 def prune_read_log(cluster: str, points: Iterable[Point]) -> None:
-    """Remove all other points from the read log."""
-    ids = {point.id for point in points}
-    remaining = {name: outcome for name, outcome in load_read_log(cluster).items() if name.partition(" ")[0] in ids}
+    """Remove all points but these from the read log."""
+    point_ids = {point.id for point in points}
+
+    remaining: dict[str, ReadOutcome] = {}
+    for key, outcome in load_read_log(cluster).items():
+        point_id, _, _ = key.partition(" ")
+        if point_id in point_ids:
+            remaining[key] = outcome
+
     _log_file(cluster).write(remaining)
 
 
 def _log_file(cluster: str) -> StateFile[dict[str, ReadOutcome]]:
-    return StateFile(state.state_dir() / "verify" / f"{slug(cluster)}.reads.json", dict[str, ReadOutcome], default={})
+    path = state.state_dir() / "verify" / f"{slug(cluster)}.reads.json"
+    return StateFile(path, dict[str, ReadOutcome], default={})

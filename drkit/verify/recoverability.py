@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime, timedelta
+from itertools import pairwise
 
 from cronsim import CronSim, CronSimError
 from pydantic import Field
@@ -16,12 +17,13 @@ from drkit.config.sections import SOURCE_GROUPS, source_matches, source_names
 from drkit.sources.kinds import expected_sources, find_kind
 from drkit.vault.points import selection
 from drkit.vault.points.catalog import Catalog
-from drkit.vault.points.descriptor import RESTORED, Descriptor, UncoveredVolume
+from drkit.vault.points.descriptor import RESTORED, Descriptor, SourceEntry, UncoveredVolume
 from drkit.vault.points.model import Point
 from drkit.vault.points.selection import ExpectedSources
 
 _CLOCK_TOLERANCE = timedelta(days=1)
 """Real time catches up with a smaller clock error before it matters."""
+
 UNSEALED = "unsealed"
 """The code of a problem: a vault has archives of backups that did not finish."""
 INCOMPLETE = "incomplete"
@@ -34,8 +36,10 @@ DEEP_VERIFY_SECONDS = 8 * DAY
 """Age limit for deep verifications without a schedule."""
 LATE_SECONDS = 1800.0
 """A run counts as missed if it has not started this long after it was due."""
+
 _MIN_SLACK_SECONDS = 3600.0
 _SLACK_RATIO = 0.1
+
 _MIN_SAMPLE_RUNS = 13
 _MIN_SAMPLE_PERIOD = timedelta(days=8)
 _SAMPLE_START = datetime(2026, 1, 1, tzinfo=UTC)
@@ -82,6 +86,7 @@ class Recoverability(Value):
     cluster: str
     points: int
     newest: str | None
+    """The id of the newest point."""
     sources: tuple[SourceStatus, ...]
     problems: tuple[str, ...]
     problem_codes: dict[str, str] = Field(default={}, exclude=True)
@@ -96,81 +101,138 @@ def assess_recoverability(
 
     ``descriptor`` is that of ``Catalog.newest_cluster_point``, if it can be read.
     """
+    points = catalog.points
     configured = expected_sources(config)
-    known = {source.name for point in catalog.points for source in point.summary.complete_sources}
-    known |= {source.name for point in catalog.points[:1] for source in point.summary.sources}
-    known = {current for name, current in current_names(catalog.points).items() if name in known}
-    # List a configured CloudNativePG cluster under its own name if none of its databases was ever seen.
-    expected = {name for entry in config.databases for name in source_names(entry)}
-    known |= {name for name in expected if not any(source_matches(known_name, name) for known_name in known)}
-    problems = [Finding.from_error(error) for error in catalog.problems]
-    for vault, archives in catalog.unsealed.items():
-        if archives:
-            problems.append(Finding(code=UNSEALED, message=f"{vault}: {len(archives)} archives of unfinished backups"))
-    problems += _incomplete_point_problems(catalog.points)
-    future = next((point for point in catalog.points if point.created - now > _CLOCK_TOLERANCE), None)
-    if future is not None:
-        message = (
-            f"recovery point {future.id} is dated ahead of this machine's clock and is never pruned; "
-            f"if the clock is right, make a new backup and run: drkit points drop {future.id}"
-        )
-        problems.append(Finding(message=message))
-    newest_id = catalog.points[0].id if catalog.points else None
+    names = sorted(configured.names | _known_names(config, points))
+
+    problems = [
+        *_vault_problems(catalog),
+        *_incomplete_point_problems(points),
+        *_future_point_problems(points, now),
+    ]
+
     return Recoverability(
         cluster=config.cluster.name,
-        points=len(catalog.points),
-        newest=newest_id,
-        sources=tuple(
-            _source_status(name, catalog.points, now, configured) for name in sorted(configured.names | known)
-        ),
+        points=len(points),
+        newest=points[0].id if points else None,
+        sources=tuple(_source_status(name, points, now, configured) for name in names),
         problems=tuple(problem.message for problem in problems),
         problem_codes={problem.message: problem.code for problem in problems if problem.code},
         volumes=descriptor.volumes if descriptor else (),
     )
 
 
+def _known_names(config: Config, points: Sequence[Point]) -> set[str]:
+    """Return the current names of the sources that were ever complete or are in the newest point."""
+    seen = {source.name for point in points for source in point.summary.complete_sources}
+    if points:
+        seen |= {source.name for source in points[0].summary.sources}
+
+    current = current_names(points)
+    names = {current[name] for name in seen}
+
+    # List a configured CloudNativePG cluster under its own name if none of its databases was ever seen.
+    expected = {prefix for entry in config.databases for prefix in source_names(entry)}
+    never_seen = {prefix for prefix in expected if not any(source_matches(name, prefix) for name in names)}
+    return names | never_seen
+
+
+def _vault_problems(catalog: Catalog) -> Iterator[Finding]:
+    for error in catalog.problems:
+        yield Finding.from_error(error)
+
+    for vault, archives in catalog.unsealed.items():
+        if archives:
+            yield Finding(code=UNSEALED, message=f"{vault}: {len(archives)} archives of unfinished backups")
+
+
 def _incomplete_point_problems(points: Sequence[Point]) -> Iterator[Finding]:
     """Check the newest cluster point and the newest database point, so that neither hides the other."""
-    newest = [
-        next((point for point in points if point.has_group(source_group)), None) for source_group in SOURCE_GROUPS
-    ]
-    for latest in {candidate.id: candidate for candidate in newest if candidate is not None}.values():
-        message = f"the newest recovery point {latest.id} is incomplete"
-        if not latest.complete:
+    newest_by_id = {}  # one point may be the newest of both groups
+    for group in SOURCE_GROUPS:
+        newest = next((point for point in points if point.has_group(group)), None)
+        if newest is not None:
+            newest_by_id[newest.id] = newest
+
+    for point in newest_by_id.values():
+        message = f"the newest recovery point {point.id} is incomplete"
+        if not point.complete:
             yield Finding(code=INCOMPLETE, message=message)
-        elif latest.incomplete_in:
-            yield Finding(message=f"{message} in vault {', '.join(latest.incomplete_in)}")
+        elif point.incomplete_in:
+            yield Finding(message=f"{message} in vault {', '.join(point.incomplete_in)}")
+
+
+def _future_point_problems(points: Sequence[Point], now: datetime) -> Iterator[Finding]:
+    future = next((point for point in points if point.created - now > _CLOCK_TOLERANCE), None)
+    if future is not None:
+        message = (
+            f"recovery point {future.id} is dated ahead of this machine's clock and is never pruned; "
+            f"if the clock is right, make a new backup and run: drkit points drop {future.id}"
+        )
+        yield Finding(message=message)
 
 
 def _source_status(name: str, points: Sequence[Point], now: datetime, configured: ExpectedSources) -> SourceStatus:
-    attempt = next((source for point in points for source in point.sources if source.name == name), None)
-    usable = [(point, source) for point in points for source in point.restorable_sources if source.name == name]
-    entries = (source for point in points for source in point.summary.sources if source.name == name)
-    vault = next((source.vault for source in entries), "")
-    if not usable:
-        missing = SourceStatus(
-            source=name, point=None, age=None, verified_at=None, kind=name.partition("/")[0], vault=vault
-        )
-        return missing if attempt is None else missing.replace(result=attempt.status, error=attempt.error)
-    newest, entry = usable[0]
-    verified_at = next((at for point, _ in usable if (at := point.verification_times(RESTORED).get(name))), None)
-    # A linked source is read before its point is created, which may be days later.
-    read_at = min(newest.created, entry.started) if entry.linked and entry.started else newest.created
-    return SourceStatus(
+    last_attempt = _first_named(name, (source for point in points for source in point.sources))
+    first_entry = _first_named(name, (source for point in points for source in point.summary.sources))
+    kind, _, _ = name.partition("/")
+
+    without_backup = SourceStatus(
         source=name,
+        point=None,
+        age=None,
+        verified_at=None,
+        kind=kind,
+        vault=first_entry.vault if first_entry else "",
+        result=last_attempt.status if last_attempt else "",
+        error=last_attempt.error if last_attempt else "",
+    )
+
+    backups = []
+    for point in points:
+        if restorable := _first_named(name, point.restorable_sources):
+            backups.append((point, restorable))
+
+    if not backups:
+        return without_backup
+
+    newest, entry = backups[0]
+    return without_backup.replace(
         point=newest.id,
-        age=round((now - read_at).total_seconds()),
-        verified_at=verified_at,
+        age=round((now - _time_of_data(newest, entry)).total_seconds()),
+        verified_at=_last_restored(name, [point for point, _ in backups]),
         kind=entry.kind,
-        vault=vault,
         size=entry.size,
         added=entry.added,
-        seconds=(entry.ended - entry.started).total_seconds() if entry.started and entry.ended else None,
-        copies=sum(source.ok for _, source in usable),
+        seconds=_duration(entry),
+        copies=sum(source.ok for _, source in backups),
         removed=selection.is_removed(entry, points, configured),
-        result=(attempt or entry).status,
-        error=(attempt or entry).error,
     )
+
+
+def _first_named(name: str, entries: Iterable[SourceEntry]) -> SourceEntry | None:
+    return next((entry for entry in entries if entry.name == name), None)
+
+
+def _time_of_data(point: Point, entry: SourceEntry) -> datetime:
+    # A linked source is read before its point is created, which may be days later.
+    if entry.linked and entry.started:
+        return min(point.created, entry.started)
+    return point.created
+
+
+def _last_restored(name: str, points: Iterable[Point]) -> datetime | None:
+    """Return when a verification restored a source, from the newest point for which one did."""
+    for point in points:
+        if restored_at := point.verification_times(RESTORED).get(name):
+            return restored_at
+    return None
+
+
+def _duration(entry: SourceEntry) -> float | None:
+    if entry.started and entry.ended:
+        return (entry.ended - entry.started).total_seconds()
+    return None
 
 
 def longest_interval(schedule: str) -> float | None:
@@ -178,25 +240,27 @@ def longest_interval(schedule: str) -> float | None:
 
     The sample covers at least eight days, to include a weekend, and at least a year of monthly runs.
     """
-    longest = None
-    previous = _SAMPLE_START
+    runs: list[datetime] = []
     try:
-        for number, run in enumerate(CronSim(schedule, _SAMPLE_START)):
-            if number:  # the first run has no predecessor
-                longest = max(longest or 0.0, (run - previous).total_seconds())
-            if number >= _MIN_SAMPLE_RUNS and run - _SAMPLE_START > _MIN_SAMPLE_PERIOD:
+        for run in CronSim(schedule, _SAMPLE_START):
+            runs.append(run)
+            if len(runs) > _MIN_SAMPLE_RUNS and run - _SAMPLE_START > _MIN_SAMPLE_PERIOD:
                 break
-            previous = run
     except CronSimError:
         return None
-    return longest
+
+    intervals = [(later - earlier).total_seconds() for earlier, later in pairwise(runs)]
+    return max(intervals, default=None)
 
 
 def max_age(interval: float | None, default: float, last_duration: float = 0.0) -> float:
-    """Return the age limit in seconds: the interval plus slack, or ``default`` without a schedule.
+    """Return how old the result of a job may be: its interval plus slack, or ``default`` without a schedule.
 
-    The slack is the largest of one hour, a tenth of the interval, and twice the duration of the last run.
+    The slack is the largest of one hour, a tenth of the interval, and twice the duration of the last run. All values
+    are in seconds.
     """
     if interval is None:
         return default
-    return interval + max(_MIN_SLACK_SECONDS, _SLACK_RATIO * interval, 2 * last_duration)
+
+    slack = max(_MIN_SLACK_SECONDS, _SLACK_RATIO * interval, 2 * last_duration)
+    return interval + slack

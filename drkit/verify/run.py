@@ -1,4 +1,9 @@
-"""``drkit verify``: check that the backups are intact, and that they can be restored."""
+"""``drkit verify``: check that the backups are intact, and that they can be restored.
+
+- Without a point, it checks every vault, continuous archive and locked copy, and reads the archives that are due.
+- With a point, it reads all of that point.
+- With ``--deep``, it restores the sources of that point, or else the newest backup of each source.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +14,7 @@ from pydantic import Field, computed_field
 
 from drkit.backup.source_history import record_event, verification_event
 from drkit.cluster.kube.api import KubeApi
-from drkit.common.clock import SystemClock
+from drkit.common.clock import Clock, SystemClock
 from drkit.common.errors import DrkitError, NoSuchPoint, PreflightFailed
 from drkit.common.findings import Finding, Severity, worst_severity
 from drkit.common.progress import Reporter
@@ -37,6 +42,7 @@ class VerifyRequest:
     """Empty for all points, or with ``deep`` for the newest backup of each source."""
     deep: bool = False
     from_vault: str = ""
+    """The only vault or locked copy to verify; empty for all."""
     api: KubeApi | None = None
     """A cluster for dry runs."""
 
@@ -54,6 +60,7 @@ class VerifyReport(Value, arbitrary_types_allowed=True):
     deep: bool
     findings: list[Finding]
     coverage: dict[str, ReadCoverage]
+    """How much was read recently, by vault. Empty if only a point or a locked copy was verified."""
     access_errors: list[DrkitError] = Field(exclude=True)
     """The errors of the vaults that could not be checked while others could."""
 
@@ -64,16 +71,21 @@ class VerifyReport(Value, arbitrary_types_allowed=True):
     @property
     def error(self) -> DrkitError | None:
         """What has kept the verification from completing, unless it has found damage."""
-        faults = [
-            PreflightFailed(f"{item.subject} was {READ_NOT_RESTORED}: {item.message}", item.hint)
-            for item in self.findings
-            if is_unrestored(item) and item.exit_code
-        ]
-        return None if self.failures else next(iter([*self.access_errors, *faults]), None)
+        if self.failures:
+            return None
+        if self.access_errors:
+            return self.access_errors[0]
+
+        for finding in self.findings:
+            if is_unrestored(finding) and finding.exit_code:
+                return PreflightFailed(f"{finding.subject} was {READ_NOT_RESTORED}: {finding.message}", finding.hint)
+
+        return None
 
     @computed_field  # type: ignore[prop-decorator]
     @property
     def read_not_restored(self) -> dict[str, str]:
+        """The reason for each subject that a deep verification could only read."""
         return {item.subject: f"{item.message} ({item.hint})" for item in self.findings if is_unrestored(item)}
 
     @computed_field  # type: ignore[prop-decorator]
@@ -91,6 +103,7 @@ class VerifyReport(Value, arbitrary_types_allowed=True):
     @computed_field  # type: ignore[prop-decorator]
     @property
     def refused(self) -> dict[str, list[str]]:
+        """The objects that a restore would leave out, by source."""
         return _messages_by_subject(finding for finding in self.findings if finding.severity is Severity.WARNING)
 
     @computed_field  # type: ignore[prop-decorator]
@@ -123,93 +136,132 @@ def verify(site: Site, request: VerifyRequest, reporter: Reporter) -> VerifyRepo
         NoSuchPoint: there is nothing to verify.
         DrkitError: the only vault is unreachable.
     """
-    clock = SystemClock()
-    deep = request.deep
-    from_vault = request.from_vault
-    if from_vault in site.copies:
+    if request.from_vault in site.copies:
         return _verify_copy(site, request, reporter)
+
     for warning in describe_unreadable_records(site.vaults.values(), site.slug):
         reporter.warn(warning)
-    run = VerifyRun(site, clock, reporter, from_vault=from_vault)
-    catalog = site.read_catalog(from_vault=from_vault)
+
+    clock = SystemClock()
+    run = VerifyRun(site, clock, reporter, from_vault=request.from_vault)
+    catalog = site.read_catalog(from_vault=request.from_vault)
     point = find_point(catalog, request)
+
     if point is None:
         run.check_all_vaults(catalog)
-    elif not deep:
-        run.verify_checksums(point)
-    if deep:
+
+    if request.deep:
         run.verify_by_restore(select_sources(site, catalog, point, reporter), request.api)
-    if point is None and not from_vault:
+    elif point is not None:
+        run.verify_checksums(point)
+
+    covers_everything = point is None and not request.from_vault
+    if covers_everything:
         for archive in continuous_archives(site, reporter):
-            run.verify_continuous(archive, catalog, deep=deep)
-        run.access_errors += _check_copies(site, run.findings, reporter, read=deep)
-    coverage = {} if point else run.read_due(catalog)
-    findings = run.findings.items
-    update_known_problems(site.config.cluster.name, findings, clock.now(), deep=deep, point=_scope(point, from_vault))
-    if deep:
-        update_failed_trials(site.config.cluster.name, run.tried, clock.now(), of_all=not (point or from_vault))
-    report = VerifyReport(deep=deep, findings=findings, coverage=coverage, access_errors=run.access_errors)
-    restored = [name for name, problem in run.tried.items() if problem is None]
-    event = verification_event(clock.now(), known_sources(catalog.points), restored, report.failures)
-    record_event(site.config.cluster.name, event)
+            run.verify_continuous(archive, catalog, deep=request.deep)
+        run.access_errors += _check_copies(site, run.findings, reporter, read=request.deep)
+
+    # The routine reads come last, so that they can skip what was just restored.
+    coverage = run.read_due(catalog) if point is None else {}
+
+    report = VerifyReport(
+        deep=request.deep, findings=run.findings.items, coverage=coverage, access_errors=run.access_errors
+    )
+    _record_for_status(site, report, run, catalog, _scope(point, request.from_vault), clock)
     return report
 
 
+def find_point(catalog: Catalog, request: VerifyRequest) -> Point | None:
+    """Return the point that the request names, if any.
+
+    Raises:
+        NoSuchPoint: the point does not exist, or has no archive in the requested vault.
+    """
+    if not request.point:
+        return None
+
+    point = catalog.find(request.point)
+    vault = request.from_vault
+    names_a_vault = any(listing.vault == vault for listing in catalog.listings)
+    if names_a_vault and not point.entries_in(vault):
+        raise NoSuchPoint(f"no archive of {point.id} found in vault {vault}", f"drkit points show {point.id}")
+
+    return point
+
+
+def select_sources(site: Site, catalog: Catalog, point: Point | None, reporter: Reporter) -> RecoverySet:
+    """Return the sources of a point, even of an incomplete one, or else the newest backup of each source."""
+    if point:
+        selected = select_point(point, accept_data_loss=True)
+    else:
+        selected = select_newest(catalog.points, expected=expected_sources_if_any(site.config))
+
+    for warning in selected.warnings:
+        reporter.warn(warning)
+
+    return selected
+
+
 def _check_copies(site: Site, findings: FindingLog, reporter: Reporter, *, read: bool) -> Iterator[DrkitError]:
-    """Yield the errors of the copies that cannot be reached. Providers charge for downloads, so reading is optional."""
+    """Check all locked copies, and yield the errors of those that cannot be reached.
+
+    Reading their contents is optional, because providers charge for downloads.
+    """
     for copy in site.copies.values():
         verification = CopyVerification(site, copy, findings, reporter, SystemClock().now())
         try:
             indexes = verification.check_versions()
-            verification.read_newest(indexes if read else ())
+            if read:
+                verification.read_newest(indexes)
         except DrkitError as error:
             yield error
 
 
 def _verify_copy(site: Site, request: VerifyRequest, reporter: Reporter) -> VerifyReport:
+    """Verify one locked copy alone, as if the vaults were lost."""
     copy = site.copies[request.from_vault]
     findings = FindingLog()
     now = SystemClock().now()
+
     verification = CopyVerification(site, copy, findings, reporter, now)
     indexes = verification.check_versions()
+
     backups = site.list_backups(copy.name)
     point = backups.catalog.find(request.point) if request.point else None
     if request.deep:
         chosen = select_sources(site, backups.catalog, point, reporter).chosen
-        verification.restore(backups, chosen, with_wal=copy.settings.wal and not point)
+        verification.restore(backups, chosen, with_wal=copy.settings.wal and point is None)
     else:
         verification.read_newest(indexes, point.id if point else "")
+
     scope = _scope(point, copy.name)
     update_known_problems(site.config.cluster.name, findings.items, now, deep=request.deep, point=scope)
     return VerifyReport(deep=request.deep, findings=findings.items, coverage={}, access_errors=[])
 
 
-def find_point(catalog: Catalog, request: VerifyRequest) -> Point | None:
-    """Return the point that the request names, if any."""
-    if not request.point:
-        return None
-    point = catalog.find(request.point)
-    vault = request.from_vault
-    if vault in {listing.vault for listing in catalog.listings} and not point.entries_in(vault):
-        raise NoSuchPoint(f"no archive of {point.id} found in vault {vault}", f"drkit points show {point.id}")
-    return point
+def _record_for_status(
+    site: Site, report: VerifyReport, run: VerifyRun, catalog: Catalog, scope: str, clock: Clock
+) -> None:
+    """Update this machine's records: the open problems, the sources that were only read, and the daily history."""
+    cluster = site.config.cluster.name
+    update_known_problems(cluster, report.findings, clock.now(), deep=report.deep, point=scope)
+    if report.deep:
+        update_failed_trials(cluster, run.tried, clock.now(), of_all=not scope)
 
-
-def select_sources(site: Site, catalog: Catalog, point: Point | None, reporter: Reporter) -> RecoverySet:
-    """Return the sources of a point, or else the newest backup of each source."""
-    if point:
-        selected = select_point(point, accept_data_loss=True)
-    else:
-        selected = select_newest(catalog.points, expected=expected_sources_if_any(site.config))
-    for warning in selected.warnings:
-        reporter.warn(warning)
-    return selected
+    restored = [name for name, obstacle in run.tried.items() if obstacle is None]
+    event = verification_event(clock.now(), known_sources(catalog.points), restored, report.failures)
+    record_event(cluster, event)
 
 
 def _scope(point: Point | None, vault: str) -> str:
-    """Return what a verification was limited to. Damage elsewhere stays on record."""
-    point_id = point.id if point else ""
-    return f"{point_id} in vault {vault}:".lstrip() if vault else point_id
+    """Return what a verification was limited to, or an empty string. Damage elsewhere stays on record."""
+    limits = []
+    if point:
+        limits.append(point.id)
+    if vault:
+        limits.append(f"in vault {vault}:")
+
+    return " ".join(limits)
 
 
 def _messages_by_subject(findings: Iterable[Finding]) -> dict[str, list[str]]:

@@ -37,7 +37,9 @@ class UpgradeVerification(Value):
     def exit_code(self) -> int:
         if any(finding.is_failure for finding in self.findings):
             return SourceFailed.exit_code
-        return PreflightFailed.exit_code if any(map(is_unrestored, self.findings)) else 0
+        if any(is_unrestored(finding) for finding in self.findings):
+            return PreflightFailed.exit_code
+        return 0
 
 
 def verify_upgrade(site: Site, request: VerifyRequest, major: int, reporter: Reporter) -> UpgradeVerification:
@@ -49,20 +51,32 @@ def verify_upgrade(site: Site, request: VerifyRequest, major: int, reporter: Rep
     """
     catalog, vaults, _ = site.list_backups(request.from_vault)
     site = site.reading_from(vaults)
-    log = FindingLog()
-    for choice in select_sources(site, catalog, find_point(catalog, request), reporter).chosen:
+    point = find_point(catalog, request)
+
+    findings = FindingLog()
+    for choice in select_sources(site, catalog, point, reporter).chosen:
         if choice.source.kind in _CHECKS_BY_KIND:
-            log.add(choice.source.name, _try_source(site, choice, major, reporter))
-    if not log.items:
+            findings.add(choice.source.name, _try_source(site, choice, major, reporter))
+
+    if not findings.items:
         raise NoSuchPoint("--postgres: there is no backup of a PostgreSQL database", "create one: drkit backup")
-    return UpgradeVerification(postgres=major, findings=log.items)
+
+    return UpgradeVerification(postgres=major, findings=findings.items)
 
 
 def _try_source(site: Site, choice: SelectedSource, major: int, reporter: Reporter) -> list[Finding]:
+    # The chosen entry is from the point's summary. Only the one in the full descriptor has the details.
     descriptor = open_descriptor(choice.point, site.vaults, site.verifier)
     entry = next(entry for entry in descriptor.sources if entry.location == choice.source.location)
+    check = _CHECKS_BY_KIND[entry.kind]
+
     with reporter.task(f"loading {entry.name} into PostgreSQL {major}") as task:
-        vault = site.vaults[entry.vault]
-        config = site.config
-        call = VerifyCall(entry=entry, descriptor=descriptor, vault=vault, config=config, reporter=reporter, task=task)
-        return try_restore(partial(_CHECKS_BY_KIND[entry.kind], call, major), config.stall_seconds(entry.size))
+        call = VerifyCall(
+            entry=entry,
+            descriptor=descriptor,
+            vault=site.vaults[entry.vault],
+            config=site.config,
+            reporter=reporter,
+            task=task,
+        )
+        return try_restore(partial(check, call, major), site.config.stall_seconds(entry.size))
