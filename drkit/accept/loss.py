@@ -2,16 +2,17 @@
 
 Each loss has a name, so that accepting one never accepts another:
 
-- ``rollback/VAULT``: the vault was restored from an older copy. Borg refuses it until then.
+- ``rollback/VAULT``: the vault was reset to an earlier state. Borg refuses it until then.
 - ``replaced/VAULT``: the vault was deleted or recreated. drkit refuses its address until then.
 - ``missing/POINT``, ``missing/VOLUME``, ``missing/wal``: archives were deleted or changed. Pruning stops until then.
-- ``history/SERVER``: a server was replaced or went back in time. Restores ask which state to use until then.
+- ``history/SERVER``: a database server was replaced or went back in time. Restores ask which state to use until then.
 - ``shrinkage/POINT``: a source lost half of its content. Retention keeps the last point with the data until then.
 """
 
 from __future__ import annotations
 
 import re
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -39,8 +40,13 @@ REPLACED = "replaced"
 MISSING = "missing"
 SHRINKAGE = "shrinkage"
 HISTORY = "history"
+
 _NAME = re.compile(rf"({ROLLBACK}|{SHRINKAGE}|{HISTORY})(/.+)?|({MISSING}|{REPLACED})/.+")
-"""Missing archives may be an attack, so they cannot be accepted all at once."""
+"""``CAUSE/SUBJECT``. Three causes may also stand alone, for all their losses.
+
+Missing archives may be an attack, so they cannot be accepted all at once.
+"""
+_DELETION_BECOMES_FINAL = "this lets the next prune make a deletion final"
 
 
 class LossReport(Value):
@@ -50,8 +56,10 @@ class LossReport(Value):
     losses: list[Finding]
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class _Loss:
+    """A loss that was found. Nothing changes until ``accept`` is called."""
+
     name: str
     message: str
     consequence: str
@@ -59,19 +67,17 @@ class _Loss:
 
     @property
     def finding(self) -> Finding:
-        return Finding(code=self.name.partition("/")[0], subject=self.name, message=self.message, hint=self.consequence)
+        cause, _, _ = self.name.partition("/")
+        return Finding(code=cause, subject=self.name, message=self.message, hint=self.consequence)
 
 
 def list_losses(site: Site, names: Sequence[str], reporter: Reporter) -> LossReport:
     """Return the named losses, or without names all that this machine sees. Change nothing."""
     if names:
         losses = _find_named(site, names, reporter)
-    else:  # a vault that was rolled back cannot be read for other losses
-        losses = [*_rollbacks(site, "", reporter)] or [
-            *_missing(site, reporter),
-            *_shrinkage(site, "", reporter),
-            *_histories(site, "", reporter),
-        ]
+    else:
+        losses = _find_all(site, reporter)
+
     return LossReport(accepted=False, losses=[loss.finding for loss in losses])
 
 
@@ -83,15 +89,21 @@ def accept_losses(site: Site, names: Sequence[str], confirm: Confirm, reporter: 
         NoSuchPoint: a point does not exist, or has no missing archives.
     """
     losses = _find_named(site, names, reporter)
-    if losses:
-        confirm("; ".join(f"{loss.consequence}: {loss.message}" for loss in losses))
+    if not losses:
+        return LossReport(accepted=False, losses=[])
+
+    confirm("; ".join(f"{loss.consequence}: {loss.message}" for loss in losses))
     for loss in losses:
         loss.accept()
-    return LossReport(accepted=bool(losses), losses=[loss.finding for loss in losses])
+
+    return LossReport(accepted=True, losses=[loss.finding for loss in losses])
 
 
 def only_reads_vaults(names: Sequence[str]) -> bool:
-    """Return whether the prune key may be used. A write with it would make deletions in a vault final."""
+    """Return whether accepting these losses writes to no vault.
+
+    Only then may the prune key be used. A write with it would make earlier deletions in a vault final.
+    """
     return bool(names) and all(name.startswith(f"{MISSING}/") for name in names)
 
 
@@ -110,42 +122,61 @@ def is_needed_on_every_machine(names: Sequence[str]) -> bool:
     return bool(replaced)
 
 
+def _find_all(site: Site, reporter: Reporter) -> list[_Loss]:
+    rollbacks = list(_rollbacks(site, reporter))
+    if rollbacks:
+        return rollbacks  # such a vault cannot be read for other losses
+
+    return [*_missing(site, reporter), *_shrinkage(site, reporter), *_histories(site, reporter)]
+
+
 def _find_named(site: Site, names: Sequence[str], reporter: Reporter) -> list[_Loss]:
     losses: list[_Loss] = []
+    missing_subjects: set[str] = set()
+
     for name in names:
         if not _NAME.fullmatch(name):
             raise UsageError(
                 f"{name}: expected shrinkage/POINT, missing/POINT, history/SERVER, replaced/VAULT or rollback/VAULT",
                 "list the losses: drkit accept",
             )
+
         cause, _, subject = name.partition("/")
         if cause == ROLLBACK:
-            losses += _rollbacks(site, subject, reporter)
+            losses += _rollbacks(site, reporter, only=subject)
         elif cause == REPLACED:
             losses.append(_replacement(site, site.vault(subject), reporter))
         elif cause == SHRINKAGE:
-            losses += _shrinkage(site, subject, reporter)
+            losses += _shrinkage(site, reporter, only=subject)
         elif cause == HISTORY:
-            losses += _histories(site, subject, reporter)
-    if missing := {name for name in names if name.startswith(MISSING)}:
-        losses += [loss for loss in _missing(site, reporter) if loss.name in missing]
-        if unknown := sorted(name.partition("/")[2] for name in missing - {loss.name for loss in losses}):
-            raise NoSuchPoint(
-                f"no archives are missing from {', '.join(unknown)}", "list the missing ones: drkit prune --plan"
-            )
-    return list({loss.name: loss for loss in losses}.values())
+            losses += _histories(site, reporter, only=subject)
+        else:
+            missing_subjects.add(subject)  # one survey of the vaults serves them all
+
+    if missing_subjects:
+        losses += _named_missing(site, missing_subjects, reporter)
+
+    distinct = {loss.name: loss for loss in losses}
+    return list(distinct.values())
 
 
-def _rollbacks(site: Site, name: str, reporter: Reporter) -> Iterator[_Loss]:
-    """Yield the rollback of a vault, which this machine need not have noticed, or else all that it has."""
-    for vault in [site.vault(name)] if name else filter(is_rolled_back, site.vaults.values()):
+# Vaults
+
+
+def _rollbacks(site: Site, reporter: Reporter, *, only: str = "") -> Iterator[_Loss]:
+    """Yield the rollbacks that this machine has noticed, or that of the vault ``only``, noticed or not."""
+    vaults = [site.vault(only)] if only else filter(is_rolled_back, site.vaults.values())
+
+    for vault in vaults:
         remaining, lost = list_sealed_points(site, vault)
+        newest = max(remaining, default="none")
+        lost_ids = ", ".join(lost) or "none"
+
         yield _Loss(
-            f"{ROLLBACK}/{vault.name}",
-            f"newest recovery point: {max(remaining, default='none')};"
-            f" lost, as far as this machine knows: {', '.join(lost) or 'none'}",
-            f"this gives up everything that vault {vault.name} no longer has",
-            partial(accept_rollback, site, vault, lost, reporter),
+            name=f"{ROLLBACK}/{vault.name}",
+            message=f"newest recovery point: {newest}; lost, as far as this machine knows: {lost_ids}",
+            consequence=f"this gives up everything that vault {vault.name} no longer has",
+            accept=partial(accept_rollback, site, vault, lost, reporter),
         )
 
 
@@ -155,60 +186,120 @@ def _replacement(site: Site, vault: Vault, reporter: Reporter) -> _Loss:
             remove_vault_records(vault.identity)
 
     return _Loss(
-        f"{REPLACED}/{vault.name}",
-        "the repository and the recovery points that were at this address are given up",
-        f"this machine will no longer notice that vault {vault.name} was replaced or has lost recovery points",
-        forget_vault,
+        name=f"{REPLACED}/{vault.name}",
+        message="the repository and the recovery points that were at this address are given up",
+        consequence=(
+            f"this machine will no longer notice that vault {vault.name} was replaced or has lost recovery points"
+        ),
+        accept=forget_vault,
     )
 
 
+# Missing archives
+
+
+def _named_missing(site: Site, subjects: Iterable[str], reporter: Reporter) -> list[_Loss]:
+    subjects_by_name = {f"{MISSING}/{subject}": subject for subject in subjects}
+    losses = [loss for loss in _missing(site, reporter) if loss.name in subjects_by_name]
+
+    lost_names = {loss.name for loss in losses}
+    unaffected = sorted(subject for name, subject in subjects_by_name.items() if name not in lost_names)
+    if unaffected:
+        raise NoSuchPoint(
+            f"no archives are missing from {', '.join(unaffected)}", "list the missing ones: drkit prune --plan"
+        )
+
+    return losses
+
+
 def _missing(site: Site, reporter: Reporter) -> Iterator[_Loss]:
-    consequence = "this lets the next prune make a deletion final"
     survey = survey_vaults(site, reporter)
-    missing = survey.missing
-    for point in sorted({archive.point for archive in missing}):
-        archives = [archive for archive in missing if archive.point == point]
-        message = "; ".join(map(str, archives))
-        yield _Loss(f"{MISSING}/{point}", message, consequence, partial(_accept_missing, site, archives, reporter))
-    linked = [item for name in site.vaults for item in find_missing_linked(site, name, survey.catalog.points, reporter)]
-    for source in sorted({source for source, _ in linked}):
-        archives = [archive for name, archive in linked if name == source]
-        message = "; ".join(f"vault {item.vault}: the archive {item.archive} {item.problem}" for item in archives)
-        yield _Loss(f"{MISSING}/{source}", message, consequence, partial(_accept_missing, site, archives, reporter))
-    for continuous in continuous_archives(site, reporter):
-        if damage := continuous.damage(SystemClock().now()):
-            message = "; ".join(dict.fromkeys(damage.values()))
-            yield _Loss(f"{MISSING}/{continuous.name}", message, consequence, partial(continuous.accept, damage))
+
+    yield from _missing_from_points(site, survey.missing, reporter)
+    yield from _missing_from_linked_repositories(site, survey.catalog.points, reporter)
+    yield from _missing_from_continuous_archives(site, reporter)
 
 
-def _histories(site: Site, name: str, reporter: Reporter) -> Iterator[_Loss]:
-    consequence = "this makes restores use the present server's data, and lets retention delete the earlier history"
+def _missing_from_points(site: Site, missing: Iterable[MissingArchive], reporter: Reporter) -> Iterator[_Loss]:
+    by_point: dict[str, list[MissingArchive]] = defaultdict(list)
+    for archive in missing:
+        by_point[archive.point].append(archive)
+
+    for point, archives in sorted(by_point.items()):
+        yield _Loss(
+            name=f"{MISSING}/{point}",
+            message="; ".join(map(str, archives)),
+            consequence=_DELETION_BECOMES_FINAL,
+            accept=partial(_accept_missing, site, archives, reporter),
+        )
+
+
+def _missing_from_linked_repositories(site: Site, points: Sequence[Point], reporter: Reporter) -> Iterator[_Loss]:
+    by_source: dict[str, list[MissingArchive]] = defaultdict(list)
+    for vault in site.vaults:
+        for source, archive in find_missing_linked(site, vault, points, reporter):
+            by_source[source].append(archive)
+
+    for source, archives in sorted(by_source.items()):
+        messages = [f"vault {missing.vault}: the archive {missing.archive} {missing.problem}" for missing in archives]
+        yield _Loss(
+            name=f"{MISSING}/{source}",
+            message="; ".join(messages),
+            consequence=_DELETION_BECOMES_FINAL,
+            accept=partial(_accept_missing, site, archives, reporter),
+        )
+
+
+def _missing_from_continuous_archives(site: Site, reporter: Reporter) -> Iterator[_Loss]:
     for continuous in continuous_archives(site, reporter):
-        for change in continuous.changed_histories():
-            if name in {"", change.name}:
-                yield _Loss(f"{HISTORY}/{change.name}", change.message, consequence, change.accept)
+        damage = continuous.damage(SystemClock().now())
+        if damage:
+            yield _Loss(
+                name=f"{MISSING}/{continuous.name}",
+                message="; ".join(dict.fromkeys(damage.values())),
+                consequence=_DELETION_BECOMES_FINAL,
+                accept=partial(continuous.accept, damage),
+            )
 
 
 def _accept_missing(site: Site, archives: Iterable[MissingArchive], reporter: Reporter) -> None:
-    """Record the acceptance on this machine only: the machine that prunes trusts no other with it."""
+    """Record the acceptance on this machine only. The machine that prunes trusts no other machine to accept a loss."""
     with site.lock_vaults(site.vaults, "drkit accept", reporter):
         for missing in archives:
             record = recorded_archives(site.vaults[missing.vault], site.slug)
             before = record.read()
-            record.write(before.replace(accepted={**before.accepted, missing.archive: missing.archive_id}))
+            accepted = {**before.accepted, missing.archive: missing.archive_id}
+            record.write(before.replace(accepted=accepted))
 
 
-def _shrinkage(site: Site, name: str, reporter: Reporter) -> Iterator[_Loss]:
+# Changed data
+
+
+def _histories(site: Site, reporter: Reporter, *, only: str = "") -> Iterator[_Loss]:
+    """Yield the changed histories of all database servers, or that of ``only``."""
+    consequence = "this makes restores use the present server's data, and lets retention delete the earlier history"
+
+    for continuous in continuous_archives(site, reporter):
+        for name, message, accept in continuous.changed_histories():
+            if not only or name == only:
+                yield _Loss(name=f"{HISTORY}/{name}", message=message, consequence=consequence, accept=accept)
+
+
+def _shrinkage(site: Site, reporter: Reporter, *, only: str = "") -> Iterator[_Loss]:
+    """Yield the unaccepted shrinkage of all points, or that of the point ``only``."""
     catalog = site.read_catalog()
     for problem in catalog.problems:
         reporter.warn(problem.message)
-    for point in [catalog.find(name)] if name else catalog.points:
-        if findings := shrinkage_findings(unaccepted_losses([point])):
+
+    points = [catalog.find(only)] if only else catalog.points
+    for point in points:
+        findings = shrinkage_findings(unaccepted_losses([point]))
+        if findings:
             yield _Loss(
-                f"{SHRINKAGE}/{point.id}",
-                "; ".join(finding.message for finding in findings),
-                "this lets retention delete the only copy of lost data",
-                partial(_accept_shrinkage, site, point),
+                name=f"{SHRINKAGE}/{point.id}",
+                message="; ".join(finding.message for finding in findings),
+                consequence="this lets retention delete the only copy of lost data",
+                accept=partial(_accept_shrinkage, site, point),
             )
 
 

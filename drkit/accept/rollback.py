@@ -1,13 +1,17 @@
-"""Accept a vault that was restored from an older copy, such as a snapshot of the Storage Box.
+"""Accept a vault that was reset to an earlier state, such as a snapshot of the Storage Box.
 
-One write covers all machines: it stores the signed record, moves the repository's nonce past the lost backups, and
-makes the repository newer than any state that Borg has recorded.
+Borg refuses a repository that is older than it has seen it, because that may be a replay attack. So this module opens
+the vault through a *view*, which has a temporary directory for Borg's state and therefore remembers nothing.
+
+One write through the view covers all machines. It stores a signed record of the rollback, moves the repository's nonce
+past those of the lost backups, and makes the repository newer than any state that Borg has recorded.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection
 from datetime import datetime, timedelta
+from typing import NamedTuple
 
 from drkit.common import state
 from drkit.common.clock import SystemClock
@@ -23,6 +27,16 @@ from drkit.vault.points.accepted_losses import Rollback
 from drkit.vault.points.missing_archives import record_from_listing, recorded_archives
 from drkit.vault.site import Site
 
+_MAX_POSTDATING = timedelta(minutes=5)
+"""How far the record of a rollback may be dated ahead of this machine's clock."""
+
+
+class SealedPoints(NamedTuple):
+    """The sorted ids of the points that remain in a vault, and of the lost ones that this machine had recorded."""
+
+    remaining: list[str]
+    lost: list[str]
+
 
 def is_rolled_back(vault: BorgVault) -> bool:
     """Return whether the repository is older than this machine has seen it."""
@@ -32,23 +46,18 @@ def is_rolled_back(vault: BorgVault) -> bool:
         return True
     except NoRepository:
         return False
+
     return False
 
 
-def list_sealed_points(site: Site, vault: BorgVault) -> tuple[list[str], list[str]]:
-    """Return the ids of the points that remain in a vault, and of the lost ones that this machine had recorded.
+def list_sealed_points(site: Site, vault: BorgVault) -> SealedPoints:
+    """Compare a vault with this machine's record of it, even if it was rolled back.
 
     Raises:
         VerificationFailed: the address holds another repository.
     """
     with workspace(state.state_dir()) as directory:
         return _remaining_and_lost(site, vault.with_state_in(directory))
-
-
-def _remaining_and_lost(site: Site, vault: BorgVault) -> tuple[list[str], list[str]]:
-    remaining = archive_names.sealed_point_ids(site.slug, (archive.name for archive in vault.archives()))
-    recorded = archive_names.sealed_point_ids(site.slug, recorded_archives(vault, site.slug).read().archives)
-    return sorted(remaining), sorted(recorded - remaining)
 
 
 def accept_rollback(site: Site, vault: BorgVault, shown: Collection[str], reporter: Reporter) -> None:
@@ -61,53 +70,75 @@ def accept_rollback(site: Site, vault: BorgVault, shown: Collection[str], report
     with site.lock_vaults([vault.name], "drkit accept", reporter), workspace(state.state_dir()) as directory:
         view = vault.with_state_in(directory)
         repository_id = view.info().repository_id
+
         remaining, lost = _remaining_and_lost(site, view)
-        if set(lost).difference(shown):
+        if not set(lost).issubset(shown):
             raise VerificationFailed(f"vault {vault.name} has changed meanwhile", "run the command again")
+
         now = SystemClock().now()
         record = Rollback(cluster=site.slug, vault=vault.name, at=_cutoff(now, lost), remaining=remaining)
         local_state.skip_used_nonces(vault.paths, view.paths, repository_id, now)
+
         try:
             signed = _store_record(site.config, view, record)
         except DrkitError as error:
+            # A restore must not depend on a successful write.
             local_state.adopt_state(vault.paths, view.paths, repository_id)
             error.hint += (
                 "\nthis machine can restore from the vault now; before any backup, fix the error and run:"
                 f" drkit accept rollback/{vault.name}"
             )
             raise
+
         local_state.adopt_state(vault.paths, view.paths, repository_id)
         _update_recorded_archives(vault, record, signed)
 
 
+def _remaining_and_lost(site: Site, view: BorgVault) -> SealedPoints:
+    remaining = archive_names.sealed_point_ids(site.slug, (archive.name for archive in view.archives()))
+    recorded = archive_names.sealed_point_ids(site.slug, recorded_archives(view, site.slug).read().archives)
+    return SealedPoints(remaining=sorted(remaining), lost=sorted(recorded - remaining))
+
+
 def _cutoff(now: datetime, lost: Collection[str]) -> datetime:
-    """Return a time after all lost points: the clock that dated them may have been ahead."""
-    times = (time + timedelta(seconds=1) for point in lost if (time := archive_names.point_time(point)))
-    return min(max([now, *times]), now + timedelta(minutes=5)).replace(microsecond=0)
+    """Return a time after all lost points: the clock that dated them may have been a little ahead."""
+    cutoff = now
+    for point in lost:
+        if created := archive_names.point_time(point):
+            cutoff = max(cutoff, created + timedelta(seconds=1))
+
+    return min(cutoff, now + _MAX_POSTDATING).replace(microsecond=0)
 
 
 def _store_record(config: Config, vault: BorgVault, record: Rollback) -> str:
+    """Sign and store the record, and return its signed text."""
     signer = signing.existing_signer(config)
     if signer is None or signer.public != signer.issuer:  # a delegated key's record would be ignored
         raise WrongKey(
             "cannot sign the acceptance: main signing key not found", "get it from the escrow: drkit keys open"
         )
-    comment = accepted_losses.encode_rollback(record, signer)
-    with MemoryStream(comment.encode()) as stream:
-        vault.store(record.archive, stream, file_name="rollback", comment=comment)
-    return comment
+
+    signed = accepted_losses.encode_rollback(record, signer)
+    with MemoryStream(signed.encode()) as stream:
+        vault.store(record.archive, stream, file_name="rollback", comment=signed)
+
+    return signed
 
 
-def _update_recorded_archives(vault: BorgVault, record: Rollback, signed: str) -> None:
+def _update_recorded_archives(vault: BorgVault, rollback: Rollback, signed: str) -> None:
     """Record the points that reappeared and forget the lost ones. Other damage stays on record."""
-    before = recorded_archives(vault, record.cluster).read()
-    present = record_from_listing(record.cluster, catalog.list_vault(record.cluster, vault))
-    archives = {name: archive_id for name, archive_id in before.archives.items() if not record.explains(name)}
-    comments = {name: comment for name, comment in before.comments.items() if name in archives}
+    record = recorded_archives(vault, rollback.cluster)
+    before = record.read()
+    present = record_from_listing(rollback.cluster, catalog.list_vault(rollback.cluster, vault))
+
+    still_expected = {name: archive_id for name, archive_id in before.archives.items() if not rollback.explains(name)}
+    comments = {name: comment for name, comment in before.comments.items() if name in still_expected}
+
+    # The recorded ids win, so that an archive that was replaced is still noticed.
     after = before.replace(
-        archives={**present.archives, **archives},
+        archives={**present.archives, **still_expected},
         comments={**present.comments, **comments},
-        removed=[point for point in before.removed if point not in record.remaining],
+        removed=[point for point in before.removed if point not in rollback.remaining],
         rollbacks=[*before.rollbacks, signed],
     )
-    recorded_archives(vault, record.cluster).write(after)
+    record.write(after)

@@ -6,13 +6,15 @@ attacker deleted, but the first write with full access removes them permanently.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+import logging
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
+from typing import NamedTuple
 
 from pydantic import computed_field
 
-from drkit.backup import prepare_vaults
 from drkit.backup.linked_repositories import prune_linked, require_linked_archives
+from drkit.backup.prepare_vaults import orphaned_archives
 from drkit.common.clock import Clock
 from drkit.common.errors import PreflightFailed
 from drkit.common.progress import Confirm, Reporter
@@ -34,12 +36,16 @@ _NEEDED_BY_RESTORE = "an interrupted restore needs it"
 RESUME_PERIOD = timedelta(days=14)
 """After this time, an interrupted restore counts as abandoned."""
 
+_log = logging.getLogger(__name__)
+
 
 class PruneResult(Value):
     """The points that one vault keeps, with the reasons, and those that it removes."""
 
     kept: dict[str, str]
+    """The reason by point id, such as ``daily 3``."""
     removed: list[str]
+    """The ids of points, followed by the names of expired archives of a continuous archive."""
 
 
 class PruneReport(Value):
@@ -58,6 +64,17 @@ class PruneReport(Value):
         )
 
 
+class _Decision(NamedTuple):
+    """What a prune is going to delete, and the state of the vaults from which that was decided."""
+
+    survey: VaultSurvey
+    now: datetime
+    points: Mapping[str, PruneResult]
+    """The kept and the removed points, by vault."""
+    expired: Mapping[str, Sequence[str]]
+    """What the continuous archives no longer need: names of archives, by vault."""
+
+
 def prune(site: Site, clock: Clock, reporter: Reporter, *, plan: bool = False) -> PruneReport:
     """Apply each vault's retention rules; with ``plan``, only report what would be removed.
 
@@ -65,67 +82,79 @@ def prune(site: Site, clock: Clock, reporter: Reporter, *, plan: bool = False) -
         VerificationFailed: sealed archives are missing or changed.
         DrkitError: see ``survey_vaults``.
     """
-    with site.lock_vaults(() if plan else site.vaults, "drkit prune", reporter):
-        survey = survey_vaults(site, reporter)
-        survey.require_intact()
-        points = survey.catalog.points
-        now = clock.now()
-        expired = _expired_continuous(site, now, reporter, update_state=not plan)
-        in_use = points_in_use(now - RESUME_PERIOD)
-        results = {name: _apply_retention(site, name, points, in_use, now) for name in site.vaults}
-        for name, result in results.items():
-            require_linked_archives(site, name, (point for point in points if point.id in result.kept), reporter)
-        if not plan:
-            _snapshot_storage_boxes(site, survey, now, reporter)
-            for name, archives in expired.items():
-                site.vaults[name].delete(archives)
-            for name, result in results.items():
-                listed_elsewhere = {point.id for point in points if point.vaults.keys() - {name}}
-                _remove_points(site, survey, name, result.removed, listed_elsewhere, now, reporter)
-    if not plan:
-        prune_linked(site, points, {name: result.removed for name, result in results.items()}, now, reporter)
-    for name, archives in expired.items():
-        results[name] = results[name].replace(removed=[*results[name].removed, *archives])
-    return PruneReport(plan=plan, vaults=results)
+    if plan:
+        decision = _decide(site, clock, reporter, update_state=False)
+        return _build_report(decision, plan=True)
+
+    with site.lock_vaults(site.vaults, "drkit prune", reporter):
+        decision = _decide(site, clock, reporter, update_state=True)
+        _prune_vaults(site, decision, reporter)
+
+    # Each linked repository has a lock of its own.
+    removed = {name: result.removed for name, result in decision.points.items()}
+    prune_linked(site, decision.survey.catalog.points, removed, decision.now, reporter)
+
+    return _build_report(decision, plan=False)
 
 
 def drop_point(site: Site, name: str, confirm: Confirm, clock: Clock, reporter: Reporter) -> str:
     """Remove one point from all vaults, whether or not retention keeps it, and return its id.
 
     Raises:
-        PreflightFailed: the point is the only good copy of something, or an interrupted restore needs it.
+        PreflightFailed: the point has the only good backup of something, or an interrupted restore needs it.
         DrkitError: see ``prune``.
     """
     point_id = site.read_catalog().find(name).id
     confirm(f"this deletes recovery point {point_id} for good")
+
     with site.lock_vaults(site.vaults, "drkit points drop", reporter):
         survey = survey_vaults(site, reporter)
         survey.require_intact()
+
         point = survey.catalog.find(point_id)
         points = survey.catalog.points
         now = clock.now()
-        _expired_continuous(site, now, reporter, update_state=False)  # compacting would make a loss there final too
-        if point_id in points_in_use(now - RESUME_PERIOD):
-            raise PreflightFailed(
-                f"cannot drop {point_id}: {_NEEDED_BY_RESTORE}", "drkit status shows how to finish it"
-            )
-        if not point.summary.before_undo:
-            _require_dispensable(point, regular_points(points), expected_sources(site.config))
-        for vault in site.vaults:
-            require_linked_archives(site, vault, (other for other in points if other.id != point_id), reporter)
+        _require_safe_to_drop(site, point, points, now, reporter)
+
         _snapshot_storage_boxes(site, survey, now, reporter)
+        listed = {other.id for other in points}
         for vault in site.vaults:
             if vault in point.vaults or point.entries_in(vault):
-                _remove_points(site, survey, vault, [point_id], {other.id for other in points}, now, reporter)
-    prune_linked(site, survey.catalog.points, {vault: [point_id] for vault in site.vaults}, now, reporter)
+                _remove_points(site, survey, vault, [point_id], listed, now, reporter)
+
+    prune_linked(site, points, {vault: [point_id] for vault in site.vaults}, now, reporter)
     return point_id
 
 
+# Deciding
+
+
+def _decide(site: Site, clock: Clock, reporter: Reporter, *, update_state: bool) -> _Decision:
+    """Check that no archive is missing, and choose what to delete. This writes to no vault."""
+    survey = survey_vaults(site, reporter)
+    survey.require_intact()
+
+    now = clock.now()
+    expired = _expired_continuous(site, now, reporter, update_state=update_state)
+
+    points = survey.catalog.points
+    in_use = points_in_use(now - RESUME_PERIOD)
+    results = {name: _apply_retention(site, name, points, in_use, now) for name in site.vaults}
+
+    for name, result in results.items():
+        kept = [point for point in points if point.id in result.kept]
+        require_linked_archives(site, name, kept, reporter)
+
+    return _Decision(survey=survey, now=now, points=results, expired=expired)
+
+
 def _expired_continuous(site: Site, now: datetime, reporter: Reporter, *, update_state: bool) -> dict[str, list[str]]:
+    """Return the expired archives by vault. Raise ``VerificationFailed`` if a continuous archive is damaged."""
     expired: dict[str, list[str]] = {}
     for archive in continuous_archives(site, reporter):
         for vault, names in archive.expired(now, update_state=update_state).items():
             expired.setdefault(vault, []).extend(names)
+
     return expired
 
 
@@ -133,17 +162,100 @@ def _apply_retention(
     site: Site, vault: str, all_points: Sequence[Point], in_use: Collection[str], now: datetime
 ) -> PruneResult:
     points = [point for point in all_points if vault in point.vaults]
-    kept = {
-        **{point.id: _NEEDED_BY_RESTORE for point in points if point.id in in_use},
-        **future_points(points, now),
-        **retention.points_to_keep(points, site.config.retention[vault], vault),
-    }
-    return PruneResult(kept=kept, removed=[point.id for point in points if point.id not in kept])
+
+    kept = {point.id: _NEEDED_BY_RESTORE for point in points if point.id in in_use}
+    kept |= future_points(points, now)
+    kept |= retention.points_to_keep(points, site.config.retention[vault], vault)
+
+    removed = []
+    for point in points:
+        if point.id in kept:
+            _log.info("vault %s keeps %s: %s", vault, point.id, kept[point.id])
+        else:
+            _log.info("vault %s does not keep %s: no rule applies to it", vault, point.id)
+            removed.append(point.id)
+
+    return PruneResult(kept=kept, removed=removed)
+
+
+def future_points(points: Iterable[Point], now: datetime) -> dict[str, str]:
+    """Return the reason to keep each point that is dated in the future, by id.
+
+    After a clock was wrong, weeks of backups can be dated within one minute, of which retention would keep only one.
+    """
+    latest_plausible = now + _CLOCK_TOLERANCE
+    return {point.id: "dated ahead of this machine's clock" for point in points if point.created > latest_plausible}
+
+
+def _build_report(decision: _Decision, *, plan: bool) -> PruneReport:
+    results = dict(decision.points)
+    for name, archives in decision.expired.items():
+        result = results[name]
+        results[name] = result.replace(removed=[*result.removed, *archives])
+
+    return PruneReport(plan=plan, vaults=results)
+
+
+def _require_safe_to_drop(site: Site, point: Point, points: Sequence[Point], now: datetime, reporter: Reporter) -> None:
+    # Only the error matters here: compacting would make a loss in a continuous archive final too.
+    _expired_continuous(site, now, reporter, update_state=False)
+
+    if point.id in points_in_use(now - RESUME_PERIOD):
+        raise PreflightFailed(f"cannot drop {point.id}: {_NEEDED_BY_RESTORE}", "drkit status shows how to finish it")
+
+    if not point.summary.before_undo:
+        _require_dispensable(point, regular_points(points), expected_sources(site.config))
+
+    others = [other for other in points if other.id != point.id]
+    for vault in site.vaults:
+        require_linked_archives(site, vault, others, reporter)
+
+
+def _require_dispensable(point: Point, points: Sequence[Point], configured: selection.ExpectedSources) -> None:
+    """Refuse a point that shrinkage protects, or that has the only complete or verified backup of a source."""
+    refusal = f"cannot drop {point.id}"
+    for vault in point.vaults:
+        if reason := retention.protected_points(points, vault).get(point.id):
+            raise PreflightFailed(f"{refusal}: {reason}", "review and accept the change first: drkit status")
+
+    others = [other for other in points if other.id != point.id]
+    complete_elsewhere = {source.name for other in others for source in other.complete_sources}
+    verified_elsewhere = {name for other in others for name in other.verification_times()}
+    verified_only_here = point.verification_times().keys() - verified_elsewhere
+
+    for source in point.complete_sources:
+        if selection.is_removed(source, points, configured):
+            continue
+
+        if source.name not in complete_elsewhere:
+            raise PreflightFailed(
+                f"{refusal}: it is the only complete backup of {source.name}", "run drkit backup first"
+            )
+        if source.name in verified_only_here:
+            raise PreflightFailed(
+                f"{refusal}: it is the only verified backup of {source.name}",
+                "verify another point: drkit verify POINT",
+            )
+
+
+# Deleting
+
+
+def _prune_vaults(site: Site, decision: _Decision, reporter: Reporter) -> None:
+    survey = decision.survey
+    _snapshot_storage_boxes(site, survey, decision.now, reporter)
+
+    for name, archives in decision.expired.items():
+        site.vaults[name].delete(archives)
+
+    for name, result in decision.points.items():
+        listed_elsewhere = {point.id for point in survey.catalog.points if point.vaults.keys() - {name}}
+        _remove_points(site, survey, name, result.removed, listed_elsewhere, decision.now, reporter)
 
 
 def _snapshot_storage_boxes(site: Site, survey: VaultSurvey, now: datetime, reporter: Reporter) -> None:
-    in_use = [name for name, listing in survey.listings.items() if listing.archives]
-    storage_box.snapshot_before_pruning(site.config, in_use, now, reporter)
+    used_vaults = [name for name, listing in survey.listings.items() if listing.archives]
+    storage_box.snapshot_before_pruning(site.config, used_vaults, now, reporter)
 
 
 def _remove_points(
@@ -155,93 +267,91 @@ def _remove_points(
     now: datetime,
     reporter: Reporter,
 ) -> None:
+    """Delete points and the archives of abandoned backups from the vault ``name``, and compact it."""
     vault = site.vaults[name]
-    listing = survey.listings[name]
-    check = survey.checks[name]
-    if not listing.archives:
+    archives = survey.listings[name].archives
+    if not archives:
         return
-    to_delete = deletion_order(site.slug, listing.archives, points)
-    to_delete += exclude_retained(prepare_vaults.orphaned_archives(site.slug, listing.archives, (), now), check)
+
+    orphans = orphaned_archives(site.slug, archives, crashed=(), now=now)
+    to_delete = deletion_order(site.slug, archives, points) + exclude_retained(orphans, survey.checks[name])
+
     # Record the removal first, so that the next prune does not report an interrupted one as damage.
-    # Points that an earlier prune failed to remove are protected again.
-    sealed = archive_names.sealed_point_ids(site.slug, (archive.name for archive in listing.archives))
-    earlier = [point for point in survey.recorded[name].removed if point not in sealed]
-    removed = trim_removed_points([*earlier, *points], listed_elsewhere)
-    recorded = survey.recorded[name].replace(removed=removed, accepted=check.accepted)
-    remaining = record_from_listing(site.slug, listing, to_delete, recorded)
+    remaining = _record_after_removal(site.slug, survey, name, points, to_delete, listed_elsewhere)
     recorded_archives(vault, site.slug).write(remaining)
+
     if to_delete:
         with reporter.task(f"vault {name}: removing {len(to_delete)} archives"):
             vault.delete(to_delete)
+
     _require_remaining_archives(vault, remaining)
     with reporter.task(f"vault {name}: compacting"):
         vault.compact()
 
 
-def _require_remaining_archives(vault: Vault, remaining: RecordedArchives) -> None:
-    """Check for concurrent deletions before compaction makes them permanent."""
-    present = {archive.name: archive.archive_id for archive in vault.archives()}
-    if missing := [name for name, archive_id in remaining.archives.items() if present.get(name) != archive_id]:
-        raise damage_error(
-            f"vault {vault.name}: archives disappeared or changed during pruning; no space was freed", missing
-        )
-
-
-def _require_dispensable(point: Point, points: Sequence[Point], configured: selection.ExpectedSources) -> None:
-    refusal = f"cannot drop {point.id}"
-    for vault in point.vaults:
-        if reason := retention.protected_points(points, vault).get(point.id):
-            raise PreflightFailed(f"{refusal}: {reason}", "review and accept the change first: drkit status")
-    others = [other for other in points if other.id != point.id]
-    complete = {source.name for other in others for source in other.complete_sources}
-    only_verified_here = point.verification_times().keys() - {
-        name for other in others for name in other.verification_times()
-    }
-    for source in point.complete_sources:
-        if selection.is_removed(source, points, configured):
-            continue
-        if source.name not in complete:
-            raise PreflightFailed(
-                f"{refusal}: it is the only complete backup of {source.name}", "run drkit backup first"
-            )
-        if source.name in only_verified_here:
-            raise PreflightFailed(
-                f"{refusal}: it is the only verified backup of {source.name}",
-                "verify another point: drkit verify POINT",
-            )
-
-
-def trim_removed_points(removed: Sequence[str], listed_elsewhere: Collection[str]) -> list[str]:
-    """Return the removed points that another vault still lists, plus the most recent other ones."""
-    expired = {*[point for point in removed if point not in listed_elsewhere][:-_MAX_REMOVED_RECORDS]}
-    return [point for point in removed if point not in expired]
-
-
-def future_points(points: Iterable[Point], now: datetime) -> dict[str, str]:
-    """Return the points dated in the future. A wrong clock can date weeks of them within one minute."""
-    return {
-        point.id: "dated ahead of this machine's clock" for point in points if point.created > now + _CLOCK_TOLERANCE
-    }
-
-
-def exclude_retained(orphans: Iterable[str], check: ArchiveCheck) -> list[str]:
-    """Return the orphaned archives that belong to no retained point sealed in another vault."""
-    return [
-        name
-        for name in orphans
-        if not ((parts := archive_names.parse_archive_name(name)) and parts.point in check.retained)
-    ]
-
-
 def deletion_order(cluster: str, archives: Iterable[Archive], points: Iterable[str]) -> list[str]:
     """Return the points' archives, descriptors first, so that a half-deleted point is never listed."""
     point_ids = set(points)
-    selected = [
-        parts
-        for archive in archives
-        if (parts := archive_names.parse_archive_name(archive.name))
-        and parts.cluster == cluster
-        and parts.point in point_ids
-    ]
-    selected.sort(key=lambda parts: (parts.part != archive_names.DESCRIPTOR, str(parts)))
-    return [str(parts) for parts in selected]
+
+    descriptors = []
+    others = []
+    for archive in archives:
+        parts = archive_names.parse_archive_name(archive.name)
+        if parts is None or parts.cluster != cluster or parts.point not in point_ids:
+            continue
+
+        if parts.part == archive_names.DESCRIPTOR:
+            descriptors.append(archive.name)
+        else:
+            others.append(archive.name)
+
+    return sorted(descriptors) + sorted(others)
+
+
+def exclude_retained(orphans: Iterable[str], check: ArchiveCheck) -> list[str]:
+    """Return the orphaned archives, except those of a retained point whose descriptor is only in another vault."""
+    deletable = []
+    for name in orphans:
+        parts = archive_names.parse_archive_name(name)
+        if parts is None or parts.point not in check.retained:
+            deletable.append(name)
+
+    return deletable
+
+
+def _record_after_removal(
+    cluster: str,
+    survey: VaultSurvey,
+    vault: str,
+    points: Sequence[str],
+    to_delete: Collection[str],
+    listed_elsewhere: Collection[str],
+) -> RecordedArchives:
+    """Return this machine's record of a vault as it should be once ``points`` and their archives are deleted."""
+    listing = survey.listings[vault]
+    before = survey.recorded[vault]
+
+    # A point that an earlier prune failed to delete no longer counts as removed, so its loss would be noticed again.
+    still_sealed = archive_names.sealed_point_ids(cluster, (archive.name for archive in listing.archives))
+    removed_earlier = [point for point in before.removed if point not in still_sealed]
+    removed = _trim_removed_points([*removed_earlier, *points], listed_elsewhere)
+
+    carried_over = before.replace(removed=removed, accepted=survey.checks[vault].accepted)
+    return record_from_listing(cluster, listing, to_delete, carried_over)
+
+
+def _trim_removed_points(removed: Sequence[str], listed_elsewhere: Collection[str]) -> list[str]:
+    """Return the removed points that another vault still lists, plus the most recent other ones."""
+    unlisted = [point for point in removed if point not in listed_elsewhere]
+    forgotten = set(unlisted[:-_MAX_REMOVED_RECORDS])
+    return [point for point in removed if point not in forgotten]
+
+
+def _require_remaining_archives(vault: Vault, remaining: RecordedArchives) -> None:
+    """Check for concurrent deletions before compaction makes them permanent."""
+    present = {archive.name: archive.archive_id for archive in vault.archives()}
+
+    missing = [name for name, archive_id in remaining.archives.items() if present.get(name) != archive_id]
+    if missing:
+        summary = f"vault {vault.name}: archives disappeared or changed during pruning; no space was freed"
+        raise damage_error(summary, missing)

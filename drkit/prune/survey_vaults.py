@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -36,6 +37,8 @@ MISSING_ARCHIVES_HINT = (
 )
 _MAX_SHOWN = 20
 
+_log = logging.getLogger(__name__)
+
 
 @dataclass(frozen=True)
 class VaultSurvey:
@@ -43,8 +46,11 @@ class VaultSurvey:
 
     catalog: Catalog
     listings: Mapping[str, VaultListing]
+    """What each vault has."""
     recorded: Mapping[str, RecordedArchives]
+    """What each vault had, according to this machine and to the descriptors of other machines."""
     checks: Mapping[str, ArchiveCheck]
+    """The differences between the two."""
     unreadable: Sequence[str]
     """The errors of damaged descriptors."""
 
@@ -53,43 +59,61 @@ class VaultSurvey:
         return [archive for check in self.checks.values() for archive in check.missing]
 
     def require_intact(self) -> None:
-        if problems := [*map(str, self.missing), *self.unreadable]:
+        """Raise ``VerificationFailed`` if an archive is missing or changed, or a descriptor is damaged."""
+        problems = [str(archive) for archive in self.missing]
+        problems += self.unreadable
+        if problems:
             raise damage_error("sealed archives are missing or changed; nothing was removed", problems)
 
 
 def survey_vaults(site: Site, reporter: Reporter) -> VaultSurvey:
-    """Read all vaults, and write to none.
+    """Read all vaults, and write to none. Missing archives are a part of the result, not an error.
 
     Raises:
         PreflightFailed: this machine's record of a vault cannot be read.
-        DrkitError: a descriptor is untrusted, or a vault is unreachable. It may hold the only complete copy of a point.
+        DrkitError: a descriptor is untrusted, or a vault is unreachable. That vault may have the only complete backup
+            of a source, so no decision is safe without it.
     """
     if messages := describe_unreadable_records(site.vaults.values(), site.slug):
         raise PreflightFailed("\n".join(messages), "if `drkit points` lists all that you expect, delete the file")
+
     listings = _list_all_vaults(site)
     catalog = build_catalog(site.slug, listings, site.verifier)
-    for problem in catalog.problems:
+    if catalog.problems:
+        problem = catalog.problems[0]
         raise type(problem)(problem.message, problem.hint or MISSING_ARCHIVES_HINT)
+
     with reporter.task("reading new descriptors"):
         recorded, unreadable = _read_records(site, catalog)
-    checks = find_missing_archives(site.slug, listings, recorded, site.config.retention, site.verifier)
-    return VaultSurvey(catalog, {listing.vault: listing for listing in listings}, recorded, checks, unreadable)
+
+    return VaultSurvey(
+        catalog=catalog,
+        listings={listing.vault: listing for listing in listings},
+        recorded=recorded,
+        checks=find_missing_archives(site.slug, listings, recorded, site.config.retention, site.verifier),
+        unreadable=unreadable,
+    )
 
 
 def damage_error(summary: str, problems: Sequence[str]) -> VerificationFailed:
     """Return the error for archives that were deleted or changed outside drkit."""
-    return VerificationFailed("\n  ".join([summary, *first_lines(problems, _MAX_SHOWN)]), MISSING_ARCHIVES_HINT)
+    lines = [summary, *first_lines(problems, _MAX_SHOWN)]
+    return VerificationFailed("\n  ".join(lines), MISSING_ARCHIVES_HINT)
 
 
 def _list_all_vaults(site: Site) -> list[VaultListing]:
     """List every vault. A vault that was never created counts as empty."""
     result = list_vaults(site.slug, site.vaults)
+
     for name, error in result.failed.items():
-        vault = site.vaults[name]
         if not isinstance(error, NoRepository):
             raise error
-        if last_sealed_time(vault, site.slug).read() or recorded_archives(vault, site.slug).read().archives:
+
+        vault = site.vaults[name]
+        had_backups = last_sealed_time(vault, site.slug).read() or recorded_archives(vault, site.slug).read().archives
+        if had_backups:
             raise missing_repository_error(vault, error)
+
     return [_without_foreign_rollbacks(site, listing) for listing in result.listings]
 
 
@@ -101,30 +125,45 @@ def _without_foreign_rollbacks(site: Site, listing: VaultListing) -> VaultListin
     """
     if site.config.vaults[listing.vault].ssh.prune_key is None:
         return listing
-    own = recorded_archives(site.vaults[listing.vault], site.slug).read().rollbacks
-    comments = {
-        name: comment
-        for name, comment in listing.comments.items()
-        if comment in own or not is_rollback_record(site.slug, name)
-    }
+
+    accepted_here = recorded_archives(site.vaults[listing.vault], site.slug).read().rollbacks
+    comments = {}
+    for name, comment in listing.comments.items():
+        if is_rollback_record(site.slug, name) and comment not in accepted_here:
+            _log.info("ignoring a rollback of vault %s: it was not accepted on this machine", listing.vault)
+        else:
+            comments[name] = comment
+
     return replace(listing, comments=comments)
 
 
 def _read_records(site: Site, catalog: Catalog) -> tuple[dict[str, RecordedArchives], list[str]]:
-    """Return the local records extended by those in new descriptors, and any errors reading them."""
+    """Return this machine's records of the vaults, extended by new descriptors, and the errors of damaged ones.
+
+    Each descriptor includes the records of the machine that sealed it. So a machine that only prunes also learns of
+    points that were deleted before it ever saw them.
+    """
     local = read_all_recorded_archives(site.vaults, site.config.cluster.name)
     reported: defaultdict[str, list[Mapping[str, Sequence[str]]]] = defaultdict(list)
     problems = []
+
     for point in catalog.points:
         name = archive_names.descriptor_name(site.slug, point.id)
         for vault, archive_id in point.vaults.items():
-            if local[vault].archives.get(name) == archive_id:
+            is_recorded = local[vault].archives.get(name) == archive_id
+            if is_recorded:
                 continue
+
+            # A fallback to another vault would hide damage in this one.
+            only_in_this_vault = replace(point, vaults={vault: archive_id})
             try:
-                descriptor = open_descriptor(replace(point, vaults={vault: archive_id}), site.vaults, site.verifier)
+                descriptor = open_descriptor(only_in_this_vault, site.vaults, site.verifier)
             except VerificationFailed as error:
                 problems.append(f"vault {vault}, {error.message}")
-            else:
-                for other, archives in descriptor.earlier.items():
-                    reported[other].append(archives)
-    return {vault: merge_reported_archives(record, reported[vault]) for vault, record in local.items()}, problems
+                continue
+
+            for reported_vault, archives in descriptor.earlier.items():
+                reported[reported_vault].append(archives)
+
+    merged = {vault: merge_reported_archives(record, reported[vault]) for vault, record in local.items()}
+    return merged, problems
