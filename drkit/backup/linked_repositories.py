@@ -183,7 +183,7 @@ def _prune_beside_vault(
     record.write(sources)
 
     accepted = recorded_archives(vault, site.slug).read().accepted
-    failures = []
+    failures: list[DrkitError] = []
     for repository, source in sources.items():
         kept = _archives(after.get(repository, ()))
         released = _archives(before.get(repository, ())) - kept
