@@ -259,7 +259,8 @@ class VerifyRun:
                 read_log.update_read_log(self._cluster, point, vault, self._clock.now())
 
     def _read_all_sources(self, point: Point, descriptor: Descriptor) -> None:
-        present = {(entry.name, entry.vault) for entry in point.available_entries if entry.vault in self._selected_vaults}
+        selected = [entry for entry in point.available_entries if entry.vault in self._selected_vaults]
+        present = {(entry.name, entry.vault) for entry in selected}
         sources = [source for source in descriptor.sources if (source.name, source.vault) in present]
         self._read_archives(point, sources, descriptor.label)
 
