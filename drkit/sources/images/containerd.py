@@ -1,5 +1,8 @@
 """The images in a node's containerd, read blob by blob with ``k3s ctr``.
 
+An image is a tree of *blobs*, each named by its SHA-256 digest. An index lists a manifest for each platform, and a
+manifest lists a configuration and the layers. Indexes and manifests are small JSON *documents*.
+
 The owner of a namespace chooses the content of an image, so its documents are untrusted.
 """
 
@@ -25,6 +28,8 @@ _BLOCK_BYTES = 256 * 1024
 _MAX_DOCUMENTS = 32
 _MAX_DOCUMENT_BYTES = 4 * 1024 * 1024
 """The limit of the OCI distribution specification for a manifest."""
+_MIN_COLUMNS = 4
+"""``ctr images list`` prints name, media type and digest first, and the labels last."""
 _PINNED = "io.cri-containerd.pinned=pinned"
 
 
@@ -55,52 +60,87 @@ class NodeImages:
     @cached_property
     def images(self) -> dict[str, ListedImage]:
         """The images by name."""
-        rows = (line.split() for line in self._run(*_CTR, "images", "list").decode(errors="replace").splitlines())
-        return {
-            row[0]: ListedImage(media_type=row[1], digest=row[2], is_pinned=_PINNED in row[-1].split(","))
-            for row in rows
-            if row[3:] and DIGEST.fullmatch(row[2])
-        }
+        table = self._run(*_CTR, "images", "list").decode(errors="replace")
+
+        images = {}
+        for line in table.splitlines():
+            columns = line.split()
+            if len(columns) < _MIN_COLUMNS:
+                continue
+
+            name, media_type, digest, *_, labels = columns
+            if DIGEST.fullmatch(digest):  # not the heading
+                images[name] = ListedImage(media_type=media_type, digest=digest, is_pinned=_PINNED in labels.split(","))
+
+        return images
 
     @cached_property
     def _blobs(self) -> set[str]:
-        return set(DIGEST.findall(self._run(*_CTR, "content", "list", "--quiet").decode(errors="replace")))
+        """The digests of all blobs that the node has."""
+        listing = self._run(*_CTR, "content", "list", "--quiet").decode(errors="replace")
+        return set(DIGEST.findall(listing))
 
     def find_content(self, name: str) -> ImageContent:
         """Return the blobs of an image. Of an index, a node has only the manifests for its own platform."""
         if name not in self.images:
             raise SourceFailed(f"{self.node.name} no longer has it")
-        if name.partition("@")[2] not in {"", self.images[name].digest}:
+
+        root_digest = self.images[name].digest
+        _, _, digest_in_name = name.partition("@")
+        if digest_in_name and digest_in_name != root_digest:
             raise SourceFailed(f"{self.node.name} has another image under this digest")
-        content = ImageContent({}, {})
-        pending = [self.images[name].digest]
-        while pending and len(content.documents) < _MAX_DOCUMENTS:
-            digest = pending.pop()
-            if digest in self._blobs and digest not in content.documents:
-                content.documents[digest] = self._read_document(digest)
-                document = _parse(content.documents[digest])
-                pending += [fields.text(child, "digest") for child in fields.items(document, "manifests")]
-                blobs = [fields.at(document, "config"), *fields.items(document, "layers")]
-                digests = sorted({fields.text(blob, "digest") for blob in blobs if blob})
-                if self._blobs.issuperset(digests):
-                    content.sizes.update({blob: self._measure(blob) for blob in digests})
+
+        content = self._walk_documents(root_digest)
         if not content.sizes:
             raise SourceFailed(f"{self.node.name} has only its unpacked layers (containerd: discard_unpacked_layers)")
+
         return content
+
+    def _walk_documents(self, root_digest: str) -> ImageContent:
+        content = ImageContent(documents={}, sizes={})
+        pending = [root_digest]
+
+        while pending and len(content.documents) < _MAX_DOCUMENTS:
+            digest = pending.pop()
+            if digest not in self._blobs or digest in content.documents:
+                continue
+
+            content.documents[digest] = self._read_document(digest)
+            document = _parse(content.documents[digest])
+
+            pending += [fields.text(child, "digest") for child in fields.items(document, "manifests")]
+            content.sizes.update(self._measure_manifest(document))
+
+        return content
+
+    def _measure_manifest(self, manifest: Any) -> dict[str, int]:
+        """Return the sizes of a manifest's configuration and layers; empty unless the node has all of them."""
+        blobs = [fields.at(manifest, "config"), *fields.items(manifest, "layers")]
+        digests = sorted({fields.text(blob, "digest") for blob in blobs if blob})
+        if not self._blobs.issuperset(digests):
+            return {}
+
+        return {digest: self._measure(digest) for digest in digests}
 
     def copy_blob(self, digest: str, size: int, write: Write) -> None:
         """Pass a blob to ``write``, and fail unless it has this size and digest."""
         checksum = hashlib.sha256()
-        count = 0
+        received = 0
+
         with self.node.open([*_CTR, "content", "get", digest]) as output:
             reader = PipeReader(output.fileno())
-            while count <= size and (block := reader.read(_BLOCK_BYTES)):
+            while block := reader.read(_BLOCK_BYTES):
                 checksum.update(block)
-                count += len(block)
+                received += len(block)
                 write(block)
-            if count <= size:
+                if received > size:
+                    break
+
+            # After too many bytes the command may still be writing, so its exit is not awaited.
+            if received <= size:
                 output.finish()
-        if (count, f"sha256:{checksum.hexdigest()}") != (size, digest):
+
+        if received != size or f"sha256:{checksum.hexdigest()}" != digest:
             raise SourceFailed(
                 f"{self.node.name}: the image layer {digest} is damaged",
                 "pull its image again on that node, or leave the image out with images.skip",
@@ -110,6 +150,7 @@ class NodeImages:
         """Count the bytes: a manifest may state a wrong size, which would break the archive of all images."""
         if digest not in self._sizes:
             self._sizes[digest] = int(self._run("sh", "-c", '"$@" | wc -c', "sh", *_CTR, "content", "get", digest))
+
         return self._sizes[digest]
 
     def _read_document(self, digest: str) -> bytes:
@@ -123,10 +164,12 @@ class NodeImages:
             result = self.node.run(argv, deadline=_COMMAND_SECONDS)
         except process.DeadlineExceeded as error:
             raise SourceFailed(str(error)) from error
+
         if result.status != 0:
             raise SourceFailed(
                 f"{self.node.name}: containerd does not answer: {process.tail(result.stderr)}", transient=True
             )
+
         return result.stdout
 
 

@@ -1,4 +1,11 @@
-"""The archive of the saved images: an OCI image layout (github.com/opencontainers/image-spec) with each blob once."""
+"""The archive of the saved images: an OCI image layout (github.com/opencontainers/image-spec) with each blob once.
+
+It is a tar with these entries, in this order::
+
+    oci-layout          the version of the layout
+    blobs/sha256/…      indexes, manifests, configurations and layers, each named by its digest
+    index.json          the name, architecture and digest of each image
+"""
 
 from __future__ import annotations
 
@@ -11,13 +18,13 @@ from typing import Any
 from drkit.cluster.kube import fields
 from drkit.common.errors import VerificationFailed
 from drkit.common.streams import Write
-from drkit.common.tar import TarEntry, TarInput, TarWriter, read_tar
+from drkit.common.tar import EntryReader, TarEntry, TarInput, TarWriter, read_tar
 from drkit.sources.images.containerd import ImageContent, NodeImages
 
 _INDEX = "index.json"
 _LAYOUT = "oci-layout"
 _BLOBS = "blobs/"
-_NAME = "io.containerd.image.name"
+_NAME_ANNOTATION = "io.containerd.image.name"
 _BLOCK_BYTES = 256 * 1024
 _MAX_INDEX_BYTES = 64 * 1024 * 1024
 
@@ -38,28 +45,39 @@ class ImageArchiveWriter:
         Raises:
             SourceFailed: a blob could not be read. The archive cannot be continued.
         """
-        for digest, document in content.documents.items():
-            if self._is_new(digest):
-                self._tar.add(_blob_entry(digest), document)
-        for digest, size in content.sizes.items():
-            if self._is_new(digest):
-                self._tar.begin(_blob_entry(digest), size)
-                node.copy_blob(digest, size, self._write)
-                self._tar.end(size)
+        self._write_blobs(content, node)
+
         image = node.images[name]
-        root = {"mediaType": image.media_type, "digest": image.digest, "size": len(content.documents[image.digest])}
-        for alias in sorted({name, f"{name.rpartition(':')[0]}@{image.digest}"} & node.images.keys()):
-            platform = {"os": "linux", "architecture": architecture}
-            self._manifests.append({**root, "platform": platform, "annotations": {_NAME: alias}})
+        repository, _, _tag = name.rpartition(":")
+        aliases = {name, f"{repository}@{image.digest}"} & node.images.keys()
+
+        for alias in sorted(aliases):
+            manifest = {
+                "mediaType": image.media_type,
+                "digest": image.digest,
+                "size": len(content.documents[image.digest]),
+                "platform": {"os": "linux", "architecture": architecture},
+                "annotations": {_NAME_ANNOTATION: alias},
+            }
+            self._manifests.append(manifest)
 
     def close(self) -> None:
+        """Write the index, and end the archive."""
         self._tar.add(TarEntry(_INDEX), _format_index(self._manifests))
         self._tar.close()
 
-    def _is_new(self, digest: str) -> bool:
-        is_new = digest not in self._written
-        self._written.add(digest)
-        return is_new
+    def _write_blobs(self, content: ImageContent, node: NodeImages) -> None:
+        for digest, document in content.documents.items():
+            if digest not in self._written:
+                self._written.add(digest)
+                self._tar.add(_blob_entry(digest), document)
+
+        for digest, size in content.sizes.items():
+            if digest not in self._written:
+                self._written.add(digest)
+                self._tar.begin(_blob_entry(digest), size)
+                node.copy_blob(digest, size, self._write)
+                self._tar.end(size)
 
 
 def _blob_entry(digest: str) -> TarEntry:
@@ -82,16 +100,29 @@ def list_archived_images(archive: TarInput) -> set[str]:
         if entry.name == _INDEX:
             manifests = fields.items(json.loads(content.read_all(_MAX_INDEX_BYTES)), "manifests")
         elif entry.name.startswith(_BLOBS):
-            checksum = hashlib.sha256()
-            while block := content.read(_BLOCK_BYTES):
-                checksum.update(block)
-            digest = f"sha256:{checksum.hexdigest()}"
-            if entry.name != _blob_entry(digest).name:
-                raise VerificationFailed(f"the image layer {entry.name} has the digest {digest}")
-            digests.add(digest)
-    if missing := [manifest["annotations"][_NAME] for manifest in manifests if manifest["digest"] not in digests]:
-        raise VerificationFailed(f"the manifest of the image {missing[0]} is missing")
-    return {manifest["annotations"][_NAME] for manifest in manifests}
+            digests.add(_verified_digest(entry, content))
+
+    for manifest in manifests:
+        if manifest["digest"] not in digests:
+            raise VerificationFailed(f"the manifest of the image {_image_name(manifest)} is missing")
+
+    return {_image_name(manifest) for manifest in manifests}
+
+
+def _verified_digest(blob: TarEntry, content: EntryReader) -> str:
+    checksum = hashlib.sha256()
+    while block := content.read(_BLOCK_BYTES):
+        checksum.update(block)
+
+    digest = f"sha256:{checksum.hexdigest()}"
+    if blob.name != _blob_entry(digest).name:
+        raise VerificationFailed(f"the image layer {blob.name} has the digest {digest}")
+
+    return digest
+
+
+def _image_name(manifest: dict[str, Any]) -> str:
+    return str(manifest["annotations"][_NAME_ANNOTATION])
 
 
 def select_images(archive: TarInput, architecture: str, *, without: Collection[str] = ()) -> Iterator[bytes]:
@@ -101,9 +132,11 @@ def select_images(archive: TarInput, architecture: str, *, without: Collection[s
         architecture: the node's. containerd would refuse an archive with an image that it cannot unpack.
         without: the names that the node has already. A tag there may be newer than the backup.
     """
+    # The writer only produces each entry's header and padding. The content passes through without being collected.
     blocks: list[bytes] = []
     writer = TarWriter(blocks.append)
     index = b""
+
     for entry, content in read_tar(archive):
         if entry.name == _INDEX:
             index = content.read_all(_MAX_INDEX_BYTES)
@@ -113,11 +146,15 @@ def select_images(archive: TarInput, architecture: str, *, without: Collection[s
             yield from iter(partial(content.read, _BLOCK_BYTES), b"")
             writer.end(entry.size)
             yield blocks.pop()
-    # Only now has the archive's checksum been verified. Without an index, containerd imports nothing.
-    own = (
-        manifest for manifest in json.loads(index)["manifests"] if manifest["platform"]["architecture"] == architecture
-    )
-    needed = [manifest for manifest in own if manifest["annotations"][_NAME] not in without]
-    writer.add(TarEntry(_INDEX), _format_index(needed).ljust(len(index)))
+
+    needed = [
+        manifest
+        for manifest in json.loads(index)["manifests"]
+        if manifest["platform"]["architecture"] == architecture and _image_name(manifest) not in without
+    ]
+    padded_index = _format_index(needed).ljust(len(index))
+
+    # The index is sent only now that the archive's checksum has been verified. Without it, containerd imports nothing.
+    writer.add(TarEntry(_INDEX), padded_index)
     writer.close()
     yield from blocks

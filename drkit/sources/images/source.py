@@ -1,10 +1,14 @@
-"""Source ``images``: the digest of each image that a pod runs, and the selected images themselves."""
+"""Source ``images``: the digest of each image that a pod runs, and the selected images themselves.
+
+Images are read from the nodes' containerd, not from a registry. Each is saved once for each CPU architecture.
+"""
 
 from __future__ import annotations
 
+import logging
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, TypeVar
@@ -24,7 +28,10 @@ from drkit.sources.images.containerd import DIGEST, ListedImage, NodeImages
 from drkit.sources.images.details import ImageDetails
 from drkit.sources.images.oci_archive import ImageArchiveWriter
 
-_CONTAINER_LISTS = {"initContainers": "initContainerStatuses", "containers": "containerStatuses"}
+_log = logging.getLogger(__name__)
+
+
+_STATUSES_BY_CONTAINER_LIST = {"initContainers": "initContainerStatuses", "containers": "containerStatuses"}
 _ENDED = frozenset({"Succeeded", "Failed"})
 _POD_SPEC_BY_LIST = {
     "/api/v1/pods": ("spec",),
@@ -33,9 +40,12 @@ _POD_SPEC_BY_LIST = {
     "/apis/apps/v1/daemonsets": ("spec", "template", "spec"),
     "/apis/batch/v1/cronjobs": ("spec", "jobTemplate", "spec", "template", "spec"),
 }
-# The owner of a namespace chooses the names and their number, and must not fill the descriptor with them.
+
+# The owner of a namespace chooses how many images it names, and how long the names are. These limits keep one
+# namespace from filling the recovery point's descriptor.
 _MAX_NAME_CHARS = 512
 _MAX_NOT_SAVED = 100
+
 _T = TypeVar("_T")
 
 
@@ -45,7 +55,7 @@ class ImageUse:
 
     digests: set[str] = field(default_factory=set)
     started: dict[str, str] = field(default_factory=dict)
-    """When its newest pod was created, by node."""
+    """By node, when the newest pod with this image was created. The times are in RFC 3339, so they sort as text."""
     is_running: bool = False
     """Whether a pod has started it, and has not ended."""
     is_needed: bool = False
@@ -58,19 +68,26 @@ def find_image_uses(api: KubeApi) -> dict[str, ImageUse]:
     uses: defaultdict[str, ImageUse] = defaultdict(ImageUse)
     for path, keys in _POD_SPEC_BY_LIST.items():
         for obj in list_if_served(api, path):
-            spec = fields.mapping(obj, *keys)
-            created = _creation_time(obj)
-            node = fields.text(spec, "nodeName")
-            is_active = fields.text(obj, "status", "phase") not in _ENDED
-            for container, digest in _list_containers(obj, spec):
-                use = uses[full_image_name(fields.text(container, "image"))]
-                use.is_needed |= is_active
-                use.is_always_pulled |= fields.text(container, "imagePullPolicy") == "Always"
-                if digest:
-                    use.digests.add(digest)
-                    use.started[node] = max(created, use.started.get(node, ""))
-                    use.is_running |= is_active
+            _record_uses(uses, obj, pod_spec=fields.mapping(obj, *keys))
+
     return dict(uses)
+
+
+def _record_uses(uses: defaultdict[str, ImageUse], obj: Object, pod_spec: Object) -> None:
+    """Add the containers of one pod or workload to ``uses``."""
+    created = _creation_time(obj)
+    node = fields.text(pod_spec, "nodeName")
+    is_active = fields.text(obj, "status", "phase") not in _ENDED
+
+    for container, digest in _list_containers(obj, pod_spec):
+        use = uses[full_image_name(fields.text(container, "image"))]
+        use.is_needed |= is_active
+        use.is_always_pulled |= fields.text(container, "imagePullPolicy") == "Always"
+
+        if digest:
+            use.digests.add(digest)
+            use.started[node] = max(created, use.started.get(node, ""))
+            use.is_running |= is_active
 
 
 def _creation_time(pod: Object) -> str:
@@ -81,17 +98,23 @@ def _creation_time(pod: Object) -> str:
 
 def _list_containers(obj: Object, spec: Object) -> Iterator[tuple[Object, str]]:
     """Yield each container and, if it has started, the digest of its image."""
-    for containers, statuses in _CONTAINER_LISTS.items():
-        ids = {fields.text(status, "name"): status.get("imageID") for status in fields.items(obj, "status", statuses)}
-        for container in fields.items(spec, containers):
-            if 0 < len(fields.text(container, "image")) <= _MAX_NAME_CHARS:
-                digest = DIGEST.search(ids.get(fields.text(container, "name")) or "")
-                yield container, digest[0] if digest else ""
+    for containers_key, statuses_key in _STATUSES_BY_CONTAINER_LIST.items():
+        statuses = fields.items(obj, "status", statuses_key)
+        image_ids = {fields.text(status, "name"): status.get("imageID") for status in statuses}
+
+        for container in fields.items(spec, containers_key):
+            image = fields.text(container, "image")
+            if not image or len(image) > _MAX_NAME_CHARS:
+                continue
+
+            image_id = image_ids.get(fields.text(container, "name")) or ""
+            digest = DIGEST.search(image_id)
+            yield container, digest.group() if digest else ""
 
 
 @dataclass(frozen=True)
 class ImageSource:
-    """The images of a cluster. One that no node can provide causes a warning, and costs no other."""
+    """The images of a cluster. One that no node can provide causes a warning, and the others are still saved."""
 
     api: KubeApi
     nodes: Sequence[Node]
@@ -109,9 +132,13 @@ class ImageSource:
             SourceFailed: an API request failed.
         """
         uses = find_image_uses(self.api)
-        has_selected = any(is_saved_image(self.config, name) for name in uses)
-        architectures = {node.name: node.architecture for node in NodeView.read_all(self.api)} if has_selected else {}
-        watchdog = Watchdog(float("inf"))  # only to end the programs on the nodes
+
+        architectures = {}
+        if any(is_saved_image(self.config, name) for name in uses):
+            architectures = {node.name: node.architecture for node in NodeView.read_all(self.api)}
+
+        # The watchdog has no time limit. It only ends the programs on the nodes if the stream is canceled.
+        watchdog = Watchdog(float("inf"))
 
         def collect(write: Write) -> dict[str, Any]:
             try:
@@ -124,6 +151,8 @@ class ImageSource:
 
 
 class _ImageCollector:
+    """Writes the archive of one backup, and keeps track of which nodes can provide which images."""
+
     def __init__(
         self, source: ImageSource, uses: dict[str, ImageUse], architectures: dict[str, str], write: Write
     ) -> None:
@@ -132,20 +161,22 @@ class _ImageCollector:
         self._architectures = architectures
         self._nodes = {node.name: NodeImages(node) for node in source.nodes}
         self._archive = ImageArchiveWriter(write)
-        self._saved: dict[str, list[str]] = {}
-        self._not_saved: dict[str, str] = {}
-        self._failed_nodes: dict[str, str] = {}
+
+        self._saved: dict[str, list[str]] = {}  # architectures, by image
+        self._not_saved: dict[str, str] = {}  # reasons, by image
+
+        self._failed_nodes: dict[str, str] = {}  # error messages, by node
         self._has_waited_in_vain = False
-        self._listed: dict[str, dict[str, ListedImage]] = {}
+        self._listed: dict[str, dict[str, ListedImage]] = {}  # the images of each node that has answered
 
     def collect(self) -> dict[str, Any]:
+        """Write all selected images, and return the source's details."""
         for name, use in sorted(self._uses.items()):
             self._save(name, use)
-        pinned = {name: node for node, images in self._listed.items() for name in images if images[name].is_pinned}
-        for name, node in sorted(pinned.items()):
-            if "/" in name and name not in self._uses:
-                self._save(name, ImageUse(started={node: ""}))
+
+        self._save_pinned_images()
         self._archive.close()
+
         return ImageDetails(
             digests={name: sorted(use.digests) for name, use in sorted(self._uses.items()) if use.digests},
             saved=self._saved,
@@ -154,6 +185,17 @@ class _ImageCollector:
             warnings=[f"the image {name} is not saved: {reason}" for name, reason in self._not_saved.items()],
         ).document()
 
+    def _save_pinned_images(self) -> None:
+        """Save the images that containerd needs although no pod names them, such as that of the pods' sandboxes."""
+        node_by_image: dict[str, str] = {}
+        for node, images in self._listed.items():
+            node_by_image |= {name: node for name, image in images.items() if image.is_pinned}
+
+        for name, node in sorted(node_by_image.items()):
+            has_repository = "/" in name  # containerd also lists an image under its bare id
+            if has_repository and name not in self._uses:
+                self._save(name, ImageUse(started={node: ""}))
+
     def _save(self, name: str, use: ImageUse) -> None:
         """Take the image from one node of each architecture. A tag is most recent where the newest pod is.
 
@@ -161,38 +203,55 @@ class _ImageCollector:
         """
         if not is_saved_image(self._config, name):
             return
-        failures = self._copy(name, sorted(use.started, key=use.started.__getitem__, reverse=True))
+
+        newest_first = sorted(use.started, key=lambda node: use.started[node], reverse=True)
+        failures = self._save_from(name, newest_first)
+
+        # An image that is not running, such as that of a CronJob, may still be on any node.
         if not use.is_running and name not in self._saved:
-            failures = self._copy(name, (node for node in self._nodes if self._has_image(node, name)))
-            failures = failures if failures or name in self._saved else ["no node has it"]
+            # A generator, so that no further node of an architecture is contacted once one has provided the image.
+            candidates = (node for node in self._nodes if self._can_contribute(node, name))
+            failures = self._save_from(name, candidates)
+            if not failures and name not in self._saved:
+                failures = ["no node has it"]
+
         if failures and use.is_needed and len(self._not_saved) < _MAX_NOT_SAVED:
             self._not_saved[name] = "; ".join(failures)
 
-    def _copy(self, name: str, nodes: Iterable[str]) -> list[str]:
-        """Return a reason for each architecture whose nodes have all failed."""
+    def _save_from(self, name: str, nodes: Iterable[str]) -> list[str]:
+        """Try the nodes in order. Return a reason for each architecture whose nodes have all failed."""
         failures = {}
         for node in nodes:
             architecture = self._architectures.get(node, "")
             if architecture in self._saved.get(name, ()):
                 continue
+
             try:
-                content = self._ask(partial(self._connect(node).find_content, name))
+                content = self._with_retries(partial(self._connect(node).find_content, name))
             except SourceFailed as error:
                 failures[architecture] = error.message
             else:
                 self._archive.add(name, architecture, content, self._nodes[node])
                 self._saved.setdefault(name, []).append(architecture)
                 failures.pop(architecture, None)
+
         return list(failures.values())
 
-    def _has_image(self, node: str, name: str) -> bool:
-        with suppress(SourceFailed):
-            is_candidate = node in self._architectures and self._architectures[node] not in self._saved.get(name, ())
-            return is_candidate and name in self._connect(node).images
-        return False
+    def _can_contribute(self, node: str, name: str) -> bool:
+        """Return whether a node has the image for an architecture that is not saved yet."""
+        if node not in self._architectures or self._architectures[node] in self._saved.get(name, ()):
+            return False
 
-    def _ask(self, query: Callable[[], _T]) -> _T:
-        """Wait for a node or a containerd that restarts, unless one has stayed away: the others may share its fate."""
+        try:
+            return name in self._connect(node).images
+        except SourceFailed:
+            return False
+
+    def _with_retries(self, query: Callable[[], _T]) -> _T:
+        """Wait for a node or a containerd that restarts.
+
+        Once such a wait has been in vain, there is no other: more nodes may be down, and each would delay the backup.
+        """
         if self._has_waited_in_vain:
             return query()
 
@@ -203,14 +262,18 @@ class _ImageCollector:
             raise
 
     def _connect(self, node: str) -> NodeImages:
+        """Return a node whose images are listed. A node that has failed to list them is not contacted again."""
         if node in self._failed_nodes:
             raise SourceFailed(self._failed_nodes[node])
         if node not in self._nodes:
             raise SourceFailed(f"no SSH access configured for node {node}")
+
         try:
-            images = self._ask(lambda: self._nodes[node].images)
+            images = self._with_retries(lambda: self._nodes[node].images)
         except SourceFailed as error:
+            _log.info("taking no images from %s: they cannot be listed", node)
             self._failed_nodes[node] = error.message
             raise
+
         self._listed[node] = images
         return self._nodes[node]

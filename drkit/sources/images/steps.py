@@ -1,11 +1,13 @@
 """Restoring the saved images. Every node gets all of them, because a pod may start anywhere.
 
 A new node gets them as a file that k3s imports before it starts the kubelet (docs.k3s.io/installation/airgap), so even
-the network plugin finds its image. k3s would import that file at every start, and move tags back: it is removed again.
+the network plugin finds its image. This is called *staging*. The file is removed afterwards, because k3s would import it
+at every start and so move tags back to the backed-up images.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import ExitStack
 
@@ -28,10 +30,15 @@ from drkit.target.cluster_nodes import connect_target_node
 from drkit.target.machines import TargetMachines, kubernetes_architecture
 from drkit.vault.points.archive_reader import open_checked
 
+_log = logging.getLogger(__name__)
+
+
 IMAGES = "images"
 _PARALLEL_NODES = 3
 """Each one reads from the vault, and a Storage Box allows about ten connections."""
 _MAX_LISTED = 5
+
+# Arguments: the final path, the path of the partial file, and the expected size in bytes.
 _STAGE_SCRIPT = """
 umask 077
 mkdir -p "${1%/*}" && cat >"$2" && [ "$(wc -c <"$2")" -eq "$3" ] && mv -f "$2" "$1" && exit
@@ -52,6 +59,7 @@ class ImageRestorer(Restorer):
             draft.warn(*_describe_needed_registries(details))
             if not details.saved:
                 continue
+
             if draft.mode.is_rebuild:
                 _stage_before_pods(draft)
                 removed = draft.add(RestorePhase.NODES, RemoveStagedImages(), LabelNodes().id)
@@ -63,6 +71,7 @@ class ImageRestorer(Restorer):
 def _describe_needed_registries(details: ImageDetails) -> Iterable[str]:
     if details.not_saved:
         yield f"not saved, so their registry must be up: {join_truncated(sorted(details.not_saved), _MAX_LISTED)}"
+
     if details.always_pulled:
         yield (
             f"pods with imagePullPolicy: Always ignore the saved {join_truncated(details.always_pulled, _MAX_LISTED)};"
@@ -71,14 +80,19 @@ def _describe_needed_registries(details: ImageDetails) -> Iterable[str]:
 
 
 def _stage_before_pods(draft: PlanDraft) -> None:
+    """Insert ``StageImages`` after the nodes' files are written, and before the first step that starts pods."""
     steps = draft.steps[RestorePhase.NODES]
     stage = StageImages(needs=tuple(step.id for step in steps if isinstance(step, WriteNodeFiles)))
-    position, first = next((position, step) for position, step in enumerate(steps) if step.starts_pods)
-    steps[position : position + 1] = [stage, first.replace(needs=(*first.needs, stage.id))]
+
+    position = next(position for position, step in enumerate(steps) if step.starts_pods)
+    starting_step = steps[position]
+
+    steps[position] = starting_step.replace(needs=(*starting_step.needs, stage.id))
+    steps.insert(position, stage)
 
 
 class StageImages(Step):
-    """Runs before k3s starts pods on any machine."""
+    """Puts the archive where k3s imports it, before k3s starts pods on any machine."""
 
     action = "stage-images"
     title = "copy the saved container images to every machine"
@@ -91,13 +105,14 @@ class StageImages(Step):
         def stage(name: str) -> None:
             node = machines.node(name)
             argv = ["sh", "-c", _STAGE_SCRIPT, "sh", *_staged_paths(call, name), str(call.source.size)]
-            _send(call, node, argv, kubernetes_architecture(run_script(node, "uname -m").strip()))
+            architecture = kubernetes_architecture(run_script(node, "uname -m").strip())
+            _send(call, node, argv, architecture)
 
         _on_each(stage, list(machines.planned))
 
 
 class RemoveStagedImages(Step):
-    """Has no source, so that it also runs in a restore that has given up the images."""
+    """Removes the staged archive. It has no source, so that it also runs if the restore has given up the images."""
 
     action = "unstage-images"
     title = "remove the file with the container images from every machine"
@@ -113,7 +128,7 @@ class RemoveStagedImages(Step):
 
 
 class ImportImages(Step):
-    """Also repeats an import that has failed, which k3s only logs."""
+    """Imports what a running node is missing. That includes staged images: if their import fails, k3s only logs it."""
 
     action = "images"
     title = "import the saved container images on the nodes that do not have them"
@@ -126,23 +141,42 @@ class ImportImages(Step):
         architectures = {view.name: view.architecture for view in NodeView.read_all(admin_api(call))}
 
         def import_on(name: str) -> None:
-            expected = {image for image, own in saved.items() if architectures[name] in own}
-            with ExitStack() as stack:
-                node = connect_target_node(name, call, stack)
-                if node is None:
-                    raise RestoreFailed(f"no SSH access configured for node {name}")
-                if expected - (present := NodeImages(node).images.keys()):
-                    _send(call, node, _IMPORT_COMMAND, architectures[name], present)
-                    if missing := sorted(expected - NodeImages(node).images.keys()):
-                        raise RestoreFailed(f"{name} did not import {join_truncated(missing, _MAX_LISTED)}")
+            expected = {image for image, saved_for in saved.items() if architectures[name] in saved_for}
+            _import_missing(call, name, architectures[name], expected)
 
-        _on_each(import_on, list(machines.node_names().values() or architectures))
-        if unusable := [image for image, own in saved.items() if set(own).isdisjoint(architectures.values())]:
+        # A restore into a running cluster sets up no machines, and imports on all of its nodes.
+        node_names = machines.node_names().values() or architectures.keys()
+        _on_each(import_on, list(node_names))
+
+        target_architectures = set(architectures.values())
+        unusable = [image for image, saved_for in saved.items() if target_architectures.isdisjoint(saved_for)]
+        if unusable:
             call.warn(f"saved only for another CPU architecture: {join_truncated(unusable, _MAX_LISTED)}")
 
 
+def _import_missing(call: StepCall, node_name: str, architecture: str, expected: set[str]) -> None:
+    with ExitStack() as stack:
+        node = connect_target_node(node_name, call, stack)
+        if node is None:
+            raise RestoreFailed(f"no SSH access configured for node {node_name}")
+
+        present = NodeImages(node).images.keys()
+        if expected.issubset(present):
+            _log.info("importing no images on %s: it has all %d", node_name, len(expected))
+            return
+
+        _send(call, node, _IMPORT_COMMAND, architecture, without=present)
+
+        missing = sorted(expected - NodeImages(node).images.keys())
+        if missing:
+            raise RestoreFailed(f"{node_name} did not import {join_truncated(missing, _MAX_LISTED)}")
+
+
 def _staged_paths(call: StepCall, machine: str) -> tuple[str, str]:
-    """Return the paths of the complete and the partial file. k3s also imports a file that appears while it runs."""
+    """Return the paths of the complete and the partial file.
+
+    The partial file is outside ``images/``, because k3s also imports a file that appears there while it runs.
+    """
     directory = call.context.shared(NodeSetups).for_node(machine).settings.data_directory
     return f"{directory}/agent/images/drkit-restore.tar", f"{directory}/agent/images.drkit"
 
