@@ -1,8 +1,8 @@
 """Restoring the saved images. Every node gets all of them, because a pod may start anywhere.
 
 A new node gets them as a file that k3s imports before it starts the kubelet (docs.k3s.io/installation/airgap), so even
-the network plugin finds its image. This is called *staging*. The file is removed afterwards, because k3s would import it
-at every start and so move tags back to the backed-up images.
+the network plugin finds its image. This is called *staging*. The file is removed afterwards, because k3s would
+import it at every start and so move tags back to the backed-up images.
 """
 
 from __future__ import annotations

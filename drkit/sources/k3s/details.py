@@ -19,9 +19,11 @@ class DatastoreDetails(DumpDetails):
 
     datastore: DatastoreType = DatastoreType.EMBEDDED_ETCD
     server: str = ""
+    """The name of the k3s server through which the datastore was read."""
     k3s: str = ""
     """The version of k3s on ``server``."""
-    # See EtcdFingerprint and SqliteFingerprint.
+
+    # The fingerprint, explained in EtcdFingerprint and SqliteFingerprint. Each type of datastore sets only some fields.
     bootstrap: list[str] = []
     revision: int = 0
     keys: int = 0
@@ -38,7 +40,7 @@ class ServerFilesDetails(Details):
 
     node: str = ""
     files: dict[str, dict[str, str]] = {}
-    """The result of ``file_archive.repack``."""
+    """The mode, SHA-256 or link target of each file, by path. See ``file_archive``."""
     not_archived: list[str] = []
     """The paths that the configuration of k3s refers to, but that were missing or too large."""
     uses_tailscale: bool = False
@@ -53,11 +55,13 @@ class EtcdHostDetails(ServerFilesDetails):
 
     version: str = ""
     server: str = ""
+    """The path of the program ``etcd``."""
     tool: str = ""
-    """The paths of etcd, and of the program that restores a snapshot."""
+    """The path of the program that restores a snapshot: ``etcdutl``, or else ``etcdctl``."""
     client_urls: str = ""
+    """The value of ``advertise-client-urls``."""
     options: dict[str, str] = {}
-    """Its tuning, by the names of the flags."""
+    """The tuning by flag, such as ``{"election-timeout": "2500"}``."""
 
 
 class TopologyDetails(Details):

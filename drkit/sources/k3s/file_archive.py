@@ -1,4 +1,14 @@
-"""Archive a node's k3s files reproducibly, and fingerprint them."""
+"""Archive a node's k3s files reproducibly, and fingerprint them.
+
+The node's own ``tar`` packs the files. drkit rewrites that stream without times, so that unchanged files give the same
+bytes in every backup. The fingerprint is a *listing* of the archive, by path without the leading slash::
+
+    {
+        "etc/rancher/k3s": {"mode": "0755"},
+        "etc/rancher/k3s/config.yaml": {"mode": "0600", "sha256": "9f86d081…"},
+        "etc/rancher/k3s/current": {"link": "config.yaml"},
+    }
+"""
 
 from __future__ import annotations
 
@@ -13,6 +23,8 @@ from drkit.common.tar import EntryReader, EntryType, TarEntry, TarInput, TarWrit
 
 _CHUNK_BYTES = 256 * 1024
 
+# Arguments: the number of required paths, these paths, and then the patterns.
+# POSIX sh has no arrays, so each loop takes arguments from the front of "$@" and appends its results to the end.
 # Files that disappear or grow during the run are not errors: tar uses each file's initial size.
 _SCRIPT = r"""
 export LC_ALL=C
@@ -75,33 +87,41 @@ def repack(
     ``extra_files`` are added unless the archive has them. They replace symbolic links on their paths.
 
     Returns:
-        By path: mode and SHA-256 of files, mode of directories, target of links.
+        The listing of the new archive.
 
     Raises:
         VerificationFailed: the archive is damaged or has an unsupported entry.
     """
     writer = TarWriter(write)
-    index = {}
+    listing = {}
+
     for entry, content in read_tar(source):
-        replaced = entry.kind is EntryType.SYMLINK and any(
-            f"{file.name}/".startswith(f"{entry.name}/") for file, _ in extra_files
-        )
-        if not replaced:
-            index[_json_safe(entry.name)] = _copy_entry(entry, content, writer)
+        is_replaced = entry.kind is EntryType.SYMLINK and _is_on_path_of_any(entry, extra_files)
+        if not is_replaced:
+            listing[_json_safe(entry.name)] = _copy_entry(entry, content, writer)
+
     for entry, data in extra_files:
-        if _json_safe(entry.name) not in index:
+        path = _json_safe(entry.name)
+        if path not in listing:
             writer.add(entry, data)
-            index[_json_safe(entry.name)] = {"mode": f"{entry.mode:04o}", "sha256": hashlib.sha256(data).hexdigest()}
+            listing[path] = {"mode": f"{entry.mode:04o}", "sha256": hashlib.sha256(data).hexdigest()}
+
     writer.close()
-    return index
+    return listing
 
 
 def list_archive(source: TarInput) -> dict[str, Any]:
-    """Return the same index as ``repack``, without writing an archive."""
+    """Return the same listing as ``repack``, without writing an archive."""
     return repack(source, lambda _: None)
 
 
+def _is_on_path_of_any(link: TarEntry, files: Sequence[tuple[TarEntry, bytes]]) -> bool:
+    """Return whether a link has the path of one of the files, or of a directory above it."""
+    return any(f"{file.name}/".startswith(f"{link.name}/") for file, _ in files)
+
+
 def _copy_entry(entry: TarEntry, content: EntryReader, writer: TarWriter) -> dict[str, str]:
+    """Write an entry, and return its attributes for the listing."""
     match entry.kind:
         case EntryType.FILE:
             digest = hashlib.sha256()
@@ -111,17 +131,21 @@ def _copy_entry(entry: TarEntry, content: EntryReader, writer: TarWriter) -> dic
                 writer.write(block)
             writer.end(entry.size)
             return {"mode": f"{entry.mode:04o}", "sha256": digest.hexdigest()}
+
         case EntryType.DIRECTORY:
             writer.add(entry)
             return {"mode": f"{entry.mode:04o}"}
+
         case EntryType.SYMLINK:
             writer.add(entry)
             return {"link": _json_safe(entry.target)}
+
         case EntryType.OTHER:
             raise VerificationFailed(f"{entry.name} is neither file, directory nor symbolic link")
 
 
 def _json_safe(name: str) -> str:
+    """Escape the bytes of a file name that are not UTF-8, which JSON cannot hold."""
     return name.encode("utf-8", "surrogateescape").decode("utf-8", "backslashreplace")
 
 
@@ -134,9 +158,14 @@ def diff_listings(before: Mapping[str, Any], after: Mapping[str, Any]) -> list[s
         elif path not in before:
             changes.append(f"{path} is new")
         elif before[path] != after[path]:
-            keys = sorted(key for key in {*before[path], *after[path]} if before[path].get(key) != after[path].get(key))
-            changes.append(f"{path} has changed ({', '.join(_ATTRIBUTE_LABELS.get(key, key) for key in keys)})")
+            changes.append(f"{path} has changed ({_changed_attributes(before[path], after[path])})")
+
     return changes
+
+
+def _changed_attributes(before: Mapping[str, str], after: Mapping[str, str]) -> str:
+    keys = sorted(key for key in {*before, *after} if before.get(key) != after.get(key))
+    return ", ".join(_ATTRIBUTE_LABELS.get(key, key) for key in keys)
 
 
 @dataclass(frozen=True)
@@ -146,7 +175,7 @@ class NodeFile:
     content: bytes = field(repr=False)
     mode: int = 0o600
     overwrite: bool = field(default=True, kw_only=True)
-    """Whether to replace an existing file on the new server."""
+    """Whether to replace an existing file on the new machine."""
 
 
 def read_node_files(archive: TarInput) -> dict[str, NodeFile]:
@@ -157,8 +186,13 @@ def read_node_files(archive: TarInput) -> dict[str, NodeFile]:
     Raises:
         VerificationFailed: the archive is corrupt, or a manifest exceeds 64 MiB.
     """
-    return {
-        f"/{entry.name}": NodeFile(content.read_all(_MAX_MANIFEST_BYTES), entry.mode)
-        for entry, content in read_tar(archive)
-        if entry.kind is EntryType.FILE and (entry.size <= MAX_FILE_BYTES or "/server/manifests/" in entry.name)
-    }
+    files = {}
+    for entry, content in read_tar(archive):
+        if entry.kind is not EntryType.FILE:
+            continue
+
+        is_manifest = "/server/manifests/" in entry.name
+        if entry.size <= MAX_FILE_BYTES or is_manifest:
+            files[f"/{entry.name}"] = NodeFile(content.read_all(_MAX_MANIFEST_BYTES), entry.mode)
+
+    return files

@@ -1,4 +1,8 @@
-"""Source ``server-files``: the files needed to rebuild k3s on a node, plus configured extra files."""
+"""Source ``server-files``: the files needed to rebuild k3s on a node, plus configured extra files.
+
+A node is read in two passes. The first fetches the configuration of k3s and the files that it refers to. That
+configuration says where k3s keeps its other files, which the second pass streams as a tar. The archive holds both.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,10 @@ from drkit.vault.points.descriptor import SourceEntry
 _UNITS = (k3s.SERVER_UNIT, k3s.AGENT_UNIT)
 _TIMEOUT_SECONDS = 60.0
 _MAX_REFERENCE_DEPTH = 10
-# Prints path, mode and content of each regular file, through symbolic links. A file that is too large has no mode.
+_PERMISSION_BITS = 0o777
+
+# Prints three fields for each regular file, each ended by a NUL: its path, its mode in octal, its content in base64.
+# Symbolic links are followed. For a file that is too large, the last two fields are empty.
 _READ_SCRIPT = f"""
 IFS=
 for pattern; do for file in $pattern; do
@@ -45,7 +52,7 @@ done; done
 
 
 class NodeDepartures:
-    """Tells which agents a recovery point can do without."""
+    """Decides whether a recovery point is complete without the files of a k3s agent that cannot be read."""
 
     def __init__(self, api: KubeApi) -> None:
         self._api = api
@@ -62,12 +69,13 @@ class NodeDepartures:
             is_member = any(node.name == name for node in NodeView.read_all(self._api))
         except DrkitError:
             return ""
+
         return "" if is_member else "the node has left the cluster"
 
 
 @dataclass(frozen=True)
 class ServerFilesSource:
-    """The files of one server or agent. ``extra`` holds the absolute paths from ``server_files.extra``."""
+    """The files of one k3s server or agent. ``extra`` holds the absolute paths from ``server_files.extra``."""
 
     node: Node
     extra: tuple[str, ...] = ()
@@ -81,6 +89,7 @@ class ServerFilesSource:
         return f"server-files/{self.node.name}"
 
     def reason_to_omit(self) -> str:
+        """Return why a failure of this source does not matter; empty if it does."""
         return self.departures.describe(self.node.name) if self.departures else ""
 
     @contextmanager
@@ -90,33 +99,33 @@ class ServerFilesSource:
         Raises:
             SourceFailed: the node cannot be reached, or a required file cannot be read.
         """
-        inputs = _K3sConfigFiles(self.node)
+        config = self._read_config()
+        command = file_archive.archive_command(config.backup_patterns(), self.extra)
+        tailscale_details = config.describe_tailscale()
+
+        def repack(incoming: PipeReader, write: Write) -> dict[str, Any]:
+            listing = file_archive.repack(incoming, write, config.entries())
+            details = ServerFilesDetails(node=self.node.name, files=listing, **tailscale_details)
+
+            if paths := config.not_archived():
+                warnings = [referenced_files.missing_file_warning(self.node.name, path) for path in paths]
+                details = details.replace(not_archived=paths, warnings=warnings)
+
+            return details.document()
+
+        with filter_output(self.node.open(command), lambda _: repack) as stream:
+            yield stream
+
+    def _read_config(self) -> _K3sConfigFiles:
+        config = _K3sConfigFiles(self.node)
         try:
-            inputs.read()
+            config.read()
         except NodeUnreachable:
             raise
         except (DeadlineExceeded, SourceFailed) as error:
             raise SourceFailed(f"{self.node.name}: cannot read the configuration of k3s: {error}") from error
-        patterns = [
-            pattern for unit in _UNITS for pattern in k3s.backup_patterns(k3s.parse_settings(inputs.contents, unit))
-        ]
-        patterns += [*local_firewall.FILES, local_firewall.ENABLED_LINK]
 
-        tailscale = inputs.describe_tailscale()
-
-        def repack(incoming: PipeReader, write: Write) -> dict[str, Any]:
-            details = ServerFilesDetails(
-                node=self.node.name, files=file_archive.repack(incoming, write, inputs.entries()), **tailscale
-            )
-            if paths := inputs.not_archived():
-                warnings = [referenced_files.missing_file_warning(self.node.name, path) for path in paths]
-                details = details.replace(not_archived=paths, warnings=warnings)
-            return details.document()
-
-        with filter_output(
-            self.node.open(file_archive.archive_command(patterns, self.extra)), lambda _: repack
-        ) as stream:
-            yield stream
+        return config
 
 
 class _K3sConfigFiles:
@@ -129,14 +138,25 @@ class _K3sConfigFiles:
         self._too_large: set[str] = set()
 
     def read(self) -> None:
-        """Read the configuration and follow its references."""
+        """Read the configuration in rounds, because each file that arrives may refer to further files."""
         requested: set[str] = set()
+
         for _ in range(_MAX_REFERENCE_DEPTH):
-            patterns = {pattern for unit in _UNITS for pattern in self._patterns(unit)} - requested
-            if not patterns:
+            referenced = {pattern for unit in _UNITS for pattern in self._referenced_patterns(unit)}
+            new_patterns = referenced - requested
+            if not new_patterns:
                 return
-            requested |= patterns
-            self._fetch(sorted(patterns))
+
+            requested |= new_patterns
+            self._fetch(sorted(new_patterns))
+
+    def backup_patterns(self) -> list[str]:
+        """Return the shell patterns of the files of k3s and of the node's firewall."""
+        patterns: list[str] = []
+        for unit in _UNITS:
+            patterns += k3s.backup_patterns(k3s.parse_settings(self.contents, unit))
+
+        return [*patterns, *local_firewall.FILES, local_firewall.ENABLED_LINK]
 
     def entries(self) -> list[tuple[TarEntry, bytes]]:
         """Return the files as members of an archive."""
@@ -146,29 +166,37 @@ class _K3sConfigFiles:
 
     def not_archived(self) -> list[str]:
         """Return the referenced paths that are missing or too large."""
-        missing = {
-            item.path for unit in _UNITS for item in referenced_files.find_referenced_files(self.contents, unit).missing
-        }
-        return sorted(missing | self._too_large)
+        paths = set(self._too_large)
+        for unit in _UNITS:
+            missing = referenced_files.find_referenced_files(self.contents, unit).missing
+            paths.update(reference.path for reference in missing)
+
+        return sorted(paths)
 
     def describe_tailscale(self) -> dict[str, Any]:
-        """Return the details of the node's Tailscale login. A key is at least as old as each file that has it."""
+        """Return the fields of ``ServerFilesDetails`` that describe the node's Tailscale login."""
         login = find_login({path: file_archive.NodeFile(content) for path, content in self.contents.items()})
-        if login is None or not login.expires:
-            return {"uses_tailscale": True} if login else {}
-        paths = [path for path, content in self.contents.items() if login.key.encode() in content]
-        times = self._node.run(["stat", "-L", "-c", "%Z", "--", *paths], deadline=_TIMEOUT_SECONDS).stdout.split()
-        since = min((datetime.fromtimestamp(int(time), UTC) for time in times), default=None)
-        return {"uses_tailscale": True, "expiring_key_since": since}
+        if login is None:
+            return {}
+        if not login.expires:
+            return {"uses_tailscale": True}
 
-    def _patterns(self, unit: str) -> Iterator[str]:
-        config = k3s.parse_settings(self.contents, unit).config
-        yield from (
-            *k3s.unit_paths(unit),
-            *k3s.parse_service(self.contents, unit).environment_files,
-            config,
-            k3s.drop_in_pattern(config),
-        )
+        # A key does not show its age, but it is at least as old as the last change of each file that contains it.
+        paths = [path for path, content in self.contents.items() if login.key.encode() in content]
+        result = self._node.run(["stat", "-L", "-c", "%Z", "--", *paths], deadline=_TIMEOUT_SECONDS)
+        change_times = [datetime.fromtimestamp(int(seconds), UTC) for seconds in result.stdout.split()]
+
+        return {"uses_tailscale": True, "expiring_key_since": min(change_times, default=None)}
+
+    def _referenced_patterns(self, unit: str) -> Iterator[str]:
+        """Yield the shell patterns of a systemd unit's files, as far as the files read so far reveal them."""
+        config_path = k3s.parse_settings(self.contents, unit).config
+
+        yield from k3s.unit_paths(unit)
+        yield from k3s.parse_service(self.contents, unit).environment_files
+        yield config_path
+        yield k3s.drop_in_pattern(config_path)
+
         for reference in referenced_files.find_referenced_files(self.contents, unit).references:
             yield from reference.patterns
 
@@ -176,12 +204,15 @@ class _K3sConfigFiles:
         result = self._node.run(["sh", "-c", _READ_SCRIPT, "sh", *patterns], deadline=_TIMEOUT_SECONDS)
         if result.status != 0:
             raise SourceFailed(f"{process.tail(result.stderr)} (drkit must log in as root)")
+
         fields = result.stdout.decode(errors="surrogateescape").split("\0")[:-1]
+        records = zip(fields[::3], fields[1::3], fields[2::3], strict=True)
+
         try:
-            for path, mode, content in zip(fields[::3], fields[1::3], fields[2::3], strict=True):
+            for path, mode, content in records:
                 if mode:
                     self.contents[path] = base64.b64decode(content)
-                    self._modes[path] = int(mode, 8) & 0o777
+                    self._modes[path] = int(mode, 8) & _PERMISSION_BITS
                 else:
                     self._too_large.add(path)
         except ValueError as error:
@@ -192,5 +223,8 @@ def read_stored_token(vault: Vault, entry: SourceEntry) -> str:
     """Return the cluster's token from the backup of a node, or an empty string."""
     with open_checked(vault, entry) as reader:
         files = {path: file.content for path, file in file_archive.read_node_files(reader).items()}
+
     settings = k3s.parse_settings(files)
-    return files.get(f"{settings.server_directory}/token", b"").decode(errors="replace").strip() or settings.token
+    token_file = files.get(f"{settings.server_directory}/token", b"")
+
+    return token_file.decode(errors="replace").strip() or settings.token

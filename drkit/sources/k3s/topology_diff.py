@@ -17,15 +17,19 @@ IDENTIFYING_FIELDS = ("name", "key", "type", "id")
 
 def diff_topology(old: SourceEntry, new: SourceEntry, vaults: Mapping[str, Vault]) -> list[PointDifference]:
     """Read and compare two stored topologies."""
-    before, after = (group_by_resource(archive_reader.read_json_archive(vaults, source)) for source in (old, new))
+    before = group_by_resource(archive_reader.read_json_archive(vaults, old))
+    after = group_by_resource(archive_reader.read_json_archive(vaults, new))
+
     changes: list[PointDifference] = []
     for resource in sorted(before.keys() | after.keys()):
-        if resource in before and resource in after:
-            changes += map(_hide_annotation, diff_mappings(new.name, resource, before[resource], after[resource]))
+        if resource not in before:
+            changes.append(PointDifference(source=new.name, item=resource, change="added"))
+        elif resource not in after:
+            changes.append(PointDifference(source=new.name, item=resource, change="removed"))
         else:
-            changes.append(
-                PointDifference(source=new.name, item=resource, change="added" if resource in after else "removed")
-            )
+            changed_fields = diff_mappings(new.name, resource, before[resource], after[resource])
+            changes += map(_hide_annotation, changed_fields)
+
     return changes
 
 
@@ -33,7 +37,11 @@ def _hide_annotation(change: PointDifference) -> PointDifference:
     """Hide the one free-form part of a topology. k3s copies its arguments and environment into annotations."""
     if " annotations." not in change.item:
         return change
-    return change.replace(before=change.before and HIDDEN, after=change.after and HIDDEN)
+
+    return change.replace(
+        before=HIDDEN if change.before else change.before,
+        after=HIDDEN if change.after else change.after,
+    )
 
 
 def group_by_resource(document: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
@@ -44,8 +52,15 @@ def group_by_resource(document: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
     resources: dict[str, dict[str, Any]] = {}
     for path, value in flatten_document(document):
         head, bracket, rest = path.partition("]")
-        resource, field = (head + bracket, rest.lstrip(".")) if bracket else ("", path)
+        if bracket:
+            resource = head + bracket
+            field = rest.lstrip(".")
+        else:
+            resource = ""
+            field = path
+
         resources.setdefault(resource, {})[field] = value
+
     return resources
 
 
@@ -62,10 +77,13 @@ def flatten_document(document: Any, path: str = "") -> Iterator[tuple[str, Any]]
 
 
 def _identify_entries(entries: list[Any]) -> Iterator[tuple[str, Any]]:
+    """Yield each entry with a name that survives a change of order. Without such names, yield the positions."""
     for field in IDENTIFYING_FIELDS:
         names = [str(entry.get(field, "")) if isinstance(entry, dict) else "" for entry in entries]
-        if all(names) and len(set(names)) == len(names):
+        are_unique = len(set(names)) == len(names)
+        if all(names) and are_unique:
             yield from zip(names, entries, strict=True)
             return
+
     for position, entry in enumerate(entries):
         yield str(position), entry

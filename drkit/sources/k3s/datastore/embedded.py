@@ -1,6 +1,10 @@
 """Backup of the datastores that live on a k3s server: embedded etcd and SQLite.
 
-A shell script on the node makes a consistent copy, prints a few header lines, streams the copy and removes it.
+A shell script on the node takes a consistent snapshot, prints a header, streams the snapshot and removes it. For etcd,
+the header is one line with the size in bytes. For SQLite, the results of ``SQLITE_QUERIES`` come before that line.
+
+A script that is killed leaves its snapshot behind. So each one holds a shared lock on the database directory while it
+runs. A script that can get the lock exclusively knows that no other is running, and removes what they have left.
 """
 
 from __future__ import annotations
@@ -32,7 +36,10 @@ BUSY = "snapshot save already in progress"
 NOT_HEALTHY = "etcd is not healthy on this server"
 """Marks an error that may be transient: after losing a member, etcd elects a new leader."""
 
-# Runs share a lock on the database directory. A run that gets it exclusively removes leftovers.
+UNKNOWN_SIZE = -1
+
+# The arguments after the first five are options for "k3s etcd-snapshot".
+# etcd counts as healthy if the API server says so, or else if etcd's own metrics port does.
 # The save command is shielded from signals (setsid, command substitution): the server would keep writing anyway, and
 # only a finished snapshot can be removed reliably.
 # --etcd-s3=false overrides config.yaml, and the server takes S3 settings only from the request (k3s: withRequest in
@@ -96,6 +103,7 @@ cat -- "$file"
 """
 
 _MAX_HEADER_LINE_BYTES = 64 * 1024
+
 REQUIRE_SPACE = """
 require_space() {
     if ! [ -f "$1" ]; then return; fi
@@ -108,10 +116,10 @@ require_space() {
     fi
 }
 """
-"""Shell function ``require_space FILE DIRECTORY``: exits if a copy would use over half of the free space."""
+"""Shell function ``require_space FILE DIRECTORY``: exits if a snapshot would use over half of the free space."""
 
 _SQLITE_BACKUP_SECONDS = 1800.0
-_BLOCK = 256 * 1024
+_BLOCK_BYTES = 256 * 1024
 
 SQLITE_QUERIES = (
     "pragma integrity_check(1)",
@@ -135,7 +143,7 @@ for query in sys.argv[2:]:
 copy.close()
 """
 
-# Runs share a lock on the database directory. A run that gets it exclusively removes leftovers.
+# Arguments: the Python program above, the label, the database directory, and then the queries.
 _SQLITE_SCRIPT = """
 backup=$1 point=$2
 cd "$3" || exit 1
@@ -175,7 +183,13 @@ def is_busy(message: str) -> bool:
 
     k3s answers with an error ID and logs the reason (pkg/util/apierrors.go). An ID whose reason is unknown counts.
     """
-    return BUSY in message or ("etcd-snapshot error ID" in message and not re.search(r"error ID \d+: ", message))
+    if BUSY in message:
+        return True
+
+    has_error_id = "etcd-snapshot error ID" in message
+    has_logged_reason = re.search(r"error ID \d+: ", message) is not None
+
+    return has_error_id and not has_logged_reason
 
 
 def _server_option(settings: K3sSettings) -> list[str]:
@@ -183,8 +197,10 @@ def _server_option(settings: K3sSettings) -> list[str]:
     host = settings.bind_address
     if host in {"", "0.0.0.0", "::"}:  # noqa: S104 - nothing is bound
         host = "127.0.0.1"
+
     if (host, settings.supervisor_port) == ("127.0.0.1", API_PORT):
         return []
+
     return [f"--etcd-server=https://{join_host_port(host, settings.supervisor_port)}"]
 
 
@@ -195,39 +211,53 @@ def snapshot_embedded_etcd(node: Node, server: ServerInspection, label: str) -> 
     Raises:
         SourceFailed: etcd is not healthy, or k3s failed to take the snapshot.
     """
-    settings = server.settings
-    directory = settings.snapshot_directory or f"{settings.database_directory}/snapshots"
-    options = [f"--data-dir={settings.data_directory}"] if settings.has_custom_data_directory else []
-    options += [f"--etcd-snapshot-dir={directory}"] if settings.snapshot_directory else []
-    options += _server_option(settings)
-    metadata = f"{directory}/../.metadata"
-    database = f"{settings.database_directory}/etcd/member/snap/db"
-    script = REQUIRE_SPACE + _ETCD_SCRIPT
-    argv = ["sh", "-c", script, "sh", directory, metadata, sanitize_label(label), NOT_HEALTHY, database, *options]
 
     def prepare(output: ProcessOutput) -> Prepared:
-        (size,) = read_header(output, 1, _SNAPSHOT_SECONDS, node.name)
-        return lambda incoming, write: copy_etcd_snapshot(incoming, write, int(size) if size.isdigit() else -1, server)
+        (size_line,) = read_header(output, count=1, timeout=_SNAPSHOT_SECONDS, node_name=node.name)
 
-    with filter_output(node.open(argv), prepare) as stream:
+        def transfer(incoming: PipeReader, write: Write) -> dict[str, Any]:
+            size = int(size_line) if size_line.isdigit() else UNKNOWN_SIZE
+            return copy_etcd_snapshot(incoming, write, size, server)
+
+        return transfer
+
+    with filter_output(node.open(_etcd_snapshot_command(server.settings, label)), prepare) as stream:
         yield stream
 
 
+def _etcd_snapshot_command(settings: K3sSettings, label: str) -> list[str]:
+    directory = settings.snapshot_directory or f"{settings.database_directory}/snapshots"
+    metadata = f"{directory}/../.metadata"
+    database = f"{settings.database_directory}/etcd/member/snap/db"
+
+    options = []
+    if settings.has_custom_data_directory:
+        options.append(f"--data-dir={settings.data_directory}")
+    if settings.snapshot_directory:
+        options.append(f"--etcd-snapshot-dir={directory}")
+    options += _server_option(settings)
+
+    script = REQUIRE_SPACE + _ETCD_SCRIPT
+    return ["sh", "-c", script, "sh", directory, metadata, sanitize_label(label), NOT_HEALTHY, database, *options]
+
+
 def copy_etcd_snapshot(incoming: DatabaseInput, write: Write, size: int, server: ServerInspection) -> dict[str, Any]:
-    """Copy a snapshot of ``size`` bytes (negative if unknown) to ``write`` and return its fingerprint.
+    """Copy a snapshot of ``size`` bytes (or ``UNKNOWN_SIZE``) to ``write`` and return its fingerprint.
 
     Raises:
         SourceFailed: the snapshot is damaged, or cannot be restored with the cluster's token.
     """
     reader = _CountingReader(TeeReader(incoming, write))
     try:
-        fingerprint = asdict(etcd_snapshot.fingerprint_snapshot(reader))
+        fingerprint = etcd_snapshot.fingerprint_snapshot(reader)
     except VerificationFailed as error:
         raise SourceFailed(error.message) from error
+
     if size >= 0 and reader.size != size:
         raise SourceFailed(f"the snapshot has {size} bytes on the node, but {reader.size} were received")
-    require_bootstrap_key(fingerprint["bootstrap"], server)
-    return {**fingerprint, "bootstrap": list(fingerprint["bootstrap"])}
+    require_bootstrap_key(fingerprint.bootstrap, server)
+
+    return {**asdict(fingerprint), "bootstrap": list(fingerprint.bootstrap)}
 
 
 class _CountingReader:
@@ -255,15 +285,21 @@ def read_header(output: ProcessOutput, count: int, timeout: float, node_name: st
     deadline = time.monotonic() + timeout
     header: list[str] = []
     line = b""
+
     while len(header) < count:
-        if not select.select([output.fileno()], [], [], max(0.0, deadline - time.monotonic()))[0]:
+        seconds_left = max(0.0, deadline - time.monotonic())
+        readable, _, _ = select.select([output.fileno()], [], [], seconds_left)
+        if not readable:
             raise SourceFailed(
                 f"{node_name}: no output within {timeout:.0f} s", "check whether the datastore is overloaded"
             )
+
+        # A larger read could take the start of the snapshot out of the pipe.
         byte = os.read(output.fileno(), 1)
         if not byte:
-            output.finish()
+            output.finish()  # raises the script's own error, if it has failed
             raise SourceFailed(f"{node_name}: the datastore copy has no header")
+
         if byte == b"\n":
             header.append(line.decode(errors="replace"))
             line = b""
@@ -271,6 +307,7 @@ def read_header(output: ProcessOutput, count: int, timeout: float, node_name: st
             line += byte
         else:
             raise SourceFailed(f"{node_name}: the header of the datastore copy is too long")
+
     return header
 
 
@@ -289,10 +326,11 @@ def parse_sqlite_fingerprint(lines: Sequence[str]) -> SqliteFingerprint:
     Raises:
         VerificationFailed: the database is damaged, or is not kine's.
     """
-    integrity, rows, revision, names = lines
+    integrity, rows, revision, bootstrap_keys = lines
     if integrity != "ok" or not rows.isdecimal() or not revision.isdecimal():
         raise VerificationFailed(f"the SQLite database is damaged: {integrity}")
-    return SqliteFingerprint(int(revision), int(rows), tuple(sorted(names.split())))
+
+    return SqliteFingerprint(revision=int(revision), rows=int(rows), bootstrap=tuple(sorted(bootstrap_keys.split())))
 
 
 def fingerprint_sqlite(source: DatabaseInput, parent: Path) -> SqliteFingerprint:
@@ -323,16 +361,18 @@ def copy_sqlite(node: Node, server: ServerInspection, label: str) -> Iterator[Fi
             raise SourceFailed(error.message) from error
         require_bootstrap_key(fingerprint.bootstrap, server)
 
-        def copy(incoming: PipeReader, write: Write) -> dict[str, Any]:
+        def transfer(incoming: PipeReader, write: Write) -> dict[str, Any]:
             reader = TeeReader(incoming, write)
             received = 0
-            while block := reader.read(_BLOCK):
+            while block := reader.read(_BLOCK_BYTES):
                 received += len(block)
+
             if str(received) != size.strip():
                 raise SourceFailed(f"the copy has {size} bytes on the node, but {received} were received")
+
             return {**asdict(fingerprint), "bootstrap": list(fingerprint.bootstrap)}
 
-        return copy
+        return transfer
 
     with filter_output(node.open(argv), prepare) as stream:
         yield stream

@@ -1,7 +1,8 @@
-"""Source ``datastore``: the k3s datastore, copied from the first server that can provide it."""
+"""Source ``datastore``: a snapshot of the k3s datastore, from the first k3s server that can provide it."""
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
@@ -29,28 +30,36 @@ from drkit.sources.k3s.datastore.etcd_snapshot import fingerprint_snapshot
 from drkit.sources.k3s.datastore.external import dump_postgresql, snapshot_external_etcd
 from drkit.sources.k3s.details import DatastoreDetails
 
+_log = logging.getLogger(__name__)
+
+
 ELECTION_SECONDS = 30.0
 """How long etcd may be without a leader: an election takes a few seconds, more on a machine that is busy."""
 SNAPSHOT_SECONDS = 600.0
 """How long to wait while k3s takes and uploads one of its own snapshots."""
 _RETRY_SECONDS = 2.0
-_BLOCK = 256 * 1024
+_BLOCK_BYTES = 256 * 1024
 
 
 @dataclass(frozen=True)
 class ServerFailures:
-    """The error message of each server that failed to provide a copy."""
+    """The error message of each k3s server that failed to provide a snapshot."""
 
     messages: tuple[str, ...]
     transient: bool = field(default=False, kw_only=True)
+    """Whether at least one failure is known to be temporary."""
     final: bool = field(default=False, kw_only=True)
+    """Whether no failure is worth another attempt."""
 
     @property
     def retry_seconds(self) -> float:
         """How long to keep retrying: leader elections and concurrent snapshots are transient."""
         if any(is_busy(message) for message in self.messages):
             return SNAPSHOT_SECONDS
-        return ELECTION_SECONDS if any(NOT_HEALTHY in message for message in self.messages) else 0.0
+        if any(NOT_HEALTHY in message for message in self.messages):
+            return ELECTION_SECONDS
+
+        return 0.0
 
 
 @dataclass(frozen=True)
@@ -58,10 +67,10 @@ class DatastoreSource:
     """The datastore of a cluster.
 
     Attributes:
-        servers: tried in this order.
+        servers: the k3s servers, tried in this order.
         label: a point id that goes into the names of temporary files on the server.
         bin_dirs: extra directories to search for PostgreSQL programs.
-        has_etcd_hosts: whether the hosts of an external etcd are backed up too.
+        has_etcd_hosts: whether the machines of an external etcd are backed up too.
     """
 
     servers: Sequence[Node]
@@ -75,7 +84,7 @@ class DatastoreSource:
 
     @contextmanager
     def open(self) -> Iterator[SourceStream]:
-        """Start a copy on the first server that can provide one.
+        """Start a snapshot on the first k3s server that can provide one.
 
         Waits while etcd elects a leader, or k3s takes a snapshot of its own.
 
@@ -84,12 +93,14 @@ class DatastoreSource:
         """
         started = time.monotonic()
 
-        def is_final(result: SourceStream | ServerFailures) -> bool:
-            return not isinstance(result, ServerFailures) or time.monotonic() - started >= result.retry_seconds
+        def should_stop(result: SourceStream | ServerFailures) -> bool:
+            if isinstance(result, ServerFailures):
+                return time.monotonic() - started >= result.retry_seconds
+            return True
 
         with ExitStack() as stack:
             result = poll(
-                lambda: self._try_servers(stack), until=is_final, seconds=SNAPSHOT_SECONDS, interval=_RETRY_SECONDS
+                lambda: self._try_servers(stack), until=should_stop, seconds=SNAPSHOT_SECONDS, interval=_RETRY_SECONDS
             )
             if isinstance(result, ServerFailures):
                 has_waited = result.retry_seconds > 0
@@ -99,11 +110,14 @@ class DatastoreSource:
                     transient=result.transient,
                     final=result.final or has_waited,
                 )
+
             yield result
 
     def _try_servers(self, stack: ExitStack) -> SourceStream | ServerFailures:
+        """Try each k3s server once. The stream of the first that succeeds stays open until ``stack`` is closed."""
         messages: list[str] = []
         retryable: list[SourceFailed] = []
+
         for server in self.servers:
             try:
                 return stack.enter_context(self._open_on(server))
@@ -111,6 +125,7 @@ class DatastoreSource:
                 messages.append(_format_failure(server.name, error))
                 if isinstance(error, SourceFailed) and not error.final:
                     retryable.append(error)
+
         if not messages:
             raise SourceFailed(
                 "no server is known", "list the servers in cluster.servers, with their addresses", final=True
@@ -123,13 +138,16 @@ class DatastoreSource:
     def _open_on(self, server: Node) -> Iterator[SourceStream]:
         inspection = inspect_server(server)
         kind = detect_datastore(inspection)
+
         details: dict[str, Any] = {"datastore": kind.value, "server": server.name, "k3s": inspection.version}
         if kind is DatastoreType.EXTERNAL_ETCD and not self.has_etcd_hosts:
             details["warnings"] = ["a restore cannot set up hosts for the external etcd: list them in cluster.etcd"]
-        with self._copy(server, inspection, kind) as stream:
+
+        with self._snapshot(server, inspection, kind) as stream:
+            _log.info("reading the datastore (%s) from %s: the first k3s server to provide it", kind.value, server.name)
             yield AnnotatedStream(stream, details)
 
-    def _copy(
+    def _snapshot(
         self, server: Node, inspection: ServerInspection, kind: DatastoreType
     ) -> AbstractContextManager[SourceStream]:
         match kind:
@@ -144,17 +162,25 @@ class DatastoreSource:
 
 
 def _format_failure(server: str, error: SourceFailed | DeadlineExceeded) -> str:
+    """Return the message with its hint, and with the k3s server's name unless the message has it."""
     message = error.message if isinstance(error, SourceFailed) else str(error)
-    hint = f" ({error.hint})" if isinstance(error, SourceFailed) and error.hint else ""
-    return f"{message}{hint}" if server in message else f"{server}: {message}{hint}"
+    if server not in message:
+        message = f"{server}: {message}"
+
+    if isinstance(error, SourceFailed) and error.hint:
+        message += f" ({error.hint})"
+
+    return message
 
 
 def fingerprint_datastore(datastore: DatastoreType, reader: DatabaseInput) -> dict[str, Any]:
-    """Read a copy of etcd or SQLite to its end, and return the details that its content determines."""
+    """Read a snapshot of etcd or SQLite to its end, and return the details that its content determines."""
     if datastore is DatastoreType.SQLITE:
         fingerprint = asdict(fingerprint_sqlite(reader, Path(gettempdir())))
     else:
         fingerprint = asdict(fingerprint_snapshot(reader))
-    while reader.read(_BLOCK):
+
+    while reader.read(_BLOCK_BYTES):
         pass
+
     return DatastoreDetails(**fingerprint).document()

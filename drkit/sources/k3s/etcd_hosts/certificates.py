@@ -15,8 +15,9 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from drkit.common.errors import RestoreFailed
 
 VALID_YEARS = 10
-"""Nothing renews these certificates."""
+"""Long, because nothing renews these certificates."""
 _CLOCK_SKEW = timedelta(days=1)
+"""Certificates are backdated by this much, for machines whose clock is behind."""
 _PEM = serialization.Encoding.PEM
 
 
@@ -32,7 +33,7 @@ class EtcdAuthority:
     """A CA, from the PEM of its key and certificate.
 
     Raises:
-        RestoreFailed: the text is not that of ``generate``.
+        RestoreFailed: the PEM does not hold a key and a certificate, as ``generate`` writes them.
     """
 
     def __init__(self, pem: bytes) -> None:
@@ -41,28 +42,37 @@ class EtcdAuthority:
             self._certificate = x509.load_pem_x509_certificate(pem)
         except ValueError as error:
             raise RestoreFailed(f"the CA of etcd is damaged: {error}") from error
+
         assert isinstance(key, ec.EllipticCurvePrivateKey)  # noqa: S101 - as generated
         self._key = key
         self.certificate = self._certificate.public_bytes(_PEM)
 
     @staticmethod
     def generate() -> bytes:
-        """Return the PEM of a new CA."""
+        """Return the key and the self-signed certificate of a new CA, as one PEM."""
         key = ec.generate_private_key(ec.SECP256R1())
         name = _subject("etcd-ca")
-        builder = _builder(name, name, key).add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        return _key_pem(key) + builder.sign(key, hashes.SHA256()).public_bytes(_PEM)
+
+        builder = _builder(subject=name, issuer=name, key=key)
+        builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+        certificate = builder.sign(key, hashes.SHA256())
+
+        return _key_pem(key) + certificate.public_bytes(_PEM)
 
     def issue(self, name: str, addresses: Iterable[str] = ()) -> KeyPair:
         """Return the certificate of a client or, with IP addresses, of a member. A member is a client of its peers."""
         key = ec.generate_private_key(ec.SECP256R1())
+        builder = _builder(subject=_subject(name), issuer=self._certificate.subject, key=key)
+
         usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
-        builder = _builder(_subject(name), self._certificate.subject, key)
-        if names := [x509.IPAddress(ip_address(address)) for address in addresses]:
-            builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
+        alternative_names = [x509.IPAddress(ip_address(address)) for address in addresses]
+        if alternative_names:
+            builder = builder.add_extension(x509.SubjectAlternativeName(alternative_names), critical=False)
             usages.append(ExtendedKeyUsageOID.SERVER_AUTH)
         builder = builder.add_extension(x509.ExtendedKeyUsage(usages), critical=False)
-        return KeyPair(builder.sign(self._key, hashes.SHA256()).public_bytes(_PEM), _key_pem(key))
+
+        certificate = builder.sign(self._key, hashes.SHA256())
+        return KeyPair(certificate.public_bytes(_PEM), _key_pem(key))
 
 
 def _subject(name: str) -> x509.Name:

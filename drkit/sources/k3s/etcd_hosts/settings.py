@@ -1,4 +1,7 @@
-"""The files of a restored etcd and of its clients. All connections need a certificate from its own, new CA."""
+"""The files of a restored etcd and of its clients.
+
+The restored etcd gets a new CA. Its members and clients must all present a certificate from that CA.
+"""
 
 from __future__ import annotations
 
@@ -18,15 +21,25 @@ MEMBER_KEY = "/etc/etcd/pki/member.key"
 ENVIRONMENT_PATH = "/etc/etcd/etcd.env"
 _MEMBER_CERTIFICATE = "/etc/etcd/pki/member.crt"
 _MEMBER_AUTHORITY = "/etc/etcd/pki/ca.crt"
+_TLS_OPTIONS = {
+    "trusted-ca-file": _MEMBER_AUTHORITY,
+    "cert-file": _MEMBER_CERTIFICATE,
+    "key-file": MEMBER_KEY,
+    "client-cert-auth": "true",
+}
+"""A member uses the same options towards its clients and its peers."""
+
 CLIENT_SETTINGS = {
     "datastore-cafile": "/etc/rancher/k3s/etcd/ca.crt",
     "datastore-certfile": "/etc/rancher/k3s/etcd/client.crt",
     "datastore-keyfile": "/etc/rancher/k3s/etcd/client.key",
 }
-"""The settings of k3s."""
+"""The settings with which a k3s server connects to the restored etcd."""
+
 _CLIENT_PORT = 2379
 _PEER_PORT = 2380
 _LOOPBACK = "127.0.0.1"
+
 _UNIT = f"""[Unit]
 Description=etcd, the datastore of k3s
 Wants=network-online.target
@@ -53,6 +66,7 @@ def ensure_authority(first_member: Node) -> EtcdAuthority:
     if pem is None:
         pem = EtcdAuthority.generate()
         first_member.write(AUTHORITY_PATH, pem, mode=0o600)
+
     return EtcdAuthority(pem)
 
 
@@ -71,8 +85,12 @@ class RestoredEtcd:
     def client_files(self) -> dict[str, NodeFile]:
         """Return the files that ``CLIENT_SETTINGS`` name, with a new key."""
         client = self.authority.issue("k3s")
-        contents = (self.authority.certificate, client.certificate, client.key)
-        return {path: NodeFile(content) for path, content in zip(CLIENT_SETTINGS.values(), contents, strict=True)}
+
+        return {
+            CLIENT_SETTINGS["datastore-cafile"]: NodeFile(self.authority.certificate),
+            CLIENT_SETTINGS["datastore-certfile"]: NodeFile(client.certificate),
+            CLIENT_SETTINGS["datastore-keyfile"]: NodeFile(client.key),
+        }
 
     def identity(self, member: str) -> dict[str, str]:
         """Return the options that etcd and the restore of its snapshot must agree on."""
@@ -86,26 +104,37 @@ class RestoredEtcd:
 
     def member_files(self, member: str, tuning: Mapping[str, str]) -> dict[str, NodeFile]:
         """Return the unit, the options and the certificates of a member."""
+        key_pair = self.authority.issue("etcd", (self.addresses[member], _LOOPBACK))
+
+        options = {**tuning, **self.identity(member), **self._connection_options(member)}
+        environment = "".join(f"{variable_name(name)}={json.dumps(value)}\n" for name, value in options.items())
+
+        return {
+            "/etc/systemd/system/etcd.service": NodeFile(_UNIT.encode(), mode=0o644),
+            ENVIRONMENT_PATH: NodeFile(environment.encode(), mode=0o644),
+            _MEMBER_AUTHORITY: NodeFile(self.authority.certificate, mode=0o644),
+            _MEMBER_CERTIFICATE: NodeFile(key_pair.certificate, mode=0o644),
+            MEMBER_KEY: NodeFile(key_pair.key),
+        }
+
+    def _connection_options(self, member: str) -> dict[str, str]:
         address = self.addresses[member]
-        pair = self.authority.issue("etcd", (address, _LOOPBACK))
-        tls = {"trusted-ca-file": _MEMBER_AUTHORITY, "cert-file": _MEMBER_CERTIFICATE, "key-file": MEMBER_KEY}
         options = {
-            **tuning,
-            **self.identity(member),
             "listen-peer-urls": _url(address, _PEER_PORT),
             "listen-client-urls": f"{_url(address, _CLIENT_PORT)},{_url(_LOOPBACK, _CLIENT_PORT)}",
             "advertise-client-urls": _url(address, _CLIENT_PORT),
         }
-        for name, value in {**tls, "client-cert-auth": "true"}.items():
-            options[name] = options[f"peer-{name}"] = value
-        lines = (f"ETCD_{name.upper().replace('-', '_')}={json.dumps(value)}\n" for name, value in options.items())
-        return {
-            "/etc/systemd/system/etcd.service": NodeFile(_UNIT.encode(), 0o644),
-            ENVIRONMENT_PATH: NodeFile("".join(lines).encode(), 0o644),
-            _MEMBER_AUTHORITY: NodeFile(self.authority.certificate, 0o644),
-            _MEMBER_CERTIFICATE: NodeFile(pair.certificate, 0o644),
-            MEMBER_KEY: NodeFile(pair.key),
-        }
+
+        for name, value in _TLS_OPTIONS.items():
+            options[name] = value
+            options[f"peer-{name}"] = value
+
+        return options
+
+
+def variable_name(option: str) -> str:
+    """Return the environment variable for an option of etcd: ``ETCD_DATA_DIR`` for ``data-dir``."""
+    return "ETCD_" + option.upper().replace("-", "_")
 
 
 def _url(address: str, port: int) -> str:

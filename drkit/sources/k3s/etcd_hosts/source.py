@@ -1,6 +1,6 @@
 """Source ``etcd-host``: the programs, tuning and WireGuard configuration of one member of an external etcd.
 
-Its certificates are left out. They name the old addresses, and the key of their CA is rarely on the host.
+Its certificates are left out. They name the old addresses, and the key of their CA is rarely on the machine.
 """
 
 from __future__ import annotations
@@ -23,15 +23,26 @@ from drkit.common.streams import PipeReader, Write, filter_output
 from drkit.interfaces.source import SourceStream
 from drkit.sources.k3s import file_archive
 from drkit.sources.k3s.details import EtcdHostDetails
+from drkit.sources.k3s.etcd_hosts.settings import variable_name
 
 _TUNING = (
-    *("quota-backend-bytes", "auto-compaction-mode", "auto-compaction-retention", "snapshot-count"),
-    *("heartbeat-interval", "election-timeout", "max-request-bytes", "max-txn-ops", "metrics", "log-level"),
+    "quota-backend-bytes",
+    "auto-compaction-mode",
+    "auto-compaction-retention",
+    "snapshot-count",
+    "heartbeat-interval",
+    "election-timeout",
+    "max-request-bytes",
+    "max-txn-ops",
+    "metrics",
+    "log-level",
 )
-"""The options that suit any host. See etcd.io/docs/v3.5/op-guide/configuration."""
+"""The options that suit any machine. See etcd.io/docs/v3.5/op-guide/configuration."""
 _CLIENT_URLS = "advertise-client-urls"
 _COMMAND_SECONDS = 60.0
-# After an upgrade of the package, the link ends with " (deleted)".
+
+# Prints five lines: the path of etcd, that of etcdutl, the version, and etcd's arguments and environment in base64.
+# After an upgrade of the package, the link /proc/PID/exe ends with " (deleted)".
 _FIND_SCRIPT = """
 pid=$(systemctl show --property=MainPID --value etcd.service)
 [ "${pid:-0}" != 0 ] || { echo 'etcd.service is not running' >&2; exit 1; }
@@ -47,7 +58,7 @@ base64 -w 0 "/proc/$pid/cmdline" && echo && base64 -w 0 "/proc/$pid/environ" && 
 
 @dataclass(frozen=True)
 class EtcdHostSource:
-    """One of the hosts in ``cluster.etcd``."""
+    """One of the machines in ``cluster.etcd``."""
 
     node: Node
     kind: str = "etcd-host"
@@ -63,7 +74,7 @@ class EtcdHostSource:
         """Start reading the files.
 
         Raises:
-            SourceFailed: the host cannot be reached, or runs no etcd.
+            SourceFailed: the machine cannot be reached, or runs no etcd.
         """
         details = self._inspect()
 
@@ -81,20 +92,37 @@ class EtcdHostSource:
                 f"{self.node.name}: {process.tail(result.stderr)}",
                 "each host in cluster.etcd needs etcd as the systemd service etcd, and etcdutl (Debian: etcd-client)",
             )
-        server, tool, version, *encoded = result.stdout.decode(errors="replace").splitlines()
-        argv, variables = (base64.b64decode(text).decode(errors="replace").split("\0") for text in encoded)
-        environment = {name: value for name, _, value in (variable.partition("=") for variable in variables)}
-        path = _find_option("config-file", argv, environment)
-        config = (self.node.read(path) or b"").decode(errors="replace") if path else None
-        options = parse_etcd_options(argv, environment, config)
+
+        etcd_path, tool_path, version_line, cmdline, environ = result.stdout.decode(errors="replace").splitlines()
+        _, _, version = version_line.rpartition(" ")  # "etcd Version: 3.5.16"
+
+        options = self._read_options(argv=_decode_proc_file(cmdline), variables=_decode_proc_file(environ))
+        client_urls = options.pop(_CLIENT_URLS, "")
+
         return EtcdHostDetails(
             node=self.node.name,
-            version=version.rpartition(" ")[2],
-            server=server,
-            tool=tool,
-            client_urls=options.pop(_CLIENT_URLS, ""),
+            version=version,
+            server=etcd_path,
+            tool=tool_path,
+            client_urls=client_urls,
             options=options,
         )
+
+    def _read_options(self, argv: Sequence[str], variables: Sequence[str]) -> dict[str, str]:
+        environment = {}
+        for variable in variables:
+            name, _, value = variable.partition("=")
+            environment[name] = value
+
+        config = None
+        if config_path := _find_option("config-file", argv, environment):
+            config = (self.node.read(config_path) or b"").decode(errors="replace")
+
+        return parse_etcd_options(argv, environment, config)
+
+
+def _decode_proc_file(encoded: str) -> list[str]:
+    return base64.b64decode(encoded).decode(errors="replace").split("\0")
 
 
 def parse_etcd_options(argv: Sequence[str], environment: Mapping[str, str], config: str | None) -> dict[str, str]:
@@ -105,14 +133,27 @@ def parse_etcd_options(argv: Sequence[str], environment: Mapping[str, str], conf
     """
     names = (*_TUNING, _CLIENT_URLS)
     if config is None:
-        return {name: value for name in names if (value := _find_option(name, argv, environment))}
+        values = {name: _find_option(name, argv, environment) for name in names}
+        return {name: value for name, value in values.items() if value}
+
     try:
         document = fields.mapping(safe_yaml.load(config, YAML(typ="safe", pure=True)))
     except YAMLError as error:
         raise SourceFailed("the configuration file of etcd is not valid YAML") from error
+
     return {name: str(document[name]) for name in names if document.get(name)}
 
 
 def _find_option(name: str, argv: Sequence[str], environment: Mapping[str, str]) -> str:
-    flags = [word if word.startswith("--") or not word.startswith("-") else f"-{word}" for word in argv]
-    return [environment.get(f"ETCD_{name.upper().replace('-', '_')}", ""), *fields.flag_values(flags, name)][-1]
+    """Return the value of the last such flag, or else that of the environment variable; empty if neither is set."""
+    flags = [_with_two_dashes(word) for word in argv]
+    if values := list(fields.flag_values(flags, name)):
+        return values[-1]
+
+    return environment.get(variable_name(name), "")
+
+
+def _with_two_dashes(word: str) -> str:
+    """Turn ``-name`` into ``--name``. etcd accepts both."""
+    has_one_dash = word.startswith("-") and not word.startswith("--")
+    return f"-{word}" if has_one_dash else word

@@ -1,10 +1,15 @@
-"""Restoring an external etcd: choose its hosts, install it, and restore the snapshot on every member.
+"""Restoring an external etcd: choose its machines, install it, and restore the snapshot on every member.
 
-See etcd.io/docs/v3.5/op-guide/recovery. A member may share its host with k3s.
+See etcd.io/docs/v3.5/op-guide/recovery. A member may share its machine with k3s.
+
+A *stamp* file on each member lets an interrupted restore resume. If it exists, the etcd data on that machine is drkit's
+own and may be replaced. It is empty until the snapshot is restored there, and then identifies restore and snapshot.
 """
 
 from __future__ import annotations
 
+import logging
+import posixpath
 from collections.abc import Sequence
 from functools import partial
 
@@ -30,6 +35,9 @@ from drkit.target.infrastructure import checking_hosts, connect_host
 from drkit.target.machines import assign_old_nodes
 from drkit.vault.points.archive_reader import open_checked
 
+_log = logging.getLogger(__name__)
+
+
 _STAMP = "/etc/drkit/restore-etcd"
 _SNAPSHOT = "/var/lib/etcd/drkit-snapshot"
 _BLOCK_BYTES = 256 * 1024
@@ -37,6 +45,8 @@ _RESTORE_SECONDS = 1800.0
 _HEALTHY_SECONDS = 120.0
 _DEFAULT_QUOTA_BYTES = 2 * 1024**3
 _QUOTA = "quota-backend-bytes"
+
+# Prints the signs of another etcd, unless the machine has the stamp ($1).
 _IN_USE_SCRIPT = """
 if [ -e "$1" ]; then exit; fi
 if systemctl is-active --quiet etcd; then echo 'etcd is running'; fi
@@ -49,6 +59,7 @@ systemctl stop etcd 2>/dev/null
 id etcd >/dev/null 2>&1 || useradd --system --user-group --home-dir /var/lib/etcd --shell /usr/sbin/nologin etcd || exit
 rm -rf -- {settings.DATA_DIRECTORY} && mkdir -p /var/lib/etcd && chmod 700 /var/lib/etcd
 """
+
 # The higher revision ends the watches of any client that has seen the old cluster. etcd has the option since 3.5.10.
 _RESTORE_SCRIPT = f"""
 export ETCDCTL_API=3
@@ -61,45 +72,61 @@ fi
 
 
 def choose_etcd_members(draft: PlanDraft) -> list[PlannedMachine]:
-    """Return the machines that will run etcd: those of the target, or else the successors of the old hosts.
+    """Return the machines that will run etcd: those of the target, or else the successors of the old members.
 
     Raises:
         ConfigurationError: the target has no such machines, and its provider cannot create them.
     """
-    target = draft.target
-    old = [source.name.partition("/")[2] for source in draft.of_kind(ETCD_HOST)]
-    successors = {machine.old_node: machine.name for machine in draft.machines}
-    names = [host.name if isinstance(host, Server) else host for host in target.etcd]
-    if not names and (target.creates_servers or successors.keys() >= set(old)):
-        names = [successors.get(name, name) for name in old]
-    section = f"targets.{draft.request.target}.etcd"
+    old_members = [source.name.removeprefix(f"{ETCD_HOST}/") for source in draft.of_kind(ETCD_HOST)]
+    names = _choose_member_names(draft, old_members)
+
     if not names or len(set(names)) < len(names):
         raise ConfigurationError(
-            f"{section}: expected each host for the cluster's external etcd once",
+            f"targets.{draft.request.target}.etcd: expected each host for the cluster's external etcd once",
             "list spare hosts there, or the names of the target's servers; or restore with --mode manifests",
         )
-    if not old and target.creates_servers:
+    if not old_members and draft.target.creates_servers:
         raise PreflightFailed(
             "new servers have no etcd, and the backup has none because cluster.etcd was not set",
             "restore to existing servers that have etcd and etcdutl, or with --mode manifests",
         )
-    nodes = {machine.name: machine for machine in draft.machines}
-    own = assign_old_nodes(
-        [name for name in names if name not in nodes], [name for name in old if name not in successors]
-    )
-    machines = nodes | {name: PlannedMachine(name=name, role="etcd", old_node=host) for name, host in own}
+
+    # A member that is also a node is in the plan already. Each of the others is a machine for etcd alone.
+    machines = {machine.name: machine for machine in draft.machines}
+    replaced_nodes = {machine.old_node for machine in draft.machines}
+    new_dedicated = [name for name in names if name not in machines]
+    old_dedicated = [name for name in old_members if name not in replaced_nodes]
+
+    for name, old_name in assign_old_nodes(new_dedicated, old_dedicated):
+        machines[name] = PlannedMachine(name=name, role="etcd", old_node=old_name)
+
     return [machines[name] for name in names]
 
 
+def _choose_member_names(draft: PlanDraft, old_members: Sequence[str]) -> list[str]:
+    """Return no names if the target lists none, and some old member would be left without a machine."""
+    if draft.target.etcd:
+        return [member.name if isinstance(member, Server) else member for member in draft.target.etcd]
+
+    successors = {machine.old_node: machine.name for machine in draft.machines}
+    if draft.target.creates_servers or all(name in successors for name in old_members):
+        return [successors.get(name, name) for name in old_members]
+
+    return []
+
+
 def choose_etcd_source(draft: PlanDraft, member: PlannedMachine) -> str:
-    """Return the backup of the member's old host, or else of any other; empty if there is none."""
+    """Return the source of the member's old machine, or else of any other; empty if there is none."""
     names = [source.name for source in draft.of_kind(ETCD_HOST)]
-    own = f"{ETCD_HOST}/{member.old_node}"
-    return own if own in names else next(iter(names), "")
+    predecessor = f"{ETCD_HOST}/{member.old_node}"
+    if predecessor in names:
+        return predecessor
+
+    return names[0] if names else ""
 
 
 class InstallEtcd(MachineStep):
-    """Its source has the programs of an old host, so that no download is needed, and the version is the same."""
+    """Installs the backed-up programs of an old member, so that no download is needed and the version is the same."""
 
     action = "etcd"
     title = "install etcd without starting it; fails if the machine has the data of another one"
@@ -108,11 +135,13 @@ class InstallEtcd(MachineStep):
     def preflight(cls, context: RestoreContext) -> None:
         if context.target.creates_servers:
             return
+
         for step in context.plan.steps_of(cls):
             node = connect_host(context, step.machine.name)
             with checking_hosts():
                 install_k3s.require_unclaimed(node, context.restore_id)
                 _require_no_etcd_data(node)
+
                 if not step.source and not _installed_version(node):
                     raise PreflightFailed(
                         f"{node.name} has no etcd, and the backup has none because cluster.etcd was not set",
@@ -123,18 +152,17 @@ class InstallEtcd(MachineStep):
         node = self.node(call)
         _require_no_etcd_data(node)
         node.write(_STAMP, b"", mode=0o600)
+
         if not self.source:
+            _log.info("using the etcd that is installed on %s: the backup has none", node.name)
             return
+
         details = EtcdHostDetails.of(call.source)
         if _installed_version(node) == parse_version(details.version):
+            _log.info("using the etcd that is installed on %s: it has the backed-up version", node.name)
             return
-        paths = {old: f"/usr/local/bin/{old.rpartition('/')[2]}" for old in (details.server, details.tool)}
-        with open_checked(call.vault, call.source) as reader:
-            for entry, content in read_tar(reader):
-                if path := paths.get(f"/{entry.name}"):
-                    blocks = iter(partial(content.read, _BLOCK_BYTES), b"")
-                    node.pipe(["sh", "-c", 'cat >"$1.new"', "sh", path], blocks, size=entry.size)
-        run_script(node, _INSTALL_SCRIPT, *paths.values())  # only now has the archive's checksum been verified
+
+        _install_programs(call, node, old_paths=(details.server, details.tool))
         if not _installed_version(node):
             raise RestoreFailed(
                 f"{node.name}: the backed-up etcd does not run there",
@@ -142,20 +170,40 @@ class InstallEtcd(MachineStep):
             )
 
 
+def _install_programs(call: StepCall, node: Node, old_paths: Sequence[str]) -> None:
+    new_paths = {path: f"/usr/local/bin/{posixpath.basename(path)}" for path in old_paths}
+
+    with open_checked(call.vault, call.source) as reader:
+        for entry, content in read_tar(reader):
+            if path := new_paths.get(f"/{entry.name}"):
+                blocks = iter(partial(content.read, _BLOCK_BYTES), b"")
+                node.pipe(["sh", "-c", 'cat >"$1.new"', "sh", path], blocks, size=entry.size)
+
+    # The programs become executable only now that the archive's checksum has been verified.
+    run_script(node, _INSTALL_SCRIPT, *new_paths.values())
+
+
 def _installed_version(node: Node) -> tuple[int, int, int] | None:
-    return parse_version(run_script(node, _VERSION_SCRIPT).partition("\n")[0].rpartition(" ")[2])
+    """Return None unless the machine has both a working etcd and a program that restores snapshots."""
+    first_line, _, _ = run_script(node, _VERSION_SCRIPT).partition("\n")
+    _, _, version = first_line.rpartition(" ")  # "etcd Version: 3.5.16"
+
+    return parse_version(version)
 
 
 def _require_no_etcd_data(node: Node) -> None:
-    if found := run_script(node, _IN_USE_SCRIPT, _STAMP).strip():
+    if signs_of_use := run_script(node, _IN_USE_SCRIPT, _STAMP).strip():
         raise TargetNotEmpty(
-            f"{node.name} is in use: {'; '.join(found.splitlines())}",
+            f"{node.name} is in use: {'; '.join(signs_of_use.splitlines())}",
             "use a clean machine; or, if its data is not needed: systemctl stop etcd; rm -r /var/lib/etcd",
         )
 
 
 class RestoreExternalEtcd(MachineStep):
-    """``machine`` is the first server, which must reach every member with its new certificate."""
+    """Restores the snapshot on all members, and starts them.
+
+    ``machine`` is the first k3s server, which must reach every member with its new certificate.
+    """
 
     action = "datastore"
     title = "restore the snapshot on every etcd host, with new certificates; wait until all are healthy"
@@ -165,18 +213,22 @@ class RestoreExternalEtcd(MachineStep):
 
     @classmethod
     def preflight(cls, context: RestoreContext) -> None:
-        context.shared(NodeSetups).token()
+        context.shared(NodeSetups).token()  # fails early if the cluster's token is missing
 
     def run(self, call: StepCall) -> None:
         members = call.context.plan.steps_of(InstallEtcd)
         nodes = [member.node(call) for member in members]
+
+        # All members must start from the same state, so either all of them are restored again or none is.
         stamp = _archive(call).stamp(call.context.restore_id)
         if any(node.read(_STAMP) != stamp for node in nodes):
             with process.thread_pool(len(members), "etcd") as pool:
                 list(pool.map(partial(_restore_member, call), members))
+
         for node in nodes:
             install_k3s.enable_unit(node, "etcd")
         self._wait_until_healthy(call, nodes)
+
         call.reissue(
             "certificates of other clients of etcd",
             f"it has a new CA for {VALID_YEARS} years, {settings.AUTHORITY_PATH} on {nodes[0].name}",
@@ -207,14 +259,22 @@ def _restore_member(call: StepCall, member: InstallEtcd) -> None:
     archive = _archive(call)
     etcd = context.shared(NodeSetups).etcd()
     tuning = dict(EtcdHostDetails.of(context.sources[member.source]).options) if member.source else {}
-    if _QUOTA not in tuning and 2 * archive.source.size > _DEFAULT_QUOTA_BYTES:
-        tuning[_QUOTA] = str(2 * archive.source.size)
+
+    # etcd refuses writes once its database exceeds the quota, so leave room to grow.
+    needed_quota = 2 * archive.source.size
+    if _QUOTA not in tuning and needed_quota > _DEFAULT_QUOTA_BYTES:
+        _log.info("raising etcd's quota on %s to %d bytes: twice the snapshot's size", node.name, needed_quota)
+        tuning[_QUOTA] = str(needed_quota)
+
     install_k3s.require_marker(node, context.restore_id)
     node.write(_STAMP, b"", mode=0o600)
     run_script(node, _WIPE_SCRIPT)
+
     files = etcd.member_files(member.machine.name, tuning)
     run_script(node, install_k3s.UNPACK_SCRIPT, stdin=install_k3s.pack_files(files))
+
     upload_archive(node, _SNAPSHOT, archive)
     options = [f"--{name}={value}" for name, value in etcd.identity(member.machine.name).items()]
     run_script(node, _RESTORE_SCRIPT, *options, deadline=_RESTORE_SECONDS)
+
     node.write(_STAMP, archive.stamp(context.restore_id), mode=0o600)

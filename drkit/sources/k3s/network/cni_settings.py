@@ -13,7 +13,7 @@ from typing import Any
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, list_if_served
 
-_NAME = re.compile(r"canal|flannel|calico|cilium|^kubernetes-services-endpoint$")
+_PLUGIN_NAME = re.compile(r"canal|flannel|calico|cilium|^kubernetes-services-endpoint$")
 _NAMESPACES = ("kube-system", "kube-flannel", "calico-system", "tigera-operator", "cilium")
 _LIST_PATHS = {
     "ConfigMap": "/api/v1/namespaces/{}/configmaps",
@@ -24,20 +24,28 @@ _LIST_PATHS = {
 }
 _INSTALLATIONS = "/apis/operator.tigera.io/v1/installations"
 _REWRITTEN_BY = "drkit.dev/network-restore"
-"""A new address may be the old one of another node, so no object may be rewritten twice."""
+"""The annotation with the id of the restore that has rewritten an object.
+
+A node's new address may be the old one of another node, so no object may be rewritten twice.
+"""
 _DOCUMENT_START = re.compile(r"(?m)^(?=---)")
-_KIND_LINE = re.compile(r"""(?m)^kind:[ \t]*["']?(\w+)""")
-_NAME_LINE = re.compile(r"""(?m)^metadata:.*(?:\n[ \t#].*)*?\bname:[ \t]*["']?([\w.-]+)""")
+_KIND_LINE = re.compile(r"""(?m)^kind:[ \t]*["']?(?P<kind>\w+)""")
+_NAME_LINE = re.compile(r"""(?m)^metadata:.*(?:\n[ \t#].*)*?\bname:[ \t]*["']?(?P<name>[\w.-]+)""")
+"""The first ``name:`` in the block below ``metadata:``."""
 
 Replace = Callable[[str], str]
+"""Returns a text with the new nodes' interface names or addresses in place of the old ones."""
 
 
 def interface_replacer(names: Mapping[str, str]) -> Replace:
-    """Return a function that replaces complete interface names in a text."""
+    """Return a function that replaces complete interface names: ``{"eth1": "enp7s0"}`` leaves ``eth10`` alone."""
     if not names:
         return lambda text: text
-    pattern = re.compile(rf"(?<![\w./-])({'|'.join(map(re.escape, names))})(?![\w./-])")
-    return lambda text: pattern.sub(lambda match: names[match[0]], text)
+
+    any_old_name = "|".join(map(re.escape, names))
+    pattern = re.compile(rf"(?<![\w./-])({any_old_name})(?![\w./-])")
+
+    return lambda text: pattern.sub(lambda match: names[match.group()], text)
 
 
 def is_cni_object(obj: Object) -> bool:
@@ -45,16 +53,21 @@ def is_cni_object(obj: Object) -> bool:
     kind = fields.text(obj, "kind")
     if fields.api_group(obj) == "operator.tigera.io":
         return kind == "Installation"
-    return kind in _LIST_PATHS and fields.namespace(obj) in _NAMESPACES and bool(_NAME.search(fields.name(obj)))
+
+    return kind in _LIST_PATHS and fields.namespace(obj) in _NAMESPACES and bool(_PLUGIN_NAME.search(fields.name(obj)))
 
 
 def cni_patch(obj: Object, replace: Replace, restore_id: str) -> Object:
     """Return the keys of a network plugin's object that have to change; empty if none."""
     if fields.text(obj, "metadata", "annotations", _REWRITTEN_BY) == restore_id:
         return {}
+
     content = {key: obj[key] for key in ("data", "spec") if key in obj}
     changed = _replace_strings(content, replace)
-    return {} if changed == content else {**changed, "metadata": {"annotations": {_REWRITTEN_BY: restore_id}}}
+    if changed == content:
+        return {}
+
+    return {**changed, "metadata": {"annotations": {_REWRITTEN_BY: restore_id}}}
 
 
 def with_cni_patch(obj: Object, replace: Replace, restore_id: str) -> Object:
@@ -62,6 +75,7 @@ def with_cni_patch(obj: Object, replace: Replace, restore_id: str) -> Object:
     patch = cni_patch(obj, replace, restore_id)
     if not patch:
         return obj
+
     annotations = fields.mapping(obj, "metadata", "annotations") | patch["metadata"]["annotations"]
     return {**obj, **patch, "metadata": {**obj["metadata"], "annotations": annotations}}
 
@@ -71,25 +85,41 @@ def _replace_strings(value: Any, replace: Replace) -> Any:
         return {key: _replace_strings(item, replace) for key, item in value.items()}
     if isinstance(value, list):
         return [_replace_strings(item, replace) for item in value]
+
     return replace(value) if isinstance(value, str) else value
 
 
 def list_cni_objects(api: KubeApi) -> Iterator[tuple[str, Object]]:
     """Yield the path and the content of each object that configures a network plugin."""
-    namespaces = {fields.name(namespace) for namespace in list_if_served(api, "/api/v1/namespaces")}
-    for path in (path.format(name) for name in _NAMESPACES if name in namespaces for path in _LIST_PATHS.values()):
-        objects = (obj for obj in list_if_served(api, path) if _NAME.search(fields.name(obj)))
-        yield from ((f"{path}/{fields.name(obj)}", obj) for obj in objects)
-    yield from ((f"{_INSTALLATIONS}/{fields.name(obj)}", obj) for obj in list_if_served(api, _INSTALLATIONS))
+    existing_namespaces = {fields.name(namespace) for namespace in list_if_served(api, "/api/v1/namespaces")}
+
+    for namespace in _NAMESPACES:
+        if namespace not in existing_namespaces:
+            continue
+
+        for template in _LIST_PATHS.values():
+            path = template.format(namespace)
+            for obj in list_if_served(api, path):
+                if _PLUGIN_NAME.search(fields.name(obj)):
+                    yield f"{path}/{fields.name(obj)}", obj
+
+    for installation in list_if_served(api, _INSTALLATIONS):
+        yield f"{_INSTALLATIONS}/{fields.name(installation)}", installation
 
 
 def rewrite_manifest_file(text: str, replace: Replace) -> str:
     """Rewrite the documents of a network plugin in a YAML file, and keep its comments and layout."""
+    documents = _DOCUMENT_START.split(text)
+    return "".join(replace(document) if _is_cni_document(document) else document for document in documents)
 
-    def rewrite(document: str) -> str:
-        kind = _KIND_LINE.search(document)
-        name = _NAME_LINE.search(document)
-        is_named = kind and name and kind[1] in _LIST_PATHS and _NAME.search(name[1])
-        return replace(document) if is_named or "operator.tigera.io/" in document else document
 
-    return "".join(map(rewrite, _DOCUMENT_START.split(text)))
+def _is_cni_document(document: str) -> bool:
+    if "operator.tigera.io/" in document:
+        return True
+
+    kind_line = _KIND_LINE.search(document)
+    name_line = _NAME_LINE.search(document)
+    if kind_line is None or name_line is None:
+        return False
+
+    return kind_line["kind"] in _LIST_PATHS and bool(_PLUGIN_NAME.search(name_line["name"]))

@@ -1,5 +1,8 @@
 """The Tailscale login of k3s (``vpn-auth``; pkg/vpn/vpn.go), and whether its key can still work.
 
+The setting looks like ``name=tailscale,joinKey=KEY,extraArgs=--advertise-tags=tag:k3s``. The key is either an auth key
+(``tskey-auth-…``), which expires, or the secret of an OAuth client (``tskey-client-…``), which does not.
+
 See tailscale.com/kb/1085/auth-keys, tailscale.com/kb/1215/oauth-clients and tailscale.com/api.
 """
 
@@ -31,15 +34,16 @@ ADDRESSES = ip_network("100.64.0.0/10")
 SETTINGS = ("vpn-auth", "vpn-auth-file")
 MAX_KEY_AGE = timedelta(days=90)
 """The longest lifetime of an auth key. The secret of an OAuth client does not expire."""
-_AUTH_KEY = re.compile(r"tskey-auth-([A-Za-z0-9]+)-.+")
+
+_AUTH_KEY = re.compile(r"tskey-auth-(?P<id>[A-Za-z0-9]+)-.+")
 _OAUTH_PREFIX = "tskey-client-"
 _JOIN_KEY = re.compile(r"(?<=joinKey=)[^,\s]*")
-_TAGS = re.compile(r"-advertise-tags[= ](\S+)")
+_TAGS = re.compile(r"-advertise-tags[= ](?P<tags>\S+)")
 _REQUEST_SECONDS = 15.0
 
 
 class KeyNotChecked(DrkitError):
-    """There is no answer about a key. That must not stop a restore."""
+    """drkit cannot find out whether a key works. It may well work, so this must not stop a restore."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -54,7 +58,7 @@ class TailscaleLogin:
     def tags(self) -> str:
         """The value of ``--advertise-tags``."""
         match = _TAGS.search(" ".join(self.extra_arguments))
-        return match[1] if match else ""
+        return match["tags"] if match else ""
 
     @property
     def expires(self) -> bool:
@@ -63,34 +67,60 @@ class TailscaleLogin:
 
 
 def find_login(files: Mapping[str, NodeFile]) -> TailscaleLogin | None:
-    """Return the login in the configuration of a server or an agent, if it has one. The file takes precedence."""
+    """Return the login of a k3s server or agent. None if it has none, or if its configuration is invalid."""
     for unit in (k3s.SERVER_UNIT, k3s.AGENT_UNIT):
         with suppress(SourceFailed):
-            editor = K3sConfigEditor(files, unit)
-            file = files.get(editor.text("vpn-auth-file"))
-            text = file.content.decode(errors="replace").strip() if file else editor.text("vpn-auth")
-            settings, _, extra = text.partition(",extraArgs=")
-            options = {name: value for name, _, value in (option.partition("=") for option in settings.split(","))}
-            if options.get("name") == "tailscale" and options.get("joinKey"):
-                return TailscaleLogin(
-                    key=register_secret(options["joinKey"]),
-                    control_server=options.get("controlServerURL", ""),
-                    extra_arguments=tuple(extra.split()),
-                )
+            if login := _parse_login(_read_vpn_auth(files, unit)):
+                return login
+
     return None
+
+
+def _read_vpn_auth(files: Mapping[str, NodeFile], unit: str) -> str:
+    editor = K3sConfigEditor(files, unit)
+    if file := files.get(editor.text("vpn-auth-file")):
+        return file.content.decode(errors="replace").strip()
+
+    return editor.text("vpn-auth")
+
+
+def _parse_login(vpn_auth: str) -> TailscaleLogin | None:
+    settings, _, extra_arguments = vpn_auth.partition(",extraArgs=")
+
+    options = {}
+    for option in settings.split(","):
+        name, _, value = option.partition("=")
+        options[name] = value
+
+    if options.get("name") != "tailscale" or not options.get("joinKey"):
+        return None
+
+    return TailscaleLogin(
+        key=register_secret(options["joinKey"]),
+        control_server=options.get("controlServerURL", ""),
+        extra_arguments=tuple(extra_arguments.split()),
+    )
 
 
 def agent_files(login: TailscaleLogin) -> dict[str, NodeFile]:
     """Return a configuration with another node's key. Its name, routes and other arguments stay with that node."""
     options = {"name": "tailscale", "joinKey": login.key, "controlServerURL": login.control_server}
-    options["extraArgs"] = login.tags and f"--advertise-tags={login.tags}"
+    if login.tags:
+        options["extraArgs"] = f"--advertise-tags={login.tags}"
+
     vpn_auth = ",".join(f"{name}={value}" for name, value in options.items() if value)
     return {k3s.CONFIG: NodeFile(f"vpn-auth: {json.dumps(vpn_auth)}\n".encode())}
 
 
 def with_key(vpn_auth: str, key: str) -> str:
     """Return the value of ``vpn-auth`` with another key. k3s cannot parse the options after an OAuth secret."""
-    return _JOIN_KEY.sub(lambda _: key.partition("?")[0], vpn_auth)
+    return _JOIN_KEY.sub(lambda _: _without_options(key), vpn_auth)
+
+
+def _without_options(key: str) -> str:
+    """Remove a suffix such as ``?ephemeral=false``."""
+    secret, _, _ = key.partition("?")
+    return secret
 
 
 def find_key_problem(login: TailscaleLogin, api_token: str, *, machines: int, now: datetime) -> str:
@@ -108,37 +138,57 @@ def find_key_problem(login: TailscaleLogin, api_token: str, *, machines: int, no
         raise KeyNotChecked("it belongs to another control server")
     if login.key.startswith(_OAUTH_PREFIX):
         return "" if _fetch_access_token(login.key) else "its OAuth client was revoked"
+
     auth_key = _AUTH_KEY.fullmatch(login.key)
-    if auth_key is None or not api_token:
-        raise KeyNotChecked("tailscale.api_token is not set" if auth_key else "its format is unknown")
+    if auth_key is None:
+        raise KeyNotChecked("its format is unknown")
+    if not api_token:
+        raise KeyNotChecked("tailscale.api_token is not set")
+
+    return _find_auth_key_problem(auth_key["id"], api_token, machines=machines, now=now)
+
+
+def _find_auth_key_problem(key_id: str, api_token: str, *, machines: int, now: datetime) -> str:
     token = _fetch_access_token(api_token) if api_token.startswith(_OAUTH_PREFIX) else api_token
-    status, key = _request("GET", f"tailnet/-/keys/{auth_key[1]}", headers={"Authorization": f"Bearer {token}"})
+    status, key = _request("GET", f"tailnet/-/keys/{key_id}", headers={"Authorization": f"Bearer {token}"})
     if status == HTTPStatus.NOT_FOUND:
         return "the tailnet does not have it"
     if status != HTTPStatus.OK:
         raise KeyNotChecked(f"Tailscale answered tailscale.api_token with status {status}")
+
     expires = fields.text(key, "expires")
     if expires and datetime.fromisoformat(expires) <= now:
         return f"it expired at {expires}"
     if key.get("invalid"):
         return "it was revoked or is used up"
+
     is_reusable = fields.at(key, "capabilities", "devices", "create", "reusable")
-    return "" if is_reusable or machines == 1 else f"it is for one machine, and {machines} need it"
+    if is_reusable or machines == 1:
+        return ""
+
+    return f"it is for one machine, and {machines} need it"
 
 
 def _fetch_access_token(secret: str) -> str:
-    """Return an empty string if the secret is refused. Like Tailscale's own client, this sends no real client id."""
-    form = {"grant_type": "client_credentials", "client_id": "unused", "client_secret": secret.partition("?")[0]}
+    """Exchange the secret of an OAuth client for an access token. Return an empty string if it is refused."""
+    # Like Tailscale's own client, this sends no real client id.
+    form = {"grant_type": "client_credentials", "client_id": "unused", "client_secret": _without_options(secret)}
     status, document = _request("POST", "oauth/token", fields=form, encode_multipart=False)
     if status not in {HTTPStatus.OK, HTTPStatus.UNAUTHORIZED}:
         raise KeyNotChecked(f"Tailscale answered with status {status}")
+
     return register_secret(fields.text(document, "access_token"))
 
 
 def _request(method: str, path: str, **options: Any) -> tuple[int, dict[str, Any]]:
+    """Return the HTTP status and the JSON answer, which is empty unless the status is 200."""
     try:
         with urllib3.PoolManager(timeout=_REQUEST_SECONDS, retries=False) as pool:
             response = pool.request(method, f"{API_URL}/{path}", **options)
-        return response.status, fields.mapping(response.json()) if response.status == HTTPStatus.OK else {}
+
+        if response.status != HTTPStatus.OK:
+            return response.status, {}
+
+        return response.status, fields.mapping(response.json())
     except (urllib3.exceptions.HTTPError, ValueError) as error:
         raise KeyNotChecked(f"Tailscale does not answer: {certificate_hint(error) or error}") from error

@@ -1,7 +1,10 @@
 """A mesh that wg-quick(8) has set up between the cluster's machines, rewritten for the machines that replace them.
 
-Keys and the addresses inside the tunnel stay. A new machine dials only other new machines: it has the key of the old
-one, so any other peer would follow it, and drop the old one while that may still be in use.
+Keys and the addresses inside the tunnel stay the same. Only the peers' ``Endpoint`` lines change.
+
+A new machine connects only to other new machines. WireGuard answers a key at the address from which it last heard it,
+and a new machine has the key of the old one. So a peer outside the restore would switch to the new machine and drop
+the old one, which may still be in use. The endpoints of such peers are removed.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ from drkit.common.text_format import join_host_port
 from drkit.sources.k3s.file_archive import NodeFile
 from drkit.target.machines import NewNode, ip_family
 
-CONFIG_PATH = re.compile(r"/etc/wireguard/([\w=+.-]{1,15})\.conf")
+CONFIG_PATH = re.compile(r"/etc/wireguard/(?P<interface>[\w=+.-]{1,15})\.conf")
 _SECTION_START = re.compile(r"(?m)^(?=[ \t]*\[)")
 _ENDPOINT_LINE = re.compile(r"(?mi)^[ \t]*Endpoint[ \t]*=.*\n?")
 
@@ -40,19 +43,25 @@ def rewrite_mesh(
     """Return, for each machine, the interfaces that have another one of the machines as a peer.
 
     Args:
-        files: the files of the old host that each machine replaces.
+        files: by the name of each new machine, the files of the old machine that it replaces.
     """
-    configs = {name: dict(_find_configs(own)) for name, own in files.items()}
-    owners = {key: name for name, own in configs.items() for text in own.values() if (key := _public_key(text))}
-    peers = {key: machines[name] for key, name in owners.items()}
-    return {
-        name: [
-            _rewrite(interface, text, peers)
-            for interface, text in own.items()
-            if _public_key(text) and any(key in owners for key in _values(text, "PublicKey"))
+    configs_by_machine = {name: dict(_find_configs(old_files)) for name, old_files in files.items()}
+
+    peers_by_key = {}
+    for name, configs in configs_by_machine.items():
+        for config in configs.values():
+            if public_key := _public_key(config):
+                peers_by_key[public_key] = machines[name]
+
+    interfaces = {}
+    for name, configs in configs_by_machine.items():
+        interfaces[name] = [
+            _rewrite(interface, config, peers_by_key)
+            for interface, config in configs.items()
+            if _public_key(config) and _find_peer(config, peers_by_key) is not None
         ]
-        for name, own in configs.items()
-    }
+
+    return interfaces
 
 
 def mesh_files(interfaces: Iterable[MeshInterface]) -> dict[str, NodeFile]:
@@ -61,45 +70,64 @@ def mesh_files(interfaces: Iterable[MeshInterface]) -> dict[str, NodeFile]:
 
 
 def tunnel_addresses(files: Mapping[str, NodeFile]) -> set[str]:
-    """Return the addresses of all WireGuard interfaces of a host."""
-    return {address.partition("/")[0] for _, config in _find_configs(files) for address in _values(config, "Address")}
+    """Return the addresses of all WireGuard interfaces of a machine, without prefix lengths."""
+    return {address for _, config in _find_configs(files) for address in _addresses(config)}
+
+
+def _addresses(config: str) -> Iterator[str]:
+    for value in _values(config, "Address"):
+        address, _, _prefix_length = value.partition("/")
+        yield address
 
 
 def _find_configs(files: Mapping[str, NodeFile]) -> Iterator[tuple[str, str]]:
+    """Yield the name and the configuration of each interface."""
     for path, file in sorted(files.items()):
         if match := CONFIG_PATH.fullmatch(path):
-            yield match[1], file.content.decode(errors="replace")
+            yield match["interface"], file.content.decode(errors="replace")
 
 
 def _values(text: str, key: str) -> list[str]:
+    """Return the values on all lines of the form ``Key = first, second  # comment``."""
     lines = re.findall(rf"(?mi)^[ \t]*{key}[ \t]*=([^#\n]*)", text)
     return [value.strip() for line in lines for value in line.split(",")]
 
 
 def _public_key(config: str) -> str:
+    """Derive the key by which peers know an interface. Empty if the configuration has no valid private key."""
     try:
-        private = X25519PrivateKey.from_private_bytes(base64.b64decode(_values(config, "PrivateKey")[0]))
+        encoded = _values(config, "PrivateKey")[0]
+        private_key = X25519PrivateKey.from_private_bytes(base64.b64decode(encoded))
     except (IndexError, ValueError):
         return ""
-    return base64.b64encode(private.public_key().public_bytes_raw()).decode()
+
+    return base64.b64encode(private_key.public_key().public_bytes_raw()).decode()
 
 
-def _rewrite(interface: str, config: str, peers: Mapping[str, NewNode]) -> MeshInterface:
+def _find_peer(text: str, peers_by_key: Mapping[str, NewNode]) -> NewNode | None:
+    """Return the first new machine whose public key is in a configuration, or in a section of one."""
+    return next((peers_by_key[key] for key in _values(text, "PublicKey") if key in peers_by_key), None)
+
+
+def _rewrite(interface: str, config: str, peers_by_key: Mapping[str, NewNode]) -> MeshInterface:
     sections = []
     undialed = []
+
     for section in _SECTION_START.split(config):
-        peer = next((peers[key] for key in _values(section, "PublicKey") if key in peers), None)
-        line = ""
-        for endpoint in _values(section, "Endpoint"):
-            if peer is None:
-                undialed.append(endpoint)
-            else:
-                line = f"Endpoint = {_new_endpoint(endpoint, peer)}\n"
-        sections.append(_ENDPOINT_LINE.sub(line, section))
-    addresses = (address.partition("/")[0] for address in _values(config, "Address"))
+        peer = _find_peer(section, peers_by_key)
+        endpoints = _values(section, "Endpoint")
+
+        endpoint_line = ""
+        if peer is None:
+            undialed += endpoints
+        elif endpoints:
+            endpoint_line = f"Endpoint = {_new_endpoint(endpoints[-1], peer)}\n"
+
+        sections.append(_ENDPOINT_LINE.sub(endpoint_line, section))
+
     return MeshInterface(
         name=interface,
-        addresses=tuple(filter(ip_family, addresses)),
+        addresses=tuple(address for address in _addresses(config) if ip_family(address)),
         config="".join(sections),
         undialed=tuple(undialed),
     )
@@ -108,8 +136,11 @@ def _rewrite(interface: str, config: str, peers: Mapping[str, NewNode]) -> MeshI
 def _new_endpoint(endpoint: str, peer: NewNode) -> str:
     """Return the peer's address of the same scope and family. A host name counts as public."""
     host, _, port = endpoint.rpartition(":")
-    family = ip_family(host := host.strip("[]"))
+    host = host.strip("[]")
+    family = ip_family(host)
     is_private = bool(family) and ip_address(host).is_private
+
     candidates = peer.addresses if is_private else (*peer.external, *peer.internal)
     address = next((address for address in candidates if ip_family(address) == family), candidates[0])
+
     return join_host_port(address, int(port) if port.isdecimal() else 0)
