@@ -141,14 +141,14 @@ def _join_addresses(addresses: Iterable[str]) -> str:
     return ", ".join(sorted(addresses)) or "none"
 
 
-def is_same_machine(node_addresses: Iterable[str], server_addresses: Iterable[str]) -> bool:
+def is_same_machine(node_addresses: Iterable[str], machine_addresses: Iterable[str]) -> bool:
     """Return whether a node and a provider's machine have an address in common.
 
     Args:
         node_addresses: as Kubernetes reports them. Host names are ignored.
-        server_addresses: the machine's addresses or ranges, such as ``192.0.2.10`` or ``2001:db8::/64``.
+        machine_addresses: the machine's addresses or ranges, such as ``192.0.2.10`` or ``2001:db8::/64``.
     """
-    ranges = [ip_network(address, strict=False) for address in server_addresses]
+    ranges = [ip_network(address, strict=False) for address in machine_addresses]
     return any(_in_ranges(address, ranges) for address in node_addresses)
 
 

@@ -172,7 +172,7 @@ def require_own_nodes(name: str, nodes: Iterable[str], power: PowerControl) -> N
     Raises:
         ConfigurationError: the provider does not know a node, as when a drkit.yaml was copied.
     """
-    foreign = [node for node in nodes if not power.has_server(node)]
+    foreign = [node for node in nodes if not power.has_machine(node)]
     if foreign:
         raise ConfigurationError(
             f"drills.provider is for disposable clusters, but {', '.join(foreign)} is not part of its cluster {name}",

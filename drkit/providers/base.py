@@ -75,19 +75,19 @@ class Provider(Protocol):
         """
         ...
 
-    def ensure_server(self, desired: DesiredResources, name: str) -> ProvisionedServer:
+    def ensure_machine(self, desired: DesiredResources, name: str) -> ProvisionedMachine:
         """Create or adopt a machine, and wait until it runs. Call ``ensure_shared_resources`` first."""
         ...
 
-    def server_addresses(self, desired: DesiredResources) -> frozenset[str]:
+    def machine_addresses(self, desired: DesiredResources) -> frozenset[str]:
         """Return the addresses of the restore's machines, including unfinished ones. Changes nothing."""
         ...
 
-    def running_servers(self, restore_id: str) -> dict[str, frozenset[str]]:
+    def running_machines(self, restore_id: str) -> dict[str, frozenset[str]]:
         """Return the addresses of the restore's machines that are not powered off, by name. Changes nothing."""
         ...
 
-    def store_host_keys(self, server: ProvisionedServer, host_keys: tuple[str, ...]) -> ProvisionedServer:
+    def store_host_keys(self, server: ProvisionedMachine, host_keys: tuple[str, ...]) -> ProvisionedMachine:
         """Replace the recorded host keys of a machine; see ``first_boot.replace_bootstrap_key``.
 
         Args:
@@ -95,7 +95,7 @@ class Provider(Protocol):
         """
         ...
 
-    def old_server_statuses(self, desired: DesiredResources) -> tuple[OldServerStatus, ...]:
+    def old_machine_statuses(self, desired: DesiredResources) -> tuple[OldMachineStatus, ...]:
         """Return the status of each machine of the old cluster. Changes nothing."""
         ...
 
@@ -103,7 +103,7 @@ class Provider(Protocol):
         """Make the cluster's volumes available to the new machines alone, or raise ``PreflightFailed``."""
         ...
 
-    def fence(self, desired: DesiredResources) -> tuple[OldServerStatus, ...]:
+    def fence(self, desired: DesiredResources) -> tuple[OldMachineStatus, ...]:
         """Remove the old machines from the load balancer, power them off and return their status.
 
         A provider that cannot do this reports them as not off.
@@ -172,15 +172,15 @@ class DesiredResources:
     """
 
     restore_id: str
-    servers: tuple[DesiredServer, ...]
+    servers: tuple[DesiredMachine, ...]
     keys: tuple[SshKey, ...] = ()
     network: DesiredNetwork | None = None
     firewalls: tuple[DesiredFirewall, ...] = ()
     placement_groups: tuple[str, ...] = ()
     balancer: DesiredLoadBalancer | None = None
     floating_ips: tuple[DesiredFloatingIp, ...] = ()
-    alternatives: tuple[ServerFallback, ...] = ()
-    old_servers: tuple[OldServer, ...] = ()
+    alternatives: tuple[MachineFallback, ...] = ()
+    old_servers: tuple[OldMachine, ...] = ()
     _: KW_ONLY
     replace: bool = False
     expires: str = ""
@@ -193,13 +193,13 @@ class DesiredResources:
                 f"{self.restore_id!r} is not a valid restore id: use lower-case letters, digits and hyphens"
             )
 
-    def server(self, name: str) -> DesiredServer:
+    def server(self, name: str) -> DesiredMachine:
         """Return the machine with this new name, which must be among ``servers``."""
         return next(server for server in self.servers if server.name == name)
 
 
 @dataclass(frozen=True)
-class DesiredServer:
+class DesiredMachine:
     """A machine to create.
 
     Attributes:
@@ -232,7 +232,7 @@ class DesiredServer:
 
 
 @dataclass(frozen=True)
-class ServerFallback:
+class MachineFallback:
     """A fallback for a sold-out server type: another type, another location, or both."""
 
     server_type: str | None = None
@@ -312,7 +312,7 @@ class DesiredFloatingIp:
 
 
 @dataclass(frozen=True)
-class OldServer:
+class OldMachine:
     """A machine of the old cluster, as recorded in the backup.
 
     Attributes:
@@ -350,7 +350,7 @@ class ResourceResult:
 
 
 @dataclass(frozen=True)
-class ProvisionedServer:
+class ProvisionedMachine:
     """A machine that has been created or adopted.
 
     Attributes:
@@ -402,7 +402,7 @@ class TargetHealth:
 
 
 @dataclass(frozen=True)
-class OldServerStatus:
+class OldMachineStatus:
     """The provider's view of a machine of the old cluster.
 
     Attributes:

@@ -36,10 +36,10 @@ def create_provider(config: Config, name: str, reporter: Reporter) -> Provider:
     return SshProvider(addresses)
 
 
-def server_architecture(provider: str | None, server_type: str) -> str:
+def machine_architecture(provider: str | None, server_type: str) -> str:
     """Return the CPU architecture of a provider's server type, such as ``arm64``, without querying the provider."""
     if plugin := find_plugin(provider):
-        return plugin.server_architecture(server_type)
+        return plugin.machine_architecture(server_type)
 
     # CAX is Hetzner's only line with ARM processors.
     return "arm64" if server_type.startswith("cax") else "amd64"

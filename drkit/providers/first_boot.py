@@ -36,7 +36,7 @@ from drkit.cluster.nodes.base import Node
 from drkit.common.errors import ProviderFailed
 from drkit.common.process import tail
 from drkit.common.redaction import register_secret
-from drkit.providers.base import SSH_PORT, DesiredNetwork, DesiredServer, Provider, ProvisionedServer
+from drkit.providers.base import SSH_PORT, DesiredMachine, DesiredNetwork, Provider, ProvisionedMachine
 
 KEY_TYPE = "ssh-ed25519"
 HOST_KEY_LABEL = "drkit-host-key"
@@ -157,7 +157,7 @@ def render_user_data(key: HostKeyPair, **settings: object) -> str:
     return "#cloud-config\n" + "".join(lines)
 
 
-def cloud_config_settings(server: DesiredServer, network: DesiredNetwork | None) -> dict[str, Any]:
+def cloud_config_settings(server: DesiredMachine, network: DesiredNetwork | None) -> dict[str, Any]:
     """Return the top-level keys of a machine's cloud-config, apart from its host key.
 
     Hetzner does not return the old machine's ``user_data``. These are the settings from it that clusters created by
@@ -182,8 +182,8 @@ def cloud_config_settings(server: DesiredServer, network: DesiredNetwork | None)
 
 
 def replace_bootstrap_key(
-    provider: Provider, server: ProvisionedServer, node: Node, trust: Callable[[ProvisionedServer], None]
-) -> ProvisionedServer:
+    provider: Provider, server: ProvisionedMachine, node: Node, trust: Callable[[ProvisionedMachine], None]
+) -> ProvisionedMachine:
     """Make a new machine generate and use its own host key, unless it already does. Return it with that key.
 
     This can be interrupted and repeated: the machine's labels always include the key in use.

@@ -22,7 +22,7 @@ class ProviderPlugin(Protocol):
     disposable: bool
     """Whether its clusters are only for practice. They allow every drill, and their tokens are not Hetzner's."""
 
-    default_server: tuple[str, str, str]
+    default_machine: tuple[str, str, str]
     """The type, image and location of new machines."""
 
     default_balancer: str | None
@@ -32,7 +32,7 @@ class ProviderPlugin(Protocol):
         """Return the provider that restores the cluster with this name."""
         ...
 
-    def server_architecture(self, server_type: str) -> str:
+    def machine_architecture(self, server_type: str) -> str:
         """Return the CPU architecture of a server type, as Kubernetes or ``uname -m`` names it."""
         ...
 

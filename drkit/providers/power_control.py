@@ -106,7 +106,7 @@ class PowerControl(Protocol):
         """The provider's name in messages."""
         ...
 
-    def has_server(self, server: str) -> bool:
+    def has_machine(self, server: str) -> bool:
         """Return whether the machine exists."""
         ...
 

@@ -30,12 +30,12 @@ from drkit.providers.base import (
     DesiredFirewall,
     DesiredFloatingIp,
     DesiredLoadBalancer,
+    DesiredMachine,
     DesiredNetwork,
     DesiredResources,
-    DesiredServer,
+    MachineFallback,
+    OldMachine,
     OldResource,
-    OldServer,
-    ServerFallback,
     SshKey,
 )
 from drkit.providers.hetzner import firewall_rules, old_servers, project
@@ -240,7 +240,7 @@ class _ResourcePlanner:
             balancer=self._balancer(),
             floating_ips=tuple(self._floating_ips()),
             alternatives=tuple(
-                ServerFallback(fallback.server_type, fallback.location) for fallback in self._target.alternatives
+                MachineFallback(fallback.server_type, fallback.location) for fallback in self._target.alternatives
             ),
             old_servers=self._old_machines(),
             replace=self._replace,
@@ -332,7 +332,7 @@ class _ResourcePlanner:
     def _machine_addresses(self, old_name: str) -> set[str]:
         return inventory.host_addresses(self._machine_facts.get(old_name) or {})
 
-    def _old_machines(self) -> tuple[OldServer, ...]:
+    def _old_machines(self) -> tuple[OldMachine, ...]:
         """Return the machines to fence: all old nodes, and the members of an external etcd that are replaced."""
         addresses = {str(node["name"]): frozenset(self._node_addresses(node)) for node in self._old_nodes}
 
@@ -353,7 +353,7 @@ class _ResourcePlanner:
 
     # The settings of one machine.
 
-    def _plan_machine(self, machine: _Machine) -> DesiredServer:
+    def _plan_machine(self, machine: _Machine) -> DesiredMachine:
         old_server = machine.old_server
         defaults = self._machine_defaults()
 
@@ -365,7 +365,7 @@ class _ResourcePlanner:
         old_public_addresses = project.resource_addresses({"public_net": old_server.get("public_net")})
         facts = self._machine_facts.get(self._old_name(machine.name), {})
 
-        return DesiredServer(
+        return DesiredMachine(
             name=self._new_names[machine.name],
             node_name=machine.name,
             role=machine.role,
@@ -385,7 +385,7 @@ class _ResourcePlanner:
 
     def _machine_defaults(self) -> _MachineDefaults:
         if plugin := find_plugin(self._provider):
-            return _MachineDefaults(*plugin.default_server)
+            return _MachineDefaults(*plugin.default_machine)
 
         if self._provider == "ssh":  # existing machines offer no choice
             return _MachineDefaults(server_type="host", image="", location="")

@@ -13,9 +13,9 @@ from drkit.providers.base import (
     DesiredResources,
     DnsChange,
     DnsRecordSet,
-    OldServerStatus,
+    OldMachineStatus,
     ProvisionedLoadBalancer,
-    ProvisionedServer,
+    ProvisionedMachine,
     ResourceResult,
     TargetHealth,
 )
@@ -61,36 +61,36 @@ class SshProvider:
     def ensure_shared_resources(self, desired: DesiredResources) -> tuple[ResourceResult, ...]:
         return ()
 
-    def ensure_server(self, desired: DesiredResources, name: str) -> ProvisionedServer:
+    def ensure_machine(self, desired: DesiredResources, name: str) -> ProvisionedMachine:
         machine = desired.server(name)
         address = self._addresses.get(machine.node_name)
         if not address:
             raise PreflightFailed(f"no address configured for {machine.node_name}")
 
-        return ProvisionedServer(name=name, node_name=machine.node_name, address=address, public=(address,))
+        return ProvisionedMachine(name=name, node_name=machine.node_name, address=address, public=(address,))
 
-    def server_addresses(self, desired: DesiredResources) -> frozenset[str]:
+    def machine_addresses(self, desired: DesiredResources) -> frozenset[str]:
         addresses = [self._addresses.get(machine.node_name) for machine in desired.servers]
         return frozenset(address for address in addresses if address)
 
-    def running_servers(self, restore_id: str) -> dict[str, frozenset[str]]:
+    def running_machines(self, restore_id: str) -> dict[str, frozenset[str]]:
         """Return nothing: a restore creates no machines here."""
         return {}
 
-    def store_host_keys(self, server: ProvisionedServer, host_keys: tuple[str, ...]) -> ProvisionedServer:
+    def store_host_keys(self, server: ProvisionedMachine, host_keys: tuple[str, ...]) -> ProvisionedMachine:
         """Store nothing: known_hosts belongs to the user."""
         return server
 
-    def old_server_statuses(self, desired: DesiredResources) -> tuple[OldServerStatus, ...]:
+    def old_machine_statuses(self, desired: DesiredResources) -> tuple[OldMachineStatus, ...]:
         """Report every old machine as possibly running, because its state is unknown."""
-        return tuple(OldServerStatus(machine.name, off=False) for machine in desired.old_servers)
+        return tuple(OldMachineStatus(machine.name, off=False) for machine in desired.old_servers)
 
     def take_over_volumes(self, desired: DesiredResources) -> None:
         """Do nothing: this provider has no volumes."""
 
-    def fence(self, desired: DesiredResources) -> tuple[OldServerStatus, ...]:
+    def fence(self, desired: DesiredResources) -> tuple[OldMachineStatus, ...]:
         """Report the status only. This provider cannot power machines off."""
-        return self.old_server_statuses(desired)
+        return self.old_machine_statuses(desired)
 
     def ensure_load_balancer(self, desired: DesiredResources) -> ProvisionedLoadBalancer | None:
         return None

@@ -13,7 +13,7 @@ from drkit.cluster.kube import fields
 from drkit.cluster.nodes.base import Node
 from drkit.common import process
 from drkit.common.errors import PreflightFailed
-from drkit.providers.factory import server_architecture
+from drkit.providers.factory import machine_architecture
 from drkit.steps.base import RestoreContext
 from drkit.target.infrastructure import checking_hosts, connect_host, desired_resources
 from drkit.target.machines import kubernetes_architecture
@@ -30,7 +30,7 @@ def check_server_types(context: RestoreContext) -> None:
         return
 
     provider = context.target.provider
-    _compare(context, {server.node_name: server_architecture(provider, server.server_type) for server in servers})
+    _compare(context, {server.node_name: machine_architecture(provider, server.server_type) for server in servers})
 
 
 def check_existing_hosts(context: RestoreContext, *, skip_unreachable: bool = False) -> None:

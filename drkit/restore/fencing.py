@@ -178,7 +178,7 @@ def probe_old_cluster(context: RestoreContext) -> old_cluster.OldClusterState:
     return old_cluster.OldClusterState(
         endpoints=endpoints,
         responding=old_cluster.probe_endpoints(endpoints),
-        servers=infrastructure.provider.old_server_statuses(infrastructure.desired),
+        servers=infrastructure.provider.old_machine_statuses(infrastructure.desired),
         address_reused=address_reused,
         inconclusive=inconclusive,
         serving=tuple(serving),
@@ -188,7 +188,7 @@ def probe_old_cluster(context: RestoreContext) -> old_cluster.OldClusterState:
 def _new_addresses(context: RestoreContext) -> set[str]:
     """Return the host names and addresses of the new machines, and of the load balancer once it has moved."""
     infrastructure = context.shared(Infrastructure)
-    hosts = set(infrastructure.provider.server_addresses(infrastructure.desired))
+    hosts = set(infrastructure.provider.machine_addresses(infrastructure.desired))
     hosts.update(context.shared(TargetMachines).addresses())
     for cutover in context.results_of(MovedTraffic):
         hosts.update(cutover.addresses)

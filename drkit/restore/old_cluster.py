@@ -27,7 +27,7 @@ from drkit.cluster.nodes.inventory import merge_members
 from drkit.cluster.views.nodes import NodeView
 from drkit.common.text_format import join_host_port
 from drkit.config.sections import ClusterConfig
-from drkit.providers.base import SSH_PORT, OldServerStatus
+from drkit.providers.base import SSH_PORT, OldMachineStatus
 from drkit.providers.hetzner.project import resource_addresses
 
 _log = logging.getLogger(__name__)
@@ -91,7 +91,7 @@ class OldClusterState:
 
     endpoints: tuple[OldEndpoint, ...]
     responding: tuple[OldEndpoint, ...]
-    servers: tuple[OldServerStatus, ...]
+    servers: tuple[OldMachineStatus, ...]
     _: KW_ONLY
     address_reused: bool = False
     inconclusive: tuple[OldEndpoint, ...] = ()
@@ -265,7 +265,7 @@ def find_cutover_blocker(state: OldClusterState, fenced: Collection[str]) -> Blo
 
 
 def unfenceable_endpoints(
-    candidates: Iterable[OldEndpoint], servers: Iterable[OldServerStatus]
+    candidates: Iterable[OldEndpoint], servers: Iterable[OldMachineStatus]
 ) -> tuple[OldEndpoint, ...]:
     """Return the endpoints that belong to no server that the provider can power off."""
     existing = [server for server in servers if server.exists]

@@ -16,7 +16,7 @@ from drkit.common.errors import NodeUnreachable, PreflightFailed, RestoreFailed,
 from drkit.common.process import DeadlineExceeded
 from drkit.common.waiting import NotReady, wait_for
 from drkit.providers import first_boot
-from drkit.providers.base import ADOPTED, ProvisionedServer
+from drkit.providers.base import ADOPTED, ProvisionedMachine
 from drkit.restore.architecture import check_existing_hosts, check_server_types
 from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.plan_contents import PlannedMachine, Role
@@ -25,7 +25,7 @@ from drkit.steps.request import RestoreMode
 from drkit.steps.results import Reminder
 from drkit.target.admin_api import admin_api
 from drkit.target.infrastructure import HETZNER, Infrastructure
-from drkit.target.machines import NETWORK_STEP_ID, CreatedServer, NewNode, TargetMachines, ip_family, server_step_id
+from drkit.target.machines import NETWORK_STEP_ID, CreatedMachine, NewNode, TargetMachines, ip_family, server_step_id
 
 BOOT_SECONDS = 600.0
 """How long a running server may take to accept SSH and get its private address."""
@@ -35,7 +35,7 @@ _SSH_TIMEOUT_SECONDS = 30.0
 def provision_steps(draft: PlanDraft) -> list[Step]:
     """Return the steps after which all machines of a rebuild accept SSH."""
     if not draft.target.creates_servers:
-        return [CreateServer(machine=machine, exists=True) for machine in draft.all_machines]
+        return [CreateMachine(machine=machine, exists=True) for machine in draft.all_machines]
 
     is_hetzner = draft.target.provider == HETZNER
     if is_hetzner and draft.policies.isolates_workloads and draft.target.network is None:
@@ -45,7 +45,7 @@ def provision_steps(draft: PlanDraft) -> list[Step]:
         )
 
     network = CreateNetwork(firewall=is_hetzner)
-    return [network, *(CreateServer(machine=machine, needs=(network.id,)) for machine in draft.all_machines)]
+    return [network, *(CreateMachine(machine=machine, needs=(network.id,)) for machine in draft.all_machines)]
 
 
 class CheckApi(Step):
@@ -84,7 +84,7 @@ class CreateNetwork(Step):
                 )
 
 
-class CreateServer(Step):
+class CreateMachine(Step):
     """Creates or adopts one machine, waits for SSH, and determines the addresses that the machine has as a node."""
 
     action = "server"
@@ -112,7 +112,7 @@ class CreateServer(Step):
         infrastructure = context.shared(Infrastructure)
         created = context.shared(TargetMachines).created
 
-        present = infrastructure.provider.server_addresses(infrastructure.desired) if created else frozenset()
+        present = infrastructure.provider.machine_addresses(infrastructure.desired) if created else frozenset()
         if missing := sorted(name for name, result in created.items() if result.server.address not in present):
             raise PreflightFailed(
                 f"{', '.join(missing)}: created by this restore, but no longer exists",
@@ -125,22 +125,22 @@ class CreateServer(Step):
             context.reporter.note(note)
         check_existing_hosts(context)
 
-    def run(self, call: StepCall) -> CreatedServer:
+    def run(self, call: StepCall) -> CreatedMachine:
         infrastructure = call.context.shared(Infrastructure)
         machines = call.context.shared(TargetMachines)
 
-        created = infrastructure.ensure_server(self.machine.name)
+        created = infrastructure.ensure_machine(self.machine.name)
         connection = machines.connect(self.machine.name, created)
         wait_for_ssh(connection)
 
-        def trust(server: ProvisionedServer) -> None:
+        def trust(server: ProvisionedMachine) -> None:
             machines.connect(self.machine.name, server)
 
         trusted = first_boot.replace_bootstrap_key(infrastructure.provider, created, connection, trust)
 
         node = wait_for_addresses(connection, self.machine.role, trusted)
         old_addresses = self._report_new_addresses(call, node.addresses)
-        return CreatedServer(server=trusted, node=node, old_addresses=old_addresses)
+        return CreatedMachine(server=trusted, node=node, old_addresses=old_addresses)
 
     def _report_new_addresses(self, call: StepCall, addresses: Sequence[str]) -> tuple[str, ...]:
         """Report what may refer to the addresses of the old node, and return them."""
@@ -186,7 +186,7 @@ def wait_for_ssh(node: Node) -> None:
     wait_for("the server to boot", log_in, seconds=BOOT_SECONDS, error=RestoreFailed, hint=hint)
 
 
-def wait_for_addresses(node: Node, role: Role, server: ProvisionedServer) -> NewNode:
+def wait_for_addresses(node: Node, role: Role, server: ProvisionedMachine) -> NewNode:
     """Wait for the server's private interface, which may come up after the public one."""
 
     def inspect() -> NewNode:
@@ -203,7 +203,7 @@ def wait_for_addresses(node: Node, role: Role, server: ProvisionedServer) -> New
     return wait_for(node.name, inspect, seconds=BOOT_SECONDS, error=RestoreFailed, hint=hint)
 
 
-def build_new_node(server: ProvisionedServer, role: Role, host: Mapping[str, Any]) -> NewNode | None:
+def build_new_node(server: ProvisionedMachine, role: Role, host: Mapping[str, Any]) -> NewNode | None:
     """Choose a new node's addresses, or return None if its internal address is not on an interface yet.
 
     Args:

@@ -25,7 +25,7 @@ from drkit.restore.teardown import destroy_restore, read_points, require_unused
 from drkit.steps.restore_journal import record_status
 from drkit.steps.restore_summaries import RestoreSummary, RunStatus
 from drkit.steps.target_lock import lock_target
-from drkit.target.admin_api import find_existing_api_host, open_api_access, uses_kubeconfig
+from drkit.target.admin_api import find_existing_api_machine, open_api_access, uses_kubeconfig
 from drkit.target.machines import target_ssh_settings
 from drkit.target.rehearsal_namespaces import delete_namespaces, reap_namespaces
 from drkit.vault.site import Site
@@ -220,6 +220,6 @@ def _connect(config: Config, target: str) -> Iterator[KubeApi]:
 
     ssh = target_ssh_settings(settings.ssh, config.cluster.ssh, creates_servers=False)
     with ExitStack() as stack:
-        api_host = find_existing_api_host(settings, target, ssh, stack)
+        api_host = find_existing_api_machine(settings, target, ssh, stack)
         access, _ = open_api_access(api_host, stack)
         yield connect(access, BULK_LIMITS)

@@ -11,7 +11,7 @@ from drkit.steps.base import RestorePlan
 from drkit.steps.recovered_points import RECOVERED
 from drkit.steps.restore_journal import RestoreHistory
 from drkit.steps.results import GivenUp, Reminder, StepMessage
-from drkit.target.machines import CreatedServer
+from drkit.target.machines import CreatedMachine
 
 NOT_ADOPTED = Finding(subject="adoption", message="the new cluster has no backups yet", hint="drkit adopt")
 
@@ -53,7 +53,7 @@ def manual_tasks(plan: RestorePlan, history: RestoreHistory) -> Iterator[Finding
         yield Finding(severity=Severity.NOTE, message=message)
 
     created = []
-    for result in history.results_of(CreatedServer):
+    for result in history.results_of(CreatedMachine):
         if result.server.provider_id:
             _, _, number = result.server.provider_id.rpartition("/")  # such as hcloud://42
             created.append(f"{result.server.name} (id {number})")

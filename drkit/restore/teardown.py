@@ -108,7 +108,7 @@ def require_unused(
         TargetNotEmpty: the servers are in production.
         ProviderFailed: the provider does not respond.
     """
-    servers = provider.running_servers(restore_id)
+    servers = provider.running_machines(restore_id)
     if not servers:
         return
 

@@ -25,7 +25,7 @@ from drkit.interfaces.source_discovery import DiscoveryCall
 from drkit.interfaces.source_kind import SourceKind
 from drkit.sources.commands.kind import Commands
 from drkit.sources.images.kind import Images
-from drkit.sources.k3s.kind import Datastore, EtcdHosts, ServerFiles, Topology
+from drkit.sources.k3s.kind import Datastore, EtcdMachines, ServerFiles, Topology
 from drkit.sources.objects.kind import Manifests
 from drkit.sources.postgres.kind import Databases, Globals
 from drkit.sources.volumes.kind import Volumes
@@ -39,7 +39,7 @@ KINDS: dict[str, SourceKind[Any]] = {
     for kind in (
         Datastore(),
         ServerFiles(),
-        EtcdHosts(),
+        EtcdMachines(),
         Manifests(),
         Topology(),
         Images(),

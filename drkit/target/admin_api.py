@@ -36,7 +36,7 @@ _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
-class ApiHost:
+class ApiMachine:
     """A k3s server, its address as seen from this machine, and the path of its kubeconfig."""
 
     node: Node
@@ -71,7 +71,7 @@ def admin_api(call: StepCall) -> HttpApi:
 class AdminApi:
     """A lazily opened admin connection to the target cluster. Thread-safe.
 
-    The API is reached directly if that is safe (``ApiHost.direct``) and its port is open, otherwise through SSH.
+    The API is reached directly if that is safe (``ApiMachine.direct``) and its port is open, otherwise through SSH.
     The lease of a cluster that was running before the restore is acquired on first use.
     """
 
@@ -149,7 +149,7 @@ class AdminApi:
     def _connect_with_kubeconfig(self, limits: RequestLimits) -> HttpApi:
         return cast("HttpApi", connect_cluster(self._context.config.cluster, limits))
 
-    def _locate(self) -> ApiHost:
+    def _locate(self) -> ApiMachine:
         """Return the k3s server whose API and admin kubeconfig the restore uses."""
         context = self._context
         machines = self._machines
@@ -159,14 +159,14 @@ class AdminApi:
             direct = not machines.ssh.jump and machines.ssh.port in {None, SSH_PORT}
             (configured,) = context.results_of(ConfiguredApi)
             address = machines.created[machines.first].server.address
-            return ApiHost(machines.node(machines.first), address, configured.kubeconfig, direct=direct)
+            return ApiMachine(machines.node(machines.first), address, configured.kubeconfig, direct=direct)
 
         if rebuilt := machines.rebuilt_earlier():
             name, first_server = next(iter(rebuilt.items()))
             _log.info("using the API server on %s: the target's last rebuild created it", name)
-            return ApiHost(machines.connect(name, first_server), first_server.address, KUBECONFIG)
+            return ApiMachine(machines.connect(name, first_server), first_server.address, KUBECONFIG)
 
-        return find_existing_api_host(context.target, context.plan.target, machines.ssh, context.stack)
+        return find_existing_api_machine(context.target, context.plan.target, machines.ssh, context.stack)
 
 
 def uses_kubeconfig(target: Target) -> bool:
@@ -177,7 +177,7 @@ def uses_kubeconfig(target: Target) -> bool:
     return isinstance(target, LiveTarget) and target.has_cluster and not target.servers
 
 
-def find_existing_api_host(settings: Target, target: str, ssh: SshConfig, stack: ExitStack) -> ApiHost:
+def find_existing_api_machine(settings: Target, target: str, ssh: SshConfig, stack: ExitStack) -> ApiMachine:
     """Return the first k3s server of an existing target that has a configured address.
 
     Args:
@@ -192,7 +192,7 @@ def find_existing_api_host(settings: Target, target: str, ssh: SshConfig, stack:
             node = connect_node(server.name, server.address, ssh)
             if isinstance(node, SshNode):
                 stack.callback(node.close)
-            return ApiHost(node, server.address, KUBECONFIG, direct=not ssh.jump)
+            return ApiMachine(node, server.address, KUBECONFIG, direct=not ssh.jump)
 
     raise PreflightFailed(
         f"no server address configured for target {target}",
@@ -200,7 +200,7 @@ def find_existing_api_host(settings: Target, target: str, ssh: SshConfig, stack:
     )
 
 
-def open_api_access(server: ApiHost, stack: ExitStack) -> tuple[ApiAccess, Tunnel | None]:
+def open_api_access(server: ApiMachine, stack: ExitStack) -> tuple[ApiAccess, Tunnel | None]:
     """Return the admin credentials, and the SSH tunnel if one had to be opened. ``stack`` closes the tunnel.
 
     Raises:

@@ -13,7 +13,7 @@ from drkit.common.errors import ConfigurationError, NodeUnreachable, PreflightFa
 from drkit.common.process import DeadlineExceeded
 from drkit.config.sections import Server, Target
 from drkit.providers import factory
-from drkit.providers.base import DesiredResources, ProvisionedServer
+from drkit.providers.base import DesiredResources, ProvisionedMachine
 from drkit.providers.resource_planner import for_rehearsal, plan_resources
 from drkit.steps.base import RestoreContext, RestorePlan
 from drkit.steps.plan_contents import PlannedMachine
@@ -36,10 +36,10 @@ class Infrastructure:
         self.desired = desired_resources(context)
         self.provider = factory.create_provider(context.config, context.plan.target, context.reporter)
 
-    def ensure_server(self, machine: str) -> ProvisionedServer:
+    def ensure_machine(self, machine: str) -> ProvisionedMachine:
         """Create or adopt the machine that has this name in the plan."""
         name_at_provider = next(server.name for server in self.desired.servers if server.node_name == machine)
-        return self.provider.ensure_server(self.desired, name_at_provider)
+        return self.provider.ensure_machine(self.desired, name_at_provider)
 
 
 def connect_host(context: RestoreContext, machine: str) -> Node:
@@ -48,7 +48,7 @@ def connect_host(context: RestoreContext, machine: str) -> Node:
     Do not call this for a target that creates its machines: it would create this one.
     """
     machines = context.shared(TargetMachines)
-    adopted = context.shared(Infrastructure).ensure_server(machine)
+    adopted = context.shared(Infrastructure).ensure_machine(machine)
     return machines.connect(machine, adopted)
 
 

@@ -23,7 +23,7 @@ from drkit.common import process
 from drkit.common.errors import ConfigurationError
 from drkit.common.state import workspace
 from drkit.config.sections import Server, SshConfig
-from drkit.providers.base import SSH_PORT, ProvisionedServer
+from drkit.providers.base import SSH_PORT, ProvisionedMachine
 from drkit.providers.naming import original_name
 from drkit.steps.base import RestoreContext
 from drkit.steps.plan_contents import PlannedMachine, Role
@@ -65,21 +65,21 @@ class NewNode:
         return tuple(dict.fromkeys((*self.internal, *self.external)))
 
 
-class CreatedServer(StepResult):
+class CreatedMachine(StepResult):
     """The result of a machine's ``server`` step."""
 
     unmasked = ("server", "node", "old_addresses")
 
-    server: ProvisionedServer
+    server: ProvisionedMachine
     node: NewNode
     old_addresses: tuple[str, ...] = ()
     """The addresses of the node that the machine replaces."""
 
     @staticmethod
-    def all_of(history: RestoreHistory) -> dict[PlannedMachine, CreatedServer]:
+    def all_of(history: RestoreHistory) -> dict[PlannedMachine, CreatedMachine]:
         """Return the machines that a restore has provisioned, starting with the first k3s server."""
         results = {machine: history.results.get(server_step_id(machine.name)) for machine in history.plan.all_machines}
-        return {machine: result for machine, result in results.items() if isinstance(result, CreatedServer)}
+        return {machine: result for machine, result in results.items() if isinstance(result, CreatedMachine)}
 
 
 def server_step_id(machine: str) -> str:
@@ -115,13 +115,13 @@ class TargetMachines:
         return next(iter(self.planned))
 
     @property
-    def created(self) -> dict[str, CreatedServer]:
+    def created(self) -> dict[str, CreatedMachine]:
         """The machines that are provisioned so far, by name. The members of an external etcd are included."""
         etcd_members = [member.name for member in self._context.plan.etcd_members]
         results = {name: self._context.results.get(server_step_id(name)) for name in (*self.planned, *etcd_members)}
-        return {name: result for name, result in results.items() if isinstance(result, CreatedServer)}
+        return {name: result for name, result in results.items() if isinstance(result, CreatedMachine)}
 
-    def rebuilt_earlier(self) -> dict[str, ProvisionedServer]:
+    def rebuilt_earlier(self) -> dict[str, ProvisionedMachine]:
         """Return the machines that the target's last rebuild created, by node name, starting with the first k3s server.
 
         Only the journal of that rebuild has their addresses and host keys. The result is empty if the configuration has
@@ -138,7 +138,7 @@ class TargetMachines:
         if last_rebuild is None or last_rebuild.expires or not last_rebuild.succeeded:
             return {}
 
-        created = CreatedServer.all_of(read_history(last_rebuild.path))
+        created = CreatedMachine.all_of(read_history(last_rebuild.path))
         return {result.node.name: result.server for result in created.values()}
 
     def node(self, name: str) -> Node:
@@ -172,7 +172,7 @@ class TargetMachines:
 
         return frozenset(addresses)
 
-    def connect(self, name: str, server: ProvisionedServer) -> Node:
+    def connect(self, name: str, server: ProvisionedMachine) -> Node:
         """Return a lazy connection that trusts ``server.host_keys`` or, without any, the user's known_hosts.
 
         Calls with the same name share one connection.
@@ -184,7 +184,7 @@ class TargetMachines:
 
             return self._nodes[name]
 
-    def _create_connection(self, name: str, machine: ProvisionedServer, ssh: SshConfig) -> Node:
+    def _create_connection(self, name: str, machine: ProvisionedMachine, ssh: SshConfig) -> Node:
         connection: Node
         if self._creates_servers:
             # A machine that drkit has created is never this machine, whatever its address.
@@ -196,7 +196,7 @@ class TargetMachines:
             self._cleanup.callback(connection.close)
         return connection
 
-    def _pin_host_keys(self, name: str, machine: ProvisionedServer) -> SshConfig:
+    def _pin_host_keys(self, name: str, machine: ProvisionedMachine) -> SshConfig:
         """Write the machine's host keys to a temporary known_hosts file, and return SSH settings that use it."""
         if not machine.host_keys:
             return self.ssh

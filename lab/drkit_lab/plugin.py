@@ -23,7 +23,7 @@ class LabPlugin(ProviderPlugin):
     """Servers are containers of the lab that has the cluster's name, or else of the one whose shell this is."""
 
     disposable = True
-    default_server = ("node", "node", "lab")
+    default_machine = ("node", "node", "lab")
     default_balancer = "balancer"
 
     def create_provider(self, cluster: str, reporter: Reporter) -> Provider:
@@ -34,7 +34,7 @@ class LabPlugin(ProviderPlugin):
         images = find_workload_archive(engine, lab, reporter) if containers.find_lab(engine, lab) else None
         return LabProvider(engine, lab, reporter, images)
 
-    def server_architecture(self, server_type: str) -> str:  # noqa: ARG002 - all servers are containers on this machine
+    def machine_architecture(self, server_type: str) -> str:  # noqa: ARG002 - all servers are containers on this machine
         return platform.machine()
 
     def create_power_control(self, cluster: str) -> PowerControl:

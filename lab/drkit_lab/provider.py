@@ -27,9 +27,9 @@ from drkit.providers.base import (
     DesiredResources,
     DnsChange,
     DnsRecordSet,
-    OldServerStatus,
+    OldMachineStatus,
     ProvisionedLoadBalancer,
-    ProvisionedServer,
+    ProvisionedMachine,
     ResourceResult,
     TargetHealth,
 )
@@ -95,7 +95,7 @@ class LabProvider:
         with _open_lab(self._engine, self._name) as lab:
             return (ResourceResult("network", lab.network, ADOPTED),) if desired.servers else ()
 
-    def ensure_server(self, desired: DesiredResources, name: str) -> ProvisionedServer:
+    def ensure_machine(self, desired: DesiredResources, name: str) -> ProvisionedMachine:
         spec = desired.server(name)
         with _open_lab(self._engine, self._name) as lab:
             container = running.find_member(self._engine, lab, name)
@@ -122,20 +122,20 @@ class LabProvider:
             container.reload()
             address = running.container_address(container, lab)
             key = running.wait_for_ssh(container, address)
-        return ProvisionedServer(
+        return ProvisionedMachine(
             name, spec.node_name, address, (address,), (address,), (key,), spec.server_type, spec.location
         )
 
-    def store_host_keys(self, server: ProvisionedServer, host_keys: tuple[str, ...]) -> ProvisionedServer:
+    def store_host_keys(self, server: ProvisionedMachine, host_keys: tuple[str, ...]) -> ProvisionedMachine:
         """Store nothing, because the key is always read from the container."""
         return replace(server, host_keys=host_keys, has_bootstrap_key=False)
 
-    def server_addresses(self, desired: DesiredResources) -> frozenset[str]:
+    def machine_addresses(self, desired: DesiredResources) -> frozenset[str]:
         with _open_lab(self._engine, self._name) as lab:
             created = self._created_by(desired.restore_id)
             return frozenset(filter(None, (running.container_address(container, lab) for container in created)))
 
-    def running_servers(self, restore_id: str) -> dict[str, frozenset[str]]:
+    def running_machines(self, restore_id: str) -> dict[str, frozenset[str]]:
         with _open_lab(self._engine, self._name) as lab:
             return {
                 str(container.labels[MEMBER_LABEL]): frozenset({running.container_address(container, lab)})
@@ -143,22 +143,22 @@ class LabProvider:
                 if container.status == RUNNING
             }
 
-    def old_server_statuses(self, desired: DesiredResources) -> tuple[OldServerStatus, ...]:
+    def old_machine_statuses(self, desired: DesiredResources) -> tuple[OldMachineStatus, ...]:
         with _open_lab(self._engine, self._name) as lab:
             statuses = {}
             for name, container in self._old_containers(lab, desired).items():
                 addresses = frozenset({running.container_address(container, lab)})
-                statuses[name] = OldServerStatus(
+                statuses[name] = OldMachineStatus(
                     name, off=container.status != RUNNING, exists=True, addresses=addresses
                 )
             return tuple(
-                statuses.get(server.name, OldServerStatus(server.name, off=True)) for server in desired.old_servers
+                statuses.get(server.name, OldMachineStatus(server.name, off=True)) for server in desired.old_servers
             )
 
     def take_over_volumes(self, desired: DesiredResources) -> None:
         """Do nothing: this provider has no volumes."""
 
-    def fence(self, desired: DesiredResources) -> tuple[OldServerStatus, ...]:
+    def fence(self, desired: DesiredResources) -> tuple[OldMachineStatus, ...]:
         with _open_lab(self._engine, self._name) as lab:
             old_containers = self._old_containers(lab, desired).values()
             addresses = {running.container_address(container, lab) for container in old_containers}
@@ -170,7 +170,7 @@ class LabProvider:
                 )
             for container in old_containers:
                 running.cut_power(container)
-        return self.old_server_statuses(desired)
+        return self.old_machine_statuses(desired)
 
     def ensure_load_balancer(self, desired: DesiredResources) -> ProvisionedLoadBalancer | None:
         if desired.balancer is None:
@@ -357,7 +357,7 @@ class LabPower:
         self._engine = engine
         self._lab = lab
 
-    def has_server(self, server: str) -> bool:
+    def has_machine(self, server: str) -> bool:
         with _open_lab(self._engine, self._lab) as lab:
             return running.find_member(self._engine, lab, server) is not None
 

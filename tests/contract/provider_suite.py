@@ -26,39 +26,39 @@ class ProviderSuite:
     def test_second_run_adopts_the_resources_of_the_first(self, provider: Provider, desired: DesiredResources) -> None:
         first = (
             provider.ensure_shared_resources(desired),
-            [provider.ensure_server(desired, server.name) for server in desired.servers],
+            [provider.ensure_machine(desired, server.name) for server in desired.servers],
         )
         second = (
             provider.ensure_shared_resources(desired),
-            [provider.ensure_server(desired, server.name) for server in desired.servers],
+            [provider.ensure_machine(desired, server.name) for server in desired.servers],
         )
         assert first == second
 
     def test_each_server_has_its_name_old_node_and_address(self, provider: Provider, desired: DesiredResources) -> None:
         provider.ensure_shared_resources(desired)
-        servers = [provider.ensure_server(desired, server.name) for server in desired.servers]
+        servers = [provider.ensure_machine(desired, server.name) for server in desired.servers]
         assert [(server.name, server.node_name) for server in servers] == [
             (server.name, server.node_name) for server in desired.servers
         ]
         assert len({server.address for server in servers}) == len(servers)
-        assert {server.address for server in servers} <= provider.server_addresses(desired)
+        assert {server.address for server in servers} <= provider.machine_addresses(desired)
         created = [] if provider.name == "ssh" else servers
-        running = provider.running_servers(desired.restore_id)
+        running = provider.running_machines(desired.restore_id)
         assert set(running) == {server.name for server in created}
         assert all(server.address in running[server.name] for server in created)
 
     def test_fencing_reports_every_old_server(self, provider: Provider, desired: DesiredResources) -> None:
-        assert [server.name for server in provider.old_server_statuses(desired)] == [
+        assert [server.name for server in provider.old_machine_statuses(desired)] == [
             server.name for server in desired.old_servers
         ]
         fenced = provider.fence(desired)
-        assert provider.old_server_statuses(desired) == fenced
+        assert provider.old_machine_statuses(desired) == fenced
         assert all(server.off for server in fenced if server.exists)
 
     def test_load_balancer_targets_only_the_new_servers(self, provider: Provider, desired: DesiredResources) -> None:
         provider.ensure_shared_resources(desired)
         for server in desired.servers:
-            provider.ensure_server(desired, server.name)
+            provider.ensure_machine(desired, server.name)
         balancer = provider.ensure_load_balancer(desired)
         assert balancer == provider.ensure_load_balancer(desired)
         if balancer is None:
@@ -88,7 +88,7 @@ class ProviderSuite:
 
     def test_regular_restore_never_expires(self, provider: Provider, desired: DesiredResources) -> None:
         provider.ensure_shared_resources(desired)
-        provider.ensure_server(desired, desired.servers[0].name)
+        provider.ensure_machine(desired, desired.servers[0].name)
         assert provider.expired_rehearsals(datetime.max.replace(tzinfo=UTC)) == ()
 
     def test_rehearsal_is_listed_as_expired_until_destroyed(
@@ -97,7 +97,7 @@ class ProviderSuite:
         expires = datetime(2026, 3, 1, 12, tzinfo=UTC)
         rehearsal = for_rehearsal(desired, format_timestamp(expires))
         provider.ensure_shared_resources(rehearsal)
-        provider.ensure_server(rehearsal, rehearsal.servers[0].name)
+        provider.ensure_machine(rehearsal, rehearsal.servers[0].name)
         assert provider.expired_rehearsals(expires - timedelta(seconds=1)) == ()
         assert provider.expired_rehearsals(expires) == (() if provider.name == "ssh" else (rehearsal.restore_id,))
         provider.destroy(rehearsal.restore_id)
@@ -108,7 +108,7 @@ class ProviderSuite:
     ) -> None:
         provider.ensure_shared_resources(desired)
         for server in desired.servers:
-            provider.ensure_server(desired, server.name)
+            provider.ensure_machine(desired, server.name)
         provider.ensure_load_balancer(desired)
         assert provider.destroy("another-restore") == ()
         removed = provider.destroy(desired.restore_id)

@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 
 from drkit.cli.main import app
 from drkit.config.loader import load_config
-from drkit.providers.base import ProvisionedServer
+from drkit.providers.base import ProvisionedMachine
 from drkit.providers.resource_planner import for_rehearsal
 from drkit.steps.restore_journal import StatusEntry
 from drkit.steps.restore_summaries import RunStatus, journal_paths
@@ -56,7 +56,7 @@ class User:
         config = load_config(self.file)
         run_backup(config, open_vaults(config), sources)
 
-    def restored(self, *records: StatusEntry, expires: str = "", restore: str = RESTORE) -> ProvisionedServer:
+    def restored(self, *records: StatusEntry, expires: str = "", restore: str = RESTORE) -> ProvisionedMachine:
         """Create the server of a restore, and a journal with these records."""
         desired = old_cluster.requested_resources(self.topology, restore_id=restore, agents=[])
         if expires:
@@ -65,7 +65,7 @@ class User:
         write_journal(plan, *records, restore_id=restore)
         provider = fast_provider(self.api)
         provider.ensure_shared_resources(desired)
-        return provider.ensure_server(desired, desired.servers[0].name)
+        return provider.ensure_machine(desired, desired.servers[0].name)
 
     def run(self, *options: str, expect: int = 0) -> str:
         """Run ``drkit restore --to new``, and return its stderr."""
@@ -80,7 +80,7 @@ class User:
         assert self._state() == before
         return message
 
-    def has(self, server: ProvisionedServer) -> bool:
+    def has(self, server: ProvisionedMachine) -> bool:
         """Return whether the server exists."""
         return server.name in old_cluster.project_state(self.api)["servers"]
 

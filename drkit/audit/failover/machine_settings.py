@@ -244,7 +244,7 @@ def require_own_project(cluster: DrillCluster, nodes: Iterable[NodeView]) -> Non
         return
 
     for node in nodes:
-        if power.has_server(node.name) and not is_same_machine(node.all_addresses, power.addresses(node.name)):
+        if power.has_machine(node.name) and not is_same_machine(node.all_addresses, power.addresses(node.name)):
             raise PreflightFailed(f"{node.name} of {power.name} belongs to another cluster", "check drills.token")
 
 

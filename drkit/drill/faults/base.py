@@ -245,7 +245,7 @@ class ProviderFault(ABC):
 
     def find_obstacle(self) -> str:
         """Return why the provider cannot inject the fault, or an empty string."""
-        if not self.power.has_server(self.target):
+        if not self.power.has_machine(self.target):
             return f"{self.power.name} has no machine {self.target}"
         return ""
 

@@ -19,7 +19,7 @@ from drkit.config.sections import ClusterConfig, CnpgDatabase, DrillsConfig, Ser
 from drkit.drill.target_cluster import DrillCluster, open_target_cluster
 from drkit.interfaces.source import Source
 from drkit.interfaces.source_discovery import start_discovery
-from drkit.restore.new_servers import list_hosts, write_host_keys
+from drkit.restore.new_machines import list_hosts, write_host_keys
 from drkit.restore.report import RestoreReport
 from drkit.sources.kinds import discover_sources, kind_of
 from drkit.steps.restore_journal import open_journal, read_history

@@ -21,7 +21,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from drkit.providers import naming
-from drkit.providers.base import ETCD, REVERTED, DesiredFirewall, DesiredResources, DesiredServer, ResourceResult
+from drkit.providers.base import ETCD, REVERTED, DesiredFirewall, DesiredMachine, DesiredResources, ResourceResult
 from drkit.providers.hetzner import servers
 from drkit.providers.hetzner.cloud_api import HetznerApi, find_by_name, is_created_by, require_resource
 
@@ -165,7 +165,7 @@ def _find_successors(desired: DesiredResources, new_servers: Mapping[str, BoundS
     return successors
 
 
-def _predecessor_addresses(spec: DesiredServer, desired: DesiredResources) -> tuple[str, ...]:
+def _predecessor_addresses(spec: DesiredMachine, desired: DesiredResources) -> tuple[str, ...]:
     """Return the old addresses whose access a new Hetzner server inherits."""
     if spec.old_addresses:
         return spec.old_addresses

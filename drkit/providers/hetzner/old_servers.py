@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from drkit.common.errors import ProviderFailed
 from drkit.providers import naming
-from drkit.providers.base import DesiredResources, OldServer, OldServerStatus
+from drkit.providers.base import DesiredResources, OldMachine, OldMachineStatus
 from drkit.providers.hetzner import cloud_volumes, load_balancer, servers
 from drkit.providers.hetzner.cloud_api import HetznerApi, find_by_name, id_of, is_created_by, labels_of
 from drkit.providers.hetzner.load_balancer import HetznerTarget, routes_to
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 
-def select_old_servers(nodes: Mapping[str, frozenset[str]], ids: Mapping[str, int]) -> tuple[OldServer, ...]:
+def select_old_servers(nodes: Mapping[str, frozenset[str]], ids: Mapping[str, int]) -> tuple[OldMachine, ...]:
     """Return an old Hetzner server for each node in the backup, control plane and workers, matched by name.
 
     Nodes report their own addresses. Matching by address would let a compromised node have any server in the project
@@ -41,9 +41,9 @@ def select_old_servers(nodes: Mapping[str, frozenset[str]], ids: Mapping[str, in
         ids: the id of each Hetzner server in the backup, by name.
     """
     if not nodes:  # the backup lists no nodes, so it has only the servers that drkit.yaml names
-        return tuple(OldServer(name, server_id) for name, server_id in ids.items())
+        return tuple(OldMachine(name, server_id) for name, server_id in ids.items())
 
-    return tuple(OldServer(name, ids.get(name), addresses) for name, addresses in nodes.items())
+    return tuple(OldMachine(name, ids.get(name), addresses) for name, addresses in nodes.items())
 
 
 def is_old_server(server: BoundServer, desired: DesiredResources) -> bool:
@@ -51,7 +51,7 @@ def is_old_server(server: BoundServer, desired: DesiredResources) -> bool:
     return any(_is_same_server(server, old) for old in desired.old_servers)
 
 
-def _is_same_server(server: BoundServer, old: OldServer) -> bool:
+def _is_same_server(server: BoundServer, old: OldMachine) -> bool:
     if old.id is not None:
         return server.id == old.id
 
@@ -59,11 +59,11 @@ def _is_same_server(server: BoundServer, old: OldServer) -> bool:
     return server.name == old.name and bool(servers.all_addresses(server) & old.addresses)
 
 
-def _find_old_servers(api: HetznerApi, desired: DesiredResources) -> dict[OldServer, BoundServer]:
+def _find_old_servers(api: HetznerApi, desired: DesiredResources) -> dict[OldMachine, BoundServer]:
     """Return the current state of each old Hetzner server that still exists in the project."""
     candidates = [server for server in api.client.servers.get_all() if not is_created_by(server, desired.restore_id)]
 
-    existing: dict[OldServer, BoundServer] = {}
+    existing: dict[OldMachine, BoundServer] = {}
     for old in desired.old_servers:
         server = next((candidate for candidate in candidates if _is_same_server(candidate, old)), None)
         if server is not None:
@@ -208,7 +208,7 @@ def find_name_conflicts(api: HetznerApi, desired: DesiredResources) -> Iterator[
             yield f"server {spec.name}: already exists and is not part of the old cluster"
 
 
-def read_statuses(api: HetznerApi, desired: DesiredResources) -> Iterator[OldServerStatus]:
+def read_statuses(api: HetznerApi, desired: DesiredResources) -> Iterator[OldMachineStatus]:
     """Yield the status of each old Hetzner server.
 
     A missing server counts as deleted, and so as off, only if the backup has its id and this is the project that it was
@@ -221,10 +221,10 @@ def read_statuses(api: HetznerApi, desired: DesiredResources) -> Iterator[OldSer
         server = existing.get(old)
         if server is None:
             is_deleted = is_same_project and old.id is not None
-            yield OldServerStatus(old.name, off=is_deleted)
+            yield OldMachineStatus(old.name, off=is_deleted)
         else:
             is_off = server.status == "off"
-            yield OldServerStatus(old.name, off=is_off, exists=True, addresses=servers.all_addresses(server))
+            yield OldMachineStatus(old.name, off=is_off, exists=True, addresses=servers.all_addresses(server))
 
 
 def _is_old_project(api: HetznerApi, desired: DesiredResources) -> bool:

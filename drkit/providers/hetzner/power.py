@@ -83,7 +83,7 @@ class HetznerPower:
         self._token = token
         self._endpoint = endpoint
 
-    def has_server(self, server: str) -> bool:
+    def has_machine(self, server: str) -> bool:
         with parsing_responses():
             return find_by_name(self._api.client.servers, server) is not None
 

@@ -17,10 +17,10 @@ from drkit.providers.base import (
     DesiredResources,
     DnsChange,
     DnsRecordSet,
-    OldServerStatus,
+    OldMachineStatus,
     ProviderVolume,
     ProvisionedLoadBalancer,
-    ProvisionedServer,
+    ProvisionedMachine,
     ResourceResult,
     TargetHealth,
 )
@@ -98,10 +98,10 @@ class HetznerProvider:
 
             return tuple(ensure_shared_resources(self._api, desired))
 
-    def ensure_server(self, desired: DesiredResources, name: str) -> ProvisionedServer:
+    def ensure_machine(self, desired: DesiredResources, name: str) -> ProvisionedMachine:
         with parsing_responses():
             old_servers.free_name(self._api, desired, name)
-            server = servers.ensure_server(self._api, self._lookups, desired, name)
+            server = servers.ensure_machine(self._api, self._lookups, desired, name)
 
             self._awaiting_host_key[name] = server
             return servers.describe_server(server, desired.server(name).node_name)
@@ -116,15 +116,15 @@ class HetznerProvider:
         with parsing_responses():
             firewall_rules.remove_own_firewall(self._api, desired)
 
-    def server_addresses(self, desired: DesiredResources) -> frozenset[str]:
+    def machine_addresses(self, desired: DesiredResources) -> frozenset[str]:
         with parsing_responses():
-            return servers.created_server_addresses(self._api, desired.restore_id)
+            return servers.created_machine_addresses(self._api, desired.restore_id)
 
-    def running_servers(self, restore_id: str) -> dict[str, frozenset[str]]:
+    def running_machines(self, restore_id: str) -> dict[str, frozenset[str]]:
         with parsing_responses():
             return servers.find_running_servers(self._api, restore_id)
 
-    def store_host_keys(self, server: ProvisionedServer, host_keys: tuple[str, ...]) -> ProvisionedServer:
+    def store_host_keys(self, server: ProvisionedMachine, host_keys: tuple[str, ...]) -> ProvisionedMachine:
         with parsing_responses():
             current = self._awaiting_host_key.pop(server.name, None)
             if current is None:
@@ -139,7 +139,7 @@ class HetznerProvider:
 
         return replace(server, host_keys=host_keys, has_bootstrap_key=has_bootstrap_key)
 
-    def old_server_statuses(self, desired: DesiredResources) -> tuple[OldServerStatus, ...]:
+    def old_machine_statuses(self, desired: DesiredResources) -> tuple[OldMachineStatus, ...]:
         with parsing_responses():
             return tuple(old_servers.read_statuses(self._api, desired))
 
@@ -153,11 +153,11 @@ class HetznerProvider:
             old_servers.detach_volumes(self._api, desired)
             cloud_volumes.require_attachable(self._api, desired)
 
-    def fence(self, desired: DesiredResources) -> tuple[OldServerStatus, ...]:
+    def fence(self, desired: DesiredResources) -> tuple[OldMachineStatus, ...]:
         with parsing_responses():
             old_servers.fence(self._api, desired)
 
-        return self.old_server_statuses(desired)
+        return self.old_machine_statuses(desired)
 
     def ensure_load_balancer(self, desired: DesiredResources) -> ProvisionedLoadBalancer | None:
         with parsing_responses():

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 from drkit.common.errors import ConfigurationError
-from drkit.providers.base import DesiredServer, ServerFallback
+from drkit.providers.base import DesiredMachine, MachineFallback
 from drkit.providers.hetzner.cloud_api import NOT_FOUND, HetznerApi, IgnoredErrors
 
 if TYPE_CHECKING:
@@ -71,8 +71,8 @@ class ServerCatalog:
 
 
 def server_choices(
-    server: DesiredServer,
-    alternatives: Sequence[ServerFallback],
+    server: DesiredMachine,
+    alternatives: Sequence[MachineFallback],
     catalog: ServerCatalog,
     zones: Iterable[str] | None = None,
 ) -> tuple[ServerChoice, ...]:
@@ -106,7 +106,7 @@ def server_choices(
     return offered
 
 
-def _configured_choices(server: DesiredServer, alternatives: Sequence[ServerFallback]) -> list[ServerChoice]:
+def _configured_choices(server: DesiredMachine, alternatives: Sequence[MachineFallback]) -> list[ServerChoice]:
     """Return the requested choice, then its alternatives. What an alternative leaves out stays as requested."""
     choices = [ServerChoice(server.server_type, server.location)]
 
@@ -134,7 +134,7 @@ def _find_successors(choices: Iterable[ServerChoice], catalog: ServerCatalog) ->
 
 
 def _validate_choices(
-    choices: Sequence[ServerChoice], server: DesiredServer, catalog: ServerCatalog, zones: set[str] | None
+    choices: Sequence[ServerChoice], server: DesiredMachine, catalog: ServerCatalog, zones: set[str] | None
 ) -> str:
     """Require that all choices are valid and have the same CPU architecture, and return that architecture."""
     first, *alternatives = choices

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 from drkit.common.errors import ProviderFailed
 from drkit.common.waiting import NotReady, wait_for
 from drkit.providers import first_boot, naming
-from drkit.providers.base import DesiredResources, DesiredServer, ProvisionedServer
+from drkit.providers.base import DesiredMachine, DesiredResources, ProvisionedMachine
 from drkit.providers.hetzner import server_types
 from drkit.providers.hetzner.cloud_api import (
     SOLD_OUT,
@@ -84,13 +84,13 @@ class _ServerOrder:
         cloud_config: the settings for the first boot, without the host key.
     """
 
-    spec: DesiredServer
+    spec: DesiredMachine
     labels: dict[str, str]
     shared_options: dict[str, Any]
     cloud_config: dict[str, Any]
 
 
-def ensure_server(api: HetznerApi, lookups: SharedLookups, desired: DesiredResources, name: str) -> BoundServer:
+def ensure_machine(api: HetznerApi, lookups: SharedLookups, desired: DesiredResources, name: str) -> BoundServer:
     """Create or adopt a Hetzner server, and wait until it runs.
 
     Raises:
@@ -137,7 +137,7 @@ def _adopt(api: HetznerApi, desired: DesiredResources, name: str) -> BoundServer
     return existing
 
 
-def _create(api: HetznerApi, lookups: SharedLookups, desired: DesiredResources, spec: DesiredServer) -> None:
+def _create(api: HetznerApi, lookups: SharedLookups, desired: DesiredResources, spec: DesiredMachine) -> None:
     """Create the Hetzner server with the first type and location in stock, retrying until the timeout."""
     catalog = lookups.get("catalog", lambda: server_types.fetch_catalog(api))
     zones = lookups.get("zones", lambda: network_zones(api, desired))
@@ -158,7 +158,7 @@ def _create(api: HetznerApi, lookups: SharedLookups, desired: DesiredResources, 
 
 
 def _prepare_order(
-    api: HetznerApi, lookups: SharedLookups, desired: DesiredResources, spec: DesiredServer
+    api: HetznerApi, lookups: SharedLookups, desired: DesiredResources, spec: DesiredMachine
 ) -> _ServerOrder:
     network = lookups.get("network", lambda: current_network(api, desired))
     cloud_config = first_boot.cloud_config_settings(spec, network)
@@ -173,7 +173,7 @@ def _prepare_order(
     return _ServerOrder(spec=spec, labels=labels, shared_options=shared_options, cloud_config=cloud_config)
 
 
-def _shared_options(api: HetznerApi, desired: DesiredResources, spec: DesiredServer) -> dict[str, Any]:
+def _shared_options(api: HetznerApi, desired: DesiredResources, spec: DesiredMachine) -> dict[str, Any]:
     """Return the arguments of hcloud's ``create`` that name shared resources."""
     from hcloud.ssh_keys import SSHKey  # noqa: PLC0415 - takes 0.3 s to import
 
@@ -326,7 +326,7 @@ def power_off(api: HetznerApi, *servers: BoundServer) -> None:
     api.wait_for_actions(actions)
 
 
-def created_server_addresses(api: HetznerApi, restore_id: str) -> frozenset[str]:
+def created_machine_addresses(api: HetznerApi, restore_id: str) -> frozenset[str]:
     """Return the addresses of all Hetzner servers that the restore created."""
     created = created_servers(api, restore_id)
     return frozenset(address for server in created for address in all_addresses(server))
@@ -346,14 +346,14 @@ def store_host_keys(server: BoundServer, host_keys: Sequence[str]) -> BoundServe
     return server.update(labels={**other_labels, **first_boot.host_key_labels(host_keys)})
 
 
-def describe_server(server: BoundServer, node_name: str) -> ProvisionedServer:
+def describe_server(server: BoundServer, node_name: str) -> ProvisionedMachine:
     """Return what a restore needs to know of a Hetzner server that replaces the node ``node_name``."""
     public = public_addresses(server)
     private = private_addresses(server)
     ssh_address = public[0] if public else private[0]
     type_name = server.server_type.name if server.server_type else None
 
-    return ProvisionedServer(
+    return ProvisionedMachine(
         name=str(server.name),
         node_name=node_name,
         address=ssh_address,

@@ -15,7 +15,7 @@ from drkit.providers.hetzner import project
 from drkit.setup.adoption.moved_databases import find_moved_databases
 from drkit.steps.restore_journal import RestoreHistory
 from drkit.target.infrastructure import HETZNER
-from drkit.target.machines import CreatedServer
+from drkit.target.machines import CreatedMachine
 
 
 def find_stale_settings(config: Config, file: Path, history: RestoreHistory) -> Iterator[Finding]:
@@ -39,7 +39,7 @@ def _review(config: Config, file: Path, history: RestoreHistory) -> Iterator[tup
     owner = find_name_owner(config.cluster.name, besides=file)
     if owner and owner[1].cluster.restored_by != history.restore_id:
         yield f"{owner[0]} still names the old servers", f"drkit adopt --config {shlex.quote(str(owner[0]))}"
-    servers = {created.server.name for created in CreatedServer.all_of(history).values()}
+    servers = {created.server.name for created in CreatedMachine.all_of(history).values()}
     for key, token in {"cluster.token": config.cluster.token, "drills.token": config.drills.token}.items():
         if token and target.provider == HETZNER and target.token not in (None, token):
             listed = project.read_project(secrets.fetch(token, key), project.cloud_endpoint())["servers"]

@@ -30,11 +30,11 @@ from drkit.config.model import Config
 from drkit.config.references import KeyPath
 from drkit.config.sections import Server, SshConfig
 from drkit.restore.fencing import MovedTraffic
-from drkit.restore.new_servers import list_hosts, write_host_keys
+from drkit.restore.new_machines import list_hosts, write_host_keys
 from drkit.setup.adoption.moved_databases import follow_lost_databases
 from drkit.steps.restore_journal import RestoreHistory
 from drkit.steps.target_lock import lock_target
-from drkit.target.machines import CreatedServer, ip_family
+from drkit.target.machines import CreatedMachine, ip_family
 
 _LOGIN_SECONDS = 30.0
 
@@ -80,7 +80,7 @@ class _Switch:
         self._config = config
         self._history = history
         self._directory = _directory(file, history.restore_id)
-        self._machines = CreatedServer.all_of(history)
+        self._machines = CreatedMachine.all_of(history)
         self._first = next(iter(self._machines.values())).server
 
     def prepare(self) -> dict[KeyPath, Any]:

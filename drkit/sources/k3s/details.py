@@ -48,7 +48,7 @@ class ServerFilesDetails(Details):
     """When the node's Tailscale key was written, if it is a key that expires."""
 
 
-class EtcdHostDetails(ServerFilesDetails):
+class EtcdMachineDetails(ServerFilesDetails):
     """The details of one member of an external etcd."""
 
     shown = ("node", "files", "version", "options")

@@ -12,7 +12,13 @@ from drkit.config.model import Config
 from drkit.interfaces.source import Source
 from drkit.interfaces.source_discovery import DiscoveryCall
 from drkit.interfaces.source_kind import PointDifference, SourceKind, VerifyCall, diff_mappings, diff_value
-from drkit.sources.k3s.details import ETCD_HOST, DatastoreDetails, EtcdHostDetails, ServerFilesDetails, TopologyDetails
+from drkit.sources.k3s.details import (
+    ETCD_HOST,
+    DatastoreDetails,
+    EtcdMachineDetails,
+    ServerFilesDetails,
+    TopologyDetails,
+)
 from drkit.sources.postgres.kind import Databases
 from drkit.vault.base import Vault
 from drkit.vault.points import archive_names
@@ -44,7 +50,7 @@ class Datastore(SourceKind[DatastoreDetails]):
             label,
             tuple(config.postgresql.bin_dirs),
             vaults=config.cluster.vaults,
-            has_etcd_hosts=bool(config.cluster.etcd),
+            has_etcd_machines=bool(config.cluster.etcd),
         )
         return [source]
 
@@ -140,29 +146,29 @@ class ServerFiles(_MachineFiles):
         return NodeRestorer()
 
 
-class EtcdHosts(_MachineFiles):
+class EtcdMachines(_MachineFiles):
     """What is needed to set up the members of an external etcd again. Their data is the source ``datastore``."""
 
     name = ETCD_HOST
-    details = EtcdHostDetails
+    details = EtcdMachineDetails
     traits = SourceTraits(removable=True, comes_and_goes=True, listed_with=("datastore",))
 
     def discover(self, call: DiscoveryCall) -> Sequence[Source]:
         if not call.etcd_hosts:
             return ()
 
-        from drkit.sources.k3s.etcd_hosts.source import EtcdHostSource
+        from drkit.sources.k3s.etcd_hosts.source import EtcdMachineSource
 
-        return [EtcdHostSource(machine, vaults=call.config.cluster.vaults) for machine in call.etcd_hosts]
+        return [EtcdMachineSource(machine, vaults=call.config.cluster.vaults) for machine in call.etcd_hosts]
 
     def summarize(self, entry: SourceEntry) -> str:
-        return f"etcd {EtcdHostDetails.of(entry).version}"
+        return f"etcd {EtcdMachineDetails.of(entry).version}"
 
     @property
     def restorer(self) -> Restorer:
-        from drkit.sources.k3s.restore.node_plan import HostRestorer
+        from drkit.sources.k3s.restore.node_plan import MachineRestorer
 
-        return HostRestorer()
+        return MachineRestorer()
 
 
 class Topology(SourceKind[TopologyDetails]):

@@ -17,7 +17,7 @@ from drkit.common.errors import RestoreFailed
 from drkit.common.redaction import register_secret
 from drkit.common.waiting import NotReady, wait_for
 from drkit.config.sections import K3sInstallation, SshConfig
-from drkit.providers.base import SERVER, SSH_PORT, DesiredResources, Provider, ProvisionedServer
+from drkit.providers.base import SERVER, SSH_PORT, DesiredResources, Provider, ProvisionedMachine
 from drkit.restore.provision import wait_for_addresses, wait_for_ssh
 from drkit.restore.traffic_cutover import unhealthy_targets
 from drkit.sources.k3s.restore import install_k3s
@@ -41,7 +41,7 @@ alter table document owner to docfast;
 class BuiltCluster:
     """The public addresses of the control plane and of the load balancer."""
 
-    server: ProvisionedServer
+    server: ProvisionedMachine
     balancer: str
 
 
@@ -54,7 +54,7 @@ def build_cluster(provider: Provider, desired: DesiredResources, ssh: SshConfig,
     provider.check(desired)
     provider.ensure_shared_resources(desired)
     # Not in threads: one that waits for a sold-out type would outlast Ctrl-C, and order its server after the removal.
-    servers = [provider.ensure_server(desired, spec.name) for spec in desired.servers]
+    servers = [provider.ensure_machine(desired, spec.name) for spec in desired.servers]
     assert ssh.known_hosts is not None  # noqa: S101 - the run's own file
     write_known_hosts(ssh.known_hosts, {server.address: server.host_keys for server in servers}, SSH_PORT, others=[])
     shared = {"token": register_secret(secrets.token_hex(16)), **parts.k3s_settings}

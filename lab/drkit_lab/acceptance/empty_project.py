@@ -14,9 +14,9 @@ from drkit.providers.base import (
     AGENT,
     SERVER,
     DesiredLoadBalancer,
+    DesiredMachine,
     DesiredNetwork,
     DesiredResources,
-    DesiredServer,
     SshKey,
 )
 from drkit.providers.hetzner import firewall_rules, server_types
@@ -85,7 +85,7 @@ class AcceptanceProject:
         firewall = firewall_rules.own_firewall(RUN, ["22/tcp"])
         labels = {_SERVER_LABEL: "true"}
         servers = tuple(
-            DesiredServer(name, name, role, order.server_type, _IMAGE, order.location, labels, (firewall.name,))
+            DesiredMachine(name, name, role, order.server_type, _IMAGE, order.location, labels, (firewall.name,))
             for name, role in NODES.items()
         )
         return DesiredResources(

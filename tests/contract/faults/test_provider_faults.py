@@ -359,7 +359,7 @@ def test_revert_note_round_trips_without_token(power: HetznerPower) -> None:
 def test_provider_can_be_recreated_from_its_access_data(power: HetznerPower) -> None:
     access = power.spec()
     assert TOKEN not in repr(access)
-    assert create_power_control(access, RecordingReporter()).has_server(TARGET_NODE)
+    assert create_power_control(access, RecordingReporter()).has_machine(TARGET_NODE)
     with pytest.raises(ProviderFailed):
         create_power_control(replace(access, provider="another"), RecordingReporter())
 

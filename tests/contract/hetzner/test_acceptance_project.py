@@ -52,7 +52,7 @@ def _account(api: HetznerStandIn, monkeypatch: pytest.MonkeyPatch) -> None:
 def create(provider: Provider, desired: DesiredResources) -> None:
     provider.ensure_shared_resources(desired)
     for server in desired.servers:
-        provider.ensure_server(desired, server.name)
+        provider.ensure_machine(desired, server.name)
     provider.ensure_load_balancer(desired)
 
 

@@ -62,7 +62,7 @@ def test_server_is_returned_only_when_running(api: HetznerStandIn, provider: Het
     desired = requested_resources(create_old_cluster(api))
     provider.ensure_shared_resources(desired)
     api.project.injected.seconds = 0.3
-    server = provider.ensure_server(desired, desired.servers[0].name)
+    server = provider.ensure_machine(desired, desired.servers[0].name)
     assert project_state(api)["servers"][server.name]["status"] == "running"
 
 
@@ -94,7 +94,7 @@ def test_project_limit_is_reported_with_a_hint(api: HetznerStandIn, provider: He
     provider.ensure_shared_resources(desired)
     api.project.injected.limits = {"servers": 4}
     with pytest.raises(ProviderFailed, match="server_limit") as excinfo:
-        provider.ensure_server(desired, desired.servers[0].name)
+        provider.ensure_machine(desired, desired.servers[0].name)
     assert "higher limit" in excinfo.value.hint
 
 
@@ -104,9 +104,9 @@ def test_alternatives_are_tried_in_order_when_sold_out(api: HetznerStandIn, prov
     )
     provider.ensure_shared_resources(desired)
     api.project.injected.sold_out = {("cax11", "nbg1"), ("cax11", "fsn1")}
-    server = provider.ensure_server(desired, desired.servers[0].name)
+    server = provider.ensure_machine(desired, desired.servers[0].name)
     assert (server.server_type, server.location) == ("cax21", "hel1")
-    assert provider.ensure_server(desired, desired.servers[0].name) == server
+    assert provider.ensure_machine(desired, desired.servers[0].name) == server
 
 
 def test_discontinued_server_type_needs_an_alternative(
@@ -123,7 +123,7 @@ def test_discontinued_server_type_needs_an_alternative(
     desired = requested_resources(document, alternatives=[{"location": "fsn1"}])
     provider.check(desired)
     provider.ensure_shared_resources(desired)
-    assert provider.ensure_server(desired, desired.servers[0].name).location == "fsn1"
+    assert provider.ensure_machine(desired, desired.servers[0].name).location == "fsn1"
 
 
 def test_sold_out_server_type_is_retried(
@@ -132,7 +132,7 @@ def test_sold_out_server_type_is_retried(
     desired = requested_resources(create_old_cluster(api))
     provider.ensure_shared_resources(desired)
     api.project.injected.faults = [RequestFault("/servers", "POST", times=2, status=412, code="resource_unavailable")]
-    server = hetzner(api, reporter).ensure_server(desired, desired.servers[0].name)
+    server = hetzner(api, reporter).ensure_machine(desired, desired.servers[0].name)
     assert server.location == "nbg1"
     assert any("sold out: cax11 in nbg1" in note for note in reporter.notes)
 
@@ -143,7 +143,7 @@ def test_sold_out_error_lists_all_attempts(api: HetznerStandIn) -> None:
     hetzner(api).ensure_shared_resources(desired)
     api.project.injected.sold_out = {("cax11", "nbg1"), ("cax11", "fsn1")}
     with pytest.raises(ProviderFailed, match="cax11 in nbg1, cax11 in fsn1") as excinfo:
-        provider.ensure_server(desired, desired.servers[0].name)
+        provider.ensure_machine(desired, desired.servers[0].name)
     assert "alternatives" in excinfo.value.hint
     assert any("sold out now" in note for note in provider.check(desired))
 
@@ -153,7 +153,7 @@ def test_server_is_recreated_after_a_failed_action(api: HetznerStandIn, provider
     desired = requested_resources(create_old_cluster(api))
     provider.ensure_shared_resources(desired)
     api.project.injected.failing = [FailedAction("create_server", code)]
-    server = provider.ensure_server(desired, desired.servers[0].name)
+    server = provider.ensure_machine(desired, desired.servers[0].name)
     servers = project_state(api)["servers"]
     assert servers[server.name]["status"] == "running"
     assert len(servers) == 5
@@ -165,7 +165,7 @@ def test_server_that_never_starts_fails_and_can_be_destroyed(api: HetznerStandIn
     hetzner(api).ensure_shared_resources(desired)
     api.project.injected.failing = [FailedAction("start_server", "internal_error", 10**6)]
     with pytest.raises(ProviderFailed):
-        provider.ensure_server(desired, desired.servers[0].name)
+        provider.ensure_machine(desired, desired.servers[0].name)
     api.project.injected.failing = []
     hetzner(api).destroy(RESTORE)
     assert len(project_state(api)["servers"]) == 4

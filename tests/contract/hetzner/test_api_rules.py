@@ -68,7 +68,7 @@ def test_refused_type_is_skipped(api: HetznerStandIn, provider: HetznerProvider,
     assert create_first_server(provider, desired).server_type == "cax21"
     fault.times = 2
     with pytest.raises(ProviderFailed, match="unsupported location"):
-        provider.ensure_server(desired, desired.servers[1].name)
+        provider.ensure_machine(desired, desired.servers[1].name)
 
 
 @pytest.mark.parametrize("name", ["cax11", "debian-13", "lb11"])
@@ -158,7 +158,7 @@ def test_primary_ip_of_a_public_target(api: HetznerStandIn, provider: HetznerPro
     before = project_state(api)["balancers"]
     desired = requested_resources(topology(api), replace=True)
     provider.ensure_shared_resources(desired)
-    assert provider.ensure_server(desired, "k3s-w1").address == address
+    assert provider.ensure_machine(desired, "k3s-w1").address == address
     assert project_state(api)["balancers"]["second"][0] == ["server k3s-w2"]
     provider.destroy(RESTORE)
     assert project_state(api)["balancers"] == before

@@ -55,7 +55,7 @@ def test_default_route_without_public_ipv4(
     assert "no public IPv4" not in " ".join(provider.check(desired))
     create_first_server(provider, desired)
     (script,) = user_data(machines)["bootcmd"]
-    provider.ensure_server(desired, desired.servers[1].name)
+    provider.ensure_machine(desired, desired.servers[1].name)
     assert "bootcmd" not in user_data(machines)
     if subprocess.run([*_ISOLATED, "true"], check=False).returncode:
         pytest.skip("cannot create namespaces")

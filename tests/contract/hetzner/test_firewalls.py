@@ -10,7 +10,7 @@ import pytest
 
 from drkit.cluster.nodes import local_firewall
 from drkit.cluster.nodes.inventory import LocalNode
-from drkit.providers.base import DesiredResources, ProvisionedServer
+from drkit.providers.base import DesiredResources, ProvisionedMachine
 from drkit.providers.hetzner.project import read_project, select_cluster_resources
 from drkit.providers.hetzner.provider import HetznerProvider
 from drkit.providers.resource_planner import for_rehearsal
@@ -20,7 +20,7 @@ from drkit.sources.k3s.restore.firewall_steps import QueryAddresses, UpdateFirew
 from drkit.sources.k3s.restore.node_replacement import OldNode
 from drkit.sources.k3s.restore.node_setups import NodeSetups
 from drkit.target.infrastructure import Infrastructure
-from drkit.target.machines import CreatedServer, NewNode, server_step_id
+from drkit.target.machines import CreatedMachine, NewNode, server_step_id
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.support.hetzner.old_cluster import (
     NODES,
@@ -56,16 +56,16 @@ def admitted(api: HetznerStandIn, server: str, port: int) -> set[str]:
     return set(ranges()) if applied else {"0.0.0.0/0", "::/0"}
 
 
-def create_servers(provider: HetznerProvider, desired: DesiredResources) -> list[ProvisionedServer]:
+def create_servers(provider: HetznerProvider, desired: DesiredResources) -> list[ProvisionedMachine]:
     provider.ensure_shared_resources(desired)
-    return [provider.ensure_server(desired, server.name) for server in desired.servers]
+    return [provider.ensure_machine(desired, server.name) for server in desired.servers]
 
 
-def hosts(servers: list[ProvisionedServer]) -> set[str]:
+def hosts(servers: list[ProvisionedMachine]) -> set[str]:
     return {f"{server.address}/32" for server in servers}
 
 
-def dual_stack(servers: list[ProvisionedServer]) -> set[str]:
+def dual_stack(servers: list[ProvisionedMachine]) -> set[str]:
     return hosts(servers) | {f"{server.public[1]}/128" for server in servers}
 
 
@@ -174,7 +174,7 @@ def test_rehearsal_and_live_cluster_do_not_admit_each_other(api: HetznerStandIn,
 
 def restore_twice(
     api: HetznerStandIn, provider: HetznerProvider, document: dict[str, Any], **target: Any
-) -> tuple[list[ProvisionedServer], list[ProvisionedServer]]:
+) -> tuple[list[ProvisionedMachine], list[ProvisionedMachine]]:
     """Restore a cluster, back the new one up, and restore that. The servers of both restores remain."""
     first = create_servers(provider, desired := requested_resources(document, restore_id="first", **target))
     provider.admit_new_servers(desired)
@@ -227,7 +227,7 @@ def test_own_firewall_stays_unless_the_local_one_can_take_over(
     runner = StepRunner(make_plan())
     node = NewNode("s1", "server", (internal or servers[0].address,))
     runner.add_machine(MACHINE, node, LocalNode("s1"))
-    runner.results[server_step_id("s1")] = CreatedServer(server=replace(servers[0], host_keys=()), node=node)
+    runner.results[server_step_id("s1")] = CreatedMachine(server=replace(servers[0], host_keys=()), node=node)
     runner.share(Infrastructure, provider=provider, desired=desired)
     with hetzner_k3s.ip_query_server("127.0.0.1", "secret-token", lambda: [servers[0].address] * is_listed) as url:
         files = {path: NodeFile(text.encode()) for path, text in hetzner_k3s.firewall_files(url, token, "").items()}

@@ -29,7 +29,7 @@ def test_initial_host_key_is_recorded_and_can_be_replaced(
 ) -> None:
     desired = requested_resources(create_old_cluster(api))
     provider.ensure_shared_resources(desired)
-    server = provider.ensure_server(desired, desired.servers[0].name)
+    server = provider.ensure_machine(desired, desired.servers[0].name)
     user_data = next(spec.user_data for spec in machines.specs.values() if spec.name == server.name)
     document = YAML(typ="safe").load(user_data)
     assert user_data.startswith("#cloud-config\n")
@@ -37,10 +37,10 @@ def test_initial_host_key_is_recorded_and_can_be_replaced(
     assert server.has_bootstrap_key
     assert len(server.host_keys) == 1
     with_both_keys = provider.store_host_keys(server, (OWN_KEY, *server.host_keys))
-    assert provider.ensure_server(desired, server.name) == with_both_keys
+    assert provider.ensure_machine(desired, server.name) == with_both_keys
     rotated = provider.store_host_keys(with_both_keys, (OWN_KEY,))
     assert rotated == replace(server, host_keys=(OWN_KEY,), has_bootstrap_key=False)
-    assert provider.ensure_server(desired, server.name) == rotated
+    assert provider.ensure_machine(desired, server.name) == rotated
 
 
 OWN_KEY = "ssh-ed25519 " + base64.b64encode(b"\0\0\0\x0bssh-ed25519\0\0\0 " + bytes(32)).decode()
@@ -58,7 +58,7 @@ def test_sshd_with_the_key_from_user_data_is_trusted(
 ) -> None:
     desired = requested_resources(create_old_cluster(api))
     provider.ensure_shared_resources(desired)
-    server = provider.ensure_server(desired, desired.servers[0].name)
+    server = provider.ensure_machine(desired, desired.servers[0].name)
     user_data = next(spec.user_data for spec in machines.specs.values() if spec.name == server.name)
     key = fresh_host.directory / "host_key"
     key.write_text(YAML(typ="safe").load(user_data)["ssh_keys"]["ed25519_private"])

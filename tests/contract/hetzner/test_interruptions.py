@@ -148,6 +148,6 @@ def test_destroy_keeps_the_servers_of_another_restore(api: HetznerStandIn, provi
     before = set(project_state(api)["servers"])
     provider.ensure_shared_resources(second)
     for server in second.servers:
-        provider.ensure_server(second, server.name)
+        provider.ensure_machine(second, server.name)
     provider.destroy("restore-2")
     assert set(project_state(api)["servers"]) == before

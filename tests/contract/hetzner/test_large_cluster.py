@@ -162,7 +162,7 @@ def test_150_nodes_need_at_most_1500_requests(
 def test_requests_beyond_the_limit_are_refused_and_repeated(api: HetznerStandIn) -> None:
     api.project.injected.rate_limit = limit = RateLimit(size=2, refill_seconds=0.2)
     provider = hetzner(api)
-    until(lambda: not provider.running_servers("any") and limit.refused)
+    until(lambda: not provider.running_machines("any") and limit.refused)
 
 
 def autoscaled(*with_volumes: str, static: Sequence[str] = WORKERS) -> dict[str, Any]:

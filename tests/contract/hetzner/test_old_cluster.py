@@ -40,7 +40,7 @@ def test_existing_resources_are_adopted(
         f"drkit-{naming.short_id(RESTORE)}": CREATED,
     }
     for server in desired.servers:
-        provider.ensure_server(desired, server.name)
+        provider.ensure_machine(desired, server.name)
     balancer = provider.ensure_load_balancer(desired)
     assert balancer is not None
     assert (balancer.addresses, balancer.outcome) == ((before["public_net"]["ipv4"]["ip"],), ADOPTED)
@@ -60,7 +60,7 @@ def test_missing_resources_are_recreated_identically(api: HetznerStandIn, provid
     desired = requested_resources(document)
     provider.ensure_shared_resources(desired)
     for planned in desired.servers:
-        provider.ensure_server(desired, planned.name)
+        provider.ensure_machine(desired, planned.name)
     provider.ensure_load_balancer(desired)
     for collection, keys in (
         ("networks", ("name", "ip_range", "subnets", "routes")),
@@ -85,7 +85,7 @@ def test_provider_id_has_the_cloud_controller_format(api: HetznerStandIn, provid
     """See hcloud-cloud-controller-manager, "Provider ID"."""
     desired = requested_resources(create_old_cluster(api))
     provider.ensure_shared_resources(desired)
-    server = provider.ensure_server(desired, desired.servers[0].name)
+    server = provider.ensure_machine(desired, desired.servers[0].name)
     actual = client(api).servers.get_by_name(server.name)
     assert actual is not None
     assert server.provider_id == f"hcloud://{actual.id}"
@@ -97,7 +97,7 @@ def test_new_servers_get_no_traffic_before_cutover(
     """The load balancer's label selector would match the new servers, so it is removed first."""
     desired = requested_resources(create_old_cluster(api))
     provider.ensure_shared_resources(desired)
-    servers = [provider.ensure_server(desired, server.name) for server in desired.servers]
+    servers = [provider.ensure_machine(desired, server.name) for server in desired.servers]
     api.project.close()
     targets = next(iter(machines.balancers.values()))[1]
     assert len(targets) == 2
@@ -157,7 +157,7 @@ def test_name_of_an_unrelated_server_is_not_taken_over(api: HetznerStandIn, prov
     before = project_state(api)["servers"]["k3s-w1"]
     provider.ensure_shared_resources(desired)
     with pytest.raises(ProviderFailed, match="not part of the old cluster"):
-        provider.ensure_server(desired, "k3s-w1")
+        provider.ensure_machine(desired, "k3s-w1")
     assert project_state(api)["servers"]["k3s-w1"] == before
 
 
@@ -173,7 +173,7 @@ def test_replace_moves_a_persistent_primary_ip_and_destroy_reverts_it(
         address.update(auto_delete=False, name="kept")
     desired = requested_resources(old_cluster.topology(api), replace=True)
     provider.ensure_shared_resources(desired)
-    assert provider.ensure_server(desired, "k3s-w1").address == address["ip"]
+    assert provider.ensure_machine(desired, "k3s-w1").address == address["ip"]
     provider.destroy(RESTORE)
     assert address["assignee_id"] == old["id"]
     assert address["labels"] == {}
@@ -211,7 +211,7 @@ def test_volume_is_taken_over_only_from_an_old_server_that_is_off(
     provider.ensure_shared_resources(desired)
     with pytest.raises(PreflightFailed, match="where no new server is"):
         provider.take_over_volumes(desired)
-    provider.ensure_server(desired, desired.servers[0].name)
+    provider.ensure_machine(desired, desired.servers[0].name)
     with pytest.raises(PreflightFailed, match="attached to k3s-w1"):
         provider.take_over_volumes(desired)
     provider.fence(replace(desired, volumes=()))
@@ -232,7 +232,7 @@ def test_floating_ip_moves_to_the_new_server_and_destroy_reverts_it(
     hcloud_client.floating_ips.create("ipv4", name="entry", server=holder)
     desired = requested_resources(old_cluster.topology(api))
     provider.ensure_shared_resources(desired)
-    servers = {server.name: provider.ensure_server(desired, server.name) for server in desired.servers}
+    servers = {server.name: provider.ensure_machine(desired, server.name) for server in desired.servers}
     provider.ensure_load_balancer(desired)
     entry = hcloud_client.floating_ips.get_by_name("entry")
     assert entry is not None

@@ -44,7 +44,7 @@ def provision(provider: HetznerProvider, desired: DesiredResources) -> None:
     provider.check(desired)
     provider.ensure_shared_resources(desired)
     for server in desired.servers:
-        provider.ensure_server(desired, server.name)
+        provider.ensure_machine(desired, server.name)
     assert provider.ensure_load_balancer(desired) is None
 
 
@@ -72,7 +72,7 @@ def test_only_expired_rehearsals_are_removed(
     document = create_old_cluster(api)
     permanent = requested_resources(document, restore_id="lives")
     provider.ensure_shared_resources(permanent)
-    provider.ensure_server(permanent, permanent.servers[0].name)
+    provider.ensure_machine(permanent, permanent.servers[0].name)
     before = project_state(api)
     provision(provider, rehearsal(document, "second", NOW + timedelta(hours=1)))
     with_second = project_state(api)

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from drkit.cluster import k3s
-from drkit.providers.base import ProvisionedServer
+from drkit.providers.base import ProvisionedMachine
 from drkit.sources.k3s.restore.node_setups import WriteNodeFiles
 from drkit.sources.k3s.server_files import ServerFilesSource
 from drkit.steps.plan_contents import PlannedMachine
-from drkit.target.machines import CreatedServer, NewNode, TargetMachines, server_step_id
+from drkit.target.machines import CreatedMachine, NewNode, TargetMachines, server_step_id
 from tests.support.k3s.directory_node import DirectoryNode
 from tests.support.restore.step_runner import MACHINE, StepRunner, make_plan
 from tests.support.vault.memory_vault import MemoryVault, store_source
@@ -34,8 +34,8 @@ def test_vpn_that_is_not_restored_causes_a_warning(tmp_path: Path, address: str,
     runner.add_machine(MACHINE, NewNode("s1", "server", ("203.0.113.1",), interface="eth0"), new)
     runner.context.plan = runner.context.plan.replace(machines=(MACHINE, AGENT))
     runner.context.shared(TargetMachines).planned[AGENT.name] = AGENT
-    runner.results[server_step_id(AGENT.name)] = CreatedServer(
-        server=ProvisionedServer("added", "added", ""), node=NewNode("added", "agent", ("203.0.113.2",))
+    runner.results[server_step_id(AGENT.name)] = CreatedMachine(
+        server=ProvisionedMachine("added", "added", ""), node=NewNode("added", "agent", ("203.0.113.2",))
     )
     runner.run(steps[0])
     assert [vpn in text for text in runner.texts("warning")] == [True] * bool(vpn)

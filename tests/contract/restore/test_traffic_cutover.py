@@ -17,7 +17,7 @@ import pytest
 from drkit.cluster.health_urls import check_health_url
 from drkit.common.errors import PreflightFailed, RestoreFailed, TargetNotEmpty
 from drkit.config.health_section import HealthUrl
-from drkit.providers.base import DesiredFloatingIp, DnsRecordSet, OldServer
+from drkit.providers.base import DesiredFloatingIp, DnsRecordSet, OldMachine
 from drkit.restore import teardown
 from drkit.restore.fencing import FencedCluster, MovedTraffic, probe_old_cluster
 from drkit.restore.traffic_cutover import CheckHealth
@@ -132,9 +132,11 @@ def test_unjournaled_new_server_is_not_mistaken_for_the_old_cluster(
 ) -> None:
     """Drkit may have died before the step finished, but the provider knows the server's restore."""
     case = start_restore(api, tmp_path, port)
-    assert case.shared.provider.server_addresses(case.shared.desired) >= case.context.shared(TargetMachines).addresses()
+    assert (
+        case.shared.provider.machine_addresses(case.shared.desired) >= case.context.shared(TargetMachines).addresses()
+    )
     case.results.clear()
-    monkeypatch.setattr(type(case.shared.provider), "server_addresses", lambda *_: frozenset({"127.0.0.1"}))
+    monkeypatch.setattr(type(case.shared.provider), "machine_addresses", lambda *_: frozenset({"127.0.0.1"}))
     assert probe_old_cluster(case.context).responding == ()
 
 
@@ -144,11 +146,11 @@ def test_unrelated_server_with_the_same_name_is_ignored(api: HetznerStandIn, tmp
     provider = case.shared.provider
     desired = case.shared.desired
     (address, *_) = next(
-        server.addresses for server in provider.old_server_statuses(desired) if server.name == "k3s-w1"
+        server.addresses for server in provider.old_machine_statuses(desired) if server.name == "k3s-w1"
     )
-    old_servers = [OldServer("k3s-w1", addresses=frozenset({candidate})) for candidate in (address, "192.0.2.77")]
+    old_servers = [OldMachine("k3s-w1", addresses=frozenset({candidate})) for candidate in (address, "192.0.2.77")]
     matching, unrelated = (
-        provider.old_server_statuses(replace(desired, old_servers=(server,)))[0] for server in old_servers
+        provider.old_machine_statuses(replace(desired, old_servers=(server,)))[0] for server in old_servers
     )
     assert (matching.exists, unrelated.exists, unrelated.off) == (True, False, False)
 

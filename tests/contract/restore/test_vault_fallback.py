@@ -22,7 +22,7 @@ from drkit.common import state
 from drkit.common.errors import DrkitError, RestoreFailed, VaultConnectionLost, VerificationFailed
 from drkit.common.values import Ref
 from drkit.config.sections import Target
-from drkit.providers.base import ProvisionedServer
+from drkit.providers.base import ProvisionedMachine
 from drkit.restore.planner import planned_sources
 from drkit.restore.report import RestoreReport
 from drkit.sources.k3s.cluster_topology import TopologySource
@@ -36,7 +36,7 @@ from drkit.sources.volumes.steps import LoadVolume
 from drkit.steps.base import RestoreContext, StepCall
 from drkit.steps.plan_findings import PlanCode
 from drkit.target.admin_api import AdminApi
-from drkit.target.machines import CreatedServer, NewNode
+from drkit.target.machines import CreatedMachine, NewNode
 from drkit.vault.base import VaultReader
 from drkit.vault.borg import BorgVault
 from drkit.vault.points.descriptor import PARTIAL
@@ -155,8 +155,8 @@ class ReadNodeFiles(WriteNodeFiles):
         assert context.shared(BackedUpObjects).load().entries
 
     def run(self, _: StepCall) -> Any:
-        server = ProvisionedServer(NODE.name, MACHINE.name, "127.0.0.1")
-        return CreatedServer(server=server, node=NewNode(NODE.name, "agent", ()))
+        server = ProvisionedMachine(NODE.name, MACHINE.name, "127.0.0.1")
+        return CreatedMachine(server=server, node=NewNode(NODE.name, "agent", ()))
 
 
 STEPS = (

@@ -15,7 +15,7 @@ from drkit.cluster.host_keys import write_known_hosts
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.config.sections import SshConfig, Target
 from drkit.providers import first_boot, naming
-from drkit.providers.base import HEALTHY, DesiredResources, DnsRecordSet, Provider, ProvisionedServer
+from drkit.providers.base import HEALTHY, DesiredResources, DnsRecordSet, Provider, ProvisionedMachine
 from drkit.providers.hetzner.cloud_api import require_resource
 from drkit.providers.hetzner.project import read_project, select_cluster_resources
 from drkit.providers.hetzner.provider import HetznerProvider
@@ -70,7 +70,7 @@ def public_key(private_lab: dict[str, Any]) -> str:
 
 @contextmanager
 def connect_server(
-    private_lab: dict[str, Any], server: ProvisionedServer, tmp_path: Path
+    private_lab: dict[str, Any], server: ProvisionedMachine, tmp_path: Path
 ) -> Iterator[tuple[SshNode, Path]]:
     """Connect to a server, trusting only the host key that the provider reports."""
     pins = tmp_path / f"known_hosts-{server.name}"
@@ -155,8 +155,8 @@ def test_replaced_lab_node_is_renamed_and_destroy_restores_its_name(
     old = running.find_member(docker_engine, topology, "agent-1")
     assert old is not None
     try:
-        server = provider.ensure_server(desired, "agent-1")
-        assert server == provider.ensure_server(desired, "agent-1")
+        server = provider.ensure_machine(desired, "agent-1")
+        assert server == provider.ensure_machine(desired, "agent-1")
         assert server.address != running.container_address(old, topology)
         old.reload()
         assert old.status == "exited"
@@ -170,22 +170,22 @@ def test_replaced_lab_node_is_renamed_and_destroy_restores_its_name(
 
 def provision_and_check(
     provider: Provider, desired: DesiredResources, private_lab: dict[str, Any], tmp_path: Path, name: str
-) -> dict[str, ProvisionedServer]:
+) -> dict[str, ProvisionedMachine]:
     """Provision servers, and assert that SSH, the load balancer and DNS all reach them."""
     provider.check(desired)
     provider.ensure_shared_resources(desired)
-    servers = {server.node_name: provider.ensure_server(desired, server.name) for server in desired.servers}
+    servers = {server.node_name: provider.ensure_machine(desired, server.name) for server in desired.servers}
     for old_name, server in list(servers.items()):
         until(partial(containers.is_listening, server.address, 22, b"SSH-"))
         with connect_server(private_lab, server, tmp_path) as (node, pins):
             assert is_fresh(node)
 
-            def trust(server: ProvisionedServer, node: SshNode = node, pins: Path = pins) -> None:
+            def trust(server: ProvisionedMachine, node: SshNode = node, pins: Path = pins) -> None:
                 write_known_hosts(pins, {server.address: server.host_keys}, 22, others=[])
                 node.close()  # forces a new connection, which checks the new host key
 
             servers[old_name] = first_boot.replace_bootstrap_key(provider, server, node, trust)
-            assert servers[old_name] == provider.ensure_server(desired, server.name)
+            assert servers[old_name] == provider.ensure_machine(desired, server.name)
             assert shell(node, "cat /etc/hostname").strip() == server.name
             serve_page(node)
     assert provider.ensure_load_balancer(desired) is not None

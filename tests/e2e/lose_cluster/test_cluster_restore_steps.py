@@ -24,7 +24,7 @@ from drkit.common.errors import ClusterBusy, ConfigurationError, RestoreFailed, 
 from drkit.config.patch_section import ObjectPatch
 from drkit.sources.objects.restore.steps import reapply_patches
 from drkit.sources.objects.restore.suspend_workloads import suspend
-from drkit.target.admin_api import AdminApi, ApiHost
+from drkit.target.admin_api import AdminApi, ApiMachine
 from tests.support.kube import sample_objects
 from tests.support.kube.manifest_export import Exported
 from tests.support.lab.planes import Plane, plane
@@ -83,7 +83,7 @@ def new_cluster() -> Iterator[Plane]:
         yield cluster
 
 
-def connect_admin(route: ApiHost, stack: ExitStack, mode: str) -> AdminApi:
+def connect_admin(route: ApiMachine, stack: ExitStack, mode: str) -> AdminApi:
     """Return the admin connection of a restore whose first server is at ``route``."""
     admin = AdminApi(replace(StepRunner(make_plan(mode=mode)).context, stack=stack))
     stack.enter_context(pytest.MonkeyPatch.context()).setattr(admin, "_locate", lambda: route)
@@ -220,14 +220,14 @@ def test_declared_patches_are_idempotent_and_errors_name_their_index(exported: E
 def test_unreachable_api_port_is_tunneled_through_the_server(new_cluster: Plane) -> None:
     node = LocalNode("server-1")
     with ExitStack() as stack:
-        route = ApiHost(node, "127.0.0.2", str(new_cluster.running.kubeconfig), direct=True)  # nothing listens there
+        route = ApiMachine(node, "127.0.0.2", str(new_cluster.running.kubeconfig), direct=True)  # nothing listens there
         closed = connect_admin(route, stack, "etcd")
         assert closed.api(cast("Any", None)).get("/api/v1/namespaces/kube-system")["metadata"]["name"] == "kube-system"
         assert closed.api(cast("Any", None)) is closed.api(cast("Any", None))
 
 
 def test_restore_and_drill_exclude_each_other_on_a_live_cluster(new_cluster: Plane) -> None:
-    route = ApiHost(LocalNode("server-1"), "127.0.0.1", str(new_cluster.running.kubeconfig))
+    route = ApiMachine(LocalNode("server-1"), "127.0.0.1", str(new_cluster.running.kubeconfig))
     api = connect(new_cluster.running.access, FAIL_FAST_LIMITS)
     notes = list[str]()
     call = cast(

@@ -6,11 +6,11 @@ from dataclasses import replace
 from pathlib import Path
 
 from drkit.config.loader import load_config
-from drkit.providers.base import ProvisionedServer
+from drkit.providers.base import ProvisionedMachine
 from drkit.providers.hetzner.provider import HetznerProvider
 from drkit.restore.fencing import Fence
 from drkit.target.infrastructure import Infrastructure
-from drkit.target.machines import CreatedServer, NewNode, TargetMachines, server_step_id
+from drkit.target.machines import CreatedMachine, NewNode, TargetMachines, server_step_id
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.support.hetzner import old_cluster
 from tests.support.hetzner.old_cluster import RecordingReporter, create_old_cluster
@@ -35,7 +35,7 @@ class Restore(StepRunner):
     def shared(self) -> Infrastructure:
         return self.context.shared(Infrastructure)
 
-    def server(self, name: str) -> ProvisionedServer:
+    def server(self, name: str) -> ProvisionedMachine:
         return self.context.shared(TargetMachines).created[name].server
 
     def set_address(self, name: str, address: str) -> None:
@@ -62,9 +62,9 @@ def start_restore(api: HetznerStandIn, tmp_path: Path, port: int, name: str = "k
     shared.desired = old_cluster.requested_resources(document, restore_id="restore-1")
     shared.provider.ensure_shared_resources(shared.desired)
     for machine in old_cluster.NODES:
-        server = shared.ensure_server(machine)
+        server = shared.ensure_machine(machine)
         node = NewNode(server.name, "server", server.private, server.public)
-        case.results[server_step_id(machine)] = CreatedServer(server=server, node=node)
+        case.results[server_step_id(machine)] = CreatedMachine(server=server, node=node)
     return case
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from drkit.config.model import Config
-from drkit.providers.base import DesiredResources, ProvisionedServer
+from drkit.providers.base import DesiredResources, ProvisionedMachine
 from drkit.providers.hetzner.provider import HetznerProvider
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 
@@ -19,8 +19,8 @@ def find_resource(api: HetznerStandIn, collection: str, name: str) -> dict[str, 
     return next(raw for raw in api.project.resources[collection].values() if raw["name"] == name)
 
 
-def create_first_server(provider: HetznerProvider, desired: DesiredResources) -> ProvisionedServer:
+def create_first_server(provider: HetznerProvider, desired: DesiredResources) -> ProvisionedMachine:
     """Restore up to the first server."""
     provider.check(desired)
     provider.ensure_shared_resources(desired)
-    return provider.ensure_server(desired, desired.servers[0].name)
+    return provider.ensure_machine(desired, desired.servers[0].name)

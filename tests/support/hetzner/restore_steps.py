@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from drkit.providers.base import DesiredResources, DnsRecordSet, ProvisionedServer
+from drkit.providers.base import DesiredResources, DnsRecordSet, ProvisionedMachine
 from drkit.providers.hetzner.provider import HetznerProvider
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.support.hetzner.old_cluster import RecordingReporter
@@ -18,11 +18,11 @@ def hetzner(api: HetznerStandIn, reporter: RecordingReporter | None = None, **ov
     )
 
 
-def run_restore_steps(provider: HetznerProvider, desired: DesiredResources) -> list[ProvisionedServer]:
+def run_restore_steps(provider: HetznerProvider, desired: DesiredResources) -> list[ProvisionedMachine]:
     """Make all provider calls of a restore in order, and return the new servers."""
     provider.check(desired)
     provider.ensure_shared_resources(desired)
-    servers = [provider.ensure_server(desired, server.name) for server in desired.servers]
+    servers = [provider.ensure_machine(desired, server.name) for server in desired.servers]
     provider.fence(desired)
     provider.ensure_load_balancer(desired)
     provider.set_dns_record(desired.restore_id, DnsRecordSet(APEX, "A", ("198.51.100.9",)))

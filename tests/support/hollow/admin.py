@@ -11,7 +11,7 @@ from typer.testing import CliRunner, Result
 
 from drkit.cli.main import app
 from drkit.config.loader import load_config
-from drkit.providers.base import ProvisionedServer
+from drkit.providers.base import ProvisionedMachine
 from drkit.restore.fencing import MovedTraffic
 from drkit.restore.provision import CreateNetwork
 from drkit.restore.report import build_report
@@ -19,7 +19,7 @@ from drkit.steps.recovered_points import RECOVERED
 from drkit.steps.restore_journal import AttemptEntry, RestoreHistory, StatusEntry, VaultsEntry, read_history
 from drkit.steps.restore_summaries import RunStatus
 from drkit.steps.results import StepResult
-from drkit.target.machines import CreatedServer, NewNode
+from drkit.target.machines import CreatedMachine, NewNode
 from tests.support.builders import NOON
 from tests.support.every_kind import create_node
 from tests.support.restore.planning import machine_plan
@@ -44,10 +44,10 @@ class Machine:
 
     def finish_restore(self, *results: StepResult, restore_id: str = RESTORE_ID, **options: Any) -> RestoreHistory:
         """Write the journal of a rebuild, and let ``drkit restore`` return its report."""
-        server = ProvisionedServer(
+        server = ProvisionedMachine(
             NEW, "k3s-w1", "127.0.0.1", private=("10.0.0.3",), host_keys=(self.host_key,), provider_id="hcloud://42"
         )
-        done = {"server k3s-w1": CreatedServer(server=server, node=NewNode(NEW, "server", server.private))}
+        done = {"server k3s-w1": CreatedMachine(server=server, node=NewNode(NEW, "server", server.private))}
         others = {str(number): item for number, item in enumerate(results or [MovedTraffic(addresses=("192.0.2.9",))])}
         journal = write_journal(
             machine_plan(load_config(self.file), "new", "k3s-w1", **options).replace(steps=(CreateNetwork(),)),

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from drkit.config.model import Config
-from drkit.providers.base import DesiredResources, DesiredServer, ProvisionedServer
+from drkit.providers.base import DesiredMachine, DesiredResources, ProvisionedMachine
 from drkit.restore.provision import build_new_node
 from drkit.sources.k3s.file_archive import NodeFile
 from drkit.sources.k3s.restore.config_editor import K3sConfigEditor
@@ -17,7 +17,7 @@ from drkit.sources.k3s.restore.rewrite_config import NodeSetup, rewrite_node_con
 from drkit.steps.base import RestorePlan
 from drkit.steps.request import RestoreMode, RestoreRequest
 from drkit.target.infrastructure import resources_for_plan
-from drkit.target.machines import CreatedServer, TargetMachines, server_step_id
+from drkit.target.machines import CreatedMachine, TargetMachines, server_step_id
 from tests.support.builders import source
 from tests.support.restore.planning import BackupContents, plan_restore
 from tests.support.restore.step_runner import ETCD, MANIFESTS, StepRunner
@@ -143,7 +143,7 @@ class Restored:
         """Return the contents of a file on a new machine."""
         return self.rewritten[node].files[path].content.decode()
 
-    def server(self, node: str) -> DesiredServer:
+    def server(self, node: str) -> DesiredMachine:
         """Return the server that is requested from the provider to replace a node."""
         return next(server for server in self.desired.servers if server.node_name == node)
 
@@ -200,13 +200,13 @@ def _plan_restore(
     return plan, config.targets["new-cluster"]
 
 
-def _server_step_result(desired: DesiredServer, number: int, *, network: bool) -> CreatedServer:
+def _server_step_result(desired: DesiredMachine, number: int, *, network: bool) -> CreatedMachine:
     """Return the result of the step ``server NAME`` after the provider has created the server."""
     public = f"198.51.100.{number}" if desired.public_ipv4 else ""
     private = f"10.0.0.{number}" if network else ""
-    server = ProvisionedServer(
+    server = ProvisionedMachine(
         desired.name, desired.node_name, public or private, (public,) * bool(public), (private,) * bool(private)
     )
     machine = build_new_node(server, "server" if desired.role == "server" else "agent", _host(public, private))
     assert machine is not None
-    return CreatedServer(server=server, node=machine)
+    return CreatedMachine(server=server, node=machine)

@@ -12,7 +12,7 @@ from typing import Any, ClassVar, Self
 from drkit.common.progress import PlainReporter
 from drkit.common.state_files import Journal
 from drkit.config.model import Config
-from drkit.providers.base import ProvisionedServer
+from drkit.providers.base import ProvisionedMachine
 from drkit.restore.attempt import start_attempt
 from drkit.restore.open_backups import Backups
 from drkit.restore.report import RestoreReport
@@ -25,7 +25,7 @@ from drkit.steps.restore_journal import PlanEntry, RestoreEntry, open_journal
 from drkit.steps.restore_summaries import RestoreSummary, journal_paths, read_summary
 from drkit.steps.results import StepResult
 from drkit.target.admin_api import AdminApi
-from drkit.target.machines import CreatedServer, NewNode, TargetMachines, server_step_id
+from drkit.target.machines import CreatedMachine, NewNode, TargetMachines, server_step_id
 from drkit.vault.base import Vault
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.descriptor import SourceEntry
@@ -131,8 +131,8 @@ class StepRunner:
     def add_machine(self, machine: PlannedMachine, node: NewNode, connection: Any, address: str = "") -> None:
         """Make a provisioned machine the only one of the plan."""
         self.context.plan = self.context.plan.replace(machines=(machine,))
-        server = ProvisionedServer(node.name, machine.name, address)
-        self.results[server_step_id(machine.name)] = CreatedServer(server=server, node=node)
+        server = ProvisionedMachine(node.name, machine.name, address)
+        self.results[server_step_id(machine.name)] = CreatedMachine(server=server, node=node)
         self.context.shared(TargetMachines)._nodes[machine.name] = connection
 
     def with_options(self, **options: Any) -> Self:

@@ -14,7 +14,7 @@ from drkit.providers.power_control import PowerControl
 class FakeLabPower:
     """The power control of a lab with two nodes."""
 
-    def has_server(self, server: str) -> bool:
+    def has_machine(self, server: str) -> bool:
         return server in {"server-1", "agent-1"}
 
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from drkit.common.errors import ConfigurationError
 from drkit.config.sections import Target
 from drkit.providers import naming
-from drkit.providers.base import AGENT, SERVER, DesiredResources, DesiredServer, ServerFallback
+from drkit.providers.base import AGENT, SERVER, DesiredMachine, DesiredResources, MachineFallback
 from drkit.providers.hetzner.server_types import ServerCatalog, ServerChoice, server_choices
 from drkit.providers.resource_planner import for_rehearsal, plan_resources
 from drkit.target.infrastructure import resources_for_plan
@@ -79,7 +79,7 @@ CATALOG = ServerCatalog(
 )
 alternatives = st.lists(
     st.builds(
-        ServerFallback,
+        MachineFallback,
         st.sampled_from([None, *CATALOG.architectures]),
         st.sampled_from([None, *CATALOG.zones]),
     ),
@@ -87,12 +87,12 @@ alternatives = st.lists(
 )
 
 
-def server(kind: str = "cax11", location: str = "nbg1") -> DesiredServer:
-    return DesiredServer("new", "old", SERVER, kind, "debian-13", location)
+def server(kind: str = "cax11", location: str = "nbg1") -> DesiredMachine:
+    return DesiredMachine("new", "old", SERVER, kind, "debian-13", location)
 
 
 @given(st.sampled_from(sorted(CATALOG.architectures)), alternatives)
-def test_alternatives_must_have_the_same_architecture(kind: str, others: list[ServerFallback]) -> None:
+def test_alternatives_must_have_the_same_architecture(kind: str, others: list[MachineFallback]) -> None:
     try:
         found = server_choices(server(kind), others, CATALOG)
     except ConfigurationError as error:
@@ -106,7 +106,7 @@ def test_alternatives_must_have_the_same_architecture(kind: str, others: list[Se
 
 def test_location_outside_the_network_zones_is_refused() -> None:
     with pytest.raises(ConfigurationError, match="eu-central"):
-        server_choices(server(), [ServerFallback(location="ash")], CATALOG, {"eu-central"})
+        server_choices(server(), [MachineFallback(location="ash")], CATALOG, {"eu-central"})
     with pytest.raises(ConfigurationError, match="unknown server type"):
         server_choices(server("cax99"), [], CATALOG)
     with pytest.raises(ConfigurationError, match="unknown location"):

@@ -15,7 +15,7 @@ from drkit.common.errors import PreflightFailed
 from drkit.common.values import from_document, to_document
 from drkit.config.health_section import HealthUrl
 from drkit.config.patch_section import ObjectPatch
-from drkit.restore.provision import CreateServer
+from drkit.restore.provision import CreateMachine
 from drkit.sources.k3s.restore.node_steps import RestoreDatastore
 from drkit.sources.postgres.restore.database_steps import CreateRoles, DatabaseStep
 from drkit.sources.volumes.steps import LoadVolume
@@ -141,7 +141,7 @@ def test_k3s_starts_only_on_a_fully_prepared_machine(plan: RestorePlan) -> None:
             assert {f"{action} {machine.name}" for action in ("server", "mark", "k3s", "files")} <= required[step]
         # The k3s installer overwrites the unit and environment files, which hold the old node's settings.
         assert f"k3s {machine.name}" in required[f"files {machine.name}"]
-    if any(step.exists for step in plan.steps_of(CreateServer)):
+    if any(step.exists for step in plan.steps_of(CreateMachine)):
         assert not step_ids(steps, "network")
 
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from drkit.common.errors import ConfigurationError, DrkitError, NoSuchPoint, PreflightFailed, UsageError
 from drkit.common.values import Ref
-from drkit.restore.provision import CreateServer
+from drkit.restore.provision import CreateMachine
 from drkit.restore.traffic_cutover import UpdateDns
 from drkit.sources.k3s.restore.node_setups import WriteNodeFiles
 from drkit.sources.k3s.restore.node_steps import InstallK3s
@@ -173,7 +173,7 @@ def test_servers_need_an_address_or_a_provider() -> None:
     backup = make_backup(reference_sources())
     hosts = {"provider": None, "servers": [{"name": "s1", "address": "198.51.100.7"}]}
     plan = resolve_restore(backup, target=hosts)
-    assert (plan.steps_of(CreateServer)[0].exists, plan.machines[0].old_node) == (True, "k3s-mgr")
+    assert (plan.steps_of(CreateMachine)[0].exists, plan.machines[0].old_node) == (True, "k3s-mgr")
     with pytest.raises(ConfigurationError, match="provider"):
         resolve_restore(backup, target={"provider": None, "servers": ["s1"]})
     with pytest.raises(ConfigurationError, match="servers"):

@@ -4,18 +4,18 @@ from datetime import UTC, datetime
 
 import pytest
 
-from drkit.providers.base import ProvisionedServer
+from drkit.providers.base import ProvisionedMachine
 from drkit.steps.plan_contents import PlannedMachine
 from drkit.steps.restore_journal import PlanEntry, StatusEntry, open_journal
 from drkit.steps.restore_summaries import RunStatus
-from drkit.target.machines import CreatedServer, NewNode, TargetMachines
+from drkit.target.machines import CreatedMachine, NewNode, TargetMachines
 from tests.support.restore.step_runner import RESTORE_ID, StepRunner, make_config, make_plan
 
 
 @pytest.mark.parametrize("expires", [None, datetime(2030, 1, 1, tzinfo=UTC)])
 def test_servers_are_known_between_the_end_of_a_rebuild_and_its_teardown(expires: datetime | None) -> None:
-    server = ProvisionedServer("s1-new", "s1", "192.0.2.1", host_keys=("ssh-ed25519 AAAA",))
-    created = CreatedServer(server=server, node=NewNode("s1-new", "server", ()))
+    server = ProvisionedMachine("s1-new", "s1", "192.0.2.1", host_keys=("ssh-ed25519 AAAA",))
+    created = CreatedMachine(server=server, node=NewNode("s1-new", "server", ()))
     plan = make_plan(expires=expires).replace(machines=(PlannedMachine(name="s1", role="server", old_node="s1"),))
     runner = StepRunner(make_plan(), config=make_config(targets={plan.target: {"provider": "hetzner"}}))
     machines = runner.context.shared(TargetMachines)

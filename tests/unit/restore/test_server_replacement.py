@@ -11,13 +11,13 @@ import pytest
 from drkit.cluster.nodes.inventory import LocalNode, connect_machine
 from drkit.cluster.views.nodes import NodeView
 from drkit.config.sections import ClusterConfig, Server, SshConfig
-from drkit.providers.base import HEALTHY, UNHEALTHY, OldServerStatus, ProvisionedServer, TargetHealth
+from drkit.providers.base import HEALTHY, UNHEALTHY, OldMachineStatus, ProvisionedMachine, TargetHealth
 from drkit.restore import old_cluster, provision
 from drkit.restore.provision import build_new_node
 from drkit.restore.traffic_cutover import unhealthy_targets
 from drkit.steps.restore_journal import StatusEntry, read_history
 from drkit.steps.restore_summaries import RunStatus
-from drkit.target.machines import CreatedServer, NewNode, assign_old_nodes, read_public_key, target_ssh_settings
+from drkit.target.machines import CreatedMachine, NewNode, assign_old_nodes, read_public_key, target_ssh_settings
 from tests.support.restore.step_runner import make_plan, write_journal
 
 HETZNER = {
@@ -60,23 +60,23 @@ TOPOLOGY: dict[str, Any] = {
 def test_private_addresses_are_preferred_within_the_cluster(
     public: tuple[str, ...], private: tuple[str, ...], expected: tuple[Any, ...]
 ) -> None:
-    new_node = build_new_node(ProvisionedServer("k3s-w1-r1", "k3s-w1", public[0], public, private), "agent", HETZNER)
+    new_node = build_new_node(ProvisionedMachine("k3s-w1-r1", "k3s-w1", public[0], public, private), "agent", HETZNER)
     assert new_node == NewNode("k3s-w1-r1", "agent", *expected)
 
 
 def test_server_is_not_ready_until_its_private_address_is_up() -> None:
     assert (
-        build_new_node(ProvisionedServer("a", "a", "198.51.100.9", ("198.51.100.9",), ("10.0.0.4",)), "agent", HETZNER)
+        build_new_node(ProvisionedMachine("a", "a", "198.51.100.9", ("198.51.100.9",), ("10.0.0.4",)), "agent", HETZNER)
         is None
     )
 
 
 def test_server_round_trips_through_the_journal() -> None:
-    server = ProvisionedServer(
+    server = ProvisionedMachine(
         "a-r1", "a", "192.0.2.1", ("192.0.2.1",), ("10.0.0.1",), ("ssh-ed25519 AAAA",), "cax11", "nbg1"
     )
     server = replace(server, provider_id="hcloud://42")
-    result = CreatedServer(server=server, node=NewNode("a-r1", "server", ("10.0.0.1",)))
+    result = CreatedMachine(server=server, node=NewNode("a-r1", "server", ("10.0.0.1",)))
     journal = write_journal(make_plan(), StatusEntry(step="server a", status=RunStatus.DONE, result=result))
     assert read_history(journal.path).results == {"server a": result}
 
@@ -145,8 +145,8 @@ def test_load_balancer_is_not_an_endpoint_of_the_old_cluster() -> None:
 def test_only_servers_known_to_the_provider_can_be_fenced() -> None:
     endpoints = [make_endpoint(name, "192.0.2.1") for name in ("there", "gone", "")]
     known = [
-        OldServerStatus("there", off=False, exists=True, addresses=frozenset({"198.51.100.1"})),
-        OldServerStatus("gone", off=True),
+        OldMachineStatus("there", off=False, exists=True, addresses=frozenset({"198.51.100.1"})),
+        OldMachineStatus("gone", off=True),
     ]
     assert [endpoint.node for endpoint in old_cluster.unfenceable_endpoints(endpoints, known)] == ["gone", ""]
     assert old_cluster.unfenceable_endpoints([make_endpoint("", "198.51.100.1")], known) == ()
@@ -157,10 +157,10 @@ def make_endpoint(node: str, host: str) -> old_cluster.OldEndpoint:
 
 
 ENDPOINT = make_endpoint("w1", "192.0.2.1")
-ON = OldServerStatus("w1", off=False, exists=True)
-OFF = OldServerStatus("w1", off=True, exists=True)
-UNKNOWN = OldServerStatus("w1", off=False)
-DELETED = OldServerStatus("w1", off=True)
+ON = OldMachineStatus("w1", off=False, exists=True)
+OFF = OldMachineStatus("w1", off=True, exists=True)
+UNKNOWN = OldMachineStatus("w1", off=False)
+DELETED = OldMachineStatus("w1", off=True)
 
 
 @pytest.mark.parametrize(

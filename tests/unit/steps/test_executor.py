@@ -30,7 +30,7 @@ from drkit.common.progress import PlainReporter
 from drkit.common.retries import Backoff
 from drkit.common.state_files import Journal
 from drkit.common.values import Ref, from_document, to_document
-from drkit.providers.base import ProvisionedServer
+from drkit.providers.base import ProvisionedMachine
 from drkit.restore.report import RestoreReport, find_critical_path
 from drkit.restore.traffic_cutover import UpdatedDns
 from drkit.sources.postgres.restore.database_steps import CreatedCluster, LoadDatabase, LoadedDatabase
@@ -41,7 +41,7 @@ from drkit.steps.restore_journal import RestoreHistory, read_history
 from drkit.steps.restore_summaries import RunStatus, journal_paths
 from drkit.steps.results import OldDnsRecord, StepResult
 from drkit.steps.target_lock import running_restores
-from drkit.target.machines import CreatedServer, NewNode
+from drkit.target.machines import CreatedMachine, NewNode
 from tests.support.restore.step_runner import FakeStep, make_backups, make_plan, run_plan, write_journal
 
 Run = Callable[[StepCall], StepResult | None]
@@ -344,7 +344,7 @@ def test_server_names_are_not_redacted_in_the_journal() -> None:
     """A name may contain a password, and a resumed restore finds the server by name."""
     redaction.register_secret("docfast")
     name = "docfast-w1-r617454"
-    result = CreatedServer(server=ProvisionedServer(name, "w1", ""), node=NewNode(name, "agent", ()))
+    result = CreatedMachine(server=ProvisionedMachine(name, "w1", ""), node=NewNode(name, "agent", ()))
     _run(_plan(_step("make")), {"make": lambda _: result.replace(compared=("docfast",))})
     assert _history().results["make"] == result.replace(compared=("***",))
 

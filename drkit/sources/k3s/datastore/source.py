@@ -70,7 +70,7 @@ class DatastoreSource:
         servers: the k3s servers, tried in this order.
         label: a point id that goes into the names of temporary files on the server.
         bin_dirs: extra directories to search for PostgreSQL programs.
-        has_etcd_hosts: whether the machines of an external etcd are backed up too.
+        has_etcd_machines: whether the machines of an external etcd are backed up too.
     """
 
     servers: Sequence[Node]
@@ -80,7 +80,7 @@ class DatastoreSource:
     kind: str = "datastore"
     vaults: Sequence[str] = ("cluster",)
     file_name: str = "datastore"
-    has_etcd_hosts: bool = field(default=False, kw_only=True)
+    has_etcd_machines: bool = field(default=False, kw_only=True)
 
     @contextmanager
     def open(self) -> Iterator[SourceStream]:
@@ -140,7 +140,7 @@ class DatastoreSource:
         kind = detect_datastore(inspection)
 
         details: dict[str, Any] = {"datastore": kind.value, "server": server.name, "k3s": inspection.version}
-        if kind is DatastoreType.EXTERNAL_ETCD and not self.has_etcd_hosts:
+        if kind is DatastoreType.EXTERNAL_ETCD and not self.has_etcd_machines:
             details["warnings"] = ["a restore cannot set up hosts for the external etcd: list them in cluster.etcd"]
 
         with self._snapshot(server, inspection, kind) as stream:

@@ -22,7 +22,7 @@ from drkit.common.errors import SourceFailed
 from drkit.common.streams import PipeReader, Write, filter_output
 from drkit.interfaces.source import SourceStream
 from drkit.sources.k3s import file_archive
-from drkit.sources.k3s.details import EtcdHostDetails
+from drkit.sources.k3s.details import EtcdMachineDetails
 from drkit.sources.k3s.etcd_hosts.settings import variable_name
 
 _TUNING = (
@@ -57,7 +57,7 @@ base64 -w 0 "/proc/$pid/cmdline" && echo && base64 -w 0 "/proc/$pid/environ" && 
 
 
 @dataclass(frozen=True)
-class EtcdHostSource:
+class EtcdMachineSource:
     """One of the machines in ``cluster.etcd``."""
 
     node: Node
@@ -85,7 +85,7 @@ class EtcdHostSource:
         with filter_output(self.node.open(command), lambda _: repack) as stream:
             yield stream
 
-    def _inspect(self) -> EtcdHostDetails:
+    def _inspect(self) -> EtcdMachineDetails:
         result = self.node.run(["sh", "-c", _FIND_SCRIPT], deadline=_COMMAND_SECONDS)
         if result.status != 0:
             raise SourceFailed(
@@ -99,7 +99,7 @@ class EtcdHostSource:
         options = self._read_options(argv=_decode_proc_file(cmdline), variables=_decode_proc_file(environ))
         client_urls = options.pop(_CLIENT_URLS, "")
 
-        return EtcdHostDetails(
+        return EtcdMachineDetails(
             node=self.node.name,
             version=version,
             server=etcd_path,

@@ -21,7 +21,7 @@ from drkit.common.tar import read_tar
 from drkit.common.waiting import NotReady, wait_for
 from drkit.config.sections import Server
 from drkit.sources.k3s.datastore.external import require_healthy_etcd
-from drkit.sources.k3s.details import ETCD_HOST, EtcdHostDetails
+from drkit.sources.k3s.details import ETCD_HOST, EtcdMachineDetails
 from drkit.sources.k3s.etcd_hosts import settings
 from drkit.sources.k3s.etcd_hosts.certificates import VALID_YEARS
 from drkit.sources.k3s.restore import install_k3s
@@ -157,7 +157,7 @@ class InstallEtcd(MachineStep):
             _log.info("using the etcd that is installed on %s: the backup has none", node.name)
             return
 
-        details = EtcdHostDetails.of(call.source)
+        details = EtcdMachineDetails.of(call.source)
         if _installed_version(node) == parse_version(details.version):
             _log.info("using the etcd that is installed on %s: it has the backed-up version", node.name)
             return
@@ -258,7 +258,7 @@ def _restore_member(call: StepCall, member: InstallEtcd) -> None:
     node = member.node(call)
     archive = _archive(call)
     etcd = context.shared(NodeSetups).etcd()
-    tuning = dict(EtcdHostDetails.of(context.sources[member.source]).options) if member.source else {}
+    tuning = dict(EtcdMachineDetails.of(context.sources[member.source]).options) if member.source else {}
 
     # etcd refuses writes once its database exceeds the quota, so leave room to grow.
     needed_quota = 2 * archive.source.size

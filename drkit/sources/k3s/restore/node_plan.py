@@ -46,7 +46,7 @@ from drkit.sources.k3s.restore.node_steps import (
     RestoreDatastore,
     ResumeWorkloads,
     StartApi,
-    StartServer,
+    StartK3sServer,
 )
 from drkit.sources.k3s.restore.unpack_files import unpack_node_files
 from drkit.sources.k3s.restore.vpn_steps import JoinTailnet, StartWireguard
@@ -89,7 +89,7 @@ class TopologyRestorer(Restorer):
         return read_json_archive(vaults, source)
 
 
-class HostRestorer(Restorer):
+class MachineRestorer(Restorer):
     """The files of a machine, which only ``NodeRestorer`` plans steps for."""
 
     describes_cluster = True
@@ -101,7 +101,7 @@ class HostRestorer(Restorer):
             unpack_node_files(reader, directory)
 
 
-class NodeRestorer(HostRestorer):
+class NodeRestorer(MachineRestorer):
     """Plans all machines, including those whose files were not backed up."""
 
     def plan(self, draft: PlanDraft) -> None:
@@ -319,12 +319,12 @@ def _start_first_server(draft: PlanDraft, datastore: DatastoreType | None, prepa
     machine = draft.machines[0]
 
     if datastore is None:
-        return add(StartServer(machine=machine, fresh=True), prepared)
+        return add(StartK3sServer(machine=machine, fresh=True), prepared)
 
     restored = _restore_datastore(draft, datastore, prepared)
     api_started = add(StartApi(machine=machine), restored)
     cleaned = add(RemoveStaleObjects(), api_started)
-    return add(StartServer(machine=machine), cleaned)
+    return add(StartK3sServer(machine=machine), cleaned)
 
 
 def _restore_datastore(draft: PlanDraft, datastore: DatastoreType, prepared: str) -> str:

@@ -21,7 +21,7 @@ from drkit.cluster.nodes.base import Node
 from drkit.cluster.views.nodes import CONTROL_PLANE_LABEL
 from drkit.config import secrets
 from drkit.sources.k3s import referenced_files
-from drkit.sources.k3s.details import ETCD_HOST, DatastoreDetails, EtcdHostDetails, ServerFilesDetails
+from drkit.sources.k3s.details import ETCD_HOST, DatastoreDetails, EtcdMachineDetails, ServerFilesDetails
 from drkit.sources.k3s.etcd_hosts.settings import RestoredEtcd, ensure_authority
 from drkit.sources.k3s.file_archive import NodeFile, read_node_files
 from drkit.sources.k3s.network import tailscale
@@ -417,7 +417,7 @@ def _borrow_tailscale_login(archives: Iterable[Mapping[str, NodeFile]]) -> dict[
 def _etcd_client_hosts(source: SourceEntry) -> list[str]:
     """Return the hosts in the client URLs of an old member, such as ``fd00::2`` for ``https://[fd00::2]:2379``."""
     hosts = []
-    for url in EtcdHostDetails.of(source).client_urls.split(","):
+    for url in EtcdMachineDetails.of(source).client_urls.split(","):
         _, _, host_and_port = url.partition("//")
         host, _, _ = host_and_port.rpartition(":")
         hosts.append(host.strip("[]"))

@@ -212,7 +212,7 @@ def _rewrite_cni(api: KubeApi, call: StepCall) -> None:
             call.reissue(f"the source of {path}, such as Git", "it now has the new interface names and addresses")
 
 
-class StartServer(MachineStep):
+class StartK3sServer(MachineStep):
     """Starts the first k3s server for good."""
 
     action = "start"

@@ -10,7 +10,7 @@ from drkit.config.sections import SshConfig
 from drkit.restore.request_checks import get_target
 from drkit.steps.plan_contents import Role
 from drkit.steps.restore_journal import RestoreHistory
-from drkit.target.machines import CreatedServer, target_ssh_settings
+from drkit.target.machines import CreatedMachine, target_ssh_settings
 
 
 def list_hosts(history: RestoreHistory, role: Role) -> list[dict[str, str]]:
@@ -18,7 +18,7 @@ def list_hosts(history: RestoreHistory, role: Role) -> list[dict[str, str]]:
     plan = history.plan
     chosen = plan.etcd_members if role == "etcd" else [machine for machine in plan.machines if machine.role == role]
 
-    machines = (created for machine, created in CreatedServer.all_of(history).items() if machine in chosen)
+    machines = (created for machine, created in CreatedMachine.all_of(history).items() if machine in chosen)
     return [{"name": created.node.name, "address": created.server.address} for created in machines]
 
 
@@ -33,7 +33,7 @@ def write_host_keys(file: Path, config: Config, history: RestoreHistory) -> SshC
     port = ssh.port or host_keys.SSH_PORT
 
     keys: dict[str, tuple[str, ...]] = {}
-    for created in CreatedServer.all_of(history).values():
+    for created in CreatedMachine.all_of(history).values():
         server = created.server
         trusted = server.host_keys
         if not trusted:
