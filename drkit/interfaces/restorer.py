@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
-from typing import Any, ClassVar, Protocol
+from typing import ClassVar, Protocol
 
+from drkit.cluster.topology import (
+    ClusterTopology,
+)
 from drkit.common.values import Value
 from drkit.interfaces.extraction import ExtractCall
 from drkit.steps.base import Step
@@ -95,7 +98,7 @@ class Restorer:
         """Return the entry of a partial source, extended by what older recovery points can add to it."""
         return entry
 
-    def read_topology(self, vaults: Mapping[str, Vault], source: SourceEntry) -> dict[str, Any]:
+    def read_topology(self, vaults: Mapping[str, Vault], source: SourceEntry) -> ClusterTopology:
         """Return what a source records about the old cluster's machines and their provider."""
         return {}
 

@@ -19,6 +19,11 @@ from typing import Any, NamedTuple
 
 from drkit.cluster.kube import fields
 from drkit.cluster.nodes import inventory
+from drkit.cluster.topology import (
+    ClusterTopology,
+    MachineFacts,
+    RecordedNode,
+)
 from drkit.common.errors import ConfigurationError
 from drkit.config.sections import Server, Target
 from drkit.providers import naming
@@ -45,7 +50,7 @@ from drkit.providers.plugins import default_balancer, find_plugin
 _log = logging.getLogger(__name__)
 
 Raw = Mapping[str, Any]
-"""A JSON object of the topology."""
+"""A document of the Hetzner Cloud API, as the topology records it."""
 
 CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
 EXAMPLE_SERVER = {"server_type": "cx23", "location": "fsn1", "image": "debian-13"}
@@ -71,14 +76,14 @@ class OwnFirewallPlan(NamedTuple):
 
 
 def plan_resources(
-    topology: Raw,
+    topology: ClusterTopology,
     target: Target,
     restore_id: str,
     keys: Sequence[str],
     *,
     section: str,
     replace: bool = False,
-    replaced_nodes: Raw | None = None,
+    replaced_nodes: Mapping[str, str] | None = None,
 ) -> DesiredResources:
     """Return the resources that a restore needs. The target's settings override those in the backup.
 
@@ -104,7 +109,7 @@ def plan_resources(
     return _with_separate_firewalls(desired, from_earlier_restores)
 
 
-def plan_own_firewall(topology: Raw, target: Target, replaced_nodes: Raw) -> OwnFirewallPlan:
+def plan_own_firewall(topology: ClusterTopology, target: Target, replaced_nodes: Mapping[str, str]) -> OwnFirewallPlan:
     """Return which machines need drkit's own firewall, even if the target's ``allow_no_firewall`` turns it off.
 
     Raises:
@@ -194,7 +199,14 @@ class _ResourcePlanner:
     """Selects the machines to restore, and derives all other resources from them. See ``plan_resources``."""
 
     def __init__(
-        self, topology: Raw, target: Target, restore_id: str, section: str, replaced_nodes: Raw, *, replace: bool
+        self,
+        topology: ClusterTopology,
+        target: Target,
+        restore_id: str,
+        section: str,
+        replaced_nodes: Mapping[str, str],
+        *,
+        replace: bool,
     ) -> None:
         self._target = target
         self._restore_id = restore_id
@@ -203,8 +215,8 @@ class _ResourcePlanner:
         self._replace = replace
         self._provider = target.provider or "hetzner"
 
-        self._old_nodes: Sequence[Raw] = topology.get("nodes") or ()
-        self._machine_facts: Mapping[str, Raw] = topology.get("hosts") or {}
+        self._old_nodes: Sequence[RecordedNode] = topology.get("nodes") or ()
+        self._machine_facts: Mapping[str, MachineFacts] = topology.get("hosts") or {}
 
         # Hetzner's networks, server types and load balancers do not apply to other providers.
         self._hetzner_resources: Mapping[str, Sequence[Raw]] = {}
@@ -297,15 +309,15 @@ class _ResourcePlanner:
         machines: list[_Machine] = []
         for node in self._old_nodes:
             role = SERVER if CONTROL_PLANE in node["labels"] else AGENT
-            machines.append(_Machine(str(node["name"]), role, self._find_old_server(node["name"])))
+            machines.append(_Machine(node["name"], role, self._find_old_server(node["name"])))
 
         return sorted(machines, key=lambda machine: machine.role != SERVER)
 
     def _find_old_server(self, name: str) -> Raw:
         """Return the Hetzner server that a machine replaces, matched by name or else by address. Empty if none does."""
         old_name = self._old_name(name)
-        node: Raw = next((node for node in self._old_nodes if node["name"] == old_name), {"name": old_name})
-        addresses = self._node_addresses(node)
+        node = next((node for node in self._old_nodes if node["name"] == old_name), None)
+        addresses = self._node_addresses(node) if node else self._machine_addresses(old_name)
 
         for server in self._recorded("servers"):
             if server["name"] == old_name:
@@ -323,9 +335,9 @@ class _ResourcePlanner:
     def _old_name(self, name: str) -> str:
         return self._replaced_nodes.get(name) or name
 
-    def _node_addresses(self, node: Raw) -> set[str]:
+    def _node_addresses(self, node: RecordedNode) -> set[str]:
         """Return the addresses of the Node object and of its machine. They differ if the cluster uses a VPN."""
-        machine_addresses = self._machine_addresses(str(node["name"]))
+        machine_addresses = self._machine_addresses(node["name"])
         reported_addresses = {str(address["address"]) for address in node.get("addresses", ())}
         return reported_addresses | machine_addresses
 
@@ -334,7 +346,7 @@ class _ResourcePlanner:
 
     def _old_machines(self) -> tuple[OldMachine, ...]:
         """Return the machines to fence: all old nodes, and the members of an external etcd that are replaced."""
-        addresses = {str(node["name"]): frozenset(self._node_addresses(node)) for node in self._old_nodes}
+        addresses = {node["name"]: frozenset(self._node_addresses(node)) for node in self._old_nodes}
 
         # Without nodes the addresses stay empty, which selects every Hetzner server in the backup.
         if self._old_nodes:

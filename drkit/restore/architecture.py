@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
-from typing import Any
 
-from drkit.cluster.kube import fields
 from drkit.cluster.nodes.base import Node
+from drkit.cluster.topology import (
+    ClusterTopology,
+)
 from drkit.common import process
 from drkit.common.errors import PreflightFailed
 from drkit.providers.factory import machine_architecture
@@ -63,16 +64,12 @@ def _read_architecture(node: Node) -> str:
     return result.stdout.decode(errors="replace").strip()
 
 
-def _recorded_architectures(topology: Mapping[str, Any]) -> dict[str, str]:
+def _recorded_architectures(topology: ClusterTopology) -> dict[str, str]:
     """Return the architecture of each old node for which the backup has it, from the API or else over SSH."""
-    from_ssh = fields.mapping(topology, "hosts").items()
-    from_api = [(node["name"], node) for node in fields.items(topology, "nodes")]
+    from_ssh = [(name, facts.get("architecture")) for name, facts in topology.get("hosts", {}).items()]
+    from_api = [(node["name"], node.get("architecture")) for node in topology.get("nodes", ())]
 
-    architectures = {}
-    for name, machine in (*from_ssh, *from_api):
-        if architecture := fields.text(machine, "architecture"):
-            architectures[name] = kubernetes_architecture(architecture)
-    return architectures
+    return {name: kubernetes_architecture(reported) for name, reported in (*from_ssh, *from_api) if reported}
 
 
 def _compare(context: RestoreContext, architectures: Mapping[str, str]) -> None:

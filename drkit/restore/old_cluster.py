@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import logging
 import socket
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass
@@ -22,8 +22,12 @@ from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 from drkit.cluster.health_urls import HealthEndpoint
-from drkit.cluster.kube import fields
 from drkit.cluster.nodes.inventory import merge_members
+from drkit.cluster.topology import (
+    ClusterTopology,
+    RecordedNode,
+    hetzner_resources,
+)
 from drkit.cluster.views.nodes import NodeView
 from drkit.common.text_format import join_host_port
 from drkit.config.sections import ClusterConfig
@@ -106,7 +110,7 @@ class Blocker(NamedTuple):
 
 
 def list_old_endpoints(
-    cluster: ClusterConfig, api: str, topology: Mapping[str, Any], resolve: Callable[[str], frozenset[str]]
+    cluster: ClusterConfig, api: str, topology: ClusterTopology, resolve: Callable[[str], frozenset[str]]
 ) -> tuple[OldEndpoint, ...]:
     """Return the endpoints to probe.
 
@@ -140,7 +144,7 @@ def list_old_endpoints(
             ports.append(api_port)
         endpoints += [OldEndpoint(member.name, member.address, port, addresses) for port in dict.fromkeys(ports)]
 
-    balancers = fields.items(topology, "hetzner", "load_balancers")
+    balancers = hetzner_resources(topology, "load_balancers")
     is_balancer = any(api_addresses.intersection(resource_addresses(balancer)) for balancer in balancers)
     is_node = any(api_addresses & endpoint.addresses for endpoint in endpoints)
     is_loopback = any(map(_is_loopback, api_addresses))
@@ -150,7 +154,7 @@ def list_old_endpoints(
     return tuple(endpoints)
 
 
-def _as_node(entry: Mapping[str, Any]) -> dict[str, Any]:
+def _as_node(entry: RecordedNode) -> dict[str, Any]:
     """Convert a topology entry to a Node object."""
     return {
         "metadata": {

@@ -8,8 +8,10 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any
 
+from drkit.cluster.topology import (
+    ClusterTopology,
+)
 from drkit.common.errors import NoSuchPoint
 from drkit.common.progress import Reporter
 from drkit.config.model import Config
@@ -55,7 +57,7 @@ class Backups:
     warnings: list[str] = field(default_factory=list)
     """What went wrong while reading, such as a descriptor that had to come from another vault."""
     descriptors: dict[str, Descriptor] = field(default_factory=dict)
-    topologies: dict[tuple[str, str], dict[str, Any]] = field(default_factory=dict)
+    topologies: dict[tuple[str, str], ClusterTopology] = field(default_factory=dict)
 
     def select(self, request: RestoreRequest, only: Sequence[str], *, with_removed: bool = False) -> RecoverySet:
         """Choose a point for each source, with a warning for each catalog problem that may hide newer backups.
@@ -126,13 +128,13 @@ class Backups:
         # Older points may have what is missing from a partial backup.
         return [kind_of(entry).restorer.complete(entry, choice, self) if entry.stored else entry for entry in entries]
 
-    def topology(self, sources: SourceArchives) -> dict[str, Any]:
+    def topology(self, sources: SourceArchives) -> ClusterTopology:
         """Return what the sources record about the old cluster's machines."""
 
-        def read(name: str) -> dict[str, Any]:
+        def read(name: str) -> ClusterTopology:
             return kind_of(sources[name]).restorer.read_topology(self.vaults, sources[name])
 
-        topology: dict[str, Any] = {}
+        topology: ClusterTopology = {}
         for name in sources:
             key = name, sources[name].archive
             if key not in self.topologies:

@@ -9,9 +9,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from drkit.cluster.kube import fields
 from drkit.cluster.nodes import inventory
 from drkit.cluster.nodes.base import Node
+from drkit.cluster.topology import (
+    ClusterTopology,
+    recorded_facts,
+    recorded_node,
+)
 from drkit.common.errors import NodeUnreachable, PreflightFailed, RestoreFailed, SourceFailed
 from drkit.common.process import DeadlineExceeded
 from drkit.common.waiting import NotReady, wait_for
@@ -155,20 +159,20 @@ class CreateMachine(Step):
             call.reissue(reminder.what, reminder.detail)
 
         # Kubernetes may not have listed all addresses of the node's interfaces.
-        on_interfaces = inventory.host_addresses(fields.mapping(context.topology, "hosts", old_node))
+        on_interfaces = inventory.host_addresses(recorded_facts(context.topology, old_node))
         return tuple(sorted({*listed, *on_interfaces}))
 
 
-def _listed_addresses(topology: Mapping[str, Any], name: str) -> list[str]:
+def _listed_addresses(topology: ClusterTopology, name: str) -> list[str]:
     """Return the IP addresses that Kubernetes listed for an old node."""
-    for node in fields.items(topology, "nodes"):
-        if node["name"] == name:
-            entries = fields.items(node, "addresses")
-            return [entry["address"] for entry in entries if entry["type"] in {"ExternalIP", "InternalIP"}]
-    return []
+    node = recorded_node(topology, name)
+    if node is None:
+        return []
+
+    return [entry["address"] for entry in node.get("addresses", ()) if entry["type"] in {"ExternalIP", "InternalIP"}]
 
 
-def _has_cloud_controller(topology: Mapping[str, Any]) -> bool:
+def _has_cloud_controller(topology: ClusterTopology) -> bool:
     """Return whether Hetzner's cloud controller managed the old nodes, as their ``providerID`` shows."""
     return any(str(node.get("provider_id", "")).startswith("hcloud://") for node in topology.get("nodes") or ())
 

@@ -18,6 +18,9 @@ from typing import Annotated, Any, ClassVar, TypeVar, cast
 
 from pydantic import PlainSerializer, PlainValidator, computed_field
 
+from drkit.cluster.topology import (
+    ClusterTopology,
+)
 from drkit.common.errors import DrkitError, NoSuchPoint, TargetNotEmpty, UsageError
 from drkit.common.findings import Finding
 from drkit.common.progress import Reporter, Task
@@ -330,7 +333,7 @@ class RestoreContext:
     catalog: Catalog
     sources: SourceArchives
     """The sources that the plan reads. Look one up each time: after a read error, it comes from another vault."""
-    topology: Mapping[str, Any]
+    topology: ClusterTopology
     reporter: Reporter
     stack: ExitStack
     """Closes connections and temporary files at the end of the attempt."""

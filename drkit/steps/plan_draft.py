@@ -8,6 +8,9 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any, TypeVar, cast
 
+from drkit.cluster.topology import (
+    ClusterTopology,
+)
 from drkit.common.errors import UsageError
 from drkit.common.findings import Finding
 from drkit.config.model import Config
@@ -72,7 +75,7 @@ class PlanDraft:
     """The recovery point id of each source."""
     selected: Collection[str]
     """The names of the requested sources."""
-    topology: Mapping[str, Any] = field(default_factory=dict)
+    topology: ClusterTopology = field(default_factory=ClusterTopology)
     cluster_backup: Descriptor | None = None
     """The recovery point that has the cluster's objects."""
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import Any
 
 from drkit.cluster.nodes.base import Node
+from drkit.cluster.topology import (
+    ClusterTopology,
+)
 from drkit.common.clock import format_timestamp
 from drkit.common.errors import ConfigurationError, NodeUnreachable, PreflightFailed
 from drkit.common.process import DeadlineExceeded
@@ -77,7 +79,7 @@ def desired_resources(context: RestoreContext) -> DesiredResources:
 
 
 def resources_for_plan(
-    plan: RestorePlan, target: Target, topology: Mapping[str, Any], restore_id: str, keys: Sequence[str]
+    plan: RestorePlan, target: Target, topology: ClusterTopology, restore_id: str, keys: Sequence[str]
 ) -> DesiredResources:
     """Return the provider resources that a plan needs.
 

@@ -27,6 +27,7 @@ from tests.support.hetzner import old_cluster
 from tests.support.hetzner.cutover import TOKEN, Restore, fast_provider, start_restore
 from tests.support.hetzner.hetzner_memory import MemoryBackend
 from tests.support.kube.kubeconfigs import kubeconfig
+from tests.support.partial_topology import as_topology
 from tests.support.restore.planning import make_backup, reference_sources, resolve_restore
 from tests.support.security.restores import project, website
 from tests.support.ssh_logins import host_ssh_settings
@@ -66,7 +67,7 @@ def test_a_timeout_without_a_route_is_not_death(started_restore: Restore, target
     cluster = ClusterConfig(servers=[Server(name="k3s-mgr", address="203.0.113.6")])
     worker = {"name": "k3s-w1", "addresses": [{"type": "InternalIP", "address": UNROUTED}]}
     started_restore.with_config(cluster=cluster).shared.provider = SshProvider({"k3s-mgr": target_address})
-    started_restore.context.topology = {"nodes": [worker]}
+    started_restore.context.topology = as_topology({"nodes": [worker]})
     with pytest.raises(PreflightFailed, match=f"cannot determine.*k3s-w1 at {UNROUTED}") as refused:
         started_restore.check_fence()
     assert "--old-is-dead" in refused.value.hint

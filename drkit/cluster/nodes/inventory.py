@@ -10,11 +10,17 @@ import subprocess
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from operator import attrgetter, itemgetter
-from typing import Any
+from typing import Any, Final
 
 from drkit.cluster.kube.api import KubeApi, Object, list_items
 from drkit.cluster.nodes.base import Node, WatchedNode, WatchedProcess, watcher_command
 from drkit.cluster.nodes.ssh import SshNode
+from drkit.cluster.topology import (
+    MachineFacts,
+    RecordedDisk,
+    RecordedInterface,
+    RecordedNode,
+)
 from drkit.cluster.views.nodes import INTERNAL_IP, NodeAddress, NodeView
 from drkit.common import process
 from drkit.common.errors import KubeRefused, KubeUnreachable, NodeUnreachable, SourceFailed
@@ -38,7 +44,7 @@ run ip -json -details address
 run ip -json route
 """
 _COMMAND_TIMEOUT_SECONDS = 20.0
-_NODE_INFO_FIELDS = ("architecture", "kernelVersion", "osImage", "kubeletVersion", "containerRuntimeVersion")
+_NODE_INFO_FIELDS: Final = ("architecture", "kernelVersion", "osImage", "kubeletVersion", "containerRuntimeVersion")
 _CAPACITY_FIELDS = ("cpu", "memory", "ephemeral-storage")
 _VIRTUAL_INTERFACE_TYPES = ("veth", "bridge", "vxlan", "dummy", "tun", "ipip")
 """Interface types that the cluster network creates."""
@@ -196,7 +202,7 @@ def is_port_open(host: str, port: int) -> bool:
         return False
 
 
-def describe_node(node: Object) -> dict[str, Any]:
+def describe_node(node: Object) -> RecordedNode:
     """Return the settings, addresses and machine details of a Node object that a rebuild needs.
 
     Backups store the result in the source ``topology``.
@@ -211,7 +217,7 @@ def describe_node(node: Object) -> dict[str, Any]:
     taints = [taint for taint in spec.get("taints", []) if not taint["key"].startswith("node.kubernetes.io/")]
     addresses = sorted(status.get("addresses", []), key=itemgetter("type", "address"))
 
-    return {
+    recorded: RecordedNode = {
         "name": metadata["name"],
         "labels": metadata.get("labels", {}),
         "annotations": metadata.get("annotations", {}),
@@ -220,12 +226,16 @@ def describe_node(node: Object) -> dict[str, Any]:
         "pod_cidrs": spec.get("podCIDRs", []),
         "provider_id": spec.get("providerID", ""),
         "addresses": [{"type": entry["type"], "address": entry["address"]} for entry in addresses],
-        **{name: node_info[name] for name in _NODE_INFO_FIELDS if name in node_info},
         "capacity": {name: capacity[name] for name in _CAPACITY_FIELDS if name in capacity},
     }
+    for name in _NODE_INFO_FIELDS:
+        if name in node_info:
+            recorded[name] = node_info[name]
+
+    return recorded
 
 
-def node_ip_addresses(nodes: list[dict[str, Any]]) -> set[str]:
+def node_ip_addresses(nodes: list[RecordedNode]) -> set[str]:
     """Return the internal and external IP addresses of nodes described by ``describe_node``."""
     ips: set[str] = set()
     for node in nodes:
@@ -236,7 +246,7 @@ def node_ip_addresses(nodes: list[dict[str, Any]]) -> set[str]:
     return ips
 
 
-def host_addresses(facts: Mapping[str, Any]) -> set[str]:
+def host_addresses(facts: MachineFacts) -> set[str]:
     """Return the IP addresses of all interfaces in the result of ``inspect_host``, without their prefix lengths."""
     ips: set[str] = set()
     for interface in facts.get("interfaces", ()):
@@ -247,13 +257,13 @@ def host_addresses(facts: Mapping[str, Any]) -> set[str]:
     return ips
 
 
-def without_pod_routes(facts: Mapping[str, Any], pod_ranges: Collection[str]) -> dict[str, Any]:
+def without_pod_routes(facts: MachineFacts, pod_ranges: Collection[str]) -> MachineFacts:
     """Return the result of ``inspect_host`` without the routes to pod networks, such as ``10.42.1.0/24``."""
     routes = [route for route in facts["routes"] if route["dst"] not in pod_ranges]
     return {**facts, "routes": routes}
 
 
-def inspect_host(node: Node) -> dict[str, Any]:
+def inspect_host(node: Node) -> MachineFacts:
     """Return the facts about a machine that backups store in the source ``topology``.
 
     Sizes are in bytes. For example::
@@ -318,17 +328,17 @@ def parse_meminfo(meminfo: str, field: str = "MemTotal") -> int:
     return int(match["kibibytes"]) * 1024
 
 
-def parse_disks(output: Mapping[str, Any]) -> list[dict[str, Any]]:
+def parse_disks(output: Mapping[str, Any]) -> list[RecordedDisk]:
     """Return the name and size in bytes of each non-empty disk in the output of ``lsblk``."""
     devices = [
-        {"name": str(device["name"]), "size": int(device["size"])}
+        RecordedDisk(name=str(device["name"]), size=int(device["size"]))
         for device in output["blockdevices"]
         if device["type"] == "disk"
     ]
     return [device for device in devices if device["size"]]
 
 
-def parse_interfaces(output: list[dict[str, Any]]) -> list[dict[str, Any]]:
+def parse_interfaces(output: list[dict[str, Any]]) -> list[RecordedInterface]:
     """Return the interfaces in the output of ``ip address``, except loopback and those that the cluster created."""
     return [_describe_interface(link) for link in output if _belongs_to_machine(link)]
 
@@ -343,7 +353,7 @@ def _belongs_to_machine(link: dict[str, Any]) -> bool:
     return link.get("linkinfo", {}).get("info_kind") not in _VIRTUAL_INTERFACE_TYPES
 
 
-def _describe_interface(link: dict[str, Any]) -> dict[str, Any]:
+def _describe_interface(link: dict[str, Any]) -> RecordedInterface:
     return {
         "name": link["ifname"],
         "mac": link.get("address", ""),

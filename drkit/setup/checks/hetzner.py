@@ -6,11 +6,13 @@ import logging
 import threading
 from collections.abc import Iterator
 from functools import partial
-from typing import Any
 
 import hcloud
 import requests
 
+from drkit.cluster.topology import (
+    ClusterTopology,
+)
 from drkit.common import progress
 from drkit.common.certificate_authorities import certificate_hint
 from drkit.common.check_runner import CheckSpec, passed, skipped, warning
@@ -47,9 +49,9 @@ class _NewestTopology:
     def __init__(self, config: Config) -> None:
         self._config = config
         self._lock = threading.Lock()
-        self._result: tuple[dict[str, Any], list[str]] | None = None
+        self._result: tuple[ClusterTopology, list[str]] | None = None
 
-    def get(self) -> tuple[dict[str, Any], list[str]]:
+    def get(self) -> tuple[ClusterTopology, list[str]]:
         """Return the topology, which is empty if there is none, and warnings."""
         with self._lock:
             try:
@@ -60,7 +62,7 @@ class _NewestTopology:
                 self._result = {}, [f"cannot read the newest topology: {error.message}"]
             return self._result
 
-    def _read(self) -> dict[str, Any]:
+    def _read(self) -> ClusterTopology:
         vaults = open_vaults(self._config)
         verifier = signing.load_verifier(self._config)
         listing = catalog.read_catalog(self._config.cluster.name, vaults, verifier)
@@ -116,7 +118,7 @@ def _check_availability(config: Config, name: str, topology: _NewestTopology) ->
     return passed(f"can be ordered: {', '.join(sorted(orders))}")
 
 
-def _predecessors(topology: dict[str, Any], target: Target) -> dict[str, str]:
+def _predecessors(topology: ClusterTopology, target: Target) -> dict[str, str]:
     """Return the old node that each machine of the target replaces, as a restore pairs them."""
     pairs: dict[str, str] = {}
     for machines, is_server in ((target.servers, True), (target.agents, False)):

@@ -1,20 +1,32 @@
-"""Source ``topology``: the nodes and the infrastructure around them, as one JSON document."""
+"""Source ``topology``: the nodes and the infrastructure around them, as one JSON document.
+
+A restore models the new machines on it. ``drkit.cluster.topology`` declares the format.
+"""
 
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from functools import partial
-from typing import Any
+from typing import cast
 
 from drkit.cluster import node_pools
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeClient, list_if_served, list_items
 from drkit.cluster.nodes import inventory
 from drkit.cluster.nodes.base import Node
+from drkit.cluster.topology import (
+    ClusterTopology,
+    MachineFacts,
+    RecordedAutoscaler,
+    RecordedNode,
+    RecordedVolume,
+    recorded_pools,
+)
 from drkit.common.errors import DrkitError, SourceFailed, VerificationFailed
 from drkit.common.streams import MemoryStream
 from drkit.config import secrets
@@ -27,19 +39,25 @@ from drkit.vault.base import Vault
 from drkit.vault.points.archive_reader import stream_archive
 from drkit.vault.points.descriptor import SourceEntry
 
+_log = logging.getLogger(__name__)
+
+
 FORMAT = 1
 _MAX_WORKERS = 16
 
 
 @dataclass(frozen=True)
 class TopologySource:
-    """The topology as reported by the cluster's API, its hosts and the Hetzner Cloud API, where available.
+    """The topology as reported by the cluster's API, its machines and the Hetzner Cloud API, where available.
 
-    ``etcd_addresses`` find the server of an etcd host that is down. Unlike a node, it has no other record.
+    Attributes:
+        project: reads the cluster's Hetzner project. None without a token.
+        etcd_addresses: the addresses of an external etcd's members. They identify the Hetzner server of a member that
+            is down, which has no Node object to take an address from.
     """
 
     kube: KubeClient | None
-    hosts: Sequence[Node]
+    machines: Sequence[Node]
     project: Callable[[], project.ProjectResources] | None
     name: str = "topology"
     kind: str = "topology"
@@ -49,86 +67,116 @@ class TopologySource:
 
     @contextmanager
     def open(self) -> Iterator[SourceStream]:
-        """Collect the topology. An unreachable host is listed in the document and causes only a warning.
+        """Collect the topology. An unreachable machine is listed in the document and causes only a warning.
 
         Raises:
-            SourceFailed: an API request failed, or neither the cluster's API nor any host provided data.
+            SourceFailed: an API request failed, or neither the cluster's API nor any machine provided data.
         """
-        nodes = self._nodes()
-        hosts, missing = self._inspect_hosts({cidr for node in nodes for cidr in node["pod_cidrs"]})
-        if missing and not hosts and not nodes:
-            raise SourceFailed("no host is reachable: " + "; ".join(missing.values()))
-        document: dict[str, Any] = {"format": FORMAT, "nodes": nodes, "hosts": hosts, "missing": missing}
-        if volumes := self._network_volumes():
-            document["volumes"] = volumes
-        if autoscaler := self._autoscaler():
-            document["autoscaler"] = autoscaler
-        if self.project is not None:
-            names = {node["name"] for node in nodes} | {host.name for host in self.hosts}
-            document["hetzner"] = project.select_cluster_resources(self.project(), names, self._addresses(nodes, hosts))
-        content = json.dumps(document, indent=1, sort_keys=True, ensure_ascii=False).encode() + b"\n"
-        with MemoryStream(content, topology_details(document).document()) as stream:
+        topology = self._collect()
+        content = json.dumps(topology, indent=1, sort_keys=True, ensure_ascii=False).encode() + b"\n"
+
+        with MemoryStream(content, topology_details(topology).document()) as stream:
             yield stream
 
-    def _nodes(self) -> list[dict[str, Any]]:
-        if self.kube is None:
-            return []
-        nodes = list_items(self.kube, "/api/v1/nodes")
-        return sorted((inventory.describe_node(node) for node in nodes), key=lambda node: str(node["name"]))
+    def _collect(self) -> ClusterTopology:
+        nodes = self._nodes()
+        pod_ranges = {cidr for node in nodes for cidr in node["pod_cidrs"]}
+        facts, errors = self._inspect_machines(pod_ranges)
+        if errors and not facts and not nodes:
+            raise SourceFailed("no host is reachable: " + "; ".join(errors.values()))
 
-    def _network_volumes(self) -> list[dict[str, Any]]:
+        topology = ClusterTopology(format=FORMAT, nodes=nodes, hosts=facts, missing=errors)
+        if volumes := self._network_volumes():
+            topology["volumes"] = volumes
+        if autoscaler := self._autoscaler():
+            topology["autoscaler"] = autoscaler
+
+        if self.project is None:
+            _log.info("recording no Hetzner resources: cluster.token is not set")
+        else:
+            names = {node["name"] for node in nodes} | {machine.name for machine in self.machines}
+            topology["hetzner"] = project.select_cluster_resources(self.project(), names, self._addresses(nodes, facts))
+
+        return topology
+
+    def _nodes(self) -> list[RecordedNode]:
         if self.kube is None:
             return []
+
+        nodes = list_items(self.kube, "/api/v1/nodes")
+        return sorted((inventory.describe_node(node) for node in nodes), key=lambda node: node["name"])
+
+    def _network_volumes(self) -> list[RecordedVolume]:
+        if self.kube is None:
+            return []
+
         volumes = list_if_served(self.kube, VOLUMES)
         claims = list_if_served(self.kube, CLAIMS)
-        return [asdict(volume) for volume in find_network_volumes(volumes, claims)]
+        return [cast("RecordedVolume", asdict(volume)) for volume in find_network_volumes(volumes, claims)]
 
-    def _autoscaler(self) -> dict[str, list[str]]:
-        """Return the autoscaled pools, if there are any, and the nodes that a restore needs for their volumes."""
-        if self.kube is None or not (pools := node_pools.autoscaled_pools(node_pools.find_autoscalers(self.kube))):
+    def _autoscaler(self) -> RecordedAutoscaler:
+        """Return an empty record if the cluster has no autoscaled pools."""
+        if self.kube is None:
             return {}
-        nodes = inventory.list_nodes(self.kube)
-        hosts = {host for volume in list_if_served(self.kube, VOLUMES) for host in affinity_hosts(volume["spec"])}
-        pinned = {name for host, name in node_names(nodes).items() if host in hosts}
-        attached = {fields.name(node) for node in nodes if fields.items(node, "status", "volumesInUse")}
-        return {"pools": pools, "nodes_with_volumes": sorted(pinned | attached)}
 
-    def _inspect_hosts(self, pod_ranges: set[str]) -> tuple[dict[str, Any], dict[str, str]]:
-        """Inspect all hosts in parallel and return the results and the errors, by host name."""
-        hosts: dict[str, Any] = {}
-        missing: dict[str, str] = {}
+        pools = node_pools.autoscaled_pools(node_pools.find_autoscalers(self.kube))
+        if not pools:
+            return {}
+
+        nodes = inventory.list_nodes(self.kube)
+        volumes = list_if_served(self.kube, VOLUMES)
+
+        # A local volume names its node by the hostname label, which may differ from the node's name.
+        hostnames = {hostname for volume in volumes for hostname in affinity_hosts(volume["spec"])}
+        with_local_volumes = {name for hostname, name in node_names(nodes).items() if hostname in hostnames}
+        with_attached_volumes = {fields.name(node) for node in nodes if fields.items(node, "status", "volumesInUse")}
+
+        return RecordedAutoscaler(pools=pools, nodes_with_volumes=sorted(with_local_volumes | with_attached_volumes))
+
+    def _inspect_machines(self, pod_ranges: set[str]) -> tuple[dict[str, MachineFacts], dict[str, str]]:
+        """Inspect all machines in parallel, and return the facts and the error messages by name."""
         with ThreadPoolExecutor(_MAX_WORKERS, "topology") as pool:
-            futures = {host.name: pool.submit(inventory.inspect_host, host) for host in self.hosts}
+            futures = {machine.name: pool.submit(inventory.inspect_host, machine) for machine in self.machines}
+
+        facts = {}
+        errors = {}
         for name, future in futures.items():
             try:
-                hosts[name] = inventory.without_pod_routes(future.result(), pod_ranges)
+                facts[name] = inventory.without_pod_routes(future.result(), pod_ranges)
             except DrkitError as error:
-                missing[name] = error.message
-        return hosts, missing
+                errors[name] = error.message
 
-    def _addresses(self, nodes: list[dict[str, Any]], hosts: dict[str, Any]) -> set[str]:
-        inspected = map(inventory.host_addresses, hosts.values())
-        return inventory.node_ip_addresses(nodes).union(self.etcd_addresses, *inspected)
+        return facts, errors
+
+    def _addresses(self, nodes: list[RecordedNode], facts: dict[str, MachineFacts]) -> set[str]:
+        addresses = inventory.node_ip_addresses(nodes).union(self.etcd_addresses)
+        for machine_facts in facts.values():
+            addresses |= inventory.host_addresses(machine_facts)
+
+        return addresses
 
 
-def topology_details(document: dict[str, Any]) -> TopologyDetails:
-    """Return the descriptor details of a topology: counts, and a warning for each unreachable static host."""
-    collections = document.get("hetzner", {})
-    counts = {"nodes": len(document["nodes"]), "hosts": len(document["hosts"])}
-    pools = fields.items(document, "autoscaler", "pools")
-    missing = {
-        name: reason for name, reason in document["missing"].items() if not node_pools.is_autoscaled(name, pools)
-    }
-    return TopologyDetails(
-        counts={**counts, **{f"hetzner {name}": len(items) for name, items in collections.items()}},
-        warnings=[f"topology: {name} could not be inspected: {reason}" for name, reason in missing.items()],
-    )
+def topology_details(topology: ClusterTopology) -> TopologyDetails:
+    """Count a topology's resources, and warn of each unreachable machine that the autoscaler does not replace."""
+    counts = {"nodes": len(topology["nodes"]), "hosts": len(topology["hosts"])}
+    for collection, resources in topology.get("hetzner", {}).items():
+        counts[f"hetzner {collection}"] = len(resources)
+
+    pools = recorded_pools(topology)
+    warnings = [
+        f"topology: {name} could not be inspected: {reason}"
+        for name, reason in topology["missing"].items()
+        if not node_pools.is_autoscaled(name, pools)
+    ]
+
+    return TopologyDetails(counts=counts, warnings=warnings)
 
 
 def count_stored_resources(vault: Vault, source: SourceEntry) -> dict[str, int]:
     """Read a topology, and return its resources by type. Raise ``VerificationFailed`` if it is damaged."""
     blocks: list[bytes] = []
     stream_archive(vault, source, blocks.append)
+
     try:
         return topology_details(json.loads(b"".join(blocks))).counts
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
@@ -139,4 +187,5 @@ def project_reader(cluster: ClusterConfig) -> Callable[[], project.ProjectResour
     """Return a function that reads the cluster's Hetzner project, or None without a token."""
     if cluster.token is None:
         return None
+
     return partial(project.read_project, secrets.fetch(cluster.token, "cluster.token"), project.cloud_endpoint())

@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import cached_property
 
-from drkit.cluster.kube import fields
 from drkit.cluster.kube.restorable import NODE_STORAGE
+from drkit.cluster.topology import (
+    hetzner_resources,
+)
 from drkit.common.errors import PreflightFailed
 from drkit.common.values import Ref
 from drkit.providers import factory
@@ -85,7 +87,7 @@ class OldVolumes:
                 f"{label} is in {current.location}, and cannot be attached to servers in {self._target.location}",
                 f"set the target's location to {current.location}; {USE_BACKUP_HINT}",
             )
-        old_servers = {server["id"] for server in fields.items(self._draft.topology, "hetzner", "servers")}
+        old_servers = {server["id"] for server in hetzner_resources(self._draft.topology, "servers")}
         if old_servers and current.server not in {None, *old_servers}:
             raise PreflightFailed(
                 f"{label} is attached to server {current.server}, which the backed-up cluster did not have",

@@ -11,6 +11,7 @@ from drkit.providers.resource_planner import plan_resources
 from drkit.providers.ssh import SshProvider
 from tests.contract.provider_suite import ProviderSuite
 from tests.support.hetzner.old_cluster import RESTORE
+from tests.support.partial_topology import as_topology
 
 
 class TestSsh(ProviderSuite):
@@ -24,7 +25,7 @@ class TestSsh(ProviderSuite):
         servers = [{"name": "s1", "address": "192.0.2.1"}]
         target = Target.model_validate({"provider": "ssh", "servers": servers, "agents": ["s2"]})
         old = {"nodes": [{"name": "k3s-mgr", "labels": {}, "addresses": []}]}
-        return plan_resources(old, target, RESTORE, [], section="targets.spare")
+        return plan_resources(as_topology(old), target, RESTORE, [], section="targets.spare")
 
 
 def test_each_host_needs_a_unique_address() -> None:

@@ -13,6 +13,7 @@ from drkit.sources.k3s.server_files import ServerFilesSource
 from drkit.steps.plan_contents import PlannedMachine
 from drkit.target.machines import CreatedMachine, NewNode, TargetMachines, server_step_id
 from tests.support.k3s.directory_node import DirectoryNode
+from tests.support.partial_topology import as_topology
 from tests.support.restore.step_runner import MACHINE, StepRunner, make_plan
 from tests.support.vault.memory_vault import MemoryVault, store_source
 
@@ -29,7 +30,9 @@ def test_vpn_that_is_not_restored_causes_a_warning(tmp_path: Path, address: str,
     files = store_source(vault, ServerFilesSource(old))
     steps = (WriteNodeFiles(machine=MACHINE, source=files.name), WriteNodeFiles(machine=AGENT))
     runner = StepRunner(make_plan(*steps, mode="manifests"), [files], {"cluster": vault})
-    runner.context.topology = {"nodes": [{"name": "s1", "addresses": [{"type": "InternalIP", "address": address}]}]}
+    runner.context.topology = as_topology(
+        {"nodes": [{"name": "s1", "addresses": [{"type": "InternalIP", "address": address}]}]}
+    )
     new = DirectoryNode(tmp_path / "new", {"/etc/drkit/restore.json": "{}"})
     runner.add_machine(MACHINE, NewNode("s1", "server", ("203.0.113.1",), interface="eth0"), new)
     runner.context.plan = runner.context.plan.replace(machines=(MACHINE, AGENT))

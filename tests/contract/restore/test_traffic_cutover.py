@@ -31,6 +31,7 @@ from tests.support.hetzner import old_cluster
 from tests.support.hetzner.cutover import TOKEN, start_restore
 from tests.support.hetzner.hetzner_memory import MemoryBackend
 from tests.support.hetzner.old_cluster import client
+from tests.support.partial_topology import as_topology
 from tests.support.restore.step_runner import FakeStep, summary_of, write_journal
 
 
@@ -162,13 +163,13 @@ def test_recreated_network_warns_about_the_cloud_controller_secret(
     case = start_restore(api, tmp_path, port)
     without_controller = case.context.topology
     with_controller = {"nodes": [{"name": "k3s-w1", "provider_id": "hcloud://7"}]}
-    case.context.topology = with_controller
+    case.context.topology = as_topology(with_controller)
     case.run("network")
     old_cluster.delete_resources(api, "servers", "load_balancers", "networks")
     case.context.topology = without_controller
     case.run("network")
     assert not [value for _, value in case.messages if "kube-system/hcloud" in value]
-    case.context.topology = with_controller
+    case.context.topology = as_topology(with_controller)
     case.run("network")
     assert [kind for kind, value in case.messages if "kube-system/hcloud" in value] == ["warning"]
 

@@ -31,6 +31,7 @@ from tests.support.hetzner.old_cluster import RESTORE, RecordingReporter
 from tests.support.lab.lab_commands import LabUser
 from tests.support.lab.node_access import shell
 from tests.support.lab.traffic import fetch_page, lab_inventory, resolve_name
+from tests.support.partial_topology import as_topology
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours]
@@ -103,7 +104,7 @@ def lab_target(**overrides: Any) -> Target:
 def desired_resources(private_lab: dict[str, Any], target: Target, *, replace: bool = False) -> DesiredResources:
     nodes = [{"name": node["name"], "labels": {}, "addresses": []} for node in private_lab["nodes"]]
     keys = [public_key(private_lab)]
-    return plan_resources({"nodes": nodes}, target, RESTORE, keys, section="targets.lab", replace=replace)
+    return plan_resources(as_topology({"nodes": nodes}), target, RESTORE, keys, section="targets.lab", replace=replace)
 
 
 class TestLab(ProviderSuite):

@@ -14,6 +14,7 @@ from drkit.target.machines import CreatedMachine, NewNode, TargetMachines, serve
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.support.hetzner import old_cluster
 from tests.support.hetzner.old_cluster import RecordingReporter, create_old_cluster
+from tests.support.partial_topology import as_topology
 from tests.support.restore.planning import machine_plan
 from tests.support.restore.step_runner import StepRunner
 
@@ -57,7 +58,7 @@ def start_restore(api: HetznerStandIn, tmp_path: Path, port: int, name: str = "k
     )
     shared = case.shared
     # Use this topology as if it came from the backup.
-    case.context.topology = document
+    case.context.topology = as_topology(document)
     shared.provider = fast_provider(api)
     shared.desired = old_cluster.requested_resources(document, restore_id="restore-1")
     shared.provider.ensure_shared_resources(shared.desired)

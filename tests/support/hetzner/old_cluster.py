@@ -28,6 +28,7 @@ from drkit.providers.base import DesiredResources
 from drkit.providers.hetzner.project import read_project, select_cluster_resources
 from drkit.providers.resource_planner import plan_resources
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
+from tests.support.partial_topology import as_topology
 
 NODES = ("k3s-mgr", "k3s-w1", "k3s-w2")
 WORKERS = NODES[1:]
@@ -168,7 +169,9 @@ def requested_resources(
     document: dict[str, Any], *, restore_id: str = RESTORE, replace: bool = False, **overrides: Any
 ) -> DesiredResources:
     """Return the resources that a restore of this topology requests."""
-    return plan_resources(document, target(**overrides), restore_id, [KEY], section="targets.new", replace=replace)
+    return plan_resources(
+        as_topology(document), target(**overrides), restore_id, [KEY], section="targets.new", replace=replace
+    )
 
 
 def project_state(api: HetznerStandIn) -> dict[str, Any]:

@@ -17,6 +17,7 @@ from drkit.steps.plan_draft import PlanDraft
 from drkit.steps.request import RestoreMode, RestoreRequest
 from drkit.vault.points.descriptor import SourceEntry, UncoveredVolume
 from tests.support.builders import NOON, descriptor, source
+from tests.support.partial_topology import as_topology
 
 CONTROL_PLANE = {"node-role.kubernetes.io/control-plane": "true"}
 MAIN = "postgres/main-db"
@@ -93,7 +94,7 @@ def plan_restore(
         config=settings, request=request, mode=mode, sources=backup.sources, points=backup.points, selected=selected
     )
     if mode.is_rebuild:
-        draft.topology = backup.topology
+        draft.topology = as_topology(backup.topology)
         draft.cluster_backup = descriptor(NOON, []).replace(volumes=backup.volumes)
     plan = complete_draft(draft)
     return plan.replace(sources=tuple(PlannedSource(name, "", 0, 0) for name in dict.fromkeys(draft.used_sources)))

@@ -19,6 +19,7 @@ from drkit.steps.request import RestoreMode, RestoreRequest
 from drkit.target.infrastructure import resources_for_plan
 from drkit.target.machines import CreatedMachine, TargetMachines, server_step_id
 from tests.support.builders import source
+from tests.support.partial_topology import as_topology
 from tests.support.restore.planning import BackupContents, plan_restore
 from tests.support.restore.step_runner import ETCD, MANIFESTS, StepRunner
 
@@ -153,7 +154,7 @@ def simulate_restore(
 ) -> Restored:
     """Simulate a restore to a target that configures only the provider."""
     plan, target = _plan_restore(nodes, document, datastore, mode)
-    desired = resources_for_plan(plan, target, document, "restore-1", [_KEY])
+    desired = resources_for_plan(plan, target, as_topology(document), "restore-1", [_KEY])
     steps = {step.machine.name: step for step in plan.steps_of(WriteNodeFiles)}
     runner = StepRunner(plan)
     for number, server in enumerate(desired.servers, 11):
@@ -163,7 +164,9 @@ def simulate_restore(
     target_machines = runner.context.shared(TargetMachines)
     machines = {name: target_machines.machine(name) for name in steps}
     archives = {f"server-files/{node.name}": node.archived_files for node in nodes}
-    old_nodes = {name: find_predecessor(step, document, archives[step.source]) for name, step in steps.items()}
+    old_nodes = {
+        name: find_predecessor(step, as_topology(document), archives[step.source]) for name, step in steps.items()
+    }
     fresh = mode == MANIFESTS
     etcd = datastore == "embedded-etcd"
     rebuild = RebuildSettings(

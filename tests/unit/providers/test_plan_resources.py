@@ -17,6 +17,7 @@ from drkit.providers.hetzner.server_types import ServerCatalog, ServerChoice, se
 from drkit.providers.resource_planner import for_rehearsal, plan_resources
 from drkit.target.infrastructure import resources_for_plan
 from drkit_lab.hetzner_api.project_state import validate_labels
+from tests.support.partial_topology import as_topology
 from tests.support.restore.planning import reference_plan
 from tests.support.restore.step_runner import ETCD, MANIFESTS
 
@@ -144,7 +145,7 @@ def document(**hetzner: Any) -> dict[str, Any]:
 def desired_for(topology: dict[str, Any], **target: Any) -> DesiredResources:
     """Return the desired resources for restoring a topology to a Hetzner target."""
     validated = Target.model_validate({"provider": "hetzner", **target})
-    return plan_resources(topology, validated, "restore-1", [], section="targets.new")
+    return plan_resources(as_topology(topology), validated, "restore-1", [], section="targets.new")
 
 
 def test_all_nodes_are_recreated_unchanged_by_default() -> None:
@@ -256,7 +257,9 @@ def test_target_settings_suffice_if_the_backup_has_no_servers() -> None:
 
 def test_ssh_target_needs_no_hetzner_resources() -> None:
     target = Target.model_validate({"provider": "ssh", "servers": [{"name": "s1", "address": "192.0.2.1"}]})
-    desired = plan_resources(document(networks=[{"name": "a"}]), target, "restore-1", [], section="targets.spare")
+    desired = plan_resources(
+        as_topology(document(networks=[{"name": "a"}])), target, "restore-1", [], section="targets.spare"
+    )
     assert (desired.network, desired.firewalls, desired.placement_groups, desired.balancer) == (None, (), (), None)
     assert [machine.name for machine in desired.servers] == ["s1"]
     assert [machine.name for machine in desired.old_servers] == ["k3s-w1", "k3s-mgr"]

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from drkit.cluster.nodes import inventory
+from drkit.cluster.topology import MachineFacts
 from drkit.common.errors import SourceFailed
 from drkit.providers.hetzner.project import (
     ProjectResources,
@@ -219,7 +220,7 @@ def test_host_facts_are_parsed_without_pod_networking() -> None:
     assert inventory.parse_routes(
         [{"dst": "default", "gateway": "10.0.0.1", "dev": "enp7s0"}, {"dst": "10.42.1.0/24"}]
     ) == [{"dst": "default", "gateway": "10.0.0.1", "dev": "enp7s0"}]
-    host = {"processors": 2, "routes": [{"dst": "default"}, {"dst": "10.42.1.0/24"}]}
+    host: MachineFacts = {"processors": 2, "routes": [{"dst": "default"}, {"dst": "10.42.1.0/24"}]}
     assert inventory.without_pod_routes(host, {"10.42.1.0/24"}) == {"processors": 2, "routes": [{"dst": "default"}]}
 
 

@@ -18,6 +18,7 @@ from drkit.restore.traffic_cutover import unhealthy_targets
 from drkit.steps.restore_journal import StatusEntry, read_history
 from drkit.steps.restore_summaries import RunStatus
 from drkit.target.machines import CreatedMachine, NewNode, assign_old_nodes, read_public_key, target_ssh_settings
+from tests.support.partial_topology import as_topology
 from tests.support.restore.step_runner import make_plan, write_journal
 
 HETZNER = {
@@ -104,7 +105,9 @@ def resolve_to_self(host: str) -> frozenset[str]:
 
 def test_old_cluster_endpoints_prefer_configured_addresses_and_are_unique() -> None:
     cluster = ClusterConfig(servers=[Server(name="k3s-mgr", address="192.0.2.1")], ssh=SshConfig(port=2222))
-    endpoints = old_cluster.list_old_endpoints(cluster, "https://k3s.example.org:6443", TOPOLOGY, resolve_to_self)
+    endpoints = old_cluster.list_old_endpoints(
+        cluster, "https://k3s.example.org:6443", as_topology(TOPOLOGY), resolve_to_self
+    )
     assert [str(endpoint) for endpoint in endpoints] == [
         "k3s-mgr at 192.0.2.1:2222",
         "k3s-mgr at 192.0.2.1:6443",
@@ -113,7 +116,10 @@ def test_old_cluster_endpoints_prefer_configured_addresses_and_are_unique() -> N
     ]
     dns = {"k3s.example.org": frozenset({"192.0.2.1"})}
     other_endpoints = old_cluster.list_old_endpoints(
-        cluster, "https://k3s.example.org:6443", TOPOLOGY, lambda host: dns.get(host, resolve_to_self(host))
+        cluster,
+        "https://k3s.example.org:6443",
+        as_topology(TOPOLOGY),
+        lambda host: dns.get(host, resolve_to_self(host)),
     )
     assert [endpoint.node for endpoint in other_endpoints] == ["k3s-mgr", "k3s-mgr", "k3s-w1"]
 
@@ -121,7 +127,7 @@ def test_old_cluster_endpoints_prefer_configured_addresses_and_are_unique() -> N
 def test_loopback_is_not_an_endpoint_of_the_old_cluster() -> None:
     """A leftover tunnel or the new cluster could answer there."""
     endpoints = old_cluster.list_old_endpoints(
-        ClusterConfig(), "https://localhost:6443", TOPOLOGY, lambda host: frozenset({host, "127.0.0.1"})
+        ClusterConfig(), "https://localhost:6443", as_topology(TOPOLOGY), lambda host: frozenset({host, "127.0.0.1"})
     )
     assert "" not in {endpoint.node for endpoint in endpoints}
 
@@ -129,7 +135,9 @@ def test_loopback_is_not_an_endpoint_of_the_old_cluster() -> None:
 def test_no_endpoints_are_probed_behind_a_jump_host() -> None:
     """A timeout could mean that only the jump host is down."""
     assert (
-        old_cluster.list_old_endpoints(ClusterConfig(ssh=SshConfig(jump="bastion")), "", TOPOLOGY, resolve_to_self)
+        old_cluster.list_old_endpoints(
+            ClusterConfig(ssh=SshConfig(jump="bastion")), "", as_topology(TOPOLOGY), resolve_to_self
+        )
         == ()
     )
 
@@ -138,7 +146,9 @@ def test_load_balancer_is_not_an_endpoint_of_the_old_cluster() -> None:
     """A load balancer accepts connections even if all its targets are dead."""
     balancer = {"public_net": {"ipv4": {"ip": "203.0.113.9"}}, "private_net": []}
     known = {**TOPOLOGY, "hetzner": {"load_balancers": [balancer]}}
-    endpoints = old_cluster.list_old_endpoints(ClusterConfig(), "https://203.0.113.9:6443", known, resolve_to_self)
+    endpoints = old_cluster.list_old_endpoints(
+        ClusterConfig(), "https://203.0.113.9:6443", as_topology(known), resolve_to_self
+    )
     assert "203.0.113.9" not in {endpoint.host for endpoint in endpoints}
 
 
@@ -221,7 +231,7 @@ def test_changed_addresses_and_certificates_are_reported() -> None:
 def test_old_api_is_probed_on_its_own_port(args: str, api: str, ports: list[int]) -> None:
     cluster = ClusterConfig(servers=[Server(name="s1", address="192.0.2.1")])
     topology = {"nodes": [{"name": "s1", "annotations": {"k3s.io/node-args": args}}]}
-    endpoints = old_cluster.list_old_endpoints(cluster, api, topology, resolve_to_self)
+    endpoints = old_cluster.list_old_endpoints(cluster, api, as_topology(topology), resolve_to_self)
     assert [endpoint.port for endpoint in endpoints] == ports
 
 

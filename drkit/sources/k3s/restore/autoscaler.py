@@ -18,6 +18,9 @@ from collections.abc import Callable, Sequence
 from drkit.cluster import k3s, node_pools
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists
+from drkit.cluster.topology import (
+    recorded_pools,
+)
 from drkit.cluster.views.data import ConfigMapView, SecretView
 from drkit.cluster.views.workloads import DeploymentView
 from drkit.common.errors import KubeRefused
@@ -53,8 +56,8 @@ def without_autoscaled(draft: PlanDraft, agents: Sequence[str]) -> list[str]:
     if draft.target.provider != HETZNER or draft.policies.isolates_workloads:
         return list(agents)
 
-    pools = fields.items(draft.topology, "autoscaler", "pools")
-    with_volumes = fields.items(draft.topology, "autoscaler", "nodes_with_volumes")
+    pools = recorded_pools(draft.topology)
+    with_volumes = draft.topology.get("autoscaler", {}).get("nodes_with_volumes", [])
     to_create = [name for name in agents if name in with_volumes or not node_pools.is_autoscaled(name, pools)]
     if agents and not to_create:
         to_create = [agents[0]]
@@ -68,7 +71,7 @@ def without_autoscaled(draft: PlanDraft, agents: Sequence[str]) -> list[str]:
 
 def plan_autoscaler(draft: PlanDraft) -> None:
     """Add the step for a cluster that had an autoscaler, except in a rehearsal."""
-    if fields.items(draft.topology, "autoscaler", "pools") and not draft.policies.isolates_workloads:
+    if recorded_pools(draft.topology) and not draft.policies.isolates_workloads:
         draft.add(RestorePhase.OWNERS, ReaddressAutoscaler())
 
 

@@ -21,6 +21,9 @@ from urllib.parse import urlsplit
 from drkit.cluster.kube import fields
 from drkit.cluster.nodes import local_firewall
 from drkit.cluster.nodes.base import Node
+from drkit.cluster.topology import (
+    hetzner_resources,
+)
 from drkit.common.errors import ConfigurationError, RestoreFailed
 from drkit.common.redaction import register_secret
 from drkit.common.text_format import join_truncated, printable
@@ -82,7 +85,7 @@ def plan_firewalls(draft: PlanDraft, file_source: str, marked: Mapping[PlannedMa
 
 
 def _warn_of_ipv6(draft: PlanDraft) -> None:
-    old_servers = fields.items(draft.topology, "hetzner", "servers")
+    old_servers = hetzner_resources(draft.topology, "servers")
     if not any(fields.at(server, "public_net", "ipv6") for server in old_servers):
         return
 
@@ -108,7 +111,7 @@ def _warn_of_own_firewall(draft: PlanDraft, *, has_local_firewall: bool) -> None
         draft.warn(f"no firewall for {names} ({section}.allow_no_firewall): API, kubelet and etcd will be public")
         return
 
-    if fields.items(draft.topology, "hetzner", "servers"):
+    if hetzner_resources(draft.topology, "servers"):
         reason = "the old servers had none at Hetzner"
     else:
         reason = "the backup records none (see cluster.token)"
@@ -137,7 +140,7 @@ def _blocked_health_ports(draft: PlanDraft, open_ports: Iterable[str]) -> list[i
 
     Opening them is left to the user, because a health URL may name a port that is not meant for everyone.
     """
-    if draft.target.load_balancer or fields.items(draft.topology, "hetzner", "load_balancers"):
+    if draft.target.load_balancer or hetzner_resources(draft.topology, "load_balancers"):
         return []
 
     open_ranges = [port.removesuffix("/tcp") for port in open_ports if port.endswith("/tcp")]

@@ -15,6 +15,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from pydantic import BaseModel, ValidationError
+
 from drkit.cluster import k3s
 from drkit.cluster.k3s import BINARY, is_compatible
 from drkit.cluster.nodes.base import Node
@@ -196,8 +198,14 @@ def require_marker(node: Node, restore_id: str) -> None:
         )
 
 
+class _Marker(BaseModel):
+    """The content of ``MARKER_PATH``."""
+
+    restore: str
+
+
 def _run_marker_script(node: Node, script: str, restore_id: str) -> process.Completed:
-    marker = json.dumps({"restore": restore_id})
+    marker = json.dumps(_Marker(restore=restore_id).model_dump())
     return node.run(["sh", "-c", script, "sh", MARKER_PATH, marker, k3s.DATA_DIRECTORY], deadline=_COMMAND_SECONDS)
 
 
@@ -225,11 +233,9 @@ def _check_marker_result(node: Node, restore_id: str, result: process.Completed,
 def parse_marker(content: bytes) -> str:
     """Return the restore id in a marker file, or an empty string if the file is invalid."""
     try:
-        marker = json.loads(content)
-    except ValueError:
+        return _Marker.model_validate_json(content).restore
+    except ValidationError:
         return ""
-
-    return str(marker.get("restore", "")) if isinstance(marker, dict) else ""
 
 
 def ensure_new_token(node: Node) -> str:

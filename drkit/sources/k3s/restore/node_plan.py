@@ -15,11 +15,14 @@ import logging
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple, cast
 
 from drkit.cluster import node_pools
 from drkit.cluster.k3s import DatastoreType
-from drkit.cluster.kube import fields
+from drkit.cluster.topology import (
+    ClusterTopology,
+    recorded_pools,
+)
 from drkit.cluster.views.nodes import CONTROL_PLANE_LABEL
 from drkit.common.errors import ConfigurationError, NoSuchPoint, PreflightFailed
 from drkit.config.sections import Server
@@ -85,8 +88,8 @@ class TopologyRestorer(Restorer):
     def plan(self, draft: PlanDraft) -> None:
         draft.used_sources += [source.name for source in draft.of_kind("topology")]
 
-    def read_topology(self, vaults: Mapping[str, Vault], source: SourceEntry) -> dict[str, Any]:
-        return read_json_archive(vaults, source)
+    def read_topology(self, vaults: Mapping[str, Vault], source: SourceEntry) -> ClusterTopology:
+        return cast("ClusterTopology", read_json_archive(vaults, source))
 
 
 class MachineRestorer(Restorer):
@@ -189,8 +192,8 @@ def _machine_names(machines: Iterable[str | Server]) -> list[str]:
 def _old_node_names(draft: PlanDraft) -> _OldNodeNames:
     if nodes := draft.topology.get("nodes"):
         return _OldNodeNames(
-            servers=sorted(str(node["name"]) for node in nodes if CONTROL_PLANE_LABEL in node["labels"]),
-            agents=sorted(str(node["name"]) for node in nodes if CONTROL_PLANE_LABEL not in node["labels"]),
+            servers=sorted(node["name"] for node in nodes if CONTROL_PLANE_LABEL in node["labels"]),
+            agents=sorted(node["name"] for node in nodes if CONTROL_PLANE_LABEL not in node["labels"]),
         )
 
     # Without a topology, the nodes are those with backed-up files. Only the datastore's node counts as a k3s server.
@@ -219,7 +222,7 @@ def _choose_template_source(draft: PlanDraft, machine: PlannedMachine) -> str:
     """Set a k3s server up like any other, and an autoscaled agent like one of its pool. Other agents get no files."""
     old_node = machine.old_node
     old = _old_node_names(draft)
-    is_autoscaled = node_pools.is_autoscaled(old_node, fields.items(draft.topology, "autoscaler", "pools"))
+    is_autoscaled = node_pools.is_autoscaled(old_node, recorded_pools(draft.topology))
 
     templates: list[str] = []
     if machine.role == "server":

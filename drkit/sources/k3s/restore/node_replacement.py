@@ -7,13 +7,18 @@ import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import KW_ONLY, dataclass, field, replace
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from drkit.cluster import k3s
 from drkit.cluster.addons import OWNED_MANIFEST_PREFIX
-from drkit.cluster.kube import fields
 from drkit.cluster.nodes import local_firewall
 from drkit.cluster.nodes.datastore_type import bootstrap_key_for
+from drkit.cluster.topology import (
+    ClusterTopology,
+    RecordedNode,
+    recorded_facts,
+    recorded_node,
+)
 from drkit.common.errors import WrongKey
 from drkit.common.redaction import register_secret
 from drkit.sources.k3s import referenced_files
@@ -137,13 +142,16 @@ class InheritedFiles(NamedTuple):
     notes: list[str]
 
 
-def find_old_node(topology: Mapping[str, Any], name: str, files: Mapping[str, NodeFile]) -> OldNode:
+def find_old_node(topology: ClusterTopology, name: str, files: Mapping[str, NodeFile]) -> OldNode:
     """Look a node up in the backed-up topology. An unknown node gets only its name and files."""
-    node: Mapping[str, Any] = next((entry for entry in topology.get("nodes", []) if entry["name"] == name), {})
+    node = recorded_node(topology, name)
+    if node is None:
+        return OldNode(name=name, files=files)
+
     internal = _addresses_of_type(node, "InternalIP")
 
     interfaces: dict[str, str] = {}
-    for interface in fields.items(topology, "hosts", name, "interfaces"):
+    for interface in recorded_facts(topology, name).get("interfaces", ()):
         for cidr in interface["addresses"]:
             address, _, _ = cidr.partition("/")
             interfaces[address] = interface["name"]
@@ -159,7 +167,7 @@ def find_old_node(topology: Mapping[str, Any], name: str, files: Mapping[str, No
     )
 
 
-def _addresses_of_type(node: Mapping[str, Any], address_type: str) -> tuple[str, ...]:
+def _addresses_of_type(node: RecordedNode, address_type: str) -> tuple[str, ...]:
     addresses = [entry["address"] for entry in node.get("addresses", []) if entry["type"] == address_type]
     return tuple(sorted(addresses, key=ip_family))
 

@@ -13,11 +13,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from ipaddress import ip_address
-from typing import Any
 
 from drkit.cluster import k3s
-from drkit.cluster.kube import fields
 from drkit.cluster.nodes.base import Node
+from drkit.cluster.topology import (
+    ClusterTopology,
+)
 from drkit.cluster.views.nodes import CONTROL_PLANE_LABEL
 from drkit.config import secrets
 from drkit.sources.k3s import referenced_files
@@ -195,7 +196,7 @@ class NodeSetups:
         topology = self._context.topology
         old_servers = [
             find_old_node(topology, node["name"], files={})
-            for node in fields.items(topology, "nodes")
+            for node in topology.get("nodes", ())
             if CONTROL_PLANE_LABEL in node["labels"]
         ]
 
@@ -436,7 +437,7 @@ def has_wireguard(source: SourceEntry) -> bool:
     return any(CONFIG_PATH.fullmatch(f"/{path}") for path in ServerFilesDetails.of(source).files)
 
 
-def find_predecessor(step: WriteNodeFiles, topology: Mapping[str, Any], files: Mapping[str, NodeFile]) -> OldNode:
+def find_predecessor(step: WriteNodeFiles, topology: ClusterTopology, files: Mapping[str, NodeFile]) -> OldNode:
     """Return the old node that a machine replaces or, for an additional machine, its template."""
     if step.machine.old_node:
         return find_old_node(topology, step.machine.old_node, files)

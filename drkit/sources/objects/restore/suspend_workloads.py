@@ -21,7 +21,7 @@ from __future__ import annotations
 import copy
 import json
 from collections.abc import Iterable
-from typing import Any, Final
+from typing import Any, Final, Literal, TypedDict, cast
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import SUSPENDED_ANNOTATION, Object, is_drkit_object
@@ -48,6 +48,21 @@ GITOPS_CONTROLLERS: Final = ("argocd", "argo-cd", "kustomize-controller", "helm-
 UPGRADE_CONTROLLERS: Final = ("system-upgrade-controller", "k3s-upgrade")
 """The controller and its Jobs, which would drain and upgrade new nodes while data loads."""
 DEFERRED_CONTROLLERS: Final = (*PROVIDER_CONTROLLERS, *GITOPS_CONTROLLERS, *UPGRADE_CONTROLLERS)
+
+
+_SuspensionField = Literal["replicas", "instances", "suspend", "nodeSelector"]
+
+
+class _SavedState(TypedDict, total=False):
+    """The JSON in the annotation. It has the one ``_SuspensionField`` that applies to the workload's kind."""
+
+    annotations: Literal["present", "absent"]
+    awaits: list[str]
+
+    replicas: int | Literal["absent"]
+    instances: int | Literal["absent"]
+    suspend: bool | Literal["absent"]
+    nodeSelector: Literal["present", "absent"]
 
 
 def can_suspend(obj: Object) -> bool:
@@ -107,7 +122,7 @@ def withhold_patch(obj: Object, sources: Iterable[str]) -> Object:
 
     The sources replace those that the workload has awaited so far.
     """
-    state = _saved_state(suspend(obj)) or {}
+    state = _saved_state(suspend(obj)) or _SavedState()
     state["awaits"] = sorted(sources)
     return {"metadata": _saving_metadata(state), "spec": _suspended_spec(obj)}
 
@@ -132,7 +147,7 @@ def unannotate_patch(replica_set: Object) -> Object | None:
     return {"metadata": {"annotations": {SUSPENDED_ANNOTATION: None}}}
 
 
-def _suspension_field(obj: Object) -> str:
+def _suspension_field(obj: Object) -> _SuspensionField:
     """Return the field that suspends this kind of workload. It is also the key in the saved state."""
     if is_pooler(obj):
         return "instances"
@@ -143,9 +158,9 @@ def _suspension_field(obj: Object) -> str:
     return "nodeSelector"
 
 
-def _current_state(obj: Object) -> dict[str, Any]:
+def _current_state(obj: Object) -> _SavedState:
     """Return the state to save before the object is suspended."""
-    state: dict[str, Any] = {"annotations": _PRESENT if "annotations" in obj["metadata"] else _ABSENT}
+    state: _SavedState = {"annotations": _PRESENT if "annotations" in obj["metadata"] else _ABSENT}
 
     key = _suspension_field(obj)
     if key == "nodeSelector":
@@ -156,12 +171,12 @@ def _current_state(obj: Object) -> dict[str, Any]:
     return state
 
 
-def _saving_metadata(state: dict[str, Any]) -> Object:
+def _saving_metadata(state: _SavedState) -> Object:
     """Return the ``metadata`` of a patch that saves the state."""
     return {"annotations": {SUSPENDED_ANNOTATION: json.dumps(state, sort_keys=True)}}
 
 
-def _saved_state(obj: Object) -> dict[str, Any] | None:
+def _saved_state(obj: Object) -> _SavedState | None:
     """Return the state saved in the annotation, or None if it is missing or invalid."""
     try:
         state = json.loads(fields.text(obj, "metadata", "annotations", SUSPENDED_ANNOTATION))
@@ -172,7 +187,7 @@ def _saved_state(obj: Object) -> dict[str, Any] | None:
         return None
     if not _is_valid_state(_suspension_field(obj), state):
         return None
-    return state
+    return cast("_SavedState", state)
 
 
 def _is_valid_state(key: str, state: dict[str, Any]) -> bool:
@@ -199,7 +214,7 @@ def _suspended_spec(obj: Object) -> Object:
             return {"template": {"spec": {"nodeSelector": {_NO_NODE_LABEL: "true"}}}}
 
 
-def _resumed_spec(obj: Object, saved: dict[str, Any]) -> Object:
+def _resumed_spec(obj: Object, saved: _SavedState) -> Object:
     """Return the ``spec`` of the patch that resumes an object. In a merge patch, None removes a field."""
     key = _suspension_field(obj)
     original = saved.get(key, _ABSENT)

@@ -17,6 +17,7 @@ from drkit.steps.base import RestorePlan
 from drkit.steps.executor import ready_steps
 from drkit.target.infrastructure import resources_for_plan
 from tests.support.builders import source
+from tests.support.partial_topology import as_topology
 from tests.support.restore.planning import MAIN, REFERENCE, config, make_backup, reference_sources, resolve_restore
 from tests.support.restore.step_runner import ETCD, MANIFESTS
 
@@ -57,7 +58,7 @@ def before(restore: RestorePlan, step_id: str = "resume-workloads", *, early: bo
 def detached(restore: RestorePlan) -> tuple[int, ...]:
     target = config(server_type="cax11", image="x", location="nbg1").targets["new-cluster"]
     topology = {"volumes": [asdict(HCLOUD)], "hetzner": {"volumes": [{"id": 7, "name": "pv"}]}}
-    return resources_for_plan(restore, target, topology, "restore-1", []).volumes
+    return resources_for_plan(restore, target, as_topology(topology), "restore-1", []).volumes
 
 
 @pytest.mark.parametrize("mode", [ETCD, MANIFESTS])

@@ -15,6 +15,7 @@ from drkit.steps.base import RestorePlan
 from drkit.steps.request import RestoreMode, RestoreRequest
 from drkit.target.infrastructure import resources_for_plan
 from tests.support.builders import source
+from tests.support.partial_topology import as_topology
 from tests.support.restore.planning import BackupContents, plan_restore
 from tests.support.restore.simulated_restore import Node, topology
 from tests.support.restore.step_runner import make_config
@@ -44,7 +45,7 @@ def test_hosts_are_created_like_the_old_ones_and_fenced_but_are_no_nodes() -> No
     needs = {step.id: step.needs for step in plan.steps}
     assert set(needs["datastore s1"]) == {"files s1", "etcd e1", "etcd e2", "etcd e3"}
     target = Target(provider="hetzner", load_balancer="lb")
-    desired = resources_for_plan(plan, target, TOPOLOGY, "restore-1", [])
+    desired = resources_for_plan(plan, target, as_topology(TOPOLOGY), "restore-1", [])
     assert {server.node_name: server.server_type for server in desired.servers} == {
         "s1": "cax11",
         **dict.fromkeys(HOSTS, "cax21"),

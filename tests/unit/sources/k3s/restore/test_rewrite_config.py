@@ -36,6 +36,7 @@ from tests.support.k3s.rewritten_files import (
     make_old_node,
     rewrite_node,
 )
+from tests.support.partial_topology import as_topology
 
 LAST = f"{CONFIG}.d/zzz-drkit.yaml"
 SECOND = NewNode("new2", "server", ("10.0.0.12",), ("203.0.113.12",), "enp7s0", join="10.0.0.11")
@@ -380,9 +381,9 @@ def test_node_addresses_are_read_from_the_topology_with_ipv4_first() -> None:
             {"name": "a", "labels": {}, "taints": [], "addresses": [{"type": k, "address": v} for k, v in addresses]}
         ]
     }
-    node = find_old_node(topology, "a", {})
+    node = find_old_node(as_topology(topology), "a", {})
     assert (node.internal, node.external) == (("10.0.0.2", "fd00::2"), ("192.0.2.1",))
-    assert find_old_node(topology, "b", {}) == OldNode("b")
+    assert find_old_node(as_topology(topology), "b", {}) == OldNode("b")
 
 
 @pytest.mark.parametrize(
