@@ -119,7 +119,7 @@ class ContinuousArchive(Protocol):
         ...
 
     def damage(self, now: datetime) -> Mapping[str, str]:
-        """Return a message for each archive that is missing or forged, unless the user has accepted that."""
+        """Return a message for each missing or forged archive that the user has not accepted, by the problem's id."""
         ...
 
     def accept(self, damage: Mapping[str, str]) -> None:

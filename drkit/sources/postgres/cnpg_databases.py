@@ -32,7 +32,7 @@ from drkit.config.sections import DATABASES, CnpgDatabase
 from drkit.interfaces.source import Source, SourceStream
 from drkit.sources.postgres import roles, system_catalog
 from drkit.sources.postgres.client.pod_access import PodDatabase
-from drkit.sources.postgres.details import GlobalsDetails
+from drkit.sources.postgres.details import DumpDetails, DumpedInstance, GlobalsDetails
 from drkit.sources.postgres.dsn_databases import open_dump
 from drkit.sources.postgres.dump import DatabaseDump
 
@@ -293,8 +293,8 @@ class _InstanceStream:
             raise _instance_lost(self.instance)
 
     def details(self) -> dict[str, Any]:
-        instance = {"pod": self.instance.pod, "role": self.instance.role}
-        return {**self.dump.details(), "instance": instance, "continuous": self.continuous}
+        instance = DumpedInstance(pod=self.instance.pod, role=self.instance.role)
+        return self.dump.details() | DumpDetails(instance=instance, continuous=self.continuous).document()
 
 
 def _watch_instance(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, ClassVar, NamedTuple
 
-from drkit.common.values import Value
+from drkit.common.values import Value, to_document
 from drkit.config.sections import DATABASES
 from drkit.interfaces.source import Details
 from drkit.vault.points.descriptor import SourceTraits
@@ -103,6 +103,91 @@ class Fingerprint(Value):
         return table.partition_of[-1]
 
 
+class SchemaGrant(NamedTuple):
+    """A privilege that the owner of a schema has granted to another role."""
+
+    role: str
+    """Empty for PUBLIC."""
+    privilege: str
+
+
+class SchemaAccess(Value):
+    """The roles that may use a schema."""
+
+    owner: str
+    grants: list[SchemaGrant]
+
+
+class DatabaseGrant(NamedTuple):
+    """A privilege on a database, such as ``CONNECT``."""
+
+    role: str | None
+    """None for PUBLIC."""
+    privilege: str
+    is_grantable: bool
+
+
+class RoleSettings(NamedTuple):
+    """The settings that a role has in one database."""
+
+    role: str | None
+    """None for all roles."""
+    assignments: list[str]
+    """Such as ``work_mem=64MB``."""
+
+
+class DatabaseProperties(Value):
+    """What belongs to a database itself, and is not in its dump."""
+
+    owner: str = ""
+    provider: str = "libc"
+    """The locale provider: ``libc``, ``icu`` or ``builtin``."""
+    collate: str = ""
+    ctype: str = ""
+    locale: str = ""
+    """The locale of a provider other than ``libc``."""
+    icu_rules: str = ""
+    tablespace: str = ""
+    is_template: bool = False
+    connection_limit: int = -1
+    """-1 means no limit."""
+    comment: str | None = None
+    privileges: list[DatabaseGrant] | None = None
+    """None for PostgreSQL's defaults, and empty if all privileges were revoked."""
+    settings: list[RoleSettings] = []
+    """As they were before ``drkit backup --final``."""
+
+    def by_name(self) -> dict[str, Any]:
+        """Return the properties that were recorded, as JSON data, to compare them one by one."""
+        return dict(to_document(self.model_dump(exclude_unset=True)))
+
+
+class DumpSnapshot(Value):
+    """The moment that a dump shows."""
+
+    time: str = ""
+    """The time just after the snapshot, as the PostgreSQL server printed it."""
+    xmin: int = 0
+    """The oldest transaction that the snapshot may not see."""
+
+
+class DumpedInstance(Value):
+    """The instance of a CloudNativePG cluster that a dump was taken from."""
+
+    pod: str = ""
+    role: str = ""
+
+
+class ServerFiles(Value):
+    """The data directory of a PostgreSQL server, and what is needed to run it."""
+
+    file: str = ""
+    """The path of a tar file on this machine."""
+    image: str = ""
+    architecture: str = ""
+    """As ``uname -m`` prints it."""
+
+
 class DumpDetails(Details):
     """The details of one database's dump."""
 
@@ -125,8 +210,7 @@ class DumpDetails(Details):
     fingerprint: Fingerprint = Fingerprint()
     versions: DumpVersions = DumpVersions()
     extensions: ExtensionUse = ExtensionUse()
-    schemas: dict[str, dict[str, Any]] = {}
-    """The privileges of each schema, such as ``{"app": {"owner": "shop", "grants": [["reader", "USAGE"]]}}``."""
+    schemas: dict[str, SchemaAccess] = {}
     roles: list[str] = []
     """The roles that a restore of this database needs."""
     owners: list[str] = []
@@ -134,17 +218,13 @@ class DumpDetails(Details):
     encoding: str = ""
     disk_bytes: int = 0
     """The size of the database on its server's disk, not that of the dump."""
-    properties: dict[str, Any] = {}
-    """The database's owner, locale, privileges and more. ``system_catalog.read_properties`` lists the keys."""
+    properties: DatabaseProperties = DatabaseProperties()
     session: dict[str, str] = {}
     """The session settings that affect the dump's text."""
     settings: dict[str, dict[str, str]] = {}
     """The settings under which a restore computes values again. See ``source_settings.SourceSettings``."""
-    snapshot: dict[str, Any] = {}
-    """The ``time`` just after the dump's snapshot, and ``xmin``, the oldest transaction that it may not see.
-
-    Empty for a dump of a standby.
-    """
+    snapshot: DumpSnapshot = DumpSnapshot()
+    """Its fields are empty for a dump of a standby."""
     clock_offset_seconds: int = 0
     """The PostgreSQL server's clock minus that of the machine which ran the backup."""
     server_identity: str = ""
@@ -153,8 +233,12 @@ class DumpDetails(Details):
     """``CUSTOM_FORMAT`` or ``DIRECTORY_FORMAT`` of ``client.database_access``."""
     continuous: bool = False
     """Whether the WAL was archived too. A restore may have another ``drkit.yaml``, which does not mention it."""
-    instance: dict[str, str] = {}
-    """The ``pod`` and ``role`` that were dumped. Only a database of CloudNativePG has them."""
+    instance: DumpedInstance = DumpedInstance()
+    """Its fields are empty for a database with a connection string."""
+
+    @property
+    def is_from_cnpg(self) -> bool:
+        return bool(self.instance.pod or self.instance.role)
 
     @property
     def tables(self) -> dict[str, TableFingerprint]:
@@ -184,5 +268,5 @@ class GlobalsDetails(Details):
     """The checksum of the statements."""
     databases: list[str] = []
     """The sources with a connection string that are on this server."""
-    physical: dict[str, str] = {}
-    """The ``file``, ``image`` and ``architecture`` of a server that a restore has recovered from its WAL."""
+    physical: ServerFiles = ServerFiles()
+    """Its fields are empty unless a restore has recovered the server from its WAL, and can clone it."""

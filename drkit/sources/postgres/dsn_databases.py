@@ -22,7 +22,7 @@ from drkit.config.sections import DsnDatabase
 from drkit.interfaces.source import Source, SourceStream, UnavailableSource
 from drkit.sources.postgres import dump, roles
 from drkit.sources.postgres.client.database_access import DumpSource, NetworkDatabase
-from drkit.sources.postgres.details import GlobalsDetails
+from drkit.sources.postgres.details import DumpDetails, GlobalsDetails
 from drkit.sources.postgres.role_script import RoleDump
 
 _log = logging.getLogger(__name__)
@@ -213,7 +213,7 @@ class _NetworkStream:
             self.stream.finish()
 
     def details(self) -> dict[str, Any]:
-        return {**self.stream.details(), "continuous": self.continuous}
+        return self.stream.details() | DumpDetails(continuous=self.continuous).document()
 
 
 @contextmanager

@@ -41,7 +41,14 @@ from drkit.sources.postgres import dump_format, extensions, fingerprints, system
 from drkit.sources.postgres.client.database_access import DumpProcess, DumpSource, LocalDumpProcess
 from drkit.sources.postgres.client.programs import describe_outdated_dump, major_version
 from drkit.sources.postgres.database_settings import describe_unreadable_settings
-from drkit.sources.postgres.details import DumpDetails, DumpVersions, Fingerprint, SequenceState, TableFingerprint
+from drkit.sources.postgres.details import (
+    DumpDetails,
+    DumpSnapshot,
+    DumpVersions,
+    Fingerprint,
+    SequenceState,
+    TableFingerprint,
+)
 from drkit.sources.postgres.dump_format import DumpReader, InvalidDump, Toc, UnsupportedDump
 from drkit.sources.postgres.dump_locks import can_lock_schemas, has_room_for_locks, list_replaced_names, lock_names
 from drkit.sources.postgres.fingerprints import fingerprint_generated_columns, fingerprint_views
@@ -208,7 +215,7 @@ class DatabaseDump:
         access_mode = "read write" if self._is_privileged else "read only"
         session.execute(f"begin isolation level repeatable read, {access_mode}")
         ((snapshot_id, taken_at, xmin, is_standby),) = session.execute(_EXPORT_SNAPSHOT)
-        self._snapshot = {} if is_standby else {"time": str(taken_at), "xmin": int(xmin)}
+        self._snapshot = DumpSnapshot() if is_standby else DumpSnapshot(time=str(taken_at), xmin=int(xmin))
 
         replaced = lock_names(session, schemas=self._is_privileged, everything=self._locks_everything)
         self._require_unchanged(replaced)

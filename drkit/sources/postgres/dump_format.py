@@ -24,6 +24,7 @@ import re
 from collections.abc import Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import NamedTuple
 
 from drkit.cluster.sql.session import RowTotals
 
@@ -37,9 +38,6 @@ POST_DATA = 4
 TABLE_DATA = "TABLE DATA"
 SEQUENCE_SET = "SEQUENCE SET"
 _SETUP_KINDS = ("ENCODING", "STDSTRINGS", "SEARCHPATH")
-
-GENERATED_VALUES = "values of generated column"
-"""How ``split_expressions`` starts the description of a generated column."""
 
 # The fixed start of the header, and the positions in it.
 _FIXED_HEADER_BYTES = 11
@@ -636,11 +634,19 @@ def list_items(statement: str) -> Iterator[str]:
             depth -= 1
 
 
-def split_expressions(definition: str, *, generated: bool) -> tuple[str, dict[str, str]]:
-    """Return a table or domain without defaults, checks and options, and the statements that add them, by description.
+class DetachedPart(NamedTuple):
+    """A part that was taken out of the definition of a table or domain, and the statement that adds it again."""
+
+    description: str
+    statement: str
+    is_generated_column: bool = False
+
+
+def split_expressions(definition: str, *, generated: bool) -> tuple[str, list[DetachedPart]]:
+    """Return a table or domain without defaults, checks and options, and the parts that were taken out.
 
     For example, ``CREATE TABLE t (n integer DEFAULT 0);`` gives ``CREATE TABLE t (n integer);`` and
-    ``{"default of t.n": "ALTER TABLE t ALTER n SET DEFAULT 0;"}``. Other kinds of objects are returned unchanged.
+    a part with ``ALTER TABLE t ALTER n SET DEFAULT 0;``. Other kinds of objects are returned unchanged.
 
     Args:
         generated: also turn generated columns into ordinary ones.
@@ -651,73 +657,78 @@ def split_expressions(definition: str, *, generated: bool) -> tuple[str, dict[st
 
     table = head["name"]
     items = list(list_items(definition))
-    columns, statements = _split_columns(table, items, generated=generated)
+    columns, parts = _split_columns(table, items, generated=generated)
 
     items_end = head.end() + len(",".join(items))
-    rest, option_statements = _split_options(table, definition[items_end:])
+    rest, option_parts = _split_options(table, definition[items_end:])
 
-    return head.group() + ", ".join(columns) + rest, statements | option_statements
+    return head.group() + ", ".join(columns) + rest, parts + option_parts
 
 
-def _split_columns(table: str, items: Iterable[str], *, generated: bool) -> tuple[list[str], dict[str, str]]:
+def _split_columns(table: str, items: Iterable[str], *, generated: bool) -> tuple[list[str], list[DetachedPart]]:
     """Return a table's plain columns, and the statements that add its checks, defaults and generated columns."""
     columns = []
-    statements: dict[str, str] = {}
+    parts: list[DetachedPart] = []
 
     for item in map(str.strip, items):
         if item.startswith("CONSTRAINT "):
             name, _, _ = item.removeprefix("CONSTRAINT ").partition(" CHECK ")
-            statements[f"constraint {name} of {table}"] = f"ALTER TABLE {table} ADD {item};"
+            parts.append(DetachedPart(f"constraint {name} of {table}", f"ALTER TABLE {table} ADD {item};"))
         elif generated and (column := _GENERATED_COLUMN.match(item)):
             name = column["name"]
             columns.append(f"{name} {column['type']}")
-            statements[f"{GENERATED_VALUES} {table}.{name}"] = f"ALTER TABLE {table} DROP {name}, ADD {item};"
+            add = f"ALTER TABLE {table} DROP {name}, ADD {item};"
+            parts.append(DetachedPart(f"values of generated column {table}.{name}", add, is_generated_column=True))
         elif column := _COLUMN_DEFAULT.fullmatch(item):
             name = column["name"]
             default = column["default"]
             columns.append(f"{name} {column['type']}{column['options']}")
-            statements[f"default of {table}.{name}"] = f"ALTER TABLE {table} ALTER {name} SET DEFAULT {default};"
+            parts.append(
+                DetachedPart(f"default of {table}.{name}", f"ALTER TABLE {table} ALTER {name} SET DEFAULT {default};")
+            )
         else:
             columns.append(item)
 
-    return columns, statements
+    return columns, parts
 
 
-def _split_options(table: str, rest: str) -> tuple[str, dict[str, str]]:
+def _split_options(table: str, rest: str) -> tuple[str, list[DetachedPart]]:
     """Take the options that another release or build may not know out of what follows a table's columns."""
-    statements: dict[str, str] = {}
+    parts: list[DetachedPart] = []
 
     def take_out(match: re.Match[str]) -> str:
         if parameters := match["parameters"]:
-            statements[f"storage parameters of {table}"] = f"ALTER TABLE {table} SET {parameters};"
+            parts.append(DetachedPart(f"storage parameters of {table}", f"ALTER TABLE {table} SET {parameters};"))
             return ""
 
         if statement := match["statement"]:
             what = "options" if statement.endswith(");") else "compression"
-            statements[f"{what} of {table}.{match['column']}"] = statement
+            parts.append(DetachedPart(f"{what} of {table}.{match['column']}", statement))
             return ""
 
         return match.group()  # quoted text
 
     without_options = _TABLE_OPTION.sub(take_out, rest)
-    return without_options, statements
+    return without_options, parts
 
 
-def _split_domain(definition: str) -> tuple[str, dict[str, str]]:
+def _split_domain(definition: str) -> tuple[str, list[DetachedPart]]:
     create = _CREATE_DOMAIN.match(definition)
     if create is None:
-        return definition, {}
+        return definition, []
 
     domain = create["name"]
     head, *constraints = definition.strip().removesuffix(";").split("\n\tCONSTRAINT ")
     head, _, default = head.partition(" DEFAULT ")
 
-    statements: dict[str, str] = {}
+    parts: list[DetachedPart] = []
     if default:
-        statements[f"default of {domain}"] = f"ALTER DOMAIN {domain} SET DEFAULT {default};"
+        parts.append(DetachedPart(f"default of {domain}", f"ALTER DOMAIN {domain} SET DEFAULT {default};"))
 
     for constraint in constraints:
         name, _, _ = constraint.partition(" CHECK ")
-        statements[f"constraint {name} of {domain}"] = f"ALTER DOMAIN {domain} ADD CONSTRAINT {constraint};"
+        parts.append(
+            DetachedPart(f"constraint {name} of {domain}", f"ALTER DOMAIN {domain} ADD CONSTRAINT {constraint};")
+        )
 
-    return f"{head};\n", statements
+    return f"{head};\n", parts

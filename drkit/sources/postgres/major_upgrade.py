@@ -95,7 +95,7 @@ def _broken_functions(session: PsycopgSession) -> Iterator[str]:
 
 
 def _refused_settings(session: PsycopgSession, details: DumpDetails) -> Iterator[str]:
-    for role, settings in details.properties.get("settings", ()):
+    for role, settings in details.properties.settings:
         scope = f"role {role}" if role else "the database"
 
         for setting in settings:

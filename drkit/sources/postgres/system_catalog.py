@@ -12,13 +12,13 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from drkit.cluster.sql.session import SqlSession, StatementFailed, quote_identifier, quote_literal
 from drkit.sources.postgres.database_settings import read_stored_settings
-from drkit.sources.postgres.details import PUBLIC_PROPERTIES
+from drkit.sources.postgres.details import PUBLIC_PROPERTIES, DatabaseGrant, DatabaseProperties, RoleSettings
 from drkit.sources.postgres.extensions import installed_versions
 
 _log = logging.getLogger(__name__)
@@ -119,9 +119,6 @@ union select format('subscription %I (needs a superuser)', subname) from pg_subs
   join pg_database d on d.oid = subdbid where datname = current_database() and not current_setting('is_superuser')::bool
  order by 1"""
 
-Properties = dict[str, Any]
-"""The result of ``read_properties``."""
-
 READ_ONLY = "default_transaction_read_only"
 READ_ONLY_ADDED = "tRUe"
 """How ``drkit backup --final`` spells "true" where the user had not set ``READ_ONLY``."""
@@ -131,7 +128,7 @@ READ_ONLY_REPLACED = "TRuE"
 _LOCALE_PROVIDERS = {"i": "icu", "b": "builtin"}
 _FIRST_MAJOR_WITH_PROVIDERS = 15
 _NO_CONNECTION_LIMIT = -1
-_DEFAULT_GRANTS = [[None, "CONNECT", False], [None, "TEMPORARY", False]]
+_DEFAULT_GRANTS = [DatabaseGrant(None, privilege, is_grantable=False) for privilege in ("CONNECT", "TEMPORARY")]
 _PRIVILEGE_KEYWORDS = {"CONNECT": "connect", "CREATE": "create", "TEMPORARY": "temporary"}
 _LIST_SETTINGS = frozenset(
     {
@@ -145,20 +142,6 @@ _LIST_SETTINGS = frozenset(
 """Settings whose value is a list of names (PostgreSQL, GUC_LIST_QUOTE)."""
 _LIST_ITEM = re.compile(r'\s*(?:"(?P<quoted>(?:[^"]|"")*)"|(?P<plain>[^",]+))\s*(?:,|$)')
 """One name in a list such as ``"$user", public``."""
-_COMPARED_PROPERTIES = (
-    "owner",
-    "provider",
-    "collate",
-    "ctype",
-    "locale",
-    "icu_rules",
-    "tablespace",
-    "is_template",
-    "connection_limit",
-    "comment",
-    "privileges",
-    "settings",
-)
 
 
 class CatalogTable(NamedTuple):
@@ -395,15 +378,8 @@ def list_owners(session: SqlSession) -> list[str]:
     return [str(name) for (name,) in rows]
 
 
-def read_properties(session: SqlSession) -> Properties:
-    """Return the current database's properties, as JSON data that a recovery point stores.
-
-    Two of them are lists, in which the role None stands for all roles:
-
-    - ``privileges`` has items such as ``["app", "CONNECT", False]``, whose last value is the grant option. It is None
-      for PostgreSQL's defaults, and empty if all privileges were revoked.
-    - ``settings`` has items such as ``["app", ["work_mem=64MB"]]``, as they were before ``drkit backup --final``.
-    """
+def read_properties(session: SqlSession) -> DatabaseProperties:
+    """Return the properties of the session's database."""
     # The row of pg_database is read as JSON, because its columns vary by version.
     ((catalog, owner, comment, tablespace),) = session.execute(
         """select to_jsonb(d), pg_catalog.pg_get_userbyid(d.datdba),
@@ -418,26 +394,26 @@ def read_properties(session: SqlSession) -> Properties:
              from pg_catalog.pg_database d, pg_catalog.aclexplode(d.datacl) a
             where d.datname = current_database() and a.grantee <> d.datdba order by 1 nulls first, 2"""
     ).fetchall()
-    grants = [list(grant) for grant in privileges]
+    grants = [DatabaseGrant(*grant) for grant in privileges]
     has_default_privileges = catalog["datacl"] is None or grants == _DEFAULT_GRANTS
 
-    return {
-        "owner": owner,
-        "provider": _LOCALE_PROVIDERS.get(catalog.get("datlocprovider", "c"), "libc"),
-        "collate": catalog["datcollate"],
-        "ctype": catalog["datctype"],
-        "locale": catalog.get("datlocale") or catalog.get("daticulocale") or "",
-        "icu_rules": catalog.get("daticurules") or "",
-        "tablespace": tablespace,
-        "is_template": catalog["datistemplate"],
-        "connection_limit": catalog["datconnlimit"],
-        "comment": comment,
-        "privileges": None if has_default_privileges else grants,
-        "settings": _read_settings_property(session),
-    }
+    return DatabaseProperties(
+        owner=owner,
+        provider=_LOCALE_PROVIDERS.get(catalog.get("datlocprovider", "c"), "libc"),
+        collate=catalog["datcollate"],
+        ctype=catalog["datctype"],
+        locale=catalog.get("datlocale") or catalog.get("daticulocale") or "",
+        icu_rules=catalog.get("daticurules") or "",
+        tablespace=tablespace,
+        is_template=catalog["datistemplate"],
+        connection_limit=catalog["datconnlimit"],
+        comment=comment,
+        privileges=None if has_default_privileges else grants,
+        settings=_read_settings_property(session),
+    )
 
 
-def _read_settings_property(session: SqlSession) -> list[list[Any]]:
+def _read_settings_property(session: SqlSession) -> list[RoleSettings]:
     by_role: dict[str | None, set[str]] = {}
     for setting in read_stored_settings(session):
         if not setting.is_for_database or setting.value is None:
@@ -447,7 +423,7 @@ def _read_settings_property(session: SqlSession) -> list[list[Any]]:
         if value is not None:
             by_role.setdefault(setting.role, set()).add(f"{setting.name}={value}")
 
-    return [[role, sorted(assignments)] for role, assignments in by_role.items()]
+    return [RoleSettings(role, sorted(assignments)) for role, assignments in by_role.items()]
 
 
 def _before_final_backup(name: str, value: str) -> str | None:
@@ -459,31 +435,27 @@ def _before_final_backup(name: str, value: str) -> str | None:
     return value
 
 
-def create_database_statement(session: SqlSession, name: str, encoding: str, original: Mapping[str, Any]) -> str:
-    """Return a ``CREATE DATABASE`` statement for the session's server, with the original encoding and locale.
-
-    Args:
-        original: the result of ``read_properties`` for the original database.
-    """
+def create_database_statement(session: SqlSession, name: str, encoding: str, original: DatabaseProperties) -> str:
+    """Return a ``CREATE DATABASE`` statement for the session's server, with the original encoding and locale."""
     statement = (
         f"create database {quote_identifier(name)} template template0 encoding {quote_literal(encoding)}"
-        f" lc_collate {quote_literal(original['collate'])} lc_ctype {quote_literal(original['ctype'])}"
+        f" lc_collate {quote_literal(original.collate)} lc_ctype {quote_literal(original.ctype)}"
     )
 
-    provider = original["provider"]
-    if provider != "libc" and original["locale"]:
-        statement += f" locale_provider {provider} {provider}_locale {quote_literal(original['locale'])}"
+    provider = original.provider
+    if provider != "libc" and original.locale:
+        statement += f" locale_provider {provider} {provider}_locale {quote_literal(original.locale)}"
     elif server_major(session) >= _FIRST_MAJOR_WITH_PROVIDERS:  # the template may have another one
         statement += " locale_provider libc"
 
-    if original.get("icu_rules"):
-        statement += f" icu_rules {quote_literal(original['icu_rules'])}"
+    if original.icu_rules:
+        statement += f" icu_rules {quote_literal(original.icu_rules)}"
 
     return statement
 
 
 def property_statements(
-    name: str, original: Mapping[str, Any], current: Mapping[str, Any], *, resumed: bool = False
+    name: str, original: DatabaseProperties, current: DatabaseProperties, *, resumed: bool = False
 ) -> list[str]:
     """Return the statements that restore the original properties, except those already set in the target.
 
@@ -496,23 +468,23 @@ def property_statements(
     database = quote_identifier(name)
     statements = []
 
-    limit = original["connection_limit"]
-    if limit != _NO_CONNECTION_LIMIT and current["connection_limit"] == _NO_CONNECTION_LIMIT:
+    limit = original.connection_limit
+    if limit != _NO_CONNECTION_LIMIT and current.connection_limit == _NO_CONNECTION_LIMIT:
         statements.append(f"alter database {database} connection limit {quote_literal(limit)}")
 
-    if original.get("is_template") and not current["is_template"]:
+    if original.is_template and not current.is_template:
         statements.append(f"alter database {database} is_template true")
 
-    if original["comment"] and not current["comment"]:
-        statements.append(f"comment on database {database} is {quote_literal(original['comment'])}")
+    if original.comment and not current.comment:
+        statements.append(f"comment on database {database} is {quote_literal(original.comment)}")
 
-    statements += _privilege_statements(database, original["privileges"], current["privileges"], resumed=resumed)
+    statements += _privilege_statements(database, original.privileges, current.privileges, resumed=resumed)
     statements += _setting_statements(database, original, current)
     return statements
 
 
 def _privilege_statements(
-    database: str, original: list[list[Any]] | None, current: list[list[Any]] | None, *, resumed: bool
+    database: str, original: list[DatabaseGrant] | None, current: list[DatabaseGrant] | None, *, resumed: bool
 ) -> list[str]:
     """Restore the original grants, unless the target has its own. None stands for PostgreSQL's defaults."""
     if original is None:
@@ -533,7 +505,7 @@ def _privilege_statements(
     return statements
 
 
-def _setting_statements(database: str, original: Mapping[str, Any], current: Mapping[str, Any]) -> list[str]:
+def _setting_statements(database: str, original: DatabaseProperties, current: DatabaseProperties) -> list[str]:
     """Restore each setting for which the target has no other value.
 
     The search path is always restored, because it names the dump's schemas. PostGIS sets its own in a new database.
@@ -542,7 +514,7 @@ def _setting_statements(database: str, original: Mapping[str, Any], current: Map
     overridden = {(role, _setting_name(assignment)) for role, assignment in only_in_target}
 
     statements = []
-    for role, assignments in original["settings"]:
+    for role, assignments in original.settings:
         for assignment in assignments:
             name = _setting_name(assignment)
             if name == "search_path" or (role, name) not in overridden:
@@ -553,9 +525,9 @@ def _setting_statements(database: str, original: Mapping[str, Any], current: Map
     return statements
 
 
-def _setting_pairs(properties: Mapping[str, Any]) -> set[tuple[str | None, str]]:
+def _setting_pairs(properties: DatabaseProperties) -> set[tuple[str | None, str]]:
     """Return each setting as its role and its ``NAME=VALUE``."""
-    return {(role, assignment) for role, assignments in properties["settings"] for assignment in assignments}
+    return {(role, assignment) for role, assignments in properties.settings for assignment in assignments}
 
 
 def _setting_name(assignment: str) -> str:
@@ -618,24 +590,26 @@ def _normalize_locale(name: str) -> str:
     return name.lower().replace("-", "")
 
 
-def diff_properties(original: Mapping[str, Any], current: Mapping[str, Any]) -> list[str]:
+def diff_properties(original: DatabaseProperties, current: DatabaseProperties) -> list[str]:
     """Describe the properties of a restored database that differ from the original, without possibly secret values."""
+    current_values = current.by_name()
+
     differences = []
-    for name in _COMPARED_PROPERTIES:
-        if name not in original or is_same_property(name, original[name], current[name]):
+    for name, original_value in original.by_name().items():
+        if is_same_property(name, original_value, current_values[name]):
             continue
 
         if name == "settings":
             differences.append(_describe_changed_settings(original, current))
         elif name in PUBLIC_PROPERTIES:
-            differences.append(f"{name} is {current[name]!r}, was {original[name]!r}")
+            differences.append(f"{name} is {current_values[name]!r}, was {original_value!r}")
         else:
             differences.append(f"{name} differs")
 
     return differences
 
 
-def _describe_changed_settings(original: Mapping[str, Any], current: Mapping[str, Any]) -> str:
+def _describe_changed_settings(original: DatabaseProperties, current: DatabaseProperties) -> str:
     names = set()
     for role, assignment in _setting_pairs(original) ^ _setting_pairs(current):
         name = _setting_name(assignment)

@@ -29,9 +29,10 @@ from drkit.interfaces.source_kind import VerifyCall
 from drkit.sources.postgres import extensions, fingerprints, roles, system_catalog
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.database_access import DIRECTORY_FORMAT, PsycopgSession
-from drkit.sources.postgres.details import DumpDetails, GlobalsDetails
+from drkit.sources.postgres.details import DatabaseProperties, DumpDetails, GlobalsDetails
 from drkit.sources.postgres.load.pg_restore import LocalPgRestore, StoredDump
-from drkit.sources.postgres.load.run import DumpLoad, LoadResult, RefusedObject
+from drkit.sources.postgres.load.result import LoadResult, RefusedKind, RefusedObject
+from drkit.sources.postgres.load.run import DumpLoad
 from drkit.sources.postgres.scratch import start
 from drkit.sources.postgres.scratch.server import ScratchServer
 from drkit.sources.postgres.source_settings import neutralize_session, set_statement
@@ -56,7 +57,7 @@ _NEEDS_ENVIRONMENT = re.compile(
 )
 """A scratch server has no network, and none of the original's files, locales or preloaded libraries."""
 _NEEDS_PRELOADING = re.compile(r'extension "\w+" must be preloaded')
-_TABLE_PARTS = ("default of ", "constraint ", "values of ")
+
 
 DEFAULT_MAJOR = 17
 """The PostgreSQL version for a role dump if neither a database dump nor a local server determines it."""
@@ -237,7 +238,7 @@ def create_scratch_database(server: psycopg.Connection[tuple[Any, ...]], name: s
     try:
         server.execute(system_catalog.create_database_statement(server, name, encoding, details.properties))
     except psycopg.Error as error:
-        c_locale = {"collate": "C", "ctype": "C", "provider": "libc", "locale": None}
+        c_locale = DatabaseProperties(provider="libc", collate="C", ctype="C")
         server.execute(system_catalog.create_database_statement(server, name, encoding, c_locale))
 
         first_line, _, _ = str(error).partition("\n")
@@ -302,9 +303,9 @@ def _untestable_objects(loaded: LoadResult, locale_error: str) -> list[RefusedOb
     refused_extensions = loaded.refused_extensions
 
     # The load reports parts of a table's definition before the objects that they need, so these parts go last here.
-    for item in sorted(loaded.refused, key=lambda item: item.what.startswith(_TABLE_PARTS)):
+    for item in sorted(loaded.refused, key=lambda item: item.kind is RefusedKind.TABLE_PART):
         is_dependent = any(_may_depend_on(item, earlier) for earlier in untestable)
-        may_need_locale = bool(locale_error) and not item.what.startswith("foreign key")
+        may_need_locale = bool(locale_error) and item.kind is not RefusedKind.FOREIGN_KEY
         needs_environment = _NEEDS_ENVIRONMENT.match(item.reason) is not None
 
         if item in refused_extensions or is_dependent or may_need_locale or needs_environment:
@@ -317,13 +318,13 @@ def _may_depend_on(item: RefusedObject, earlier: RefusedObject) -> bool:
     """Return whether the absence of ``earlier`` explains why ``item`` was refused."""
     if not item.reason.endswith(("does not exist", "has not been populated")):
         return False
-    if earlier.what.startswith("extension "):  # a dump does not list an extension's members
+    if earlier.kind is RefusedKind.EXTENSION:  # a dump does not list an extension's members
         return True
+    if not earlier.name:
+        return False
 
-    # The name of "function public.native(integer)" is "native". Look for it as a whole word.
-    without_arguments, _, _ = earlier.what.partition("(")
-    name = re.split(r"[ .]", without_arguments)[-1]
-    return re.search(rf"(?<!\w){re.escape(name)}(?!\w)", item.reason) is not None
+    as_whole_word = rf"(?<!\w){re.escape(earlier.name)}(?!\w)"
+    return re.search(as_whole_word, item.reason) is not None
 
 
 def _load_and_digest(

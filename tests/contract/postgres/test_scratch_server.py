@@ -64,7 +64,7 @@ def test_server_has_the_requested_version_and_c_collation(scratch: ScratchServer
 
 def test_database_gets_the_original_locale_or_falls_back_to_c(scratch: ScratchServer) -> None:
     """Constraints and partitions may depend on the locale."""
-    original = {"collate": "C.UTF-8", "ctype": "C.UTF-8", "provider": "libc", "locale": None}
+    original = {"collate": "C.UTF-8", "ctype": "C.UTF-8", "provider": "libc", "locale": ""}
     with scratch.dsn("postgres").connect() as server:
         assert (
             create_scratch_database(

@@ -13,7 +13,7 @@ from drkit.common.errors import RestoreFailed
 from drkit.sources.postgres import roles
 from drkit.sources.postgres.client.database_access import NetworkDatabase
 from drkit.sources.postgres.client.pod_access import PodDatabase
-from drkit.sources.postgres.load.run import RefusedObject
+from drkit.sources.postgres.load.result import RefusedObject
 from drkit.sources.postgres.restore import load_and_verify
 from drkit.sources.postgres.restore import roles as restore_roles
 from tests.support.postgres.dump_routes import NAME, CaseServer, assert_reported, back_up, create_roles, start_server

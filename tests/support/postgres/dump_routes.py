@@ -18,7 +18,7 @@ from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit.sources.postgres.client.programs import client_major
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.dsn_databases import open_dump
-from drkit.sources.postgres.load.run import LoadResult
+from drkit.sources.postgres.load.result import LoadResult
 from drkit.sources.postgres.restore import load_and_verify, target_database
 from drkit.sources.postgres.restore import roles as restore_roles
 from drkit.sources.postgres.restore.load_and_verify import DumpOrigin

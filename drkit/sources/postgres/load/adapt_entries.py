@@ -15,16 +15,28 @@ from drkit.sources.postgres.load.refused_rows import allow_nulls_statement
 from drkit.sources.postgres.source_settings import PARSER_SETTINGS, owner_settings, set_statement
 
 _EVALUATING = ("INDEX", "CONSTRAINT", "CHECK CONSTRAINT", "MATERIALIZED VIEW DATA")
+"""The kinds of entries that evaluate expressions on the loaded rows."""
 _WITH_EXPRESSIONS = (
-    *("TABLE", "VIEW", "MATERIALIZED VIEW", "DOMAIN", "DEFAULT"),
-    *("TRIGGER", "POLICY", "RULE", "FUNCTION", "PROCEDURE"),
+    "TABLE",
+    "VIEW",
+    "MATERIALIZED VIEW",
+    "DOMAIN",
+    "DEFAULT",
+    "TRIGGER",
+    "POLICY",
+    "RULE",
+    "FUNCTION",
+    "PROCEDURE",
 )
 _NEEDS_SETTINGS = re.compile(
     rb"GENERATED ALWAYS AS \(|\nPARTITION BY |DISTINCT FROM |NULLIF\(| USING \(|CASE \S|'::money"
     rb"|ROW\(|\) (IN|\S+ ANY|\S+ ALL) \( SELECT"
 )
-"""DISTINCT FROM, NULLIF, USING, CASE and comparisons of rows use operators that pg_dump cannot qualify: citext would
-compare as text."""
+"""Expressions whose meaning depends on the session's settings.
+
+DISTINCT FROM, NULLIF, USING, CASE and comparisons of rows use operators that pg_dump cannot qualify with a schema.
+Without the source's search path, citext would compare as text.
+"""
 _GENERATED_BY_FUNCTION = re.compile(rb'GENERATED ALWAYS AS \(.*\.(\w+|"[^"]+")\(', re.DOTALL)
 _WORD = re.compile(rb"[\w\x80-\xff]+")
 _NO_STATEMENT = b";"
@@ -44,31 +56,40 @@ select p.oid::regprocedure::text from pg_proc p join pg_language l on l.oid = pr
    and not exists (select from pg_depend where (classid, objid, deptype) = (p.tableoid, p.oid, 'e'))"""
 MISSING_COLLATION = "collation {name} is not available; the database's default is used, which may sort differently"
 _COLLATED = ("TABLE", "DOMAIN", "TYPE", "INDEX", "VIEW", "MATERIALIZED VIEW")
-_SYSTEM_COLLATION = re.compile(rb"""'[^']*'|"[^"]*"| COLLATE (?:"?pg_catalog"?\.)?("[^"]+"|\w++)(?!\.)""")
+_SYSTEM_COLLATION = re.compile(rb"""'[^']*'|"[^"]*"| COLLATE (?:"?pg_catalog"?\.)?(?P<name>"[^"]+"|\w++)(?!\.)""")
+"""Also matches quoted text, without a ``name``, so that a COLLATE inside it is left alone."""
 
 
 def find_late_tables(toc: Toc) -> set[tuple[str, ...]]:
     """Return the tables whose generated columns may read other tables, and would silently find them empty."""
-    tables = (entry for entry in toc.entries if entry.kind == "TABLE")
-    calls = {toc.name(entry): call[0] for entry in tables if (call := _GENERATED_BY_FUNCTION.search(entry.definition))}
-    readers = _functions_that_may_read(toc) if calls else set()
-    return {name for name, call in calls.items() if not readers.isdisjoint(_WORD.findall(call.lower()))}
+    calls = {}
+    for entry in toc.entries:
+        if entry.kind == "TABLE" and (call := _GENERATED_BY_FUNCTION.search(entry.definition)):
+            calls[toc.name(entry)] = call.group().lower()
+
+    if not calls:
+        return set()
+
+    readers = _functions_that_may_read(toc)
+    return {table for table, text in calls.items() if readers.intersection(_WORD.findall(text))}
 
 
 def _functions_that_may_read(toc: Toc) -> set[bytes]:
     """Return the first word of the name of each function that has a query, or names such a function."""
-    users: defaultdict[bytes, set[bytes]] = defaultdict(set)
+    functions_by_word: defaultdict[bytes, set[bytes]] = defaultdict(set)
     for entry in toc.entries:
-        if entry.kind == "FUNCTION":
-            name = _WORD.findall(entry.tag.lower())[:1]
+        if entry.kind == "FUNCTION" and (name := _WORD.search(entry.tag.lower())):
             for word in _WORD.findall(entry.definition.lower()):
-                users[word].update(name)
+                functions_by_word[word].add(name.group())
+
+    # Start with the functions that have a keyword of a query, and add their callers until there are no more.
     readers: set[bytes] = set()
-    pending = [b"from", b"table"]
-    while pending:
-        found = users[pending.pop()] - readers
-        readers |= found
-        pending += found
+    pending_words = [b"from", b"table"]
+    while pending_words:
+        new_readers = functions_by_word[pending_words.pop()] - readers
+        readers |= new_readers
+        pending_words += new_readers
+
     return readers
 
 
@@ -107,16 +128,21 @@ class EntryAdapter:
         self._session = session
         self._details = details
         self._warnings = warnings
+
         self._tablespaces = {"", "pg_default", *(name for (name,) in session.execute(_TABLESPACES))}
         self._collations = {name for (name,) in session.execute(_COLLATIONS)}
+
         tables = details.tables
         self._tables = {split_identifiers(name): name for name in tables}
         self._plain_tables = {key: name for key, name in self._tables.items() if not tables[name].partition_of}
+
         missing = {toc.text(entry.tablespace) for entry in toc.entries} - self._tablespaces
         warnings += [f"tablespace {name} is not available; the default tablespace is used" for name in sorted(missing)]
+
         self._prepared_extensions = extensions.installed_versions(session)
         ((self._encoding, self._is_superuser),) = session.execute(_ENCODING_AND_SUPERUSER)
         self._redefined = _redefine_partitioned_exclusions(toc)
+
         self.ids_needing_path: set[int] = set()
         """The entries that get the source's settings although they show no expression."""
         self.raised_limits: defaultdict[int, dict[str, str]] = defaultdict(dict)
@@ -130,33 +156,45 @@ class EntryAdapter:
         """
         if entry.id in self._redefined:
             entry = replace(entry, definition=self._redefined[entry.id])
+
         if self._toc.text(entry.tablespace) not in self._tablespaces:
             entry = replace(entry, tablespace=b"")
         if entry.kind in _COLLATED:
             entry = replace(entry, definition=_SYSTEM_COLLATION.sub(self._available_collation, entry.definition))
-        table = self._tables.get(self._toc.name(entry), "") if entry.kind == "TABLE" else ""
-        if table and (nullable := self._details.tables[table].nullable):
-            entry = replace(
-                entry, definition=entry.definition + self._toc.encode(allow_nulls_statement(table, nullable))
-            )
-        if entry.kind == "EXTENSION" and self._toc.text(entry.tag) in self._prepared_extensions:
-            move = extensions.move_statement(self._session, self._toc.text(entry.tag), self._toc.text(entry.definition))
-            entry = replace(entry, definition=entry.definition + self._toc.encode(move))
+
+        if correction := self._correction(entry):
+            entry = replace(entry, definition=entry.definition + self._toc.encode(correction))
+
         entry = self._with_settings(for_other_releases(entry), freeze=freeze)
         return background_jobs.suspend(self._toc, entry, self._details, is_superuser=self._is_superuser)
+
+    def _correction(self, entry: TocEntry) -> str:
+        """Return the statement, if any, that must follow the entry to make its object like the original."""
+        if entry.kind == "TABLE" and (table := self._tables.get(self._toc.name(entry))):
+            nullable = self._details.tables[table].nullable
+            return allow_nulls_statement(table, nullable) if nullable else ""
+
+        if entry.kind == "EXTENSION" and self._toc.text(entry.tag) in self._prepared_extensions:
+            return extensions.move_statement(self._session, self._toc.text(entry.tag), self._toc.text(entry.definition))
+
+        return ""
 
     def _with_settings(self, entry: TocEntry, *, freeze: bool) -> TocEntry:
         if entry.kind == TABLE_DATA:
             copy = self._copy_statement(entry, freeze=freeze)
             return replace(entry, copy=self._toc.encode(self.settings(entry)) + copy)
+
         has_expressions = entry.kind in _WITH_EXPRESSIONS and _NEEDS_SETTINGS.search(entry.definition)
         is_repeated = entry.id in self.ids_needing_path or entry.id in self.raised_limits
+
         if entry.kind in _EVALUATING and entry.id in self.ids_needing_path:
             entry = self._with_path_in_functions(entry)
         if entry.kind in _EVALUATING or has_expressions or is_repeated:
             return replace(entry, definition=self._toc.encode(self.settings(entry)) + entry.definition + _RESET)
+
         if entry.section == POST_DATA and entry.definition:  # in a single transaction, the path of COPY persists
             return replace(entry, definition=_EMPTY_PATH + entry.definition)
+
         return entry
 
     def _with_path_in_functions(self, entry: TocEntry) -> TocEntry:
@@ -170,24 +208,32 @@ class EntryAdapter:
         return replace(entry, definition=self._toc.encode(before) + entry.definition + self._toc.encode(after))
 
     def _copy_statement(self, entry: TocEntry, *, freeze: bool) -> bytes:
-        """Load rows frozen, which speeds up the load and the index builds."""
-        name = self._plain_tables.get(self._toc.name(entry))
-        if self._toc.name(entry) not in self._tables:
+        """Return the entry's COPY, after the statement that clears its table if that is needed."""
+        table = self._toc.name(entry)
+
+        belongs_to_extension = table not in self._tables
+        if belongs_to_extension:
             # TimescaleDB's rows are its own catalog, which the dump's must replace.
             keep = sorted(self._prepared_extensions.keys() - {"timescaledb"})
-            delete = extensions.delete_initial_rows_statement(self._toc.name(entry), keep=keep)
+            delete = extensions.delete_initial_rows_statement(table, keep=keep)
             return self._toc.encode(delete) + entry.copy
+
+        name = self._plain_tables.get(table)
         if name is None or not freeze:
             return entry.copy
+
+        # Frozen rows speed up the load and the index builds. FREEZE needs a TRUNCATE in the same transaction.
         return self._toc.encode(f"truncate only {name};") + entry.copy.rstrip(b";\n") + b" (freeze);\n"
 
     def _available_collation(self, match: re.Match[bytes]) -> bytes:
-        name = self._toc.text(match[1])
+        name = self._toc.text(match["name"])
         if not name or split_identifiers(name)[0] in self._collations:
-            return match[0]
+            return match.group()
+
         warning = MISSING_COLLATION.format(name=name)
         if warning not in self._warnings:
             self._warnings.append(warning)
+
         return b' COLLATE pg_catalog."default"'
 
     def settings(self, entry: TocEntry) -> str:
@@ -196,11 +242,14 @@ class EntryAdapter:
         schema = self._toc.text(entry.schema)
         is_refresh = entry.kind == "MATERIALIZED VIEW DATA"
         settings = owner_settings(self._details, owner=owner, schema=schema, parser=is_refresh)
+
         if is_refresh:
             settings["row_security"] = "on"  # pg_restore turns it off, which fails if a policy applies to the owner
         elif "lc_monetary" in self._details.session:  # amounts are read as pg_dump wrote them
             settings["lc_monetary"] = self._details.session["lc_monetary"]
+
         if entry.kind == TABLE_DATA and self._details.encoding == "SQL_ASCII":
             settings["client_encoding"] = self._encoding  # otherwise COPY stores invalid text in a UTF8 database
+
         settings["client_min_messages"] = "error"  # a function may warn about every row
         return set_statement(settings | self.raised_limits.get(entry.id, {}), local=True)

@@ -17,13 +17,15 @@ _SUSPEND_LOGIN_TRIGGERS = b"""
 do $$ begin
     execute format('alter role session_user in database %I set event_triggers = off', current_database());
 end $$;"""
-# Without this mode, TimescaleDB also refuses pg_dump's statements for hypertables.
+
+# The restore mode stops TimescaleDB's jobs. Without it, TimescaleDB also refuses pg_dump's statements for hypertables.
 _SUSPEND_TIMESCALEDB = b"""
 do $$ begin
     execute format('select %s.timescaledb_pre_restore()',
                    (select extnamespace::regnamespace from pg_extension where extname = 'timescaledb'));
 exception when insufficient_privilege then null; end $$;"""
-# The jobs wait in a copy of their table. As a member of the extension, it is not compared with the fingerprint.
+
+# The jobs wait in a second table. As a member of the extension, it is not compared with the fingerprint.
 _SUSPEND_CRON = b"""
 do $$ begin
     if to_regclass('cron.drkit_jobs') is null then
@@ -32,6 +34,8 @@ do $$ begin
     end if;
     truncate cron.drkit_jobs;
 end $$;"""
+
+# A refresh is refused if the transaction's count of written rows has changed during it.
 _WRITES = b"""(select coalesce(sum(n_tup_ins + n_tup_upd + n_tup_del), 0)::text
     from pg_stat_xact_user_tables join pg_class c on c.oid = relid where relkind = 'r')"""
 _COUNT_WRITES = b"set local search_path = ''; select set_config('drkit.writes', %s, true);\n" % _WRITES
@@ -42,6 +46,7 @@ do $$ begin if current_setting('drkit.writes') <> %s then
 end if; end $$;"""
     % _WRITES
 )
+
 _RESUME = """do $$ declare timescaledb regnamespace; begin
     if exists (select from pg_settings where name = 'event_triggers' and reset_val = 'off')
        and current_setting('is_superuser')::bool then
@@ -67,14 +72,18 @@ def suspend(toc: Toc, entry: TocEntry, details: DumpDetails, *, is_superuser: bo
     """Return the entry, changed so that what it restores does not write to tables."""
     if entry.kind == "EVENT TRIGGER" and b" ON login\n" in entry.definition:
         return replace(entry, definition=entry.definition + _SUSPEND_LOGIN_TRIGGERS)
+
     if entry.kind == "EXTENSION" and entry.tag == b"timescaledb":  # its catalog fits only the version that was dumped
         version = toc.encode(f" VERSION {quote_literal(details.versions.extensions['timescaledb'])};")
         return replace(entry, definition=entry.definition.rstrip(b";\n") + version + _SUSPEND_TIMESCALEDB)
+
     if entry.kind == "MATERIALIZED VIEW DATA":
         return replace(entry, definition=_COUNT_WRITES + entry.definition + _REFUSE_WRITES)
+
     has_cron = is_superuser and "pg_cron" in details.versions.extensions
     if has_cron and entry.kind == TABLE_DATA and toc.name(entry) == ("cron", "job"):
         return replace(entry, copy=_SUSPEND_CRON + entry.copy.replace(b"COPY cron.job ", b"COPY cron.drkit_jobs "))
+
     return entry
 
 

@@ -9,7 +9,9 @@ from drkit.sources.postgres.dump_format import TocEntry
 
 ROUTINES = ("FUNCTION", "PROCEDURE")
 
-# Scanned from the left, so that quoted text cannot imitate the parts that PostgreSQL only stores.
+# The first four alternatives skip text that PostgreSQL only stores: a function's body, its settings, the options of a
+# foreign table, and quoted names. The last two find what it evaluates. A definition is scanned from the left, so quoted
+# text cannot imitate any of them.
 _TOKEN = re.compile(
     rb"""\n[ ]{4}AS[ ][$'].*
     | \n[ ]{4}SET[ ]%(name)s[ ]TO[ ]%(text)s(?:,[ ]%(text)s)*
@@ -31,10 +33,14 @@ def may_run_code(entry: TocEntry, enums: Container[bytes] = ()) -> bool:
     A dump qualifies a type unless it is built in. A literal without one can get any type from an overloaded function.
     """
     for token in _TOKEN.finditer(entry.definition):
-        name = token["type"] or b"unknown"
-        is_built_in = b"." not in name and name.strip(b'"') != b"unknown"
-        if token["planned"] or (token["literal"] and not is_built_in and name not in enums):
+        if token["planned"]:
             return True
+
+        type_name = token["type"] or b"unknown"
+        is_built_in = b"." not in type_name and type_name.strip(b'"') != b"unknown"
+        if token["literal"] and not is_built_in and type_name not in enums:
+            return True
+
     return False
 
 
@@ -47,8 +53,13 @@ def is_ordinary_routine(entry: TocEntry) -> bool:
 
 def find_enums(entries: Sequence[TocEntry]) -> dict[int, bytes]:
     """Return the qualified name of each enum type, by the id of its entry."""
-    types = ((entry, entry.drop.removeprefix(b"DROP TYPE ").rstrip(b";\n")) for entry in entries)
-    return {entry.id: name for entry, name in types if entry.definition.startswith(b"CREATE TYPE %s AS ENUM" % name)}
+    enums = {}
+    for entry in entries:
+        name = entry.drop.removeprefix(b"DROP TYPE ").rstrip(b";\n")
+        if entry.definition.startswith(b"CREATE TYPE %s AS ENUM" % name):
+            enums[entry.id] = name
+
+    return enums
 
 
 def find_extension_children(entries: Sequence[TocEntry]) -> set[int]:
@@ -64,6 +75,7 @@ def find_closed_functions(entries: Sequence[TocEntry]) -> set[int]:
     Immutable ones are left out, because indexes and generated columns need them.
     """
     privileges = (entry for entry in entries if entry.kind == "ACL" and b" FROM PUBLIC;" in entry.definition)
-    revoked = {number for entry in privileges for number in entry.dependencies}
+    revoked = {entry_id for entry in privileges for entry_id in entry.dependencies}
+
     routines = (entry for entry in entries if entry.id in revoked and entry.kind in ROUTINES)
     return {entry.id for entry in routines if _UNTRUSTED_LANGUAGE.search(entry.definition)}

@@ -5,6 +5,9 @@ about a table evaluate the constant parts of its expressions, and a literal runs
 code of an ordinary role, a ``LoadRole`` runs all of these entries, and the superuser runs the rest.
 
 Meanwhile the dump's tables and functions are *lent* to that role: it owns them, so SECURITY DEFINER gains nothing.
+
+A *closed* function is one that has the server's own privileges, and that PUBLIC may not call. It is not lent, and
+PUBLIC loses its privilege as soon as the function exists, so that the role cannot call it.
 """
 
 from __future__ import annotations
@@ -30,10 +33,19 @@ _RELATIONS = ("TABLE", "VIEW", "MATERIALIZED VIEW", "SEQUENCE", "STATISTICS")
 _ONLY_PARSED = (*entry_code.ROUTINES, "AGGREGATE", "DOMAIN", "FOREIGN TABLE")
 """Creating these may need a superuser, and runs code only if ``entry_code.may_run_code``."""
 _TABLE_PARTS = (
-    *("DEFAULT", "SEQUENCE OWNED BY", "TABLE ATTACH", "INDEX", "INDEX ATTACH"),
-    *("CONSTRAINT", "CHECK CONSTRAINT", "FK CONSTRAINT", "TRIGGER", "RULE"),
+    "DEFAULT",
+    "SEQUENCE OWNED BY",
+    "TABLE ATTACH",
+    "INDEX",
+    "INDEX ATTACH",
+    "CONSTRAINT",
+    "CHECK CONSTRAINT",
+    "FK CONSTRAINT",
+    "TRIGGER",
+    "RULE",
 )
 _ALSO_OF_EXTENSIONS = (TABLE_DATA, "POLICY", "ROW SECURITY")
+"""A dump has these for the tables of extensions too, which are not lent."""
 _REFRESH = "MATERIALIZED VIEW DATA"
 """PostgreSQL runs the query as the view's owner, in a security-restricted operation."""
 _NEED_OWNERS = ("ACL", "DEFAULT ACL", _REFRESH)
@@ -111,21 +123,27 @@ class RestrictedRunner(EntryRunner):
         super().__init__(dump, program, role.admin)
         self._role = role
         self._restricted = restricted
+
         entries = dump.toc.entries
         children = entry_code.find_extension_children(entries)
         self._only_parsed = {entry.id: entry for entry in entries if entry.kind in _ONLY_PARSED or entry.id in children}
+
         self._untrusted_ids = entry_code.find_closed_functions(entries)
         self._closed_ids = {
-            number for number in self._untrusted_ids if not entry_code.may_run_code(self._only_parsed[number])
+            entry_id for entry_id in self._untrusted_ids if not entry_code.may_run_code(self._only_parsed[entry_id])
         }
+
         self._enums = entry_code.find_enums(entries)
         self._created_enums: set[bytes] = set()
-        self._objects = {
+
+        self._lendable = {
             entry.id: entry
             for entry in entries
             if entry.kind in (*_RELATIONS, *_ONLY_PARSED) and entry.drop and entry.id not in self._closed_ids
         }
+
         self._settings_check = _settings_check(dump.toc)
+
         self._created_ids: set[int] = set()
         self._is_lent = True
         self._has_privileges = False
@@ -133,14 +151,19 @@ class RestrictedRunner(EntryRunner):
 
     def run(self, entries: Sequence[TocEntry]) -> list[RestoreError]:
         errors = []
+        lending_suffix = f" OWNER TO {self._role.name};"  # fails for each refused object, and is no news to the user
+
         ordered = sorted(entries, key=self._order)
         for (_, with_tables), group in itertools.groupby(ordered, key=self._batch_key):
             batch = [self._adapt(entry) for entry in group]
             refused = self._run_with(self.table_program(), batch) if with_tables else self._run_as_superuser(batch)
+
             self._created_ids |= {entry.id for entry in batch} - {error.entry_id for error in refused}
-            errors += [error for error in refused if not error.statement.endswith(f" OWNER TO {self._role.name};")]
-        # An entry that the role was denied is repeated. By then, these names are known to be types without checks.
-        self._created_enums = {name for number, name in self._enums.items() if number in self._created_ids}
+            errors += [error for error in refused if not error.statement.endswith(lending_suffix)]
+
+        # The caller repeats the entries that the role was denied. The superuser can then take those whose literals
+        # are of these enums, because the names are now known to be types without checks.
+        self._created_enums = {name for entry_id, name in self._enums.items() if entry_id in self._created_ids}
         return errors
 
     def protect(self, entry: TocEntry) -> TocEntry:
@@ -153,11 +176,14 @@ class RestrictedRunner(EntryRunner):
     def runs_with_tables(self, entry: TocEntry) -> bool:
         if entry.id in self._untrusted_ids:
             return entry.id not in self._closed_ids
+
         if original := self._only_parsed.get(entry.id):
             # A dump alternates between tables and the functions that use them, and each change of user costs a run.
             return entry_code.is_ordinary_routine(original) or entry_code.may_run_code(original, self._created_enums)
+
         if entry.kind in _ALSO_OF_EXTENSIONS:
-            return not self._objects.keys().isdisjoint(entry.dependencies)
+            return any(entry_id in self._lendable for entry_id in entry.dependencies)
+
         return entry.kind in (*_RELATIONS, *_TABLE_PARTS)
 
     def table_program(self) -> PgRestore:
@@ -171,16 +197,19 @@ class RestrictedRunner(EntryRunner):
         return session
 
     def owner_statement(self, entry: TocEntry) -> str:
-        if entry.id not in self._objects:
+        if entry.id not in self._lendable:
             return ""
+
         toc = self._dump.toc
         target = toc.text(entry.drop).strip().removeprefix("DROP ").removesuffix(";")
         return f"ALTER {target} OWNER TO {quote_identifier(toc.text(entry.owner))};"
 
     def finish(self) -> list[RestoreError]:
         self._role.require_same_password()
+
         self._give_back()
         self._session.execute(f"reassign owned by {self._role.name} to current_user")  # those without an owner
+
         self._role.remove()
         return self._owner_errors
 
@@ -195,23 +224,30 @@ class RestrictedRunner(EntryRunner):
         if entry.id in self._closed_ids:
             revoke = b"REVOKE ALL ON %s FROM PUBLIC;" % entry.drop.removeprefix(b"DROP ").rstrip(b";\n")
             return replace(entry, definition=entry.definition + revoke)
+
         if entry.kind == _REFRESH:
+            # The event trigger of ``LoadRole`` must also guard the query, which runs in the superuser's session.
             return replace(entry, definition=_ENABLE_EVENT_TRIGGERS + entry.definition)
-        return replace(entry, owner=self._role.name.encode()) if entry.id in self._objects else entry
+
+        return replace(entry, owner=self._role.name.encode()) if entry.id in self._lendable else entry
 
     def _run_as_superuser(self, entries: Sequence[TocEntry]) -> list[RestoreError]:
         self._role.require_same_password()
-        if any(entry.id in self._objects for entry in entries):
+
+        if any(entry.id in self._lendable for entry in entries):
             self._lend()
         elif any(entry.kind in _NEED_OWNERS for entry in entries):
             self._give_back()
-        self._has_privileges = False  # for the schemas that this batch creates
+
+        self._has_privileges = False  # the role has none yet on the schemas that this batch creates
         return self._run_with(self._program, entries)
 
     def _lend(self) -> None:
+        """Make sure that the role owns the objects that exist so far, and may use their schemas."""
         if not self._is_lent:
             self._set_owners(self._role.name.encode())
             self._is_lent = True
+
         if not self._has_privileges:
             self._role.grant_privileges()
             self._has_privileges = True
@@ -223,8 +259,10 @@ class RestrictedRunner(EntryRunner):
 
     def _set_owners(self, owner: bytes | None) -> list[RestoreError]:
         """Give the objects to a role, or to their original owners. pg_restore writes the statements."""
-        created = [entry for entry in self._objects.values() if entry.id in self._created_ids]
+        created = [entry for entry in self._lendable.values() if entry.id in self._created_ids]
         created.sort(key=lambda entry: entry.kind == "SEQUENCE")  # the sequence of a column follows its table
+
+        # With an empty definition, only the ALTER … OWNER that pg_restore adds has an effect.
         entries = [replace(entry, definition=b";", tablespace=None, owner=owner or entry.owner) for entry in created]
         return self._run_with(self._program, entries)
 
@@ -243,9 +281,13 @@ class _ResettingSession:
 
 def _settings_check(toc: Toc) -> bytes:
     """Return a script that fails if the rest of its query was parsed with other settings than the dump's."""
-    settings = (match.groups() for entry in toc.setup if (match := _SET.match(entry.definition)))
-    checks = b"".join(b"select 1 / (current_setting('%s') = %s)::int;" % setting for setting in settings)
-    return b"set local search_path = '';" + checks
+    script = b"set local search_path = '';"
+    for entry in toc.setup:
+        if setting := _SET.match(entry.definition):
+            name, value = setting.groups()
+            script += b"select 1 / (current_setting('%s') = %s)::int;" % (name, value)  # false divides by zero
+
+    return script
 
 
 @contextmanager
@@ -254,14 +296,16 @@ def open_restricted_runner(
 ) -> Iterator[RestrictedRunner | None]:
     """Yield a runner with a new ``LoadRole``, or ``None`` if the server does not let that role log in."""
     tablespaces = {dump.toc.text(entry.tablespace) for entry in dump.toc.entries if entry.tablespace}
+
     with create_load_role(admin, tablespaces) as role:
-        if (connected := log_in(role.login)) is None:
+        connected = log_in(role.login)
+        if connected is None:
             role.remove()
             yield None
             return
+
         restricted_program, session = connected
         with closing(session):
             neutralize_session(session)
-            yield RestrictedRunner(
-                dump, program, role, EntryRunner(dump, restricted_program, _ResettingSession(session))
-            )
+            as_role = EntryRunner(dump, restricted_program, _ResettingSession(session))
+            yield RestrictedRunner(dump, program, role, as_role)

@@ -1,8 +1,8 @@
 """Run pg_restore on selected entries of a dump, and report which statements PostgreSQL refused.
 
 Each run gets its own table of contents, in which every statement carries its entry's id. pg_restore quotes a refused
-statement, so the id shows what is missing. Messages also quote names and rows, which may imitate an id or another
-message. Both therefore carry a random number.
+statement, so the id shows what is missing. Messages also quote names and rows, and a hostile one could imitate an id or
+the start of another message. So real ids and real messages each carry a random number that the dump cannot know.
 """
 
 from __future__ import annotations
@@ -51,11 +51,14 @@ MESSAGE_ENVIRONMENT = {"PG_COLOR": "always", "PG_COLORS": f"locus={_COLOR}"}
 _ENTRY_MARKER = f"drkit entry {secrets.token_hex(6)}-"
 _ENTRY_ID = re.compile(rf"{_ENTRY_MARKER}(\d+)\.")
 _MESSAGE_START = re.compile(r"^pg_restore: ", re.MULTILINE)
-_SERVER_ERROR = re.compile(r"\b[^\s:]+ ?:  (.*)")
+_SERVER_ERROR = re.compile(r"\b[^\s:]+ ?:  (?P<message>.*)")  # such as "ERROR:  division by zero"
 _BAD_INPUT = re.compile(
     r"invalid byte sequence|has no equivalent in|no partition of|row is too big|COPY .*, line \d+, column "
 )
+_STATEMENT_START = "\nCommand was: "
 _COMPLETED = "errors ignored on restore"
+"""Part of pg_restore's last line if it has tried every entry, and some were refused."""
+
 _ERROR_START = (
     r"^pg_restore: error: [^:\n]*: "
     r"(?!ERROR:.*\n(?:(?:DETAIL|HINT):.*\n)*CONTEXT:  (?:remote SQL command|PL/pgSQL function .* at RAISE$))"
@@ -124,6 +127,7 @@ class LocalPgRestore:
 
     def run(self, options: Sequence[str], blocks: Iterable[bytes], size: int, *, as_file: bool) -> tuple[int, bytes]:  # noqa: ARG002 - reads until EOF
         argv = pg_restore_command(self.program, self.dsn.database, options)
+
         with ExitStack() as stack:
             env, fds = stack.enter_context(restore_environment(self.dsn))
             if as_file:
@@ -133,6 +137,7 @@ class LocalPgRestore:
                 argv.append(f"/proc/self/fd/{file.fileno()}")
                 blocks = ()
                 fds = (*fds, file.fileno())
+
             pool = stack.enter_context(ThreadPoolExecutor(1))
             child = process.spawn(
                 argv,
@@ -143,20 +148,24 @@ class LocalPgRestore:
                 large_buffers=True,
             )
             stack.callback(process.stop, child)
+
             assert child.stderr is not None  # noqa: S101 - spawn's default is a pipe
             errors = pool.submit(_read_errors, os.dup(child.stderr.fileno()), child.terminate)
             child.stderr.close()
+
             assert child.stdin is not None  # noqa: S101 - opened above
             widen_pipe(child.stdin.fileno())
             with suppress(BrokenPipeError):  # the exit status tells whether it needed the rest
                 for block in blocks:
                     write_all(child.stdin.fileno(), memoryview(block))
             child.stdin.close()
+
             stderr = errors.result()
             return child.wait(), indent_imitations(stderr)
 
 
 def _read_errors(fd: int, terminate: Callable[[], None]) -> bytes:
+    """Read stderr to its end. This needs a thread, because pg_restore stops reading while that pipe is full."""
     output = bytearray()
     with os.fdopen(fd, "rb") as pipe:
         while block := pipe.read1():
@@ -167,6 +176,7 @@ def _read_errors(fd: int, terminate: Callable[[], None]) -> bytes:
                     f"pg_restore printed more than {session.MAX_OUTPUT_BYTES} bytes of errors",
                     "look for their cause in the server's log",
                 )
+
     return bytes(output)
 
 
@@ -182,6 +192,7 @@ class StoredDump:
         self._size = size
         self._streams = ExitStack()
         self._unread: DumpReader | None = None
+        """The stream that the table of contents came from, until its data is read."""
         self.toc, self._unread = self._open()
 
     @property
@@ -194,6 +205,7 @@ class StoredDump:
     def _open(self) -> tuple[Toc, DumpReader]:
         blocks = self._content() if callable(self._content) else file_blocks(self._content / "toc.dat")
         self._streams.callback(blocks.close)
+
         reader = DumpReader(blocks)
         try:
             return reader.read_toc(), reader
@@ -248,23 +260,41 @@ class StoredDump:
             RestoreFailed: the server or the connection failed.
         """
         toc = self.toc.serialize(map(_with_entry_id, entries), session_setup=_SESSION_SETUP)
+
         if not callable(self._content):
             (self._content / "toc.dat").write_bytes(toc)
             status, stderr = program.run([*options, str(self._content)], (), 0, as_file=False)
         elif any(entry.has_data for entry in entries):
-            reader = self._unread or self._open()[1]
-            self._unread = None
-            size = len(toc) + self._size - reader.offset + len(suffix)
-            data = reader.remainder()
-            status, stderr = program.run(options, itertools.chain([toc], data, [suffix]), size, as_file=False)
-            _drain(data)
+            status, stderr = self._run_with_data(program, options, toc, suffix)
         else:
             status, stderr = program.run(options, [toc], len(toc), as_file=parallel)
+
         text = self.toc.text(stderr)
-        has_fallback = parallel or "--single-transaction" in options
-        if status not in (0, 1) or _SERVER_FAILURE.search(text) or (not has_fallback and _CONTENTION.search(text)):
+        if status not in (0, 1) or _SERVER_FAILURE.search(text):
             raise restore_error(status, text)
+
+        # After these two kinds of runs, the caller repeats the refused entries one by one, which avoids contention.
+        has_fallback = parallel or "--single-transaction" in options
+        if not has_fallback and _CONTENTION.search(text):
+            raise restore_error(status, text)
+
         return status, text
+
+    def _run_with_data(
+        self, program: PgRestore, options: Sequence[str], toc: bytes, suffix: bytes
+    ) -> tuple[int, bytes]:
+        """Stream the dump to pg_restore, with another table of contents in place of its own."""
+        reader = self._unread
+        self._unread = None
+        if reader is None:
+            _, reader = self._open()
+
+        size = len(toc) + self._size - reader.offset + len(suffix)
+        data = reader.remainder()
+        status, stderr = program.run(options, itertools.chain([toc], data, [suffix]), size, as_file=False)
+
+        _drain(data)  # pg_restore may stop early, but the checksum is compared at the end
+        return status, stderr
 
     def run_atomically(
         self, program: PgRestore, entries: Sequence[TocEntry], *options: str, before: str = "", after: str = ""
@@ -280,6 +310,7 @@ class StoredDump:
             barrier, suffix = barrier_entry(self.toc, 2)
             script.append(barrier)
         script.append(statement_entry(self.toc, 3, f"{after} commit;"))
+
         status, stderr = self.run(program, script, *options, suffix=suffix)
         if errors := parse_errors(stderr):
             raise RestoreFailed(f"pg_restore failed: {errors[0].reason}", "fix the cause and run the command again")
@@ -291,7 +322,10 @@ def indent_imitations(stderr: bytes) -> bytes:
     color = f"\x1b[{_COLOR}m".encode()
     if color not in stderr:
         return stderr
-    return stderr.replace(b"\npg_restore: ", b"\n pg_restore: ").replace(color, b"").replace(b"\x1b[0m", b"")
+
+    # A real message starts with the color, so this indents only the others.
+    indented = stderr.replace(b"\npg_restore: ", b"\n pg_restore: ")
+    return indented.replace(color, b"").replace(b"\x1b[0m", b"")
 
 
 def _drain(blocks: Iterable[bytes]) -> None:
@@ -303,9 +337,11 @@ def _with_entry_id(entry: TocEntry) -> TocEntry:
     marker = f"{_ENTRY_MARKER}{entry.id}.".encode() * 2  # the output of another worker may interrupt one of them
     if entry.kind == TABLE_DATA:
         return replace(entry, tag=marker, copy=b"/* %s */ %s" % (marker, entry.copy))
-    # pg_restore parses the definitions of large objects.
+
+    # pg_restore parses the definitions of large objects itself, so they get no comment.
     if not entry.definition or entry.kind.startswith("BLOB"):
         return entry
+
     return replace(entry, definition=b"%s\n/* %s */\n" % (entry.definition, marker))
 
 
@@ -326,27 +362,39 @@ class RestoreError:
 
 def parse_errors(stderr: str) -> list[RestoreError]:
     """Return the errors of a run without ``--jobs``."""
-    errors = []
-    for message in _MESSAGE_START.split(stderr):
-        first_line = message.partition("\n")[0]
-        statement = message.partition("\nCommand was: ")[2].strip()
-        if message.startswith("error: COPY failed"):  # it quotes a row, never a statement
-            statement = ""
-        if message.startswith("error: ") and statement != _UNKNOWN_TO_OLDER_SERVERS:
-            ids = _ENTRY_ID.findall(statement or first_line)
-            reason = _SERVER_ERROR.search(first_line)
-            server_message = reason[1] if reason else first_line.removeprefix("error: ")
-            details = message.partition("\nCommand was: ")[0].removeprefix(first_line)
-            errors.append(
-                RestoreError(
-                    entry_id=int(ids[-1 if statement else 0]) if ids else None,
-                    reason=public_reason(server_message + details),
-                    server_message=server_message,
-                    statement=statement,
-                    is_bad_input=_BAD_INPUT.search(message) is not None,
-                )
-            )
-    return errors
+    errors = [_parse_error(message) for message in _MESSAGE_START.split(stderr) if message.startswith("error: ")]
+    return [error for error in errors if error.statement != _UNKNOWN_TO_OLDER_SERVERS]
+
+
+def _parse_error(message: str) -> RestoreError:
+    """Parse a message such as the following.
+
+    error: could not execute query: ERROR:  could not create unique index "by_name"
+    DETAIL:  Key (name)=(a) is duplicated.
+    Command was: CREATE UNIQUE INDEX …
+    """
+    report, _, statement = message.partition(_STATEMENT_START)
+    statement = statement.strip()
+    if message.startswith("error: COPY failed"):  # it quotes a row, never a statement
+        statement = ""
+
+    first_line, _, _ = report.partition("\n")
+    details = report.removeprefix(first_line)
+    server_error = _SERVER_ERROR.search(first_line)
+    server_message = server_error["message"] if server_error else first_line.removeprefix("error: ")
+
+    # The id ends a statement. In the error of a COPY, it comes first, in place of the table's name.
+    entry_id = None
+    if ids := _ENTRY_ID.findall(statement or first_line):
+        entry_id = int(ids[-1] if statement else ids[0])
+
+    return RestoreError(
+        entry_id=entry_id,
+        reason=public_reason(server_message + details),
+        server_message=server_message,
+        statement=statement,
+        is_bad_input=_BAD_INPUT.search(message) is not None,
+    )
 
 
 def refused_ids(stderr: str) -> set[int]:
@@ -356,18 +404,28 @@ def refused_ids(stderr: str) -> set[int]:
 
 def require_completed(status: int, stderr: str) -> None:
     """Raise ``RestoreFailed`` unless pg_restore has tried every entry."""
-    if status != 0 and _COMPLETED not in stderr.rstrip().rpartition("\n")[2]:
+    _, _, last_line = stderr.rstrip().rpartition("\n")
+    if status != 0 and _COMPLETED not in last_line:
         raise restore_error(status, stderr)
 
 
 def restore_error(status: int, stderr: str) -> RestoreFailed:
     """Describe a failed run, without the quoted statements and values."""
-    messages = [message.partition("\nCommand was: ")[0] for message in _MESSAGE_START.split(stderr)]
-    if cause := _SERVER_FAILURE.search(stderr) or _CONTENTION.search(stderr):  # later errors must not displace it
-        messages = [_MESSAGE_START.split(stderr[cause.start() :])[1].partition("\nCommand was: ")[0]]
+    cause = _SERVER_FAILURE.search(stderr) or _CONTENTION.search(stderr)
+    if cause:  # only the end of the text is shown, and later errors must not displace the cause
+        _, first_message, *_ = _MESSAGE_START.split(stderr[cause.start() :])
+        messages = [first_message]
+    else:
+        messages = _MESSAGE_START.split(stderr)
+
+    reasons = []
+    for message in messages:
+        report, _, _ = message.partition(_STATEMENT_START)
+        reasons.append(public_reason(report))
+
+    summary = process.tail("\n".join(dict.fromkeys(reasons)))
     return RestoreFailed(
-        f"pg_restore ended with status {status}\n"
-        + process.tail("\n".join(dict.fromkeys(map(public_reason, messages)))),
+        f"pg_restore ended with status {status}\n{summary}",
         "fix the cause on the server, then repeat the command; continue a restore with --resume",
     )
 

@@ -7,21 +7,25 @@ afterwards. If the rows are still refused, they are loaded in ever smaller batch
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass
+from functools import partial
 
 from drkit.cluster.sql.session import SqlSession, quote_identifier, quote_literal, try_statement
 from drkit.sources.postgres import dump_format
 from drkit.sources.postgres.dump_format import Toc, TocEntry
 from drkit.sources.postgres.load import pg_restore
 from drkit.sources.postgres.load.pg_restore import PgRestore, RestoreError, StoredDump
+from drkit.sources.postgres.load.result import RefusedKind, RefusedObject
 
 NOT_VALID = "(added as NOT VALID)"
 _END_MARKER = b"\\."
 _BATCH_BYTES = 16 * 1024**2
 _ROW_OVERHEAD_BYTES = 40
+"""Roughly the memory that Python needs for a row besides its content."""
 _PARTS = 128
 """The number of parts into which a refused batch is split."""
 _MAX_REFUSALS = 20_000
@@ -33,6 +37,8 @@ with recursive family (oid, depth) as (
     select to_regclass({table})::oid, 0
     union select inhparent, depth + 1 from pg_inherits join family on inhrelid = family.oid
 ), members as (select oid, max(depth) as depth from family group by oid)"""
+
+# Each of these three returns a description, and the statements that drop, add and comment on an obstacle.
 _CHECK_CONSTRAINTS = """
 select format('check constraint %I of %s', conname, name), format('ALTER %s DROP CONSTRAINT %I', name, conname),
        format('ALTER %s ADD CONSTRAINT %I %s;', name, conname, pg_get_constraintdef(c.oid)),
@@ -64,16 +70,18 @@ select format('values of generated column %s.%I', attrelid::regclass, attname),
        ''
   from pg_attribute join members on attrelid = members.oid join pg_attrdef on (adrelid, adnum) = (attrelid, attnum)
  where attgenerated = 's' and attinhcount = 0"""
-_ADD_CONSTRAINT = re.compile(r'(ALTER (?:"[^"]*"|[^"])+?)\s+ADD CONSTRAINT ((?:"[^"]*")+|\S+)')
+_ADD_CONSTRAINT = re.compile(r'(?P<alter>ALTER (?:"[^"]*"|[^"])+?)\s+ADD CONSTRAINT (?P<name>(?:"[^"]*")+|\S+)')
 
 
 @dataclass(frozen=True, kw_only=True)
 class RowObstacle:
     """A constraint or generated column that was removed for a load, with the statements that restore it."""
 
-    name: str
+    description: str
+    kind: RefusedKind
     add: str
     comment: str
+    """The statement that restores its comment, if it can have one."""
     generation_error: str
     """The error that a generated column's expression raised; empty for a constraint."""
 
@@ -89,41 +97,60 @@ def remove_obstacles(
         last_resort: turn its generated columns into empty ordinary columns instead.
     """
     reason = error.server_message
-    is_about_null = reason.startswith("null value in column") or reason.endswith("does not allow null values")
-    constraints = _NOT_NULL_CONSTRAINTS if is_about_null else _CHECK_CONSTRAINTS
-    query = (_TABLE_AND_PARENTS + (_GENERATED_COLUMNS if last_resort else constraints)).format(
-        table=quote_literal(".".join(map(quote_identifier, table))), reason=quote_literal(reason)
-    )
-    return [
-        RowObstacle(name=name, add=add, comment=comment, generation_error=error.reason if last_resort else "")
-        for name, drop, add, comment in session.execute(query).fetchall()
-        if not try_statement(session, drop)
-    ]
+    kind = RefusedKind.OTHER
+    generation_error = ""
+
+    if last_resort:
+        template = _GENERATED_COLUMNS
+        kind = RefusedKind.TABLE_PART
+        generation_error = error.reason
+    elif reason.startswith("null value in column") or reason.endswith("does not allow null values"):
+        template = _NOT_NULL_CONSTRAINTS
+    else:
+        template = _CHECK_CONSTRAINTS
+
+    qualified_name = ".".join(map(quote_identifier, table))
+    query = (_TABLE_AND_PARENTS + template).format(table=quote_literal(qualified_name), reason=quote_literal(reason))
+
+    removed = []
+    for description, drop, add, comment in session.execute(query).fetchall():
+        refusal = try_statement(session, drop)
+        if not refusal:
+            removed.append(
+                RowObstacle(
+                    description=description, kind=kind, add=add, comment=comment, generation_error=generation_error
+                )
+            )
+
+    return removed
 
 
-@dataclass(frozen=True, kw_only=True)
-class ObstacleFailure:
-    """Why a removed definition could not be restored, and the statement to repeat."""
+def restore_obstacle(session: SqlSession, obstacle: RowObstacle, set_settings: str) -> RefusedObject | None:
+    """Restore a removed definition, and return None if that succeeds.
 
-    reason: str
-    statement: str
-    awaits_validation: bool = False
+    A constraint that the rows violate is added as NOT VALID if possible. A generated column is only reported.
 
-
-def restore_obstacle(session: SqlSession, obstacle: RowObstacle, set_settings: str) -> ObstacleFailure | None:
-    """Restore a removed definition, and return None if that succeeds."""
+    Args:
+        set_settings: the statement that gives a transaction the settings for the table's expressions.
+    """
+    refused = partial(RefusedObject, what=obstacle.description, kind=obstacle.kind)
     if obstacle.generation_error:
-        return ObstacleFailure(reason=obstacle.generation_error, statement=obstacle.add)
+        return refused(reason=obstacle.generation_error, statement=obstacle.add)
+
     session.execute("begin")
     session.execute(set_settings)
     reason = try_statement(session, obstacle.add)
     session.execute("rollback" if reason else "commit")
-    validation = reason and add_not_valid(session, obstacle.add)
+
+    validation = add_not_valid(session, obstacle.add) if reason else ""
     if obstacle.comment:
         try_statement(session, obstacle.comment)
+
     if validation:
-        return ObstacleFailure(reason=f"{reason} {NOT_VALID}", statement=validation, awaits_validation=True)
-    return ObstacleFailure(reason=reason, statement=obstacle.add) if reason else None
+        return refused(reason=f"{reason} {NOT_VALID}", statement=validation, awaits_validation=True)
+    if reason:
+        return refused(reason=reason, statement=obstacle.add)
+    return None
 
 
 def allow_nulls_statement(table: str, columns: Sequence[str]) -> str:
@@ -138,7 +165,7 @@ def add_not_valid(session: SqlSession, statement: str) -> str:
     match = _ADD_CONSTRAINT.match(statement)
     if match is None or try_statement(session, f"{statement.removesuffix(';')} NOT VALID"):
         return ""
-    return f"{match[1]} VALIDATE CONSTRAINT {match[2]};"
+    return f"{match['alter']} VALIDATE CONSTRAINT {match['name']};"
 
 
 def load_accepted_rows(dump: StoredDump, program: PgRestore, entry: TocEntry) -> list[range]:
@@ -146,6 +173,7 @@ def load_accepted_rows(dump: StoredDump, program: PgRestore, entry: TocEntry) ->
     lost: list[range] = []
     first = 1
     refusals = 0
+
     for rows in _batches(dump.table_data(entry)):
         refused = [range(len(rows))]
         while True:
@@ -153,15 +181,20 @@ def load_accepted_rows(dump: StoredDump, program: PgRestore, entry: TocEntry) ->
             copies = [b"".join(rows[part.start : part.stop]) for part in parts]
             refused = [parts[index] for index in _refused_copies(dump.toc, program, entry, copies)]
             refusals += len(refused)
-            if all(len(span) == 1 for span in refused) or refusals + _split_count(refused) > _MAX_REFUSALS:
+
+            only_single_rows = all(len(span) == 1 for span in refused)
+            may_exceed_limit = refusals + _split_count(refused) > _MAX_REFUSALS
+            if only_single_rows or may_exceed_limit:
                 break
+
         lost += [range(first + span.start, first + span.stop) for span in refused]
         first += len(rows)
+
     return lost
 
 
 def _split(span: range) -> list[range]:
-    size = -(-len(span) // _PARTS)
+    size = math.ceil(len(span) / _PARTS)
     return [span[offset : offset + size] for offset in range(0, len(span), size)]
 
 
@@ -170,24 +203,31 @@ def _split_count(spans: Iterable[range]) -> int:
 
 
 def _batches(blocks: Iterable[bytes]) -> Iterator[list[bytes]]:
-    """Yield the rows of COPY data, each with its newline."""
+    """Yield the rows of COPY data in batches of about ``_BATCH_BYTES``. Each row ends with its newline."""
     rows: list[bytes] = []
-    partial = bytearray()
+    unsplit = bytearray()
     size = 0
-    ended = False
+    has_ended = False
+
     for block in blocks:  # read to the end, where the dump's checksum is compared
-        partial += block
-        if ended or b"\n" not in block:
+        unsplit += block
+        if has_ended or b"\n" not in block:
             continue
-        *lines, rest = bytes(partial).split(b"\n")
-        if ended := _END_MARKER in lines:
+
+        *lines, incomplete_line = bytes(unsplit).split(b"\n")
+        has_ended = _END_MARKER in lines
+        if has_ended:
             lines = lines[: lines.index(_END_MARKER)]
+
         rows += [line + b"\n" for line in lines]
-        partial, size = bytearray(rest), size + len(partial) + _ROW_OVERHEAD_BYTES * len(lines)
+        size += len(unsplit) + _ROW_OVERHEAD_BYTES * len(lines)
+        unsplit = bytearray(incomplete_line)
+
         if size >= _BATCH_BYTES and rows:
             yield rows
             rows = []
             size = 0
+
     if rows:
         yield rows
 
@@ -202,5 +242,6 @@ def _refused_copies(toc: Toc, program: PgRestore, entry: TocEntry, copies: Seque
     with closing(pg_restore.StoredDump(read, len(archive))) as dump:
         status, stderr = dump.run(program, dump.toc.entries)
     pg_restore.require_completed(status, stderr)
+
     refused = {error.entry_id for error in pg_restore.parse_errors(stderr)}
     return [index for index, copy in enumerate(dump.toc.entries) if copy.id in refused]

@@ -2,28 +2,33 @@
 
 The sections are tables, rows, indexes (with ``pg_restore --jobs``) and the rest. Rows are streamed, so no unencrypted
 copy is written to disk.
+
+A dump is a list of *entries*: one for each table, index, function and so on, and one for each table's rows. PostgreSQL
+may refuse an entry although the object worked on the source. So the errors of each section pass through a series of
+*remedies*. A remedy looks for one cause, repeats the entries that it can help, and returns the errors that remain. Only
+those that remain at the end are reported.
 """
 
 from __future__ import annotations
 
+import logging
 import re
 import shlex
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 
-from drkit.cluster.sql.redaction import public_statement
 from drkit.cluster.sql.session import SqlSession, quote_identifier, split_identifiers, try_statement
 from drkit.common.text_format import join_truncated
 from drkit.sources.postgres import extensions
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.dump_format import (
     DATA,
-    GENERATED_VALUES,
     POST_DATA,
     PRE_DATA,
     SEQUENCE_SET,
     TABLE_DATA,
+    DetachedPart,
     TocEntry,
     split_expressions,
     statement_entry,
@@ -47,20 +52,30 @@ from drkit.sources.postgres.load.refused_rows import (
     remove_obstacles,
     restore_obstacle,
 )
+from drkit.sources.postgres.load.result import DENIAL_PREFIXES, LoadResult, RefusedKind, RefusedObject
 from drkit.sources.postgres.load.schema_privileges import SchemaPrivileges
 from drkit.sources.postgres.load.session_limits import settings_to_avoid
 from drkit.sources.postgres.roles import split_statements
 from drkit.sources.postgres.system_catalog import count_free_connections
 
+_log = logging.getLogger(__name__)
+
 _PRIVILEGES = ("ACL", "DEFAULT ACL")
 """Restored last, because an owner may have revoked their own."""
 _LIMIT_ATTEMPTS = 4
-"""Each phase of an index build reports only its own need."""
+"""How often a limit is raised. Each phase of an index build reports only the memory that it needs itself."""
+_MAX_LISTED_LINES = 20
+_KIND_DESCRIPTIONS = {TABLE_DATA: "rows of", "FK CONSTRAINT": "foreign key", "ACL": "privileges on"}
+_REFUSED_KINDS = {
+    "EXTENSION": RefusedKind.EXTENSION,
+    "FK CONSTRAINT": RefusedKind.FOREIGN_KEY,
+    "CONSTRAINT": RefusedKind.TABLE_PART,
+}
+_CHANGE_OF_OWNER = re.compile(r"ALTER (?P<object>.*) OWNER TO ", re.DOTALL)
 _PARALLEL = ("INDEX", "INDEX ATTACH", "CONSTRAINT", "FK CONSTRAINT")
 _UNRESOLVED_NAME = re.compile(r"(function|type|relation|text search) .* does not exist|operator does not exist.*")
 _MISSING_RELATION = re.compile(r'relation ".*" does not exist')
 _NOT_POPULATED = "has not been populated"
-_DENIED = ("permission denied", "only superuser")
 _END_OF_ROWS = b"\\.\n\n\n"
 """pg_dump ends the rows of each table with this (``dumpTableData_copy``)."""
 _DATABASE_LOCALE = """select format('lc_collate = %L, lc_ctype = %L', datcollate, datctype) from pg_database
@@ -73,50 +88,7 @@ _UNRESTRICTED = (
     "any code of the database's owners ran with a superuser's privileges, because the server refused the login of a"
     " temporary role; check pg_hba.conf"
 )
-_HIDDEN_HINT = "-- the hidden values are in the dump: drkit extract --output DIR"
 _RELOAD_HINT = "extract the dump (drkit extract --output DIR), then load these rows: pg_restore --data-only --table"
-
-
-@dataclass(frozen=True, kw_only=True)
-class RefusedObject:
-    """An object that PostgreSQL did not restore, with the reason and the statement to repeat."""
-
-    what: str
-    reason: str
-    statement: str = field(default="", repr=False)
-    """It may hold values: show ``retry`` instead."""
-    advice: str = ""
-    """What to do if no statement helps."""
-    awaits_validation: bool = field(default=False, kw_only=True)
-    """The constraint was added as NOT VALID, and ``statement`` validates it."""
-
-    @property
-    def retry(self) -> str:
-        """What the user can do once the cause is fixed."""
-        public = public_statement(self.statement)
-        return self.advice or (public if public == self.statement else f"{public} {_HIDDEN_HINT}")
-
-    @property
-    def needs_privileges(self) -> bool:
-        """Whether a superuser could have restored it."""
-        return self.reason.startswith((*_DENIED, "must be "))
-
-    def __str__(self) -> str:
-        return f"{self.what}: {self.reason}"
-
-
-@dataclass(kw_only=True)
-class LoadResult:
-    """How a loaded database differs from its dump."""
-
-    refused: list[RefusedObject] = field(default_factory=list)
-    warnings: list[str] = field(default_factory=list)
-    missing: dict[str, int] = field(default_factory=dict)
-    """The tables and sequences of the fingerprint whose data was refused, with the number of refused rows."""
-
-    @property
-    def refused_extensions(self) -> list[RefusedObject]:
-        return [item for item in self.refused if item.what.startswith("extension ")]
 
 
 def _is_event_trigger(entry: TocEntry) -> bool:
@@ -125,12 +97,24 @@ def _is_event_trigger(entry: TocEntry) -> bool:
     return is_label or entry.kind == "EVENT TRIGGER"
 
 
+def _bare_name(tag: str) -> str:
+    """Return the last name in an entry's tag: ``total`` for ``total(integer)``, or ``pk`` for ``orders pk``."""
+    without_arguments, _, _ = tag.partition("(")
+    return re.split(r"[ .]", without_arguments)[-1]
+
+
+def _describe_lines(span: range) -> str:
+    if len(span) == 1:
+        return str(span.start)
+    return f"{span.start}-{span.stop - 1}"
+
+
 def _as_script(statements: Sequence[str]) -> str:
     return "".join(f"{statement};" for statement in statements)
 
 
 def _is_denied(error: RestoreError) -> bool:
-    return error.server_message.startswith(_DENIED)
+    return error.server_message.startswith(DENIAL_PREFIXES)
 
 
 def _violates_domain(error: RestoreError) -> bool:
@@ -162,17 +146,23 @@ class DumpLoad:
         self._toc = dump.toc
         self._entries = {entry.id: entry for entry in dump.toc.entries}
         self._tables = {split_identifiers(name): name for name in details.tables}
+
         self.result = LoadResult()
         self._adapter = EntryAdapter(dump.toc, session, details, self.result.warnings)
         self._schemas = SchemaPrivileges(session, dump.toc, details)
         self._early_ids: set[int] = set()
+        """The indexes and constraints that were created before their section."""
+
         self._needs_load_role = needs_load_role(dump.toc, session)
         self._runner = EntryRunner(dump, program, session)
 
     def try_in_transaction(self) -> bool:
         """Load everything or nothing, and return whether PostgreSQL accepted it."""
         if self._needs_load_role or find_late_tables(self._toc):
+            _log.info("not loading in one transaction: the dump needs a temporary role, or another order of tables")
             return False
+
+        # Without rows, no run of pg_restore reads the stream to its end, where its checksum is compared.
         if not any(entry.has_data for entry in self._toc.entries):
             self._dump.verify()
 
@@ -202,59 +192,91 @@ class DumpLoad:
         Args:
             before_rows: may inspect ``result`` once the tables exist, and raise an error to end the load.
         """
-        direct = self._runner
+        direct_runner = self._runner
+
         with ExitStack() as stack:
             if self._needs_load_role or can_owner_interfere(self._session):
                 runner = stack.enter_context(open_restricted_runner(self._dump, self._program, self._session, log_in))
-                self._runner = runner or direct
-                self.result.warnings += [] if runner else [_UNRESTRICTED]
+                if runner is None:
+                    self.result.warnings.append(_UNRESTRICTED)
+                else:
+                    _log.info("loading as a temporary role: an ordinary role owns the database, or code in it")
+                    self._runner = runner
+
             with DefaultPrivileges(self._session).suspended():
                 self._create_tables()
             before_rows()
+
+            free_connections = count_free_connections(self._runner.table_session())
+            jobs = min(jobs, free_connections - 1)  # pg_restore has a connection besides those of its jobs
             self._fill_tables(jobs=jobs)
+            self._create_indexes_and_rest(jobs=jobs)
             self._report(self._runner.finish())
-        self._runner = direct
+
+        self._runner = direct_runner
         self._schemas.revoke_lent()
         self.result.warnings += self._schemas.describe_differences()
-        self._report(self._run(list(filter(_is_event_trigger, self._toc.entries))))
+
+        event_triggers = [entry for entry in self._toc.entries if _is_event_trigger(entry)]
+        self._report(self._run(event_triggers))
 
     def _create_tables(self) -> None:
         self._schemas.prepare()
+
         # An administrator may have prepared a schema for extensions.
         prepared = {name for (name,) in self._session.execute("select nspname from pg_namespace")} - {"public"}
         entries = self._section(PRE_DATA)
         skipped = {entry.id for entry in entries if entry.kind == "SCHEMA" and self._toc.text(entry.tag) in prepared}
         errors = self._run([entry for entry in entries if entry.id not in skipped])
+
         self._schemas.grant_early()
         if any(map(_is_denied, errors)):
             with self._schemas.lend_to_owners():
                 errors = self._repeat_all(errors)
-        errors = self._replace_missing_locales(self._repeat_with_path(errors))
-        for generated in (False, True):
-            errors = self._recreate_refused_tables(errors, generated=generated)
+
+        errors = self._repeat_with_path(errors)
+        errors = self._replace_missing_locales(errors)
+        errors = self._recreate_refused_tables(errors, generated=False)
+        errors = self._recreate_refused_tables(errors, generated=True)
+
         self._report(errors)
         self._report_differences()
 
     def _fill_tables(self, *, jobs: int) -> None:
-        """Restore the rows and everything that follows them."""
-        jobs = min(jobs, count_free_connections(self._runner.table_session()) - 1)
+        """Restore the rows. Tables whose generated columns may read other tables come last."""
         late_tables = find_late_tables(self._toc)
-        late = [entry for entry in self._section(DATA) if self._toc.name(entry) in late_tables]
+        late_data = [entry for entry in self._section(DATA) if self._toc.name(entry) in late_tables]
         data = [entry for entry in self._section(DATA) if self._toc.name(entry) not in late_tables]
+
         if self._dump.is_directory:
             data = self._run_in_parallel(data, (TABLE_DATA,), jobs)
-        # A domain's check may read a table that is loaded later, and cannot be added again if an array uses the domain.
-        errors = self._repeat_early([*self._run(data), *self._run(late)], _violates_domain)
+        errors = self._run(data) + self._run(late_data)
+
+        # A domain's check may read a table that is loaded later. Repeating the rows comes before removing the check,
+        # which cannot be added again if an array uses the domain.
+        errors = self._repeat_early(errors, _violates_domain)
         errors = self._omit_empty_extension_tables(errors)
         errors = self._reload_refused_rows(errors)
-        self._report(self._load_accepted_rows(self._reload_after_indexes(errors)))
+        errors = self._reload_after_indexes(errors)
+        errors = self._load_accepted_rows(errors)
+
+        self._report(errors)
         self._dump.verify()
+
+    def _create_indexes_and_rest(self, *, jobs: int) -> None:
+        """Restore everything that follows the rows, except event triggers."""
         rest = self._run_in_parallel(self._section(POST_DATA), _PARALLEL, jobs)
-        errors = self._run([*rest, *(entry for entry in self._toc.entries if entry.kind in _PRIVILEGES)])
+        privileges = [entry for entry in self._toc.entries if entry.kind in _PRIVILEGES]
+        errors = self._run(rest + privileges)
         self._schemas.complete()
+
         if any(map(_is_denied, errors)):  # an index may need a privilege that has been granted since
             errors = self._repeat_all(errors)
-        self._report(self._split_refused_grants(self._refresh_refused_views(self._repeat_with_path(errors))))
+        errors = self._repeat_with_path(errors)
+        errors = self._refresh_refused_views(errors)
+        errors = self._split_refused_grants(errors)
+
+        self._report(errors)
         self._validate_early_constraints()
 
     def drop_objects(self, *, since: int) -> None:
@@ -265,22 +287,34 @@ class DumpLoad:
         """
         self._schemas.revoke_lent()
         for entry in reversed(self._toc.entries):
-            statement = self._toc.text(entry.drop).strip()
-            if statement.startswith("DROP ") and entry.kind not in ("DATABASE", "EXTENSION"):
-                if entry.kind == "SUBSCRIPTION":  # otherwise DROP would remove the slot on the publisher
-                    name = quote_identifier(self._toc.text(entry.tag))
-                    try_statement(self._session, f"alter subscription {name} set (slot_name = none)")
-                if try_statement(self._session, statement) and entry.kind != "SCHEMA":
-                    try_statement(self._session, statement.removesuffix(";") + " cascade")
+            self._drop_object(entry)
+
         tables = "select t::regclass::text, c from pg_extension, unnest(extconfig, extcondition) as config (t, c)"
         for table, condition in self._session.execute(tables).fetchall():
             loaded = f"ctid in (select ctid from {table} {condition}) and age(xmin) < age('{since}'::xid)"  # noqa: S608 - from the catalog
             try_statement(self._session, f"delete from {table} where {loaded}")  # noqa: S608 - as above
-        unlink = "select lo_unlink(oid) from (select oid from pg_largeobject_metadata limit 500) as batch"
-        while self._session.execute(unlink).fetchall():
+
+        unlink_batch = "select lo_unlink(oid) from (select oid from pg_largeobject_metadata limit 500) as batch"
+        while self._session.execute(unlink_batch).fetchall():
             pass
 
+    def _drop_object(self, entry: TocEntry) -> None:
+        statement = self._toc.text(entry.drop).strip()
+        if not statement.startswith("DROP ") or entry.kind in ("DATABASE", "EXTENSION"):
+            return
+
+        if entry.kind == "SUBSCRIPTION":  # otherwise DROP would remove the slot on the publisher
+            name = quote_identifier(self._toc.text(entry.tag))
+            try_statement(self._session, f"alter subscription {name} set (slot_name = none)")
+
+        refusal = try_statement(self._session, statement)
+        if refusal and entry.kind != "SCHEMA":  # a schema may hold an extension
+            try_statement(self._session, statement.removesuffix(";") + " cascade")
+
+    # Running entries.
+
     def _section(self, section: int) -> list[TocEntry]:
+        """Return the entries of a section, except those that are restored earlier or later."""
         entries = (entry for entry in self._toc.entries if entry.section == section and entry.id not in self._early_ids)
         return [entry for entry in entries if entry.kind not in _PRIVILEGES and not _is_event_trigger(entry)]
 
@@ -288,8 +322,10 @@ class DumpLoad:
         return self._runner.protect(self._adapter.adapt(entry, freeze=not self.result.refused))
 
     def _run(self, entries: Sequence[TocEntry]) -> list[RestoreError]:
+        """Restore the entries in one job, and return the errors."""
         if not entries:
             return []
+
         if all(entry.has_data for entry in entries):  # repeated ones come in any order, but a stream cannot go back
             positions = {number: position for position, number in enumerate(self._entries)}
             entries = sorted(entries, key=lambda entry: positions[entry.id])
@@ -298,6 +334,7 @@ class DumpLoad:
         for _ in range(_LIMIT_ATTEMPTS):
             if not self._raise_limits(errors):
                 break
+
             # The other refused entries may depend on those that hit a limit.
             refused_ids = {error.entry_id for error in errors}
             remaining = self._runner.run([self._adapt(entry) for entry in entries if entry.id in refused_ids])
@@ -322,21 +359,36 @@ class DumpLoad:
         parallel_entries = [self._adapt(entry) for entry in entries if entry.id in ids]
         if min(jobs, len(parallel_entries)) <= 1:
             return entries
+
         # The tables are not created again. pg_restore needs their entries to avoid lock conflicts between its jobs.
         tables = [entry for entry in self._section(PRE_DATA) if entry.kind == "TABLE"]
         options = (f"--jobs={jobs}", "--section=data", "--section=post-data")
         program = self._runner.table_program()
         status, stderr = self._dump.run(program, [*tables, *parallel_entries], *options, parallel=True)
         pg_restore.require_completed(status, stderr)
+
         refused = pg_restore.refused_ids(stderr)
         return [entry for entry in entries if entry.id not in ids or entry.id in refused]
 
     def _entry(self, error: RestoreError) -> TocEntry | None:
         return self._entries.get(error.entry_id or 0)
 
+    def _with_entries(self, errors: Sequence[RestoreError]) -> list[tuple[TocEntry, RestoreError]]:
+        """Return each error that belongs to an entry, together with that entry."""
+        pairs = []
+        for error in errors:
+            if entry := self._entry(error):
+                pairs.append((entry, error))
+        return pairs
+
+    def _refused_entries(self, errors: Sequence[RestoreError]) -> list[TocEntry]:
+        return [entry for entry, _ in self._with_entries(errors)]
+
+    # Remedies. Each returns the errors that remain.
+
     def _omit_empty_extension_tables(self, errors: list[RestoreError]) -> list[RestoreError]:
         """Omit the errors about an extension's table that the user may not write, if the dump has no rows for it."""
-        denied = [entry for error in errors if _is_denied(error) and (entry := self._entry(error))]
+        denied = [entry for entry, error in self._with_entries(errors) if _is_denied(error)]
         of_extensions = [
             entry for entry in denied if entry.kind == TABLE_DATA and self._toc.name(entry) not in self._tables
         ]
@@ -349,57 +401,66 @@ class DumpLoad:
         return [error for error in errors if error.entry_id not in empty_ids]
 
     def _replace_missing_locales(self, errors: list[RestoreError]) -> list[RestoreError]:
-        """Give refused collations the database's locale, repeat what needed them, and return the remaining errors."""
-        entries = {entry.id: entry for entry in map(self._entry, errors) if entry}
-        missing = [
+        """Give refused collations the database's locale, and repeat what needed them."""
+        collations = [
             entry
-            for error in errors
-            if (entry := self._entry(error)) and entry.kind == "COLLATION" and "could not create locale" in error.reason
+            for entry, error in self._with_entries(errors)
+            if entry.kind == "COLLATION" and "could not create locale" in error.reason
         ]
-        for entry in missing:
+        if not collations:
+            return errors
+
+        entries = {entry.id: entry for entry in self._refused_entries(errors)}
+        for entry in collations:
             name = ".".join(map(quote_identifier, self._toc.name(entry)))
             ((locale,),) = self._session.execute(_DATABASE_LOCALE)
             entries[entry.id] = replace(entry, definition=self._toc.encode(f"CREATE COLLATION {name} ({locale});"))
             self.result.warnings.append(MISSING_COLLATION.format(name=name))
-        return self._repeat(list(entries.values()), errors) if missing else errors
+
+        return self._repeat(list(entries.values()), errors)
 
     def _repeat(self, entries: Sequence[TocEntry], errors: list[RestoreError]) -> list[RestoreError]:
         """Run the refused entries again, and the refused statements that belong to no entry, such as OWNER TO."""
         remaining = self._run(entries)
-        repeated = {error.statement for error in remaining}
-        others = [error for error in errors if error.entry_id is None and error.statement not in repeated]
-        return remaining + [
-            error
-            for error in others
-            if not error.statement or try_statement(self._runner.table_session(), error.statement)
-        ]
+        refused_again = {error.statement for error in remaining}
+
+        for error in errors:
+            if error.entry_id is not None or error.statement in refused_again:
+                continue
+            if not error.statement or try_statement(self._runner.table_session(), error.statement):
+                remaining.append(error)
+
+        return remaining
 
     def _repeat_early(self, errors: list[RestoreError], is_early: Callable[[RestoreError], bool]) -> list[RestoreError]:
-        """Repeat the entries that ran too early, and return the remaining errors."""
+        """Repeat the entries that ran too early."""
         early = [error for error in errors if error.entry_id and is_early(error)]
-        remaining = self._run([entry for error in early if (entry := self._entry(error))])
+        remaining = self._run(self._refused_entries(early))
         return [*(error for error in errors if error not in early), *remaining]
 
     def _repeat_all(self, errors: list[RestoreError]) -> list[RestoreError]:
-        return self._repeat([entry for error in errors if (entry := self._entry(error))], errors)
+        return self._repeat(self._refused_entries(errors), errors)
 
     def _validate_early_constraints(self) -> None:
         """Validate the constraints that read a materialized view or needed a privilege before those were restored."""
         for item in list(self.result.refused):
-            was_early = _NOT_POPULATED in item.reason or item.reason.startswith(_DENIED)
+            was_early = _NOT_POPULATED in item.reason or item.reason.startswith(DENIAL_PREFIXES)
             if was_early and item.awaits_validation and not try_statement(self._runner.table_session(), item.statement):
                 self.result.refused.remove(item)
 
     def _repeat_with_path(self, errors: list[RestoreError]) -> list[RestoreError]:
-        """Repeat refused entries with their owner's search path, and return the remaining errors.
+        """Repeat refused entries with their owner's search path.
 
         Even a foreign key or a trigger makes PostgreSQL plan the expressions of its table's indexes and partition key.
         """
-        entries = [entry for error in errors if (entry := self._entry(error))]
         if not any(_UNRESOLVED_NAME.fullmatch(error.server_message) for error in errors):
             return errors
+
+        entries = self._refused_entries(errors)
         in_schemas = (entry for entry in entries if b"LARGE OBJECT" not in entry.tag and entry.schema)
         self._adapter.ids_needing_path = {entry.id for entry in in_schemas}
+
+        _log.info("repeating %d entries with their owners' search paths: a name was not found", len(entries))
         return self._repeat(entries, errors)
 
     def _split_refused_grants(self, errors: list[RestoreError]) -> list[RestoreError]:
@@ -407,36 +468,64 @@ class DumpLoad:
         remaining = []
         for error in errors:
             entry = self._entry(error)
-            if entry is None or entry.kind not in _PRIVILEGES:
+            if entry is not None and entry.kind in _PRIVILEGES:
+                self._grant_one_by_one(entry)
+            else:
                 remaining.append(error)
-                continue
-            what = f"privileges on {'.'.join(filter(None, self._toc.name(entry)))}"
-            if entry.kind == "DEFAULT ACL":
-                what = f"{self._toc.text(entry.tag).lower()} of {self._toc.text(entry.owner)}"
-            for statement in split_statements(self._toc.text(entry.definition)):
-                if statement.startswith("SET SESSION AUTHORIZATION"):
-                    self.result.warnings.append(f"{what} are granted by the owner, not by {statement.split(' ', 3)[3]}")
-                elif not statement.startswith("RESET") and (reason := try_statement(self._session, statement)):
-                    self.result.refused.append(RefusedObject(what=what, reason=reason, statement=f"{statement};"))
+
         return remaining
 
+    def _grant_one_by_one(self, entry: TocEntry) -> None:
+        if entry.kind == "DEFAULT ACL":
+            what = f"{self._toc.text(entry.tag).lower()} of {self._toc.text(entry.owner)}"
+        else:
+            what = f"privileges on {self._display_name(entry)}"
+
+        for statement in split_statements(self._toc.text(entry.definition)):
+            if statement.startswith("RESET"):
+                continue
+
+            if statement.startswith("SET SESSION AUTHORIZATION"):
+                grantor = statement.removeprefix("SET SESSION AUTHORIZATION ")
+                self.result.warnings.append(f"{what} are granted by the owner, not by {grantor}")
+            elif reason := try_statement(self._session, statement):
+                self.result.refused.append(RefusedObject(what=what, reason=reason, statement=f"{statement};"))
+
     def _recreate_refused_tables(self, errors: list[RestoreError], *, generated: bool) -> list[RestoreError]:
-        """Add the expressions of tables and domains one by one, to save the rows. Return the remaining errors."""
+        """Create refused tables and domains without their expressions, and add those one by one, to save the rows.
+
+        Args:
+            generated: also turn generated columns into ordinary ones, which loses their values.
+        """
         entries = []
-        expressions = []
-        for entry in filter(None, map(self._entry, errors)):
-            definition, statements = split_expressions(self._toc.text(entry.definition), generated=generated)
-            entries.append(replace(entry, definition=self._toc.encode(definition)) if statements else entry)
-            expressions += [(entry, name, self._toc.standard_strings(text)) for name, text in statements.items()]
-        if not any(not generated or name.startswith(GENERATED_VALUES) for _, name, _ in expressions):
+        detached: list[tuple[TocEntry, DetachedPart]] = []
+        for entry in self._refused_entries(errors):
+            definition, parts = split_expressions(self._toc.text(entry.definition), generated=generated)
+            entries.append(replace(entry, definition=self._toc.encode(definition)) if parts else entry)
+            detached += [(entry, part) for part in parts]
+
+        has_generated_column = any(part.is_generated_column for _, part in detached)
+        if not detached or (generated and not has_generated_column):
             return errors
+
+        _log.info("adding %d parts of tables and domains one by one: their definitions were refused", len(detached))
         remaining = self._repeat(entries, errors)
         refused_ids = {error.entry_id for error in remaining}
         reasons = {error.entry_id: error.reason for error in errors}
-        for entry, name, statement in expressions:
-            if entry.id not in refused_ids:
-                cause = reasons[entry.id] if name.startswith(GENERATED_VALUES) else ""
-                self._restore_obstacle(RowObstacle(name=name, add=statement, comment="", generation_error=cause), entry)
+
+        for entry, part in detached:
+            if entry.id in refused_ids:
+                continue
+
+            obstacle = RowObstacle(
+                description=part.description,
+                kind=RefusedKind.TABLE_PART,
+                add=self._toc.standard_strings(part.statement),
+                comment="",
+                generation_error=reasons[entry.id] if part.is_generated_column else "",
+            )
+            self._restore_obstacle(obstacle, entry)
+
         return remaining
 
     def _refresh_refused_views(self, errors: list[RestoreError]) -> list[RestoreError]:
@@ -448,82 +537,98 @@ class DumpLoad:
             errors = remaining
 
     def _restore_obstacle(self, obstacle: RowObstacle, entry: TocEntry) -> None:
-        if failure := restore_obstacle(self._runner.table_session(), obstacle, self._adapter.settings(entry)):
-            self.result.refused.append(
-                RefusedObject(
-                    what=obstacle.name,
-                    reason=failure.reason,
-                    statement=failure.statement,
-                    awaits_validation=failure.awaits_validation,
-                )
-            )
+        if refused := restore_obstacle(self._runner.table_session(), obstacle, self._adapter.settings(entry)):
+            self.result.refused.append(refused)
 
     def _reload_refused_rows(self, errors: list[RestoreError]) -> list[RestoreError]:
-        """Reload refused tables without the definitions that rejected their rows, and return the remaining errors."""
-        row_errors = [error for error in errors if (entry := self._entry(error)) and entry.kind == TABLE_DATA]
-        others = [error for error in errors if error not in row_errors]
+        """Reload refused tables without the definitions that rejected their rows.
+
+        Each round removes constraints and tries again. Only after a round without progress are generated columns given
+        up. The rounds end when there is none of those either.
+        """
+        row_errors = [error for entry, error in self._with_entries(errors) if entry.kind == TABLE_DATA]
+        other_errors = [error for error in errors if error not in row_errors]
         removed: list[tuple[RowObstacle, TocEntry]] = []
-        progress = True
+        is_stuck = False
+
         # An error with a statement means that COPY did not start, so the rows were not the cause.
         while any(not error.statement for error in row_errors):
-            refused = [(entry, error) for error in row_errors if (entry := self._entry(error))]
-            obstacles = [
-                (obstacle, entry)
-                for entry, error in refused
-                if progress or not error.is_bad_input
-                for obstacle in remove_obstacles(
-                    self._runner.table_session(), self._toc.name(entry), error, last_resort=not progress
-                )
-            ]
-            if not (obstacles or progress):
+            obstacles = self._remove_obstacles(row_errors, last_resort=is_stuck)
+            if is_stuck and not obstacles:
                 break
             removed += obstacles
-            previous = row_errors
-            row_errors = self._run([entry for entry, _ in refused])
-            progress = bool(obstacles) or len(row_errors) < len(previous)
+
+            refused_before = len(row_errors)
+            _log.info("reloading %d refused tables without %d of their definitions", refused_before, len(removed))
+            row_errors = self._run(self._refused_entries(row_errors))
+            is_stuck = not obstacles and len(row_errors) >= refused_before
+
         for obstacle, entry in reversed(removed):
             self._restore_obstacle(obstacle, entry)
-        return [*row_errors, *others]
+
+        return row_errors + other_errors
+
+    def _remove_obstacles(self, errors: list[RestoreError], *, last_resort: bool) -> list[tuple[RowObstacle, TocEntry]]:
+        removed: list[tuple[RowObstacle, TocEntry]] = []
+        for entry, error in self._with_entries(errors):
+            if last_resort and error.is_bad_input:  # no generated column was the cause
+                continue
+
+            session = self._runner.table_session()
+            obstacles = remove_obstacles(session, self._toc.name(entry), error, last_resort=last_resort)
+            removed += [(obstacle, entry) for obstacle in obstacles]
+
+        return removed
 
     def _reload_after_indexes(self, errors: list[RestoreError]) -> list[RestoreError]:
-        """Repeat the tables whose regclass values name an index, and return the remaining errors."""
+        """Repeat the tables whose regclass values name an index."""
         if not any(map(_names_missing_relation, errors)):
             return errors
+
         indexes = [entry for entry in self._section(POST_DATA) if entry.kind in ("INDEX", "CONSTRAINT")]
-        self._early_ids = {entry.id for entry in indexes} - {error.entry_id for error in self._run(indexes)}
+        refused_ids = {error.entry_id for error in self._run(indexes)}
+        self._early_ids = {entry.id for entry in indexes} - refused_ids
+
         return self._repeat_early(errors, _names_missing_relation)
 
     def _load_accepted_rows(self, errors: list[RestoreError]) -> list[RestoreError]:
-        """Load refused tables without the rows that PostgreSQL rejects, and return the remaining errors."""
+        """Load refused tables without the rows that PostgreSQL rejects."""
         remaining = []
         for error in errors:
             entry = self._entry(error)
             if entry is None or entry.kind != TABLE_DATA or error.statement:
                 remaining.append(error)
                 continue
+
             copy = replace(entry, copy=self._toc.encode(self._adapter.settings(entry)) + entry.copy)
             program = self._runner.table_program() if self._runner.runs_with_tables(entry) else self._program
             if lost := load_accepted_rows(self._dump, program, self._runner.protect(copy)):
                 self._report_rows(entry, error.reason, lost)
+
         return remaining
+
+    # Reporting.
 
     def _report_rows(self, entry: TocEntry, reason: str, lost: Sequence[range]) -> None:
         count = sum(map(len, lost))
-        name = self._toc.name(entry)
-        if name in self._tables:
-            self.result.missing[self._tables[name]] = count
-        lines = join_truncated([str(span[0]) if len(span) == 1 else f"{span[0]}-{span[-1]}" for span in lost], 20)
-        advice = f"{_RELOAD_HINT} {shlex.quote(name[1])} --file=- (correct and load only these COPY lines: {lines})"
-        what = f"{count} of the rows of {'.'.join(name)}"
+        schema, table = self._toc.name(entry)
+        if recorded_name := self._tables.get((schema, table)):
+            self.result.missing[recorded_name] = count
+
+        lines = join_truncated([_describe_lines(span) for span in lost], _MAX_LISTED_LINES)
+        advice = f"{_RELOAD_HINT} {shlex.quote(table)} --file=- (correct and load only these COPY lines: {lines})"
+        what = f"{count} of the rows of {schema}.{table}"
         self.result.refused.append(RefusedObject(what=what, reason=reason, advice=advice))
 
     def _report_differences(self) -> None:
         """Report what differs from the source although no statement was refused."""
         self.result.warnings += extensions.describe_changed_versions(self._session, self._details)
+
         for table, extension in extensions.list_lost_tables(self._session, self._details):
             reason = f"it was added to the extension {extension}, so pg_dump left it out"
             advice = f"on the source, before the next backup: ALTER EXTENSION {extension} DROP TABLE {table};"
             self.result.refused.append(RefusedObject(what=f"table {table}", reason=reason, advice=advice))
+
         for entry in self._toc.entries:
             if entry.kind == "SUBSCRIPTION":
                 name = quote_identifier(self._toc.text(entry.tag))
@@ -531,43 +636,64 @@ class DumpLoad:
 
     def _report(self, errors: Sequence[RestoreError]) -> None:
         follows_refusal = False
+
         for error in errors:
             entry = self._entry(error)
             if entry is not None:
                 self._report_entry(entry, error.reason)
             elif follows_refusal and " OWNER TO " in error.statement:
+                # pg_restore has tried to give the refused object its owner. The user must repeat both statements.
                 last = self.result.refused.pop()
                 self.result.refused.append(replace(last, statement=f"{last.statement} {error.statement}"))
             else:
-                owned = re.match(r"ALTER (.*) OWNER TO ", error.statement, re.DOTALL)
-                what = f"owner of {owned[1]}" if owned else "a statement"
+                owned = _CHANGE_OF_OWNER.match(error.statement)
+                what = f"owner of {owned['object']}" if owned else "a statement"
                 self.result.refused.append(RefusedObject(what=what, reason=error.reason, statement=error.statement))
+
             follows_refusal = entry is not None and entry.kind != "COMMENT"
 
     def _report_entry(self, entry: TocEntry, reason: str) -> None:
-        name = ".".join(filter(None, self._toc.name(entry)))
-        statement = f"{self._toc.text(entry.definition).strip()} {self._runner.owner_statement(entry)}".strip()
         if entry.kind == "COMMENT":
             self.result.warnings.append(f"skipped the comment on {self._toc.text(entry.tag)}: {reason}")
             return
-        if entry.kind in (TABLE_DATA, SEQUENCE_SET):
-            recorded = self._details.row_counts if entry.kind == TABLE_DATA else self._details.sequence_values
-            for key in recorded:
-                if split_identifiers(key) == self._toc.name(entry):
-                    self.result.missing[key] = recorded[key] if entry.kind == TABLE_DATA else 0
-        advice = f"{_RELOAD_HINT} {shlex.quote(self._toc.text(entry.tag))}" if entry.kind == TABLE_DATA else ""
-        validation = ""
-        if entry.kind in ("FK CONSTRAINT", "CHECK CONSTRAINT"):
+
+        refused = self._describe_refusal(entry, reason)
+
+        if entry.kind == TABLE_DATA:
+            self._record_missing(entry, self._details.row_counts)
+            refused = replace(refused, advice=f"{_RELOAD_HINT} {shlex.quote(self._toc.text(entry.tag))}")
+        elif entry.kind == SEQUENCE_SET:
+            self._record_missing(entry, dict.fromkeys(self._details.sequence_values, 0))
+        elif entry.kind in ("FK CONSTRAINT", "CHECK CONSTRAINT"):
             definition = self._toc.standard_strings(self._toc.text(entry.definition).strip())
-            validation = add_not_valid(self._runner.table_session(), definition)
-            reason, statement = (f"{reason} {NOT_VALID}", validation) if validation else (reason, statement)
-        kind = {TABLE_DATA: "rows of", "FK CONSTRAINT": "foreign key", "ACL": "privileges on"}.get(entry.kind)
-        what = f"{kind or entry.kind.lower()} {name}"
+            if validation := add_not_valid(self._runner.table_session(), definition):
+                refused = replace(refused, reason=f"{reason} {NOT_VALID}", statement=validation, awaits_validation=True)
+
+        self.result.refused.append(refused)
+
+    def _describe_refusal(self, entry: TocEntry, reason: str) -> RefusedObject:
+        name = self._display_name(entry)
+        noun = _KIND_DESCRIPTIONS.get(entry.kind, entry.kind.lower())
+
         if entry.kind == "RULE" and name.endswith(" _RETURN"):  # pg_dump has created a placeholder for the view
-            what = f"view {name.removesuffix(' _RETURN')}"
+            noun = "view"
+            name = name.removesuffix(" _RETURN")
             reason = f"{reason} (the view returns one row of nulls)"
-        self.result.refused.append(
-            RefusedObject(
-                what=what, reason=reason, statement=statement, advice=advice, awaits_validation=bool(validation)
-            )
+
+        definition = self._toc.text(entry.definition).strip()
+        return RefusedObject(
+            what=f"{noun} {name}",
+            reason=reason,
+            kind=_REFUSED_KINDS.get(entry.kind, RefusedKind.OTHER),
+            name=_bare_name(self._toc.text(entry.tag)),
+            statement=f"{definition} {self._runner.owner_statement(entry)}".strip(),
         )
+
+    def _record_missing(self, entry: TocEntry, row_counts: dict[str, int]) -> None:
+        for name, rows in row_counts.items():
+            if split_identifiers(name) == self._toc.name(entry):
+                self.result.missing[name] = rows
+
+    def _display_name(self, entry: TocEntry) -> str:
+        """Return ``SCHEMA.NAME``, or only the name of an object that is in no schema."""
+        return ".".join(part for part in self._toc.name(entry) if part)

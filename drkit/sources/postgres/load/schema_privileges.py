@@ -9,16 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any
 
 from drkit.cluster.sql.session import SqlSession, quote_identifier, quote_literal, try_statement
-from drkit.sources.postgres.details import DumpDetails
+from drkit.sources.postgres.details import DumpDetails, SchemaAccess, SchemaGrant
 from drkit.sources.postgres.dump_format import Toc
 from drkit.sources.postgres.extensions import installed_versions
 from drkit.sources.postgres.load.temporary_role import ROLE_PREFIX
-
-Schemas = dict[str, dict[str, Any]]
-"""By name: the ``owner``, and that role's ``grants`` to others as ``[role, privilege]``. PUBLIC has no name."""
 
 _SCHEMAS = """
 select nspname, pg_get_userbyid(nspowner), coalesce(r.rolname, ''), privilege_type
@@ -38,19 +34,20 @@ _DATABASE_OWNER = "pg_database_owner"
 _PRIVILEGES = ("USAGE", "CREATE")
 
 
-def read_schemas(session: SqlSession) -> Schemas:
+def read_schemas(session: SqlSession) -> dict[str, SchemaAccess]:
     """Return the database's schemas, except PostgreSQL's own."""
-    schemas: Schemas = {}
+    schemas: dict[str, SchemaAccess] = {}
     for name, owner, role, privilege in session.execute(_SCHEMAS).fetchall():
-        grants = schemas.setdefault(name, {"owner": owner, "grants": []})["grants"]
+        schema = schemas.setdefault(name, SchemaAccess(owner=owner, grants=[]))
         if privilege:
-            grants.append([role, privilege])
+            schema.grants.append(SchemaGrant(role, privilege))
+
     return schemas
 
 
-def _describe(schema: dict[str, Any]) -> str:
-    grants = ", ".join(f"{privilege} to {role or 'PUBLIC'}" for role, privilege in schema["grants"])
-    return f"owner {schema['owner']} and {grants or 'no grants'}"
+def _describe(schema: SchemaAccess) -> str:
+    grants = ", ".join(f"{privilege} to {role or 'PUBLIC'}" for role, privilege in schema.grants)
+    return f"owner {schema.owner} and {grants or 'no grants'}"
 
 
 class SchemaPrivileges:
@@ -64,7 +61,8 @@ class SchemaPrivileges:
         self._session = session
         self._toc = toc
         self._details = details
-        self._original: Schemas = details.schemas
+
+        self._original = details.schemas
         self._prepared: set[str] = set()
         self._revocations: list[str] = []
 
@@ -85,10 +83,11 @@ class SchemaPrivileges:
         """
         if self._session.execute(_IS_CLOSED).fetchall():
             self._add_missing_grants()
-        public = self._original.get("public", {})
-        owner = self._details.properties["owner"]
-        if public.get("owner") == _DATABASE_OWNER:
-            privileges = [privilege for privilege in _PRIVILEGES if [owner, privilege] not in public["grants"]]
+
+        public = self._original.get("public")
+        if public is not None and public.owner == _DATABASE_OWNER:
+            owner = self._details.properties.owner
+            privileges = [privilege for privilege in _PRIVILEGES if SchemaGrant(owner, privilege) not in public.grants]
             self._revocations += self._lend([("public", owner)], privileges)
 
     @contextmanager
@@ -96,6 +95,7 @@ class SchemaPrivileges:
         """Let the owner of each object create objects in its schema, so that it can be given that object."""
         owners = {(self._toc.text(entry.schema), self._toc.text(entry.owner)) for entry in self._toc.entries}
         revocations = self._lend(sorted(owners), ["CREATE"])
+
         try:
             yield
         finally:
@@ -111,32 +111,40 @@ class SchemaPrivileges:
         """Add the owners and grants that the dump has left out. Call this after its privileges are restored."""
         existing = read_schemas(self._session)
         ((user,),) = self._session.execute("select current_user")
+
         # The owner of a schema controls the extensions in it, and must not get those that the original did not have.
-        has_others = not installed_versions(self._session).keys() <= self._details.versions.extensions.keys()
+        has_other_extensions = not installed_versions(self._session).keys() <= self._details.versions.extensions.keys()
+
         for name in sorted(self._prepared & existing.keys()):
-            owner = self._original[name]["owner"]
-            if existing[name]["owner"] == user != owner and (owner == _DATABASE_OWNER or not has_others):
+            owner = self._original[name].owner
+            needs_owner = existing[name].owner == user and user != owner
+            is_safe = owner == _DATABASE_OWNER or not has_other_extensions
+            if needs_owner and is_safe:
                 statement = f"alter schema {quote_identifier(name)} owner to {quote_identifier(owner)}"
                 try_statement(self._session, statement)
+
         self._add_missing_grants()
 
     def describe_differences(self) -> list[str]:
         """Return a warning for each schema that existed before the load, and is not like the original now."""
         schemas = read_schemas(self._session)
+
         warnings = []
         for name in sorted(self._prepared & schemas.keys()):
             current = schemas[name]
             original = self._original[name]
+
             # Since version 15, public belongs to the database's owner.
-            if current["grants"] != original["grants"] or current["owner"] not in (original["owner"], _DATABASE_OWNER):
+            if current.grants != original.grants or current.owner not in (original.owner, _DATABASE_OWNER):
                 warnings.append(f"the existing schema {name} has {_describe(current)}; it had {_describe(original)}")
+
         return warnings
 
     def _add_missing_grants(self) -> None:
         for name, schema in read_schemas(self._session).items():
-            for role, privilege in self._original.get(name, schema)["grants"]:
+            for role, privilege in self._original.get(name, schema).grants:
                 # The check of the keyword keeps a hostile source server from adding to the statement.
-                if [role, privilege] not in schema["grants"] and privilege in _PRIVILEGES:
+                if SchemaGrant(role, privilege) not in schema.grants and privilege in _PRIVILEGES:
                     recipient = quote_identifier(role) if role else "public"
                     try_statement(self._session, f"grant {privilege} on schema {quote_identifier(name)} to {recipient}")
 
@@ -148,9 +156,11 @@ class SchemaPrivileges:
                 query = _IS_NOT_GRANTED.format(
                     schema=quote_literal(schema), role=quote_literal(role), privilege=quote_literal(privilege)
                 )
+
                 what = f"{privilege} on schema {quote_identifier(schema)}"
                 recipient = quote_identifier(role)
                 if self._session.execute(query).fetchall():
                     try_statement(self._session, f"grant {what} to {recipient}")
                     revocations.append(f"revoke {what} from {recipient}")
+
         return revocations

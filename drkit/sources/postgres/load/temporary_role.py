@@ -22,7 +22,8 @@ ROLE_PREFIX = "drkit_load_"
 _SCRAM_ITERATIONS = 4096
 _PRIVILEGED_SETTINGS = ("temp_file_limit", "session_replication_role", "lc_messages")
 
-# The call stack shows whether a statement comes from the client. The DO block is that of allow_nulls_statement.
+# This event trigger permits DDL in two cases: the role or a superuser has sent it as a client, or a function runs it as
+# a superuser. The call stack tells the two apart. A DO block counts as the client's, for ``allow_nulls_statement``.
 # The function is temporary, so the trigger ends with the superuser's session.
 _FREEZE_SCHEMA = r"""
 drop event trigger if exists drkit_load;
@@ -93,18 +94,22 @@ def create_load_role(admin: SqlSession, tablespaces: Iterable[str]) -> Iterator[
     ((database,),) = admin.execute("select current_database()")
     prefix = f"{ROLE_PREFIX}{hashlib.sha256(database.encode()).hexdigest()[:16]}_"
     _drop_roles(admin, prefix)
+
     login = Login(prefix + secrets.token_hex(4), secrets.token_hex(32))
     register_secret(login.password)
     verifier = scram_verifier(login.password, secrets.token_bytes(16), _SCRAM_ITERATIONS)  # statements may be logged
     role = LoadRole(login=login, verifier=verifier, admin=admin)
+
     try:
         admin.execute(f"create role {role.name} login bypassrls password {quote_literal(role.verifier)}")
         for name in _PRIVILEGED_SETTINGS:
             admin.execute(f"alter role {role.name} set {name} = {quote_literal(NEUTRAL_SETTINGS[name])}")
         admin.execute(f"alter role {role.name} set max_stack_depth from current")
+
         admin.execute(f"grant connect on database {quote_identifier(database)} to {role.name}")
         for name in tablespaces:  # the load replaces a missing one
             try_statement(admin, f"grant create on tablespace {quote_identifier(name)} to {role.name}")
+
         admin.execute(_FREEZE_SCHEMA.format(role=role.name))
         yield role
     finally:
@@ -118,5 +123,6 @@ def _drop_roles(admin: SqlSession, prefix: str) -> None:
         admin.execute(f"alter role {name} nologin nobypassrls")
         admin.execute(f"select pg_terminate_backend(pid) from pg_stat_activity where usesysid = {int(oid)}")  # noqa: S608 - a number
         admin.execute(f"drop owned by {name} cascade")
+
         # Any user can prevent this, by granting the role a privilege in another database.
         try_statement(admin, f"drop role {name}")

@@ -10,7 +10,6 @@ from __future__ import annotations
 import base64
 import os
 import shlex
-from collections.abc import Mapping
 from contextlib import closing, suppress
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -26,7 +25,7 @@ from drkit.common.waiting import poll
 from drkit.sources.k3s.restore.stale_objects import CLUSTERS, SECRETS
 from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit.sources.postgres.cnpg_databases import LIST_DATABASES
-from drkit.sources.postgres.details import GlobalsDetails
+from drkit.sources.postgres.details import GlobalsDetails, ServerFiles
 from drkit.sources.postgres.restore import cnpg_recreate
 from drkit.sources.postgres.restore.cnpg_spec import ReplacementCluster
 from drkit.steps.base import StepCall
@@ -58,8 +57,8 @@ union select collname::text from pg_collation where collversion <> pg_collation_
 def create_or_clone(api: KubeClient, call: StepCall, cluster: Ref, replacement: ReplacementCluster | None) -> bool:
     """Create the Cluster, from recovered files if the step's source has any. Return whether it is a clone."""
     restore_id = call.context.restore_id
-    physical = GlobalsDetails.of(call.source).physical if call.step.source else None
-    if not physical or call.step.is_only_for(call.context.request.give_up, call.context.plan):
+    physical = GlobalsDetails.of(call.source).physical if call.step.source else ServerFiles()
+    if not physical.file or call.step.is_only_for(call.context.request.give_up, call.context.plan):
         cnpg_recreate.create_cluster(api, cluster, restore_id, replacement)
         return False
     path = CLUSTERS.object_path(cluster.namespace, cluster.name)
@@ -72,9 +71,7 @@ def create_or_clone(api: KubeClient, call: StepCall, cluster: Ref, replacement: 
         except (SourceFailed, StatementFailed) as error:
             _remove_donor(api, cluster)
             call.warn(f"{cluster} is loaded from dumps of the recovered server instead of being cloned: {error}")
-    seconds = (
-        cnpg_recreate.PRIMARY_TIMEOUT_SECONDS + Path(physical["file"]).stat().st_size / _MIN_CLONE_BYTES_PER_SECOND
-    )
+    seconds = cnpg_recreate.PRIMARY_TIMEOUT_SECONDS + Path(physical.file).stat().st_size / _MIN_CLONE_BYTES_PER_SECOND
     try:
         cnpg_recreate.create_cluster(api, cluster, restore_id, replacement, seconds=seconds)
     except KubeRefused:
@@ -170,7 +167,7 @@ def _remove_donor(api: KubeClient, cluster: Ref) -> None:
             api.delete(path, grace=0)
 
 
-def _start_donor(api: KubeClient, cluster: Ref, spec: Object, physical: Mapping[str, str]) -> None:
+def _start_donor(api: KubeClient, cluster: Ref, spec: Object, physical: ServerFiles) -> None:
     """Start the donor pod, or raise ``SourceFailed`` if a clone would be wrong or would hang."""
     _remove_donor(api, cluster)
     paths = _donor_paths(cluster)
@@ -181,7 +178,7 @@ def _start_donor(api: KubeClient, cluster: Ref, spec: Object, physical: Mapping[
     for secret in set(_certificate_secrets(cluster, spec).values()):
         _require_valid_certificate(api.get(SECRETS.object_path(cluster.namespace, secret)))
     # The policy comes before the pod.
-    for path, manifest in zip(paths[::-1], _donor_objects(cluster, spec, physical["image"])[::-1], strict=True):
+    for path, manifest in zip(paths[::-1], _donor_objects(cluster, spec, physical.image)[::-1], strict=True):
         api.create(path.rpartition("/")[0], manifest)
 
     def is_running() -> bool:
@@ -193,9 +190,9 @@ def _start_donor(api: KubeClient, cluster: Ref, spec: Object, physical: Mapping[
     _require_same_collations(PodDatabase(api, cluster.namespace, name, "template1"))
 
 
-def _upload_files(api: KubeClient, cluster: Ref, physical: Mapping[str, str]) -> None:
-    file = Path(physical["file"])
-    script = _UPLOAD_SCRIPT.format(architecture=shlex.quote(physical["architecture"]), size=file.stat().st_size)
+def _upload_files(api: KubeClient, cluster: Ref, physical: ServerFiles) -> None:
+    file = Path(physical.file)
+    script = _UPLOAD_SCRIPT.format(architecture=shlex.quote(physical.architecture), size=file.stat().st_size)
     with api.execute(cluster.namespace, _donor_name(cluster), CONTAINER, ["sh", "-c", script], stdin=True) as remote:
         with file.open("rb") as content:
             while block := content.read(_BLOCK_BYTES):

@@ -157,12 +157,12 @@ def _read_login(secret: str, secrets: Iterable[Object]) -> dict[str, str]:
 def _locale_options(details: DumpDetails) -> Object:
     """Return the ``initdb`` options for a database's original encoding and locale, if they were recorded."""
     original = details.properties
-    if not details.encoding or not original.get("collate") or not original.get("ctype"):
+    if not details.encoding or not original.collate or not original.ctype:
         return {}
-    options = {"encoding": details.encoding, "localeCollate": original["collate"], "localeCType": original["ctype"]}
-    if original.get("locale"):
-        key = {"icu": "icuLocale", "builtin": "builtinLocale"}.get(str(original.get("provider")))
-        options |= {"localeProvider": original["provider"], key: original["locale"]} if key else {}
+    options = {"encoding": details.encoding, "localeCollate": original.collate, "localeCType": original.ctype}
+    if original.locale:
+        key = {"icu": "icuLocale", "builtin": "builtinLocale"}.get(str(original.provider))
+        options |= {"localeProvider": original.provider, key: original.locale} if key else {}
     return options
 
 

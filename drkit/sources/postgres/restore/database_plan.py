@@ -159,8 +159,12 @@ def _plan_handover(draft: PlanDraft) -> None:
 
 
 def _cnpg_cluster(source: SourceEntry) -> Ref | None:
-    # Only CloudNativePG sources record which instance was dumped.
-    return Ref(*source.name.split("/")[1:3]) if DumpDetails.of(source).instance else None
+    """Return the cluster of a source named ``database/NAMESPACE/CLUSTER/NAME``, or None for an external database."""
+    if not DumpDetails.of(source).is_from_cnpg:
+        return None
+
+    _kind, namespace, cluster, *_ = source.name.split("/")
+    return Ref(namespace, cluster)
 
 
 def _warn_of_empty_clusters(draft: PlanDraft, restored: int) -> None:

@@ -21,7 +21,7 @@ from drkit.sources.postgres.client.database_access import NetworkDatabase, Resto
 from drkit.sources.postgres.client.programs import client_major
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.dsn_databases import read_dsn
-from drkit.sources.postgres.load.run import RefusedObject
+from drkit.sources.postgres.load.result import RefusedObject
 from drkit.sources.postgres.restore import load_and_verify
 from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
 from drkit.sources.postgres.restore.roles import create_roles, missing_roles
@@ -214,7 +214,7 @@ class LoadDatabase(DatabaseStep):
             return
         if not request.new_name:
             _refuse_cron(database)
-        elif (original := database.details.properties["owner"]) != owner:
+        elif (original := database.details.properties.owner) != owner:
             yield PlannedChange(f"keep {owner} as the owner of {name}, in place of {original}")
         yield PlannedChange(
             f"replace database {name}, disconnect its clients, and keep the current one under another name",

@@ -33,7 +33,8 @@ from drkit.sources.postgres.client.programs import client_major
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.load import background_jobs
 from drkit.sources.postgres.load.default_privileges import DefaultPrivileges
-from drkit.sources.postgres.load.run import DumpLoad, LoadResult, RefusedObject
+from drkit.sources.postgres.load.result import LoadResult, RefusedObject
+from drkit.sources.postgres.load.run import DumpLoad
 from drkit.sources.postgres.restore import target_fit
 from drkit.sources.postgres.restore.staging_database import (
     admit_all_roles,
@@ -212,8 +213,8 @@ def _apply_properties(server: DatabaseServer, database: TargetDatabase, *, resum
     with database_session(server) as session, maintenance_session(server) as maintenance:
         current = system_catalog.read_properties(session)
         statements = system_catalog.property_statements(name, original, current, resumed=resumed)
-        if current["owner"] == fetch_one(session, "select current_user")[0]:
-            statements.append(f"alter database {quote_identifier(name)} owner to {quote_identifier(original['owner'])}")
+        if current.owner == fetch_one(session, "select current_user")[0]:
+            statements.append(f"alter database {quote_identifier(name)} owner to {quote_identifier(original.owner)}")
             # The new owner has taken over the privileges that the restoring user had granted to itself.
             statements += [statement for statement in statements if statement.startswith("grant ")]
 

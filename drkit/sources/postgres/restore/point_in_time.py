@@ -314,7 +314,7 @@ class PointInTimeRecovery:
             if details.server_identity.isdigit():
                 dump = replace(dump, system=details.server_identity)
             with suppress(KeyError, ValueError, TypeError):  # a standby reports no time
-                lag = dump.time - datetime.fromisoformat(details.snapshot["time"])
+                lag = dump.time - datetime.fromisoformat(details.snapshot.time)
                 if 0 < lag.total_seconds() <= MAX_SKEW_SECONDS:
                     return replace(dump, time=dump.time - lag)
         return dump

@@ -13,7 +13,7 @@ from operator import itemgetter
 from drkit.cluster.sql.session import SqlSession, try_statement
 from drkit.sources.postgres import roles, system_catalog
 from drkit.sources.postgres.client.database_access import DatabaseServer, RestoreDestination
-from drkit.sources.postgres.load.run import RefusedObject
+from drkit.sources.postgres.load.result import RefusedObject
 from drkit.sources.postgres.restore.load_and_verify import require_complete
 from drkit.sources.postgres.restore.target_database import maintenance_session, retry_on_failover, wait_for_replicas
 

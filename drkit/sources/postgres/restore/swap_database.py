@@ -8,15 +8,14 @@ lock keeps new ones out. A second session ends them during that time.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping
 from concurrent.futures import wait
-from typing import Any
 
 from drkit.cluster.sql.session import SqlSession, quote_identifier, quote_literal, try_statement
 from drkit.common import process
 from drkit.common.errors import RestoreFailed
 from drkit.sources.postgres import system_catalog
 from drkit.sources.postgres.client.database_access import DatabaseServer
+from drkit.sources.postgres.details import DatabaseProperties
 from drkit.sources.postgres.restore.staging_database import (
     database_exists,
     has_own_staging,
@@ -37,13 +36,6 @@ from drkit.sources.postgres.restore.target_database import (
 
 MAX_NAME_BYTES = 63
 _POLL_SECONDS = 0.1
-_NEW_DATABASE: dict[str, object] = {
-    "connection_limit": -1,
-    "is_template": False,
-    "comment": None,
-    "privileges": None,
-    "settings": [],
-}
 # REASSIGN OWNED would also give away the original database. A column's sequence follows its table.
 _OWNED_OBJECTS = """
 select case o.type when 'statistics object' then 'statistics' else o.type end, o.identity
@@ -85,9 +77,9 @@ def swap_database(database: TargetDatabase, kept: str) -> bool:
         with connect(outside) as session, connect(outside) as second:
             if has_own_staging(session, server):
                 require_verified(session, server, staging_name(server.database))
-                properties: Mapping[str, Any] = {**database.details.properties, "comment": None}
+                properties = database.details.properties.replace(comment=None)
                 if database.keeps_properties and database_exists(session, server.database):
-                    properties = _hand_over(server, properties["owner"])
+                    properties = _hand_over(server, properties.owner)
                 terminate_stale_sessions(session, staging_server(server))
                 session.execute("begin")  # after an error, the end of the session rolls it back
                 if database_exists(session, server.database):
@@ -123,10 +115,10 @@ def describe_replication_left_behind(database: TargetDatabase, kept: str) -> lis
     return retry_on_failover(database.destination, step)
 
 
-def _hand_over(server: DatabaseServer, original_owner: str) -> Mapping[str, Any]:
+def _hand_over(server: DatabaseServer, original_owner: str) -> DatabaseProperties:
     """Give the staged objects of the original's owner to the live database's owner. Return the live properties."""
     properties = read_live_properties(server)
-    owner = str(properties["owner"])
+    owner = str(properties.owner)
     with database_session(staging_server(server)) as session:
         # A superuser has access anyway, and must not become the owner of another role's functions.
         query = "select rolsuper from pg_catalog.pg_roles where rolname = "
@@ -154,10 +146,10 @@ def _rename_live(session: SqlSession, second: SqlSession, server: DatabaseServer
     renaming.result()
 
 
-def _set_properties(session: SqlSession, name: str, original: Mapping[str, Any]) -> None:
+def _set_properties(session: SqlSession, name: str, original: DatabaseProperties) -> None:
     """Set what clients depend on. A later step adds the comment, and reports what was refused here."""
-    owner = f"alter database {quote_identifier(name)} owner to {quote_identifier(str(original['owner']))}"
-    for statement in (owner, *system_catalog.property_statements(name, original, _NEW_DATABASE)):
+    owner = f"alter database {quote_identifier(name)} owner to {quote_identifier(str(original.owner))}"
+    for statement in (owner, *system_catalog.property_statements(name, original, current=DatabaseProperties())):
         session.execute("savepoint property")
         if try_statement(session, statement):
             session.execute("rollback to savepoint property")

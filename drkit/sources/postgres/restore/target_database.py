@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import re
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import KW_ONLY, dataclass, field
 from functools import cached_property
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from drkit.cluster import cnpg
 from drkit.cluster.cnpg import PostgresInstance
@@ -36,7 +36,7 @@ from drkit.sources.postgres import extensions, system_catalog
 from drkit.sources.postgres.client.database_access import DatabaseServer, RestoreDestination
 from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit.sources.postgres.client.programs import client_major, major_version
-from drkit.sources.postgres.details import DumpDetails
+from drkit.sources.postgres.details import DatabaseProperties, DumpDetails
 from drkit.sources.postgres.load.pg_restore import PgRestore
 from drkit.sources.postgres.restore import target_fit
 from drkit.sources.postgres.restore.staging_database import database_exists, find_marker
@@ -167,7 +167,7 @@ def _check_new_database(session: SqlSession, server: DatabaseServer, database: T
 
 def _require_settings(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> None:
     """Refuse to replace a live database with one that is missing settings which an administrator has made."""
-    properties: Mapping[str, Any] = database.details.properties
+    properties = database.details.properties
     if database.keeps_properties:
         properties = read_live_properties(server)
 
@@ -178,7 +178,7 @@ def _require_settings(session: SqlSession, server: DatabaseServer, database: Tar
         )
 
 
-def read_live_properties(server: DatabaseServer) -> Mapping[str, Any]:
+def read_live_properties(server: DatabaseServer) -> DatabaseProperties:
     """Return the owner, privileges and settings of a database that an undo replaces."""
     with database_session(server) as session:
         session.execute("set search_path = ''")
@@ -318,7 +318,7 @@ def _require_rename(session: SqlSession, server: DatabaseServer) -> None:
     if _may_replace(session, server):
         return
 
-    owner = quote_identifier(system_catalog.read_properties(session)["owner"])
+    owner = quote_identifier(system_catalog.read_properties(session).owner)
     raise PreflightFailed(
         f"{server.display_name}: {_current_user(session)} may not replace the database",
         f"use a dsn of a superuser or of the owner; for the owner, as a superuser, run: alter role {owner} createdb",

@@ -6,9 +6,8 @@ may load into it without an error, and the application still fails: Synapse, for
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from contextlib import closing, suppress
-from typing import Any
 
 from drkit.cluster.sql.session import (
     INSUFFICIENT_PRIVILEGE,
@@ -21,7 +20,7 @@ from drkit.cluster.sql.session import (
 from drkit.common.errors import SourceFailed
 from drkit.sources.postgres import extensions, system_catalog
 from drkit.sources.postgres.client.database_access import DatabaseServer
-from drkit.sources.postgres.details import DumpDetails
+from drkit.sources.postgres.details import DatabaseProperties, DumpDetails
 
 _LOCALE_PROPERTIES = ("provider", "collate", "ctype", "locale", "icu_rules")
 _UNTRUSTED_EXTENSIONS = """
@@ -51,22 +50,26 @@ def describe_conflicts(session: SqlSession, details: DumpDetails) -> list[str]:
     return conflicts
 
 
-def _describe_other_locale(current: Mapping[str, Any], original: Mapping[str, Any]) -> list[str]:
-    return [
-        f"{name} {current[name]!r} instead of {original[name]!r}"
-        for name in _LOCALE_PROPERTIES
-        if name in original and not system_catalog.is_same_property(name, current[name], original[name])
-    ]
+def _describe_other_locale(current: DatabaseProperties, original: DatabaseProperties) -> list[str]:
+    current_values = current.by_name()
+
+    differences = []
+    for name, expected in original.by_name().items():
+        actual = current_values[name]
+        if name in _LOCALE_PROPERTIES and not system_catalog.is_same_property(name, actual, expected):
+            differences.append(f"{name} {actual!r} instead of {expected!r}")
+
+    return differences
 
 
 def list_missing_locales(session: SqlSession, details: DumpDetails) -> list[str]:
     """Return the locales without which the server cannot create a database like the original."""
     original = details.properties
-    missing = [name for name in sorted({original["collate"], original["ctype"]}) if not _has_locale(session, name)]
+    missing = [name for name in sorted({original.collate, original.ctype}) if not _has_locale(session, name)]
 
     icu_collations = "select 1 from pg_collation where collprovider = 'i' limit 1"
-    if original["provider"] == "icu" and not session.execute(icu_collations).fetchall():
-        missing.append(f"{original['locale']} (ICU)")
+    if original.provider == "icu" and not session.execute(icu_collations).fetchall():
+        missing.append(f"{original.locale} (ICU)")
 
     return missing
 
@@ -110,13 +113,13 @@ def _find_allowed(server: DatabaseServer, names: set[str]) -> set[str]:
     return set()
 
 
-def list_denied_settings(session: SqlSession, database: str, properties: Mapping[str, Any]) -> list[str]:
+def list_denied_settings(session: SqlSession, database: str, properties: DatabaseProperties) -> list[str]:
     """Return the names of the settings that the user may not give to this database, which they own."""
     if _is_superuser(session):
         return []
 
     denied = []
-    for role, settings in properties["settings"]:
+    for role, settings in properties.settings:
         for setting in settings:
             statement = system_catalog.setting_statement(quote_identifier(database), role, setting)
             if _is_denied(session, statement):
@@ -127,7 +130,7 @@ def list_denied_settings(session: SqlSession, database: str, properties: Mapping
 
 
 def template_provides(server: DatabaseServer, details: DumpDetails, names: Iterable[str]) -> bool:
-    """Return whether a copy of ``template1`` can take the dump, and has these extensions."""
+    """Return whether a database made from ``template1`` can take the dump, and has these extensions."""
     with suppress(SourceFailed), closing(server.with_database("template1").connect()) as session:
         ((encoding,),) = session.execute("select getdatabaseencoding()")
         is_like_original = encoding == details.encoding and not describe_conflicts(session, details)

@@ -58,6 +58,8 @@ _log = logging.getLogger(__name__)
 class ArchiveProblem(NamedTuple):
     """Damage that an audit has found."""
 
+    id: str
+    """What the user accepts, such as ``gap/ARCHIVE/TIME``. Further damage has another id."""
     stream: str
     """Empty if it is not known, because the archive is not trusted."""
     message: str
@@ -123,7 +125,7 @@ class WalArchive:
 
     @property
     def accepted_damage(self) -> StateFile[dict[str, str]]:
-        """The entries of ``WalListing.damage`` that the user has accepted on this machine."""
+        """The problems that the user has accepted on this machine, by id. Their messages are only for people."""
         return StateFile(self.directory / "accepted.json", dict[str, str], default={})
 
     def prefix(self, kind: str) -> str:
@@ -220,7 +222,7 @@ class WalArchive:
         problems |= self._find_deletions(noted_reaches, [*listing.records, *local], now)
 
         accepted = self.accepted_damage.read()
-        unaccepted = {name: problem for name, problem in problems.items() if accepted.get(name) != problem.message}
+        unaccepted = {name: problem for name, problem in problems.items() if problem.id not in accepted}
         return WalListing(records=records, untrusted=listing.untrusted, problems=unaccepted)
 
     def _read_comments(self) -> dict[str, str]:
@@ -290,7 +292,9 @@ class WalArchive:
         problems = {}
         for name, reason in listing.untrusted.items():
             message = f"the archive {name} is not trusted: {reason}"
-            problems[name] = ArchiveProblem(stream="", message=message, lost_until=self._time_in_name(name) or now)
+            problems[name] = ArchiveProblem(
+                f"untrusted/{name}", stream="", message=message, lost_until=self._time_in_name(name) or now
+            )
         return problems
 
     def _find_deletions(
@@ -306,7 +310,8 @@ class WalArchive:
 
             if name not in actual_reaches or actual_reaches[name].end < noted.end:
                 message = f"{noted.stream}: archives that reached {format_timestamp_ms(noted.end)} are missing"
-                problems[name] = ArchiveProblem(noted.stream, message, lost_until=noted.end)
+                problem_id = f"deleted/{name}/{noted.end.timestamp()}"
+                problems[name] = ArchiveProblem(problem_id, noted.stream, message, lost_until=noted.end)
 
         return problems
 
@@ -331,10 +336,12 @@ def _find_gaps(backups: Iterable[RecordedBase], records: Sequence[ArchiveRecord]
         window = last_windows.get(record.name)
         if window is None:
             message = f"{record.stream}: the base backup {base.archive} or its WAL is missing"
-            problems[record.name] = ArchiveProblem(record.stream, message)
+            problems[record.name] = ArchiveProblem(f"unusable/{record.name}", record.stream, message)
         elif window.has_gap:
             message = f"{record.stream}: the WAL has a gap after {format_timestamp(window.end)}"
-            problems[record.name] = ArchiveProblem(record.stream, message)
+            problems[record.name] = ArchiveProblem(
+                f"gap/{record.name}/{window.end.timestamp()}", record.stream, message
+            )
 
     return problems
 

@@ -88,7 +88,7 @@ class ContinuousWal:
         return plan_pruning(self.archive, now, update_state=update_state)
 
     def damage(self, now: datetime) -> Mapping[str, str]:
-        return self.archive.audit(now).damage
+        return {problem.id: problem.message for problem in self.archive.audit(now).problems.values()}
 
     def accept(self, damage: Mapping[str, str]) -> None:
         self.archive.accepted_damage.write({**self.archive.accepted_damage.read(), **damage})

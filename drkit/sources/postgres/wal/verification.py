@@ -259,11 +259,11 @@ def _reachable_dumps(archive: WalArchive, catalog: Catalog, windows: Sequence[Re
     dumps = []
     for source in _recent_dumps(archive, catalog, windows):
         details = DumpDetails.of(source)
-        if not details.snapshot or not details.tables:  # the dump of a standby records no snapshot
+        if not details.snapshot.time or not details.tables:  # the dump of a standby records no snapshot
             continue
 
         with suppress(ValueError, TypeError):  # the server has reported something that is not a time
-            time = datetime.fromisoformat(details.snapshot["time"])
+            time = datetime.fromisoformat(details.snapshot.time)
             if database := _dumped_database(windows, source.name, time):
                 dumps.append(_ReachableDump(time, database, details))
 
@@ -304,7 +304,7 @@ def _dumped_database(windows: Sequence[RecoveryWindow], source: str, time: datet
 def compare_with_dump(session: ManagedSession, details: DumpDetails) -> Comparison:
     """Compare the tables of a database that was recovered to the time of a dump with the dump's fingerprint."""
     # This comes first, because reading a table prunes the headers of its deleted rows.
-    changed = _changed_since(session, int(details.snapshot["xmin"]))
+    changed = _changed_since(session, details.snapshot.xmin)
     unlogged = {name for (name,) in session.execute(f"{_TABLES} and relpersistence = 'u'")}
     skipped = changed | unlogged
 
