@@ -1,4 +1,4 @@
-"""Recreating a CloudNativePG cluster as an exact copy of a recovered server.
+"""Recreating a CloudNativePG cluster as a clone of a recovered PostgreSQL server.
 
 The scratch server has no network, so its files go to a donor: a temporary pod with the cluster's own image, in the
 cluster's namespace. ``bootstrap.pg_basebackup`` then clones the donor. If the donor cannot use the files, the cluster
@@ -14,6 +14,7 @@ from contextlib import closing, suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import NamedTuple
 
 from drkit.cluster.cnpg import CONTAINER
 from drkit.cluster.kube import fields
@@ -31,6 +32,7 @@ from drkit.sources.postgres.restore.cnpg_spec import ReplacementCluster
 from drkit.steps.base import StepCall
 
 _EXTERNAL_CLUSTER = "drkit-recovered"
+_DONOR_LABEL = "drkit.dev/recovered"
 _START_SECONDS = 600.0
 _MIN_CLONE_BYTES_PER_SECOND = 5 * 1024**2
 _BLOCK_BYTES = 256 * 1024
@@ -44,7 +46,11 @@ postgres -D /controller/data -k /controller/run -h '*' --config_file=/dev/null -
   --ssl=on --ssl_cert_file=/tls/tls.crt --ssl_key_file=/tls/tls.key --ssl_ca_file=/tls/ca.crt
 exit $?
 """
-"""The shell stays PID 1. PostgreSQL would take each killed orphan of a ``pods/exec`` for a crashed backend."""
+"""Waits for the upload, and starts PostgreSQL.
+
+The last line keeps the shell as PID 1. In that place, PostgreSQL would inherit the orphans of ``pods/exec``, and take
+each killed one for a crashed backend.
+"""
 _UPLOAD_SCRIPT = """[ "$(uname -m)" = {architecture} ] || {{ echo "the node has another architecture" >&2; exit 1; }}
 cd /controller && mkdir data && head -c {size} | tar -xiC data && touch complete || exit
 for second in $(seq 300); do pg_isready -qh /controller/run && exit; sleep 1; done; exit 1"""
@@ -54,6 +60,23 @@ union select collname::text from pg_collation where collversion <> pg_collation_
   and oid in (select refobjid from pg_depend where refclassid = 'pg_collation'::regclass)"""
 
 
+class _CertificateSecrets(NamedTuple):
+    """The names of the Secrets with a Cluster's certificates."""
+
+    server_tls: str
+    server_ca: str
+    client_ca: str
+    replication_tls: str
+
+
+class _DonorCollections(NamedTuple):
+    """The API paths under which the donor has one object each, in the order of their removal."""
+
+    pods: str
+    services: str
+    policies: str
+
+
 def create_or_clone(api: KubeClient, call: StepCall, cluster: Ref, replacement: ReplacementCluster | None) -> bool:
     """Create the Cluster, from recovered files if the step's source has any. Return whether it is a clone."""
     restore_id = call.context.restore_id
@@ -61,17 +84,22 @@ def create_or_clone(api: KubeClient, call: StepCall, cluster: Ref, replacement: 
     if not physical.file or call.step.is_only_for(call.context.request.give_up, call.context.plan):
         cnpg_recreate.create_cluster(api, cluster, restore_id, replacement)
         return False
+
     path = CLUSTERS.object_path(cluster.namespace, cluster.name)
     replacement = replacement or cnpg_recreate.read_replacement(api, cluster, restore_id)
     existing = get_if_exists(api, path)
-    if replacement is not None and not (existing and cnpg_recreate.is_created_by(existing, restore_id)):
+
+    is_created = existing is not None and cnpg_recreate.is_created_by(existing, restore_id)
+    if replacement is not None and not is_created:
         try:
             _start_donor(api, cluster, replacement.cluster["spec"], physical)
             replacement = cloning_replacement(cluster, replacement)
         except (SourceFailed, StatementFailed) as error:
             _remove_donor(api, cluster)
             call.warn(f"{cluster} is loaded from dumps of the recovered server instead of being cloned: {error}")
-    seconds = cnpg_recreate.PRIMARY_TIMEOUT_SECONDS + Path(physical.file).stat().st_size / _MIN_CLONE_BYTES_PER_SECOND
+
+    clone_seconds = Path(physical.file).stat().st_size / _MIN_CLONE_BYTES_PER_SECOND
+    seconds = cnpg_recreate.PRIMARY_TIMEOUT_SECONDS + clone_seconds
     try:
         cnpg_recreate.create_cluster(api, cluster, restore_id, replacement, seconds=seconds)
     except KubeRefused:
@@ -79,10 +107,12 @@ def create_or_clone(api: KubeClient, call: StepCall, cluster: Ref, replacement: 
             _remove_donor(api, cluster)
         raise
     _remove_donor(api, cluster)
-    source = fields.text(api.get(path), "spec", "bootstrap", "pg_basebackup", "source")
-    if source == _EXTERNAL_CLUSTER:
+
+    # An earlier attempt may have created the Cluster, so only its manifest shows how.
+    is_clone = fields.text(api.get(path), "spec", "bootstrap", "pg_basebackup", "source") == _EXTERNAL_CLUSTER
+    if is_clone:
         call.note(f"{cluster} is an exact copy of the recovered server")
-    return source == _EXTERNAL_CLUSTER
+    return is_clone
 
 
 def cloning_replacement(cluster: Ref, replacement: ReplacementCluster) -> ReplacementCluster:
@@ -90,14 +120,16 @@ def cloning_replacement(cluster: Ref, replacement: ReplacementCluster) -> Replac
     spec = replacement.cluster["spec"]
     secret_names = _certificate_secrets(cluster, spec)
     application = {key: spec["bootstrap"]["initdb"][key] for key in ("database", "owner", "secret")}
+
     login = {"host": _donor_name(cluster), "user": "streaming_replica", "dbname": "postgres", "sslmode": "verify-ca"}
     external = {
         "name": _EXTERNAL_CLUSTER,
         "connectionParameters": login,
-        "sslKey": {"name": secret_names["replicationTLSSecret"], "key": "tls.key"},
-        "sslCert": {"name": secret_names["replicationTLSSecret"], "key": "tls.crt"},
-        "sslRootCert": {"name": secret_names["serverCASecret"], "key": "ca.crt"},
+        "sslKey": {"name": secret_names.replication_tls, "key": "tls.key"},
+        "sslCert": {"name": secret_names.replication_tls, "key": "tls.crt"},
+        "sslRootCert": {"name": secret_names.server_ca, "key": "ca.crt"},
     }
+
     spec = {
         **spec,
         "bootstrap": {"pg_basebackup": {"source": _EXTERNAL_CLUSTER, **application}},
@@ -110,26 +142,42 @@ def _donor_name(cluster: Ref) -> str:
     return f"{cluster.name}-recovered"
 
 
-def _certificate_secrets(cluster: Ref, spec: Object) -> dict[str, str]:
-    suffixes = {"serverTLS": "server", "serverCA": "ca", "clientCA": "ca", "replicationTLS": "replication"}
-    return {
-        f"{key}Secret": fields.text(spec, "certificates", f"{key}Secret") or f"{cluster.name}-{suffix}"
-        for key, suffix in suffixes.items()
-    }
+def _certificate_secrets(cluster: Ref, spec: Object) -> _CertificateSecrets:
+    configured = fields.mapping(spec, "certificates")
+    return _CertificateSecrets(
+        server_tls=fields.text(configured, "serverTLSSecret") or f"{cluster.name}-server",
+        server_ca=fields.text(configured, "serverCASecret") or f"{cluster.name}-ca",
+        client_ca=fields.text(configured, "clientCASecret") or f"{cluster.name}-ca",
+        replication_tls=fields.text(configured, "replicationTLSSecret") or f"{cluster.name}-replication",
+    )
 
 
-def _donor_paths(cluster: Ref) -> list[str]:
-    groups = {"pods": "api/v1", "services": "api/v1", "networkpolicies": "apis/networking.k8s.io/v1"}
-    return [f"/{group}/namespaces/{cluster.namespace}/{kind}/{_donor_name(cluster)}" for kind, group in groups.items()]
+def _donor_collections(cluster: Ref) -> _DonorCollections:
+    return _DonorCollections(
+        pods=f"/api/v1/namespaces/{cluster.namespace}/pods",
+        services=f"/api/v1/namespaces/{cluster.namespace}/services",
+        policies=f"/apis/networking.k8s.io/v1/namespaces/{cluster.namespace}/networkpolicies",
+    )
 
 
-def _donor_objects(cluster: Ref, spec: Object, image: str) -> list[Object]:
-    labels = {"drkit.dev/recovered": cluster.name}
-    secret_names = _certificate_secrets(cluster, spec)
-    user = spec.get("postgresUID", _DEFAULT_UID_AND_GID)
-    group = spec.get("postgresGID", _DEFAULT_UID_AND_GID)
-    keys = [(secret_names["serverTLSSecret"], ("tls.crt", "tls.key")), (secret_names["clientCASecret"], ("ca.crt",))]
-    files = [{"secret": {"name": name, "items": [{"key": key, "path": key} for key in items]}} for name, items in keys]
+def _create_donor(api: KubeClient, cluster: Ref, spec: Object, image: str) -> None:
+    collections = _donor_collections(cluster)
+    labels = {_DONOR_LABEL: cluster.name}
+    metadata = {"name": _donor_name(cluster), "namespace": cluster.namespace, "labels": labels}
+
+    def manifest(version: str, kind: str, body: Object) -> Object:
+        return {"apiVersion": version, "kind": kind, "metadata": metadata, "spec": body}
+
+    # The policy permits only incoming connections. It comes first, so that the pod never runs without it.
+    policy = {"podSelector": {"matchLabels": labels}, "policyTypes": ["Ingress", "Egress"], "ingress": [{}]}
+    api.create(collections.policies, manifest("networking.k8s.io/v1", "NetworkPolicy", policy))
+
+    api.create(collections.services, manifest("v1", "Service", {"selector": labels, "ports": [{"port": 5432}]}))
+    api.create(collections.pods, manifest("v1", "Pod", _donor_pod_spec(cluster, spec, image)))
+
+
+def _donor_pod_spec(cluster: Ref, spec: Object, image: str) -> Object:
+    """Return the spec of a pod with the image, the user, the nodes and the certificates of the Cluster."""
     container = {
         "name": CONTAINER,
         "image": spec.get("imageName") or image,
@@ -138,8 +186,18 @@ def _donor_objects(cluster: Ref, spec: Object, image: str) -> list[Object]:
         "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
         "volumeMounts": [{"name": name, "mountPath": f"/{name}"} for name in ("controller", "tls")],
     }
+
+    user = spec.get("postgresUID", _DEFAULT_UID_AND_GID)
+    group = spec.get("postgresGID", _DEFAULT_UID_AND_GID)
     identity = {"runAsUser": user, "runAsGroup": group, "fsGroup": group, "runAsNonRoot": True}
-    pod = {
+
+    secret_names = _certificate_secrets(cluster, spec)
+    certificates = [
+        _project_secret(secret_names.server_tls, "tls.crt", "tls.key"),
+        _project_secret(secret_names.client_ca, "ca.crt"),
+    ]
+
+    return {
         "automountServiceAccountToken": False,
         "imagePullSecrets": fields.items(spec, "imagePullSecrets"),
         "nodeSelector": fields.mapping(spec, "affinity", "nodeSelector"),
@@ -148,67 +206,72 @@ def _donor_objects(cluster: Ref, spec: Object, image: str) -> list[Object]:
         "containers": [container],
         "volumes": [
             {"name": "controller", "emptyDir": {}},
-            {"name": "tls", "projected": {"defaultMode": 0o640, "sources": files}},
+            {"name": "tls", "projected": {"defaultMode": 0o640, "sources": certificates}},
         ],
     }
-    policy = {"podSelector": {"matchLabels": labels}, "policyTypes": ["Ingress", "Egress"], "ingress": [{}]}
-    specs = [
-        ("v1", "Pod", pod),
-        ("v1", "Service", {"selector": labels, "ports": [{"port": 5432}]}),
-        ("networking.k8s.io/v1", "NetworkPolicy", policy),
-    ]
-    metadata = {"name": _donor_name(cluster), "namespace": cluster.namespace, "labels": labels}
-    return [{"apiVersion": version, "kind": kind, "metadata": metadata, "spec": body} for version, kind, body in specs]
+
+
+def _project_secret(name: str, *keys: str) -> Object:
+    return {"secret": {"name": name, "items": [{"key": key, "path": key} for key in keys]}}
 
 
 def _remove_donor(api: KubeClient, cluster: Ref) -> None:
-    for path in _donor_paths(cluster):
-        if fields.text(get_if_exists(api, path), "metadata", "labels", "drkit.dev/recovered"):
+    """Delete the donor's objects, but no object of the user's that has the same name."""
+    for collection in _donor_collections(cluster):
+        path = f"{collection}/{_donor_name(cluster)}"
+        if fields.text(get_if_exists(api, path), "metadata", "labels", _DONOR_LABEL):
             api.delete(path, grace=0)
 
 
 def _start_donor(api: KubeClient, cluster: Ref, spec: Object, physical: ServerFiles) -> None:
     """Start the donor pod, or raise ``SourceFailed`` if a clone would be wrong or would hang."""
     _remove_donor(api, cluster)
-    paths = _donor_paths(cluster)
+    collections = _donor_collections(cluster)
     name = _donor_name(cluster)
-    policies = list_if_served(api, paths[-1].rpartition("/")[0])
+
+    policies = list_if_served(api, collections.policies)
     if any("Egress" in fields.items(policy, "spec", "policyTypes") for policy in policies):
         raise SourceFailed("a network policy restricts outgoing connections in its namespace")
-    for secret in set(_certificate_secrets(cluster, spec).values()):
+
+    for secret in set(_certificate_secrets(cluster, spec)):
         _require_valid_certificate(api.get(SECRETS.object_path(cluster.namespace, secret)))
-    # The policy comes before the pod.
-    for path, manifest in zip(paths[::-1], _donor_objects(cluster, spec, physical.image)[::-1], strict=True):
-        api.create(path.rpartition("/")[0], manifest)
 
     def is_running() -> bool:
-        return fields.text(api.get(paths[0]), "status", "phase") == "Running"
+        return fields.text(api.get(f"{collections.pods}/{name}"), "status", "phase") == "Running"
 
+    _create_donor(api, cluster, spec, physical.image)
     if not poll(is_running, seconds=_START_SECONDS, interval=1.0):
         raise SourceFailed(f"the pod {name} did not start")
+
     _upload_files(api, cluster, physical)
     _require_same_collations(PodDatabase(api, cluster.namespace, name, "template1"))
 
 
 def _upload_files(api: KubeClient, cluster: Ref, physical: ServerFiles) -> None:
+    """Unpack the files in the donor, and wait until its PostgreSQL server accepts connections."""
     file = Path(physical.file)
     script = _UPLOAD_SCRIPT.format(architecture=shlex.quote(physical.architecture), size=file.stat().st_size)
+
     with api.execute(cluster.namespace, _donor_name(cluster), CONTAINER, ["sh", "-c", script], stdin=True) as remote:
         with file.open("rb") as content:
             while block := content.read(_BLOCK_BYTES):
                 remote.write(block)
+
         while os.read(remote.fileno(), _BLOCK_BYTES):
             pass
         remote.finish()
 
 
 def _require_same_collations(server: PodDatabase) -> None:
+    """Refuse an image that may sort text differently than the original did, which would corrupt indexes."""
     with closing(server.connect()) as session:
         databases = [database for database, is_open in session.execute(LIST_DATABASES) if is_open]
+
     for database in databases:
         with closing(server.with_database(database).connect()) as session:
             if changed := session.execute(_CHANGED_COLLATIONS).fetchone():
-                raise SourceFailed(f"the image has another version of the collation {changed[0]}")
+                (collation,) = changed
+                raise SourceFailed(f"the image has another version of the collation {collation}")
 
 
 def _require_valid_certificate(secret: Object) -> None:
@@ -216,6 +279,8 @@ def _require_valid_certificate(secret: Object) -> None:
 
     text = fields.text(secret, "data", "tls.crt") or fields.text(secret, "data", "ca.crt")
     with suppress(ValueError):
-        if x509.load_pem_x509_certificate(base64.b64decode(text)).not_valid_after_utc > datetime.now(UTC):
+        certificate = x509.load_pem_x509_certificate(base64.b64decode(text))
+        if certificate.not_valid_after_utc > datetime.now(UTC):
             return
+
     raise SourceFailed(f"the certificate in the Secret {secret['metadata']['name']} is invalid or has expired")

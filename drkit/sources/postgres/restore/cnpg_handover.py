@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from operator import not_
 from typing import Final
 
 from drkit.cluster.kube.api import get_if_exists
@@ -27,7 +26,10 @@ _WAITING_REPLICAS: Final = """select 1 from pg_catalog.pg_stat_progress_baseback
 
 
 class RestoreBootstrap(Step):
-    """The operator refuses two bootstrap methods, so the user's manifest does not apply on top of drkit's."""
+    """Gives each recreated Cluster its declared bootstrap again.
+
+    The operator refuses two bootstrap methods, so the user's manifest would not apply on top of drkit's.
+    """
 
     action = "bootstrap"
     title = "restore the bootstrap settings of the CloudNativePG clusters"
@@ -53,12 +55,15 @@ class AwaitDatabaseReplicas(Step):
         def find_incomplete() -> list[PostgresView]:
             views = (PostgresView.read(admin_api(call), cluster) for cluster in recreated_clusters(call.context))
             incomplete = [view for view in views if view and (view.ready_instances or 0) < view.instances]
+
             for view in incomplete:
                 if view.primary and view.ready_instances:
                     _finish_checkpoint(call, view.ref)
+
             return incomplete
 
-        for view in poll(find_incomplete, until=not_, seconds=_REPLICAS_SECONDS, interval=_POLL_SECONDS):
+        late = poll(find_incomplete, until=lambda views: not views, seconds=_REPLICAS_SECONDS, interval=_POLL_SECONDS)
+        for view in late:
             call.warn(
                 f"not yet as redundant as before: {view.ref} has {view.readiness} instances ready; "
                 f"watch it: kubectl get clusters.postgresql.cnpg.io -n {view.namespace} {view.name}"
@@ -66,6 +71,7 @@ class AwaitDatabaseReplicas(Step):
 
 
 def _finish_cluster(call: StepCall, cluster: Ref) -> KubeRefused | None:
+    """Remove drkit's temporary fields from a Cluster, and return the last refusal if that fails."""
     api = admin_api(call)
     path = PostgresView.resource.object_path(*cluster)
 
@@ -83,7 +89,8 @@ def _finish_cluster(call: StepCall, cluster: Ref) -> KubeRefused | None:
 def _finish_checkpoint(call: StepCall, cluster: Ref) -> None:
     """Let a joining replica start. It has requested a spread checkpoint, which after a load takes up to 4.5 minutes."""
     primary = PrimaryDestination(admin_api(call), cluster, "postgres", application_name(call.context.restore_id))
-    # Without this, the replica only joins later.
+
+    # A failure is harmless: the replica then joins later.
     with suppress(RestoreFailed, PreflightFailed), maintenance_session(current_server(primary)) as session:
         if session.execute(_WAITING_REPLICAS).fetchall():
             session.execute("checkpoint")

@@ -12,6 +12,7 @@ former owner, so that ``drkit.sources.objects.restore.owners`` can attach them t
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
@@ -32,6 +33,8 @@ from drkit.sources.k3s.restore.stale_objects import CLAIMS, CLUSTERS, CONFIG_MAP
 from drkit.sources.objects.restore.owners import FORMER_OWNERS
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.restore.cnpg_spec import RESTORE_ID_ANNOTATION, ReplacementCluster, build_replacement
+
+_log = logging.getLogger(__name__)
 
 PRIMARY_TIMEOUT_SECONDS = 900.0
 """Includes the time to pull the PostgreSQL image."""
@@ -59,24 +62,29 @@ def remove_old_cluster(
     existing = get_if_exists(api, path)
     record = get_if_exists(api, record_path(cluster))
     replacement = recorded_replacement(record, restore_id)
+
     if existing is not None and is_created_by(existing, restore_id):
+        _log.info("keeping Cluster %s: an earlier attempt of this restore has created it", cluster)
         return replacement.warnings if replacement is not None else ()
+
     secrets = _list_in_namespace(api, SECRETS, cluster)
     if replacement is None:
         if existing is None:
             raise RestoreFailed(f"CloudNativePG cluster {cluster} not found, and its manifest was not recorded")
         replacement = build_replacement(existing, secrets, databases, restore_id)
+
     dependents = find_dependents(
         cluster,
         existing,
         secrets,
-        _list_in_namespace(api, PODS, cluster),
-        _list_in_namespace(api, CLAIMS, cluster),
-        list_items(api, VOLUMES.path),
-        recorded_volumes(record, restore_id),
+        pods=_list_in_namespace(api, PODS, cluster),
+        claims=_list_in_namespace(api, CLAIMS, cluster),
+        volumes=list_items(api, VOLUMES.path),
+        volume_names=recorded_volumes(record, restore_id),
     )
     for operation in plan_removal(cluster, existing, dependents, replacement, restore_id):
         perform_operation(api, operation)
+
     return replacement.warnings
 
 
@@ -99,41 +107,47 @@ def create_cluster(
 
     def find_primary() -> PostgresInstance:
         try:
-            primary = _try_apply(api, cluster, restore_id, replacement) or cnpg.current_primary(api, cluster)
-            if isinstance(primary, str):
+            _create_if_missing(api, cluster, restore_id, replacement)
+
+            primary = cnpg.current_primary(api, cluster)
+            if isinstance(primary, str):  # the reason why there is no primary
                 raise NotReady(primary)
+
             api.delete(record_path(cluster))
         except KubeUnreachable as error:  # the API server may still be starting
             raise NotReady(error.message) from error
+
         return primary
 
     hint = f"inspect it: kubectl describe clusters.postgresql.cnpg.io -n {cluster.namespace} {cluster.name}"
     return wait_for(str(cluster), find_primary, seconds=seconds, error=RestoreFailed, hint=hint)
 
 
-def _try_apply(api: KubeApi, cluster: Ref, restore_id: str, replacement: ReplacementCluster | None) -> str:
-    """Create the Cluster unless it exists. Return the reason of a transient failure, or an empty string."""
+def _create_if_missing(api: KubeApi, cluster: Ref, restore_id: str, replacement: ReplacementCluster | None) -> None:
+    """Create the Cluster unless this restore has done so. A transient failure raises ``NotReady``."""
     path = CLUSTERS.object_path(cluster.namespace, cluster.name)
+
     existing = get_if_exists(api, path)
-    if existing is not None and is_created_by(existing, restore_id):
-        return ""
     if existing is not None:
+        if is_created_by(existing, restore_id):
+            return
         if existing["metadata"].get("deletionTimestamp"):
-            return "the old Cluster is still being deleted"
+            raise NotReady("the old Cluster is still being deleted")
         raise RestoreFailed(f"Cluster {cluster} exists and was not created by this restore", "delete or rename it")
+
     replacement = replacement or read_replacement(api, cluster, restore_id)
     if replacement is None:
         raise RestoreFailed(
             f"no manifest was recorded for Cluster {cluster}", "start again without --resume", explains_resume=True
         )
+
     try:
         api.apply(path, replacement.cluster, dry_run=False)
     except KubeRefused as error:
         # Expected while the operator starts: 404 until its CRD is installed, 5xx until its webhooks respond.
-        if error.status < HTTPStatus.INTERNAL_SERVER_ERROR and error.status != HTTPStatus.NOT_FOUND:
-            raise
-        return error.message
-    return ""
+        if error.status == HTTPStatus.NOT_FOUND or error.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+            raise NotReady(error.message) from error
+        raise
 
 
 def _list_in_namespace(api: KubeApi, kind: Resource, cluster: Ref) -> Sequence[Object]:
@@ -231,26 +245,30 @@ def find_dependents(
         volumes: all PersistentVolumes.
         volume_names: volumes that belong to the cluster even if their claims are already deleted.
     """
-    names = {f"{cluster.name}{suffix}" for suffix in _GENERATED_SECRET_SUFFIXES}
-    names.update(_find_secret_names(fields.at(existing, "spec")))
-    own_claims = [claim for claim in claims if _has_cluster_label(claim, cluster) or _is_owned_by(claim, cluster)]
-    keys = {(cluster.namespace, claim["metadata"]["name"]) for claim in own_claims}
+    secret_names = {f"{cluster.name}{suffix}" for suffix in _GENERATED_SECRET_SUFFIXES}
+    secret_names.update(_find_secret_names(fields.at(existing, "spec")))
+
+    cluster_claims = [claim for claim in claims if _is_claim_of(claim, cluster)]
+    claim_refs = {Ref(cluster.namespace, fields.name(claim)) for claim in cluster_claims}
+
     return ClusterDependents(
-        [secret for secret in secrets if secret["metadata"]["name"] in names or _is_owned_by(secret, cluster)],
-        [pod for pod in pods if _is_instance(pod, cluster) or _is_owned_by(pod, cluster)],
-        own_claims,
-        [volume for volume in volumes if _claim_ref(volume) in keys or volume["metadata"]["name"] in volume_names],
+        secrets=[secret for secret in secrets if fields.name(secret) in secret_names or _is_owned_by(secret, cluster)],
+        pods=[pod for pod in pods if _is_instance(pod, cluster) or _is_owned_by(pod, cluster)],
+        claims=cluster_claims,
+        volumes=[
+            volume for volume in volumes if _claim_ref(volume) in claim_refs or fields.name(volume) in volume_names
+        ],
     )
 
 
 def find_cluster_claims(cluster: Ref, all_claims: Iterable[Object]) -> set[Ref]:
     """Return the namespace and name of each claim that belongs to the cluster."""
-    return {
-        Ref(cluster.namespace, claim["metadata"]["name"])
-        for claim in all_claims
-        if claim["metadata"].get("namespace") == cluster.namespace
-        and (_has_cluster_label(claim, cluster) or _is_owned_by(claim, cluster))
-    }
+    in_namespace = (claim for claim in all_claims if fields.namespace(claim) == cluster.namespace)
+    return {Ref(cluster.namespace, fields.name(claim)) for claim in in_namespace if _is_claim_of(claim, cluster)}
+
+
+def _is_claim_of(claim: Object, cluster: Ref) -> bool:
+    return _has_cluster_label(claim, cluster) or _is_owned_by(claim, cluster)
 
 
 def _has_cluster_label(obj: Object, cluster: Ref) -> bool:
@@ -276,13 +294,19 @@ def _find_secret_names(value: Any) -> Iterator[str]:
     if isinstance(value, list):
         for item in value:
             yield from _find_secret_names(item)
+
     if not isinstance(value, dict):
         return
+
     for key, item in value.items():
         if str(key).lower().endswith("secret"):
-            yield from (str(name) for name in (item, item.get("name") if isinstance(item, dict) else None) if name)
+            name = item.get("name") if isinstance(item, dict) else item
+            if name:
+                yield str(name)
+
         if isinstance(item, dict) and {"name", "key"} <= item.keys():
             yield str(item["name"])
+
         yield from _find_secret_names(item)
 
 
@@ -299,22 +323,29 @@ def plan_removal(
     restore_id: str,
 ) -> list[Operation]:
     """Return the requests that remove a cluster, ordered so that an interruption loses nothing needed later."""
-    volumes = [volume["metadata"]["name"] for volume in dependents.volumes]
-    record = build_record(cluster, replacement, restore_id, volumes)
-    return [
-        *_orphan_secrets(cluster, dependents.secrets),
-        Operation("apply", record_path(cluster), f"ConfigMap for {cluster}", record),
-        *([] if existing is None else _force_delete(CLUSTERS, existing)),
-        *(operation for pod in dependents.pods for operation in _force_delete(PODS, pod)),
-        *(operation for volume in dependents.volumes for operation in _force_delete(VOLUMES, volume)),
-        *(operation for claim in dependents.claims for operation in _force_delete(CLAIMS, claim)),
-    ]
+    volume_names = [fields.name(volume) for volume in dependents.volumes]
+    record = build_record(cluster, replacement, restore_id, volume_names)
+
+    operations = list(_orphan_secrets(cluster, dependents.secrets))
+    operations.append(Operation("apply", record_path(cluster), f"ConfigMap for {cluster}", record))
+
+    if existing is not None:
+        operations += _force_delete(CLUSTERS, existing)
+    for pod in dependents.pods:
+        operations += _force_delete(PODS, pod)
+    for volume in dependents.volumes:
+        operations += _force_delete(VOLUMES, volume)
+    for claim in dependents.claims:
+        operations += _force_delete(CLAIMS, claim)
+
+    return operations
 
 
 def _orphan_secrets(cluster: Ref, secrets: Iterable[Object]) -> Iterator[Operation]:
     for secret in secrets:
         owners = secret["metadata"].get("ownerReferences") or []
         others = [owner for owner in owners if not _is_owner(owner, cluster)]
+
         if others != owners:
             former = json.dumps([owner for owner in owners if owner not in others])
             patch = {"metadata": {"ownerReferences": others or None, "annotations": {FORMER_OWNERS: former}}}
@@ -327,6 +358,7 @@ def _force_delete(kind: Resource, obj: Object) -> Iterator[Operation]:
     description = f"{kind.kind} {fields.qualified_name(obj)}"
     uid = str(obj["metadata"].get("uid", ""))
     yield Operation("delete", path, description, uid=uid)
+
     if obj["metadata"].get("finalizers"):
         # Finalizers would wait for controllers that are not running, or for a node that no longer exists.
         yield Operation("patch", path, description, {"metadata": {"finalizers": None}}, uid)

@@ -45,9 +45,10 @@ _PRESERVED_INITDB_KEYS: Final = frozenset(
     }
 )
 """The ``initdb`` options that shape the data directory. The effects of all others are in the dumps."""
+_LOCALE_KEYS: Final = {"icu": "icuLocale", "builtin": "builtinLocale"}
 _BOOTSTRAP_METHODS: Final = ("initdb", "recovery", "pg_basebackup")
 _RESTORE_SUFFIX: Final = re.compile(r"-drkit-[0-9a-z-]+$")
-_MAJOR_IN_TAG: Final = re.compile(r":(\d{1,3})(?:[.-][^/]*)?$")
+_MAJOR_IN_TAG: Final = re.compile(r":(?P<major>\d{1,3})(?:[.-][^/]*)?$")  # such as ":17.2-bookworm"
 
 
 @dataclass(frozen=True)
@@ -81,23 +82,27 @@ def build_replacement(
     spec = manifest["spec"]
     metadata = manifest["metadata"]
     method, options = _find_bootstrap(spec)
+
     secret = str(fields.at(options, "secret", "name") or f"{metadata['name']}-app")
     login = _read_login(secret, secrets)
     database = str(options.get("database") or login.get("dbname") or "app")
     owner = str(options.get("owner") or login.get("username") or database)
-    initdb = {key: value for key, value in options.items() if method == "initdb" and key in _PRESERVED_INITDB_KEYS}
+    application = {"database": database, "owner": owner, "secret": {"name": secret}}
+
+    initdb = {}
+    if method == "initdb":
+        initdb = {key: value for key, value in options.items() if key in _PRESERVED_INITDB_KEYS}
+        if skipped := sorted(options.keys() - initdb.keys() - application.keys()):
+            warnings.append(f"one-time bootstrap steps are not run again ({', '.join(skipped)})")
     initdb |= _locale_options(databases.get(database, DumpDetails()))
-    declared = json.dumps({key: spec.pop(key, None) for key in _DATA_SOURCES})
-    # The original has the annotation too if it was backed up during a restore.
-    metadata["annotations"] = {
-        _SOURCES_ANNOTATION: declared,
-        **metadata["annotations"],
-        RESTORE_ID_ANNOTATION: restore_id,
-    }
-    spec["bootstrap"] = {"initdb": {**initdb, "database": database, "owner": owner, "secret": {"name": secret}}}
-    skipped = sorted(options.keys() - _PRESERVED_INITDB_KEYS - {"database", "owner", "secret"})
-    if method == "initdb" and skipped:
-        warnings.append(f"one-time bootstrap steps are not run again ({', '.join(skipped)})")
+
+    declared_sources = {key: spec.pop(key, None) for key in _DATA_SOURCES}
+    spec["bootstrap"] = {"initdb": initdb | application}
+
+    # If the original was backed up during a restore, its annotation has the user's data sources, and must stay.
+    metadata["annotations"].setdefault(_SOURCES_ANNOTATION, json.dumps(declared_sources))
+    metadata["annotations"][RESTORE_ID_ANNOTATION] = restore_id
+
     return ReplacementCluster(manifest, database, owner, tuple(warnings))
 
 
@@ -107,19 +112,18 @@ def restored_cluster(original: Object, restore_id: str) -> tuple[Object, list[st
     metadata = dict(manifest["metadata"])
     spec = dict(fields.mapping(manifest, "spec"))
     metadata.pop("finalizers", None)  # they applied to the old Cluster only
+
     annotations = fields.mapping(metadata, "annotations")
     metadata["annotations"] = {key: value for key, value in annotations.items() if key not in _BLOCKING_ANNOTATIONS}
     changes = [text for key, text in _BLOCKING_ANNOTATIONS.items() if key in annotations]
+
     if spec.pop("replica", None) is not None:
         changes.append("no longer a replica of another cluster")
     changes += _rename_archives(metadata["name"], spec, restore_id.lower())
+
     warnings = [f"{change}; change that in your own manifest before you apply it" for change in changes]
-    return {
-        "apiVersion": manifest["apiVersion"],
-        "kind": manifest["kind"],
-        "metadata": metadata,
-        "spec": spec,
-    }, warnings
+    cluster = {"apiVersion": manifest["apiVersion"], "kind": manifest["kind"], "metadata": metadata, "spec": spec}
+    return cluster, warnings
 
 
 def finishing_patch(replacement: Object) -> Object | None:
@@ -128,6 +132,7 @@ def finishing_patch(replacement: Object) -> Object | None:
         declared = json.loads(fields.text(replacement, "metadata", "annotations", _SOURCES_ANNOTATION))
     except (ValueError, RecursionError):
         return None
+
     spec = {
         key: replacing_patch(fields.at(replacement, "spec", key), fields.at(declared, key)) for key in _DATA_SOURCES
     }
@@ -135,6 +140,7 @@ def finishing_patch(replacement: Object) -> Object | None:
 
 
 def _find_bootstrap(spec: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
+    """Return a Cluster's bootstrap method, such as ``initdb``, and the options of that method."""
     bootstrap = fields.mapping(spec, "bootstrap")
     method = next((name for name in _BOOTSTRAP_METHODS if name in bootstrap), "initdb")
     return method, fields.mapping(bootstrap, method)
@@ -143,26 +149,31 @@ def _find_bootstrap(spec: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
 def _read_login(secret: str, secrets: Iterable[Object]) -> dict[str, str]:
     """Return the user name and database name stored in an application Secret."""
     data = next((fields.mapping(obj, "data") for obj in secrets if obj["metadata"].get("name") == secret), {})
+
     login = {}
     for key in ("username", "dbname"):
         try:
             text = base64.b64decode(data.get(key, ""), validate=True).decode()
         except (TypeError, ValueError):
             continue
+
         if text and text != "*":
             login[key] = text
+
     return login
 
 
 def _locale_options(details: DumpDetails) -> Object:
     """Return the ``initdb`` options for a database's original encoding and locale, if they were recorded."""
     original = details.properties
-    if not details.encoding or not original.collate or not original.ctype:
+    if not (details.encoding and original.collate and original.ctype):
         return {}
+
     options = {"encoding": details.encoding, "localeCollate": original.collate, "localeCType": original.ctype}
-    if original.locale:
-        key = {"icu": "icuLocale", "builtin": "builtinLocale"}.get(str(original.provider))
-        options |= {"localeProvider": original.provider, key: original.locale} if key else {}
+    if original.locale and original.provider in _LOCALE_KEYS:
+        options["localeProvider"] = original.provider
+        options[_LOCALE_KEYS[original.provider]] = original.locale
+
     return options
 
 
@@ -170,13 +181,16 @@ def _rename_archives(name: str, spec: Object, restore_id: str) -> Iterator[str]:
     """Set a new ``serverName`` so that the old cluster's backups are never written to, and yield warnings."""
 
     def new_name(settings: Mapping[str, Any]) -> str:
-        return f"{_RESTORE_SUFFIX.sub('', str(settings.get('serverName') or name))}-drkit-{restore_id}"
+        old_name = str(settings.get("serverName") or name)
+        without_earlier_restore = _RESTORE_SUFFIX.sub("", old_name)
+        return f"{without_earlier_restore}-drkit-{restore_id}"
 
     backup = fields.mapping(spec, "backup")
     store = fields.mapping(backup, "barmanObjectStore")
     if store:
         spec["backup"] = {**backup, "barmanObjectStore": {**store, "serverName": new_name(store)}}
         yield _describe_rename(store, new_name(store), name)
+
     plugins = spec.get("plugins")
     if isinstance(plugins, list):
         spec["plugins"] = list(plugins)
@@ -197,8 +211,10 @@ def postgres_major(cluster: Object) -> int | None:
     from_catalog: object = fields.at(spec, "imageCatalogRef", "major")
     if isinstance(from_catalog, int):
         return from_catalog
-    tag = _MAJOR_IN_TAG.search(str(spec.get("imageName") or "").partition("@")[0])
-    return int(tag[1]) if tag else None
+
+    image, _, _digest = str(spec.get("imageName") or "").partition("@")
+    tag = _MAJOR_IN_TAG.search(image)
+    return int(tag["major"]) if tag else None
 
 
 def find_incompatibilities(cluster: Object, databases: Mapping[str, DumpDetails]) -> list[str]:
@@ -208,13 +224,16 @@ def find_incompatibilities(cluster: Object, databases: Mapping[str, DumpDetails]
         databases: the descriptor details of the databases to load, by name.
     """
     reasons = []
+
     cluster_major = postgres_major(cluster)
     for name, details in sorted(databases.items()):
         dump_major = major_version(details.versions.postgresql)
         if cluster_major is not None and cluster_major < dump_major:
             reasons.append(f"it runs PostgreSQL {cluster_major}, the dump of {name} is from {dump_major}")
+
     needed = sum(details.disk_bytes for details in databases.values())
     capacity = volume_bytes(cluster)
     if capacity is not None and capacity < needed:
         reasons.append(f"its volumes have {capacity} bytes, its databases need {needed}")
+
     return reasons

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Final
@@ -25,12 +26,17 @@ from drkit.steps.base import RestoreContext, RestorePlan, Step, StepCall
 from drkit.steps.request import RestoreMode
 from drkit.target.admin_api import admin_api
 
+_log = logging.getLogger(__name__)
+
 _CREATE_HINT: Final = "create the Cluster empty (for its manifest: drkit extract --only manifests --output DIR)"
 _CLUSTER_DEFINITION: Final = "manifests/-/customresourcedefinitions.apiextensions.k8s.io/clusters.postgresql.cnpg.io"
 
 
 class RecreateCluster(Step):
-    """Its source has the cluster's roles and, after a recovery from the WAL, its files."""
+    """Creates a Cluster, either empty or as a clone.
+
+    The step's source has the cluster's roles and, after a recovery from the WAL, its files.
+    """
 
     action = "postgres"
     title = "recreate the CloudNativePG cluster and wait for its primary"
@@ -53,14 +59,17 @@ class RecreateCluster(Step):
     def check(cls, context: RestoreContext) -> None:
         if MANIFESTS_SOURCE not in context.sources:
             return
+
         problems = []
         for step in context.plan.steps_of(cls):
             if step.is_only_for(context.request.give_up, context.plan):
                 continue
+
             cluster = step.cluster
             manifest = context.shared(BackedUpObjects).find_cnpg_cluster(cluster)
             databases = planned_databases(context, cluster)
             problems += [f"{cluster}: {problem}" for problem in find_incompatibilities(manifest, databases)]
+
         if problems:
             raise PreflightFailed(
                 "\n".join(problems),
@@ -70,11 +79,14 @@ class RecreateCluster(Step):
     def run(self, call: StepCall) -> CreatedCluster:
         if call.context.plan.mode is RestoreMode.ETCD:
             return self._create(call, None)  # the replacement was recorded when the old Cluster was removed
+
         if call.context.plan.mode is RestoreMode.PARTIAL:
             live = get_if_exists(admin_api(call), CLUSTERS.object_path(*self.cluster))
             if live and not is_created_by(live, call.context.restore_id):
+                _log.info("not recreating Cluster %s: it exists", self.cluster)
                 return CreatedCluster(cluster=self.cluster, skipped=True)
             return self._create(call, self._build_replacement(call))
+
         created = self._create(call, self._build_replacement(call))
         return created.replace(refused=by_selector(self._create_poolers(call)))
 
@@ -83,19 +95,23 @@ class RecreateCluster(Step):
         backup = call.context.shared(BackedUpObjects)
         secrets = [secret for secret in backup.of_kinds(SECRETS) if fields.namespace(secret) == self.cluster.namespace]
         original = admission_filter(context)(backup.find_cnpg_cluster(self.cluster)) or {}
+
         replacement = build_replacement(original, secrets, planned_databases(context, self.cluster), context.restore_id)
         for warning in replacement.warnings:
             call.warn(f"{self.cluster}: {warning}")
+
         return replacement
 
     def _create(self, call: StepCall, replacement: ReplacementCluster | None) -> CreatedCluster:
         api = admin_api(call)
+
         refusal = refusal_lookup(call.context)
         reason = refusal(_CLUSTER_DEFINITION) or refusal(f"manifests/-/namespaces/{self.cluster.namespace}")
         if reason and not call.is_retry:
             raise PrerequisiteRefused(
                 f"Cluster {self.cluster}: its CRD or namespace was refused: {reason}", _CREATE_HINT
             )
+
         try:
             cloned = create_or_clone(api, call, self.cluster, replacement)
         except KubeRefused as error:
@@ -104,15 +120,22 @@ class RecreateCluster(Step):
                     f"Cluster {self.cluster} was refused: {error.reason}", _CREATE_HINT
                 ) from error
             raise
+
         return CreatedCluster(cluster=self.cluster, cloned=cloned)
 
     def _create_poolers(self, call: StepCall) -> Mapping[ObjectEntry, str]:
         """Create the Cluster's Poolers, suspended, and return those that were refused."""
         objects = call.context.shared(BackedUpObjects).load()
-        poolers = [
-            entry
-            for entry in objects.entries
-            if (entry.kind.group, entry.kind.kind) == (POOLERS.group, POOLERS.kind)
-            and Ref(entry.namespace, fields.text(objects.load(entry), "spec", "cluster", "name")) == self.cluster
-        ]
-        return try_apply(admin_api(call), replace(objects, entries=poolers), suspend, in_use=True)[1] if poolers else {}
+
+        def is_pooler_of_cluster(entry: ObjectEntry) -> bool:
+            if (entry.kind.group, entry.kind.kind) != (POOLERS.group, POOLERS.kind):
+                return False
+            cluster_name = fields.text(objects.load(entry), "spec", "cluster", "name")
+            return Ref(entry.namespace, cluster_name) == self.cluster
+
+        poolers = [entry for entry in objects.entries if is_pooler_of_cluster(entry)]
+        if not poolers:
+            return {}
+
+        _, refused = try_apply(admin_api(call), replace(objects, entries=poolers), suspend, in_use=True)
+        return refused

@@ -45,9 +45,11 @@ class DatabaseRestorer(TableRestorer):
     def plan(self, draft: PlanDraft) -> None:
         databases = draft.selected_of_kind("database")
         _check_configured_wal(draft, databases)
+
         if draft.mode is not RestoreMode.DATABASES:
             _plan_cnpg_clusters(draft)
             databases = [source for source in databases if _cnpg_cluster(source) is None]
+
         if external := _match_databases(draft, databases):
             roles = _add_external_roles(draft, list(external.values()))
             for name, source in external.items():
@@ -67,6 +69,7 @@ class RolesRestorer(Restorer):
     def plan(self, draft: PlanDraft) -> None:
         if draft.selected_of_kind("database") or not draft.request.only:
             return
+
         if draft.mode is RestoreMode.DATABASES and not isinstance(draft.target, LiveTarget):
             _add_external_roles(draft, draft.selected_of_kind("globals"))
         elif len(draft.selected_of_kind("globals")) == len(draft.selected):
@@ -79,8 +82,10 @@ def _check_configured_wal(draft: PlanDraft, databases: Iterable[SourceEntry]) ->
     """Report archived WAL as a gap if no entry has ``continuous: true``, and so no vault for it is known."""
     if draft.config.wal_databases or draft.request.point != LATEST:
         return
+
     decided = {*dict(draft.request.take), *draft.request.give_up}
     archived = {source.name for source in databases if DumpDetails.of(source).continuous}
+
     if names := ", ".join(sorted(archived - decided)):
         refusal = PreflightFailed(
             f"the WAL of {names} was archived, but drkit.yaml does not say so: writes after the dump would be lost",
@@ -112,38 +117,44 @@ def _plan_cnpg_clusters(draft: PlanDraft) -> None:
             clusters.setdefault(cluster, []).append(source)
         elif cluster and draft.mode.is_rebuild:
             draft.warn(f"{source.name} is skipped, and its cluster is not recreated for it")
+
     for cluster, databases in clusters.items():
         _plan_cnpg_cluster(draft, cluster, databases)
     if draft.pending.clusters:
         _plan_handover(draft)
+
     if not draft.request.only and "manifests" in draft.sources:
         _warn_of_empty_clusters(draft, len(clusters))
 
 
 def _plan_cnpg_cluster(draft: PlanDraft, original: Ref, databases: Iterable[SourceEntry]) -> None:
-    draft.require_own_namespace(original.namespace)
-    cluster = draft.request.renamed(original)
-    roles = f"globals/{original}" if f"globals/{original}" in draft.sources else ""
-    after = []
     request = draft.request
+    draft.require_own_namespace(original.namespace)
+    cluster = request.renamed(original)
+    roles = f"globals/{original}" if f"globals/{original}" in draft.sources else ""
+
+    after = []
     has_objects = cluster == original and f"manifests/{original.namespace}" in request.only
     if draft.mode.is_rebuild or has_objects:
         from drkit.sources.postgres.restore.cnpg_step import RecreateCluster  # noqa: PLC0415 - slow to import
 
         draft.pending.clusters.append(cluster)
         after = [draft.add(RestorePhase.DATA, RecreateCluster(cluster=cluster, source=roles))]
+
     if roles:
         # A role that was dropped on purpose must not come back with an unrelated database.
         step = CreateRoles(cluster=cluster, source=roles, all_roles=draft.policies.creates_unused_roles)
         after = [draft.add(RestorePhase.DATA, step, *after)]
+
+    selected_prefixes = tuple(selector for selector in request.only if selector.endswith("/"))
     for source in databases:
-        is_implied = not request.only or any(
-            text.endswith("/") and source.name.startswith(text) for text in request.only
-        )
-        if not (is_implied and is_empty_maintenance(source)):
-            _add_database(draft, source, other_name(request, source.name.split("/", 3)[3]), cluster, after)
-        else:
+        is_implied = not request.only or source.name.startswith(selected_prefixes)
+        if is_implied and is_empty_maintenance(source):
             draft.note(f"{source.name} is left out: it is empty, and every new cluster has one")
+            continue
+
+        name = source.name.removeprefix(f"database/{original}/")
+        _add_database(draft, source, other_name(request, name), cluster, after)
 
 
 def _plan_handover(draft: PlanDraft) -> None:
@@ -154,6 +165,7 @@ def _plan_handover(draft: PlanDraft) -> None:
         draft.add(RestorePhase.OWNERS, steps.RestoreOwners())
     elif draft.mode is RestoreMode.PARTIAL:
         draft.add(RestorePhase.SERVER_DATA, steps.ApplyDatabaseObjects())
+
     draft.add(RestorePhase.OWNERS, cnpg_handover.RestoreBootstrap())
     draft.add(RestorePhase.HANDOVER, cnpg_handover.AwaitDatabaseReplicas())
 
@@ -170,6 +182,7 @@ def _cnpg_cluster(source: SourceEntry) -> Ref | None:
 def _warn_of_empty_clusters(draft: PlanDraft, restored: int) -> None:
     kinds = ExportDetails.of(draft.sources["manifests"]).kinds.values()
     total = sum(kind.objects for kind in kinds if (kind.group, kind.plural) == _CNPG_CLUSTERS)
+
     if total > restored:
         summary = f"{total - restored} of {total} CloudNativePG clusters"
         draft.empty.append(summary)
@@ -183,23 +196,35 @@ def _match_databases(draft: PlanDraft, sources: Sequence[SourceEntry]) -> dict[s
     """Return the source for each of the target's databases that gets one."""
     target = draft.request.target
     names = [database.name for database in draft.target.databases]
-    destinations = {source.name: match_database(source.name, names) for source in sources}
-    if isinstance(draft.target, LiveTarget):  # a similar name is another live database
-        destinations = {name: found if name == f"database/{found}" else None for name, found in destinations.items()}
-    unmatched = [name for name, database in destinations.items() if database is None]
-    if draft.mode is RestoreMode.DATABASES:
-        # If only the maintenance database was requested, report it as unmatched instead of skipping it.
-        optional = list(filter(is_maintenance, unmatched))
-        optional = optional if len(optional) < len(sources) else []
-    else:
-        optional = [] if draft.request.only else unmatched
-    required = {name: database for name, database in destinations.items() if name not in optional}
+
+    destinations: dict[str, str | None] = {}
+    for source in sources:
+        database = match_database(source.name, names)
+        if isinstance(draft.target, LiveTarget) and source.name != f"database/{database}":
+            database = None  # a similar name is another live database
+        destinations[source.name] = database
+
+    skipped = _skippable_sources(draft, destinations)
+    required = {name: database for name, database in destinations.items() if name not in skipped}
     _require_unique_destinations(target, names, required)
-    for name in optional:
+
+    for name in skipped:
         draft.warn(f"{name} is skipped: target {target} has no database for it")
         if not is_empty_maintenance(draft.sources[name]):
             draft.skipped.append(name)
+
     return {database: draft.sources[name] for name, database in required.items() if database}
+
+
+def _skippable_sources(draft: PlanDraft, destinations: Mapping[str, str | None]) -> list[str]:
+    """Return the sources for which a missing destination is a warning, and not an error."""
+    unmatched = [name for name, database in destinations.items() if database is None]
+    if draft.mode is not RestoreMode.DATABASES:
+        return [] if draft.request.only else unmatched
+
+    # If only the maintenance database was requested, report it as unmatched instead of skipping it.
+    maintenance = [name for name in unmatched if is_maintenance(name)]
+    return maintenance if len(maintenance) < len(destinations) else []
 
 
 def _require_unique_destinations(target: str, databases: Sequence[str], destinations: dict[str, str | None]) -> None:
@@ -208,7 +233,9 @@ def _require_unique_destinations(target: str, databases: Sequence[str], destinat
             f"target {target} has no database for {', '.join(unmatched)} (it has: {', '.join(databases) or 'none'})",
             f"add it to targets.{target}.databases, or choose what to restore with --only",
         )
-    if duplicates := sorted(str(database) for database, count in Counter(destinations.values()).items() if count > 1):
+
+    source_counts = Counter(destinations.values())
+    if duplicates := sorted(str(database) for database, count in source_counts.items() if count > 1):
         raise PreflightFailed(
             f"more than one source would go to {', '.join(duplicates)} of target {target}",
             "choose one of them with --only",
@@ -229,26 +256,34 @@ def is_empty_maintenance(source: SourceEntry) -> bool:
 
 def _add_external_roles(draft: PlanDraft, sources: Sequence[SourceEntry]) -> list[str]:
     """Add the roles that belong to these sources, and return the ids of the steps."""
-    if draft.mode is RestoreMode.DATABASES:
-        roles = draft.of_kind("globals")
-        if len(roles) > 1:
-            roles = [entry for entry in roles if entry.name in draft.selected or _is_server_of(entry, draft.selected)]
-    else:
-        points = {draft.points[source.name] for source in sources}
-        names = [source.name for source in sources]
-        in_cluster = {f"globals/{_cnpg_cluster(source)}" for source in draft.of_kind("database")}
-        roles = [
-            entry
-            for entry in draft.of_kind("globals")
-            if entry.name not in in_cluster and (draft.points[entry.name] in points or _is_server_of(entry, names))
-        ]
+    roles = _select_external_roles(draft, sources)
     all_roles = any(entry.name in draft.selected for entry in roles)
-    added: list[str] = []
+
+    # The steps run in sequence: if two servers had a role with the same name, the first one wins.
+    step_ids = []
+    after: list[str] = []
     for entry in roles:
-        # In sequence: if two servers had a role with the same name, the first one wins.
-        step = CreateRoles(source=entry.name, all_roles=all_roles)
-        added.append(draft.add(RestorePhase.EXTERNAL_DATA, step, *added[-1:]))
-    return added
+        step_id = draft.add(RestorePhase.EXTERNAL_DATA, CreateRoles(source=entry.name, all_roles=all_roles), *after)
+        step_ids.append(step_id)
+        after = [step_id]
+
+    return step_ids
+
+
+def _select_external_roles(draft: PlanDraft, sources: Sequence[SourceEntry]) -> Sequence[SourceEntry]:
+    roles = draft.of_kind("globals")
+    if draft.mode is RestoreMode.DATABASES:
+        if len(roles) <= 1:
+            return roles
+        return [entry for entry in roles if entry.name in draft.selected or _is_server_of(entry, draft.selected)]
+
+    # In the other modes, the roles of a CloudNativePG cluster go into that cluster.
+    in_cluster = {f"globals/{_cnpg_cluster(source)}" for source in draft.of_kind("database")}
+    external = [entry for entry in roles if entry.name not in in_cluster]
+
+    points = {draft.points[source.name] for source in sources}
+    names = [source.name for source in sources]
+    return [entry for entry in external if draft.points[entry.name] in points or _is_server_of(entry, names)]
 
 
 def _is_server_of(roles: SourceEntry, names: Collection[str]) -> bool:
@@ -258,6 +293,7 @@ def _is_server_of(roles: SourceEntry, names: Collection[str]) -> bool:
     """
     if hosted := GlobalsDetails.of(roles).databases:
         return any(name in hosted for name in names)
+
     is_cluster = roles.name.count("/") > 1
     return not is_cluster or any(selection.belongs_to(name, roles.name) for name in names)
 
@@ -271,9 +307,13 @@ def _warn_of_owner_code(draft: PlanDraft, databases: Mapping[str, SourceEntry]) 
     for entry in draft.target.databases:
         with suppress(ConfigurationError):  # a plan needs no secrets
             users[entry.name] = read_dsn(entry, "databases").parameters.get("user", "")
-    names = [
-        source.name for name, source in databases.items() if set(DumpDetails.of(source).owners) - {users.get(name)}
-    ]
+
+    names = []
+    for database, source in databases.items():
+        other_owners = set(DumpDetails.of(source).owners) - {users.get(database)}
+        if other_owners:
+            names.append(source.name)
+
     if names:
         draft.warn_of_risk(
             f"loading {', '.join(names)} runs code of the database's owners with the privileges of the restoring user, "

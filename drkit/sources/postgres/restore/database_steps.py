@@ -1,7 +1,13 @@
-"""The steps that restore roles and databases, through a connection string or inside a CloudNativePG pod."""
+"""The steps that restore roles and databases, through a connection string or inside a CloudNativePG pod.
+
+After the roles of its server, each database takes these steps: create, load, analyze and verify, rename, and restore
+properties. The steps decide and report, and ``load_and_verify`` does the work. An *external* database is one that is
+reached through a connection string.
+"""
 
 from __future__ import annotations
 
+import logging
 import shlex
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
@@ -49,6 +55,8 @@ from drkit.steps.results import GivenUp, StepResult
 from drkit.target.admin_api import admin_api
 from drkit.target.live_objects import LiveObjects
 
+_log = logging.getLogger(__name__)
+
 _LOOPBACK_HOSTS = frozenset({"localhost", "127.0.0.1", "::1"})
 
 
@@ -62,6 +70,8 @@ class CreatedCluster(AppliedObjects):
 
 
 class _ServerStep(Step):
+    """A step that works on a PostgreSQL server."""
+
     runs_on_clone: ClassVar[bool] = False
     """A clone of a recovered server has its roles and databases already."""
 
@@ -69,15 +79,17 @@ class _ServerStep(Step):
     """The CloudNativePG cluster; None for a server that is reached through a connection string."""
 
     def is_skipped(self, context: RestoreContext) -> bool:
-        is_clone = any(
-            created.cloned for created in context.results_of(CreatedCluster) if created.cluster == self.cluster
-        )
+        clones = [created.cluster for created in context.results_of(CreatedCluster) if created.cloned]
+        if self.cluster in clones and not self.runs_on_clone:
+            return True
+
         has_no_server = isinstance(context.results.get(f"postgres {self.cluster}"), GivenUp)
-        return (is_clone and not self.runs_on_clone) or has_no_server or super().is_skipped(context)
+        return has_no_server or super().is_skipped(context)
 
     def destination(self, call: StepCall, database: str) -> RestoreDestination:
         if self.cluster is None:
             return call.context.shared(_external_databases)[database]
+
         session = application_name(call.context.restore_id)
         return PrimaryDestination(admin_api(call), self.cluster, database, session)
 
@@ -98,12 +110,14 @@ class CreateRoles(_ServerStep):
     def run(self, call: StepCall) -> StepResult:
         context = call.context
         servers = self._servers(call)
-        needed = None
         is_new = self.cluster in recreated_clusters(context)
+
+        needed = None  # stands for all roles
         if not (self.all_roles or is_new):
             sources = (context.sources[load.source] for load in planned_loads(context.plan, self.cluster))
             needed = {role for source in sources for role in DumpDetails.of(source).roles}
             if not any(missing_roles(server, needed) for server in servers):
+                _log.info("creating no roles from %s: all that the databases need exist", self.source)
                 return StepResult()
 
         def report(item: RefusedObject) -> None:
@@ -111,18 +125,22 @@ class CreateRoles(_ServerStep):
 
         script = read_globals(call.vault, call.source)
         on_refusal = None if context.request.strict else report
+
         created = []
         for server in servers:
             created += create_roles(server, script, needed, on_refusal, call.warn, is_new=is_new)
+
         return StepResult(roles_created=tuple(created))
 
     def _servers(self, call: StepCall) -> Collection[RestoreDestination]:
+        """Return one destination for each PostgreSQL server that gets the roles."""
         if self.cluster:
             return [self.destination(call, "postgres")]
+
         context = call.context
-        omitted = {
-            load.database for load in planned_loads(context.plan, None) if load.source in context.request.give_up
-        }
+        loads = planned_loads(context.plan, None)
+        omitted = {load.database for load in loads if load.source in context.request.give_up}
+
         databases = (database for name, database in context.shared(_external_databases).items() if name not in omitted)
         return {database.dsn.server_address: database for database in databases}.values()
 
@@ -156,7 +174,7 @@ class CreatedDatabase(StepResult):
 
 
 class CreateDatabase(DatabaseStep):
-    """Also makes the checks that the preflight cannot make for a server inside the cluster."""
+    """Provides an empty database, after the checks that the preflight cannot make for a server inside the cluster."""
 
     action = "create"
     title = "create a staging database, unless the database exists"
@@ -165,8 +183,10 @@ class CreateDatabase(DatabaseStep):
         database = self.target(call)
         plan = call.context.plan
 
-        # If the option was given for the plan's losses, a missing extension stops here, where --resume can accept it.
-        if self.cluster or (plan.request.accept_data_loss and not plan.accepts_further_loss):
+        # With --allow-data-loss, the preflight ignores a missing extension. If the user gave that option only for the
+        # losses in the plan, such an extension must stop the restore here, where --resume can accept it too.
+        accepts_only_planned_losses = plan.request.accept_data_loss and not plan.accepts_further_loss
+        if self.cluster or accepts_only_planned_losses:
             # Empty on a retry too: the restore puts nothing under the final name before the load step.
             check_database(database, must_be_empty=True, accept_data_loss=plan.accepts_further_loss)
 
@@ -194,37 +214,49 @@ class LoadDatabase(DatabaseStep):
     def data_location(self, context: RestoreContext) -> DataLocation:
         if self.cluster:
             return DataLocation(cluster=self.cluster, database=self.database)
+
         external = context.shared(_external_databases).get(self.database)
-        return DataLocation(hosts=_remote_hosts([external]), database=external.database) if external else DataLocation()
+        if external is None:
+            return DataLocation()
+        return DataLocation(hosts=_remote_hosts([external]), database=external.database)
 
     def list_changes(self, context: RestoreContext) -> Iterator[PlannedChange]:
         request = context.request
+        name = request.new_name or self.subject
+
         database = self.find_live(context)
+        live_owner = None
         if database:
             check_database(database, must_be_empty=False, accept_data_loss=request.accept_data_loss)
-        owner = find_owner(current_server(database.destination)) if database else None
-        name = request.new_name or self.subject
-        if database is None or owner is None:
+            live_owner = find_owner(current_server(database.destination))
+
+        if database is None or live_owner is None:
             yield PlannedChange(f"create database {name}")
             return
+
         if not request.new_name:
             _require_time(context, self.source)
+
         if _fills_empty_database(database):
             yield PlannedChange(f"load the empty database {name}")
             return
+
+        original_owner = database.details.properties.owner
         if not request.new_name:
             _refuse_cron(database)
-        elif (original := database.details.properties.owner) != owner:
-            yield PlannedChange(f"keep {owner} as the owner of {name}, in place of {original}")
+        elif original_owner != live_owner:
+            yield PlannedChange(f"keep {live_owner} as the owner of {name}, in place of {original_owner}")
+
         yield PlannedChange(
             f"replace database {name}, disconnect its clients, and keep the current one under another name",
-            overwrites=self._source_of_copy(context) if request.new_name else self.source,
+            overwrites=self._source_of_new_name(context) if request.new_name else self.source,
         )
 
-    def _source_of_copy(self, context: RestoreContext) -> str:
+    def _source_of_new_name(self, context: RestoreContext) -> str:
         """Return the source of the database that ``--as`` names, if backups include it."""
-        known = {source.name for point in context.catalog.points for source in point.sources}
-        return name if self.cluster and (name := f"database/{self.subject}") in known else ""
+        backed_up = {source.name for point in context.catalog.points for source in point.sources}
+        name = f"database/{self.subject}"
+        return name if self.cluster and name in backed_up else ""
 
     def find_live(self, context: RestoreContext) -> TargetDatabase | None:
         """Return the database before any step has run, or None if the restore has yet to create its server."""
@@ -253,6 +285,7 @@ class LoadDatabase(DatabaseStep):
 
     @classmethod
     def check(cls, context: RestoreContext) -> None:
+        """Require a pg_restore on this machine for each external database."""
         for load in planned_loads(context.plan, None):
             details = DumpDetails.of(context.sources[load.source])
             if details.versions.postgresql and load.source not in context.request.give_up:
@@ -261,47 +294,16 @@ class LoadDatabase(DatabaseStep):
     @classmethod
     def preflight(cls, context: RestoreContext) -> None:
         """Check the external and the live databases, and raise one error. ``TargetNotEmpty`` takes precedence."""
-        loads = planned_loads(context.plan, None)
-        destinations = context.shared(_external_databases)
+        expendable = _expendable_sources(context)
+        loads = [load for load in planned_loads(context.plan, None) if load.source not in expendable]
+        _require_destinations(context, loads)
+        _prefetch_dumps(context, loads[:PARALLEL_LOADS])
 
-        # One server that stays down must not block the others: its steps fail again, and are given up.
-        tried = {
-            step.source for step in context.plan.steps if step.id in context.started and step.id not in context.results
-        }
-        expendable = {*context.request.give_up, *context.given_up, *(tried if context.request.accept_failures else ())}
-        loads = [load for load in loads if load.source not in expendable]
-        if missing := sorted({load.database for load in loads} - destinations.keys()):
-            raise PreflightFailed(
-                f"target {context.plan.target} no longer has database {', '.join(missing)}, which the plan restores",
-                f"add it to targets.{context.plan.target}.databases again, or start over without --resume",
-                explains_resume=True,
-            )
-
-        for load in loads[:PARALLEL_LOADS]:  # Borg connects while the checks run
-            if load.id not in context.results:
-                source = context.sources[load.source]
-                context.vaults[source.vault].prefetch(source.archive, source.path)
-                context.stack.callback(context.vaults[source.vault].drop_prepared)
-
-        problems: list[DrkitError] = []
+        # The servers inside a live cluster can be checked too, unless the restore may have to recreate them first.
         if isinstance(context.target, LiveTarget) and not (context.started or context.plan.namespaces):
             loads += [load for load in context.plan.steps_of(cls) if load.cluster and load.source not in expendable]
-        for load in loads:
-            if (database := load.find_live(context)) is None:
-                continue
-            try:
-                check_database(
-                    database,
-                    must_be_empty=load.id not in context.started,
-                    accept_data_loss=context.request.accept_data_loss,
-                )
-            except (TargetNotEmpty, PreflightFailed) as error:
-                has_others = len(loads) > 1 or context.plan.mode.is_rebuild
-                if has_others and not context.policies.swaps_live_data:  # drkit undo has no such option
-                    error.hint += f"\nto restore the rest without it, add: --give-up {shlex.quote(load.source)}"
-                problems.append(error)
 
-        if problems:
+        if problems := _check_targets(context, loads):
             first = next((error for error in problems if isinstance(error, TargetNotEmpty)), problems[0])
             raise type(first)("\n".join(error.message for error in problems), first.hint)
 
@@ -309,12 +311,12 @@ class LoadDatabase(DatabaseStep):
         context = call.context
         database = self.target(call)
         origin = DumpOrigin(call.vault, context.config.staging or Path(gettempdir()), call.task)
+
         # Two databases with one session each use as much CPU as one database with two sessions.
         sessions = max(1, PARALLEL_LOADS // len(context.plan.steps_of(LoadDatabase)))
 
         # A partial result replaces a live database only if the user has accepted that.
-        replaces = database.swaps and find_owner(current_server(database.destination)) is not None
-        replaces = replaces and not _fills_empty_database(database)
+        replaces = _replaces_live_database(database)
         strict = context.request.strict or (replaces and not context.plan.accepts_further_loss)
         created = next((result for result in call.inputs if isinstance(result, CreatedDatabase)), None)
 
@@ -330,11 +332,12 @@ class LoadDatabase(DatabaseStep):
         _warn(call, database, result.warnings)
         for item in result.refused:
             call.partial(f"{item.what} in {database.destination.database}", reason=item.reason, retry=item.retry)
+
         return LoadedDatabase(missing=tuple(result.missing.items()))
 
 
 class AnalyzeDatabase(DatabaseStep):
-    """Has a limit of its own, so that it runs while rows are counted."""
+    """Collects statistics. It has a concurrency limit of its own, so that it runs while rows are counted."""
 
     action = "analyze"
     is_essential = False
@@ -348,7 +351,7 @@ class AnalyzeDatabase(DatabaseStep):
 
 
 class VerifyDatabase(DatabaseStep):
-    """Allows for the rows that the load has reported as refused."""
+    """Compares a database with its fingerprint, allowing for the rows that the load has reported as refused."""
 
     action = "verify"
     title = "compare row counts, and any checksums, with the backup"
@@ -370,13 +373,14 @@ class VerifyDatabase(DatabaseStep):
         by_content = has_checksums and not any(missing.values())
         compared = "row counts and checksums" if by_content else "row counts"
         call.note(f"{database.destination.database}: {compared} of the restored tables match the backup")
+
         if by_content:
             return StepResult(compared=("row counts", "table checksums"))
         return StepResult(compared=("row counts",), not_compared=("table checksums",))
 
 
 class RenamedDatabase(StepResult):
-    """A copy that replaces a database has that one's properties."""
+    """A database that ``--as`` puts in the place of another one has that one's properties, and keeps them."""
 
     has_own_properties: bool
 
@@ -403,7 +407,7 @@ class RenameDatabase(DatabaseStep):
 
 
 class RestoreProperties(DatabaseStep):
-    """Missing privileges cause only a warning."""
+    """Restores what belongs to the database itself. Missing privileges cause only a warning."""
 
     action = "settings"
     is_essential = False
@@ -412,6 +416,7 @@ class RestoreProperties(DatabaseStep):
     def run(self, call: StepCall) -> None:
         if any(isinstance(result, RenamedDatabase) and result.has_own_properties for result in call.inputs):
             return
+
         database = self.target(call)
         for difference in load_and_verify.restore_properties(database, resumed=call.is_retry or database.swaps):
             call.warn(difference)
@@ -423,6 +428,66 @@ def other_name(request: RestoreRequest, database: str) -> str:
     if name in {database, "postgres", "template0", "template1"} or len(name.encode()) > MAX_NAME_BYTES:
         raise UsageError(f"--as {name}: expected the name for a copy, of at most {MAX_NAME_BYTES} bytes")
     return name or database
+
+
+def _expendable_sources(context: RestoreContext) -> set[str]:
+    """Return the sources whose problems must not fail the preflight."""
+    expendable = {*context.request.give_up, *context.given_up}
+
+    if context.request.accept_failures:
+        # One server that stays down must not block the others: its steps fail again, and are given up.
+        started = (step for step in context.plan.steps if step.id in context.started)
+        expendable |= {step.source for step in started if step.id not in context.results}
+
+    return expendable
+
+
+def _require_destinations(context: RestoreContext, loads: Sequence[LoadDatabase]) -> None:
+    destinations = context.shared(_external_databases)
+    if missing := sorted({load.database for load in loads} - destinations.keys()):
+        raise PreflightFailed(
+            f"target {context.plan.target} no longer has database {', '.join(missing)}, which the plan restores",
+            f"add it to targets.{context.plan.target}.databases again, or start over without --resume",
+            explains_resume=True,
+        )
+
+
+def _prefetch_dumps(context: RestoreContext, loads: Sequence[LoadDatabase]) -> None:
+    """Let Borg connect while the checks run."""
+    for load in loads:
+        if load.id not in context.results:
+            source = context.sources[load.source]
+            vault = context.vaults[source.vault]
+            vault.prefetch(source.archive, source.path)
+            context.stack.callback(vault.drop_prepared)
+
+
+def _check_targets(context: RestoreContext, loads: Sequence[LoadDatabase]) -> list[DrkitError]:
+    """Return an error for each database that cannot take its dump."""
+    problems: list[DrkitError] = []
+    for load in loads:
+        database = load.find_live(context)
+        if database is None:
+            continue
+
+        must_be_empty = load.id not in context.started
+        try:
+            check_database(database, must_be_empty=must_be_empty, accept_data_loss=context.request.accept_data_loss)
+        except (TargetNotEmpty, PreflightFailed) as error:
+            has_others = len(loads) > 1 or context.plan.mode.is_rebuild
+            if has_others and not context.policies.swaps_live_data:  # drkit undo has no such option
+                error.hint += f"\nto restore the rest without it, add: --give-up {shlex.quote(load.source)}"
+            problems.append(error)
+
+    return problems
+
+
+def _replaces_live_database(database: TargetDatabase) -> bool:
+    if not database.swaps:
+        return False
+
+    exists = find_owner(current_server(database.destination)) is not None
+    return exists and not _fills_empty_database(database)
 
 
 def _fills_empty_database(database: TargetDatabase) -> bool:
@@ -443,9 +508,11 @@ def _refuse_cron(database: TargetDatabase) -> None:
 
 
 def _require_time(context: RestoreContext, source: str) -> None:
+    """Refuse to undo a mistake with the end of the archived WAL, which includes that mistake."""
     request = context.request
     archived = (name for entry in context.config.wal_databases for name in source_names(entry))
     is_newest = not request.at and request.point == LATEST and source not in dict(request.take)
+
     if is_newest and any(source_matches(source, name) for name in archived):
         raise UsageError(
             f"{source} is archived continuously, so its newest state includes the mistake",
@@ -481,16 +548,17 @@ def _remote_hosts(databases: Iterable[NetworkDatabase]) -> tuple[str, ...]:
 
 
 def _external_databases(context: RestoreContext) -> dict[str, NetworkDatabase]:
-    section = f"targets.{context.plan.target}.databases"
-    session = application_name(context.restore_id)
-    bin_dirs = tuple(context.config.postgresql.bin_dirs)
+    """Return the target's databases that have a connection string, by their names in ``drkit.yaml``."""
     plan = context.plan
-    databases = {}
     needed = {load.database for load in planned_loads(plan, None) if load.source not in plan.request.give_up}
+
+    section = f"targets.{plan.target}.databases"
     entries = context.target.databases
     if isinstance(context.target, LiveTarget):  # its other servers must not get this one's roles
         section = "databases"
         entries = [entry for entry in entries if entry.name in needed]
+
+    databases = {}
     for entry in entries:
         try:
             dsn = read_dsn(entry, section)
@@ -498,9 +566,14 @@ def _external_databases(context: RestoreContext) -> dict[str, NetworkDatabase]:
             # A rebuild needs every host to find its clients, and roles without databases go to every server.
             if entry.name in needed or plan.mode.is_rebuild or not plan.steps_of(LoadDatabase):
                 raise
-        else:
-            dsn = dsn.with_database(other_name(plan.request, dsn.database)) if plan.request.new_name else dsn
-            databases[entry.name] = NetworkDatabase(replace(dsn, application=session), None, bin_dirs)
+            _log.info("ignoring database %s: its connection string is unreadable, and is not needed", entry.name)
+            continue
+
+        if plan.request.new_name:
+            dsn = dsn.with_database(other_name(plan.request, dsn.database))
+        dsn = replace(dsn, application=application_name(context.restore_id))
+        databases[entry.name] = NetworkDatabase(dsn, None, tuple(context.config.postgresql.bin_dirs))
+
     return databases
 
 

@@ -1,10 +1,14 @@
 """Restoring one database: create, load, analyze, verify, rename, and restore properties.
 
 Every step is idempotent. After a failover it is retried on the new primary a limited number of times.
+
+A dump goes either into a *staging* database, which gets its final name once it is verified, or *in place* into an empty
+database that exists already. ``staging_database`` explains both.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -70,6 +74,8 @@ from drkit.sources.postgres.source_settings import owner_settings, set_statement
 from drkit.sources.postgres.stored_dump import open_stored_dump
 from drkit.vault.base import Vault
 
+_log = logging.getLogger(__name__)
+
 _LOCK_KEY = 0x64726B6974
 """The key of the advisory lock under which a database is restored: ``drkit`` in ASCII."""
 _LOCK_SECONDS = 5.0
@@ -127,7 +133,10 @@ def create_database(database: TargetDatabase) -> EmptyDatabase:
 
 
 def _recreate(server: DatabaseServer, database: TargetDatabase, reasons: Sequence[str]) -> list[str]:
-    """Swap in a database with the same owner, privileges and settings. The old one may have rows in its extensions."""
+    """Swap in a new database with the same owner, privileges and settings, and return warnings.
+
+    The old one is kept, because it counts as empty even if the tables of its extensions have rows.
+    """
     with database_session(server) as session:
         require_empty(session, server)
         (oid,) = fetch_one(session, "select oid from pg_database where datname = current_database()")
@@ -146,25 +155,32 @@ def _recreate(server: DatabaseServer, database: TargetDatabase, reasons: Sequenc
 
 
 def _create_staging(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> list[str]:
+    """Create the staging database, and return a warning if it cannot have the original's locale."""
     name = staging_name(server.database)
     encoding = database.details.encoding
-    # Privileges are restored last, so other roles must stay out. Only superusers are exempt from the limit.
-    limit = " connection limit 0" if fetch_one(session, "select current_setting('is_superuser')::bool")[0] else ""
-    create = system_catalog.create_database_statement(session, name, encoding, database.details.properties)
 
+    # Privileges are restored last, so other roles must stay out. Only superusers are exempt from the limit.
+    (is_superuser,) = fetch_one(session, "select current_setting('is_superuser')::bool")
+    limit = " connection limit 0" if is_superuser else ""
+
+    create = system_catalog.create_database_statement(session, name, encoding, database.details.properties)
     denied = target_fit.list_denied_in_new_database(session, server, database.details)
     if denied and target_fit.template_provides(server, database.details, denied):
+        _log.info("creating %s from template1: it has extensions that the user may not create", server.database)
         create = f"create database {quote_identifier(name)} template template1"
 
     try:
         session.execute(create + limit)
     except StatementFailed as error:
-        if error.sqlstate not in (WRONG_OBJECT_TYPE, INVALID_PARAMETER_VALUE):
+        is_unknown_locale = error.sqlstate in (WRONG_OBJECT_TYPE, INVALID_PARAMETER_VALUE)
+        if not is_unknown_locale:
             raise
+
         session.execute(
             f"create database {quote_identifier(name)} template template0 encoding {quote_literal(encoding)}{limit}"
         )
         return [f"{server.database} uses the server's default locale instead of the original one: {error}"]
+
     return []
 
 
@@ -179,6 +195,7 @@ def rename_database(database: TargetDatabase) -> None:
     def step(server: DatabaseServer, _: int) -> None:
         with maintenance_session(server) as session:
             rename_staging(session, server)
+
         with database_session(server) as session:
             remove_marker(session)
             background_jobs.resume(session)
@@ -210,10 +227,13 @@ def restore_properties(database: TargetDatabase, *, resumed: bool = False) -> li
 def _apply_properties(server: DatabaseServer, database: TargetDatabase, *, resumed: bool) -> list[str]:
     original = database.details.properties
     name = server.database
+
     with database_session(server) as session, maintenance_session(server) as maintenance:
         current = system_catalog.read_properties(session)
         statements = system_catalog.property_statements(name, original, current, resumed=resumed)
-        if current.owner == fetch_one(session, "select current_user")[0]:
+
+        (user,) = fetch_one(session, "select current_user")
+        if current.owner == user:
             statements.append(f"alter database {quote_identifier(name)} owner to {quote_identifier(original.owner)}")
             # The new owner has taken over the privileges that the restoring user had granted to itself.
             statements += [statement for statement in statements if statement.startswith("grant ")]
@@ -252,7 +272,8 @@ def _lock_database(server: DatabaseServer) -> Iterator[ManagedSession]:
 
         def try_lock() -> bool:
             terminate_stale_sessions(session, server)
-            return bool(fetch_one(session, f"select pg_catalog.pg_try_advisory_lock({_LOCK_KEY})")[0])
+            (is_locked,) = fetch_one(session, f"select pg_catalog.pg_try_advisory_lock({_LOCK_KEY})")
+            return bool(is_locked)
 
         if not poll(try_lock, seconds=_LOCK_SECONDS):  # give the server time to notice a killed drkit process
             raise TargetNotEmpty(
@@ -304,6 +325,7 @@ def load_dump(
             default_privileges=default_privileges,
         )
         result = load.into_staging() or load.in_place()
+
         with maintenance_session(server) as session:
             wait_for_replicas(session)
         return result
@@ -313,6 +335,8 @@ def load_dump(
 
 @dataclass(kw_only=True)
 class _DatabaseLoad:
+    """One attempt of ``load_dump``, on one PostgreSQL server."""
+
     server: DatabaseServer
     database: TargetDatabase
     origin: DumpOrigin
@@ -324,10 +348,11 @@ class _DatabaseLoad:
     def into_staging(self) -> LoadResult | None:
         """Load the staging database. Return ``None`` if the dump has to go into the target database itself."""
         server = self.server
-        staging = staging_name(self.server.database)
+
         with maintenance_session(server) as session:
             has_staging = has_own_staging(session, server)
             if not has_staging and loads_in_place(session, server, self.database):
+                _log.info("loading %s in place: the database exists, and is not replaced", server.database)
                 return None
 
             if self.resumed or not has_staging:
@@ -339,24 +364,35 @@ class _DatabaseLoad:
             except TargetNotEmpty:  # the staging database belongs to another restore, so keep it
                 raise
             except _NeedsFinalName as error:
-                drop_staging(session, server)
-                if database_exists(session, server.database):
-                    raise TargetNotEmpty(
-                        f"{server.display_name}: an extension, such as pg_cron, cannot be restored under another name",
-                        "stop the applications, rename the live database, and repeat the command",
-                    ) from error
-                _create_staging(session, server, self.database)
-                admit_all_roles(session, staging)
-                session.execute(f"alter database {staging} rename to {quote_identifier(server.database)}")
+                _log.info("%s cannot be staged: an extension needs the database's final name", server.database)
+                self._create_under_final_name(session, error)
                 return None
             except BaseException:
                 with suppress(Exception):  # otherwise the next restore drops it
                     drop_staging(session, server)
                 raise
 
+    def _create_under_final_name(self, session: SqlSession, cause: _NeedsFinalName) -> None:
+        """Replace the staging database with an empty one that can be loaded in place."""
+        server = self.server
+        drop_staging(session, server)
+
+        if database_exists(session, server.database):
+            raise TargetNotEmpty(
+                f"{server.display_name}: an extension, such as pg_cron, cannot be restored under another name",
+                "stop the applications, rename the live database, and repeat the command",
+            ) from cause
+
+        staging = staging_name(server.database)
+        _create_staging(session, server, self.database)
+        admit_all_roles(session, staging)
+        session.execute(f"alter database {staging} rename to {quote_identifier(server.database)}")
+
     def _fill_staging(self) -> LoadResult:
         staging = staging_server(self.server)
+        # An extension whose error has one of these words probably objects to the name of the database.
         names = (self.server.database, staging.database, "database")
+
         with _lock_database(staging) as session, self._open(staging, session) as load:
             admit_granted_roles(session, staging.database)
             self._load_in_sections(load, staging, session, database_names=names)
@@ -365,28 +401,44 @@ class _DatabaseLoad:
     def in_place(self) -> LoadResult:
         """Load an existing database: in one transaction if possible, so that an interruption leaves it empty."""
         with _lock_database(self.server) as session:
-            is_partial = self.resumed and find_marker(session)
+            is_partial = self.resumed and bool(find_marker(session))
             if not is_partial:
-                has_objects = self.resumed and system_catalog.list_user_objects(session)
-                if has_objects and not fingerprints.compare_restored(session, self.database.details):
+                if self.resumed and self._is_loaded(session):
+                    _log.info("not loading %s again: it matches the backup", self.server.database)
                     return LoadResult()
                 require_empty(session, self.server)
+
             with self._open(self.server, session) as load:
                 if is_partial:
                     self._revert_partial_load(session, load)
-                if is_partial or not load.try_in_transaction():
                     self._load_marked(session, load)
+                elif not load.try_in_transaction():
+                    _log.info("loading %s in sections: one transaction is not possible", self.server.database)
+                    self._load_marked(session, load)
+
                 return load.result
 
+    def _is_loaded(self, session: ManagedSession) -> bool:
+        """Return whether an earlier attempt has committed its load."""
+        if not system_catalog.list_user_objects(session):
+            return False
+
+        mismatches = fingerprints.compare_restored(session, self.database.details)
+        return not mismatches
+
     def _load_marked(self, session: SqlSession, load: DumpLoad) -> None:
+        """Load in sections, under a marker that permits a later attempt to drop what this one leaves behind."""
         mark_unverified(session)
+
         try:
             self._load_in_sections(load, self.server, session)
         except BaseException:
             with suppress(Exception):  # otherwise the marker stays, for --resume
                 terminate_stale_sessions(session, self.server)
                 self._revert_partial_load(session, load)
-                if len(system_catalog.list_user_objects(session)) == 1:
+
+                has_only_marker = len(system_catalog.list_user_objects(session)) == 1
+                if has_only_marker:
                     remove_marker(session)
             raise
 
@@ -408,6 +460,7 @@ class _DatabaseLoad:
         require_complete(self.server, load.result.refused, strict=self.strict)
 
     def _major(self, session: SqlSession) -> int:
+        """Return the version of pg_restore that can both read the dump and load this server."""
         return max(system_catalog.server_major(session), client_major(self.database.details))
 
     @contextmanager
@@ -415,11 +468,13 @@ class _DatabaseLoad:
         source = self.database.source
         origin = self.origin
         program = server.pg_restore(self._major(session))
+
         with open_stored_dump(origin.vault, source, origin.staging, origin.task) as dump:
             try:
                 yield DumpLoad(dump, program, session, DumpDetails.of(source))
             except RestoreFailed as error:
-                # A restart ends this session too. Code in the dump that ends only its own would do so again.
+                # If this session has ended too, the server has restarted, and a retry can help. It cannot help if
+                # code in the dump has ended only pg_restore's session.
                 error.transient = error.transient or not is_usable(session)
                 raise
 
@@ -430,17 +485,27 @@ def analyze_database(database: TargetDatabase) -> list[str]:
     def step(server: DatabaseServer, _: int) -> list[str]:
         with database_session(_staging_or_final(server)) as session:
             session.execute("set client_min_messages = error")
+
             warnings = []
             for owner, schema, tables in session.execute(_TABLES_TO_ANALYZE).fetchall():
                 # ANALYZE evaluates the expressions of indexes and statistics.
                 settings = owner_settings(database.details, owner=owner, schema=schema)
                 session.execute(set_statement(settings, local=False))
-                if try_statement(session, f"analyze {', '.join(tables)}"):
-                    reasons = {table: try_statement(session, f"analyze {table}") for table in tables}
-                    warnings += [f"{table} has no statistics: {reason}" for table, reason in reasons.items() if reason]
+                warnings += _analyze_tables(session, tables)
+
             return warnings
 
     return retry_on_failover(database.destination, step)
+
+
+def _analyze_tables(session: SqlSession, tables: Sequence[str]) -> list[str]:
+    """Analyze the tables together or, if that is refused, one by one. Return a warning for each refused one."""
+    refusal = try_statement(session, f"analyze {', '.join(tables)}")
+    if not refusal:
+        return []
+
+    reasons = {table: try_statement(session, f"analyze {table}") for table in tables}
+    return [f"{table} has no statistics: {reason}" for table, reason in reasons.items() if reason]
 
 
 def verify_database(database: TargetDatabase, missing: Mapping[str, int] | None = None) -> list[str]:
@@ -461,12 +526,14 @@ def verify_database(database: TargetDatabase, missing: Mapping[str, int] | None 
             if not mismatches:
                 mark_verified(session, server)
                 wait_for_replicas(session)
+
         if mismatches:
             raise VerificationFailed(
                 f"{restored.display_name} differs from the backup of {database.source.name}: "
                 f"{'; '.join(mismatches[:MAX_LISTED_OBJECTS])}",
                 "do not use this database; check the recovery point: drkit verify --deep",
             )
+
         return warnings
 
     return retry_on_failover(database.destination, step)

@@ -19,7 +19,8 @@ from drkit.common.errors import PreflightFailed
 from drkit.sources.postgres.source_settings import set_statement
 
 _USER_SCHEMA = "nspname !~ '^pg_' and nspname <> 'information_schema'"
-_NAME = re.compile(r"""'[^']*'|(?:"((?:[^"]|"")+)"|([\w$]+))(\s*\.)?""")
+_NAME = re.compile(r"""'[^']*'|(?:"(?P<quoted>(?:[^"]|"")+)"|(?P<plain>[\w$]+))(?P<dot>\s*\.)?""")
+"""A name in SQL. It also matches a string literal, with empty groups, so that the words inside are skipped."""
 _ENABLE_TRIGGERS = set_statement({"session_replication_role": "origin", "event_triggers": "on"}, local=True)
 """A restore disables triggers and foreign keys, which is a privilege too."""
 
@@ -45,12 +46,16 @@ def choose_role(session: SqlSession, owner: str, *, schema: str) -> RestrictedRo
         from pg_database, pg_roles u left join pg_roles o on o.rolname = {quote_literal(owner)}
         where datname = current_database() and u.rolname = current_user"""  # noqa: S608 - quoted
     )
+
     if is_member and not owner_is_superuser:
         return RestrictedRole(name=owner)
     if is_superuser:
         return RestrictedRole(name=f"drkit_restricted_{secrets.token_hex(8)}", is_temporary=True, schema=schema)
-    if owns_database and owner_is_superuser is not False:
+
+    owner_is_missing = owner_is_superuser is None
+    if owns_database and (owner_is_missing or owner_is_superuser):
         return RestrictedRole(name=user)
+
     raise PreflightFailed(
         f"{user} cannot act as the table's owner {owner}, so other roles' code would run with the privileges of {user}",
         f"connect as {owner}, as a member of that role, or as a superuser",
@@ -72,6 +77,8 @@ def restricted_script(
     configure = set_statement(settings, local=True)
     body = f"""begin perform pg_temp.drkit_enable_triggers();
         execute {quote_literal(configure)}; execute {quote_literal(statement)}; return 1; end"""
+
+    # An index needs an immutable function, which may not write. So drkit_key calls drkit_run, which may.
     script = f"""
         create function pg_temp.drkit_enable_triggers() returns void security definer language sql
             as {quote_literal(_ENABLE_TRIGGERS)};
@@ -83,15 +90,18 @@ def restricted_script(
         create table pg_temp.drkit_once as select 1 as id;
         alter table pg_temp.drkit_once owner to {name};
         create index on pg_temp.drkit_once (pg_temp.drkit_key(id));"""
+
     if role.is_temporary:
         return f"{_create_reader(role, statement, condition)} {script} drop owned by {name}; drop role {name};"
     return script
 
 
 def _create_reader(role: RestrictedRole, statement: str, condition: str) -> str:
+    """Return a script that creates a temporary role, with access to only the schemas and tables that are named."""
     # Other schemas stay closed: often that alone protects a superuser's SECURITY DEFINER functions.
     schemas = ", ".join(map(quote_literal, [role.schema, *_list_names(statement, qualifiers=True)]))
     tables = ", ".join(map(quote_literal, _list_names(condition, qualifiers=False)))
+
     body = f"""declare target oid; begin
         for target in select oid from pg_namespace
              where {_USER_SCHEMA} and nspname in ({schemas}) and not has_schema_privilege('{role.name}', oid, 'usage')
@@ -101,10 +111,16 @@ def _create_reader(role: RestrictedRole, statement: str, condition: str) -> str:
                and relkind in ('r', 'p', 'v', 'm') and relname = any (array[{tables}]::name[])
         loop execute format('grant select on %s to {role.name}', target::regclass); end loop;
     end"""  # noqa: S608 - quoted
+
     return f"create role {role.name} bypassrls; do {quote_literal(body)};"
 
 
 def _list_names(sql: str, *, qualifiers: bool) -> list[str]:
     """Return either the names that precede a dot, or the others."""
-    names = _NAME.findall(sql)
-    return [quoted.replace('""', '"') or plain.lower() for quoted, plain, dot in names if bool(dot) == qualifiers]
+    names = []
+    for quoted, plain, dot in _NAME.findall(sql):
+        is_qualifier = bool(dot)
+        if is_qualifier == qualifiers:
+            names.append(quoted.replace('""', '"') if quoted else plain.lower())
+
+    return names

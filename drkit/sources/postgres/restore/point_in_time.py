@@ -2,10 +2,15 @@
 
 Each selected server is recovered in a scratch server and dumped into a new recovery point on this machine. Whatever
 would give less than the user has asked for is a loss, and ``PointInTimeRecovery._settle`` is the only way past one.
+
+The unit of recovery is a *subject*: a database with a connection string, or a CloudNativePG cluster. Subjects that need
+the same base backup and time share one scratch server. A database that had been dropped by the requested time becomes
+a new subject, which another round recovers to the time when it was last seen.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, replace
@@ -18,7 +23,7 @@ from drkit.common.clock import format_timestamp
 from drkit.common.errors import DrkitError, NoSuchPoint, PreflightFailed, RestoreFailed
 from drkit.common.watchdog import Watchdog
 from drkit.config.sections import CnpgDatabase, Database, source_matches, source_names
-from drkit.sources.postgres.details import DATABASE_TRAITS, DumpDetails
+from drkit.sources.postgres.details import DATABASE_TRAITS, DumpDetails, DumpedInstance, GlobalsDetails, ServerFiles
 from drkit.sources.postgres.restore import recovered_dumps
 from drkit.sources.postgres.wal.archive import WalArchive, WalListing
 from drkit.sources.postgres.wal.history import (
@@ -54,11 +59,14 @@ from drkit.vault.points.catalog import Catalog, open_descriptor
 from drkit.vault.points.descriptor import FAILED, Descriptor, SourceEntry
 from drkit.vault.points.selection import is_selected, select_newest
 
+_log = logging.getLogger(__name__)
+
 _ACCEPTED = "accepted, although data may be missing: "
+_MAX_BASE_BACKUPS_TRIED = 2
 
 
 class RecoverFromWal(RecoveryStep):
-    """Which databases exist at the requested time is known only after this step."""
+    """Turns archived WAL into recovery points. Which databases exist at the requested time is known only afterwards."""
 
     action = "recover-wal"
     title = "recover PostgreSQL from its base backups and WAL, and dump the recovered databases"
@@ -72,6 +80,7 @@ class RecoverFromWal(RecoveryStep):
     def run(self, call: StepCall) -> RecoveredPoints:
         context = call.context
         recovery = _start_recovery(call.context)
+
         try:
             points = recovery.recover(physical=self.keep_files)
         except DrkitError as error:
@@ -80,23 +89,29 @@ class RecoverFromWal(RecoveryStep):
                 error.hint += f"\ngive --allow-data-loss {again}with --resume; choose another state without --resume"
                 error.explains_resume = True
             raise
+
         for warning in recovery.warnings:
             call.warn(warning)
         for source in recovery.omitted:
             retry = f"drkit restore --to {context.plan.target} --only {source} --plan"
             call.partial(source, reason="it was not recovered, and has no dump from before that time", retry=retry)
+
         return RecoveredPoints(recovered_points=tuple(point.id for point in points))
 
 
 def _start_recovery(context: RestoreContext) -> PointInTimeRecovery:
     reported_losses = None
-    if context.request.accept_failures:  # only the newest restore can be resumed before its recovery is done
+    if context.request.accept_failures:
+        # Only the newest restore can be resumed before its recovery is done, so this is its journal.
         journal = restore_journal.read_history(journal_paths(context.plan.target)[0])
         reported_losses = {loss for entry in journal.entries_of(restore_journal.StatusEntry) for loss in entry.loss_ids}
+
     vaults = {name: vault for name, vault in context.vaults.items() if name != RECOVERED}
     archive = WalArchive(context.config, ConfiguredVaults(vaults), context.reporter)
     request = context.request.replace(accept_data_loss=context.plan.accepts_further_loss)
-    return context.stack.enter_context(closing(PointInTimeRecovery(archive, context.catalog, request, reported_losses)))
+
+    recovery = PointInTimeRecovery(archive, context.catalog, request, reported_losses)
+    return context.stack.enter_context(closing(recovery))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -111,9 +126,11 @@ class _Subject:
     takes_all: bool
     """Whether the other databases of the cluster belong to it too."""
     dump: DumpChoice | None
+    """What the restore falls back to if the recovery fails."""
 
     @property
     def time(self) -> datetime:
+        """The requested time, or the end of the WAL if that is earlier or no time was requested."""
         end = self.choice.windows[0].end
         return min(self.at or end, end)
 
@@ -132,17 +149,24 @@ class PointInTimeRecovery:
         self._archive = archive
         self._catalog = catalog
         self._request = request
-        self._reported_losses = reported_losses or set()
-        self._accepted_losses: list[DrkitError] = []
         self._stack = ExitStack()
-        self._accepts_any = request.accept_data_loss and reported_losses is None
+
         self._dumps = _newest_dumps(catalog, request.at)
         self._decided = {*dict(request.take), *request.give_up}
-        self._losses: list[DrkitError] = []
+        """The sources for which the user has chosen a recovery point, or none at all."""
         self._dropped: list[_Subject] = []
+        """The subjects of the next round."""
         self._is_damaged = False
+
+        self._losses: list[DrkitError] = []
+        """The losses that ``_settle`` has yet to decide on."""
+        self._accepted_losses: list[DrkitError] = []
+        self._reported_losses = reported_losses or set()
+        self._accepts_any = request.accept_data_loss and reported_losses is None
+
         self.warnings: list[str] = []
         self.omitted: list[str] = []
+        """The sources that were not recovered, and have no dump either."""
 
     def close(self) -> None:
         """Stop protecting the recovered files from removal."""
@@ -152,14 +176,17 @@ class PointInTimeRecovery:
         """Return what ``recover`` would do and its warnings, or raise what it would raise."""
         if self._request.at:
             wait_for_archivers(self._archive, self._request.at)
+
         subjects = self._choose()
         self._settle()
+
         for subject in subjects:
             for source in subject.required:
                 dump = self._dumps.get(source)
                 for absence in predict_absence(subject.history, subject.choice, source, subject.at, dump):
                     self._report_absence(absence)
         self._settle()
+
         template = "{} is first recovered to {} from its WAL, which replaces its dumps above"
         return [
             *(template.format(item.history.source, format_timestamp(item.time)) for item in subjects),
@@ -174,39 +201,35 @@ class PointInTimeRecovery:
         """
         wait_for_archivers(self._archive, self._request.at or datetime.now(UTC))
         subjects = self._choose()
-        points = list[Descriptor]()
         self._settle()
+
+        points = []
         while subjects:
-            servers: dict[object, list[_Subject]] = {}
-            for subject in subjects:
-                window = subject.choice.windows[0]
-                servers.setdefault((window.record.name, window.timeline, subject.time), []).append(subject)
-            points += [point for group in servers.values() for point in self._recover_server(group, physical=physical)]
+            for group in _group_by_server(subjects):
+                if point := self._recover_server(group, physical=physical):
+                    points.append(point)
             self._settle()
+
             subjects = self._dropped
             self._dropped = []
+
         return points
 
     def _report_absence(self, absence: DrkitError) -> None:
-        """Without a time, an undo asks for the last state of a dropped database, so that is no loss."""
-        if (
-            isinstance(absence, DatabaseDropped)
-            and absence.existed
-            and self._request.policies.searches_for_deleted
-            and not self._request.at
-        ):
-            time = format_timestamp(absence.existed)
-            self.warnings.append(
-                f"{absence.message}; it is restored as last seen, at {time}; --at can name a later time"
-            )
-        else:
+        """Record a missing database as a loss, unless an undo without a time asks for its last state."""
+        wants_last_state = self._request.policies.searches_for_deleted and not self._request.at
+        if not (wants_last_state and isinstance(absence, DatabaseDropped) and absence.existed):
             self._losses.append(absence)
+            return
+
+        time = format_timestamp(absence.existed)
+        self.warnings.append(f"{absence.message}; it is restored as last seen, at {time}; --at can name a later time")
 
     def _settle(self) -> None:
         """Raise the losses, unless the user has accepted them.
 
-        The option accepts the first losses that come up, since an attempt without it reports exactly those. With
-        ``--resume``, it accepts those that an earlier attempt has reported.
+        ``--allow-data-loss`` accepts the first losses that come up, since an attempt without it reports exactly those.
+        With ``--resume``, it accepts those that an earlier attempt has reported.
         """
         losses = self._losses
         self._losses = []
@@ -233,39 +256,62 @@ class PointInTimeRecovery:
         return error
 
     def _choose(self) -> list[_Subject]:
+        """Return the subjects that can be recovered, and record the losses that are known beforehand."""
         listing = WalListing()
-        failure = None
+        listing_error = None
         try:
             listing = self._list()
         except DrkitError as error:
-            failure = error
+            listing_error = error
+
         self.warnings += dict.fromkeys(listing.damage.values())
         self._is_damaged = bool(listing.damage)
+
         config = self._archive.config
-        at = self._request.at
-        subjects = []
         entries = {source_of(entry): entry for entry in config.databases}
-        archived = {source for record in listing.records for mark in record.marks for source in mark.sources}
-        for source in sorted({*archived, *map(source_of, config.wal_databases)}):
+        sources = {source_of(entry) for entry in config.wal_databases}
+        for record in listing.records:
+            for mark in record.marks:
+                sources.update(mark.sources)
+
+        subjects = []
+        for source in sorted(sources):
             history = read_history(listing, source)
-            entry = entries.get(source)
-            required, takes_all = self._select(history, entry)
-            if not (required or takes_all):
-                continue
-            dump = self._find_dump(history, required, takes_all=takes_all)
-            choice = choose_recovery(history, config, at, dump)
-            ended_before_dump = dump and history.last_seen and history.last_seen < dump.time
-            if ended_before_dump and not (entry and entry.continuous):
-                continue  # archiving was turned off before that dump
-            self._losses += [refuse_fallback(source, failure, dump)] if failure else choice.losses
-            self.warnings += choice.warnings
-            if choice.windows:
-                subjects.append(
-                    _Subject(history=history, choice=choice, at=at, required=required, takes_all=takes_all, dump=dump)
-                )
-            elif dump is None:
-                self.omitted.append(source)
+            if subject := self._choose_subject(history, entries.get(source), listing_error):
+                subjects.append(subject)
+
         return subjects
+
+    def _choose_subject(
+        self, history: SourceHistory, entry: Database | None, listing_error: DrkitError | None
+    ) -> _Subject | None:
+        """Return how a source is recovered, or None if it is not requested or its WAL is of no use."""
+        required, takes_all = self._select(history, entry)
+        if not (required or takes_all):
+            return None
+
+        at = self._request.at
+        dump = self._find_dump(history, required, takes_all=takes_all)
+        choice = choose_recovery(history, self._archive.config, at, dump)
+
+        is_still_archived = entry is not None and entry.continuous
+        ended_before_dump = dump is not None and history.last_seen is not None and history.last_seen < dump.time
+        if ended_before_dump and not is_still_archived:
+            _log.info("ignoring the WAL of %s: archiving was turned off before its dump", history.source)
+            return None
+
+        if listing_error:
+            self._losses.append(refuse_fallback(history.source, listing_error, dump))
+        else:
+            self._losses += choice.losses
+        self.warnings += choice.warnings
+
+        if choice.windows:
+            return _Subject(history=history, choice=choice, at=at, required=required, takes_all=takes_all, dump=dump)
+
+        if dump is None:
+            self.omitted.append(history.source)
+        return None
 
     def _list(self) -> WalListing:
         copy = self._archive.config.copies.get(self._request.from_vault)
@@ -275,34 +321,52 @@ class PointInTimeRecovery:
 
     def _select(self, history: SourceHistory, entry: Database | None) -> tuple[list[str], bool]:
         """Return the sources that must exist, and whether all others of a cluster are requested as well."""
-        source = history.source
         only = self._request.only
-        is_cluster = source.count("/") > 1
-        candidates = {source}
-        if is_cluster:
-            names = (name for period in history.periods for mark in period.marks for name in mark.databases if name)
-            candidates = {f"{source}/{name}" for name in names} | {*self._dumps, *only}
-            candidates = {name for name in candidates if name.startswith(f"{source}/")}
+        candidates = self._candidate_sources(history)
         required = {name for name in candidates if name in only and not name.endswith("/")}
+        takes_all = False
+
         if isinstance(entry, CnpgDatabase) and entry.databases is None:
             dumped = candidates & self._dumps.keys()
-            is_decided = bool(dumped) and dumped <= self._decided
-            return sorted(required - self._decided), not is_decided and is_selected(_placeholder(f"{source}/"), only)
-        required |= {name for name in (source_names(entry) if entry else ()) if is_selected(_placeholder(name), only)}
-        return sorted(required - self._decided), False
+            are_all_decided = bool(dumped) and dumped <= self._decided
+            takes_all = not are_all_decided and is_selected(_placeholder(f"{history.source}/"), only)
+        elif entry:
+            required |= {name for name in source_names(entry) if is_selected(_placeholder(name), only)}
+
+        return sorted(required - self._decided), takes_all
+
+    def _candidate_sources(self, history: SourceHistory) -> set[str]:
+        """Return the source itself or, for a cluster, each database that its WAL, a dump or ``--only`` names."""
+        is_cluster = history.source.count("/") > 1
+        if not is_cluster:
+            return {history.source}
+
+        prefix = f"{history.source}/"
+        candidates = {name for name in (*self._dumps, *self._request.only) if name.startswith(prefix)}
+        for period in history.periods:
+            for mark in period.marks:
+                candidates.update(prefix + name for name in mark.databases if name)
+
+        return candidates
 
     def _find_dump(self, history: SourceHistory, required: Sequence[str], *, takes_all: bool) -> DumpChoice | None:
-        """Return the oldest of the dumps that would be restored without the WAL."""
+        """Return the oldest of the dumps that would be restored without the WAL, or None if a database has none."""
         names = set(required)
-        own = [dump for name, dump in self._dumps.items() if source_matches(name, history.source)]
-        if takes_all and own:
-            newest = self._catalog.find(max(own, key=lambda dump: dump.time).point)
-            names |= {entry.name for entry in newest.sources if entry.name.startswith(f"{history.source}/")}
-        if not names or names - self._dumps.keys():
+
+        subject_dumps = [dump for name, dump in self._dumps.items() if source_matches(name, history.source)]
+        if takes_all and subject_dumps:
+            newest_dump = max(subject_dumps, key=lambda dump: dump.time)
+            point = self._catalog.find(newest_dump.point)
+            names |= {entry.name for entry in point.sources if entry.name.startswith(f"{history.source}/")}
+
+        without_dump = names - self._dumps.keys()
+        if not names or without_dump:
             return None
+
         for name in names:
             if history.last_seen and self._dumps[name].time > history.last_seen:
                 self._dumps[name] = self._as_seen_by_server(name)
+
         return min((self._dumps[name] for name in names), key=lambda dump: dump.time)
 
     def _as_seen_by_server(self, source: str) -> DumpChoice:
@@ -310,114 +374,180 @@ class PointInTimeRecovery:
         dump = self._dumps[source]
         verifier = signing.load_verifier(self._archive.config)
         descriptor = open_descriptor(self._catalog.find(dump.point), self._archive.vaults, verifier)
-        for details in (DumpDetails.of(entry) for entry in descriptor.sources if entry.name == source):
-            if details.server_identity.isdigit():
-                dump = replace(dump, system=details.server_identity)
-            with suppress(KeyError, ValueError, TypeError):  # a standby reports no time
-                lag = dump.time - datetime.fromisoformat(details.snapshot.time)
-                if 0 < lag.total_seconds() <= MAX_SKEW_SECONDS:
-                    return replace(dump, time=dump.time - lag)
+
+        entry = next((entry for entry in descriptor.sources if entry.name == source), None)
+        if entry is None:
+            return dump
+
+        details = DumpDetails.of(entry)
+        if details.server_identity.isdigit():  # otherwise it is only an address
+            dump = replace(dump, system=details.server_identity)
+
+        with suppress(ValueError, TypeError):  # a standby reports no time
+            lag = dump.time - datetime.fromisoformat(details.snapshot.time)
+            if 0 < lag.total_seconds() <= MAX_SKEW_SECONDS:
+                return replace(dump, time=dump.time - lag)
+
         return dump
 
-    def _recover_server(self, subjects: Sequence[_Subject], *, physical: bool) -> list[Descriptor]:
+    def _recover_server(self, subjects: Sequence[_Subject], *, physical: bool) -> Descriptor | None:
+        """Recover the subjects of one server into a point. Return None if no database was recovered."""
+        first = subjects[0]
         errors: list[DrkitError] = []
-        for window in subjects[0].choice.windows[:2]:
+
+        for window in first.choice.windows[:_MAX_BASE_BACKUPS_TRIED]:
             try:
-                with recover(self._archive, window, subjects[0].time) as server:
+                with recover(self._archive, window, first.time) as server:
                     point = self._create_point(server, window.record.stream, subjects, physical=physical)
             except Exception as error:  # noqa: BLE001 - one server must not cost the others their recovery
                 errors.append(_as_failure(error))
-            else:
-                self.warnings += [f"{window.record.stream}: an older base backup was used: {error}" for error in errors]
-                # Without a database, its roles would only hide those of the point that has one.
-                return [point] if any(entry.ok and entry.kind == "database" for entry in point.sources) else []
-        errors[0].hint = errors[0].hint or "an earlier time (--at) may still work; list the periods: drkit points"
+                continue
+
+            self.warnings += [f"{window.record.stream}: an older base backup was used: {error}" for error in errors]
+
+            # Without a database, its roles would only hide those of the point that has one.
+            has_database = any(entry.ok and entry.kind == "database" for entry in point.sources)
+            return point if has_database else None
+
+        cause = errors[0]
+        cause.hint = cause.hint or "an earlier time (--at) may still work; list the periods: drkit points"
         for subject in subjects:
-            self._fall_back(subject.history.source, errors[0], subject.dump)
-        return []
+            self._fall_back(subject.history.source, cause, subject.dump)
+
+        return None
 
     def _fall_back(self, source: str, error: DrkitError, dump: DumpChoice | None) -> None:
         self._losses.append(refuse_fallback(source, error, dump))
-        self.omitted += [] if dump else [source]
+        if dump is None:
+            self.omitted.append(source)
 
     def _create_point(
         self, server: RecoveredServer, stream: str, subjects: Sequence[_Subject], *, physical: bool
     ) -> Descriptor:
+        """Dump the roles and databases of a recovered server into a new point on this machine."""
         point = archive_names.new_point_id(server.time)
-        time = format_timestamp(server.time)
         directory = self._stack.enter_context(create_point_directory(point))
         recovered_dumps.reopen_databases(server)
+
         roles = recovered_dumps.dump_roles(server, f"globals/{stream}", directory)
-        files = {}
-        self.warnings += roles.details["warnings"]
-        if physical and subjects[0].takes_all and server.can_be_cloned:
+        self.warnings += GlobalsDetails.of(roles).warnings
+
+        files = ServerFiles()
+        wants_clone = physical and subjects[0].takes_all
+        if wants_clone and server.can_be_cloned:
             files = recovered_dumps.export_files(server, directory)
-        elif physical and subjects[0].takes_all:
+        elif wants_clone:
             self.warnings.append(f"{stream} is loaded from dumps: it has tablespaces, or another CPU than this machine")
-        sources = []
+
+        databases = []
         for subject in subjects:
-            prefix = f"{subject.history.source}/"
-            names = list(subject.required)
-            if subject.takes_all:
-                names += [prefix + name for name in recovered_dumps.open_databases(server)]
-                names += [
-                    name for name, dump in self._dumps.items() if name.startswith(prefix) and dump.time > server.time
-                ]
-            sources += [self._dump(server, subject, name, directory) for name in dict.fromkeys(names)]
-        # A clone would not have the databases that come from elsewhere.
-        details = {"passwords": True, "physical": files if all(source.ok for source in sources) else {}}
+            databases += [self._dump(server, subject, name, directory) for name in self._sources_of(subject, server)]
+
+        if not all(database.ok for database in databases):
+            files = ServerFiles()  # a clone would not have the databases that come from elsewhere
+        roles = roles.replace(details=GlobalsDetails(passwords=True, physical=files).document())
+
         created = server.time.replace(microsecond=0)
-        cluster = self._archive.config.cluster.name
-        entries = (*sources, roles.replace(details=details))
         descriptor = Descriptor(
-            id=point, cluster=cluster, created=created, finished=created, sources=entries, versions={}
+            id=point,
+            cluster=self._archive.config.cluster.name,
+            created=created,
+            finished=created,
+            sources=(*databases, roles),
+            versions={},
         )
         recovered_descriptor(directory).write(descriptor)
-        if not subjects[0].at and (datetime.now(UTC) - server.time).total_seconds() > MAX_LAG_SECONDS:
-            self.warnings.append(f"the WAL of {stream} ends at {time}")
-        self._archive.reporter.note(f"{stream}: recovered to {time}")
+
+        self._report_time(stream, server.time, requested=subjects[0].at)
         return descriptor
+
+    def _sources_of(self, subject: _Subject, server: RecoveredServer) -> list[str]:
+        """Return the sources that the new point lists for a subject, including those that only a later dump has."""
+        names = list(subject.required)
+        if subject.takes_all:
+            prefix = f"{subject.history.source}/"
+            names += [prefix + name for name in recovered_dumps.open_databases(server)]
+            names += [name for name, dump in self._dumps.items() if name.startswith(prefix) and dump.time > server.time]
+
+        return list(dict.fromkeys(names))
+
+    def _report_time(self, stream: str, reached: datetime, *, requested: datetime | None) -> None:
+        time = format_timestamp(reached)
+        lag = datetime.now(UTC) - reached
+        if not requested and lag.total_seconds() > MAX_LAG_SECONDS:
+            self.warnings.append(f"the WAL of {stream} ends at {time}")
+
+        self._archive.reporter.note(f"{stream}: recovered to {time}")
 
     def _dump(self, server: RecoveredServer, subject: _Subject, source: str, directory: Path) -> SourceEntry:
         """Return a source's dump, or a failed entry, for which the restore takes the next best point."""
         history = subject.history
         dump = self._dumps.get(source)
         if source in self._decided or (dump and dump.time > server.time):
+            _log.info("not taking %s from the WAL: the user has chosen otherwise, or a dump is newer", source)
             return _placeholder(source)
+
         configured = history.database_of(source, server.time)
-        marks = history.marks_until(subject.choice.windows[0], server.time)
+        window = subject.choice.windows[0]
+        marks = history.marks_until(window, server.time)
         name = locate_database(configured, marks, server.databases)
         if name is None:
-            existed = last_existence(history, configured, server.time)
-            self._report_absence(refuse_absence(source, server.time, existed, dump))
-            if existed:
-                choice = RecoveryChoice(windows=windows_for(history.windows, existed))
-                self._dropped.append(replace(subject, choice=choice, at=existed, required=[source], takes_all=False))
-            self.omitted += [] if existed or dump else [source]
+            self._handle_absence(subject, source, database=configured, time=server.time)
             return _placeholder(source)
+
         if name != configured:
             self.warnings.append(f"{source}: the database {configured} had been renamed to {name}")
         self.warnings += describe_recreation(source, name, marks, server.databases, dump)
+
         checksums = self._archive.config.fingerprints == "content"
         try:
             with self._archive.reporter.task(f"reading {source}"):
                 work = partial(recovered_dumps.dump_database, server, source, name, directory, checksums=checksums)
-                entry = Watchdog(self._archive.config.stall_seconds(subject.choice.windows[0].record.size)).run(work)
+                entry = Watchdog(self._archive.config.stall_seconds(window.record.size)).run(work)
         except Exception as error:  # noqa: BLE001 - one database must not cost the others their recovery
             self._fall_back(source, _as_failure(error), dump)
             return _placeholder(source)
-        self.warnings += entry.details["warnings"]
-        # The planner recognizes the databases of CloudNativePG by this detail.
-        instance = {} if source == history.source else {"role": RECOVERED}
-        return entry.replace(details={**entry.details, "instance": instance, "warnings": []})
+
+        details = DumpDetails.of(entry)
+        self.warnings += details.warnings
+
+        # The planner recognizes the databases of CloudNativePG by their instance.
+        is_from_cnpg = source != history.source
+        instance = DumpedInstance(role=RECOVERED) if is_from_cnpg else DumpedInstance()
+        return entry.replace(details=details.replace(instance=instance, warnings=[]).document())
+
+    def _handle_absence(self, subject: _Subject, source: str, *, database: str, time: datetime) -> None:
+        """Report a database that the recovered server does not have. If it once existed, add it to the next round."""
+        dump = self._dumps.get(source)
+        existed = last_existence(subject.history, database, time)
+        self._report_absence(refuse_absence(source, time, existed, dump))
+
+        if existed:
+            choice = RecoveryChoice(windows=windows_for(subject.history.windows, existed))
+            self._dropped.append(replace(subject, choice=choice, at=existed, required=[source], takes_all=False))
+        elif dump is None:
+            self.omitted.append(source)
+
+
+def _group_by_server(subjects: Sequence[_Subject]) -> list[list[_Subject]]:
+    """Group the subjects that need the same base backup, timeline and time."""
+    groups: dict[object, list[_Subject]] = {}
+    for subject in subjects:
+        window = subject.choice.windows[0]
+        key = (window.record.name, window.timeline, subject.time)
+        groups.setdefault(key, []).append(subject)
+
+    return list(groups.values())
 
 
 def _placeholder(source: str) -> SourceEntry:
+    """Return an entry without data, which has only a database's name and traits."""
     return SourceEntry(name=source, kind="database", traits=DATABASE_TRAITS, vault=RECOVERED, status=FAILED)
 
 
 def _as_failure(error: Exception) -> DrkitError:
     process.check_interrupt()
+
     if isinstance(error, OSError):
         return PreflightFailed(str(error), "check this machine: a recovery needs up to three times the server's size")
     return error if isinstance(error, DrkitError) else RestoreFailed(f"unexpected {type(error).__name__}")
@@ -425,9 +555,16 @@ def _as_failure(error: Exception) -> DrkitError:
 
 def _newest_dumps(catalog: Catalog, at: datetime | None) -> dict[str, DumpChoice]:
     """Return the dump that the restore would select for each database."""
+    stored_points = [point for point in catalog.points if not point.recovered]
     try:
-        chosen = select_newest([point for point in catalog.points if not point.recovered], at=at).chosen
+        chosen = select_newest(stored_points, at=at).chosen
     except NoSuchPoint:
         return {}
-    times = ((item, item.source.started or item.point.created) for item in chosen if item.source.kind == "database")
-    return {item.source.name: DumpChoice(point=item.point.id, time=min(time, at or time)) for item, time in times}
+
+    dumps = {}
+    for item in chosen:
+        if item.source.kind == "database":
+            started = item.source.started or item.point.created
+            dumps[item.source.name] = DumpChoice(point=item.point.id, time=min(started, at) if at else started)
+
+    return dumps

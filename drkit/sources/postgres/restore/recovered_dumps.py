@@ -21,7 +21,7 @@ from drkit.common.watchdog import note_progress
 from drkit.sources.postgres import final_backup
 from drkit.sources.postgres.client.database_access import LocalDumpProcess, NetworkDatabase
 from drkit.sources.postgres.cnpg_databases import LIST_DATABASES
-from drkit.sources.postgres.details import DATABASE_TRAITS, GLOBALS_TRAITS
+from drkit.sources.postgres.details import DATABASE_TRAITS, GLOBALS_TRAITS, DumpDetails, GlobalsDetails, ServerFiles
 from drkit.sources.postgres.dsn_databases import open_dump
 from drkit.sources.postgres.role_script import read_role_script
 from drkit.sources.postgres.scratch.server import ScratchServer
@@ -56,17 +56,25 @@ def dump_database(server: RecoveredServer, source: str, name: str, directory: Pa
         with scratch.dsn(server.login).connect() as session:  # closing a database often precedes its removal
             session.execute(sql.SQL("alter database {} allow_connections true").format(sql.Identifier(name)))
         server.roll_back_prepared(name)
+
         with scratch.dsn(name).connect() as session:
             unlogged = ", ".join(table for (table,) in session.execute(_LIST_UNLOGGED_TABLES))
     except psycopg.Error as error:
         raise SourceFailed(f"the recovered database failed: {public_reason(str(error))}") from None
-    with open_dump(_RecoveredDatabase(scratch.dsn(name), None, (), scratch=scratch), checksums=checksums) as dump:
+
+    database = _RecoveredDatabase(scratch.dsn(name), None, (), scratch=scratch)
+    with open_dump(database, checksums=checksums) as dump:
         entry = _save_source(dump, source, "database.dump", directory)
-        details = dump.details()
-    if not server.has_own_locales:  # the substitutes print amounts of money as this locale does
-        details["session"]["lc_monetary"] = "C"
-    warnings = [f"{source}: unlogged tables are empty; only dumps (--point) have them: {unlogged}"] if unlogged else []
-    return entry.replace(details={**details, "warnings": warnings})
+        details = DumpDetails.model_validate(dump.details())
+
+    if not server.has_own_locales:  # the substitutes for its locales print amounts of money as the locale C does
+        details = details.replace(session=details.session | {"lc_monetary": "C"})
+
+    warnings = []
+    if unlogged:
+        warnings.append(f"{source}: unlogged tables are empty; only dumps (--point) have them: {unlogged}")
+
+    return entry.replace(details=details.replace(warnings=warnings).document())
 
 
 def dump_roles(server: RecoveredServer, source: str, directory: Path) -> SourceEntry:
@@ -78,15 +86,16 @@ def dump_roles(server: RecoveredServer, source: str, directory: Path) -> SourceE
 
     with MemoryStream(roles.sql, {}) as script:
         entry = _save_source(script, source, "globals.sql", directory)
-    return entry.replace(details={"warnings": roles.describe_gaps(source)})
+    return entry.replace(details=GlobalsDetails(warnings=roles.describe_gaps(source)).document())
 
 
-def export_files(server: RecoveredServer, directory: Path) -> dict[str, str]:
-    """Save the files for a clone, and return ``GlobalsDetails.physical``."""
+def export_files(server: RecoveredServer, directory: Path) -> ServerFiles:
+    """Save the server's data directory, so that a CloudNativePG cluster can be cloned from it."""
     options = ("--pgdata=-", "--format=tar", "--wal-method=fetch", "--checkpoint=fast", "--no-manifest")
     with _run_client(server.scratch, server.login, "pg_basebackup", options) as output:
         entry = _save_source(output, "physical", "base.tar", directory)
-    return {"file": entry.archive, "image": server.profile.image, "architecture": server.profile.architecture}
+
+    return ServerFiles(file=entry.archive, image=server.profile.image, architecture=server.profile.architecture)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -97,9 +106,8 @@ class _RecoveredDatabase(NetworkDatabase):
 
     @contextmanager
     def dump(self, major: int, arguments: Sequence[str]) -> Iterator[LocalDumpProcess]:  # noqa: ARG002 - the client matches
-        with _run_client(
-            self.scratch, self.database, "pg_dump", ["--format=custom", "--compress=0", *arguments]
-        ) as output:
+        options = ["--format=custom", "--compress=0", *arguments]
+        with _run_client(self.scratch, self.database, "pg_dump", options) as output:
             yield output
 
 
@@ -109,6 +117,7 @@ def _run_client(
 ) -> Iterator[LocalDumpProcess]:
     with libpq_environment(scratch.dsn(database)) as (env, _):
         child = process.spawn([*scratch.client(program), *options], env=env)
+
     try:
         yield LocalDumpProcess(child, f"the recovered database {database}", program)
     finally:
@@ -116,18 +125,23 @@ def _run_client(
 
 
 def _save_source(stream: ArchiveInput, source: str, file_name: str, directory: Path) -> SourceEntry:
+    """Write a stream durably to a file, and return an entry whose ``archive`` is that file's path."""
     path = directory / archive_names.slug(source)
     digest = hashlib.sha256()
     size = 0
+
     with path.open("xb") as file:
         while block := os.read(stream.fileno(), _BLOCK_BYTES):
             size += file.write(block)
             digest.update(block)
             note_progress(len(block))
+
         file.flush()
         os.fsync(file.fileno())
+
     stream.finish()
-    kind = source.partition("/")[0]
+
+    kind, _, _ = source.partition("/")
     return SourceEntry(
         name=source,
         kind=kind,

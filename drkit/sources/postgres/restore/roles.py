@@ -6,9 +6,9 @@ In a server that is in use, an existing role is not redefined, and the report sa
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable
-from itertools import groupby
-from operator import itemgetter
+from typing import NamedTuple
 
 from drkit.cluster.sql.session import SqlSession, try_statement
 from drkit.sources.postgres import roles, system_catalog
@@ -27,6 +27,12 @@ select rolname, 'attribute ' || substr(key, 4), value
 union all select rolname, 'setting ' || split_part(setting, '=', 1), md5(setting)
   from pg_roles, unnest(rolconfig) setting
 union all select pg_get_userbyid(member), 'group ' || pg_get_userbyid(roleid), '' from pg_auth_members"""
+
+
+class _DefinedRoles(NamedTuple):
+    executed: list[str]
+    """The statements that PostgreSQL has accepted."""
+    refused: list[RefusedObject]
 
 
 def missing_roles(destination: RestoreDestination, needed: Iterable[str]) -> set[str]:
@@ -51,66 +57,86 @@ def create_roles(
     """Create the missing roles of a globals script and return their names.
 
     Args:
+        only: the roles to create, or None for all.
         on_refusal: receives each refused statement. Without it, one refusal fails the step and no role is created.
         warn: receives a message for each existing role that has joined a group, or differs from the backup.
         is_new: this restore has created the server. An existing role then keeps only its password.
     """
     names = None if only is None else set(only)
 
-    def step(server: DatabaseServer, _: int) -> tuple[list[str], list[RefusedObject], list[str]]:
+    def step(server: DatabaseServer, _: int) -> tuple[_DefinedRoles, list[str]]:
         with maintenance_session(server) as session:
             differences = [] if is_new else _describe_differences(session, script, names)
+
             session.execute("begin")
-            executed, refused = _define_roles(session, script, names, is_new=is_new)
-            require_complete(server, refused, strict=on_refusal is None)
+            defined = _define_roles(session, script, names, is_new=is_new)
+            require_complete(server, defined.refused, strict=on_refusal is None)
             session.execute("commit")
             wait_for_replicas(session)
-        return executed, refused, [] if is_new else [*roles.describe_joined_groups(executed), *differences]
 
-    executed, refused, warnings = retry_on_failover(destination, step)
-    for warning in warnings:
-        warn(warning)
+        return defined, differences
+
+    defined, differences = retry_on_failover(destination, step)
+
+    if not is_new:
+        for warning in (*roles.describe_joined_groups(defined.executed), *differences):
+            warn(warning)
+
     if on_refusal is not None:
-        for item in refused:
+        for item in defined.refused:
             on_refusal(item)
-    return roles.created_roles(executed)
+
+    return roles.created_roles(defined.executed)
 
 
-def _define_roles(
-    session: SqlSession, script: str, only: set[str] | None, *, is_new: bool
-) -> tuple[list[str], list[RefusedObject]]:
-    """Return the executed and the refused statements. The operator may be changing the same roles concurrently."""
+def _define_roles(session: SqlSession, script: str, only: set[str] | None, *, is_new: bool) -> _DefinedRoles:
+    """Run the role statements in the open transaction.
+
+    After a refusal, start over a few times: the operator may be changing the same roles concurrently.
+    """
     statements: list[str] = []
     reasons: dict[str, str] = {}
+
     for _ in range(_ATTEMPTS):
         session.execute("rollback and chain")
+
         existing = _list_roles(session)
         statements = roles.missing_role_statements(script, existing, only)
         if is_new:
             with_password = {name for (name,) in session.execute(_WITH_PASSWORD)}
             statements += roles.existing_role_statements(script, existing, existing, keep_passwords=with_password)
-        if not (reasons := _try_statements(session, statements)):
+
+        reasons = _try_statements(session, statements)
+        if not reasons:
             break
+
     refused = [
         RefusedObject(what="a role definition", reason=reason, statement=f"{statement};")
         for statement, reason in reasons.items()
     ]
-    return [statement for statement in statements if statement not in reasons], refused
+    executed = [statement for statement in statements if statement not in reasons]
+    return _DefinedRoles(executed, refused)
 
 
 def _describe_differences(session: SqlSession, script: str, only: set[str] | None) -> list[str]:
     """Name what the backup would change in existing roles, by a trial that is rolled back. Values may be secret."""
     existing = _list_roles(session)
     names = existing if only is None else existing & only
+
     session.execute("begin; set local search_path = pg_catalog; set local lock_timeout = '1s'")
     before = set(map(tuple, session.execute(_FACTS)))
     _try_statements(session, roles.existing_role_statements(script, existing, names, keep_passwords=names))
-    changed = sorted(set(map(tuple, session.execute(_FACTS))) - before, key=itemgetter(0, 1))
+    after = set(map(tuple, session.execute(_FACTS)))
     session.execute("rollback")
+
+    changed_by_role = defaultdict(list)
+    for role, fact, _value in after - before:
+        changed_by_role[role].append(fact)
+
     return [
         f"the existing role {role} is left as it is, but differs from the backup: "
-        f"{', '.join(name for _, name, _ in facts)}; its statements are in the globals: drkit extract --output DIR"
-        for role, facts in groupby(changed, itemgetter(0))
+        f"{', '.join(sorted(facts))}; its statements are in the globals: drkit extract --output DIR"
+        for role, facts in sorted(changed_by_role.items())
     ]
 
 
@@ -121,10 +147,12 @@ def _try_statements(session: SqlSession, statements: Iterable[str]) -> dict[str,
         session.execute("savepoint statement")
         libraries = roles.preloaded_libraries(statement)
         guarded = system_catalog.if_libraries_load(libraries, statement) if libraries else statement
+
         if reason := try_statement(session, guarded):
             reasons[statement] = reason
             session.execute("rollback to statement")
         session.execute("release statement")
+
     return reasons
 
 

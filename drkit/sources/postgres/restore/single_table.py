@@ -13,8 +13,16 @@ import re
 import secrets
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
-from drkit.cluster.sql.session import TableScan, quote_identifier, quote_literal, split_identifiers
+from drkit.cluster.sql.session import (
+    ManagedSession,
+    SqlSession,
+    TableScan,
+    quote_identifier,
+    quote_literal,
+    split_identifiers,
+)
 from drkit.common.errors import PreflightFailed, TargetNotEmpty, UsageError
 from drkit.common.text_format import join_truncated
 from drkit.sources.postgres.client.programs import client_major
@@ -36,20 +44,46 @@ _NEW_TABLE_VIEW = "pg_temp.drkit_new"
 _MAX_NAME_BYTES = 63
 _COPY_TARGET = re.compile(rb'^COPY (?:"[^"]*"|[^" ])+')
 # pg_dump prints keywords in upper case, and quotes names that are not in lower case.
-_COLUMN = re.compile(r'((?:"[^"]*")+|[a-z0-9_]+) ((?:"[^"]*"|\([^)]*\)|[^A-Z"(])+)(GENERATED .*)?', re.DOTALL)
+_COLUMN = re.compile(
+    r"""(?P<name> (?:"[^"]*")+ | [a-z0-9_]+ ) [ ]
+        (?P<type> (?: "[^"]*" | \([^)]*\) | [^A-Z"(] )+ )
+        (?P<generation> GENERATED[ ].* )?""",
+    re.VERBOSE | re.DOTALL,
+)
 
 
-def table_names(request: TableRequest) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return schema and name of the original and of the new table, or raise ``UsageError``."""
-    old = split_identifiers(request.table)
-    new = split_identifiers(request.new_name)
-    if not {len(old), len(new)} <= {1, 2} or len(new[-1].encode()) > _MAX_NAME_BYTES:
-        raise UsageError(
-            "database/NAME:TABLE and --as each need a table name",
-            "such as: drkit undo database/shop:public.orders --as orders_old",
-        )
-    old = ("public", *old)[-2:]
-    return old, (old[0], *new)[-2:]
+class TableName(NamedTuple):
+    """A table's schema and name, both unquoted."""
+
+    schema: str
+    name: str
+
+
+def table_names(request: TableRequest) -> tuple[TableName, TableName]:
+    """Return the names of the original and of the new table, or raise ``UsageError``."""
+    old = _parse_name(request.table, default_schema="public")
+    new = _parse_name(request.new_name, default_schema=old.schema)
+    if len(new.name.encode()) > _MAX_NAME_BYTES:
+        raise _invalid_name()
+
+    return old, new
+
+
+def _parse_name(text: str, *, default_schema: str) -> TableName:
+    match split_identifiers(text):
+        case [name]:
+            return TableName(default_schema, name)
+        case [schema, name]:
+            return TableName(schema, name)
+        case _:
+            raise _invalid_name()
+
+
+def _invalid_name() -> UsageError:
+    return UsageError(
+        "database/NAME:TABLE and --as each need a table name",
+        "such as: drkit undo database/shop:public.orders --as orders_old",
+    )
 
 
 @dataclass(frozen=True)
@@ -68,39 +102,62 @@ def restore_table(database: TargetDatabase, origin: DumpOrigin, request: TableRe
         RestoreFailed: PostgreSQL refused a statement.
     """
     old, new = table_names(request)
-    source = database.source
     server = current_server(database.destination)
-    row_counts = recorded_rows(source, old)
-    find_new = f"select to_regclass({quote_literal(_quote(new))})::text"
+    row_counts = recorded_rows(database.source, old)
+
     with database_session(server) as session:
-        if taken := fetch_one(session, find_new)[0]:
+        if taken := _find_relation(session, new):
             raise TargetNotEmpty(f"{server.display_name} already has {taken}", "choose another name with --as")
+
         program = server.pg_restore(max(server_major(session), client_major(database.details)))
-        with open_stored_dump(origin.vault, source, origin.staging, origin.task) as dump:
+        with open_stored_dump(origin.vault, database.source, origin.staging, origin.task) as dump:
             toc = dump.toc
             table = next(entry for entry in toc.entries if entry.kind == "TABLE" and toc.name(entry) == old)
-            settings = owner_settings(database.details, owner=toc.text(table.owner), schema=old[0])
-            if "lc_monetary" in database.details.session:
-                settings["lc_monetary"] = database.details.session["lc_monetary"]
-            data = [  # the definition is a comment, which a table's name can end if pg_dump is older than August 2025
-                replace(entry, definition=b"", copy=_COPY_TARGET.sub(f"COPY {_TEMP_TABLE}".encode(), entry.copy))
-                for entry in toc.entries
-                if entry.kind == TABLE_DATA and toc.name(entry) in row_counts
-            ]
+            data = [entry for entry in toc.entries if entry.kind == TABLE_DATA and toc.name(entry) in row_counts]
+            owner = toc.text(table.owner)
             columns = _columns(toc, table)
+
+            create = _create_sql(columns, new, owner=owner)
+            load = [_into_temporary_table(entry) for entry in data]
+            check = _count_check_sql(sum(row_counts.values()))
             fill = restricted_script(
-                choose_role(session, toc.text(table.owner), schema=old[0]),
-                _insert_sql(columns, alias=old[1], condition=request.where or "true"),
-                settings=settings,
+                choose_role(session, owner, schema=old.schema),
+                _insert_sql(columns, alias=old.name, condition=request.where or "true"),
+                settings=_conversion_settings(database.details, owner=owner, schema=old.schema),
                 relations=f"{_TEMP_TABLE}, {_NEW_TABLE_VIEW}",
                 condition=request.where,
             )
-            before = _create_sql(columns, new, owner=toc.text(table.owner))
-            dump.run_atomically(program, data, before=before, after=_count_check_sql(sum(row_counts.values())) + fill)
-        session.execute("set row_security = off")  # the owner may have added a policy by now
-        scan = TableScan(statement=f"copy {_quote(new)} to stdout")
-        session.scan(scan)
-        return fetch_one(session, find_new)[0], scan.rows
+
+            dump.run_atomically(program, load, before=create, after=check + fill)
+
+        rows = _count_rows(session, new)
+        return _find_relation(session, new), rows
+
+
+def _find_relation(session: SqlSession, table: TableName) -> str:
+    """Return the name as PostgreSQL prints it, or an empty string if no relation has it."""
+    (name,) = fetch_one(session, f"select to_regclass({quote_literal(_quote(table))})::text")
+    return str(name or "")
+
+
+def _into_temporary_table(entry: TocEntry) -> TocEntry:
+    # The definition is only a comment. It is dropped, because a table's name can break out of that comment if pg_dump
+    # is older than August 2025.
+    return replace(entry, definition=b"", copy=_COPY_TARGET.sub(f"COPY {_TEMP_TABLE}".encode(), entry.copy))
+
+
+def _conversion_settings(details: DumpDetails, *, owner: str, schema: str) -> dict[str, str]:
+    settings = owner_settings(details, owner=owner, schema=schema)
+    if "lc_monetary" in details.session:  # amounts are read as pg_dump wrote them
+        settings["lc_monetary"] = details.session["lc_monetary"]
+    return settings
+
+
+def _count_rows(session: ManagedSession, table: TableName) -> int:
+    session.execute("set row_security = off")  # the owner may have added a policy by now
+    scan = TableScan(statement=f"copy {_quote(table)} to stdout")
+    session.scan(scan)
+    return scan.rows
 
 
 def _quote(name: Sequence[str]) -> str:
@@ -115,23 +172,29 @@ def recorded_rows(source: SourceEntry, name: tuple[str, ...]) -> dict[tuple[str,
         for key, table in tables.items()
         if name in map(split_identifiers, (key, *table.partition_of))
     }
+
     if not counts:
         raise PreflightFailed(
             f"the backup of {source.name} has no table {'.'.join(name)} (it has: {join_truncated(list(tables), 10)})",
             "list its tables with drkit points show, or choose an older backup with --at",
         )
+
     return counts
 
 
-def _create_sql(columns: Mapping[str, _Column], new: Sequence[str], *, owner: str) -> str:
+def _create_sql(columns: Mapping[str, _Column], new: TableName, *, owner: str) -> str:
     """Return the statements that create the tables. They have no expression, which PostgreSQL would simplify."""
     dumped = [name for name, column in columns.items() if not column.expression]
-    # The schema's owner can swap it between two statements, but cannot prepare another table under a secret name.
-    table = _quote((new[0], f"drkit_{secrets.token_hex(16)}"))
+
+    # The table starts under a secret name. The schema's owner could swap the schema between two statements, but cannot
+    # prepare another table under that name.
+    table = _quote((new.schema, f"drkit_{secrets.token_hex(16)}"))
+
     # ANALYZE calls the function of a range type as the table's owner, and a type may have changed since the backup.
     skip_statistics = "".join(
         f"alter table {table} alter {name} set statistics 0;" for name, column in columns.items() if "." in column.type
     )
+
     return f"""set local search_path = '';
         create table {_TEMP_TABLE} ({", ".join(f"{name} text" for name in dumped)});
         create type {_ROW_TYPE} as ({", ".join(f"{name} {columns[name].type}" for name in dumped)});
@@ -139,7 +202,7 @@ def _create_sql(columns: Mapping[str, _Column], new: Sequence[str], *, owner: st
         create view {_NEW_TABLE_VIEW} as table {table};
         {skip_statistics}
         {_ownership_sql(table, owner)}
-        alter table {table} rename to {quote_identifier(new[1])};"""
+        alter table {table} rename to {quote_identifier(new.name)};"""
 
 
 def _insert_sql(columns: Mapping[str, _Column], *, alias: str, condition: str) -> str:
@@ -147,6 +210,7 @@ def _insert_sql(columns: Mapping[str, _Column], *, alias: str, condition: str) -
         f"({column.expression})::{column.type} as {name}" if column.expression else name
         for name, column in columns.items()
     )
+
     # Like COPY, the cast of an entire row uses the types' input functions. "offset 0" converts each row only once.
     return f"""insert into {_NEW_TABLE_VIEW} select * from (
         select {values} from (
@@ -177,13 +241,27 @@ def _ownership_sql(new: str, owner: str) -> str:
 def _columns(toc: Toc, table: TocEntry) -> dict[str, _Column]:
     """Return the type and any generation expression of each column, by quoted name."""
     columns: dict[str, _Column] = {}
+    for parent in _column_sources(toc, table):
+        columns |= _columns(toc, parent)
+
+    for item in list_items(toc.text(table.definition)):
+        if column := _COLUMN.match(item.strip()):
+            expression = next(list_items(column["generation"] or ""), "")
+            columns[column["name"]] = _Column(column["type"], expression)
+
+    return columns
+
+
+def _column_sources(toc: Toc, table: TocEntry) -> list[TocEntry]:
+    """Return a table's composite type or its parents. Its own definition omits their columns."""
     definition = toc.text(table.definition)
     outside_quotes = re.sub(r'"[^"]*"', "", definition)
-    kind = "TYPE" if re.match(r"CREATE (UNLOGGED )?TABLE \S+ OF ", outside_quotes) else "TABLE"
-    for parent in toc.entries:  # a table's definition omits the columns of its parents, or of its type
-        if parent.id in table.dependencies and parent.kind == kind and (kind == "TYPE" or "\nINHERITS" in definition):
-            columns |= _columns(toc, parent)
-    for item in list_items(definition):
-        if column := _COLUMN.match(item.strip()):
-            columns[column[1]] = _Column(column[2], next(list_items(column[3] or ""), ""))
-    return columns
+
+    if re.match(r"CREATE (UNLOGGED )?TABLE \S+ OF ", outside_quotes):
+        kind = "TYPE"
+    elif "\nINHERITS" in definition:
+        kind = "TABLE"
+    else:
+        return []
+
+    return [entry for entry in toc.entries if entry.id in table.dependencies and entry.kind == kind]

@@ -68,7 +68,10 @@ def database_exists(session: SqlSession, database: str) -> bool:
 
 
 def has_own_staging(session: SqlSession, server: DatabaseServer) -> bool:
-    """Return whether the staging database exists. Any role with CREATEDB could create one to receive the data."""
+    """Return whether the staging database exists, and belongs to the session's user or to a superuser.
+
+    The owner matters, because any role with CREATEDB could create a database of that name to receive the data.
+    """
     query = """select 1 from pg_catalog.pg_database join pg_catalog.pg_roles r on r.oid = datdba
         where (rolsuper or rolname = current_user) and datname = """
     return session.execute(query + quote_literal(staging_name(server.database))).fetchone() is not None
@@ -95,6 +98,7 @@ def _drop_subscriptions(session: SqlSession, staging: DatabaseServer) -> None:
     names = [quote_identifier(name) for (name,) in session.execute(query + quote_literal(staging.database)).fetchall()]
     if not names or _other_applications(session, staging):
         return
+
     with closing(staging.connect()) as inside:
         neutralize_session(inside)
         for name in names:
@@ -104,6 +108,7 @@ def _drop_subscriptions(session: SqlSession, staging: DatabaseServer) -> None:
 
 
 def _other_applications(session: SqlSession, server: DatabaseServer) -> list[str]:
+    """Return the application name of each client in the database that is not this restore."""
     query = f"select coalesce(application_name, '') {_SESSIONS}{quote_literal(server.database)} and usename is not null"
     return [name for (name,) in session.execute(query).fetchall() if name != server.application]
 
@@ -114,6 +119,7 @@ def _in_use_error(session: SqlSession, server: DatabaseServer, error: StatementF
         return TargetNotEmpty(
             f"{server.display_name} is being restored by another drkit: {error}", in_use_hint(session, staging)
         )
+
     sessions = describe_sessions(session, staging)
     action = f"close the sessions {sessions}" if sessions else "remove its replication slots and prepared transactions"
     return TargetNotEmpty(f"{server.display_name}: the staging database is in use: {error}", action)
@@ -121,8 +127,10 @@ def _in_use_error(session: SqlSession, server: DatabaseServer, error: StatementF
 
 def admit_granted_roles(session: SqlSession, database: str) -> None:
     """Replace the connection limit of a new staging database, which would also keep out the role that loads it."""
-    if not session.execute("select 1 where current_setting('is_superuser')::bool").fetchall():
+    is_superuser = bool(session.execute("select 1 where current_setting('is_superuser')::bool").fetchall())
+    if not is_superuser:  # only a superuser's staging database has the limit
         return
+
     session.execute(f"revoke connect on database {quote_identifier(database)} from public")
     session.execute(f"alter database {quote_identifier(database)} connection limit -1")
 
@@ -135,8 +143,9 @@ def admit_all_roles(session: SqlSession, database: str) -> None:
 
 def mark_unverified(session: SqlSession) -> None:
     """Mark an existing database as holding a load that is not verified yet, and that a resumed restore may drop."""
-    # The user may have the privilege for only one of the two.
-    if try_statement(session, f"create schema if not exists {_MARKER}") and not find_marker(session):
+    # The marker is a schema or a type, because the user may have the privilege to create only one of the two.
+    refusal = try_statement(session, f"create schema if not exists {_MARKER}")
+    if refusal and not find_marker(session):
         session.execute(f"create type public.{_MARKER} as enum ()")
 
 
@@ -146,7 +155,11 @@ def find_marker(session: SqlSession) -> int:
         f"select xmin::text from pg_namespace where nspname = '{_MARKER}'"  # noqa: S608 - a constant
         f" union select xmin::text from pg_type where typname = '{_MARKER}'"
     ).fetchone()
-    return int(row[0]) if row else 0
+    if not row:
+        return 0
+
+    (transaction_id,) = row
+    return int(transaction_id)
 
 
 def remove_marker(session: SqlSession) -> None:
@@ -162,14 +175,17 @@ def _run_exclusively(session: SqlSession, server: DatabaseServer, operation: Cal
         TargetNotEmpty: another client is connected.
     """
     staging = staging_server(server)
-    for attempts_left in range(_IN_USE_ATTEMPTS, 0, -1):
+
+    for attempt in range(1, _IN_USE_ATTEMPTS + 1):
         terminated = terminate_stale_sessions(session, staging)
         try:
             operation()
         except StatementFailed as error:
             if error.sqlstate != OBJECT_IN_USE:
                 raise
-            if not terminated or attempts_left == 1:
+
+            # Another attempt helps only if a terminated session may still be exiting.
+            if not terminated or attempt == _IN_USE_ATTEMPTS:
                 raise _in_use_error(session, server, error) from error
         else:
             return
@@ -192,7 +208,9 @@ def rename_staging(session: SqlSession, server: DatabaseServer) -> None:
     staging = staging_name(server.database)
     if not database_exists(session, staging):
         return
+
     require_verified(session, server, staging)
+
     try:
         _run_exclusively(session, server, lambda: _rename(session, server))
     except StatementFailed as error:
@@ -209,6 +227,7 @@ def require_verified(session: SqlSession, server: DatabaseServer, database: str)
     """Raise ``VerificationFailed`` unless a database has the mark of ``mark_verified``."""
     query = "select pg_catalog.shobj_description(oid, 'pg_database') from pg_catalog.pg_database where datname = "
     row = session.execute(query + quote_literal(database)).fetchone()
+
     if row is None or row[0] != _VERIFIED_COMMENT:
         raise VerificationFailed(
             f"{server.display_name}: staging database {staging_name(server.database)} "
@@ -226,6 +245,7 @@ def _rename(session: SqlSession, server: DatabaseServer) -> None:
     except (StatementFailed, VerificationFailed):
         session.execute("rollback")
         raise
+
     session.execute("commit")
 
 
@@ -233,8 +253,10 @@ def publish_staging(session: SqlSession, server: DatabaseServer) -> None:
     """Rename the staging database and open it to clients, in the caller's transaction."""
     name = quote_identifier(server.database)
     session.execute(f"alter database {quote_identifier(staging_name(server.database))} rename to {name}")
+
     # Check again: up to the rename, a restore on another machine could have swapped in an empty database.
     require_verified(session, server, server.database)
+
     session.execute(f"comment on database {name} is null")
     admit_all_roles(session, server.database)
 
@@ -255,6 +277,7 @@ def terminate_stale_sessions(session: SqlSession, server: DatabaseServer) -> int
     """
     if server.application == APPLICATION_NAME:
         return 0
+
     clause = f"{_SESSIONS}{quote_literal(server.database)} and application_name = {quote_literal(server.application)}"
     return len(session.execute(f"select pg_catalog.pg_terminate_backend(pid) {clause}").fetchall())
 
@@ -263,9 +286,14 @@ def describe_sessions(session: SqlSession, server: DatabaseServer) -> str:
     """List the other visible sessions in the database, for messages."""
     query = f"select pid, coalesce(application_name, ''), count(*) over () {_SESSIONS}{quote_literal(server.database)}"
     rows = session.execute(f"{query} order by pid limit {_MAX_LISTED_SESSIONS}").fetchall()
-    listed = [f"{pid} ({name})" if name else str(pid) for pid, name, _ in rows]
-    more = rows[0][2] - len(rows) if rows else 0
-    return ", ".join(listed) + (f" and {more} more" if more else "")
+    if not rows:
+        return ""
+
+    listed = ", ".join(f"{pid} ({name})" if name else str(pid) for pid, name, _ in rows)
+    _, _, total = rows[0]
+    unlisted = total - len(rows)
+
+    return f"{listed} and {unlisted} more" if unlisted else listed
 
 
 def in_use_hint(session: SqlSession, server: DatabaseServer) -> str:

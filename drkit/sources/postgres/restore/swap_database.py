@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 from concurrent.futures import wait
+from contextlib import AbstractContextManager
 
 from drkit.cluster.sql.session import SqlSession, quote_identifier, quote_literal, try_statement
 from drkit.common import process
@@ -36,7 +37,9 @@ from drkit.sources.postgres.restore.target_database import (
 
 MAX_NAME_BYTES = 63
 _POLL_SECONDS = 0.1
-# REASSIGN OWNED would also give away the original database. A column's sequence follows its table.
+
+# These change their owner one by one, because REASSIGN OWNED would also give away the original database.
+# Sequences come last, because that of a column can change its owner only together with its table.
 _OWNED_OBJECTS = """
 select case o.type when 'statistics object' then 'statistics' else o.type end, o.identity
   from pg_catalog.pg_shdepend, pg_catalog.pg_identify_object(classid, objid, 0) o
@@ -55,9 +58,12 @@ _LOGICAL_SLOTS = "select slot_name from pg_catalog.pg_replication_slots where da
 
 def kept_name(database: str, restore_id: str) -> str:
     """Return the name under which a replaced database is kept. Backups leave such databases out."""
-    prefix = f"drkit_before_{restore_id.partition('-')[0]}_"
-    fits = len((prefix + database).encode()) <= MAX_NAME_BYTES
-    return prefix + (database if fits else hashlib.sha256(database.encode()).hexdigest()[:16])
+    restore_time, _, _ = restore_id.partition("-")
+    prefix = f"drkit_before_{restore_time}_"
+
+    if len((prefix + database).encode()) <= MAX_NAME_BYTES:
+        return prefix + database
+    return prefix + hashlib.sha256(database.encode()).hexdigest()[:16]
 
 
 def find_owner(server: DatabaseServer) -> str | None:
@@ -65,31 +71,47 @@ def find_owner(server: DatabaseServer) -> str | None:
     query = "select pg_catalog.pg_get_userbyid(datdba) from pg_catalog.pg_database where datname = "
     with maintenance_session(server) as session:
         row = session.execute(query + quote_literal(server.database)).fetchone()
-    return str(row[0]) if row else None
+
+    if not row:
+        return None
+    (owner,) = row
+    return str(owner)
 
 
 def swap_database(database: TargetDatabase, kept: str) -> bool:
     """Swap the staging database in, and return whether an old one has got the name ``kept``. Idempotent."""
 
     def step(server: DatabaseServer, _: int) -> bool:
-        outside = server.with_database("template1" if server.database == "postgres" else "postgres")
-        connect = database_session if server.database == "postgres" else maintenance_session
-        with connect(outside) as session, connect(outside) as second:
+        with _session_outside(server) as session, _session_outside(server) as second:
             if has_own_staging(session, server):
-                require_verified(session, server, staging_name(server.database))
-                properties = database.details.properties.replace(comment=None)
-                if database.keeps_properties and database_exists(session, server.database):
-                    properties = _hand_over(server, properties.owner)
-                terminate_stale_sessions(session, staging_server(server))
-                session.execute("begin")  # after an error, the end of the session rolls it back
-                if database_exists(session, server.database):
-                    _rename_live(session, second, server, kept)
-                publish_staging(session, server)
-                _set_properties(session, server.database, properties)
-                session.execute("commit")
+                _swap(session, second, server, database, kept)
             return database_exists(session, kept)
 
     return retry_on_failover(database.destination, step)
+
+
+def _session_outside(server: DatabaseServer) -> AbstractContextManager[SqlSession]:
+    """Connect to another database, because a session cannot rename its own."""
+    if server.database == "postgres":
+        return database_session(server.with_database("template1"))
+    return maintenance_session(server.with_database("postgres"))
+
+
+def _swap(session: SqlSession, second: SqlSession, server: DatabaseServer, database: TargetDatabase, kept: str) -> None:
+    require_verified(session, server, staging_name(server.database))
+
+    properties = database.details.properties.replace(comment=None)
+    if database.keeps_properties and database_exists(session, server.database):
+        properties = _hand_over(server, properties.owner)
+
+    terminate_stale_sessions(session, staging_server(server))
+
+    session.execute("begin")  # after an error, the end of the session rolls it back
+    if database_exists(session, server.database):
+        _rename_live(session, second, server, kept)
+    publish_staging(session, server)
+    _set_properties(session, server.database, properties)
+    session.execute("commit")
 
 
 def describe_replication_left_behind(database: TargetDatabase, kept: str) -> list[str]:
@@ -118,26 +140,36 @@ def describe_replication_left_behind(database: TargetDatabase, kept: str) -> lis
 def _hand_over(server: DatabaseServer, original_owner: str) -> DatabaseProperties:
     """Give the staged objects of the original's owner to the live database's owner. Return the live properties."""
     properties = read_live_properties(server)
-    owner = str(properties.owner)
+    owner = properties.owner
+
     with database_session(staging_server(server)) as session:
         # A superuser has access anyway, and must not become the owner of another role's functions.
-        query = "select rolsuper from pg_catalog.pg_roles where rolname = "
-        if owner != original_owner and not fetch_one(session, query + quote_literal(owner))[0]:
+        if owner != original_owner and not _is_superuser(session, owner):
             for kind, name in session.execute(_OWNED_OBJECTS.format(quote_literal(original_owner))).fetchall():
                 session.execute(f"alter {kind} {name} owner to {quote_identifier(owner)}")
+
     return properties
 
 
+def _is_superuser(session: SqlSession, role: str) -> bool:
+    query = "select rolsuper from pg_catalog.pg_roles where rolname = "
+    (is_superuser,) = fetch_one(session, query + quote_literal(role))
+    return bool(is_superuser)
+
+
 def _rename_live(session: SqlSession, second: SqlSession, server: DatabaseServer, kept: str) -> None:
+    """Rename the live database in one session, while the second one disconnects its clients."""
     (oid,) = fetch_one(session, "select oid from pg_database where datname = " + quote_literal(server.database))  # noqa: S608 - quoted
     clients = f"from pg_stat_activity where datid = {int(oid)} and usename is not null"
     rename = f"alter database {quote_identifier(server.database)} rename to {quote_identifier(kept)}"
+
     refusal = ""
     session.execute("set local lock_timeout = '10s'")
     with process.thread_pool(1, "rename") as pool:
         renaming = pool.submit(session.execute, rename)
         while wait([renaming], _POLL_SECONDS).not_done:
             refusal = try_statement(second, f"select pg_terminate_backend(pid) {clients}")
+
     if renaming.exception() and refusal:
         raise RestoreFailed(
             f"{server.display_name} was not replaced, because its clients cannot be disconnected: {refusal}",
@@ -148,7 +180,7 @@ def _rename_live(session: SqlSession, second: SqlSession, server: DatabaseServer
 
 def _set_properties(session: SqlSession, name: str, original: DatabaseProperties) -> None:
     """Set what clients depend on. A later step adds the comment, and reports what was refused here."""
-    owner = f"alter database {quote_identifier(name)} owner to {quote_identifier(str(original.owner))}"
+    owner = f"alter database {quote_identifier(name)} owner to {quote_identifier(original.owner)}"
     for statement in (owner, *system_catalog.property_statements(name, original, current=DatabaseProperties())):
         session.execute("savepoint property")
         if try_statement(session, statement):

@@ -70,8 +70,9 @@ def _database_in_target(context: RestoreContext, source: str) -> RestoreDestinat
 
 def _live_database(config: Config, source: str) -> RestoreDestination:
     match source.split("/", 3):
-        case [_, namespace, cluster, database] if api := connect_cluster(config.cluster):
-            return PrimaryDestination(api, Ref(namespace, cluster), database, APPLICATION_NAME)
+        case [_kind, namespace, cluster, database]:
+            if api := connect_cluster(config.cluster):
+                return PrimaryDestination(api, Ref(namespace, cluster), database, APPLICATION_NAME)
 
     for entry in config.databases:
         if isinstance(entry, DsnDatabase) and source == f"database/{entry.name}":

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import re
 import threading
 from collections.abc import Callable, Iterator, Sequence
@@ -25,10 +26,7 @@ from drkit.cluster.sql.session import (
 )
 from drkit.common import process
 from drkit.common.errors import DrkitError, PreflightFailed, RestoreFailed, SourceFailed, TargetNotEmpty
-from drkit.common.retries import (
-    Backoff,
-    retry,
-)
+from drkit.common.retries import Backoff, retry
 from drkit.common.text_format import join_truncated
 from drkit.common.values import Ref
 from drkit.common.waiting import poll
@@ -43,8 +41,9 @@ from drkit.sources.postgres.restore.staging_database import database_exists, fin
 from drkit.sources.postgres.source_settings import neutralize_session
 from drkit.vault.points.descriptor import SourceEntry
 
-MAX_LISTED_OBJECTS = 5
+_log = logging.getLogger(__name__)
 
+MAX_LISTED_OBJECTS = 5
 
 _OUT_OF_CONNECTIONS = re.compile("too many c|connection slots")
 _FAILOVER_BACKOFF = Backoff(attempts=4, first_pause=2.0)
@@ -92,6 +91,7 @@ def check_database(database: TargetDatabase, *, must_be_empty: bool, accept_data
             is missing.
     """
     server = current_server(database.destination)
+
     with maintenance_session(server) as session:
         _require_primary(session, server)
         _check_versions(session, server, database)
@@ -107,9 +107,11 @@ def check_database(database: TargetDatabase, *, must_be_empty: bool, accept_data
     with database_session(server) as session:
         if must_be_empty and database.swaps and system_catalog.list_user_objects(session):
             _require_rename(session, server)
+
         _require_create(session, server)
         if must_be_empty:
             require_empty(session, server)
+
         if not accept_data_loss:
             _check_prepared_database(session, server, database)
 
@@ -136,11 +138,13 @@ def list_reasons_to_recreate(session: SqlSession, server: DatabaseServer, databa
     if not (conflicts and _may_replace(session, server)):
         return []
 
-    is_possible = not (
-        target_fit.list_missing_locales(session, database.details)
-        or _list_unobtainable_extensions(session, server, database)
-    )
-    return conflicts if is_possible else []
+    # In these cases, a new database would not fit either.
+    if target_fit.list_missing_locales(session, database.details):
+        return []
+    if _list_unobtainable_extensions(session, server, database):
+        return []
+
+    return conflicts
 
 
 def _describe_conflicts(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> list[str]:
@@ -149,6 +153,7 @@ def _describe_conflicts(session: SqlSession, server: DatabaseServer, database: T
 
 
 def _list_unobtainable_extensions(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> list[str]:
+    """Return the dump's extensions that a new database can get neither from the user nor from ``template1``."""
     denied = target_fit.list_denied_in_new_database(session, server, database.details)
     if denied and target_fit.template_provides(server, database.details, denied):
         return []
@@ -251,7 +256,8 @@ def _require_locales(session: SqlSession, server: DatabaseServer, database: Targ
 
 
 def _require_primary(session: SqlSession, server: DatabaseServer) -> None:
-    if fetch_one(session, "select pg_is_in_recovery()")[0]:
+    (is_standby,) = fetch_one(session, "select pg_is_in_recovery()")
+    if is_standby:
         raise PreflightFailed(
             f"{server.display_name} is a standby, which accepts no writes",
             "restore to the primary, or promote this server",
@@ -266,6 +272,7 @@ def _require_create(session: SqlSession, server: DatabaseServer) -> None:
                   or exists (select from pg_namespace where nspname = 'public' and has_schema_privilege(oid, 'create')),
                   current_user""",
     )
+
     if not allowed:
         raise PreflightFailed(
             f"{server.display_name}: {user} may not create objects in the database",
@@ -281,6 +288,7 @@ def _check_versions(session: SqlSession, server: DatabaseServer, database: Targe
             f"{server.display_name} is PostgreSQL {major}, the dump is from {database.major}",
             f"restore into PostgreSQL {database.major} or newer",
         )
+
     details = database.details
     server.check_can_load(max(major, client_major(details)), details.dump_format, details.disk_bytes)
 
@@ -358,7 +366,8 @@ def database_session(server: DatabaseServer) -> Iterator[ManagedSession]:
         session = server.connect()
     except SourceFailed as error:
         raise PreflightFailed(error.message, error.hint, transient=error.transient) from error
-    with _translate_errors(server, session):
+
+    with _use_session(server, session):
         yield session
 
 
@@ -372,9 +381,11 @@ def maintenance_session(server: DatabaseServer) -> Iterator[ManagedSession]:
         except SourceFailed as error:
             first_error = first_error or PreflightFailed(error.message, error.hint, transient=error.transient)
             continue
-        with _translate_errors(server, session):
+
+        with _use_session(server, session):
             yield session
         return
+
     assert first_error is not None  # noqa: S101 - every connection attempt failed
     raise first_error
 
@@ -396,13 +407,17 @@ def log_in(server: DatabaseServer, major: int, login: Login) -> tuple[PgRestore,
                 transient=error.transient,
             ) from error
         return None
-    if fetch_one(session, "select session_user")[0] != login.user:  # a pooler may use one role for all clients
+
+    (session_user,) = fetch_one(session, "select session_user")
+    if session_user != login.user:  # a pooler may use one role for all clients
         session.close()
         return None
+
     return restricted.pg_restore(major), session
 
 
 def _admits(server: DatabaseServer) -> bool:
+    """Return whether the server's user can connect to one of the maintenance databases."""
     try:
         with maintenance_session(server):
             return True
@@ -411,7 +426,8 @@ def _admits(server: DatabaseServer) -> bool:
 
 
 @contextmanager
-def _translate_errors(server: DatabaseServer, session: ManagedSession) -> Iterator[None]:
+def _use_session(server: DatabaseServer, session: ManagedSession) -> Iterator[None]:
+    """Give a session neutral settings, turn its failed statements into ``RestoreFailed``, and close it at the end."""
     try:
         neutralize_session(session)
         yield
@@ -440,6 +456,7 @@ def retry_on_failover(destination: RestoreDestination, step: Callable[[DatabaseS
             if server.has_failed_over(error):
                 error.transient = True
                 failovers.append(error)
+                _log.info("attempt %d has failed because its PostgreSQL server was lost", len(failovers))
             raise
 
     return retry(attempt, lambda error: _FAILOVER_BACKOFF if error in failovers else None)
@@ -450,13 +467,14 @@ def wait_for_replicas(session: SqlSession) -> None:
 
     The wait is bounded. Replicas that are not streaming yet are ignored, because they cannot be promoted.
     """
-    position = quote_literal(str(fetch_one(session, "select pg_catalog.pg_current_wal_lsn()::text")[0]))
+    (position,) = fetch_one(session, "select pg_catalog.pg_current_wal_lsn()::text")
     query = "select count(*) from pg_catalog.pg_stat_replication where state = 'streaming' and flush_lsn < "
-    poll(
-        lambda: not fetch_one(session, query + position)[0],
-        seconds=_REPLICATION_TIMEOUT_SECONDS,
-        interval=_REPLICATION_POLL_SECONDS,
-    )
+
+    def have_caught_up() -> bool:
+        (replicas_behind,) = fetch_one(session, query + quote_literal(str(position)))
+        return not replicas_behind
+
+    poll(have_caught_up, seconds=_REPLICATION_TIMEOUT_SECONDS, interval=_REPLICATION_POLL_SECONDS)
 
 
 @dataclass(frozen=True)
@@ -496,11 +514,13 @@ class InstanceServer(PodDatabase):
         """
         if error.transient or indicates_server_loss(error.message):
             return True
+
         for _ in range(_POD_CHECKS_AFTER_ERROR):
             with suppress(SourceFailed):  # an API outage says nothing about the instance
                 if not cnpg.is_still_ready(self.kube.kube, self.instance):
                     return True
             process.pause(_WATCH_POLL_SECONDS)
+
         return False
 
 
@@ -530,7 +550,9 @@ class WatchedPodExec:
         polls = 0
         while not finished.wait(_WATCH_POLL_SECONDS):
             polls += 1
-            if process.is_stopping() or (polls % _POLLS_PER_POD_CHECK == 0 and self._was_replaced()):
+            is_check_due = polls % _POLLS_PER_POD_CHECK == 0
+
+            if process.is_stopping() or (is_check_due and self._was_replaced()):
                 command.abort()
                 return
 
