@@ -71,6 +71,11 @@ nav:
       - CloudNativePG: cloudnative-pg.md
       - Guarantees: guarantees.md
       - Security: security.md
+  - Design:
+      - Architecture: design/architecture.md
+      - Stored formats: design/formats.md
+      - WAL archiving: design/wal.md
+      - Phases of a restore: design/restore.md
   - Project:
       - Tests and speed: testing.md
       - Drill results: drill-results.md
