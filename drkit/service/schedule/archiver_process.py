@@ -18,36 +18,45 @@ from drkit.interfaces.continuous_archive import archive_until
 from drkit.sources.kinds import continuous_archives
 from drkit.vault.site import Site, open_site
 
-_ARCHIVER_RESTART_SECONDS = 5.0
+_POLL_SECONDS = 1.0
+_GRACE_SECONDS = 15.0
+_RESTART_PAUSE_SECONDS = 5.0
 
 
 def run_wal_archiver(site: Site, reporter: Reporter) -> NoReturn:
-    """Archive until a signal arrives. Start again when ``drkit.yaml`` or the kubeconfig changes, as after a restore."""
-    files = [path for path in (site.file, site.config.cluster.kubeconfig) if isinstance(path, Path)]
+    """Archive until a signal arrives.
 
-    def read_files() -> list[bytes]:
-        return [path.read_bytes() for path in files if path.is_file()]
+    When ``drkit.yaml`` or the kubeconfig changes, as after a restore, this process replaces itself with a new archiver.
+    If the new configuration cannot be used, it warns and continues with the old one.
+    """
+    watched_files = [path for path in (site.file, site.config.cluster.kubeconfig) if isinstance(path, Path)]
 
-    seen = read_files()
+    def read_contents() -> list[bytes]:
+        return [path.read_bytes() for path in watched_files if path.is_file()]
 
-    def has_changed() -> bool:
-        nonlocal seen
+    last_contents = read_contents()
+
+    def has_usable_change() -> bool:
+        nonlocal last_contents
         try:
-            before = seen
-            seen = read_files()
-            return before != seen and bool(open_site(site.file))
+            contents = read_contents()
+            if contents == last_contents:
+                return False
+
+            last_contents = contents
+            open_site(site.file)  # raises if the configuration is invalid
         except (DrkitError, OSError) as error:
             reporter.warn(f"WAL archiving continues with the old configuration: {error}")
             return False
 
-    archive_until(continuous_archives(site, reporter), has_changed)
+        return True
+
+    archive_until(continuous_archives(site, reporter), has_usable_change)
+
+    # The threads that archive cannot be stopped, so the whole process is replaced.
     reporter.note("the configuration has changed: restarting the WAL archiver")
     process.stop_all()
     os.execv(sys.executable, _archiver_argv(site.file))  # noqa: S606 - drkit itself
-
-
-def _archiver_argv(config_file: Path) -> list[str]:
-    return [*process.DRKIT_ARGV, "schedule", "run", "--only-wal", "--config", str(config_file)]
 
 
 @contextmanager
@@ -58,23 +67,41 @@ def supervise_wal_archiver(config_file: Path, log: Log) -> Iterator[None]:
     """
     stopping = threading.Event()
     argv = _archiver_argv(config_file)
-    env = {**os.environ, LOG_FORMAT_VARIABLE: "json" if isinstance(log, JsonLog) else "text"}
+    log_format = "json" if isinstance(log, JsonLog) else "text"
+    env = {**os.environ, LOG_FORMAT_VARIABLE: log_format}
 
     def supervise() -> None:
         with suppress(KeyboardInterrupt):  # drkit is shutting down
             while not stopping.is_set():
-                child = process.spawn(argv, env=env, stdout=subprocess.DEVNULL, stderr=sys.stderr.fileno())
-                while child.poll() is None and not stopping.wait(1.0):
-                    pass
-                process.stop(child, grace_period=15.0)
-                if not stopping.wait(_ARCHIVER_RESTART_SECONDS):
-                    log.emit(LogLevel.WARNING, f"the WAL archiver exited with status {child.returncode}: restarting it")
+                status = _run_archiver_process(argv, env, stopping)
+                if stopping.wait(_RESTART_PAUSE_SECONDS):
+                    return
+
+                log.emit(LogLevel.WARNING, f"the WAL archiver exited with status {status}: restarting it")
 
     thread = threading.Thread(target=supervise, name="WAL archiver", daemon=True)
     thread.start()
+
     try:
         yield
     finally:
         stopping.set()
-        with shutdown.reverting():  # the archiver enforces the deadline itself
+        # Postpone this process's shutdown deadline. The archiver is a drkit process too, and enforces its own.
+        with shutdown.reverting():
             thread.join()
+
+
+def _run_archiver_process(argv: list[str], env: dict[str, str], stopping: threading.Event) -> int:
+    """Run the archiver until it exits or ``stopping`` is set, and return its exit status."""
+    child = process.spawn(argv, env=env, stdout=subprocess.DEVNULL, stderr=sys.stderr.fileno())
+
+    while child.poll() is None:
+        if stopping.wait(_POLL_SECONDS):
+            break
+
+    process.stop(child, grace_period=_GRACE_SECONDS)
+    return child.returncode
+
+
+def _archiver_argv(config_file: Path) -> list[str]:
+    return [*process.DRKIT_ARGV, "schedule", "run", "--only-wal", "--config", str(config_file)]

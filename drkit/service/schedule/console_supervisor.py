@@ -1,4 +1,8 @@
-"""Start the process that answers the web console when a request is waiting. ``drkit.web`` describes the design."""
+"""Start the worker that answers the web console when a request is waiting.
+
+The console's web server has no keys. It leaves each request as a file, and a separate process, the worker, writes the
+answer. The worker exits when it is idle. ``drkit.web`` describes the design.
+"""
 
 from __future__ import annotations
 
@@ -19,20 +23,23 @@ from drkit.service.schedule.job_process import run_job_process
 from drkit.vault.points.archive_names import slug
 
 _POD_DIRECTORY = Path("/var/lib/drkit/console")
-"""The chart mounts both subdirectories in both containers of the Deployment."""
+"""The Helm chart mounts ``requests`` and ``answers`` here, in both containers of the Deployment."""
 _POLL_SECONDS = 0.25
 _PAUSE_AFTER_FAILURE_SECONDS = 10.0
 
 
 @dataclass(frozen=True)
 class ConsoleDirectory:
-    """All that the web process shares with the rest of drkit. It may write only to ``requests``."""
+    """All that the web server shares with the rest of drkit. The web server may write only to ``requests``."""
 
     path: Path
 
     @classmethod
     def of(cls, config: Config) -> Self:
-        return cls(_POD_DIRECTORY if config.is_in_pod else state.cache_dir() / "console" / slug(config.cluster.name))
+        """Return the directory of the configured cluster, without creating it."""
+        if config.is_in_pod:
+            return cls(_POD_DIRECTORY)
+        return cls(state.cache_dir() / "console" / slug(config.cluster.name))
 
     @property
     def requests(self) -> Path:
@@ -51,23 +58,36 @@ class ConsoleDirectory:
 def supervise_console(
     config: Config, file: Path, log: Log, is_due: Callable[[], bool] = lambda: True
 ) -> Iterator[None]:
-    """Have requests answered during the block, whenever ``is_due`` returns true."""
+    """Watch for requests during the block, and start the worker when there are any.
+
+    Args:
+        is_due: returns False while the requests are to be left to another process, such as the scheduler.
+    """
     directory = ConsoleDirectory.of(config)
     stopping = threading.Event()
     command = (*process.DRKIT_ARGV, "schedule", "console", str(directory.path), "--config", str(file))
 
     def relay(line: str) -> None:
+        """Log the worker's errors, and the messages of its jobs. The console's pages show everything else."""
         level, message, fields = progress.parse_log_line(line)
-        if "job" in fields or (level is LogLevel.ERROR and not stopping.is_set()):  # pages show everything else
+        is_from_job = "job" in fields
+        is_unexpected_error = level is LogLevel.ERROR and not stopping.is_set()
+
+        if is_from_job or is_unexpected_error:
             log.emit(level, message, **{"job": "console", **fields})
 
     def supervise() -> None:
         while not stopping.wait(_POLL_SECONDS):
-            if directory.waiting() and is_due() and not _run_worker(directory, command, stopping, relay):
+            if not directory.waiting() or not is_due():
+                continue
+
+            has_succeeded = _run_worker(directory, command, stopping, relay)
+            if not has_succeeded:
                 log.emit(LogLevel.ERROR, "the process that answers the web console has failed")
                 stopping.wait(_PAUSE_AFTER_FAILURE_SECONDS)
 
-    with ThreadPoolExecutor(1, "console") as pool:  # a signal interrupts only the main thread
+    # A signal interrupts only the main thread, which then has to stop the other one.
+    with ThreadPoolExecutor(max_workers=1, thread_name_prefix="console") as pool:
         try:
             pool.submit(supervise)
             yield
@@ -81,9 +101,14 @@ def _run_worker(
     """Run the worker until it is idle, unless another one is running. Return False if it has failed."""
     with suppress(OSError), state.open_directory(directory.answers) as handle:
         if not state.try_lock(handle):
+            return True  # the lock's holder answers the requests
+
+        result = run_job_process(command, limit=math.inf, stopping=stopping, on_line=relay)
+        if result.outcome is not JobOutcome.FAILED:
             return True
-        if run_job_process(command, math.inf, stopping, relay).outcome is not JobOutcome.FAILED:
-            return True
-        for path in directory.waiting():  # one of them may be the cause
-            path.unlink(missing_ok=True)
+
+        # One of the requests may have caused the failure, and would make the next worker fail too.
+        for request in directory.waiting():
+            request.unlink(missing_ok=True)
+
     return False

@@ -1,7 +1,8 @@
 """Start jobs when they are due.
 
-There is one clock. Every second, it is compared with the job records, and APScheduler gets the due jobs to run at once:
-each in a thread, and never twice at a time. No timer is set for later, so none is wrong after the clock has changed.
+Every second, the daemon compares the clock with the job records, and passes the due jobs to APScheduler to run at once.
+APScheduler runs each job in a thread, and never twice at a time. No timer is set for later, so no timer is wrong after
+the clock has changed.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from drkit.service.schedule.jobs import ScheduledJob
 
 _TICK_SECONDS = 1.0
 _LOCK_SECONDS = 1.0
-"""Longer than a status check holds the lock."""
+"""How long to wait for the scheduler's lock. A status check also takes it, but for a shorter time."""
 
 
 class Daemon:
@@ -35,8 +36,11 @@ class Daemon:
     def __init__(self, jobs: Sequence[ScheduledJob], context: SchedulerContext) -> None:
         self._context = context
         self._runners = [JobRunner(job, context) for job in jobs]
-        self._scheduler = BackgroundScheduler(timezone=UTC, executors={"default": JobExecutor(max(1, len(jobs)))})
+
+        executor = JobExecutor(max_workers=max(1, len(jobs)))
+        self._scheduler = BackgroundScheduler(timezone=UTC, executors={"default": executor})
         self._scheduler.add_listener(self._log_failure, EVENT_JOB_ERROR)
+
         # APScheduler warns when it skips a job that is still running, which is intended here.
         logging.getLogger("apscheduler").setLevel(logging.CRITICAL)
 
@@ -47,14 +51,20 @@ class Daemon:
         Raises:
             SchedulerLocked: another process runs this cluster's jobs.
         """
-        cluster = self._context.cluster
         with state.exclusive_lock(
-            lock_name(cluster), "drkit schedule run", _LOCK_SECONDS, _already_running_error, lambda _: None
+            lock_name(self._context.cluster),
+            activity="drkit schedule run",
+            wait=_LOCK_SECONDS,
+            make_error=_already_running_error,
+            on_wait=lambda _: None,
         ):
             for runner in self._runners:
                 runner.recover()
+
             self._scheduler.start()
-            with ThreadPoolExecutor(1, "scheduler") as pool:  # a signal interrupts only the main thread
+
+            # A signal interrupts only the main thread, which then has to stop the other one.
+            with ThreadPoolExecutor(max_workers=1, thread_name_prefix="scheduler") as pool:
                 try:
                     pool.submit(self._tick_until_stopped)
                     yield
@@ -78,7 +88,9 @@ class Daemon:
                 self.start_due_jobs()
             except Exception as error:  # noqa: BLE001 - this thread must survive to try again
                 self._context.log.emit(LogLevel.ERROR, f"cannot determine due jobs: {type(error).__name__}: {error}")
+
             self._context.stopping.wait(_TICK_SECONDS)
+
         self._scheduler.remove_all_jobs()  # APScheduler fails if it starts a job during its shutdown
         self._scheduler.shutdown(wait=True)
 

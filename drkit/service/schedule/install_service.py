@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import subprocess
 import sys
@@ -21,17 +22,26 @@ from drkit.service.schedule.job_records import read_scheduler_facts
 from drkit.service.schedule.systemd_unit import generate_unit
 from drkit.vault.points.archive_names import slug
 
+_log = logging.getLogger(__name__)
+
 INSTALL_VARIABLE = "DRKIT_INSTALL_SERVICE"
-"""With the value 0, drkit installs no service."""
+"""If this environment variable is 0, drkit installs no service."""
+
 _UNITS = Path("/etc/systemd/system")
 _SYSTEMD_MARKER = Path("/run/systemd/system")
-_SECONDS = 60.0
+
+_INSTALL_SECONDS = 60.0
+_START_SECONDS = 60.0
+_START_POLL_SECONDS = 0.2
 _PASSWORD_SECONDS = 300
-"""A rebuild must go on to verify its backup, also if the user has left the terminal."""
-_SCRIPT = (
+"""Limits the wait for sudo's password: a rebuild must go on to verify its backup, even if the user has left."""
+
+_INSTALL_SCRIPT = (
     'umask 022 && cat >"$1/$2.new" && mv "$1/$2.new" "$1/$2"'
     ' && systemctl daemon-reload && systemctl enable "$2" && systemctl restart "$2"'
 )
+"""Writes its stdin to the directory ``$1`` as the unit ``$2``, and starts that unit."""
+
 _RUN_HINT = "keep this running: drkit schedule run"
 _RETRY = "drkit schedule install"
 
@@ -42,60 +52,129 @@ def install_schedule(config: Config, file: Path, reporter: Reporter | None = Non
     Args:
         reporter: if it writes to a terminal, sudo may ask for the user's password there.
     """
-    facts = read_scheduler_facts(config)
-    message = "the scheduler is running" if facts.running else "another scheduler runs the jobs"
-    if not (facts.running or facts.external):
-        try:
-            message = f"the scheduler is running as {_install(config, file, reporter)}"
-        except DrkitError as error:
-            return Finding.from_error(error, "schedule").replace(message=f"no backup is scheduled: {error.message}")
-    return Finding(severity=Severity.OK, subject="schedule", message=message)
+    scheduler = read_scheduler_facts(config)
+    if scheduler.running:
+        return _success("the scheduler is running")
+    if scheduler.external:
+        return _success("another scheduler runs the jobs")
+
+    try:
+        unit_name = _install(config, file, reporter)
+    except DrkitError as error:
+        return Finding.from_error(error, "schedule").replace(message=f"no backup is scheduled: {error.message}")
+
+    return _success(f"the scheduler is running as {unit_name}")
 
 
 def find_volatile_setup(config: Config, file: Path) -> PreflightFailed | None:
-    """Return an error if the next boot removes the configuration or one of its keys."""
-    values = (reference.value for reference in find_secret_references(config))
-    for path in (file, *(value.file if isinstance(value, Secret) else value for value in values)):
-        # Tools such as systemd's credentials fill /run again at each boot.
-        if path and state.is_in_memory(path) and (path == file or not path.is_relative_to("/run")):
+    """Return an error if the next boot removes the configuration or one of its keys, and otherwise None."""
+    for path in (file, *_key_files(config)):
+        # Tools such as systemd's credentials write the keys in /run again at each boot.
+        is_recreated_at_boot = path != file and path.is_relative_to("/run")
+
+        if state.is_in_memory(path) and not is_recreated_at_boot:
             return PreflightFailed(
                 f"{path} is in memory, so the service would stop working after a reboot",
                 "move it to a disk; for an opened escrow bundle: drkit adopt",
             )
+
     return None
 
 
-def _install(config: Config, file: Path, reporter: Reporter | None) -> str:
-    _require_installable(config, file)
-    text = generate_unit(config, file)
+def _key_files(config: Config) -> list[Path]:
+    paths = []
+    for reference in find_secret_references(config):
+        path = reference.value.file if isinstance(reference.value, Secret) else reference.value
+        if path is not None:
+            paths.append(path)
 
-    hint = f"on a terminal, where sudo can ask for your password: {_RETRY}" if os.geteuid() else _RETRY
+    return paths
+
+
+def _success(message: str) -> Finding:
+    return Finding(severity=Severity.OK, subject="schedule", message=message)
+
+
+def _install(config: Config, file: Path, reporter: Reporter | None) -> str:
+    """Install the unit, wait until its scheduler runs, and return the unit's name."""
+    _require_installable(config, file)
+    unit_text = generate_unit(config, file)
+
+    hint = _RETRY if _is_root() else f"on a terminal, where sudo can ask for your password: {_RETRY}"
     try:
-        name = _unit_name(config, text)
-        status, errors = _run_as_root(["sh", "-c", _SCRIPT, "sh", str(_UNITS), name], text, reporter)
+        name = _choose_unit_name(config, unit_text)
+        result = _run_as_root(["sh", "-c", _INSTALL_SCRIPT, "sh", str(_UNITS), name], unit_text, reporter)
     except (OSError, process.DeadlineExceeded) as error:
         raise PreflightFailed(f"cannot install the service: {error}", hint) from error
-    if status != 0:
-        raise PreflightFailed(f"cannot install {name}: {process.tail(errors) or f'exit status {status}'}", hint)
 
-    if not poll(lambda: read_scheduler_facts(config).running, seconds=_SECONDS, interval=0.2):
+    if result.status != 0:
+        reason = process.tail(result.stderr) or f"exit status {result.status}"
+        raise PreflightFailed(f"cannot install {name}: {reason}", hint)
+
+    if not poll(lambda: read_scheduler_facts(config).running, seconds=_START_SECONDS, interval=_START_POLL_SECONDS):
         raise PreflightFailed(f"{name} did not start", f"sudo journalctl --unit {name}")
     return name
 
 
-def _run_as_root(argv: list[str], stdin: str, reporter: Reporter | None) -> tuple[int, str]:
-    """Return the command's exit status and its standard error."""
-    is_root = os.geteuid() == 0
-    if not is_root and isinstance(reporter, TerminalReporter) and _is_in_foreground():
+def _require_installable(config: Config, file: Path) -> None:
+    if os.environ.get(INSTALL_VARIABLE) == "0":
+        raise PreflightFailed(f"{INSTALL_VARIABLE} is 0", _RUN_HINT)
+    if is_disposable(config.drills.provider):
+        raise PreflightFailed("a practice cluster gets no service", _RUN_HINT)
+    if not _SYSTEMD_MARKER.is_dir():
+        raise PreflightFailed("this machine does not run systemd", _RUN_HINT)
+
+    if error := find_volatile_setup(config, file):
+        raise error
+
+    # A service does not inherit the user's environment.
+    variables = _secret_variables(config)
+    if variables and not os.access(ENVIRONMENT_FILE, os.F_OK):
+        raise PreflightFailed(
+            f"a service would not have {', '.join(variables)}",
+            f"write NAME=VALUE lines to {ENVIRONMENT_FILE} (mode 0600), then: {_RETRY}",
+        )
+
+
+def _secret_variables(config: Config) -> list[str]:
+    """Return the names of the environment variables that hold secrets, except for those of restore targets."""
+    variables = set()
+    for reference in find_secret_references(config):
+        section = reference.config_path[0]
+        if section != "targets" and isinstance(reference.value, Secret) and reference.value.env:
+            variables.add(reference.value.env)
+
+    return sorted(variables)
+
+
+def _choose_unit_name(config: Config, unit_text: str) -> str:
+    """Return ``drkit.service``, or ``drkit-CLUSTER.service`` if the former belongs to another cluster."""
+    default_unit = _UNITS / "drkit.service"
+    if not default_unit.exists():
+        return default_unit.name
+
+    # A unit's description ends with the name of its cluster.
+    description = next(line for line in unit_text.splitlines() if line.startswith("Description="))
+    if description in default_unit.read_text(encoding="utf-8").splitlines():
+        return default_unit.name
+
+    _log.info("keeping %s: it does not belong to cluster %s", default_unit.name, config.cluster.name)
+    return f"drkit-{slug(config.cluster.name)}.service"
+
+
+def _run_as_root(argv: list[str], stdin: str, reporter: Reporter | None) -> process.Completed:
+    if _is_root():
+        return process.run(argv, stdin=stdin.encode(), deadline=_INSTALL_SECONDS)
+
+    if isinstance(reporter, TerminalReporter) and _is_in_foreground():
         with reporter.paused():
             return _run_with_password(argv, stdin)
 
-    sudo = [] if is_root else ["sudo", "--non-interactive"]
-    result = process.run([*sudo, *argv], stdin=stdin.encode(), deadline=_SECONDS)
-    return result.status, result.stderr
+    _log.info("running sudo without a password: there is no terminal on which it could ask for one")
+    return process.run(["sudo", "--non-interactive", *argv], stdin=stdin.encode(), deadline=_INSTALL_SECONDS)
 
 
-def _run_with_password(argv: list[str], stdin: str) -> tuple[int, str]:
+def _run_with_password(argv: list[str], stdin: str) -> process.Completed:
     # timeout sends SIGTERM, after which sudo turns the terminal's echo on again.
     timeout = ["timeout", "--foreground", str(_PASSWORD_SECONDS)]
     sudo = ["sudo", "--prompt=[sudo] password for %p, to install drkit's service: "]
@@ -108,38 +187,16 @@ def _run_with_password(argv: list[str], stdin: str) -> tuple[int, str]:
         capture_output=True,
         check=False,
     )
-    return result.returncode, result.stderr.decode(errors="replace")
+    return process.Completed(result.returncode, result.stdout, result.stderr.decode(errors="replace"))
+
+
+def _is_root() -> bool:
+    return os.geteuid() == 0
 
 
 def _is_in_foreground() -> bool:
+    """Return whether stderr is a terminal, and this process may read from it."""
     try:
         return os.tcgetpgrp(sys.stderr.fileno()) == os.getpgrp()
     except OSError:
         return False
-
-
-def _require_installable(config: Config, file: Path) -> None:
-    if os.environ.get(INSTALL_VARIABLE) == "0":
-        raise PreflightFailed(f"{INSTALL_VARIABLE} is 0", _RUN_HINT)
-    if is_disposable(config.drills.provider):
-        raise PreflightFailed("a practice cluster gets no service", _RUN_HINT)
-    if not _SYSTEMD_MARKER.is_dir():
-        raise PreflightFailed("this machine does not run systemd", _RUN_HINT)
-    if error := find_volatile_setup(config, file):
-        raise error
-    needed = (item.value for item in find_secret_references(config) if item.config_path[0] != "targets")
-    variables = sorted({value.env for value in needed if isinstance(value, Secret) and value.env})
-    if variables and not os.access(ENVIRONMENT_FILE, os.F_OK):
-        raise PreflightFailed(
-            f"a service would not have {', '.join(variables)}",
-            f"write NAME=VALUE lines to {ENVIRONMENT_FILE} (mode 0600), then: {_RETRY}",
-        )
-
-
-def _unit_name(config: Config, text: str) -> str:
-    """Leave ``drkit.service`` alone if it belongs to another cluster."""
-    default = _UNITS / "drkit.service"
-    description = next(line for line in text.splitlines() if line.startswith("Description="))
-    if default.exists() and description not in default.read_text(encoding="utf-8").splitlines():
-        return f"drkit-{slug(config.cluster.name)}.service"
-    return default.name

@@ -15,7 +15,7 @@ from drkit.service.schedule.job_queue import schedule_dir
 from drkit.service.schedule.job_records import FinishedRun
 
 RETAINED_LOGS = 60
-"""The runs to keep of each job."""
+"""The number of runs whose logs are kept, for each job."""
 _MAX_BYTES = 128 * 1024
 """Beyond this size a log gets only warnings and errors, and beyond twice this size only the result."""
 
@@ -29,11 +29,13 @@ class LogLine(Value):
 
 
 class JobLog(Value):
-    """One run, which is named after its start. It has no result while it is running."""
+    """The log of one run."""
 
     job: str
     run: str
+    """The run's name, which is the time of its start, such as ``20250131T030000Z``."""
     result: FinishedRun | None
+    """None while it is running."""
     lines: tuple[LogLine, ...] = ()
 
 
@@ -47,33 +49,43 @@ class JobLogs:
     def add(self, started: datetime, entry: LogLine | FinishedRun) -> None:
         """Add a message or the result to the log of the run that started at this time."""
         path = self._directory / f"{started:%Y%m%dT%H%M%SZ}.jsonl"
+
         with suppress(OSError):
             if not path.exists():
-                self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-                for old in self._paths()[RETAINED_LOGS - 1 :]:
-                    old.unlink()
+                self._make_room_for_new_log()
             elif isinstance(entry, LogLine):
-                if path.stat().st_size > (_MAX_BYTES if entry.level is LogLevel.INFO else 2 * _MAX_BYTES):
+                max_bytes = _MAX_BYTES if entry.level is LogLevel.INFO else 2 * _MAX_BYTES
+                if path.stat().st_size > max_bytes:
                     return
                 entry = entry.replace(message=shorten(entry.message))
+
             _journal(path).append(entry, sync=False)
 
     def list_runs(self) -> Iterator[JobLog]:
         """Yield the readable logs without their messages, newest first."""
-        for path in self._paths():
+        for path in self._paths_newest_first():
             with suppress(OSError, ValueError):
-                last = _journal(path).last()
-                yield JobLog(job=self._job, run=path.stem, result=last if isinstance(last, FinishedRun) else None)
+                last_entry = _journal(path).last()
+                result = last_entry if isinstance(last_entry, FinishedRun) else None
+                yield JobLog(job=self._job, run=path.stem, result=result)
 
     def with_lines(self, listed: JobLog) -> JobLog:
-        """Return a listed log with its messages, if they can be read."""
+        """Return a log from ``list_runs`` with its messages, or unchanged if they cannot be read."""
         try:
             entries = _journal(self._directory / f"{listed.run}.jsonl").read()
-            return listed.replace(lines=tuple(entry for entry in entries if isinstance(entry, LogLine)))
+            lines = tuple(entry for entry in entries if isinstance(entry, LogLine))
         except (OSError, ValueError):
             return listed
 
-    def _paths(self) -> list[Path]:
+        return listed.replace(lines=lines)
+
+    def _make_room_for_new_log(self) -> None:
+        self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+
+        for old_log in self._paths_newest_first()[RETAINED_LOGS - 1 :]:
+            old_log.unlink()
+
+    def _paths_newest_first(self) -> list[Path]:
         return sorted(self._directory.glob("*.jsonl"), reverse=True)
 
 

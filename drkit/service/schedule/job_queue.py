@@ -1,15 +1,24 @@
 """The order in which jobs get the vaults and the cluster, among all processes and pods that share a state directory.
 
-A job holds a numbered ticket while it waits or runs. It starts when no running job and no earlier ticket names one of
-its resources, so it gets all at once, and cannot deadlock. A ticket is a locked file, which ends with its process.
+A job holds a numbered *ticket* while it waits or runs. The ticket names the job's *resources*: the vaults, and possibly
+the cluster, that it needs for itself. The job starts when no running job and no earlier ticket names one of these. It
+gets all its resources at once, so jobs cannot deadlock.
 
-A job that transfers volumes can run for a day, so there are two exceptions. Tickets that wait for it delay no other
-job. Urgent jobs wait for it only during ``EXCLUSIVE_PERIOD``; after that, the vaults' own locks keep them apart.
+A job that transfers volumes can run for a day, so there are two exceptions:
+
+- A ticket that waits for such a transfer delays no other job.
+- An urgent job waits only during the transfer's first ``EXCLUSIVE_PERIOD``. After that, both run, and the vaults' own
+  locks keep them apart.
+
+A ticket is the file ``NUMBER.json``. It is valid while its process locks it, so it ends with that process. Ticket 0 is
+the *reservation*, for a job that continues on another node. It has no process, and is valid until a fixed time.
+A lock on the directory lets only one process at a time take a ticket or decide to start.
 """
 
 from __future__ import annotations
 
 import fcntl
+import logging
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
@@ -23,6 +32,8 @@ from drkit.common.values import Timestamp, Value
 from drkit.service.schedule.jobs import ScheduledJob
 from drkit.vault.points.archive_names import slug
 
+_log = logging.getLogger(__name__)
+
 EXCLUSIVE_PERIOD = timedelta(minutes=30)
 _POLL_SECONDS = 0.2
 
@@ -33,30 +44,46 @@ def schedule_dir(cluster: str) -> Path:
 
 
 class JobTicket(Value):
-    """A job's place in the queue. The job runs from ``since``. A reservation has ``until``, and no process."""
+    """A job's place in the queue."""
 
     job: str
     uses: frozenset[str]
+    """The job's resources."""
     since: Timestamp | None = None
+    """When the job started to run; None while it waits."""
     until: Timestamp | None = None
+    """When the reservation expires; None for all other tickets."""
     transfers_volumes: bool = False
 
     def conflicts_with(self, other: JobTicket) -> bool:
+        """Return whether both tickets are for the same job, or share a resource."""
         return self.job == other.job or bool(self.uses & other.uses)
 
 
-def find_blocker(job: ScheduledJob, own: int, tickets: Mapping[int, JobTicket], now: datetime) -> str:
-    """Return the name of a job that the holder of ticket number ``own`` must wait for, or an empty string."""
-    transfers = [ticket for ticket in tickets.values() if ticket.since and ticket.transfers_volumes]
+def find_blocker(job: ScheduledJob, own_number: int, tickets: Mapping[int, JobTicket], now: datetime) -> str:
+    """Return the name of a job that ``job`` must wait for, or an empty string if it may start.
+
+    Args:
+        own_number: the number of the ticket that ``job`` holds.
+        tickets: all valid tickets by their numbers.
+    """
+    own_ticket = _ticket_of(job)
+    running_transfers = [ticket for ticket in tickets.values() if ticket.since and ticket.transfers_volumes]
+
     for number, ticket in sorted(tickets.items()):
-        if number == own or not ticket.conflicts_with(_ticket_of(job)):
+        if number == own_number or not ticket.conflicts_with(own_ticket):
             continue
+
         if ticket.since is None:
-            blocks = number < own and not any(map(ticket.conflicts_with, transfers))
+            waits_for_transfer = any(ticket.conflicts_with(transfer) for transfer in running_transfers)
+            may_pass = own_number < number or waits_for_transfer
         else:
-            blocks = not (job.is_urgent and ticket.transfers_volumes and now - ticket.since > EXCLUSIVE_PERIOD)
-        if blocks:
+            is_long_transfer = ticket.transfers_volumes and now - ticket.since > EXCLUSIVE_PERIOD
+            may_pass = job.is_urgent and is_long_transfer
+
+        if not may_pass:
             return ticket.job
+
     return ""
 
 
@@ -69,22 +96,32 @@ class JobQueue:
 
     @contextmanager
     def acquire(self, job: ScheduledJob, stopping: threading.Event, on_wait: Callable[[str], None]) -> Iterator[bool]:
-        """Hold the job's resources during the block, and exclude its other runs. Yield False after ``stopping``.
+        """Wait for the job's resources, and hold them during the block. Other runs of the same job wait too.
 
         Args:
             on_wait: called once with the name of the blocking job, if there is one.
+
+        Yields:
+            Whether the job may run. It may not once ``stopping`` is set.
         """
         with ExitStack() as stack:
-            with suppress(OSError):  # a full disk must not stop the jobs; each vault still has its lock
-                own, file = self._enter(job, stack)
-                if blocker := self._try_start(job, own, file):
+            try:
+                number, file = self._take_ticket(job, stack)
+
+                blocker = self._try_start(job, number, file)
+                if blocker:
                     on_wait(blocker)
+
                 while blocker and not stopping.wait(_POLL_SECONDS):
-                    blocker = self._try_start(job, own, file)
+                    blocker = self._try_start(job, number, file)
+            except OSError:
+                # A full disk must not stop the jobs. Each vault still has its own lock.
+                _log.info("not queueing job %s: the queue's files cannot be read or written", job.name)
+
             yield not stopping.is_set()
 
     def has(self, job: str) -> bool:
-        """Return whether a job is waiting or running."""
+        """Return whether a job is waiting or running in any process; False if the queue cannot be read."""
         with suppress(OSError), self._locked():
             return any(ticket.job == job for ticket in self._read_tickets().values())
         return False
@@ -95,43 +132,55 @@ class JobQueue:
         self._reservation.write(JobTicket(job=job.name, uses=job.uses, since=now, until=until))
 
     def read_reservation(self) -> JobTicket | None:
+        """Return the reservation, which may have expired, or None if there is none."""
         return self._reservation.read()
 
     def release(self) -> None:
         """End the reservation."""
         self._reservation.remove()
 
-    def _enter(self, job: ScheduledJob, stack: ExitStack) -> tuple[int, BinaryIO]:
+    def _take_ticket(self, job: ScheduledJob, stack: ExitStack) -> tuple[int, BinaryIO]:
+        """Return the number and the locked file of a new ticket. The ticket is removed when ``stack`` is closed."""
         with self._locked():
-            number = max((int(path.stem) for path in self._directory.glob("*.json")), default=0) + 1
+            used_numbers = [int(path.stem) for path in self._directory.glob("*.json")]
+            number = max(used_numbers, default=0) + 1
+
             path = self._directory / f"{number}.json"
             file = stack.enter_context(path.open("xb", buffering=0))
             stack.callback(path.unlink, missing_ok=True)
+
             fcntl.flock(file, fcntl.LOCK_EX)
             file.write(_ticket_of(job).model_dump_json().encode())
+
         return number, file
 
-    def _try_start(self, job: ScheduledJob, own: int, file: BinaryIO) -> str:
-        """Return the job to wait for, or mark the ticket as running before another process can decide."""
+    def _try_start(self, job: ScheduledJob, number: int, file: BinaryIO) -> str:
+        """Return the job to wait for. If there is none, mark the ticket as running, and return an empty string."""
         with self._locked():
             now = datetime.now(UTC)
-            blocker = find_blocker(job, own, self._read_tickets(), now)
+            blocker = find_blocker(job, number, self._read_tickets(), now)
+
             if not blocker:
-                file.seek(0)  # in place, because the lock belongs to this file; the new text is longer
-                file.write(_ticket_of(job).replace(since=now).model_dump_json().encode())
+                # Write in place, because the lock belongs to this file. The new text is longer, and covers the old.
+                running_ticket = _ticket_of(job).replace(since=now)
+                file.seek(0)
+                file.write(running_ticket.model_dump_json().encode())
+
         return blocker
 
     def _read_tickets(self) -> dict[int, JobTicket]:
-        """Return the valid tickets by number, and remove the others. The caller must hold the directory's lock."""
+        """Return the valid tickets by number, and remove abandoned ones. The caller must hold the directory's lock."""
         tickets = {}
         for path in self._directory.glob("*.json"):
             with suppress(FileNotFoundError), path.open("rb") as file:
                 ticket = _ticket_file(path).read()
-                is_held = not state.try_lock(file.fileno())
-                if ticket and (is_held or (ticket.until and ticket.until > datetime.now(UTC))):
+                has_process = not state.try_lock(file.fileno())
+
+                if ticket and (has_process or _is_valid_reservation(ticket)):
                     tickets[int(path.stem)] = ticket
-                elif not is_held:
+                elif not has_process:
                     path.unlink()
+
         return tickets
 
     @contextmanager
@@ -140,6 +189,10 @@ class JobQueue:
         with state.open_directory(self._directory) as handle:
             fcntl.flock(handle, fcntl.LOCK_EX)
             yield
+
+
+def _is_valid_reservation(ticket: JobTicket) -> bool:
+    return ticket.until is not None and ticket.until > datetime.now(UTC)
 
 
 def _ticket_of(job: ScheduledJob) -> JobTicket:

@@ -1,4 +1,12 @@
-"""The state of each job between runs: its transitions, and its storage in one file per job."""
+"""The state of each job between runs: its transitions, and its storage in one file per job.
+
+A job is due while one of its due times lies after its record's ``handled_until``. How a run ends decides whether its
+due time counts as handled:
+
+- A success or a failure handles it. After a transient failure, some jobs are also retried before their next due time.
+- An interrupted run does not, so the scheduler repeats the run when it starts again.
+- A crash of the scheduler or the machine does not either, until it has happened ``_MAX_CRASHES`` times in a row.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +15,7 @@ from datetime import datetime, timedelta
 from pathlib import Path
 
 from drkit.common import state
-from drkit.common.errors import DrkitError, Interrupted
+from drkit.common.errors import DrkitError, Interrupted, VaultLocked, VaultUnreachable
 from drkit.common.findings import Finding
 from drkit.common.progress import Log, LogLevel, TextLog
 from drkit.common.retries import Backoff
@@ -30,14 +38,18 @@ from drkit.service.status.facts import JobFacts, SchedulerFacts
 from drkit.vault.points import archive_names
 from drkit.verify import recoverability
 
-TRANSIENT_EXIT_CODES = frozenset({10, 11})
-"""An unreachable or locked vault. Other errors mark themselves as transient in the JSON output."""
+TRANSIENT_EXIT_CODES = frozenset({VaultUnreachable.exit_code, VaultLocked.exit_code})
+"""These errors are always transient. Other errors mark themselves as transient in the command's JSON output."""
 _JOB_BACKOFF = Backoff(first_pause=600.0, longest_pause=3600.0)
 _MAX_RETRY_DELAY = timedelta(seconds=_JOB_BACKOFF.longest_pause)
+
 _MAX_CRASHES = 2
 """After this many crashes, a job waits for its next due time, since it may be causing them."""
 MISSED_AFTER = timedelta(minutes=5)
 """A run that starts later than this is reported as missed."""
+
+_KINDS_THAT_NEED_THE_CLUSTER = frozenset({BACKUP, WAL_LAG, HARDEN, DRILLS})
+"""These jobs fail while the cluster is lost. Once a new cluster is adopted, their earlier failures no longer count."""
 
 
 class StartedRun(Value):
@@ -52,7 +64,9 @@ class FinishedRun(StartedRun):
 
     Attributes:
         seconds: the duration on the monotonic clock.
+        exit_code: negative for a signal; None if the process could not be started, or the scheduler has crashed.
         transient: whether the error was marked as transient.
+        shrinkage: the losses of data that a backup has noticed, and that the user has not accepted.
     """
 
     ended: Timestamp
@@ -74,7 +88,17 @@ class FinishedRun(StartedRun):
 
 
 class JobRecord(Value):
-    """The state of one job. ``handled_until`` is the latest handled due time."""
+    """The state of one job.
+
+    Attributes:
+        cron: with ``zone``, the schedule to which the times in this record belong.
+        handled_until: due times up to and including this time need no further run.
+        retry_at: when to repeat the last run, after a transient failure.
+        failures: the number of consecutive failures, including crashes.
+        crashes: the number of crashes since a due time was last handled.
+        running: the run that has started and has no result yet. Its process may have died.
+        last_success: the end of the last successful run.
+    """
 
     cron: str
     zone: str
@@ -100,36 +124,44 @@ def reconcile(record: JobRecord | None, times: CronSchedule, now: datetime) -> J
     """
     if record is None:
         return new_record(times, now)
-    if (record.cron, record.zone) != (times.cron, times.zone):
+    if _times(record) != times:
         return record.replace(cron=times.cron, zone=times.zone, handled_until=now, retry_at=None)
-    changes: dict[str, datetime] = {}
-    if (handled_until := clamp_handled_until(record.handled_until, now)) != record.handled_until:
-        changes["handled_until"] = handled_until
-    if record.retry_at is not None and record.retry_at - now > _MAX_RETRY_DELAY:
-        changes["retry_at"] = now + _MAX_RETRY_DELAY
-    return record.replace(**changes)
+
+    retry_at = record.retry_at
+    if retry_at is not None:
+        retry_at = min(retry_at, now + _MAX_RETRY_DELAY)
+
+    return record.replace(handled_until=clamp_handled_until(record.handled_until, now), retry_at=retry_at)
 
 
 def pending_run(record: JobRecord, now: datetime) -> DueRun | None:
     """Return the run or retry that is due now, if any."""
     due_run = due_since(_times(record), record.handled_until, now)
-    if due_run is None and record.retry_at is not None and record.retry_at <= now and record.last is not None:
-        return DueRun(record.last.due, 0)
-    return due_run
+    if due_run is not None:
+        return due_run
+
+    is_retry_due = record.retry_at is not None and record.retry_at <= now
+    if is_retry_due and record.last is not None:
+        return DueRun.retry_of(record.last.due)
+    return None
 
 
 def next_start(record: JobRecord) -> datetime:
     """Return when the next run starts, not counting a running one. The time is past if a run is due."""
     if record.running is not None:
         return next_due_time(_times(record), max(record.handled_until, record.running.due))
-    following = next_due_time(_times(record), record.handled_until)
-    return following if record.retry_at is None else min(following, record.retry_at)
+
+    due_time = next_due_time(_times(record), record.handled_until)
+    if record.retry_at is not None:
+        return min(due_time, record.retry_at)
+    return due_time
 
 
 def was_missed(record: JobRecord, due_run: DueRun, now: datetime) -> bool:
     """Return whether a run is late enough to report and has not been attempted yet."""
-    attempted = record.last is not None and record.last.due == due_run.at
-    return not attempted and now - due_run.at > MISSED_AFTER
+    is_late = now - due_run.at > MISSED_AFTER
+    was_attempted = record.last is not None and record.last.due == due_run.at
+    return is_late and not was_attempted
 
 
 def mark_started(record: JobRecord, due_run: DueRun, now: datetime) -> JobRecord:
@@ -142,23 +174,29 @@ def mark_finished(record: JobRecord, job: ScheduledJob, result: FinishedRun) -> 
     updated = record.replace(running=None, last=result, health=health_after(result.outcome, record.health))
     if result.outcome is JobOutcome.INTERRUPTED:
         return updated
+
     handled_until = max(record.handled_until, result.due)
     if result.outcome is JobOutcome.DONE:
         return updated.replace(
             handled_until=handled_until, failures=0, retry_at=None, crashes=0, last_success=result.ended
         )
+
     failures = record.failures + 1
     if result.outcome is JobOutcome.CRASHED and record.crashes + 1 < _MAX_CRASHES:
-        return updated.replace(failures=failures, crashes=record.crashes + 1)
-    retry = None
-    if (result.transient or result.exit_code in TRANSIENT_EXIT_CODES) and job.is_retryable:
-        retry = result.ended + timedelta(seconds=_JOB_BACKOFF.pause_after(failures))
-    return updated.replace(handled_until=handled_until, failures=failures, crashes=0, retry_at=retry)
+        return updated.replace(failures=failures, crashes=record.crashes + 1)  # the run stays due
+
+    is_transient = result.transient or result.exit_code in TRANSIENT_EXIT_CODES
+    retry_at = None
+    if is_transient and job.is_retryable:
+        retry_at = result.ended + timedelta(seconds=_JOB_BACKOFF.pause_after(failures))
+
+    return updated.replace(handled_until=handled_until, failures=failures, crashes=0, retry_at=retry_at)
 
 
 def crashed_run(run: StartedRun, now: datetime) -> FinishedRun:
     """Return the result for a run that a dead scheduler left marked as running."""
     seconds = max(0.0, (now - run.started).total_seconds())
+
     return FinishedRun(
         due=run.due,
         started=run.started,
@@ -180,7 +218,7 @@ def lock_name(cluster: str) -> str:
 
 
 class JobStore:
-    """The records of one cluster's jobs. One that cannot be written is kept in memory."""
+    """The records of one cluster's jobs. A record that cannot be written is kept in memory."""
 
     def __init__(self, cluster: str, log: Log) -> None:
         self._directory = schedule_dir(cluster)
@@ -188,6 +226,7 @@ class JobStore:
         self._unsaved: dict[str, JobRecord] = {}
 
     def get(self, job: str) -> JobRecord | None:
+        """Return the record of a job such as ``backup/cluster``, or None if it is missing or unreadable."""
         return self._unsaved.get(job) or self._read(self._file(job))
 
     def put(self, job: str, record: JobRecord) -> None:
@@ -201,11 +240,18 @@ class JobStore:
             self._unsaved.pop(job, None)
 
     def all(self, jobs: Iterable[str]) -> dict[str, JobRecord]:
-        """Return the existing records of these jobs."""
-        return {job: record for job in jobs if (record := self.get(job)) is not None}
+        """Return the existing records of these jobs, by the jobs' names."""
+        records = {}
+        for job in jobs:
+            record = self.get(job)
+            if record is not None:
+                records[job] = record
+
+        return records
 
     def _file(self, job: str) -> StateFile[JobRecord | None]:
-        return StateFile(self._directory / f"{job.replace('/', '.')}.json", JobRecord, default=None)
+        stem = job.replace("/", ".")
+        return StateFile(self._directory / f"{stem}.json", JobRecord, default=None)
 
     def _read(self, file: StateFile[JobRecord | None]) -> JobRecord | None:
         record = file.read()
@@ -216,46 +262,70 @@ class JobStore:
 
 
 def adoption_time(cluster: str) -> StateFile[datetime | None]:
-    """Return when an adoption backed up the new cluster. Jobs that failed to reach the old one no longer count."""
+    """Return the file with the time at which ``drkit adopt`` backed up the new cluster. It reads as None before that.
+
+    Jobs that failed to reach the old cluster before this time no longer count as failing.
+    """
     return StateFile(state.state_dir() / "adopted" / f"{archive_names.slug(cluster)}.json", datetime, default=None)
+
+
+def read_scheduler_facts(config: Config) -> SchedulerFacts:
+    """Return whether anything will take the next backup: a scheduler on this machine, or an external one."""
+    return SchedulerFacts(
+        running=_is_scheduler_running(config.cluster.name),
+        external=config.schedule.external or config.is_remote_control,
+        unscheduled_vaults=config.unscheduled_vaults,
+    )
 
 
 def read_job_facts(config: Config, file: Path, now: datetime) -> tuple[JobFacts, ...]:
     """Return the state of each job that a scheduler has recorded on this machine."""
     cluster = config.cluster.name
-    configured = configured_jobs(config, file)
-    full_backup = find_job(config, file, BACKUP)
-    by_name = JobStore(cluster, TextLog()).all(
-        job.name for job in (*configured, *((full_backup,) if full_backup else ()))
-    )
-    if full_backup is not None and f"{BACKUP}/cluster" not in by_name:
-        # An external scheduler may run one backup job instead of one per vault.
-        configured = (full_backup, *configured)
-    scheduler_running = state.lock_holder(lock_name(cluster)) is not None
-    adopted = adoption_time(cluster).read()
+    recorded_jobs = _read_recorded_jobs(config, file)
+    is_scheduler_running = _is_scheduler_running(cluster)
+    adopted_at = adoption_time(cluster).read()
     queue = JobQueue(cluster)
 
-    def will_start(job: ScheduledJob) -> bool:
-        return queue.has(job.name) or (scheduler_running and not (config.is_in_pod and job.is_cronjob))
+    facts = []
+    for job, record in recorded_jobs:
+        is_left_to_kubernetes = config.is_in_pod and job.is_cronjob
+        has_scheduler = is_scheduler_running and not is_left_to_kubernetes
+        will_start = queue.has(job.name) or has_scheduler
+        facts.append(_job_facts(job, record, now, adopted_at, will_start=will_start))
 
-    recorded = (job for job in configured if job.name in by_name)
-    return tuple(_job_facts(job, by_name[job.name], now, adopted, will_start=will_start(job)) for job in recorded)
+    return tuple(facts)
 
 
-def read_scheduler_facts(config: Config) -> SchedulerFacts:
-    """Return whether anything will take the next backup."""
-    running = state.lock_holder(lock_name(config.cluster.name)) is not None
-    external = config.schedule.external or config.is_remote_control
-    return SchedulerFacts(running=running, external=external, unscheduled_vaults=config.unscheduled_vaults)
+def _is_scheduler_running(cluster: str) -> bool:
+    return state.lock_holder(lock_name(cluster)) is not None
+
+
+def _read_recorded_jobs(config: Config, file: Path) -> list[tuple[ScheduledJob, JobRecord]]:
+    jobs = configured_jobs(config, file)
+    store = JobStore(config.cluster.name, TextLog())
+    records = store.all(job.name for job in jobs)
+
+    # An external scheduler may run one backup job instead of one per vault.
+    full_backup = find_job(config, file, BACKUP)
+    if full_backup is not None:
+        records |= store.all([full_backup.name])
+        if f"{BACKUP}/cluster" not in records:
+            jobs = (full_backup, *jobs)
+
+    return [(job, records[job.name]) for job in jobs if job.name in records]
 
 
 def _job_facts(
-    job: ScheduledJob, record: JobRecord, now: datetime, adopted: datetime | None, *, will_start: bool
+    job: ScheduledJob, record: JobRecord, now: datetime, adopted_at: datetime | None, *, will_start: bool
 ) -> JobFacts:
-    # A job that waits for another one is not late.
-    due = max(next_start(record), now) if will_start else next_start(record)
+    due = next_start(record)
+    if will_start:
+        due = max(due, now)  # a job that waits for another one is not late
+
     last = record.last
-    is_obsolete = job.kind in {BACKUP, WAL_LAG, HARDEN, DRILLS} and last and adopted and last.started <= adopted <= now
+    ran_before_adoption = last is not None and adopted_at is not None and last.started <= adopted_at <= now
+    is_obsolete = ran_before_adoption and job.kind in _KINDS_THAT_NEED_THE_CLUSTER
+
     return JobFacts(
         job.name,
         job.kind,

@@ -11,16 +11,17 @@ changes never repeat a run.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import KW_ONLY, dataclass, replace
 from datetime import UTC, datetime, timedelta
-from functools import lru_cache, partial
+from functools import lru_cache
 from pathlib import Path
+from typing import Self
 
 from cronsim import CronSim
 
 from drkit.common.errors import ConfigurationError, UsageError
-from drkit.config.job_sections import JobConfig, ScheduleConfig
+from drkit.config.job_sections import JobConfig
 from drkit.config.model import Config
 from drkit.config.sections import CLUSTER, DATABASES, WAL
 from drkit.config.time_formats import load_time_zone
@@ -42,14 +43,17 @@ from drkit.service.monitor.job_events import (
 )
 
 CLUSTER_RESOURCE = "the cluster itself"
-"""Used by drills and jobs that change the cluster. The spaces keep it distinct from vault names."""
+"""The resource of drills and of jobs that change the cluster. The spaces keep it distinct from vault names."""
 
 CRONJOB_KINDS = (BACKUP, COPY, VERIFY, VERIFY_DEEP, PRUNE, DRILLS, REHEARSAL)
+"""The kinds of jobs for which the Helm chart has a CronJob."""
 
 UNSCHEDULED_WARNING = "vault {} has no schedule: it receives no automatic backups"
 
+_EVERY_TEN_MINUTES = "*/10 * * * *"
+
 CLOCK_CORRECTION = timedelta(hours=3)
-"""A larger backward jump is a correction, and jobs do not wait for the old time to return (cron(8))."""
+"""If the clock jumps back by more, jobs do not wait for the old time to return. The value is that of cron(8)."""
 _LOOKBACK = timedelta(days=7)
 """Limits the counting of missed runs, so that it stays fast after a long downtime."""
 
@@ -106,129 +110,207 @@ def configured_jobs(config: Config, file: Path) -> tuple[ScheduledJob, ...]:
     Args:
         file: the absolute path of the configuration, which is passed to each command.
     """
-    groups = (_backup_jobs, _copy_jobs, _maintenance_jobs, _check_jobs)
-    return tuple(job for jobs_of in groups for job in jobs_of(config, file))
-
-
-def require_jobs(config: Config, file: Path) -> tuple[ScheduledJob, ...]:
-    """Return the configured jobs; raise ``ConfigurationError`` if there are none."""
-    if jobs := configured_jobs(config, file.resolve()):
-        return jobs
-    raise ConfigurationError(
-        f"{file}: nothing is scheduled", 'add a schedule to a vault, such as schedule: "0 3 * * *"'
+    return (
+        *_backup_jobs(config, file),
+        *_copy_jobs(config, file),
+        *_vault_maintenance_jobs(config, file),
+        *_cluster_jobs(config, file),
+        *_rehearsal_jobs(config, file),
+        *_check_jobs(config, file),
     )
 
 
+def require_jobs(config: Config, file: Path) -> tuple[ScheduledJob, ...]:
+    """Return the configured jobs. ``file`` may be relative.
+
+    Raises:
+        ConfigurationError: there are none.
+    """
+    jobs = configured_jobs(config, file.resolve())
+    if not jobs:
+        raise ConfigurationError(
+            f"{file}: nothing is scheduled", 'add a schedule to a vault, such as schedule: "0 3 * * *"'
+        )
+    return jobs
+
+
 def require_job(config: Config, file: Path, name: str) -> ScheduledJob:
-    """Return a job by name; raise ``UsageError`` if it is not scheduled."""
-    if job := find_job(config, file.resolve(), name):
-        return job
-    raise UsageError(f"{file}: no job {name} is scheduled", "list the jobs: drkit schedule show")
+    """Return a job by name, as ``find_job`` does. ``file`` may be relative.
+
+    Raises:
+        UsageError: no such job is scheduled.
+    """
+    job = find_job(config, file.resolve(), name)
+    if job is None:
+        raise UsageError(f"{file}: no job {name} is scheduled", "list the jobs: drkit schedule show")
+    return job
 
 
 def find_job(config: Config, file: Path, name: str) -> ScheduledJob | None:
-    """Return a job by name. ``backup`` backs up everything on the cluster's schedule, or else the databases'."""
+    """Return the job with a name such as ``prune`` or ``backup/databases``, or None if it is not scheduled.
+
+    The name ``backup`` gives a job that is not among the ``configured_jobs``: it backs up everything in one run.
+    """
     if name == BACKUP:
-        group = "databases" if config.unused_vaults else "cluster"
-        main_backup = next((job for job in _backup_jobs(config, file) if job.name == f"{BACKUP}/{group}"), None)
-        if main_backup is None:
-            return None
-        all_vaults = frozenset(map(str, config.vaults))
-        return replace(main_backup, name=BACKUP, arguments=(BACKUP, *_common_options(file)), uses=all_vaults)
-    return next((job for job in configured_jobs(config, file) if job.name == name), None)
+        return _full_backup_job(config, file)
+    return _find_by_name(configured_jobs(config, file), name)
+
+
+def _find_by_name(jobs: Iterable[ScheduledJob], name: str) -> ScheduledJob | None:
+    return next((job for job in jobs if job.name == name), None)
+
+
+def _full_backup_job(config: Config, file: Path) -> ScheduledJob | None:
+    """Return the job ``backup``. It has the cluster's schedule, or the databases' if there are only databases."""
+    main_vault = DATABASES if CLUSTER in config.unused_vaults else CLUSTER
+    main_backup = _find_by_name(_backup_jobs(config, file), f"{BACKUP}/{main_vault}")
+    if main_backup is None:
+        return None
+
+    return replace(main_backup, name=BACKUP, arguments=_command(file, "backup"), uses=frozenset(config.vaults))
 
 
 def _backup_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
-    schedule = config.schedule
     for vault, settings in config.vaults.items():
-        if settings.schedule is not None and vault not in config.unused_vaults:
-            times = CronSchedule(settings.schedule, schedule.time_zone)
-            arguments = ("backup", vault, *_common_options(file))
-            uses = frozenset(config.vaults_for_group(vault))
-            job = ScheduledJob(f"{BACKUP}/{vault}", BACKUP, times, schedule.limit, arguments, uses)
-            yield _with_volumes(config, job, None) if vault == CLUSTER else job
+        if settings.schedule is None or vault in config.unused_vaults:
+            continue
 
-
-def _with_volumes(config: Config, job: ScheduledJob, limit: float | None) -> ScheduledJob:
-    """Mark a job that transfers the volumes, if there are any. Only a stall or its own ``limit`` then ends it."""
-    return replace(job, limit=limit or math.inf, transfers_volumes=True) if config.volumes else job
-
-
-def _make_job(
-    schedule: ScheduleConfig, kind: str, settings: JobConfig, uses: frozenset[str], *arguments: str
-) -> ScheduledJob:
-    times = CronSchedule(settings.cron, schedule.time_zone)
-    return ScheduledJob(kind, kind, times, settings.limit or schedule.limit, arguments, uses)
+        job = ScheduledJob(
+            name=f"{BACKUP}/{vault}",
+            kind=BACKUP,
+            times=CronSchedule(settings.schedule, config.schedule.time_zone),
+            limit=config.schedule.limit,
+            arguments=_command(file, "backup", vault),
+            uses=frozenset(config.vaults_for_group(vault)),
+        )
+        if vault == CLUSTER:
+            job = _with_volumes(config, job, limit=None)
+        yield job
 
 
 def _copy_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
     schedule = config.schedule
     copies = config.copies.values()
-    common = _common_options(file)
+
     if schedule.copies is not None and copies:
-        job = _make_job(schedule, COPY, schedule.copies, frozenset(config.vaults), "copy", *common)
-        yield _with_volumes(config, job, schedule.copies.limit) if any(copy.volumes for copy in copies) else job
+        job = _make_job(config, COPY, schedule.copies, _command(file, "copy"), uses=config.vaults)
+        if any(copy.volumes for copy in copies):
+            job = _with_volumes(config, job, limit=schedule.copies.limit)
+        yield job
+
     if schedule.copy_wal is not None and config.wal_databases and any(copy.wal for copy in copies):
-        vaults = frozenset({WAL, *(entry.vaults[0] for entry in config.wal_databases)})
-        yield _make_job(schedule, COPY_WAL, schedule.copy_wal, vaults, "copy", "--only-wal", *common)
+        first_vaults = [database.vaults[0] for database in config.wal_databases]
+        command = _command(file, "copy", "--only-wal")
+        yield _make_job(config, COPY_WAL, schedule.copy_wal, command, uses=[WAL, *first_vaults])
 
 
-def _maintenance_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
+def _vault_maintenance_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
     schedule = config.schedule
-    vaults = frozenset(map(str, config.vaults))
-    cluster = frozenset({CLUSTER_RESOURCE})
-    make_job = partial(_make_job, schedule)
-    common = _common_options(file)
+
     if schedule.prune is not None:
-        yield make_job(PRUNE, schedule.prune, vaults, "prune", *common)
-    for kind, settings, options in ((VERIFY, schedule.verify, ()), (VERIFY_DEEP, schedule.verify_deep, ("--deep",))):
-        if settings is not None:
-            yield _with_volumes(config, make_job(kind, settings, vaults, "verify", *options, *common), settings.limit)
+        yield _make_job(config, PRUNE, schedule.prune, _command(file, "prune"), uses=config.vaults)
+
+    if schedule.verify is not None:
+        job = _make_job(config, VERIFY, schedule.verify, _command(file, "verify"), uses=config.vaults)
+        yield _with_volumes(config, job, limit=schedule.verify.limit)
+
+    if schedule.verify_deep is not None:
+        command = _command(file, "verify", "--deep")
+        job = _make_job(config, VERIFY_DEEP, schedule.verify_deep, command, uses=config.vaults)
+        yield _with_volumes(config, job, limit=schedule.verify_deep.limit)
+
+
+def _cluster_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
+    """Yield the jobs that change the cluster, or disrupt it."""
+    schedule = config.schedule
+
     if schedule.harden is not None and (config.patches or config.failover):
-        plan = ("--plan",) if schedule.harden.plan else ()
-        yield make_job(HARDEN, schedule.harden, cluster, "harden", *plan, *common)
+        if schedule.harden.plan:
+            command = _command(file, "harden", "--plan")
+        else:
+            command = _command(file, "harden")
+        yield _make_job(config, HARDEN, schedule.harden, command, uses=[CLUSTER_RESOURCE])
+
     if schedule.reap is not None and any(target.supports_rehearsals for target in config.targets.values()):
-        # Do not delete objects from the cluster while a drill measures it.
-        yield make_job(REAP, schedule.reap, cluster, "rehearsals", "stop", "--expired", *common)
+        # This job must not delete objects from the cluster while a drill measures it.
+        command = _command(file, "rehearsals", "stop", "--expired")
+        yield _make_job(config, REAP, schedule.reap, command, uses=[CLUSTER_RESOURCE])
+
     if schedule.drills is not None:
         # Drills disrupt the cluster, so no other job may run at the same time.
-        yield make_job(
-            DRILLS, schedule.drills, vaults | cluster, "drill", "run", "--suite", schedule.drills.suite, *common
-        )
-    if schedule.rehearsal is not None and schedule.rehearsal.to is None:
-        # A disposable cluster has its own vaults.
-        arguments = _disposable_rehearsal(schedule.rehearsal.mode or "etcd", file)
-        yield make_job(REHEARSAL, schedule.rehearsal, frozenset(), *arguments)
-    elif schedule.rehearsal is not None:
-        lifetime = f"{schedule.rehearsal.lifetime:.0f}s"
-        command = ("rehearse", "--keep", "--to", str(schedule.rehearsal.to), "--mode", "manifests", "--for", lifetime)
-        job = make_job(REHEARSAL, schedule.rehearsal, vaults, *command, *common)
-        yield _with_volumes(config, job, job.limit)  # it keeps the limit, because its servers cost money
+        command = _command(file, "drill", "run", "--suite", schedule.drills.suite)
+        yield _make_job(config, DRILLS, schedule.drills, command, uses=[*config.vaults, CLUSTER_RESOURCE])
 
 
-def _disposable_rehearsal(mode: str, file: Path) -> tuple[str, ...]:
+def _rehearsal_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
+    rehearsal = config.schedule.rehearsal
+    if rehearsal is None:
+        return
+
+    if rehearsal.to is None:
+        # Without a target, a disposable cluster is lost and restored. It has its own vaults.
+        command = _disposable_rehearsal_command(file, mode=rehearsal.mode or "etcd")
+        yield _make_job(config, REHEARSAL, rehearsal, command, uses=[])
+        return
+
+    lifetime = f"{rehearsal.lifetime:.0f}s"
+    command = _command(file, "rehearse", "--keep", "--to", rehearsal.to, "--mode", "manifests", "--for", lifetime)
+    job = _make_job(config, REHEARSAL, rehearsal, command, uses=config.vaults)
+
+    # Unlike other transfers of volumes, a rehearsal keeps the default limit, because its machines cost money.
+    yield _with_volumes(config, job, limit=job.limit)
+
+
+def _disposable_rehearsal_command(file: Path, mode: str) -> tuple[str, ...]:
     for plugin in installed_plugins().values():
         if plugin.disposable:
             return (*plugin.rehearsal_arguments(mode), "--json")
-    return ("rehearse", "--keep", *_common_options(file))  # fails and asks for a target; the other jobs still run
+
+    # This command fails, and asks for a target. An error at this point would also keep the other jobs from running.
+    return _command(file, "rehearse", "--keep")
 
 
 def _check_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
     schedule = config.schedule
-    vaults = frozenset(config.vaults)
-    common = _common_options(file)
-    make_job = partial(_make_job, schedule)
+
     if config.wal_databases:
         # Running this check as a job sends notifications about a growing lag and keeps the metrics current.
-        yield make_job(WAL_LAG, JobConfig(cron="*/10 * * * *"), frozenset({WAL}), "schedule", "wal-lag", *common)
+        settings = JobConfig(cron=_EVERY_TEN_MINUTES)
+        yield _make_job(config, WAL_LAG, settings, _command(file, "schedule", "wal-lag"), uses=[WAL])
+
     if schedule.check is not None and any(target.provider == "hetzner" for target in config.targets.values()):
-        yield make_job(CHECK, schedule.check, vaults, "check", "--targets", *common)
+        yield _make_job(config, CHECK, schedule.check, _command(file, "check", "--targets"), uses=config.vaults)
+
     if schedule.notify is not None and config.notify.urls:
-        yield make_job(NOTIFY, schedule.notify, vaults, "notify", *common)
+        yield _make_job(config, NOTIFY, schedule.notify, _command(file, "notify"), uses=config.vaults)
 
 
-def _common_options(file: Path) -> tuple[str, ...]:
-    return ("--config", str(file), "--json")
+def _make_job(
+    config: Config, kind: str, settings: JobConfig, arguments: tuple[str, ...], *, uses: Iterable[str]
+) -> ScheduledJob:
+    return ScheduledJob(
+        name=kind,
+        kind=kind,
+        times=CronSchedule(settings.cron, config.schedule.time_zone),
+        limit=settings.limit or config.schedule.limit,
+        arguments=arguments,
+        uses=frozenset(uses),
+    )
+
+
+def _with_volumes(config: Config, job: ScheduledJob, *, limit: float | None) -> ScheduledJob:
+    """Mark a job as one that transfers the volumes, if any are configured.
+
+    A transfer can take a day, so ``limit`` replaces the default time limit. With None, only a stall ends the job early.
+    """
+    if not config.volumes:
+        return job
+    return replace(job, limit=limit or math.inf, transfers_volumes=True)
+
+
+def _command(file: Path, *words: str) -> tuple[str, ...]:
+    """Return a command line with the options that every job gets."""
+    return (*words, "--config", str(file), "--json")
 
 
 @dataclass(frozen=True)
@@ -243,6 +325,14 @@ class DueRun:
     at: datetime
     count: int
 
+    @classmethod
+    def retry_of(cls, due_time: datetime) -> Self:
+        return cls(at=due_time, count=0)
+
+    @property
+    def is_retry(self) -> bool:
+        return self.count == 0
+
 
 @lru_cache  # the scheduler asks every second
 def next_due_time(times: CronSchedule, moment: datetime) -> datetime:
@@ -251,12 +341,17 @@ def next_due_time(times: CronSchedule, moment: datetime) -> datetime:
 
 
 def due_since(times: CronSchedule, handled_until: datetime, now: datetime) -> DueRun | None:
-    """Return one run that covers all due times since ``handled_until``, or None."""
+    """Return one run that covers all due times since ``handled_until``, or None if there are none."""
     beginning = max(handled_until, now - _LOOKBACK)
     due_times = _due_between(times, beginning, now)
+
     if not due_times and beginning != handled_until:
-        due_times = _due_between(times, handled_until, now)  # an infrequent schedule, so a full scan is cheap
-    return DueRun(due_times[-1], len(due_times)) if due_times else None
+        # A job that was never due within the lookback runs rarely, so it is cheap to scan the whole period.
+        due_times = _due_between(times, handled_until, now)
+
+    if not due_times:
+        return None
+    return DueRun(at=due_times[-1], count=len(due_times))
 
 
 def clamp_handled_until(handled_until: datetime, now: datetime) -> datetime:
@@ -265,19 +360,24 @@ def clamp_handled_until(handled_until: datetime, now: datetime) -> datetime:
 
 
 def _due_between(times: CronSchedule, begin: datetime, end: datetime) -> list[datetime]:
+    """Return the due times after ``begin``, up to and including ``end``."""
     due_times = []
     for moment in _iter_due_times(times, begin):
         if moment > end:
             break
         due_times.append(moment)
+
     return due_times
 
 
 def _iter_due_times(times: CronSchedule, moment: datetime) -> Iterator[datetime]:
-    last = moment.astimezone(UTC)
-    for local in CronSim(times.cron, moment.astimezone(load_time_zone(times.zone))):
+    """Yield the due times after ``moment`` in ascending order, in UTC."""
+    previous = moment.astimezone(UTC)
+    local_moment = moment.astimezone(load_time_zone(times.zone))
+
+    for local_time in CronSim(times.cron, local_moment):
         # In a repeated hour, CronSim starts from the first occurrence. Skip times that are already past.
-        utc = local.astimezone(UTC)
-        if utc > last:
-            last = utc
-            yield utc
+        due_time = local_time.astimezone(UTC)
+        if due_time > previous:
+            previous = due_time
+            yield due_time

@@ -11,7 +11,7 @@ from drkit.config.model import Config
 from drkit.service.monitor.job_events import JobEvent, JobOutcome
 from drkit.service.schedule.job_process import run_job_process
 
-_PUBLISH_TIMEOUT = 180.0
+_PUBLISH_SECONDS = 180.0
 """Longer than the timeouts of an unreachable vault and Pushgateway."""
 _PUBLISHED_OUTCOMES = frozenset({JobOutcome.DONE, JobOutcome.FAILED, JobOutcome.TIMED_OUT})
 """After other outcomes, either a new run starts at once or the scheduler stops."""
@@ -24,7 +24,10 @@ def metrics_arguments(config: Config, file: Path) -> tuple[str, ...]:
         options += ["--textfile", str(config.metrics.textfile)]
     if config.metrics.push is not None:
         options += ["--push", str(config.metrics.push)]
-    return ("metrics", *options, "--config", str(file)) if options else ()
+
+    if not options:
+        return ()
+    return ("metrics", *options, "--config", str(file))
 
 
 class MetricsPublisher:
@@ -42,26 +45,27 @@ class MetricsPublisher:
             self.publish()
 
     def publish(self) -> None:
+        """Run the command, and wait for it. A failure is only logged."""
         with self._lock:
-            error = self._run_command()
-            if error is None:
+            try:
+                result = run_job_process(self._command, _PUBLISH_SECONDS, self._stopping, on_line=lambda _: None)
+            except OSError as error:
+                self._note_failure(f"drkit metrics could not be started: {error.strerror or error}")
                 return
-            if error and not self._failing:
-                self._log.emit(LogLevel.WARNING, f"metrics cannot be published, but jobs are not affected: {error}")
-            elif self._failing and not error:
-                self._log.emit(LogLevel.INFO, "metrics are published again")
-            self._failing = bool(error)
 
-    def _run_command(self) -> str | None:
-        """Return the error, an empty string on success, or None if interrupted."""
-        try:
-            result = run_job_process(self._command, _PUBLISH_TIMEOUT, self._stopping, lambda _: None)
-        except OSError as error:
-            return f"drkit metrics could not be started: {error.strerror or error}"
-        if result.outcome is JobOutcome.INTERRUPTED:
-            return None
-        if result.outcome is JobOutcome.TIMED_OUT:
-            return f"drkit metrics took longer than {_PUBLISH_TIMEOUT:.0f} s"
-        if result.outcome is JobOutcome.DONE:
-            return ""
-        return result.last_message or f"drkit metrics exited with {result.status}"
+            if result.outcome is JobOutcome.DONE:
+                self._note_success()
+            elif result.outcome is JobOutcome.TIMED_OUT:
+                self._note_failure(f"drkit metrics took longer than {_PUBLISH_SECONDS:.0f} s")
+            elif result.outcome is not JobOutcome.INTERRUPTED:
+                self._note_failure(result.last_message or f"drkit metrics exited with {result.status}")
+
+    def _note_failure(self, reason: str) -> None:
+        if not self._failing:
+            self._log.emit(LogLevel.WARNING, f"metrics cannot be published, but jobs are not affected: {reason}")
+        self._failing = True
+
+    def _note_success(self) -> None:
+        if self._failing:
+            self._log.emit(LogLevel.INFO, "metrics are published again")
+        self._failing = False

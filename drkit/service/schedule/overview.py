@@ -24,7 +24,13 @@ class SchedulerProcess(Value):
 
 
 class JobOverview(Value):
-    """A job's settings and state."""
+    """A job's settings and state.
+
+    Attributes:
+        limit_seconds: the time after which a run is terminated; None if there is no limit.
+        next: when the next run or retry starts. The time is past if a run is due.
+        last_success: the end of the last successful run.
+    """
 
     job: str
     kind: str
@@ -50,22 +56,35 @@ class ScheduleOverview(Value):
 
 
 def read_overview(config: Config, file: Path) -> ScheduleOverview:
-    """Return the state of the configured jobs; raise ``ConfigurationError`` if there are none."""
+    """Return the state of the configured jobs, according to the records on this machine.
+
+    Raises:
+        ConfigurationError: no job is scheduled.
+    """
     cluster = config.cluster.name
     now = SystemClock().now()
-    store = JobStore(cluster, TextLog())
+
     holder = state.lock_holder(lock_name(cluster))
     scheduler = SchedulerProcess(running=holder is not None, holder=holder)
+
+    store = JobStore(cluster, TextLog())
     jobs = [
         describe_job(job, store.get(job.name), now, scheduler_running=scheduler.running)
         for job in require_jobs(config, file)
     ]
+
     return ScheduleOverview(cluster=cluster, at=now, scheduler=scheduler, jobs=jobs)
 
 
 def describe_job(job: ScheduledJob, stored: JobRecord | None, now: datetime, *, scheduler_running: bool) -> JobOverview:
-    """Return a job's state. Without a scheduler, a run that is marked as running is left over from a crash."""
+    """Return a job's state. A job without a stored record is described as if it had been scheduled just now."""
     record = reconcile(stored, job.times, now)
+
+    # Without a scheduler, a run that is marked as running is taken to be left over from a crash.
+    running_since = None
+    if record.running and scheduler_running:
+        running_since = record.running.started
+
     return JobOverview(
         job=job.name,
         kind=job.kind,
@@ -74,7 +93,7 @@ def describe_job(job: ScheduledJob, stored: JobRecord | None, now: datetime, *, 
         limit_seconds=job.limit if math.isfinite(job.limit) else None,
         command=("drkit", *job.arguments),
         next=next_start(record),
-        running_since=record.running.started if record.running and scheduler_running else None,
+        running_since=running_since,
         health=record.health,
         consecutive_failures=record.failures,
         last_success=record.last_success,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -29,6 +29,7 @@ from drkit.sources.kinds import release_unused
 from drkit.vault.site import read_own_config
 
 _RELOAD_SECONDS = 15.0
+"""How often the scheduler looks for a change of its configuration."""
 
 
 @dataclass(frozen=True)
@@ -37,6 +38,7 @@ class _Schedule:
 
     file: Path
     text: str
+    """The content of the file when it was loaded."""
     config: Config
     jobs: tuple[ScheduledJob, ...]
     daemon: Daemon
@@ -46,7 +48,7 @@ def run_scheduler(config_file: Path | None, log: Log) -> None:
     """Run the jobs and the WAL archiver until a signal arrives. A changed configuration is loaded between jobs.
 
     Raises:
-        ConfigurationError: the first configuration is invalid, or has no jobs.
+        ConfigurationError: the first configuration is invalid, has no jobs, or leaves them to the Helm chart.
         SchedulerLocked: another process runs this cluster's jobs.
     """
     current = _load_schedule(config_file, log)
@@ -55,16 +57,23 @@ def run_scheduler(config_file: Path | None, log: Log) -> None:
             f"{current.file}: the Helm chart runs these jobs",
             "to run them on this machine: helm uninstall, then remove the section kubernetes",
         )
+
     try:
         while True:
-            for name in current.config.unscheduled_vaults:
-                log.emit(LogLevel.WARNING, UNSCHEDULED_WARNING.format(name))
-            archiving = supervise_wal_archiver(current.file, log) if current.config.wal_databases else nullcontext()
-            with current.daemon.running(), archiving, supervise_console(current.config, current.file, log):
+            for vault in current.config.unscheduled_vaults:
+                log.emit(LogLevel.WARNING, UNSCHEDULED_WARNING.format(vault))
+
+            with (
+                current.daemon.running(),
+                _archiving_if_configured(current, log),
+                supervise_console(current.config, current.file, log),
+            ):
                 names = [job.name for job in current.jobs]
                 log.emit(LogLevel.INFO, f"scheduled {len(names)} jobs: {', '.join(names)}")
-                release_unused(current.config, JsonReporter(log))
+
+                release_unused(current.config, JsonReporter(log))  # replication slots that are no longer needed
                 current = _wait_for_change(config_file, current, log)
+
             log.emit(LogLevel.INFO, "the configuration has changed: reloading")
     except KeyboardInterrupt:
         process.clear_interrupt()
@@ -72,19 +81,23 @@ def run_scheduler(config_file: Path | None, log: Log) -> None:
 
 
 def run_job_once(config_file: Path | None, name: str, log: Log, *, retry_seconds: float) -> FinishedRun:
-    """Run one job now, with its record, notifications and metrics. Transient errors are retried.
+    """Run one job now, with its record, notifications and metrics. Retry transient errors for ``retry_seconds``.
 
     Raises:
         UsageError: no such job is scheduled.
+        Interrupted: a signal arrived before the job started.
     """
     config, file = read_own_config(config_file)
-    runner = JobRunner(require_job(config, file, name), create_context(config, file.resolve(), log))
-    return run_until_signal(runner, retry_seconds)
+    job = require_job(config, file, name)
+    context = create_context(config, file.resolve(), log)
+
+    return run_until_signal(JobRunner(job, context), retry_seconds)
 
 
 def run_until_signal(runner: JobRunner, retry_seconds: float) -> FinishedRun:
-    """Run a job now. A signal interrupts the job, whose result is then still saved."""
-    with ThreadPoolExecutor(1) as pool:  # a signal interrupts only the main thread
+    """Run a job now, as ``JobRunner.run_now`` does. A signal interrupts the job, whose result is then still saved."""
+    # A signal interrupts only the main thread, so the runner can finish its work in another one.
+    with ThreadPoolExecutor(max_workers=1) as pool:
         future = pool.submit(runner.run_now, retry_seconds)
         try:
             return future.result()
@@ -94,42 +107,69 @@ def run_until_signal(runner: JobRunner, retry_seconds: float) -> FinishedRun:
             return future.result()
 
 
+def create_context(config: Config, file: Path, log: Log) -> SchedulerContext:
+    """Return a context whose jobs send notifications and publish metrics."""
+    cluster = config.cluster.name
+    clock = SystemClock()
+    stopping = threading.Event()
+
+    notifier = Notifier(config, clock, JsonReporter(log))
+    listeners: list[JobListener] = [notifier]
+    if arguments := metrics_arguments(config, file):
+        listeners.append(MetricsPublisher((*process.DRKIT_ARGV, *arguments), stopping, log))
+
+    return SchedulerContext(
+        cluster=cluster,
+        store=JobStore(cluster, log),
+        queue=JobQueue(cluster),
+        clock=clock,
+        log=log,
+        stopping=stopping,
+        listeners=listeners,
+        start_listeners=(notifier.started,),
+    )
+
+
 def _load_schedule(config_file: Path | None, log: Log) -> _Schedule:
     file = find_config(config_file).resolve()
     text = read_config_text(file)
     config, _ = read_own_config(file)
+
     jobs = require_jobs(config, file)
-    return _Schedule(file, text, config, jobs, Daemon(jobs, create_context(config, file, log)))
+    daemon = Daemon(jobs, create_context(config, file, log))
+    return _Schedule(file, text, config, jobs, daemon)
+
+
+def _archiving_if_configured(schedule: _Schedule, log: Log) -> AbstractContextManager[None]:
+    if schedule.config.wal_databases:
+        return supervise_wal_archiver(schedule.file, log)
+    return nullcontext()
 
 
 def _wait_for_change(config_file: Path | None, current: _Schedule, log: Log) -> _Schedule:
-    """Wait until the configuration has changed, is valid, and no job is running, even one that the console started."""
+    """Wait until the configuration has changed, is valid, and no job is running. Return the new schedule."""
     last_error = ""
-    names = [job.name for job in current.jobs]
     while True:
         process.pause(_RELOAD_SECONDS)
+
         try:
-            if read_config_text(find_config(config_file)) == current.text:
+            text = read_config_text(find_config(config_file))
+            if text == current.text:
                 last_error = ""
-            elif not (current.daemon.busy or any(map(JobQueue(current.config.cluster.name).has, names))):
+            elif not _has_active_job(current):
                 return _load_schedule(config_file, log)
         except DrkitError as error:
+            # Each job reads the file itself, so the old schedule cannot keep the jobs working.
             if error.message != last_error:
                 last_error = error.message
                 message = f"the configuration has changed and cannot be used: jobs fail until it is fixed: {last_error}"
                 log.emit(LogLevel.ERROR, message)
 
 
-def create_context(config: Config, file: Path, log: Log) -> SchedulerContext:
-    """Return a context whose jobs send notifications and publish metrics."""
-    cluster = config.cluster.name
-    clock = SystemClock()
-    stopping = threading.Event()
-    notifier = Notifier(config, clock, JsonReporter(log))
-    listeners: list[JobListener] = [notifier]
-    if arguments := metrics_arguments(config, file):
-        listeners.append(MetricsPublisher((*process.DRKIT_ARGV, *arguments), stopping, log))
-    store = JobStore(cluster, log)
-    return SchedulerContext(
-        cluster, store, JobQueue(cluster), clock, log, stopping, listeners, start_listeners=(notifier.started,)
-    )
+def _has_active_job(schedule: _Schedule) -> bool:
+    """Return whether a job is running or queued, even one that the web console has started."""
+    if schedule.daemon.busy:
+        return True
+
+    queue = JobQueue(schedule.config.cluster.name)
+    return any(queue.has(job.name) for job in schedule.jobs)
