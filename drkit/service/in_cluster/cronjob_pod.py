@@ -29,63 +29,88 @@ from drkit.service.schedule.run_jobs import run_until_signal
 _RETRY_SECONDS = 3 * 3600.0
 """How long a pod retries an unreachable vault."""
 _ADOPTION_POLL_SECONDS = 5.0
-_WITHOUT_API = (COPY, VERIFY, VERIFY_DEEP, PRUNE)
+_KINDS_WITHOUT_API = (COPY, VERIFY, VERIFY_DEEP, PRUNE)
+"""The kinds of jobs whose pods cannot count on a token for the Kubernetes API."""
 
 
 def run_cronjob_pod(file: Path, name: str, log: Log) -> FinishedRun:
-    """Run a job when the jobs before it have released its resources."""
+    """Run a job when the jobs before it have released its resources. In a restored cluster, wait for adoption first.
+
+    Raises:
+        UsageError: no such job is scheduled.
+        Interrupted: a signal arrived while the job was waiting in the queue.
+    """
     config = load_config(file)
-    if require_job(config, file, name).kind in _WITHOUT_API:
+    kind = require_job(config, file, name).kind
+
+    if kind in _KINDS_WITHOUT_API:
         _wait_for_service(config, log)
     else:
         config = wait_for_adoption(file, log)
-    job = require_job(config, file, name)
+
+    job = require_job(config, file, name)  # the configuration may have changed during the wait
     context = spooling_context(config, log)
     if job.kind == DRILLS:
         context = replace(context, hand_over=partial(hand_over_drills, config, job, context.queue))
+
     return run_until_signal(JobRunner(job, context), _RETRY_SECONDS)
 
 
 def spooling_context(config: Config, log: Log) -> SchedulerContext:
-    """Return a context that leaves notifications and metrics to the Deployment."""
+    """Return a context that writes its events to the ``EventSpool``. The Deployment sends notifications and metrics."""
     cluster = config.cluster.name
-    spool = EventSpool(config.cluster.name)
-    store = JobStore(cluster, log)
-    queue = JobQueue(cluster)
+    spool = EventSpool(cluster)
+
     return SchedulerContext(
-        cluster, store, queue, SystemClock(), log, threading.Event(), [spool.add], start_listeners=[spool.add_start]
+        cluster=cluster,
+        store=JobStore(cluster, log),
+        queue=JobQueue(cluster),
+        clock=SystemClock(),
+        log=log,
+        stopping=threading.Event(),
+        listeners=[spool.add],
+        start_listeners=[spool.add_start],
     )
 
 
-def _wait_for_service(config: Config, log: Log) -> None:
-    """Wait for the adoption without a token: the Deployment's scheduler starts only after it."""
-    if not read_scheduler_facts(config).running:
-        log.emit(LogLevel.WARNING, "waiting for the pod of the Deployment")
-        poll(lambda: read_scheduler_facts(config).running, seconds=math.inf, interval=_ADOPTION_POLL_SECONDS)
-
-
 def wait_for_adoption(file: Path, log: Log) -> Config:
-    """Return the configuration once the Secrets are those of this cluster.
+    """Return the configuration once the Secrets are those of this cluster. There is no time limit.
 
-    A restore brings the pods back with the Secrets of the old cluster. The copy may be a rehearsal, or may never go
-    into production, so it must not write to the vaults until the user adopts it.
+    A restore brings the pods back with the Secrets of the old cluster. The new cluster may be a rehearsal, or may never
+    go into production, so it must not write to the vaults until the user adopts it.
+
+    The cluster records which restore has built it, and the Secrets record for which restore they were written. Both
+    ids are empty in a cluster that was never restored.
     """
     api = ChartRelease.of(load_config(file)).api
-    reported = set[str]()
+    reported_warnings: set[str] = set()
+
+    def warn_once(warning: str) -> None:
+        if warning not in reported_warnings:
+            reported_warnings.add(warning)
+            log.emit(LogLevel.WARNING, warning)
 
     def is_adopted() -> bool:
         try:
-            restore = query_restore_id(api)
+            restore_id = query_restore_id(api)
         except SourceFailed as error:
-            reason = f"waiting for the cluster's API: {error.message}"
-        else:
-            if restore == read_pod_setup(file).restore:
-                return True
-            reason = f"restore {restore} has built this cluster: waiting for drkit adopt"
-        if reason not in reported:
-            reported.add(reason)
-            log.emit(LogLevel.WARNING, reason)
-        return False
+            warn_once(f"waiting for the cluster's API: {error.message}")
+            return False
+
+        if restore_id != read_pod_setup(file).restore:
+            warn_once(f"restore {restore_id} has built this cluster: waiting for drkit adopt")
+            return False
+
+        return True
 
     poll(is_adopted, seconds=math.inf, interval=_ADOPTION_POLL_SECONDS)
     return load_config(file)
+
+
+def _wait_for_service(config: Config, log: Log) -> None:
+    """Wait for the adoption without asking the API: the Deployment's scheduler starts only in an adopted cluster."""
+    if read_scheduler_facts(config).running:
+        return
+
+    log.emit(LogLevel.WARNING, "waiting for the pod of the Deployment")
+    poll(lambda: read_scheduler_facts(config).running, seconds=math.inf, interval=_ADOPTION_POLL_SECONDS)

@@ -5,6 +5,7 @@ A success therefore reaches the dead man's switch only while both the CronJob an
 
 from __future__ import annotations
 
+import logging
 import os
 import time
 from collections.abc import Iterator
@@ -13,6 +14,8 @@ from drkit.common.state_files import StateFile
 from drkit.common.values import Value
 from drkit.service.monitor.job_events import JobEvent
 from drkit.service.schedule.job_queue import schedule_dir
+
+_log = logging.getLogger(__name__)
 
 
 class StartedJob(Value):
@@ -23,7 +26,7 @@ class StartedJob(Value):
 
 
 class EventSpool:
-    """A directory with one file for each event."""
+    """A directory with one file for each event. The files are named ``NANOSECONDS-PID.json``, and so sort by time."""
 
     def __init__(self, cluster: str) -> None:
         self._directory = schedule_dir(cluster) / "events"
@@ -35,11 +38,19 @@ class EventSpool:
         self.add(StartedJob(job=job, kind=kind))
 
     def take(self) -> Iterator[JobEvent | StartedJob]:
-        """Yield the events in order. Each is removed when the caller requests the next."""
-        for name in sorted(path.name for path in self._directory.glob("[0-9]*.json")):
-            if event := self._file(name).read():
+        """Yield the events, oldest first, and discard unreadable ones.
+
+        An event is removed only when the caller requests the next, so it is not lost if the caller fails.
+        """
+        names = sorted(path.name for path in self._directory.glob("[0-9]*.json"))
+
+        for name in names:
+            file = self._file(name)
+            if event := file.read():
                 yield event
-            self._file(name).remove()
+            else:
+                _log.info("discarding the job event %s: it cannot be read", name)
+            file.remove()
 
     def _file(self, name: str) -> StateFile[JobEvent | StartedJob | None]:
         return StateFile(self._directory / name, JobEvent | StartedJob, default=None)

@@ -23,27 +23,15 @@ from drkit.service.schedule.metrics_publisher import MetricsPublisher
 PORT = 9090
 _MAX_AGE_SECONDS = 600.0
 _REQUEST_SECONDS = 10.0
-
-
-class _MetricsCache:
-    def __init__(self, config_file: Path, stopping: threading.Event, log: Log) -> None:
-        self._file = Path(tempfile.gettempdir()) / "drkit.prom"
-        command = (*process.DRKIT_ARGV, "metrics", "--textfile", str(self._file), "--config", str(config_file))
-        self._publisher = MetricsPublisher(command, stopping, log)
-        self._lock = threading.Lock()
-        self._due = 0.0
-
-    def read(self) -> bytes:
-        with self._lock:
-            if time.monotonic() >= self._due:
-                self._due = time.monotonic() + _MAX_AGE_SECONDS
-                threading.Thread(target=self._publisher.publish, daemon=True).start()
-        return self._file.read_bytes() if self._file.exists() else b""
+_PROMETHEUS_TEXT_FORMAT = "text/plain; version=0.0.4; charset=utf-8"
 
 
 @contextmanager
 def serve_cached_metrics(config_file: Path, stopping: threading.Event, log: Log) -> Iterator[None]:
-    """Answer on all addresses during the block. The chart's NetworkPolicy limits the clients."""
+    """Serve ``/metrics`` during the block. Any other path gets an empty page with status 200.
+
+    The port is open on all addresses. The chart's NetworkPolicy limits the clients.
+    """
     cache = _MetricsCache(config_file, stopping, log)
 
     class Handler(BaseHTTPRequestHandler):
@@ -51,17 +39,39 @@ def serve_cached_metrics(config_file: Path, stopping: threading.Event, log: Log)
 
         def do_GET(self) -> None:
             body = cache.read() if self.path == "/metrics" else b""
+
             self.send_response(HTTPStatus.OK)
-            self.send_header("Content-Type", "text/plain; version=0.0.4; charset=utf-8")
+            self.send_header("Content-Type", _PROMETHEUS_TEXT_FORMAT)
             self.end_headers()
             self.wfile.write(body)
 
         def log_message(self, *_: Any) -> None:
-            pass
+            """Keep the requests out of the pod's log."""
 
-    with ThreadingHTTPServer(("", PORT), Handler) as server:
-        threading.Thread(target=server.serve_forever, daemon=True).start()
+    with ThreadingHTTPServer(("", PORT), Handler) as http_server:
+        threading.Thread(target=http_server.serve_forever, daemon=True).start()
         try:
             yield
         finally:
-            server.shutdown()
+            http_server.shutdown()
+
+
+class _MetricsCache:
+    """A temporary file with the last metrics that were collected."""
+
+    def __init__(self, config_file: Path, stopping: threading.Event, log: Log) -> None:
+        self._file = Path(tempfile.gettempdir()) / "drkit.prom"
+        command = (*process.DRKIT_ARGV, "metrics", "--textfile", str(self._file), "--config", str(config_file))
+        self._publisher = MetricsPublisher(command, stopping, log)
+
+        self._lock = threading.Lock()
+        self._next_refresh = 0.0  # on the monotonic clock
+
+    def read(self) -> bytes:
+        """Return the last metrics, which are empty at first. If they are old, refresh them in the background."""
+        with self._lock:
+            if time.monotonic() >= self._next_refresh:
+                self._next_refresh = time.monotonic() + _MAX_AGE_SECONDS
+                threading.Thread(target=self._publisher.publish, daemon=True).start()
+
+        return self._file.read_bytes() if self._file.exists() else b""

@@ -1,4 +1,7 @@
-"""The history inside the cluster, as a machine outside uses it: read the status, and run a job now."""
+"""Read the status and run a job from a machine outside the cluster.
+
+When the Helm chart runs the jobs, their history is inside the cluster. So these functions ask the Deployment's pod.
+"""
 
 from __future__ import annotations
 
@@ -23,77 +26,116 @@ from drkit.service.status.facts import PointFacts
 from drkit.service.status.model import ClusterStatus
 
 T = TypeVar("T")
-_POLL_SECONDS = 2.0
-_CONTINUED_POLL_SECONDS = 15.0
+
+_JOB_POLL_SECONDS = 2.0
+_RESULT_POLL_SECONDS = 15.0
 
 
 class StatusReply(Value):
-    """The status, with the part that its JSON leaves out."""
+    """The status with its recovery points, which the JSON of ``ClusterStatus`` leaves out."""
 
     status: ClusterStatus
     points: tuple[PointFacts, ...]
 
 
 def read_remote_status(release: ChartRelease) -> ClusterStatus:
-    """Return the status that drkit in the cluster determines now; raise ``DrkitError`` if it gives none."""
+    """Return the status that drkit in the cluster determines now.
+
+    Raises:
+        DrkitError: the pod cannot be reached, reports an error, or gives an unreadable answer.
+    """
     reply = _query(release, ["kubernetes", "status"], StatusReply)
     return reply.status.replace(recovery_points=reply.points)
 
 
 def find_remote_job(release: ChartRelease, name: str) -> JobOverview | None:
-    """Return the state of a job that is scheduled in the cluster."""
-    jobs = _query(release, ["schedule", "show"], ScheduleOverview).jobs
-    return next((job for job in jobs if job.job == name), None)
+    """Return the state of a job in the cluster, or None if it is not scheduled there.
+
+    Raises:
+        DrkitError: the pod cannot be reached, reports an error, or gives an unreadable answer.
+    """
+    overview = _query(release, ["schedule", "show"], ScheduleOverview)
+    return next((job for job in overview.jobs if job.job == name), None)
 
 
 def run_cronjob(release: ChartRelease, job: JobOverview, reporter: Reporter) -> FinishedRun:
-    """Start a job's CronJob now, and wait for the result. An interrupt leaves the Job running.
+    """Start a job's CronJob now, and wait for the result. An interrupt leaves the Kubernetes Job running.
+
+    Args:
+        job: the state from ``find_remote_job``. The new result is recognized because it differs from ``job.last``.
 
     Raises:
         PreflightFailed: the pod cannot start, or has ended without a result.
     """
     component = job_component(job.job)
     name = release.start_job(component)
-    logs = f"kubectl -n {release.namespace} logs -f job/{name}"
-    reporter.note(f"started in the cluster; to follow it: {logs}")
-
-    def require_ended() -> None:
-        try:
-            document = release.api.get(release.path("jobs", name))
-            pods = release.pods(component)
-        except SourceFailed as error:
-            if isinstance(error, KubeRefused) and error.status == HTTPStatus.NOT_FOUND:
-                raise
-            raise NotReady(error.message) from error  # the job may be a drill of the control plane
-        for pod in pods:
-            release.require_startable(pod)
-        if not any(fields.has_condition(document, kind) for kind in ("Complete", "Failed")):
-            raise NotReady
-
-    def read_result() -> FinishedRun:
-        try:
-            current = find_remote_job(release, job.job)
-        except (SourceFailed, PreflightFailed) as error:  # a drill may continue with the control plane
-            raise NotReady(error.message) from error
-        if current and current.last and current.last != job.last:
-            return current.last
-        if current and current.running_since:
-            raise NotReady("it continues on another node")
-        raise PreflightFailed(f"Job {name} has ended without a result", logs)
+    reporter.note(f"started in the cluster; to follow it: {_logs_command(release, name)}")
 
     with reporter.task(job.job):
-        wait_for(f"Job {name}", require_ended, seconds=math.inf, interval=_POLL_SECONDS)
-        limit = job.limit_seconds or math.inf
-        return wait_for(f"Job {name}", read_result, seconds=limit, interval=_CONTINUED_POLL_SECONDS)
+        wait_for(
+            f"Job {name}",
+            lambda: _require_ended(release, component, name),
+            seconds=math.inf,
+            interval=_JOB_POLL_SECONDS,
+        )
+
+        # The result usually exists now. Drills can continue in a second pod, after their Kubernetes Job has ended.
+        return wait_for(
+            f"Job {name}",
+            lambda: _require_new_result(release, job, name),
+            seconds=job.limit_seconds or math.inf,
+            interval=_RESULT_POLL_SECONDS,
+        )
 
 
-def _query(release: ChartRelease, arguments: Sequence[str], declared: type[T]) -> T:
+def _require_ended(release: ChartRelease, component: str, name: str) -> None:
+    """Raise ``NotReady`` until the Kubernetes Job ``name`` has ended, with or without success."""
+    try:
+        document = release.api.get(release.path("jobs", name))
+        pods = release.pods(component)
+    except SourceFailed as error:
+        was_deleted = isinstance(error, KubeRefused) and error.status == HTTPStatus.NOT_FOUND
+        if was_deleted:
+            raise
+        raise NotReady(error.message) from error  # the job may be a drill that takes the API server down
+
+    for pod in pods:
+        release.require_startable(pod)
+
+    has_ended = fields.has_condition(document, "Complete") or fields.has_condition(document, "Failed")
+    if not has_ended:
+        raise NotReady
+
+
+def _require_new_result(release: ChartRelease, before: JobOverview, name: str) -> FinishedRun:
+    """Return the result of the run that the Kubernetes Job ``name`` began. Raise ``NotReady`` while it continues."""
+    try:
+        current = find_remote_job(release, before.job)
+    except (SourceFailed, PreflightFailed) as error:
+        raise NotReady(error.message) from error  # a drill in the second pod may take the API server down
+
+    if current is not None:
+        if current.last is not None and current.last != before.last:
+            return current.last
+        if current.running_since is not None:
+            raise NotReady("it continues on another node")
+
+    raise PreflightFailed(f"Job {name} has ended without a result", _logs_command(release, name))
+
+
+def _logs_command(release: ChartRelease, name: str) -> str:
+    return f"kubectl -n {release.namespace} logs -f job/{name}"
+
+
+def _query(release: ChartRelease, arguments: Sequence[str], model: type[T]) -> T:
+    """Run a drkit command in the Deployment's pod, and return its JSON output as an instance of ``model``."""
     result = release.run([*arguments, "--json"])
+
     try:
         document = json.loads(result.stdout)
         if error := from_document(CommandOutput, document).error:
             raise DrkitError(f"in the cluster: {error.message}", error.hint)
-        return from_document(declared, document)
+        return from_document(model, document)
     except ValueError as cause:
-        reason = tail(result.stderr) if result.status else "it has another version than this one"
+        reason = "it has another version than this one" if result.status == 0 else tail(result.stderr)
         raise DrkitError(f"cannot read the answer of drkit in the cluster: {reason}", UPDATE_HINT) from cause

@@ -5,6 +5,7 @@ Kubernetes starts the other jobs. This pod reports their results, and those of t
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -29,69 +30,101 @@ from drkit.service.schedule.run_jobs import create_context
 from drkit.sources.kinds import continuous_archives, release_unused
 from drkit.vault.site import open_site
 
+_log = logging.getLogger(__name__)
+
 _SUPERVISION_SECONDS = 30.0
 
 
 def run_service_pod(file: Path, log: Log) -> None:
-    """Work until a signal arrives. The pod is replaced when its configuration or its Secrets change.
+    """Work until a signal arrives. In a restored cluster, wait for its adoption first.
 
-    Unlike on a host, the archiver has no process of its own, which would take another 60 MB.
+    Nothing is reloaded: the pod is replaced when its configuration or its Secrets change.
     """
     try:
         config = wait_for_adoption(file, log)
-        reporter = JsonReporter(log)
-        context = create_context(config, file, log)
-        jobs = configured_jobs(config, file)
-        watcher = _CronJobWatcher(config, [JobRunner(job, context) for job in jobs if job.is_cronjob], context)
-        archives = continuous_archives(open_site(file), reporter)
-        with (
-            Daemon([job for job in jobs if not job.is_cronjob], context).running(),
-            supervise_console(config, file, log),
-        ):
-            _test_notifications(config, context)
-            with serve_cached_metrics(file, context.stopping, log):  # this makes the pod ready
-                release_unused(config, reporter)
-                archive_until(archives, watcher.tick)
+        _serve(config, file, log)
     except KeyboardInterrupt:
         process.clear_interrupt()
         log.emit(LogLevel.INFO, "stopped")
 
 
+def _serve(config: Config, file: Path, log: Log) -> None:
+    reporter = JsonReporter(log)
+    context = create_context(config, file, log)
+
+    jobs = configured_jobs(config, file)
+    short_jobs = [job for job in jobs if not job.is_cronjob]
+    cronjob_runners = [JobRunner(job, context) for job in jobs if job.is_cronjob]
+    watcher = _CronJobWatcher(config, cronjob_runners, context)
+
+    # Unlike outside the cluster, the archiver has no process of its own, which would take another 60 MB.
+    archives = continuous_archives(open_site(file), reporter)
+
+    with Daemon(short_jobs, context).running(), supervise_console(config, file, log):
+        _test_notifications(config, context)
+
+        # The readiness probe uses the port of the metrics, so the pod becomes ready here.
+        with serve_cached_metrics(file, context.stopping, log):
+            release_unused(config, reporter)  # replication slots that are no longer needed
+            archive_until(archives, watcher.tick)
+
+
 def _test_notifications(config: Config, context: SchedulerContext) -> None:
-    """Send a test message, unless one has left the cluster before. The user's machine has other routes."""
-    if config.notify.urls and any(assess_deliveries(config, context.clock.now())):
+    """Send a test message, unless alerts are known to leave the cluster.
+
+    A test on the user's machine does not show that, because that machine has other network routes.
+    """
+    if not config.notify.urls:
+        return
+
+    has_doubts = any(assess_deliveries(config, context.clock.now()))
+    if has_doubts:
+        _log.info("sending a test notification: not every kind of alert is known to leave the cluster")
         with _logging_errors(context.log):
             Notifier(config, context.clock, JsonReporter(context.log)).send_test()
 
 
 class _CronJobWatcher:
+    """Reports what the pods of the CronJobs have done, or have failed to do."""
+
     def __init__(self, config: Config, runners: Sequence[JobRunner], context: SchedulerContext) -> None:
         self._runners = runners
         self._context = context
         self._release = ChartRelease.of(config)
         self._spool = EventSpool(config.cluster.name)
-        self._next_supervision = 0.0
+        self._next_supervision = 0.0  # on the monotonic clock
 
     def tick(self) -> bool:
-        """Report what the CronJobs' pods have done or failed to do. Return False, so that the archiver continues."""
-        context = self._context
-        with _logging_errors(context.log):
-            for event in self._spool.take():
-                if isinstance(event, StartedJob):
-                    context.report_start(event.job, event.kind)
-                else:
-                    context.report(event)
-            if context.clock.monotonic() >= self._next_supervision:
-                self._next_supervision = context.clock.monotonic() + _SUPERVISION_SECONDS
-                for runner in self._runners:
-                    runner.supervise()
-                release_if_abandoned(self._release, context.queue, context.clock.now())
+        """Report any news. ``archive_until`` calls this every second, and continues because it always returns False."""
+        with _logging_errors(self._context.log):
+            self._report_spooled_events()
+            self._supervise_if_due()
+
         return False
+
+    def _report_spooled_events(self) -> None:
+        for event in self._spool.take():
+            if isinstance(event, StartedJob):
+                self._context.report_start(event.job, event.kind)
+            else:
+                self._context.report(event)
+
+    def _supervise_if_due(self) -> None:
+        """Look for pods that have died or never started, and so could not write an event."""
+        clock = self._context.clock
+        if clock.monotonic() < self._next_supervision:
+            return
+        self._next_supervision = clock.monotonic() + _SUPERVISION_SECONDS
+
+        for runner in self._runners:
+            runner.supervise()
+
+        release_if_abandoned(self._release, self._context.queue, clock.now())
 
 
 @contextmanager
 def _logging_errors(log: Log) -> Iterator[None]:
-    """Keep the pod alive, because a restart would also interrupt WAL archiving."""
+    """Turn errors into warnings, because a restart of the pod would also interrupt WAL archiving."""
     try:
         yield
     except (DrkitError, OSError) as error:

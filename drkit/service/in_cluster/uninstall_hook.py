@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from pathlib import Path
 
 from drkit.cluster.kube import fields
@@ -16,6 +17,8 @@ from drkit.service.in_cluster.chart_release import COMPONENT_LABEL, ChartRelease
 from drkit.service.schedule.job_queue import JobQueue
 from drkit.sources.kinds import continuous_kinds
 
+_log = logging.getLogger(__name__)
+
 _STOP_SECONDS = 240.0
 """Longer than the grace period of the pods, in which a drill reverts its faults."""
 
@@ -28,28 +31,50 @@ def prepare_uninstall(file: Path, reporter: Reporter) -> None:
     """
     config = load_config(file)
     release = ChartRelease.of(config)
+
     with reporter.task("stopping the jobs"):
         _stop_other_pods(release)
-    if query_restore_id(release.api) != read_pod_setup(file).restore:
-        return  # drkit has not worked in this copy of the cluster, and must not write its WAL to the vaults
-    JobQueue(config.cluster.name).release()
+
+    is_adopted = query_restore_id(release.api) == read_pod_setup(file).restore
+    if not is_adopted:
+        # drkit has not worked in this cluster, and must not write its WAL to the vaults.
+        _log.info("skipping the cleanup: a restore has built this cluster, and it was not adopted")
+        return
+
+    JobQueue(config.cluster.name).release()  # drills on another node may have left a reservation
     for kind in continuous_kinds():
         kind.release(config, reporter, everything=True)
-    cleanup = revert_drills(file, reporter)
-    for line in cleanup.reverted:
-        reporter.note(line)
-    if cleanup.failed:
-        raise FaultFailed("\n".join(["cannot revert the leftovers of a drill:", *cleanup.failed]), "drkit drill revert")
+
+    _revert_leftovers(file, reporter)
 
 
 def _stop_other_pods(release: ChartRelease) -> None:
-    def require_none() -> None:
-        # In each round, because a drill may start a Job while it ends.
-        for plural in ("cronjobs", "deployments", "jobs", "pods"):
-            for obj in release.objects(plural):
-                if fields.labels(obj).get(COMPONENT_LABEL) != own_component():
-                    release.api.delete(release.path(plural, fields.name(obj)))
-        if others := [pod.name for pod in release.pods() if pod.labels.get(COMPONENT_LABEL) != own_component()]:
-            raise NotReady(", ".join(others))
+    """Delete the chart's workloads, except for this hook, and wait until their pods have ended."""
 
-    wait_for("drkit's pods to end", require_none, seconds=_STOP_SECONDS, error=PreflightFailed)
+    def require_no_other_pod() -> None:
+        # Delete again in each round, because a drill may start a Job while it ends.
+        _delete_other_workloads(release)
+
+        other_pods = [pod.name for pod in release.pods() if pod.labels.get(COMPONENT_LABEL) != own_component()]
+        if other_pods:
+            raise NotReady(", ".join(other_pods))
+
+    wait_for("drkit's pods to end", require_no_other_pod, seconds=_STOP_SECONDS, error=PreflightFailed)
+
+
+def _delete_other_workloads(release: ChartRelease) -> None:
+    for plural in ("cronjobs", "deployments", "jobs", "pods"):
+        for document in release.objects(plural):
+            component = fields.labels(document).get(COMPONENT_LABEL)
+            if component != own_component():
+                release.api.delete(release.path(plural, fields.name(document)))
+
+
+def _revert_leftovers(file: Path, reporter: Reporter) -> None:
+    cleanup = revert_drills(file, reporter)
+    for line in cleanup.reverted:
+        reporter.note(line)
+
+    if cleanup.failed:
+        message = "\n".join(["cannot revert the leftovers of a drill:", *cleanup.failed])
+        raise FaultFailed(message, "drkit drill revert")
