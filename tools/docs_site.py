@@ -38,8 +38,17 @@ _INCLUDED = (
     "cronjobs/examples/*.yaml",
     "monitoring/*.*",
 )
+"""The files outside ``docs/`` that belong to the site."""
+
 _RELATIVE_LINK = re.compile(r"(?<=\]\()[^):#]+(?=[)#])")
+"""Matches ``../README.md`` in ``[text](../README.md#install)``. A URL has a colon, and does not match."""
+_GENERATED_MARKER = re.compile(r"<!-- generated: (?P<part>.+) -->")
+_FENCE_WITH_EXIT_CODE = re.compile(r"^(?P<fence>```\w+) exit=\d+$", re.MULTILINE)
+
 _TYPE_NAMES = {"string": "text", "integer": "number", "object": "mapping"}
+"""The reference's words for the types of JSON Schema."""
+_ITEM_SUFFIXES = {"array": "[]", "object": ".NAME"}
+"""How a heading refers to one item of a list or mapping, as in ``databases[]`` and ``vaults.NAME``."""
 
 
 def on_files(files: Files, config: MkDocsConfig) -> None:
@@ -51,77 +60,133 @@ def on_files(files: Files, config: MkDocsConfig) -> None:
 
 def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     """Return a page with its generated parts, and with links that work in the site."""
-    source = Path(str(page.file.abs_src_path))
+    markdown = _from_commonmark(markdown)
+    markdown = _adapt_links(markdown, page)
 
-    def site_link(link: re.Match[str]) -> str:
-        return os.path.relpath(_site_path(source.parent / link[0]), Path(page.file.src_uri).parent)
-
-    generated: dict[str, Callable[[], Iterable[str]]] = {
-        "exit codes": _exit_codes,
-        "commands": lambda: _command_sections(typer.main.get_command(app), "drkit", None),
-        "configuration": lambda: _config_sections(Config, ""),
-    }
-    markdown = _RELATIVE_LINK.sub(site_link, _from_commonmark(markdown))
-    return re.sub(r"<!-- generated: (.+) -->", lambda marker: "\n".join(generated[marker[1]]()), markdown)
-
-
-def _site_path(path: Path) -> str:
-    return path.resolve().relative_to(ROOT).as_posix().removeprefix("docs/")
+    return _GENERATED_MARKER.sub(_generate_part, markdown)
 
 
 def _from_commonmark(markdown: str) -> str:
     """Adapt to MkDocs, which needs a blank line before each list and table, and rejects a fence's ``exit=3``."""
-    lines = re.sub(r"(?m)^(```\w+) exit=\d+$", r"\1", markdown).split("\n")
+    lines = _FENCE_WITH_EXIT_CODE.sub(r"\g<fence>", markdown).split("\n")
+
     for token in MarkdownIt().enable("table").parse(markdown):
-        if token.level == 0 and token.map and token.type.endswith(("list_open", "table_open")):
-            lines[token.map[0]] = "\n" + lines[token.map[0]]
+        opens_list_or_table = token.type.endswith(("list_open", "table_open"))
+        if opens_list_or_table and token.level == 0 and token.map:
+            first_line, _ = token.map
+            lines[first_line] = "\n" + lines[first_line]
+
     return "\n".join(lines)
 
 
-def _exit_codes() -> list[str]:
-    return ["| Code | Meaning |", "|---|---|", *(f"| {code} | {meaning} |" for code, meaning in EXIT_CODES.items())]
+def _adapt_links(markdown: str, page: Page) -> str:
+    """Turn links between the files of the repository into links between the pages of the site."""
+    directory_in_repository = Path(str(page.file.abs_src_path)).parent
+    directory_in_site = Path(page.file.src_uri).parent
+
+    def site_link(link: re.Match[str]) -> str:
+        target = _site_path(directory_in_repository / link.group())
+        return os.path.relpath(target, directory_in_site)
+
+    return _RELATIVE_LINK.sub(site_link, markdown)
+
+
+def _site_path(path: Path) -> str:
+    """Return a file's path in the site, which has the contents of ``docs/`` at its root."""
+    return path.resolve().relative_to(ROOT).as_posix().removeprefix("docs/")
+
+
+def _generate_part(marker: re.Match[str]) -> str:
+    generators: dict[str, Callable[[], Iterable[str]]] = {
+        "exit codes": _exit_code_table,
+        "commands": lambda: _command_sections(typer.main.get_command(app), name="drkit", parent=None),
+        "configuration": lambda: _config_sections(Config, path=""),
+    }
+
+    generate = generators[marker["part"]]
+    return "\n".join(generate())
+
+
+def _exit_code_table() -> Iterator[str]:
+    yield "| Code | Meaning |"
+    yield "|---|---|"
+
+    for code, meaning in EXIT_CODES.items():
+        yield f"| {code} | {meaning} |"
 
 
 def _command_sections(command: Any, name: str, parent: Any) -> Iterator[str]:
+    """Yield the help of a command, and then that of its visible subcommands. ``parent`` is the context of its group."""
     context = command.context_class(command, info_name=name, parent=parent, terminal_width=80)
     yield f"## {context.command_path}\n\n```text\n{command.get_help(context)}\n```\n"
-    for child_name, child in sorted(getattr(command, "commands", {}).items()):
-        if not child.hidden:
-            yield from _command_sections(child, child_name, context)
+
+    subcommands = getattr(command, "commands", {})
+    for subcommand_name, subcommand in sorted(subcommands.items()):
+        if not subcommand.hidden:
+            yield from _command_sections(subcommand, subcommand_name, parent=context)
 
 
 def _config_sections(model: type[BaseModel], path: str) -> Iterator[str]:
-    """Yield the table of a model's keys, and then those of the models below it."""
-    descriptions = field_descriptions(model)
-    properties = model.model_json_schema()["properties"]
-    heading = "###" if "." in path.removesuffix(".NAME") else "##"
-    yield f"\n{heading} `{path or 'drkit.yaml'}`\n\n{inspect.getdoc(model)}\n"
-    yield "| Key | Type | Default | Meaning |\n|---|---|---|---|"
-    sections: list[str] = []
+    """Yield the section of a model, and then those of the models below it.
+
+    Args:
+        path: the model's place in ``drkit.yaml``, such as ``vaults.NAME``; empty for the whole file.
+    """
+    is_nested = "." in path.removesuffix(".NAME")
+    heading = "###" if is_nested else "##"
+    title = path or "drkit.yaml"
+    yield f"\n{heading} `{title}`\n\n{inspect.getdoc(model)}\n"
+
+    schemas = model.model_json_schema()["properties"]
+    yield from _key_table(model, schemas)
+
     for name, field in model.model_fields.items():
         key = field.alias or name
-        children = [child for child in nested_models(field.annotation) if child is not Secret]
+        suffix = _ITEM_SUFFIXES.get(schemas[key].get("type"), "")
+        child_path = f"{path}.{key}{suffix}".lstrip(".")
+
+        for child in nested_models(field.annotation):
+            if child is not Secret:
+                yield from _config_sections(child, child_path)
+
+
+def _key_table(model: type[BaseModel], schemas: dict[str, Any]) -> Iterator[str]:
+    """Yield the lines of the table of a model's keys, given the JSON Schema of each key."""
+    yield "| Key | Type | Default | Meaning |"
+    yield "|---|---|---|---|"
+
+    descriptions = field_descriptions(model)
+    for name, field in model.model_fields.items():
+        key = field.alias or name
         default = "required" if field.is_required() else _format_default(field.default)
-        yield f"| `{key}` | {_format_type(properties[key])} | {default} | {descriptions[name]} |"
-        suffix = {"array": "[]", "object": ".NAME"}.get(properties[key].get("type"), "")
-        for child in children:
-            sections += _config_sections(child, f"{path}.{key}{suffix}".lstrip("."))
-    yield from sections
+        yield f"| `{key}` | {_format_type(schemas[key])} | {default} | {descriptions[name]} |"
 
 
 def _format_type(schema: dict[str, Any]) -> str:
-    if choices := schema.get("anyOf") or schema.get("oneOf"):
-        return " or ".join(dict.fromkeys(_format_type(choice) for choice in choices if choice.get("type") != "null"))
+    """Describe a JSON Schema in words, such as ``text or list of text``."""
+    choices = schema.get("anyOf") or schema.get("oneOf")
+    if choices:
+        names = [_format_type(choice) for choice in choices if choice.get("type") != "null"]
+        return " or ".join(dict.fromkeys(names))
+
     if "$ref" in schema:
         return "secret" if schema["$ref"].endswith("/Secret") else "section"
     if "enum" in schema:
         return ", ".join(f"`{value}`" for value in schema["enum"])
     if "items" in schema:
         return f"list of {_format_type(schema['items'])}"
+
     name = str(schema.get("format") or schema["type"])
     return _TYPE_NAMES.get(name, name)
 
 
 def _format_default(value: object) -> str:
-    plain = to_jsonable_python(value.model_dump(exclude_unset=True) if isinstance(value, BaseModel) else value)
-    return "" if plain in (None, [], {}) else f"`{json.dumps(plain).removesuffix('.0')}`"
+    if isinstance(value, BaseModel):
+        value = value.model_dump(exclude_unset=True)
+
+    plain = to_jsonable_python(value)
+    if plain in (None, [], {}):
+        return ""
+
+    text = json.dumps(plain).removesuffix(".0")  # 60 instead of 60.0
+    return f"`{text}`"

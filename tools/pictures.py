@@ -12,27 +12,33 @@ from pathlib import Path
 from tests.support.console import chromium
 
 IMAGES = Path(__file__).resolve().parents[1] / "docs/images"
-
-
-def take_screenshot(address: str, name: str, height: int) -> None:
-    """Write the top of a page to a PNG file, once the page has all its answers."""
-    with chromium() as browser:
-        page = browser.new_page(viewport={"width": 1160, "height": height}, timezone_id="UTC")
-        page.goto(address)
-        page.locator("#notices[data-updating]").wait_for(state="detached")
-        page.screenshot(path=IMAGES / f"{name}.png")
+_WIDTH_PIXELS = 1160
 
 
 def main() -> None:
-    """Run the command line."""
+    """Take the screenshot that the command line describes."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("page", help="a file, or a link to the console")
     parser.add_argument("--name", help="default: that of the file")
     parser.add_argument("--height", type=int, default=1200, help="in pixels")
     arguments = parser.parse_args()
+
     file = Path(arguments.page)
-    address = arguments.page if "://" in arguments.page else file.resolve(strict=True).as_uri()
-    take_screenshot(address, arguments.name or file.stem, arguments.height)
+    is_link = "://" in arguments.page
+    address = arguments.page if is_link else file.resolve(strict=True).as_uri()
+
+    take_screenshot(address, name=arguments.name or file.stem, height=arguments.height)
+
+
+def take_screenshot(address: str, name: str, height: int) -> None:
+    """Write the top ``height`` pixels of a page to ``docs/images/NAME.png``."""
+    with chromium() as browser:
+        page = browser.new_page(viewport={"width": _WIDTH_PIXELS, "height": height}, timezone_id="UTC")
+        page.goto(address)
+
+        # A page of the console has this marker until all its answers have arrived.
+        page.locator("#notices[data-updating]").wait_for(state="detached")
+        page.screenshot(path=IMAGES / f"{name}.png")
 
 
 if __name__ == "__main__":

@@ -20,6 +20,7 @@ _SHELLCHECK = (
 )
 _SHEBANG = re.compile(rb"#!.*\b(ba)?sh\b")
 _SCRIPT_CONSTANT = re.compile(r"^(\w*SCRIPT)\b.* = ", re.MULTILINE)
+"""Captures the name in a line such as ``_RUN_SCRIPT: Final = …``."""
 
 _PART_OF_A_SCRIPT = (
     "--shell=dash",  # POSIX and `local`, which BusyBox has too
@@ -33,7 +34,8 @@ def main() -> int:
     """Check the scripts, and return the exit code."""
     os.chdir(_ROOT)
     files = _list_project_files()
-    files += _extract_constants([file for file in files if file.suffix == ".py" and file.is_relative_to("drkit")])
+    drkit_modules = [file for file in files if file.suffix == ".py" and file.is_relative_to("drkit")]
+    files += _extract_constants(drkit_modules)
 
     programs = [file for file in files if _SHEBANG.match(file.read_bytes())]
     parts = [file for file in files if file.suffix == ".sh" and file not in programs]

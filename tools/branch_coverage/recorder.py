@@ -26,7 +26,10 @@ QUICK_STAGE = "make test"
 """The one context of all quick tests. Each other test function is a context of its own."""
 
 _TESTS_OF_THE_GUARD = ("tests/security/", "tests/contract/vault/", "tests/e2e/back_up/test_vault_failures.py")
+"""The tests whose calls of Borg are measured, to cover the code that drkit runs inside Borg."""
+
 _measurements: list[Coverage] = []
+"""The running measurement of this process, if any. The list never has more than one."""
 
 
 def start(context: str) -> None:
@@ -67,7 +70,8 @@ def _context_of_ancestor() -> str | None:
 
             # proc(5): "pid (name) state ppid …", where the name can contain any character.
             status = Path(f"/proc/{pid}/stat").read_bytes()
-            _state, parent, *_ = status.rpartition(b")")[-1].split()
+            _, _, after_name = status.rpartition(b")")
+            _state, parent, *_other_fields = after_name.split()
             pid = int(parent)
 
     return None

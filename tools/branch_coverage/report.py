@@ -37,14 +37,16 @@ def _write_own_lines(data: CoverageData, destination: Path) -> None:
     A test without such lines is a candidate for merging. It can still protect something: a shell script, an SQL
     statement, or the behavior of another program.
     """
-    own_lines = Counter(dict.fromkeys(data.measured_contexts() - {""}, 0))
+    all_tests = data.measured_contexts() - {""}
+    own_lines = Counter(dict.fromkeys(all_tests, 0))
 
     for file in data.measured_files():
         for tests in data.contexts_by_lineno(file).values():
             if len(tests) == 1:
                 own_lines.update(tests)
 
-    destination.write_text("".join(f"{count:6} {test}\n" for test, count in own_lines.most_common()), encoding="utf-8")
+    rows = [f"{count:6} {test}\n" for test, count in own_lines.most_common()]
+    destination.write_text("".join(rows), encoding="utf-8")
 
 
 def _print_packages(json_report: Path) -> None:
