@@ -1,12 +1,26 @@
-# Precedes each preset. A preset defines probe, backup (to stdout) and restore (from $dump).
-# probe fails if the database is not ready. A preset may also define undo, which cleans up on every exit.
-# replace.sh calls save (to stdout) before restore, and revert (from $dump) after a failure, unless $unchanged is set.
-# By default, save is backup and revert is restore. commit runs once drkit has confirmed the load.
-# A server's preset defines log_in, which runs first, and serve, which runs a scratch server on $scratch_socket.
-# describe prints the lines "server PROGRAM VERSION", "argument FOR_SERVE" and "warning TEXT" before a backup.
-# restore calls warn, and refuse for each item that it had to leave out.
+# The start of every preset's script. drkit joins the scripts (presets.py), and calls one of their functions.
+#
+# Every preset defines:
+#   probe               fails if the database is not ready
+#   backup              writes a dump to stdout
+#   restore             loads the file $dump; calls warn, and calls refuse for each item that it had to leave out
+#
+# The preset of a database server also defines:
+#   log_in              finds the credentials; runs first
+#   describe            prints "server PROGRAM VERSION", "argument FOR_SERVE" and "warning TEXT" before a backup
+#   serve               runs a scratch server on $scratch_socket
+#
+# A preset may define:
+#   save                writes the live data to stdout before restore; by default, backup
+#   saved_nothing       succeeds if the saved data has no records
+#   revert              loads the saved data from $dump after a failure, unless $unchanged is set; by default, restore
+#   commit              runs once drkit has confirmed the load
+#   restore_in_scratch  loads $dump for a deep verification; by default, restore
+#   undo                cleans up on every exit
 set -ef
 work=
+
+# Every exit runs undo and conclude, and removes $work. replace.sh has its own conclude.
 undo() { :; }
 clean_up() { undo >/dev/null 2>&1 || :; }
 conclude() { :; }
@@ -35,9 +49,11 @@ first_program() {
     fail "the container has none of these programs: $*" 127
 }
 
+# During a load, descriptor 3 carries the report to drkit.
 warn() { printf 'warning %s\n' "$1" >&3; }
 refuse() { printf 'refused %s\n' "$1" >&3; }
 
+# The entry point of a deep verification.
 test_restore() { printf '%s\n' "$(describe)"; exec 3>&1 >&2; scratch; restore_in_scratch "$@"; }
 
 # The defaults run the user's own commands.

@@ -1,5 +1,7 @@
 # Finding the credentials of a database server. Precedes the preset, which defines log_in and accepts.
 # drkit sets $configured_user, $configured_variable, $configured_FILE and $configured_port from the entry in drkit.yaml.
+# accepts succeeds if the database server accepts $password, and leaves the answer in $reply.
+# $tried collects the names of the variables for the error message.
 tried= has_password=
 
 # Lists have one item per line.
@@ -38,21 +40,24 @@ first_port() {
 try_password() {
     password=$(printf %s "${1%.}")
     [ "$password" ] || return 1
+
     has_password=yes
     accepts || { [ "$password." != "$1" ] && password=${1%.} && accepts; }
 }
 
 # Succeed with the first of these variables whose value the server accepts as $password.
+# The name "configured" stands for the file $configured_FILE.
 try_variables() {
     for variable; do
         [ "$variable" = configured ] || tried="$tried$variable, "
         if try_password "$(first_variable "$variable"; echo .)"; then return 0; fi
     done
+
     password=
     return 1
 }
 
-# $reply is the server's last answer, and $1 names the other attempts.
+# Exit with the database server's last answer, $reply. $1 names what was tried besides the variables.
 login_failed() {
     printf '%s\n' "$reply" >&2
     fail "cannot log in: tried ${tried}each also with _FILE, $1; set user, password_env, password_file or port in its entry of command_sources" 126

@@ -1,14 +1,18 @@
 # MongoDB. A replica set is dumped with its oplog, which makes the dump consistent across collections.
+
+# Run one of MongoDB's tools with the address and the login. The password goes into a file, not into an argument.
 connect() {
     if [ "$password" ]; then
         printf "password: '%s'\n" "$(printf %s "$password" | sed "s/'/''/g")" >"$work/login"
         set -- "$@" --username="${user:-root}" --authenticationDatabase=admin --config="$work/login"
     fi
+
     # With serverSelectionTimeoutMS in the URI instead, the tools keep waiting.
     # shellcheck disable=SC2086
     "$@" $tls --uri="mongodb://$address/?directConnection=true" --serverSelectionTimeout=10
 }
 
+# The smallest dump. It tests the login, and its header has the version of the database server.
 dump_version() { connect mongodump --db=admin --collection=system.version --archive; }
 probe() { dump_version >/dev/null; }
 
@@ -24,6 +28,7 @@ use_tls() {
     tls=--ssl$IFS--tlsInsecure${certificate:+$IFS--sslPEMKeyFile=$certificate}
 }
 
+# Add the configuration file and $MONGODB_EXTRA_FLAGS to $options. The options of the pod's spec come last, and win.
 read_options() {
     flags=$(printf ' %s\n' "$MONGODB_EXTRA_FLAGS" | sed "s/=/ /g;s/ --/\\$IFS/g")
     options=$(sed 's/ #.*//' "$(option config-file)" 2>/dev/null || :)$IFS$flags$IFS$options
@@ -33,8 +38,10 @@ find_account() {
     user=${configured_user:-$(first_variable MONGO_INITDB_ROOT_USERNAME MONGODB_INITDB_ROOT_USERNAME MONGODB_ROOT_USER)}
     try_variables $configured_variable configured MONGO_INITDB_ROOT_PASSWORD MONGODB_INITDB_ROOT_PASSWORD \
         MONGODB_ROOT_PASSWORD MONGODB_INITIAL_PRIMARY_ROOT_PASSWORD && return
+
     user=$(first_variable MONGODB_BACKUP_USER)
     try_variables MONGODB_BACKUP_PASSWORD && return
+
     # The images ignore their variables if the data directory exists, and the server may then have no accounts.
     accepts
 }
@@ -43,20 +50,25 @@ log_in() {
     first_program mongodump >/dev/null
     scratch
     read_options
+
     tls=
     case $(option tlsMode)$(option mode:) in *requireTLS*) use_tls ;; esac
+
     address=127.0.0.1:$(first_port "$(option 'port:*')" "$MONGODB_PORT_NUMBER" 27017)
     # The driver converts an address to lower case, also a socket's path.
     [ -z "$scratch_socket" ] || { cd "${scratch_socket%/*}" && address=.%2F${scratch_socket##*/}; }
+
     find_account || login_failed "and no password"
 }
 
 describe() { dump_version | tr -cs '0-9a-z_.' ' ' | sed -n 's/.*server_version \([0-9.]*\).*/server mongod \1/p'; }
 
 backup() {
+    # Only a replica set has an oplog. This query matches no entry, but creates a file if the oplog exists.
     connect mongodump --db=local --collection=oplog.rs --out="$work" \
         --query='{"ts": {"$lt": {"$timestamp": {"t": 1, "i": 0}}}}'
     if [ -e "$work/local/oplog.rs.bson" ]; then set -- --oplog; else set --; fi
+
     connect mongodump --archive "$@"
 }
 
@@ -66,6 +78,7 @@ load() { connect mongorestore --archive="$dump" --bypassDocumentValidation "$@";
 # Load, and set $failure to mongorestore's reason if the server has refused something.
 try_load() {
     load --drop "$@" 2>"$work/log" && return
+
     failure=$(sed -n 's/^[^ ]*[[:space:]]Failed: //p' "$work/log" | tail -n 1)
     code=$(printf %s "$failure" | grep -aoE '\([A-Z][A-Za-z0-9]+\)|E11000' | head -n 1)
     [ "$code" ] && probe || { tail -n 3 "$work/log" >&2; exit 1; }
@@ -78,11 +91,15 @@ load_collections() {
     until try_load "$@"; do
         collection=${failure%%: *}
         excluded=--nsExclude=$(printf %s "$collection" | sed 's/[*\\]/\\&/g')
+
         case $failure in
         *'error creating indexes'*) item="indexes of $collection" ;;
         *) item="collection $collection" ;;
         esac
+
+        # Give up if the collection is excluded already.
         case $IFS$*$IFS in *"$IFS$excluded$IFS"*) tail -n 3 "$work/log" >&2; exit 1 ;; esac
+
         refuse "$item: $code"
         set -- "$@" "$excluded"
     done
@@ -117,6 +134,7 @@ revert() {
     databases=$(head -n 1 "$dump" | tr ' ' '\n') # the name of a database has no spaces
     tail -n +2 "$dump" >"$work/copy"
     dump=$work/copy
+
     # shellcheck disable=SC2086
     [ -z "$databases" ] || load --drop --nsExclude='admin.system.*' $databases
     load --drop --nsInclude='admin.system.*' || probe

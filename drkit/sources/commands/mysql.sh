@@ -3,6 +3,8 @@ case $scratch_server in mysqld) client=mysql dumper=mysqldump ;; *)
     client=$(first_program mariadb mysql)
     dumper=$(first_program mariadb-dump mysqldump) ;;
 esac
+
+# mysql_load.sh tries a load in the database $staging. $session undoes settings that would limit this script's queries.
 staging=drkit_unverified
 system_databases="BINARY 'mysql', 'sys', 'information_schema', 'performance_schema', '$staging'"
 session="SET sql_mode = '', autocommit = 1, sql_safe_updates = 0, sql_select_limit = 18446744073709551615,
@@ -19,6 +21,7 @@ sql() { connect "$client" --batch --raw --skip-column-names --binary-mode --init
 accepts() {
     unset MYSQL_PWD
     [ -z "$password" ] || export MYSQL_PWD="$password"
+
     reply=
     for route in "--host=localhost$IFS--protocol=socket${socket:+$IFS--socket=$socket}" \
         ${socket:+"--no-defaults$IFS--host=localhost$IFS--socket=$socket"} \
@@ -29,6 +32,7 @@ accepts() {
         fi
         reply=$reply$account$IFS
     done
+
     return 1
 }
 
@@ -38,6 +42,7 @@ find_account() {
     user=${user:-root}
     try_variables MYSQL_PWD $configured_variable configured MARIADB_ROOT_PASSWORD MYSQL_ROOT_PASSWORD && return
     accepts && return
+
     [ -z "$has_password$configured_user" ] || return 1
     user=
     accepts && return
@@ -49,7 +54,9 @@ log_in() {
     socket=${scratch_socket:-$(option socket)}
     socket=${socket:-$MYSQL_UNIX_PORT}
     port=$(first_port "$(option port)" "$MARIADB_PORT_NUMBER" "$MYSQL_PORT_NUMBER" "$MYSQL_TCP_PORT" 3306)
+
     find_account || login_failed "the client's option files and no password"
+
     mariadb=$(sql -e "SELECT VERSION() LIKE '%MariaDB%'")
     is_admin=$(sql -e 'SELECT 1 FROM mysql.user LIMIT 1' 2>/dev/null) || :
 }
@@ -73,6 +80,7 @@ run_generated() {
     printf '%s\n' '/*!80017 SET print_identified_with_as_hex = ON */;' "$statements" | sql
 }
 
+# Print the results of generated SHOW statements as a script.
 show() {
     lines=$(run_generated "$1") || exit
     printf '%s\n' "$lines" | sed -e '/^$/d' -e 's/^CREATE USER /&IF NOT EXISTS /' -e 's/$/;/'
@@ -83,9 +91,11 @@ show() {
 accounts() {
     grants=
     [ "$is_admin" ] || return 0
+
     sql -e "SELECT CONCAT('INSTALL PLUGIN ', $(quoted plugin_name), ' SONAME ', QUOTE(plugin_library), ';')
         FROM information_schema.plugins WHERE plugin_library IS NOT NULL AND plugin_status = 'ACTIVE'
         AND plugin_type IN ('AUTHENTICATION', 'STORAGE ENGINE', 'FTPARSER')"
+
     from="FROM mysql.user WHERE NOT (host IN ('localhost', '127.0.0.1', '::1', LOWER(@@hostname))
         AND (user IN ('root', 'mysql', 'healthcheck', 'mariadb.sys') OR user LIKE 'mysql.%'))"
     name="QUOTE(user), IF(host = '' AND $mariadb, '', CONCAT('@', QUOTE(host))), ';'"
@@ -99,6 +109,7 @@ accounts() {
         show "SELECT CONCAT('SHOW CREATE USER ', $name) $from
             ORDER BY /*!80000 (user, host) IN (SELECT user, host FROM mysql.default_roles), */ account_locked DESC"
     fi
+
     grant_all="CONCAT('GRANT ALL ON *.* TO root@', QUOTE(host), IF(grant_priv = 'Y', ' WITH GRANT OPTION', ''))"
     grants=$(show "SELECT IF(user = 'root' AND super_priv = 'Y', CONCAT('SELECT ', QUOTE($grant_all), ';'),
         CONCAT('SHOW GRANTS FOR ', $name)) $from ORDER BY host")
@@ -145,6 +156,7 @@ list_nested_views() {
         WHERE depth > 0 GROUP BY depth ORDER BY depth" || :
 }
 
+# Print the option $1 if this version of the dump tool has it.
 dumper_option() { "$dumper" --help | grep -o -m 1 -e "$1" || :; }
 
 # Print $1 if the query $2 fails because the server cannot read its own catalog: mariadb-upgrade has not run after an
@@ -161,9 +173,11 @@ query_catalog() {
 choose_options() {
     broken_views=$(list_broken_views)
     is_broken=$(is_among "$broken_views")
+
     history=$(dumper_option --dump-history)
     [ -z "$history" ] || history=$(sql -e "SELECT IF(COUNT(*), '', '$history') FROM information_schema.columns
         WHERE generation_expression = 'ROW START' AND data_type = 'bigint' AND $is_user_table")
+
     routines=$(query_catalog --skip-routines "SELECT IF(COUNT(*), '--skip-routines', '--routines')
         FROM information_schema.routines WHERE routine_definition IS NULL AND routine_schema NOT IN ($system_databases)")
     events=$(query_catalog --skip-events "SELECT IF(COUNT(*), '--events', '--events=0') FROM information_schema.events")
@@ -173,6 +187,7 @@ dump_tables() {
     if [ "$mariadb" = 0 ]; then
         set -- --loose-set-gtid-purged=OFF --loose-init-command='SET max_execution_time = 0, sql_big_selects = 1' "$@"
     fi
+
     # shellcheck disable=SC2086
     connect "$dumper" --opt --comments --no-tablespaces --single-transaction --hex-blob --max-allowed-packet=1G $history "$@"
 }
@@ -185,6 +200,7 @@ select_views() {
     [ -z "$views" ] || printf '%s\n' "$database" | sed 's/`/``/g;s/.*/`&`/;h;s/^/-- Current Database: /p;g;s/.*/USE &;/'
 }
 
+# Dump the valid views that meet the condition $1.
 dump_views() {
     for database in $databases; do
         select_views "$1"
@@ -197,9 +213,11 @@ dump_views() {
 # Those have other types, so each is replaced before the views that select from it.
 dump_databases() {
     accounts
+
     ignored=$(sql -e "SELECT CONCAT('--ignore-table=', table_schema, '.', table_name) FROM $all_views")
     # shellcheck disable=SC2086
     [ -z "$databases" ] || dump_tables $routines $events $ignored --add-drop-database --databases -- $databases
+
     for database in ${ignored:+$databases}; do
         select_views TRUE
         [ -z "$views" ] || sql --database="$database" -e "SET group_concat_max_len = 1048576;
@@ -207,7 +225,9 @@ dump_databases() {
                 GROUP_CONCAT('1 AS ', $(quoted column_name)), ';') FROM information_schema.columns
             WHERE table_schema = DATABASE() AND BINARY table_name IN (SELECT $valid_views) GROUP BY BINARY table_name"
     done
+
     printf '%s\n' "$grants"
+
     [ "$ignored" ] || return 0
     nested=$(list_nested_views)
     dump_views "NOT $(is_among "$nested")"
@@ -220,6 +240,7 @@ backup() {
         SET @account = CONCAT(@user, '@', QUOTE(SUBSTRING_INDEX(CURRENT_USER(), '@', -1)));
         SELECT CONCAT('-- scratch server: CREATE USER ', @account, '; GRANT ALL ON \`%\`.* TO ', @account,
             '; SET GLOBAL max_allowed_packet = ', @@max_allowed_packet, '; SELECT ', @user)"
+
     databases=$(list_databases)
     choose_options
     dump_databases
@@ -239,16 +260,19 @@ describe() {
     sql -e "SELECT CONCAT('server ', IF($mariadb, 'mariadbd ', 'mysqld '), VERSION());
         SELECT CONCAT('argument --innodb-page-size=', @@innodb_page_size);
         SELECT CONCAT('argument --lower-case-table-names=', @@lower_case_table_names > 0)"
+
     choose_options
     [ "$is_admin" ] || echo "warning the dump has no accounts, and only the databases of ${account##*account }; for all of them, set MARIADB_ROOT_PASSWORD or MYSQL_ROOT_PASSWORD"
     [ "$routines" = --routines ] ||
         echo 'warning the routines are left out: the account cannot read all of them, or mariadb-upgrade has not run'
     [ "$events" != --skip-events ] || [ "$(sql -e 'SELECT COUNT(*) FROM mysql.event')" = 0 ] ||
         echo 'warning the events are left out: their scheduler is disabled, or mariadb-upgrade has not run'
+
     sql -e "SELECT CONCAT('warning the view ', table_schema, '.', table_name, ' is left out, because it is invalid')
         FROM $all_views AND $is_broken"
     [ "$history" ] || sql -e "SELECT CONCAT('warning the history of ', $table_name, ' cannot be dumped')
         FROM information_schema.tables WHERE table_type = 'SYSTEM VERSIONED'"
+
     warn_about_values 'rounds' 'to six digits: change FLOAT to DOUBLE' \
         "data_type = 'float' AND numeric_scale IS NULL" 'n <> CAST(CONCAT(n) AS FLOAT)'
     warn_about_values 'loses the values of' 'that have emoji: change ENUM or SET to VARCHAR' \

@@ -25,9 +25,12 @@ wait_timeout = 28800'
 # Run those statements that the server and the account allow.
 try_each() { sql --force 2>/dev/null || :; }
 
+# Apply the global settings, and keep the statements that revert them in $work/limits.
+# Set $lenient to the session settings that the database server accepts.
 lift_limits() {
     [ -s "$work/limits" ] || echo "$global_settings" |
         sed "s/\(.*\) = .*/SELECT CONCAT('SET GLOBAL \1 = ', @@GLOBAL.\1, ';');/" | try_each >"$work/limits"
+
     echo "$global_settings" | sed 's/.*/SET GLOBAL &;/' | try_each
     lenient=$(echo "$session_settings" | sed -e "s/.*/SET &, @set = CONCAT(@set, ', &');/" \
         -e "1s/^/SET @set = '';/" -e '$s/$/SELECT @set;/' | try_each)
@@ -44,6 +47,7 @@ load() {
     { sql --force --comments --skip-reconnect --max-allowed-packet=1G --init-command="$session$lenient" 2>&1 >/dev/null ||
         echo "ERROR exit $?"; } | LC_ALL=C sed -n 's/^\(ERROR.\{0,200\}\).*/\1/p' >"$work/log"
     LC_ALL=C sed -n 's/^\(ERROR [0-9]* ([0-9A-Z]*)\) at line \([0-9]*\).*/\2 1 \1/p' "$work/log" >"$work/refused"
+
     # A lost connection, a full disk or a killed client says nothing about one item.
     if grep -aE -m 3 '^ERROR(:| 2[0-9]{3} | (3|1021|1114|1644) | exit ([^1]|1.))' "$work/log" >&2; then exit 1; fi
     [ -s "$work/refused" ] || [ ! -s "$work/log" ] || { cat "$work/log" >&2; exit 1; }
@@ -60,6 +64,7 @@ correct_dump() {
     versioned='\/\*!5[0-9]+ '
     wrapped="^${versioned}CREATE\\*\\/ $versioned(DEFINER=[^*]*)\\*\\/ $versioned"
     end=";;+\\n(DELIMITER ;\\n)?${versioned}SET [a-z_ =@]*\\*\\/ ;+\$"
+
     LC_ALL=C sed -E -e '/^INSERT INTO `[^`)]*` \(\) VALUES [),]*;$/s/\)+([,;])/()\1/g' -e '/^(INSERT INTO `|\()/b' \
         -e 's/^USE `.*`;$/USE information_schema; &/' \
         -e '/^LOCK TABLES `.*` WRITE;$/d' \
@@ -68,6 +73,7 @@ correct_dump() {
         -e "/$wrapped/s/\\*\\/ ?($end)/ \\1/" -e "s/$wrapped/CREATE \\1 /" -e "s/$end/\\$IFS&/" "$@"
 }
 
+# If the dump cannot be read to its end, the SIGNAL (error 1644) makes the load fail.
 load_dump() {
     lift_limits
     { correct_dump "$dump" || echo "; SIGNAL SQLSTATE '45000';"; } | load
@@ -84,8 +90,10 @@ index_items() {
 }
 
 # Print a line of the report for each item that had an error.
+# Sorted by line, each error ("LINE 1 CODE") follows the start of its item ("LINE 0 NAME").
 name_refused() {
     [ -s "$work/refused" ] || return 0
+
     index_items | LC_ALL=C sort -k1,1n -k2,2n - "$work/refused" >"$work/items"
     while IFS=' ' read -r _ is_error text; do
         case $is_error$text in
@@ -118,27 +126,33 @@ check_reloadable() {
     tables=$(sql --database="$1" -e "SELECT table_name FROM information_schema.tables
         WHERE table_schema = DATABASE() AND table_type <> 'VIEW'")
     [ "$tables" ] && [ "$is_admin" ] || return 0
+
     {
         echo "SET sql_log_bin = 0; DROP DATABASE IF EXISTS $staging; CREATE DATABASE $staging;"
         echo "USE $staging;"
         # shellcheck disable=SC2086
         dump_tables --skip-triggers --skip-add-locks -- "$1" $tables || echo "; SIGNAL SQLSTATE '45000';"
     } | correct_dump | load
+
     if grep -a -m 3 . "$work/log" >&2; then exit 1; fi
 }
 
 # Save the databases that the dump replaces. A revert also drops those that the dump adds.
 save() {
     lift_limits
+
     replaced=$(LC_ALL=C sed -n 's/^USE `\(\([^`]\|``\)*\)`;$/\1/p' "$dump")
     match=$(sql -e "SELECT IF(@@lower_case_table_names, '-aix', '-ax')")
     replaced=$(printf '%s\n' "$replaced" | grep "$match" -v -e mysql -e sys) || [ $? = 1 ] # a routine can imitate that line
     printf '%s\n' "$replaced" | sed 's/``/`/g' >"$work/replaced"
+
     list_databases >"$work/existing"
     databases=$(grep "$match" -F -f "$work/replaced" "$work/existing") || [ $? = 1 ]
+
     choose_options
     [ "$routines" = --routines ] || fail "the account cannot read all routines"
     for database in $databases; do check_reloadable "$database"; done
+
     echo 'SET foreign_key_checks = 0;'
     for database in $replaced; do printf 'DROP DATABASE IF EXISTS `%s`;\n' "$database"; done
     dump_databases
@@ -152,6 +166,7 @@ serve() {
     # shellcheck disable=SC2086
     set -- --no-defaults $settings --basedir="${program%/*/*}" --datadir="$work/data" --tmpdir="$work" \
         --innodb-use-native-aio=0 --innodb-doublewrite=0 --innodb-flush-log-at-trx-commit=0
+
     if [ "$scratch_server" = mariadbd ]; then
         "$(first_program mariadb-install-db mysql_install_db)" "$@" --force --skip-name-resolve --skip-test-db \
             --auth-root-authentication-method=normal
@@ -160,6 +175,7 @@ serve() {
         "$program" "$@" --initialize-insecure
         set -- "$@" --loose-mysqlx=OFF --loose-mysql-native-password=ON
     fi
+
     exec "$program" "$@" --skip-networking --socket="$scratch_socket" --pid-file="$work/pid" --event-scheduler=OFF
 }
 

@@ -3,6 +3,8 @@
 # which no row or function can imitate. Names of databases travel in hex.
 first_program psql >/dev/null
 first_program pg_dump >/dev/null
+
+# During a load, a live database is named $previous and its OID. A datconnlimit of -2 marks an interrupted DROP.
 previous=drkit_previous_
 hex_name="encode(convert_to(datname, 'UTF8'), 'hex')"
 is_dumped="datallowconn AND datconnlimit <> -2 AND datname !~ '^(template[01]|${previous}[0-9]+)\$|[\\n\\r]'
@@ -18,16 +20,18 @@ unset PGSERVICE PGHOSTADDR PGCLIENTENCODING
 
 sql() { psql -XAtqw -v ON_ERROR_STOP=1 "$@"; }
 
-# Run a command in the database $1.
+# Run a command in the database whose name in hex is $1.
 within() (
     PGDATABASE=$(sql -c "SELECT convert_from(decode('$1', 'hex'), 'UTF8')") || exit
     shift
     "$@"
 )
 
+# Try the login on each of $hosts. Only a superuser counts, unless $any_role is set.
 accepts() {
     export PGUSER="$user" PGPASSWORD="$password" PGHOST
     reply=
+
     for PGHOST in $hosts; do
         if answer=$(sql -c '' 2>&1); then
             is_admin=$(sql -c 'SHOW is_superuser')
@@ -36,6 +40,7 @@ accepts() {
         fi
         reply=$reply$answer$IFS
     done
+
     return 1
 }
 
@@ -50,22 +55,28 @@ try_role() {
 find_role() {
     any_role=$configured_user pgpassword=$PGPASSWORD
     admin_passwords="POSTGRES_POSTGRES_PASSWORD${IFS}POSTGRESQL_POSTGRES_PASSWORD${IFS}POSTGRESQL_ADMIN_PASSWORD"
+
     if [ "$scratch_socket" ]; then try_role "$scratch_user"; return; fi
     if [ "$configured_user" ]; then try_role "$configured_user"; return; fi
+
     named=$(first_variable POSTGRES_USER POSTGRESQL_USERNAME POSTGRESQL_USER POSTGRES_USERNAME PGUSER)
     for role in $named postgres; do try_role "$role" && return; done
+
     any_role=yes
     # shellcheck disable=SC2086
     [ "$named" ] && [ -z "$(first_variable $admin_passwords)" ] && try_role "$named"
 }
 
-# PGHOST may name another server: in a copy of the workload, the original.
+# PGHOST is ignored, because in a workload that was restored beside its original, it may name the original.
+# Lines 4 and 5 of postmaster.pid are the port and the directory of the socket.
 log_in() {
     hosts="/var/run/postgresql$IFS/tmp${IFS}127.0.0.1"
     running=$(sed -n 4p "$PGDATA/postmaster.pid" 2>/dev/null) && hosts=$(sed -n 5p "$PGDATA/postmaster.pid")${IFS}127.0.0.1
+
     PGPORT=$(first_port "$running" "$(option port)" "$POSTGRESQL_PORT_NUMBER" "$PGPORT" 5432)
     [ -z "$scratch_socket" ] || hosts=${scratch_socket%/*} PGPORT=5432
     export PGPORT
+
     find_role || login_failed "and no password"
 
     # One owner's timeout must not end the dump of all databases. Older servers refuse these names.
@@ -95,6 +106,7 @@ dump_roles() {
 backup() {
     databases=$(list_databases)
     [ "$databases" ] || fail "the role $user owns no database: set user and password_env in its entry of command_sources"
+
     dump_roles
     for database in $databases; do
         timescale=$(within "$database" sql -c "SELECT extversion FROM pg_extension WHERE extname = 'timescaledb'")
@@ -102,6 +114,7 @@ backup() {
         within "$database" pg_dump -w --create --no-tablespaces
         echo "$mark end"
     done
+
     echo "$mark complete"
 }
 
@@ -115,8 +128,10 @@ SELECT format('warning the database %s is left out: %s', to_json(datname), CASE 
     THEN 'it has the data from before a restore; drop it if you do not need that' ELSE 'pg_dump cannot open it' END)
     FROM pg_database WHERE NOT ($is_dumped) AND datname !~ '^template[01]\$' AND pg_has_role(datdba, 'USAGE');
 SQL
+
     [ "$is_admin" = on ] ||
         echo "warning the dump has no passwords, and only the databases of $user; for all of them, set POSTGRES_POSTGRES_PASSWORD"
+
     for database in $(list_databases); do
         within "$database" sql -c "SELECT 'argument extension=' || extname FROM pg_extension WHERE extname <> 'plpgsql'"
     done

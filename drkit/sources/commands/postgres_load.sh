@@ -8,6 +8,7 @@ remove_checks="CREATE TEMP TABLE drkit_discarded (); CREATE TEMP TABLE drkit_che
     WHERE contype = 'c' AND convalidated AND relkind = 'r' AND NOT relhassubclass
         AND c.oid NOT IN (SELECT inhrelid FROM pg_inherits UNION SELECT objid FROM pg_depend WHERE deptype = 'e');"
 
+# Print the SQL that adds the removed checks again, and updates the statistics.
 print_end_of_database() {
     cat <<'SQL'
 \if :{?has_rows}
@@ -25,7 +26,7 @@ SQL
 
 read_mark() { mark=$(sed -n 's/^\(-- drkit [0-9a-f]*\) roles$/\1/p;q' "$dump"); [ "$mark" ] || fail "not a dump of PostgreSQL"; }
 
-# Print "NAME DETAIL" for each database in $dump. The detail is TimescaleDB's version, or in a saved copy the OID.
+# Print "NAME DETAIL" for each database in $dump. The detail is TimescaleDB's version, or in the output of save the OID.
 list_sections() { LC_ALL=C sed -n "s/^$mark database \\([0-9a-f]* [-.0-9a-z]*\\)\$/\\1/p" "$dump"; }
 
 # Print a section. Its last line makes psql confirm that it has read everything.
@@ -41,6 +42,7 @@ print_database() {
     n="\\$IFS"
     retry="$n\\\\if :ERROR$n\\1 LC_COLLATE 'C' LC_CTYPE"
     drop="SELECT format('ALTER TABLE %s DROP CONSTRAINT %I', t, name) FROM drkit_checks \\\\gexec"
+
     print_section "database $1" | LC_ALL=C sed -E -e '/^\\(un)?restrict [0-9A-Za-z]+$/d' \
         -e "s/^(SELECT pg_catalog.set_config\\('search_path', ')(', false\\);)\$/\\1pg_catalog, public\\2/" \
         -e "1,/^\\\\connect /s/^(CREATE DATABASE .* ENCODING = '[A-Z0-9_]+').*;\$/&$retry 'C.UTF-8';$retry 'C';$n\\\\endif$n\\\\endif/" \
@@ -50,6 +52,7 @@ print_database() {
         -e :heading -e 'n;/^COPY /!bheading' -e :statement -e '/ FROM stdin;$/!{N;bstatement' -e '}' \
         -e "s/.*/&$n\\\\.$n\\\\if :ERROR \\\\\\\\ COPY drkit_discarded FROM stdin; \\\\else \\\\\\\\ & \\\\endif/" \
         -e :rows -e 'n;/^\\\.$/!brows'
+
     print_end_of_database
 }
 
@@ -68,9 +71,11 @@ load() {
     shift
     [ "$is_admin" = off ] || quiet='-c session_replication_role=replica -c log_statement=none -c log_min_duration_statement=-1
         -c log_min_error_statement=panic -c temp_file_limit=-1'
+
     "$@" | { PGAPPNAME=drkit-load PGOPTIONS="$PGOPTIONS $quiet" psql -XAtqw -v VERBOSITY=sqlstate -v "remove_checks=$remove_checks" \
         -f - 2>&1 || echo failed; } >"$work/log"
     LC_ALL=C sed -n 's/^psql:<stdin>:\([0-9]*\): [^:]*:  *\([0-9A-Z]\{5\}\)$/\1 1 \2/p' "$work/log" >"$work/refused"
+
     # A full disk or a lost connection says nothing about one item.
     if grep -q ' 1 53100$' "$work/refused"; then fail "cannot load $place: No space left on device"; fi
     if grep -q ' 1 53200$' "$work/refused"; then fail "cannot load $place: out of memory"; fi
@@ -78,15 +83,18 @@ load() {
         tail -n 3 "$work/log" >&2
         fail "the load of $place was interrupted: see the server's log"
     fi
+
     grep -a '^warning ' "$work/log" || :
     [ ! -s "$work/refused" ] || "$@" | name_refused
 }
 
 # Print a line of the report for each item of the script on stdin that had an error.
+# Sorted by line, each error ("LINE 1 SQLSTATE") follows the start of its item ("LINE 0 NAME").
 name_refused() {
     LC_ALL=C sed -nE -e '/ FROM stdin; \\endif$/,/^\\\.$/d' -e '/^-- (Data for )?Name: .*; Type: /!d' \
         -e 's/^[^:]*: (.*); Type: ([A-Z ]*); Schema: ([^;]*);.*/\2 \3.\1/;s/ -\./ /;=;p' | sed 'N;s/\n/ 0 /' |
         LC_ALL=C sort -k1,1n -k2,2n - "$work/refused" >"$work/items"
+
     item='a statement'
     while IFS=' ' read -r _ is_error text; do
         case $is_error:$item:$text in
@@ -124,7 +132,8 @@ saved_nothing() {
     done
 }
 
-# The clients of a server in use have its present passwords. So has drkit, if it needed one.
+# A PostgreSQL server that is in use keeps all its passwords, because its clients have them. Any other keeps only the
+# password that drkit has logged in with.
 restore_roles() {
     kept_passwords=true
     if [ "${policy:-never}" = never ] || saved_nothing; then kept_passwords="rolname = user AND '${password:+used}' <> ''"; fi
@@ -146,20 +155,24 @@ restore() { read_mark; restore_roles; restore_databases; }
 save() {
     read_mark
     sections=$(list_sections)
+
     dump_roles
     for section in $sections; do
         sql -c "SELECT '$mark database ${section% *} ' || coalesce(max(oid), 0) FROM pg_database WHERE $hex_name = '${section% *}'"
     done
 }
 
+# Drop each loaded database, and give its name back to the one with the saved OID. The OID 0 means that there was none.
 revert() {
     read_mark
     sql -c "SELECT pg_terminate_backend(pid), pg_sleep(1) FROM pg_stat_activity WHERE application_name = 'drkit-load'"
+
     for section in $(list_sections); do
         name=${section% *} oid=${section#* }
         loaded=$(sql -c "SELECT coalesce(max(oid), 0) FROM pg_database WHERE $hex_name = '$name' AND oid <> $oid
             AND $oid IN (SELECT oid FROM pg_database UNION SELECT 0)")
         set_aside "oid = $loaded"
+
         sql <<SQL
 SELECT format('ALTER DATABASE %I ALLOW_CONNECTIONS true', datname), CASE WHEN $hex_name <> '$name' THEN
     format('ALTER DATABASE %I RENAME TO %I', datname, convert_from(decode('$name', 'hex'), 'UTF8')) END
@@ -167,6 +180,7 @@ SELECT format('ALTER DATABASE %I ALLOW_CONNECTIONS true', datname), CASE WHEN $h
 SQL
         drop_previous "oid = $loaded"
     done
+
     [ "$is_admin" = off ] || load 'the roles' print_roles false
 }
 
@@ -178,6 +192,7 @@ SELECT format('SELECT %s.timescaledb_post_restore()', extnamespace::regnamespace
     format('ALTER DATABASE %I RESET timescaledb.restoring', current_database()) FROM pg_extension WHERE extname = 'timescaledb' \gexec
 SQL
     done
+
     drop_previous true
 }
 
@@ -185,6 +200,7 @@ SQL
 serve() {
     unset PGOPTIONS
     initdb -D "$work/data" -U "$scratch_user" -A trust -E UTF8 --locale=C --no-sync
+
     libraries=$(printf '%s\n' "$@" | sed -nE 's/^extension=(timescaledb|vchord|vectors|pg_cron|pg_search|pgaudit)$/\1/p' | tr '\n' ,)
     # shellcheck disable=SC2046
     exec postgres -D "$work/data" -k "${scratch_socket%/*}" -p 5432 --listen_addresses= --fsync=off --full_page_writes=off \
@@ -197,6 +213,7 @@ serve() {
 restore_in_scratch() {
     read_mark
     restore_roles
+
     owner=$(printf '%s\n' "$@" | sed -n 's/^owner=//p')
     [ -z "$owner" ] || PGUSER=$owner is_admin=off
     restore_databases

@@ -1,10 +1,15 @@
-# Redis and Valkey.
+# Redis and Valkey. The dump is an RDB snapshot.
+# A restore starts a temporary Redis server on that snapshot in the same container. This script calls it the source.
 client=$(first_program valkey-cli redis-cli)
 
 # shellcheck disable=SC2086
 connect() { "$client" $route ${password:+${user:+--user$IFS$user}} "$@"; }
 cli() { connect "$@" </dev/null; }
+
+# Succeed if a line of INFO starts with $1.
 has() { cli info | grep -q "^$1"; }
+
+# Run a command, and fail unless its reply starts with $1.
 expect() {
     expected=$1; shift
     reply=$(cli "$@")
@@ -25,9 +30,11 @@ read_options() {
     options=$(cat "$(option include)" 2>/dev/null || :)$IFS$options
 }
 
+# Set $route to the client's options for a socket, TLS or plain TCP.
 choose_route() {
     tls_port=$(option tls-port)
     case $REDIS_TLS_ENABLED in yes) tls_port=$(first_port "$REDIS_TLS_PORT_NUMBER" "$REDIS_TLS_PORT" 6379) ;; esac
+
     if [ "$scratch_socket" ]; then
         set -- -s "$scratch_socket"
     elif [ "${tls_port:-0}" != 0 ]; then
@@ -40,16 +47,19 @@ choose_route() {
         set -- -h 127.0.0.1 -p "$(first_port "$REDIS_PORT_NUMBER" "$VALKEY_PORT_NUMBER" "$REDIS_PORT" "$VALKEY_PORT" \
             "$(option port)" 6379)"
     fi
+
     route=$*
 }
 
 find_account() {
     others=$(env | sed -nE 's/^((REDIS|VALKEY)[A-Z_]*_(PASS|PASSWORD|AUTH))(_FILE)?=.*/\1/p')
     inherited=${REDISCLI_AUTH:-$VALKEYCLI_AUTH}
+
     for user in ${configured_user:-$(first_variable REDIS_USERNAME REDIS_USER VALKEY_USERNAME)} ''; do
         tried= REDISCLI_AUTH=$inherited
         try_variables REDISCLI_AUTH $configured_variable configured REDIS_PASSWORD VALKEY_PASSWORD $others && return
     done
+
     try_password "$(option requirepass; echo .)" || { password= && accepts; }
 }
 
@@ -78,6 +88,7 @@ backup() {
     cli --rdb "$work/snapshot" >&2
     cat "$work/snapshot"
     rm "$work/snapshot"
+
     users=$(cli acl list | sed -n -e '/^user default /d' -e 's/^user //p' | tr '\n' '\t')
     [ -z "$users" ] || printf '\n%send of ACL users\n' "$users"
 }
@@ -85,6 +96,7 @@ backup() {
 # Create the missing users. No key can imitate the end of their line, because a snapshot ends with 0xff and 8 bytes.
 restore_users() {
     [ "$(tail -c 17 "$dump" | tr '\0' .)" = 'end of ACL users' ] || return 0
+
     existing=$(cli acl users)
     for rules in $(tail -c 1048576 "$dump" | tail -n 1 | tr '\t' '\n' | sed '$d'); do
         case $IFS$existing$IFS in *"$IFS${rules%% *}$IFS"*) continue ;; esac
@@ -109,9 +121,11 @@ serve() {
 # The scratch server is the temporary server of a restore. Replication would need a network.
 restore_in_scratch() { restore_users; }
 
+# Start the source, and wait until it has loaded $dump. Set $source to its process id, and $shell to this shell's.
 start_source() {
     server=$(first_program valkey-server redis-server)
     source_port=$((20000 + $$ % 10000))
+
     {
         # shellcheck disable=SC2046
         snapshot_config source.sock $(list_modules)
@@ -121,11 +135,13 @@ start_source() {
         # Without CONFIG, the password that the server will send is unknown. EXISTS takes any arguments.
         cli config get masterauth | grep -qx masterauth || printf 'rename-command %s\n' 'AUTH ""' 'EXISTS AUTH'
     } >"$work/config"
+
     : >"$work/log"
     rm -rf "$work/appendonlydir" "$work/appendonly.aof"
     "$server" "$work/config" >"$work/log" 2>&1 9>&- &
     source=$!
     IFS=' ' read -r shell _ </proc/self/stat
+
     until grep -qs 'Ready to accept' "$work/log"; do tick; done
 }
 
@@ -139,10 +155,13 @@ ask_source() (
 restore() {
     unchanged=yes ticks=0
     has role:master || has master_host:127.0.0.1 || fail "the server is a replica"
+
     start_source
+
     # A replica exits if a snapshot has more databases than its own configuration.
     last=$(ask_source info keyspace | sed -n 's/^db\([0-9]*\):.*/\1/p' | tail -n 1)
     [ "${last:-0}" = 0 ] || expect OK select "$last"
+
     unchanged=
     if replicate; then
         until has master_link_status:up; do tick; done
@@ -150,14 +169,18 @@ restore() {
     else
         send_commands
     fi
+
     # The data must survive a restart.
     until has aof_rewrite_scheduled:0 && has aof_rewrite_in_progress:0; do tick; done
     has aof_last_bgrewrite_status:ok || fail "the server cannot write its append-only file"
+
     restore_users
 }
 
+# Make the live Redis server a replica of the source. Fail if it refuses, or does not connect within five seconds.
 replicate() {
     case $(cli replicaof 127.0.0.1 "$source_port") in OK*) ;; *) return 1 ;; esac
+
     deadline=$((ticks + 5))
     until grep -q 'asks for synchronization' "$work/log"; do
         [ "$ticks" -lt "$deadline" ] || { expect OK replicaof no one; return 1; }
@@ -174,6 +197,7 @@ until cursor == '0'
 return 'OK'"
 
 # For a server that does not replicate: REPLICAOF is disabled, or it needs TLS or an account of the primary.
+# The source converts the snapshot to an append-only file, whose commands are then sent to the emptied databases.
 send_commands() {
     unchanged=yes
     ask_source bgrewriteaof
@@ -181,25 +205,31 @@ send_commands() {
         if grep -q 'AOF rewrite terminated \(with error\|by\)' "$work/log"; then fail "cannot convert the snapshot"; fi
         tick
     done
+
     commands=$work/appendonlydir/appendonly.aof.1.base.aof
     [ -f "$commands" ] || commands=$work/appendonly.aof
     [ -f "$commands" ] || fail "cannot convert the snapshot"
+
     unchanged=
     [ "$(cli flushall)" = OK ] || ! has db || [ "$(cli eval 'return 1' 0)" = 1 ] ||
         { unchanged=yes; fail "the server refuses REPLICAOF, FLUSHALL and EVAL: allow one of them"; }
     for number in $(cli info keyspace | sed -n 's/^db\([0-9]*\):.*/\1/p'); do
         [ "$(cli -n "$number" eval "$delete_keys" 0)" = OK ] || fail "the server refused to delete its keys"
     done
+
     cli function flush
     connect --pipe <"$commands"
+
     cli bgsave schedule
     until has rdb_bgsave_in_progress:0; do tick; done
 }
 
+# End the replication, and stop the source.
 source=
 undo() {
     [ "$source" ] || return 0
     cli replicaof no one
+
     # The shell may have reaped the server, and its id may be in use again.
     if grep -q "^PPid:.$shell\$" "/proc/$source/status"; then
         # Its child, which sends the snapshot, must not be left to PID 1.
@@ -207,10 +237,12 @@ undo() {
         while grep -qs "^PPid:.$source\$" $(set +f; printf '%s\n' /proc/[0-9]*/status); do sleep 1; done
         kill -9 "$source"
     fi
+
     wait
     source=
 }
 
+# Wait a second. Fail after 1800 such waits, or if the source has ended.
 tick() {
     ticks=$((ticks + 1))
     if [ "$ticks" -gt 1800 ] || ! kill -0 "$source"; then

@@ -1,7 +1,9 @@
 # An SQLite database, through the online backup API, which respects the application's locks and its write-ahead log.
+# The first argument of each function is the database file. Without the program sqlite3, Python's module does the work.
 tool=$(first_program sqlite3 python3)
 read_schema='SELECT count(*) FROM sqlite_master'
 
+# Copy the database $1 to $2. The statuses 5 and 6 are SQLITE_BUSY and SQLITE_LOCKED.
 copy_with_python() {
     "$tool" -c 'import sqlite3, sys
 def give_up(status, *_):
@@ -24,8 +26,8 @@ take_snapshot() {
 is_locked() { case $(query "$1" "$read_schema" 2>&1) in *'database is locked'*) ;; *) false ;; esac; }
 checksums() { for suffix in '' -wal -journal; do [ ! -e "$1$suffix" ] || md5sum <"$1$suffix" || return; done; }
 
-# With locking_mode = EXCLUSIVE, the application never releases its lock. Files that have not changed during their copy
-# are what a crash would leave, and SQLite recovers from that.
+# With locking_mode = EXCLUSIVE, the application never releases its lock. Files that have not changed while they were
+# copied are what a crash would leave, and SQLite recovers from that.
 copy_locked() {
     file=$(readlink -f "$1") || return
     for _ in 1 2 3 4 5; do
@@ -38,10 +40,12 @@ copy_locked() {
 
 backup() {
     [ -s "$1" ] || fail "$1 is missing or empty"
+
     scratch
     if is_locked "$1" && copy_locked "$1"; then set -- "$work/locked"; fi
     take_snapshot "$1"
     rm -f "$work/locked"
+
     cat "$work/snapshot"
     rm "$work/snapshot"
 }
@@ -59,8 +63,10 @@ for statement in sys.argv[2].split(";"):
 # A database with a write-ahead log accepts only pages of its own size. It can leave that mode unless it is in use.
 match_page_size() {
     [ -s "$1" ] && [ "$(query "$1" 'PRAGMA journal_mode')" = wal ] || return 0
+
     page_size=$(query "$1" 'PRAGMA page_size')
     [ "$page_size" != "$(query "$dump" 'PRAGMA page_size')" ] || return 0
+
     query "$1" 'PRAGMA journal_mode = DELETE' ||
         query "$dump" "PRAGMA journal_mode = DELETE; PRAGMA page_size = $page_size; VACUUM"
 }
@@ -89,17 +95,20 @@ create() {
     chown "$(stat -c %u:%g "${1%/*}/")" "$1" || :
 }
 
-# The copy is one transaction, so an error changes nothing. A signal can arrive after the commit.
+# The load is one transaction, so an error changes nothing. A signal (status above 128) can arrive after the commit.
 restore() {
     unchanged=yes
     [ -e "$1" ] || create "$1"
+
     if is_damaged "$1"; then
         copy_files "$1" "$1.drkit-damaged"
         warn "$1 was damaged, and is kept as $1.drkit-damaged"
         unchanged=
         empty "$1"
     fi
+
     match_page_size "$1"
+
     unchanged_so_far=$unchanged
     unchanged=
     case $tool in
@@ -108,6 +117,7 @@ restore() {
     esac || { [ $? -gt 128 ] || unchanged=$unchanged_so_far; exit 1; }
 }
 
+# An empty or damaged database has no dump, so only that word is saved. revert recreates the state from it.
 save() {
     if [ ! -s "$1" ]; then echo empty; elif is_damaged "$1"; then echo damaged; else backup "$1"; fi
 }
