@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from drkit.common.values import Ref
 from drkit.config.command_section import CommandSourceConfig
 from drkit.interfaces.source import Details
 
@@ -12,34 +13,68 @@ class CommandDetails(Details):
     """The details of a command's dump."""
 
     shown = (
-        *("image", "claims", "services", "unit", "counts", "oplog", "server", "series"),
-        *("entry.workload", "entry.name", "entry.container", "entry.preset", "entry.path"),
+        "image",
+        "claims",
+        "services",
+        "unit",
+        "counts",
+        "oplog",
+        "server",
+        "series",
+        "entry.workload",
+        "entry.name",
+        "entry.container",
+        "entry.preset",
+        "entry.path",
     )
 
     entry: dict[str, Any] = {}
     """The entry of ``command_sources``, as in ``drkit.yaml``. Its commands may hold secrets."""
     image: str = ""
     claims: list[str] = []
+    """The names of the claims that may hold the dumped data, in the workload's namespace."""
     services: list[str] = []
+    """The names of the Services that select the pod."""
+
     unit: str = "rows"
+    """What the records are called: rows, keys or documents."""
     counts: dict[str, int] = {}
     """The number of records by table."""
     oplog: bool = False
+    """Whether a MongoDB archive also has the writes that happened during the dump."""
+
     server: str = ""
-    """The server's program, such as ``mariadbd``."""
+    """The database server's program, such as ``mariadbd``."""
     series: str = ""
     """The first two parts of its version, or PostgreSQL's major version."""
     server_arguments: list[str] = []
     """What makes a scratch server like the original: Redis's modules, MySQL's options, or PostgreSQL's extensions."""
 
     @property
-    def load_arguments(self) -> list[str]:
-        """The arguments of ``restore`` and ``serve`` in a server's script."""
-        if self.entry.get("preset") != "mongodb":
-            return self.server_arguments
-        databases = sorted({f"--nsInclude={name.partition('.')[0]}.*" for name in self.counts})
-        return ["--oplogReplay", *databases] if self.oplog else databases
+    def settings(self) -> CommandSourceConfig:
+        """The validated ``entry``."""
+        return CommandSourceConfig.model_validate(self.entry)
 
     @property
-    def settings(self) -> CommandSourceConfig:
-        return CommandSourceConfig.model_validate(self.entry)
+    def workload(self) -> Ref:
+        return Ref.parse(self.entry["workload"])
+
+    @property
+    def preset_name(self) -> str | None:
+        """The configured preset, or None for the user's own commands."""
+        return self.entry.get("preset")
+
+    @property
+    def load_arguments(self) -> list[str]:
+        """The arguments of the functions ``restore`` and ``serve`` in a database server's script."""
+        if self.preset_name != "mongodb":
+            return self.server_arguments
+
+        database_filters = set()
+        for collection in self.counts:
+            database, _, _ = collection.partition(".")
+            database_filters.add(f"--nsInclude={database}.*")
+
+        if self.oplog:
+            return ["--oplogReplay", *sorted(database_filters)]
+        return sorted(database_filters)

@@ -2,80 +2,124 @@
 
 from __future__ import annotations
 
+import logging
+
 from drkit.common.values import Ref
 from drkit.interfaces.restorer import Restorer
 from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.dump_step import LoadDump
 from drkit.sources.commands.presets import Preset, find_preset
-from drkit.sources.volumes.plan import require_workload_copy
+from drkit.sources.volumes.plan import require_rehearsal_workload
 from drkit.sources.volumes.survivors import OldVolumes
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.request import FROM_BACKUP
 from drkit.vault.points.descriptor import SourceEntry
 
-_DUMP_STAGES = {"": 1, "sqlite": 2}
-"""Database servers come first, then the user's commands, then applications."""
+_log = logging.getLogger(__name__)
+
+# Lower stages are loaded first, because the workloads of higher ones may be their clients.
+_DATABASE_SERVER_STAGE = 0
+_CUSTOM_COMMANDS_STAGE = 1
+_APPLICATION_STAGE = 2
 
 
 class DumpRestorer(Restorer):
-    """Loads lower stages first, because the workloads of higher ones may be their clients."""
+    """Loads the dumps of database servers first, then those of the user's commands, then those of applications."""
 
     def plan(self, draft: PlanDraft) -> None:
         for source in sorted(draft.of_kind("command"), key=_stage):
             if source.name in draft.selected:
-                require_workload_copy(draft, source)
+                require_rehearsal_workload(draft, source)
                 _plan_dump(draft, source)
             elif draft.mode.is_rebuild:
                 draft.warn(f"{source.name} is skipped: its dump is not loaded")
 
 
-def _preset(source: SourceEntry) -> Preset:
-    return find_preset(CommandDetails.of(source).entry.get("preset"))
-
-
-def _stage(source: SourceEntry) -> int:
-    return _DUMP_STAGES.get(_preset(source).name, 0)
-
-
 def _plan_dump(draft: PlanDraft, source: SourceEntry) -> None:
-    old = draft.shared(OldVolumes)
-    request = draft.request
-    workload = Ref.parse(CommandDetails.of(source).entry["workload"])
-    claims = [Ref(workload.namespace, name) for name in CommandDetails.of(source).claims]
-    reused = [claim for claim in claims if claim in old.reused]
-    if reused and request.volumes != FROM_BACKUP:
-        draft.warn(
-            f"{source.name} is not loaded: {reused[0]} keeps its volume, which has newer data;"
-            f" to load it anyway, restore with --only {source.name} afterwards"
-        )
-        for claim in sorted(claims):
-            if claim not in reused and f"volumes/{claim}" not in draft.selected:
-                draft.warn(f"the volume {claim} will be empty, because {source.name} is not loaded")
-                draft.empty.append(str(claim))
-    elif static := [str(claim) for claim in claims if old.has_no_replacement(claim)]:
-        draft.skip(source.name, f"nothing provisions a replacement for the volume of {static[0]}")
-        draft.empty += static
-    elif request.policies.isolates_workloads and not _preset(source).name:
+    """Add the step that loads a dump, or the reason why it is not loaded."""
+    old_volumes = draft.shared(OldVolumes)
+    details = CommandDetails.of(source)
+    claims = [Ref(details.workload.namespace, name) for name in details.claims]
+
+    reused_claims = [claim for claim in claims if claim in old_volumes.reused]
+    if reused_claims and draft.request.volumes != FROM_BACKUP:
+        _keep_newer_data(draft, source, claims, reused_claims)
+        return
+
+    claims_without_volume = [str(claim) for claim in claims if old_volumes.has_no_replacement(claim)]
+    if claims_without_volume:
+        draft.skip(source.name, f"nothing provisions a replacement for the volume of {claims_without_volume[0]}")
+        draft.empty += claims_without_volume
+        return
+
+    if draft.policies.isolates_workloads and _preset(source).is_custom:
         draft.skip(source.name, "in a rehearsal, its restore command could write to a live system")
+        return
+
+    phase = _choose_phase(draft, source, old_volumes)
+    _add_load(draft, phase, source, draft.request.renamed(details.workload))
+
+
+def _keep_newer_data(draft: PlanDraft, source: SourceEntry, claims: list[Ref], reused_claims: list[Ref]) -> None:
+    """Warn that a dump is not loaded over a volume that outlived the cluster, and that its other volumes stay empty."""
+    draft.warn(
+        f"{source.name} is not loaded: {reused_claims[0]} keeps its volume, which has newer data;"
+        f" to load it anyway, restore with --only {source.name} afterwards"
+    )
+
+    for claim in sorted(claims):
+        if claim not in reused_claims and f"volumes/{claim}" not in draft.selected:
+            draft.warn(f"the volume {claim} will be empty, because {source.name} is not loaded")
+            draft.empty.append(str(claim))
+
+
+def _choose_phase(draft: PlanDraft, source: SourceEntry, old_volumes: OldVolumes) -> RestorePhase:
+    """Return a phase after the fencing if the workload, which the load starts, must not run beside the old cluster."""
+    if not draft.mode.is_rebuild:
+        return RestorePhase.SERVER_DATA
+
+    namespace = CommandDetails.of(source).workload.namespace
+    if any(claim.namespace == namespace for claim in old_volumes.reused):
+        reason = "may use a volume of the old cluster"
+    elif not _preset(source).is_server:
+        reason = "may be more than a database server"
     else:
-        may_use_old_volume = any(claim.namespace == workload.namespace for claim in old.reused)
-        needs_fence = draft.mode.is_rebuild and (may_use_old_volume or not _preset(source).is_server)
-        phase = RestorePhase.APPLICATION_DATA if needs_fence else RestorePhase.SERVER_DATA
-        _add_load(draft, phase, source, request.renamed(workload))
+        return RestorePhase.SERVER_DATA
+
+    _log.info("loading %s only after any fencing: its workload %s", source.name, reason)
+    return RestorePhase.APPLICATION_DATA
 
 
 def _add_load(draft: PlanDraft, phase: RestorePhase, source: SourceEntry, workload: Ref) -> None:
+    details = CommandDetails.of(source)
     draft.pending.workloads.append(workload)
     draft.pending.dumps.append(source.name)
+    draft.pending.claims += [Ref(workload.namespace, name) for name in details.claims]
+    draft.pending.services += [Ref(workload.namespace, name) for name in details.services]
+
     if draft.policies.swaps_live_data:
         draft.pending.offline_sources.append(source.name)
-    draft.pending.claims += [Ref(workload.namespace, name) for name in CommandDetails.of(source).claims]
-    draft.pending.services += [Ref(workload.namespace, name) for name in CommandDetails.of(source).services]
     if draft.request.volumes == FROM_BACKUP or not draft.mode.is_rebuild:
         draft.overwrites.append(source.name)
-    loads = [step for step in draft.steps[phase] if isinstance(step, LoadDump)]
-    # One at a time for each workload, because a load may restart its pod.
-    earlier = [
-        load.id for load in loads if load.workload == workload or _stage(draft.sources[load.source]) < _stage(source)
-    ]
-    draft.add(phase, LoadDump(source=source.name, workload=workload), *earlier)
+
+    # A workload gets one dump at a time, because a load may restart its pod.
+    planned_loads = [step for step in draft.steps[phase] if isinstance(step, LoadDump)]
+    prerequisites = []
+    for load in planned_loads:
+        if load.workload == workload or _stage(draft.sources[load.source]) < _stage(source):
+            prerequisites.append(load.id)
+
+    draft.add(phase, LoadDump(source=source.name, workload=workload), *prerequisites)
+
+
+def _stage(source: SourceEntry) -> int:
+    preset = _preset(source)
+    if preset.is_custom:
+        return _CUSTOM_COMMANDS_STAGE
+    if preset.name == "sqlite":
+        return _APPLICATION_STAGE
+    return _DATABASE_SERVER_STAGE
+
+
+def _preset(source: SourceEntry) -> Preset:
+    return find_preset(CommandDetails.of(source).preset_name)

@@ -16,54 +16,46 @@ from drkit.common.tar import TarInput
 DumpFormat = Callable[[io.BufferedReader], dict[str, int]]
 """Returns the records by table, or raises ``VerificationFailed``."""
 
-OPLOG = ".oplog"
-"""The collection of a MongoDB archive that holds the writes from the time of the dump."""
-END_OF_BLOCK = b"\xff\xff\xff\xff"
 _BLOCK = 1024 * 1024
 _MAX_TABLES = 20_000
 _MAX_NAME = 255
-_MAX_DOCUMENT_BYTES = 17 * 1024 * 1024
+
+# MariaDB and MySQL: INSERT INTO `orders` (`id`, `total`) VALUES, with or without the columns.
 _IDENTIFIER = rb"`(?>[^`]|``)++`"
 _INSERT = re.compile(rb"INSERT INTO %b (?:\((?>%b|, )++\) )?VALUES" % (_IDENTIFIER, _IDENTIFIER))
-_COPY = re.compile(rb'COPY ((?>"[^"]*+"|[^" ])++) ')
-NAMESPACE = re.compile(rb"\x02db\0.{4}([^\0]*)\0\x02collection\0.{4}([^\0]*)\0\x08EOF\0(.)", re.DOTALL)
-_DROP = re.compile(
-    rb"\x02op\0.{4}c\0\x02ns\0.{4}([^\0.]+\.)\$cmd\0\x05ui\0.{21}\x03o\0.{4}\x02drop\0.{4}([^\0]+)", re.DOTALL
+
+# PostgreSQL: COPY public."order items" (id, total) FROM stdin;
+_COPY = re.compile(rb'COPY (?P<table>(?>"[^"]*+"|[^" ])++) ')
+_DATABASE_SECTION = re.compile(rb" database (?P<hex_name>(?:[0-9a-f]{2})+) ")
+
+# MongoDB. A field of a BSON document is a type byte, a name that ends with a zero, and the value.
+OPLOG = ".oplog"
+"""The collection of a MongoDB archive that holds the writes from the time of the dump."""
+MONGODB_MAGIC = b"\x6d\xe2\x99\x81"
+END_OF_BLOCK = b"\xff\xff\xff\xff"
+BSON_LENGTH_BYTES = 4
+BSON_TRUE = b"\1"
+_MAX_DOCUMENT_BYTES = 17 * 1024 * 1024
+BLOCK_HEADER = re.compile(
+    rb"\x02db\0.{4}(?P<database>[^\0]*)\0"
+    rb"\x02collection\0.{4}(?P<collection>[^\0]*)\0"
+    rb"\x08EOF\0(?P<is_last>.)",
+    re.DOTALL,
+)
+_DROPS_COLLECTION = re.compile(
+    rb"\x02op\0.{4}c\0"  # a command
+    rb"\x02ns\0.{4}(?P<database>[^\0.]+)\.\$cmd\0"  # in a database
+    rb"\x05ui\0.{21}"  # the collection's UUID
+    rb"\x03o\0.{4}\x02drop\0.{4}(?P<collection>[^\0]+)",  # the command's name and argument
+    re.DOTALL,
 )
 
-
-class _RawReader(io.RawIOBase):
-    def __init__(self, source: TarInput) -> None:
-        self._source = source
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: Any) -> int:
-        block = self._source.read(len(buffer))
-        buffer[: len(block)] = block
-        return len(block)
-
-
-class RewrittenDump:
-    """A reader for the parts that ``rewrite`` yields for a dump."""
-
-    def __init__(self, source: TarInput, rewrite: Callable[[io.BufferedReader], Iterator[bytes]]) -> None:
-        self._source = source
-        self._pending = bytearray()
-        self._parts = rewrite(io.BufferedReader(_RawReader(source), _BLOCK))
-
-    def read(self, size: int) -> bytes:
-        try:
-            while len(self._pending) < size and (part := next(self._parts, b"")):
-                self._pending += part
-        except VerificationFailed:
-            while self._source.read(_BLOCK):  # see count_records
-                pass
-            raise
-        block = bytes(self._pending[:size])
-        del self._pending[:size]
-        return block
+# Redis and Valkey. A line of the keyspace begins like "db0:keys=12,expires=3".
+_KEYSPACE_LINE = re.compile(
+    rb"^(?P<database>db\d{1,9}):keys=(?P<keys>\d{1,18}),expires=(?P<expiring>\d{1,18})", re.MULTILINE
+)
+_RDB_TRAILER_BYTES = 9
+"""A snapshot ends with the byte 0xff and a checksum."""
 
 
 def count_records(read: DumpFormat, source: TarInput) -> dict[str, int]:
@@ -78,151 +70,264 @@ def count_records(read: DumpFormat, source: TarInput) -> dict[str, int]:
             raise VerificationFailed("the dump is empty")
         return read(dump)
     finally:
-        while dump.read(_BLOCK):  # the producer reports its exit status only after its output
-            pass
+        _read_to_end(dump.read)
+
+
+class RewrittenDump:
+    """A reader for the parts that ``rewrite`` yields for a dump."""
+
+    def __init__(self, source: TarInput, rewrite: Callable[[io.BufferedReader], Iterator[bytes]]) -> None:
+        self._source = source
+        self._pending = bytearray()
+        self._parts = rewrite(io.BufferedReader(_RawReader(source), _BLOCK))
+
+    def read(self, size: int) -> bytes:
+        try:
+            while len(self._pending) < size:
+                part = next(self._parts, b"")
+                if not part:
+                    break
+                self._pending += part
+        except VerificationFailed:
+            _read_to_end(self._source.read)
+            raise
+
+        block = bytes(self._pending[:size])
+        del self._pending[:size]
+        return block
+
+
+class _RawReader(io.RawIOBase):
+    """Adapts a reader to ``io.BufferedReader``, which adds ``peek`` and ``readline``."""
+
+    def __init__(self, source: TarInput) -> None:
+        self._source = source
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        block = self._source.read(len(buffer))
+        buffer[: len(block)] = block
+        return len(block)
+
+
+def _read_to_end(read: Callable[[int], bytes]) -> None:
+    """Consume the rest of a dump, because its producer reports its exit status only after all its output."""
+    while read(_BLOCK):
+        pass
 
 
 def _add_table(counts: dict[str, int], name: bytes) -> str:
+    """Add a table to the counts if it is new, and return its key."""
     if len(counts) > _MAX_TABLES:
         raise VerificationFailed(f"the dump has more than {_MAX_TABLES} tables", "use commands instead of a preset")
+
     table = name[:_MAX_NAME].decode(errors="replace")
     counts.setdefault(table, 0)
     return table
 
 
 def read_mysql(dump: io.BufferedReader) -> dict[str, int]:
-    """Count the rows of the INSERT statements."""
+    """Count the rows by ``DATABASE.TABLE``. A table's INSERT statements stand between LOCK and UNLOCK TABLES."""
     counts: dict[str, int] = {}
     database = b""
     table = ""
-    last = b""
+    last_line = b""
+
     while line := dump.readline(_BLOCK):
-        last = line
+        last_line = line
+
         if table and (insert := _INSERT.match(line)):
             counts[table] += _count_rows(line[insert.end() :], dump)
-        elif match := re.fullmatch(rb"USE `(.+)`;\n", line):
-            database = match[1]
-        elif match := re.fullmatch(rb"LOCK TABLES `(.+)` WRITE;\n", line):
-            table = _add_table(counts, database + b"." + match[1])
+        elif use := re.fullmatch(rb"USE `(?P<database>.+)`;\n", line):
+            database = use["database"]
+        elif lock := re.fullmatch(rb"LOCK TABLES `(?P<table>.+)` WRITE;\n", line):
+            table = _add_table(counts, database + b"." + lock["table"])
         elif line == b"UNLOCK TABLES;\n":
             table = ""
-    if last != b"-- end of dump\n":
+
+    if last_line != b"-- end of dump\n":  # written by mysql.sh
         raise VerificationFailed("the SQL dump is truncated")
     return counts
 
 
 def _count_rows(text: bytes, dump: io.BufferedReader) -> int:
-    """Count the opening parentheses outside of strings, up to the end of an INSERT statement."""
+    """Count the opening parentheses outside of strings, up to the end of an INSERT statement.
+
+    ``text`` is what follows VALUES. The rest is read in pieces, each of which may end inside a string or an escape.
+    """
     rows = 0
-    in_string = 0
-    escape = b""
+    in_string = False
+    open_escape = b""
+
     while text:
-        plain = (escape + text).replace(b"\\\\", b"").replace(b"\\'", b"")
+        # Without escaped backslashes and quotes, each quote starts or ends a string. So every second part is outside.
+        plain = (open_escape + text).replace(b"\\\\", b"").replace(b"\\'", b"")
         parts = plain.split(b"'")
-        outside = b"".join(parts[in_string::2])
-        rows += outside.count(b"(")
-        if b";" in outside:
+        first_outside = 1 if in_string else 0
+        outside_strings = b"".join(parts[first_outside::2])
+
+        rows += outside_strings.count(b"(")
+        if b";" in outside_strings:
             break
-        in_string = (in_string + len(parts) - 1) % 2
-        escape = b"\\" if plain.endswith(b"\\") else b""
+
+        quotes = len(parts) - 1
+        if quotes % 2 == 1:
+            in_string = not in_string
+        open_escape = b"\\" if plain.endswith(b"\\") else b""
         text = dump.readline(_BLOCK)
+
     return rows
 
 
 def read_postgres(dump: io.BufferedReader) -> dict[str, int]:
-    """Count the rows of the COPY statements in the sections that ``postgres.sh`` writes."""
-    counts: dict[str, int] = {}
+    r"""Count the rows by ``DATABASE.SCHEMA.TABLE``.
+
+    ``postgres.sh`` divides the dump into sections with a random mark, which no row can imitate::
+
+        MARK roles
+        ...
+        MARK end
+        MARK database NAME_IN_HEX ...
+        -- Data for Name: orders; ...
+        COPY public.orders (id, total) FROM stdin;
+        one line for each row
+        \.
+        MARK end
+        MARK complete
+    """
     mark = dump.readline(_MAX_NAME).removesuffix(b"roles\n")
+
+    counts: dict[str, int] = {}
     database = b""
     table = ""
-    last = b"\n"
-    has_heading = False
+    has_data_heading = False
+    last_line = b"\n"
+
     while line := dump.readline(_BLOCK):
-        is_continued = not last.endswith(b"\n")
-        last = line
-        if is_continued:
+        continues_long_line = not last_line.endswith(b"\n")
+        last_line = line
+        if continues_long_line:
             continue
+
         if line.startswith(mark):
-            name = re.search(rb" database ((?:[0-9a-f]{2})+) ", line)
-            database = bytes.fromhex(name[1].decode()) if name else b""
+            section = _DATABASE_SECTION.search(line)
+            database = bytes.fromhex(section["hex_name"].decode()) if section else b""
             table = ""
         elif line == b"\\.\n":
             table = ""
-            has_heading = False
+            has_data_heading = False
         elif table:
             counts[table] += 1
         elif line.startswith(b"-- Data for Name: "):
-            has_heading = True
-        elif has_heading and (copy := _COPY.match(line)):
-            table = _add_table(counts, database + b"." + copy[1])
-    if last != mark + b"complete\n":
+            has_data_heading = True
+        elif has_data_heading and (statement := _COPY.match(line)):
+            table = _add_table(counts, database + b"." + statement["table"])
+
+    if last_line != mark + b"complete\n":
         raise VerificationFailed("the SQL dump is truncated")
     return counts
 
 
 def read_mongodb(dump: io.BufferedReader) -> dict[str, int]:
-    """Read a prelude, then blocks of documents (github.com/mongodb/mongo-tools, common/archive/spec.md)."""
-    if dump.read(4) != b"\x6d\xe2\x99\x81":
-        raise VerificationFailed("not a mongodump archive")
-    while next_document(dump):
-        pass
+    """Count the documents by ``DATABASE.COLLECTION``, without MongoDB's own collections.
+
+    An archive is a magic number, a prelude, and blocks. Each block has a header that names a collection, some of its
+    documents, and ``END_OF_BLOCK``. The header also says whether the block is the collection's last one.
+
+    Source: github.com/mongodb/mongo-tools, common/archive/spec.md.
+    """
+    _skip_prelude(dump)
+
     counts: dict[str, int] = {}
     finished = set()
     dropped = set()
+
     while dump.peek(1):
-        header = NAMESPACE.match(next_document(dump))
+        header = BLOCK_HEADER.match(next_document(dump))
         if header is None:
             raise VerificationFailed("the mongodump archive has an invalid block")
-        collection = _add_table(counts, header[1] + b"." + header[2])
-        if header[3] == b"\1":
+
+        collection = _add_table(counts, _qualified_name(header))
+        if header["is_last"] == BSON_TRUE:
             finished.add(collection)
+
         while document := next_document(dump):
             counts[collection] += 1
-            if collection == OPLOG and (drop := _DROP.match(document)):  # a restore drops it too
-                dropped |= {(drop[1] + drop[2]).decode(errors="replace")} & counts.keys()
+
+            # If a collection was dropped during the dump, the replay of the oplog drops it again.
+            if collection == OPLOG and (drop := _DROPS_COLLECTION.match(document)):
+                dropped_name = _qualified_name(drop).decode(errors="replace")
+                if dropped_name in counts:
+                    dropped.add(dropped_name)
+
     if not counts or finished != counts.keys():
         raise VerificationFailed("the mongodump archive is truncated")
-    return {
-        name: count
-        for name, count in counts.items()
-        if name not in dropped and not name.startswith(("admin.system.", "config."))
-    }
+
+    internal = ("admin.system.", "config.")
+    return {name: count for name, count in counts.items() if name not in dropped and not name.startswith(internal)}
+
+
+def _skip_prelude(dump: io.BufferedReader) -> None:
+    if dump.read(len(MONGODB_MAGIC)) != MONGODB_MAGIC:
+        raise VerificationFailed("not a mongodump archive")
+
+    while next_document(dump):
+        pass
+
+
+def _qualified_name(match: re.Match[bytes]) -> bytes:
+    return b".".join((match["database"], match["collection"]))
 
 
 def next_document(dump: io.BufferedReader) -> bytes:
     """Return a BSON document without its length, or no bytes at the end of a block."""
-    prefix = dump.read(4)
+    prefix = dump.read(BSON_LENGTH_BYTES)
     if prefix == END_OF_BLOCK:
         return b""
-    size = int.from_bytes(prefix, "little") - 4
-    if not 0 < size <= _MAX_DOCUMENT_BYTES or len(document := dump.read(size)) != size:
-        raise VerificationFailed("the mongodump archive is truncated")
-    return document
+
+    size = int.from_bytes(prefix, "little") - BSON_LENGTH_BYTES  # the length includes itself
+    if 0 < size <= _MAX_DOCUMENT_BYTES:
+        document = dump.read(size)
+        if len(document) == size:
+            return document
+
+    raise VerificationFailed("the mongodump archive is truncated")
 
 
 def read_redis(dump: io.BufferedReader) -> dict[str, int]:
-    """Check the first and the last bytes of an RDB snapshot, which a line of ACL users may follow."""
+    """Check the first and the last bytes of an RDB snapshot. Its keys are counted by ``count_redis_keys`` instead."""
     magic = dump.read(6)
+
     tail = b""
     while block := dump.read(_BLOCK):
         tail = (tail + block)[-_BLOCK:]
-    if tail.endswith(b"end of ACL users\n"):
-        tail = tail[:-1].rpartition(b"\n")[0]
-    tail = tail[-9:]  # the end marker and a checksum
-    if not (magic.startswith((b"REDIS", b"VALKEY")) and tail.startswith(b"\xff")):
+
+    if tail.endswith(b"end of ACL users\n"):  # redis.sh appends them to the snapshot as one line
+        tail, _, _ = tail.removesuffix(b"\n").rpartition(b"\n")
+
+    trailer = tail[-_RDB_TRAILER_BYTES:]
+    if not (magic.startswith((b"REDIS", b"VALKEY")) and trailer.startswith(b"\xff")):
         raise VerificationFailed("not an RDB snapshot, or a truncated one")
     return {}
 
 
 def count_redis_keys(keyspace: bytes) -> dict[str, int]:
-    """Return the number of keys that never expire in each database, from ``INFO keyspace``."""
-    rows = re.findall(rb"^(db\d{1,9}):keys=(\d{1,18}),expires=(\d{1,18})", keyspace, re.MULTILINE)
-    return {name.decode(): int(keys) - int(expiring) for name, keys, expiring in rows if keys != expiring}
+    """Return the number of keys that never expire, such as ``{"db0": 9}``, from the output of ``INFO keyspace``."""
+    counts = {}
+    for line in _KEYSPACE_LINE.finditer(keyspace):
+        if line["keys"] != line["expiring"]:
+            counts[line["database"].decode()] = int(line["keys"]) - int(line["expiring"])
+
+    return counts
 
 
 def read_sqlite(dump: io.BufferedReader) -> dict[str, int]:
     """Open the database in a sandbox, and count its rows."""
     counts: dict[str, int] = {}
     for name, rows in count_sqlite_rows(dump, Path(gettempdir())).items():
-        counts[_add_table(counts, name.encode(errors="replace"))] += rows
+        table = _add_table(counts, name.encode(errors="replace"))
+        counts[table] += rows
+
     return counts

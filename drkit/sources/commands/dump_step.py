@@ -1,12 +1,17 @@
-"""The step that loads the dump of a command source into its workload, and compares the record counts."""
+"""The step that loads the dump of a command source into its workload, and compares the record counts.
+
+The workload is either the *original*, which runs in the live cluster and whose data is saved before the load, or one
+that a restore has created in a rebuilt cluster or in another namespace.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import logging
+from collections.abc import Callable, Iterator
 from functools import partial
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import KubeClient, get_if_exists
+from drkit.cluster.kube.api import KubeClient, Object, get_if_exists
 from drkit.common.errors import PreflightFailed, PrerequisiteRefused, SourceFailed
 from drkit.common.text_format import join_truncated
 from drkit.common.values import Ref
@@ -28,7 +33,9 @@ from drkit.target.admin_api import admin_api
 from drkit.target.live_objects import LiveObjects
 from drkit.vault.points.archive_reader import stream_archive
 
-_WORKLOADS = ("deployments", "statefulsets", "daemonsets")
+_log = logging.getLogger(__name__)
+
+_WORKLOAD_RESOURCES = ("deployments", "statefulsets", "daemonsets")
 _START_SECONDS = 600.0
 _START_POLL_SECONDS = 2.0
 _RECREATE_SECONDS = 20.0
@@ -55,7 +62,8 @@ class LoadDump(Step):
 
     @property
     def subject(self) -> str:
-        return self.source.partition("/")[2]
+        _, _, name_without_kind = self.source.partition("/")
+        return name_without_kind
 
     def data_location(self, context: RestoreContext) -> DataLocation:
         dump = CommandDetails.of(context.sources[self.source])
@@ -68,24 +76,29 @@ class LoadDump(Step):
     def reason_to_wait(self, call: StepCall) -> str:
         """Name a loading volume that the workload mounts. If the workload is not found, any in its namespace counts."""
         api = admin_api(call)
-        (namespace, name) = self.workload
-        loading = [claim for location in call.context.loading().values() for claim in location.claims]
-        paths = (f"/apis/apps/v1/namespaces/{namespace}/{plural}/{name}" for plural in _WORKLOADS)
-        workloads = [workload for path in paths if (workload := get_if_exists(api, path))]
-        recorded = self.data_location(call.context).claims
-        for claim in loading:
-            is_mounted = find_volume_users(workloads, [claim]) if workloads else claim.namespace == namespace
-            if is_mounted or claim in recorded:
+        loading_claims = [claim for location in call.context.loading().values() for claim in location.claims]
+        workloads = list(self._find_workloads(partial(get_if_exists, api)))
+        recorded_claims = self.data_location(call.context).claims
+
+        for claim in loading_claims:
+            if workloads:
+                may_be_mounted = bool(find_volume_users(workloads, [claim]))
+            else:
+                may_be_mounted = claim.namespace == self.workload.namespace
+
+            if may_be_mounted or claim in recorded_claims:
                 return f"{self.workload} needs the volume {claim}"
+
         return ""
 
     def list_changes(self, context: RestoreContext) -> Iterator[PlannedChange]:
         live = context.shared(LiveObjects)
-        (namespace, name) = self.workload
-        paths = (f"/apis/apps/v1/namespaces/{namespace}/{plural}/{name}" for plural in _WORKLOADS)
-        workloads = [workload for path in paths if (workload := live.get(namespace, path))]
+        namespace = self.workload.namespace
+
+        workloads = list(self._find_workloads(partial(live.get, namespace)))
         if not workloads and namespace not in context.plan.namespaces:
             raise PreflightFailed(f"the workload {self.workload} was deleted too", f"drkit undo namespace/{namespace}")
+
         claims = (live.get(namespace, claim_path(claim)) for claim in self.data_location(context).claims)
         has_volume = any(fields.text(claim, "spec", "volumeName") for claim in claims)
         if has_volume and not workloads and not context.request.no_save:
@@ -93,8 +106,10 @@ class LoadDump(Step):
                 f"the volume of {self.workload} still has its data, which cannot be saved without the workload",
                 f"restore only the objects, which keeps that data: drkit undo manifests/{namespace}",
             )
+
         # A workload that still awaits this dump is new, or an interrupted undo has saved its data.
-        if any(self.source not in awaited_sources(workload) for workload in workloads):
+        has_unsaved_data = any(self.source not in awaited_sources(workload) for workload in workloads)
+        if has_unsaved_data:
             yield PlannedChange(f"replace the data of {self.workload} with {self.source}", overwrites=self.source)
         else:
             yield PlannedChange(f"load {self.source} into {self.workload}")
@@ -102,74 +117,61 @@ class LoadDump(Step):
     def run(self, call: StepCall) -> LoadedDump | GivenUp:
         retry = call.context.retry_command(self.source)
         try:
-            return self._load_and_compare(call, retry)
+            return self._start_and_load(call, retry)
         except SourceFailed as error:
             if error.transient or call.context.plan.mode.is_rebuild:
                 raise
-            # A running cluster has its previous data again.
+
+            # A running cluster has its previous data again, so the restore continues without this dump.
             call.partial(self.source, reason="; ".join(error.message.splitlines()), retry=retry)
             return GivenUp(sources=(self.source,))
 
-    def _load_and_compare(self, call: StepCall, retry: str) -> LoadedDump:
+    def _start_and_load(self, call: StepCall, retry: str) -> LoadedDump:
         api = admin_api(call)
         entry = self._source_config(call)
         plan = call.context.plan
-        source = call.source
-        is_new = plan.mode.is_rebuild or bool(plan.namespaces) or self._is_suspended(api)
-        pod = self._start_workload(api, entry, call) if is_new else find_workload_pod(api, entry)
-        _require_own_storage(pod, plan)
-        save = _save_policy(pod, plan)
-        with pod.replace_data(
-            lambda write: stream_archive(call.vault, source, write, call.task),
-            size=source.size,
-            details=CommandDetails.of(source),
-            save=save,
-        ) as report:
-            for warning in report.texts("warning"):
-                call.warn(f"{source.name}: {warning}")
-            # A partial result never replaces live records unless the user has accepted that.
-            allow_partial = save != "required" or report.texts("saved") == ["nothing"]
-            result = _judge_load(pod, call, report.texts("refused"), retry=retry, allow_partial=allow_partial)
-        if is_new and entry.path and pod.claims():
-            # The application started on an empty database, and may have cached what it found.
-            path = f"/api/v1/namespaces/{entry.namespace}/pods/{fields.name(pod.pod)}"
-            api.delete(path, uid=pod.pod["metadata"]["uid"])
-            if plan.policies.swaps_live_data:  # a backup may follow at once, and needs the pod
-                try:
-                    self._start_workload(api, entry, call)
-                except SourceFailed as error:
-                    call.warn(f"{source.name} is restored, but: {error.message}")
-        return result
 
-    def _is_suspended(self, api: KubeClient) -> bool:
-        """Return whether an earlier restore has given up this dump."""
-        namespace, name = self.workload
-        workloads = (
-            get_if_exists(api, f"/apis/apps/v1/namespaces/{namespace}/{plural}/{name}") for plural in _WORKLOADS
-        )
-        return any(workload and resume_patch(workload) for workload in workloads)
+        must_start = plan.mode.is_rebuild or bool(plan.namespaces) or self._is_suspended(api)
+        if must_start:
+            pod = self._start_workload(api, entry, call)
+        else:
+            pod = find_workload_pod(api, entry)
+
+        _require_own_storage(pod, plan)
+        result = _load_and_compare(pod, call, retry)
+
+        # An application with SQLite has started on an empty database, and may have cached what it found.
+        # Only a file on a claim outlives the restart.
+        if must_start and entry.path and pod.claims():
+            self._restart(pod, call)
+
+        return result
 
     def _source_config(self, call: StepCall) -> CommandSourceConfig:
         """Prefer the configured entry to the recorded one, so that the user can correct a restore command."""
         entry = CommandDetails.of(call.source).settings
         for configured in call.context.config.command_sources:
-            if (configured.source, configured.preset) == (self.source, entry.preset):
+            if configured.source == self.source and configured.preset == entry.preset:
+                _log.info("loading %s with its entry in drkit.yaml, which overrides the recorded one", self.source)
                 entry = configured
-        return entry.model_copy(update={"workload": str(self.workload)})
+
+        return entry.model_copy(update={"workload": str(self.workload)})  # the namespace may be renamed
+
+    def _is_suspended(self, api: KubeClient) -> bool:
+        """Return whether the workload is still suspended, because an earlier restore has given up this dump."""
+        workloads = self._find_workloads(partial(get_if_exists, api))
+        return any(resume_patch(workload) for workload in workloads)
 
     def _start_workload(self, api: KubeClient, entry: CommandSourceConfig, call: StepCall) -> WorkloadPod:
-        namespace, name = self.workload
-        claims = CommandDetails.of(call.source).claims
-        needed = {f"persistentvolumeclaims/{claim}": claim_path(Ref(namespace, claim)) for claim in claims}
-        for plural in _WORKLOADS:
-            path = needed[f"{plural}.apps/{name}"] = f"/apis/apps/v1/namespaces/{namespace}/{plural}/{name}"
-            if (workload := get_if_exists(api, path)) and (patch := resume_patch(workload)):
+        """Resume the workload if it is suspended, and wait until its database is ready."""
+        for resource in _WORKLOAD_RESOURCES:
+            path = self._workload_path(resource)
+            workload = get_if_exists(api, path)
+            if workload and (patch := resume_patch(workload)):
                 patch_keeping_managers(api, path, workload, patch)
-        refusal = refusal_lookup(call.context)
-        for label, path in needed.items():
-            reason = refusal(f"manifests/{namespace}/{label}")
-            if reason and not poll(partial(get_if_exists, api, path), seconds=_RECREATE_SECONDS):
-                raise PrerequisiteRefused(f"{label} was refused: {reason}", "restore the refused object")
+
+        self._require_not_refused(api, call)
+
         return wait_for(
             f"a ready pod of {self.workload}",
             lambda: _find_ready_pod(api, entry),
@@ -178,50 +180,42 @@ class LoadDump(Step):
             error=SourceFailed,
         )
 
+    def _require_not_refused(self, api: KubeClient, call: StepCall) -> None:
+        """Fail early if no pod can start, because the cluster has refused the workload or one of its claims."""
+        namespace, name = self.workload
+        claims = CommandDetails.of(call.source).claims
+        paths = {f"persistentvolumeclaims/{claim}": claim_path(Ref(namespace, claim)) for claim in claims}
+        paths |= {f"{resource}.apps/{name}": self._workload_path(resource) for resource in _WORKLOAD_RESOURCES}
 
-def _save_policy(pod: WorkloadPod, plan: RestorePlan) -> SavePolicy:
-    if _is_original(pod, plan):
-        # With other sources in the plan, --allow-data-loss may have been given for one of those.
-        return "optional" if plan.accepts_further_loss and len(plan.sources) == 1 else "required"
-    # A new workload has no data, unless it got a volume that outlived the old cluster.
-    return "optional" if plan.mode is RestoreMode.PARTIAL or plan.request.volumes == FROM_BACKUP else "never"
+        refusal_of = refusal_lookup(call.context)
+        for label, path in paths.items():
+            reason = refusal_of(f"manifests/{namespace}/{label}")
+            if not reason:
+                continue
 
+            recreated = poll(partial(get_if_exists, api, path), seconds=_RECREATE_SECONDS)
+            if not recreated:
+                raise PrerequisiteRefused(f"{label} was refused: {reason}", "restore the refused object")
 
-def _is_original(pod: WorkloadPod, plan: RestorePlan) -> bool:
-    return plan.mode is RestoreMode.PARTIAL and pod.entry.namespace not in dict(plan.request.namespaces).values()
+    def _restart(self, pod: WorkloadPod, call: StepCall) -> None:
+        name = fields.name(pod.pod)
+        _log.info("restarting pod %s: it started before %s was loaded", name, self.source)
+        pod.api.delete(f"/api/v1/namespaces/{pod.entry.namespace}/pods/{name}", uid=pod.pod["metadata"]["uid"])
 
+        if call.context.plan.policies.swaps_live_data:  # a backup may follow at once, and needs the pod
+            try:
+                self._start_workload(pod.api, pod.entry, call)
+            except SourceFailed as error:
+                call.warn(f"{call.source.name} is restored, but: {error.message}")
 
-def _judge_load(pod: WorkloadPod, call: StepCall, refused: list[str], *, retry: str, allow_partial: bool) -> LoadedDump:
-    """Return the step's result, or raise ``SourceFailed`` if the loaded data must not be kept."""
-    source = call.source
-    preset = pod.preset
-    if pod.entry.commands:
-        call.warn(f"{source.name}: the restore command succeeded, but drkit cannot verify its result")
-        return LoadedDump(unverified=True)
-    actual = pod.count()
-    lost, expired = compare_counts(CommandDetails.of(source).counts, actual, preset.unit, exact=preset.exact)
-    reasons = [f"the server refused {item}" for item in refused]
-    reasons += [join_truncated(lost, _MAX_LISTED_TABLES)] if lost else []
-    if lost and not any(actual.values()):
-        raise SourceFailed(f"empty after the load: {'; '.join(reasons)}")
-    if reasons and not allow_partial:
-        raise SourceFailed(f"after the load, {'; '.join(reasons)} (--allow-data-loss keeps such a result)")
-    for reason in reasons:
-        call.partial(source.name, reason=reason, retry=retry)
-    if expired:
-        call.warn(f"{source.name}: {join_truncated(expired, _MAX_LISTED_TABLES)}; the rest may have expired")
-    compared = () if lost or expired else (f"counts of {preset.unit}",)
-    return LoadedDump(records=sum(actual.values()), unverified=not compared, compared=compared)
+    def _find_workloads(self, get_object: Callable[[str], Object | None]) -> Iterator[Object]:
+        """Yield each Deployment, StatefulSet and DaemonSet with the workload's name, as its kind is not recorded."""
+        for resource in _WORKLOAD_RESOURCES:
+            if workload := get_object(self._workload_path(resource)):
+                yield workload
 
-
-def _require_own_storage(pod: WorkloadPod, plan: RestorePlan) -> None:
-    """Keep a copy of a workload from overwriting the original's data, which is newer and may be in use."""
-    if _is_original(pod, plan):
-        return  # the user has confirmed that the original is overwritten
-    shared = _NETWORK_STORAGE | {"hostPath"} if plan.mode is RestoreMode.PARTIAL else _NETWORK_STORAGE
-    for volume in fields.items(pod.pod, "spec", "volumes"):
-        if volume["name"] in pod.data_volumes() and shared & volume.keys():
-            raise SourceFailed(f"not loaded: the pod shares its volume {volume['name']} with the original workload")
+    def _workload_path(self, resource: str) -> str:
+        return f"/apis/apps/v1/namespaces/{self.workload.namespace}/{resource}/{self.workload.name}"
 
 
 def _find_ready_pod(api: KubeClient, entry: CommandSourceConfig) -> WorkloadPod:
@@ -232,4 +226,88 @@ def _find_ready_pod(api: KubeClient, entry: CommandSourceConfig) -> WorkloadPod:
         pod.probe()
     except SourceFailed as error:
         raise NotReady(error.message) from error
+
     return pod
+
+
+def _require_own_storage(pod: WorkloadPod, plan: RestorePlan) -> None:
+    """Keep a restored workload from overwriting the original's data, which is newer and may be in use."""
+    if _is_original(pod, plan):
+        return  # the user has confirmed that the original is overwritten
+
+    # A volume of these types names its storage in the pod's spec, which both workloads have in common.
+    shared_types = set(_NETWORK_STORAGE)
+    if plan.mode is RestoreMode.PARTIAL:
+        shared_types.add("hostPath")  # they also have the same nodes
+
+    for volume in fields.items(pod.pod, "spec", "volumes"):
+        if volume["name"] in pod.data_volumes() and shared_types & volume.keys():
+            raise SourceFailed(f"not loaded: the pod shares its volume {volume['name']} with the original workload")
+
+
+def _is_original(pod: WorkloadPod, plan: RestorePlan) -> bool:
+    new_namespaces = dict(plan.request.namespaces).values()
+    return plan.mode is RestoreMode.PARTIAL and pod.entry.namespace not in new_namespaces
+
+
+def _load_and_compare(pod: WorkloadPod, call: StepCall, retry: str) -> LoadedDump:
+    """Replace the pod's data with the dump. If the result is refused, the pod reverts to any data that it has saved."""
+    source = call.source
+    save = _save_policy(pod, call.context.plan)
+    _log.info("loading %s in pod %s; saving its data first: %s", source.name, fields.name(pod.pod), save)
+
+    with pod.replace_data(
+        lambda write: stream_archive(call.vault, source, write, call.task),
+        size=source.size,
+        details=CommandDetails.of(source),
+        save=save,
+    ) as report:
+        for warning in report.texts("warning"):
+            call.warn(f"{source.name}: {warning}")
+
+        # A partial result never replaces live records unless the user has accepted that.
+        was_empty = report.texts("saved") == ["nothing"]
+        allow_partial = save != "required" or was_empty
+        return _judge_load(pod, call, report.texts("refused"), retry=retry, allow_partial=allow_partial)
+
+
+def _save_policy(pod: WorkloadPod, plan: RestorePlan) -> SavePolicy:
+    if _is_original(pod, plan):
+        # With other sources in the plan, --allow-data-loss may have been given for one of those.
+        accepts_loss = plan.accepts_further_loss and len(plan.sources) == 1
+        return "optional" if accepts_loss else "required"
+
+    # In a rebuilt cluster, a workload has no data unless it got a volume that outlived the old cluster.
+    may_have_data = plan.mode is RestoreMode.PARTIAL or plan.request.volumes == FROM_BACKUP
+    return "optional" if may_have_data else "never"
+
+
+def _judge_load(pod: WorkloadPod, call: StepCall, refused: list[str], *, retry: str, allow_partial: bool) -> LoadedDump:
+    """Return the step's result, or raise ``SourceFailed`` if the loaded data must not be kept."""
+    source = call.source
+    if pod.entry.commands:
+        call.warn(f"{source.name}: the restore command succeeded, but drkit cannot verify its result")
+        return LoadedDump(unverified=True)
+
+    preset = pod.preset
+    counts = pod.count()
+    lost, expired = compare_counts(CommandDetails.of(source).counts, counts, preset.unit, exact=preset.exact)
+
+    problems = [f"the server refused {item}" for item in refused]
+    if lost:
+        problems.append(join_truncated(lost, _MAX_LISTED_TABLES))
+
+    if lost and not any(counts.values()):
+        raise SourceFailed(f"empty after the load: {'; '.join(problems)}")
+    if problems and not allow_partial:
+        raise SourceFailed(f"after the load, {'; '.join(problems)} (--allow-data-loss keeps such a result)")
+
+    for problem in problems:
+        call.partial(source.name, reason=problem, retry=retry)
+    if expired:
+        call.warn(f"{source.name}: {join_truncated(expired, _MAX_LISTED_TABLES)}; the rest may have expired")
+
+    records = sum(counts.values())
+    if lost or expired:
+        return LoadedDump(records=records, unverified=True, compared=())
+    return LoadedDump(records=records, unverified=False, compared=(f"counts of {preset.unit}",))

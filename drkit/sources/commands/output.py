@@ -1,4 +1,11 @@
-"""The error output of a command source, which may quote its arguments, its environment or rows in any form."""
+"""Reduce the error output of a command source to what is safe to show.
+
+The output may quote the command's arguments, its environment or rows in any form. So all of it is hidden, except:
+
+- the messages of drkit's own scripts,
+- a database server's reason for an error, without its values, if the line has a known format,
+- known phrases, such as "Access denied", from any line.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +31,7 @@ _KNOWN_PHRASES = (
     r"disk I/O error|table is locked|schema has changed|locking protocol|malformed database schema",
     r"no such (?:table|module)",
 )
-_KNOWN = re.compile(rf"\b(?:{'|'.join(_KNOWN_PHRASES)})(?!\w)", re.IGNORECASE)
+_KNOWN_PHRASE = re.compile(rf"\b(?:{'|'.join(_KNOWN_PHRASES)})(?!\w)", re.IGNORECASE)
 
 _MYSQL_CODE = r"(?!164[2-4])\d{4}"
 """The excluded codes carry the text of a SIGNAL statement, which may have values without quotes."""
@@ -43,37 +50,52 @@ _REASON_FORMATS = tuple(
     )
 )
 """How the databases' clients print an error of their server. These servers put values into quotes or braces."""
+
 _NAMED_OBJECT = (
     r"""(?i:table|view|database|schema|relation|collection|column|user|role) (?:`[\w.$-]+`|'[\w.$-]+'|"[\w.$-]+")"""
 )
 _WORD = r"\(?[A-Za-z_]+(?:n't|-[a-z]+|\(s\))?\)?"
 _TOKEN = re.compile(rf"(?P<public>(?:{_NAMED_OBJECT}|{_WORD})[.,:;]?(?!\S))|\S+")
+"""A part of a reason. It is public if it is a plain word, or names an object, as ``table "orders"`` does."""
 _START_OF_VALUE = re.compile(r"""['"`{\[=]""")
 
 
 def public_command_output(output: str) -> str:
-    """Return drkit's own lines, a database server's reasons without values, and known phrases of all other lines."""
-    lines = output.splitlines()
-    public = [line.removeprefix(_OWN_PREFIX) for line in lines if line.startswith(_OWN_PREFIX)]
-    if others := [line for line in lines if not line.startswith(_OWN_PREFIX)]:
-        public.append(f"its output: {_summarize(others)}")
-    return show_on_request(output, "\n".join(public))
+    """Return drkit's own lines and a one-line summary of the others, or all lines if the user has asked for values."""
+    public_lines = []
+    other_lines = []
+    for line in output.splitlines():
+        if line.startswith(_OWN_PREFIX):
+            public_lines.append(line.removeprefix(_OWN_PREFIX))
+        else:
+            other_lines.append(line)
+
+    if other_lines:
+        public_lines.append(f"its output: {_summarize(other_lines)}")
+    return show_on_request(output, "\n".join(public_lines))
 
 
 def _summarize(lines: list[str]) -> str:
     reasons = [_server_reason(line) for line in lines]
-    shown = "; ".join(dict.fromkeys(filter(None, reasons)))
+    distinct_reasons = dict.fromkeys(reason for reason in reasons if reason)
+    reasons_text = "; ".join(distinct_reasons)
+    parts = [reasons_text] if reasons_text else []
 
-    parts = [shown] if shown else []
-    parts += [phrase for phrase in dict.fromkeys(_KNOWN.findall("\n".join(lines))) if phrase not in shown]
-    if not all(reasons):
+    distinct_phrases = dict.fromkeys(_KNOWN_PHRASE.findall("\n".join(lines)))
+    parts += [phrase for phrase in distinct_phrases if phrase not in reasons_text]
+
+    has_unknown_lines = not all(reasons)
+    if has_unknown_lines:
         parts.append(HIDDEN)
 
     summary = ", ".join(parts)
-    return f"{summary} (set {SHOW_VARIABLE}=1 to see all of it)" if HIDDEN in summary else summary
+    if HIDDEN in summary:
+        summary += f" (set {SHOW_VARIABLE}=1 to see all of it)"
+    return summary
 
 
 def _server_reason(line: str) -> str:
+    """Return ``CODE: REASON`` for an error of a database server, and an empty string for any other line."""
     for pattern in _REASON_FORMATS:
         if match := pattern.fullmatch(line):
             return f"{match['code']}: {_without_values(match['reason'])}"
@@ -81,10 +103,15 @@ def _server_reason(line: str) -> str:
 
 
 def _without_values(reason: str) -> str:
-    """Keep plain words and the names of objects. A value may contain its own closing quote, so the text ends there."""
+    """Keep only plain words and the names of objects."""
     words = []
     for token in _TOKEN.finditer(reason):
-        words.append(token["public"] or HIDDEN)
-        if not token["public"] and _START_OF_VALUE.search(token.group()):
-            break
+        if token["public"]:
+            words.append(token["public"])
+            continue
+
+        words.append(HIDDEN)
+        if _START_OF_VALUE.search(token.group()):
+            break  # a value may contain its own closing quote, so its end is unknown
+
     return " ".join(words)

@@ -2,7 +2,7 @@
 
 To add one, write ``NAME.sh`` with the functions that ``common.sh`` lists, and add a line to ``PRESETS``. With a reader
 in ``dump_readers.py``, drkit also notices a truncated dump and counts its records.
-A server also needs a line in ``SERVERS``.
+A database server also needs a line in ``SERVERS``.
 """
 
 from __future__ import annotations
@@ -26,8 +26,15 @@ from drkit.sources.commands.dump_readers import (
 from drkit.sources.commands.mongodb_oplog import skip_view_changes
 
 _POSTGRES_IMAGES = (
-    *("postgres", "postgresql", "pgautoupgrade", "postgis", "timescaledb", "timescaledb-ha"),
-    *("pgvector", "pgvecto-rs", "vchord-postgres"),
+    "postgres",
+    "postgresql",
+    "pgautoupgrade",
+    "postgis",
+    "timescaledb",
+    "timescaledb-ha",
+    "pgvector",
+    "pgvecto-rs",
+    "vchord-postgres",
 )
 _MONGODB_IMAGES = ("mongo", "mongodb", "mongodb-community-server", "percona-server-mongodb")
 
@@ -37,13 +44,15 @@ class Preset:
     """The settings of the script that dumps and restores one kind of database.
 
     Attributes:
-        name: empty for the user's own commands.
+        name: the name of the script, without ``.sh``. It is empty for the user's own commands.
+        file_name: the name under which the dump is stored.
         unit: what the database's records are called in counts and messages.
         images: the names of the images that run such a database, without registry, owner and tag.
         is_server: the container is only a database server, so the dump replaces a backup of its volumes.
         exact: a restore yields at least the counted records. Otherwise they expire, or are not counted atomically.
-        files_are_useless: a copy of the running server's files does not count as a backup.
+        files_are_useless: the files of the running database server do not count as a backup.
         socket: the name of a scratch server's socket.
+        read: checks a dump, and counts its records.
         rewrite: changes a dump before it is stored.
         count_in_server: takes the counts from the output of ``probe``, if ``read`` cannot count.
     """
@@ -60,46 +69,101 @@ class Preset:
     rewrite: Callable[[io.BufferedReader], Iterator[bytes]] | None = None
     count_in_server: Callable[[bytes], dict[str, int]] | None = None
 
+    @property
+    def is_custom(self) -> bool:
+        """Whether the script runs the user's own commands."""
+        return not self.name
+
     def command(self, function: str, *arguments: str, variables: Mapping[str, object] | None = None) -> list[str]:
-        """Return the command that calls a function of the preset's script. No variable may hold a secret."""
-        names = ["common", *(["login"] if self.is_server else []), self.name]
+        """Return the command that calls a function of the preset's script.
+
+        Args:
+            variables: are set before the script. They become part of the command line, so none may hold a secret.
+        """
+        lines = []
+        for name, value in (variables or {}).items():
+            quoted_value = shlex.quote(str(value or ""))
+            lines.append(f"{name}={quoted_value}")
+
+        for script in self._scripts_for(function):
+            lines += _read_script(script)
+
+        if function == "serve":
+            lines.append("scratch")  # it needs a temporary directory, and has no database server to log in to yet
+        else:
+            lines.append("log_in </dev/null")
+        lines.append('"$@"')
+
+        shell_name = "drkit"  # becomes $0
+        return ["sh", "-c", "\n".join(lines), shell_name, function, *arguments]
+
+    def _scripts_for(self, function: str) -> list[str]:
+        """Return the scripts that a function needs. Later ones override the functions of earlier ones."""
+        scripts = ["common"]
+        if self.is_server:
+            scripts.append("login")
+        scripts.append(self.name)
+
         if function in {"replace", "serve", "test_restore"}:
-            names += [f"{self.name}_load", *(["replace"] if function == "replace" else [])]
-        files = [resources.files(__package__) / f"{name}.sh" for name in names]
-        lines = [f"{name}={shlex.quote(str(value or ''))}" for name, value in (variables or {}).items()]
-        for file in (file for file in files if file.is_file()):
-            text = file.read_text(encoding="utf-8")  # it travels in a URL, so without comments
-            lines += [line for line in text.splitlines() if line and not line.lstrip().startswith("#")]
-        lines += ["scratch" if function == "serve" else "log_in </dev/null", '"$@"']
-        return ["sh", "-c", "\n".join(lines), "drkit", function, *arguments]
+            scripts.append(f"{self.name}_load")
+        if function == "replace":
+            scripts.append("replace")
+        return scripts
+
+
+def _read_script(name: str) -> list[str]:
+    """Return the lines of ``NAME.sh``, if it exists. They travel in a URL, so comments and empty lines are left out."""
+    file = resources.files(__package__) / f"{name}.sh"
+    if not file.is_file():
+        return []
+
+    lines = file.read_text(encoding="utf-8").splitlines()
+    return [line for line in lines if line and not line.lstrip().startswith("#")]
 
 
 @dataclass(frozen=True)
 class ServerProgram:
-    """The programs that a scratch server needs besides itself, and how to get them all into ``DIR``."""
+    """What it takes to run a database server as a scratch server on this machine.
+
+    Attributes:
+        clients: the other programs that its script calls.
+        installation: a hint on how to get them all. drkit fills in ``{series}``, and the user chooses ``DIR``.
+    """
 
     clients: tuple[str, ...]
     installation: str
 
 
+_ADD_DIR = ", and add DIR/bin to verify.bin_dirs in drkit.yaml"
 _CONDA = "run micromamba create -p DIR -c conda-forge"
 SERVERS = {
     "postgres": ServerProgram(
-        ("initdb", "psql", "pg_dump", "pg_dumpall"),
-        "install postgresql-{series} and the extensions from apt.postgresql.org",
+        clients=("initdb", "psql", "pg_dump", "pg_dumpall"),
+        installation="install postgresql-{series} and the extensions from apt.postgresql.org",
     ),
     "mariadbd": ServerProgram(
-        ("mariadb", "mariadb-dump"), "install mariadb-server {series}, or unpack its release from mariadb.org into DIR"
+        clients=("mariadb", "mariadb-dump"),
+        installation="install mariadb-server {series}, or unpack its release from mariadb.org into DIR" + _ADD_DIR,
     ),
-    "mysqld": ServerProgram(("mysql", "mysqldump"), _CONDA + " mysql-server={series} mysql-client={series}"),
-    "mongod": ServerProgram(("mongodump", "mongorestore"), _CONDA + " mongodb={series} mongo-tools"),
-    "redis-server": ServerProgram(("redis-cli",), _CONDA + " redis-server={series}"),
-    "valkey-server": ServerProgram(("valkey-cli",), _CONDA + " valkey-server={series}"),
+    "mysqld": ServerProgram(
+        clients=("mysql", "mysqldump"),
+        installation=_CONDA + " mysql-server={series} mysql-client={series}" + _ADD_DIR,
+    ),
+    "mongod": ServerProgram(
+        clients=("mongodump", "mongorestore"),
+        installation=_CONDA + " mongodb={series} mongo-tools" + _ADD_DIR,
+    ),
+    "redis-server": ServerProgram(clients=("redis-cli",), installation=_CONDA + " redis-server={series}" + _ADD_DIR),
+    "valkey-server": ServerProgram(clients=("valkey-cli",), installation=_CONDA + " valkey-server={series}" + _ADD_DIR),
 }
+"""The database servers by the name of their program."""
 
-
+CUSTOM_COMMANDS = Preset(name="", file_name="dump", is_server=False)
 _MYSQL = Preset(
-    name="mysql", file_name="dump.sql", images=("mariadb", "mysql", "mysql-server", "percona-server"), read=read_mysql
+    name="mysql",
+    file_name="dump.sql",
+    images=("mariadb", "mysql", "mysql-server", "percona-server"),
+    read=read_mysql,
 )
 _REDIS = Preset(
     name="redis",
@@ -133,26 +197,34 @@ PRESETS = {
         rewrite=skip_view_changes,
     ),
     "sqlite": Preset(name="sqlite", file_name="dump.sqlite", is_server=False, read=read_sqlite),
-    None: Preset(name="", file_name="dump", is_server=False),
+    None: CUSTOM_COMMANDS,
 }
+"""The presets by the value of ``preset`` in ``drkit.yaml``."""
 
 
 def find_preset(name: str | None) -> Preset:
     """Return the preset that ``command_sources`` names, or raise ``ConfigurationError``."""
     if name not in PRESETS:
-        known = ", ".join(sorted(filter(None, PRESETS)))
-        raise ConfigurationError(f"command_sources: there is no preset {name}", f"choose one of: {known}")
+        choices = ", ".join(sorted(key for key in PRESETS if key))
+        raise ConfigurationError(f"command_sources: there is no preset {name}", f"choose one of: {choices}")
+
     return PRESETS[name]
 
 
 def repository(image: str) -> str:
-    """Return an image reference without its tag and digest."""
-    owner, slash, name = image.partition("@")[0].rpartition("/")
-    return owner + slash + name.partition(":")[0]
+    """Return an image reference without its tag and digest, such as ``registry:5000/bitnami/redis``."""
+    without_digest, _, _ = image.partition("@")
+    owner, slash, name_and_tag = without_digest.rpartition("/")
+    name, _, _ = name_and_tag.partition(":")
+    return owner + slash + name
 
 
 def preset_for_image(image: str) -> str | None:
-    """Return the name of the preset for a database server's image."""
-    name = repository(image).rpartition("/")[2]
-    matches = [key for key, preset in PRESETS.items() if name in preset.images]
-    return name if name in matches else next(iter(matches), None)
+    """Return the name of the preset for a database server's image, or None for any other image."""
+    _, _, image_name = repository(image).rpartition("/")
+    preset_names = [name for name, preset in PRESETS.items() if image_name in preset.images]
+
+    # Of a preset's two names, such as "mysql" and "mariadb", prefer the one that the image has.
+    if image_name in preset_names:
+        return image_name
+    return preset_names[0] if preset_names else None

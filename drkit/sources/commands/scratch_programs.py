@@ -1,7 +1,12 @@
-"""Find the programs that can test a dump, and confine them: installed ones in the sandbox, else the source's image."""
+"""Find the programs that can test a dump, and confine them.
+
+Programs that are installed on this machine come first, and run in drkit's sandbox. Without them, the source's own image
+runs in Docker. An installation is known by its *prefix*: the directory above its ``bin``, such as ``/usr``.
+"""
 
 from __future__ import annotations
 
+import logging
 import os
 import pwd
 import re
@@ -23,12 +28,21 @@ from drkit.config.model import Config
 from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.presets import SERVERS
 
+_log = logging.getLogger(__name__)
+
 _SYSTEM_DIRECTORIES = ("/usr/bin", "/usr/sbin", "/usr/local/bin")
-_PARTS = ("bin", "sbin", "scripts", "lib", "lib64", "share")
-"""The directories of an installation. Their parent may be a home directory."""
-_HARDWARE = tuple(map(Path, ("/proc/cpuinfo", "/proc/meminfo", "/sys/devices/system/cpu")))
+_INSTALLATION_PARTS = ("bin", "sbin", "scripts", "lib", "lib64", "share")
+"""All that the sandbox sees of a prefix, because the prefix itself may be a home directory."""
+_HARDWARE = (Path("/proc/cpuinfo"), Path("/proc/meminfo"), Path("/sys/devices/system/cpu"))
+_CONTAINER_USER = "65534:65534"
 _VERSION_SECONDS = 60.0
 _COPY_SECONDS = 600.0
+
+_IMAGE_REFERENCE = re.compile(r"\w[\w./:@-]*")
+# The output of --version has "Ver 8.4.2" for MySQL, "v7.0.14" for MongoDB, and "v=7.2.5" for Redis.
+_SERIES = re.compile(rb" (?:Ver |v=?)(?P<series>\d+\.\d+)")
+_POSTGRES_SERIES = re.compile(rb"\(PostgreSQL\) (?P<series>\d+)")
+
 # The container ends when its stdin closes, which the kernel does however drkit exits.
 _UNTIL_EOF = 'exec 3<&0; "$@" </dev/null 3<&- & job=$!; (cat <&3; kill -9 "$job") >/dev/null 2>&1 & wait "$job"'
 
@@ -52,33 +66,46 @@ class InstalledPrograms:
 
     @property
     def user(self) -> str | None:
+        """The user that runs the programs, or None for drkit's own."""
         return self.sandbox.user
 
     def prepare(self, root: Path, dump: Path) -> Self:
-        """Give the dump to the sandbox's user, and copy what it cannot reach, such as programs under ``/root``."""
+        """Give the dump to the sandbox's user, and return programs that this user can reach.
+
+        An installation that is closed to the user, such as one under ``/root``, is copied into the workspace ``root``.
+        """
         if self.user is None:
             return self
+
         for path in (dump, dump.parent):
             os.chown(path, pwd.getpwnam(self.user).pw_uid, -1)
-        prefixes = [
-            prefix
-            if can_enter(self.user, prefix)
-            else _copy_installation(prefix, root / f"programs-{index}", self.user)
-            for index, prefix in enumerate(self.prefixes)
-        ]
+
+        prefixes = []
+        for index, prefix in enumerate(self.prefixes):
+            if can_enter(self.user, prefix):
+                prefixes.append(prefix)
+            else:
+                _log.info("copying the programs in %s: the user %s cannot reach them", prefix, self.user)
+                prefixes.append(_copy_installation(prefix, root / f"programs-{index}", self.user))
+
         return replace(self, prefixes=prefixes)
 
     @contextmanager
     def start(
         self, command: ScratchCommand, stdout: int | IO[bytes], log: IO[bytes]
     ) -> Iterator[subprocess.Popen[bytes]]:
-        """Run a command until the block ends."""
-        read = [command.read, *_HARDWARE, *(prefix / part for prefix in self.prefixes for part in _PARTS)]
-        confined = self.sandbox.prefix(
-            read=read, write=[command.write], socket=command.read if command.connects else None
+        """Run a command in the sandbox until the block ends."""
+        installations = [prefix / part for prefix in self.prefixes for part in _INSTALLATION_PARTS]
+        confine = self.sandbox.prefix(
+            read=[command.read, *_HARDWARE, *installations],
+            write=[command.write],
+            socket=command.read if command.connects else None,
         )
+
         variables = {**_environment(self.prefixes), "TMPDIR": command.write, "HOME": command.write}
-        argv = [*confined, "/usr/bin/env", *(f"{name}={value}" for name, value in variables.items()), *command.argv]
+        assignments = [f"{name}={value}" for name, value in variables.items()]
+        argv = [*confine, "/usr/bin/env", *assignments, *command.argv]
+
         running = process.spawn(argv, stdout=stdout, stderr=log, name="sandbox")
         try:
             yield running
@@ -94,10 +121,14 @@ class ImagePrograms:
     user: None = None
 
     def prepare(self, root: Path, dump: Path) -> Self:
-        """Open the contents of the private workspace, because the engine may map the container's user to any UID."""
+        """Remove the containers that earlier runs have left, and let new ones use the workspace ``root``."""
         docker_client.remove_orphaned_containers(docker_client.docker_cli(os.environ), root.parent)
-        for path in (dump, *filter(Path.is_dir, root.iterdir())):
+
+        # The engine may map the container's user to any UID. The workspace itself stays closed to other users.
+        directories = [path for path in root.iterdir() if path.is_dir()]
+        for path in (dump, *directories):
             path.chmod(0o777)
+
         return self
 
     @contextmanager
@@ -106,10 +137,14 @@ class ImagePrograms:
     ) -> Iterator[subprocess.Popen[bytes]]:
         """Run a command in a container of its own until the block ends."""
         docker = docker_client.docker_cli(os.environ)
-        name = f"{command.write.parent.name}.{command.write.name}"
-        options = docker_client.run_options(name, "65534:65534", write=command.write, read=command.read)
+        workspace = command.write.parent
+        name = f"{workspace.name}.{command.write.name}"
+
+        options = docker_client.run_options(name, _CONTAINER_USER, write=command.write, read=command.read)
         variables = [f"--env={variable}={docker_client.VOLUME}" for variable in ("TMPDIR", "HOME")]
-        argv = [*docker.command, *options, *variables, self.image, "-c", _UNTIL_EOF, "drkit", *command.argv]
+        shell_arguments = ["-c", _UNTIL_EOF, "drkit", *command.argv]
+        argv = [*docker.command, *options, *variables, self.image, *shell_arguments]
+
         running = process.spawn(argv, stdin=subprocess.PIPE, stdout=stdout, stderr=log)
         try:
             yield running
@@ -121,7 +156,7 @@ ScratchPrograms = InstalledPrograms | ImagePrograms
 
 
 def program_directories(config: Config) -> list[Path]:
-    """Return the configured directories with servers and clients."""
+    """Return the configured directories with database servers and their clients."""
     return [*config.verify.bin_dirs, *config.postgresql.bin_dirs]
 
 
@@ -134,92 +169,144 @@ def find_programs(details: CommandDetails, bin_dirs: Sequence[Path], reporter: R
     try:
         return InstalledPrograms(_find_installations(details, bin_dirs), find_sandbox())
     except PreflightFailed as missing:
-        if not (re.fullmatch(r"\w[\w./:@-]*", details.image) and docker_client.engine_version()):
+        if not _IMAGE_REFERENCE.fullmatch(details.image) or not docker_client.engine_version():
             raise
-        try:
-            if reporter is not None:
+
+        _log.info("using the image %s for the dump: this machine has no matching programs or no sandbox", details.image)
+        if reporter is not None:
+            try:
                 docker_client.pull_image(details.image, reporter)
-        except PreflightFailed as error:
-            raise PreflightFailed(f"{missing.message}, and {error.message}", missing.hint) from error
+            except PreflightFailed as error:
+                raise PreflightFailed(f"{missing.message}, and {error.message}", missing.hint) from error
+
     return ImagePrograms(details.image)
 
 
 def _find_installations(details: CommandDetails, bin_dirs: Sequence[Path]) -> list[Path]:
+    """Return the prefixes of all programs that the dump needs, or raise ``PreflightFailed``."""
+    search_path = (*os.get_exec_path(), *_SYSTEM_DIRECTORIES)
     directories = [
         *bin_dirs,
-        *(Path(entry) for entry in (*os.get_exec_path(), *_SYSTEM_DIRECTORIES) if entry[:1] == "/"),
+        *(Path(entry) for entry in search_path if entry.startswith("/")),
         *Path("/usr/lib/postgresql").glob("*/bin"),
         *Path("/usr").glob("pgsql-*/bin"),
     ]
     directories += [directory.parent / "sbin" for directory in directories]
-    if details.settings.path:  # every version of SQLite reads every file
-        system = [*bin_dirs, *map(Path, _SYSTEM_DIRECTORIES)]
-        for program in (
-            *_find_all("sqlite3", system),
-            *_find_all("python3", system),
-            *_find_all("sqlite3", directories),
-        ):
-            return [program.parents[1]]
+
+    is_sqlite = bool(details.settings.path)
+    if is_sqlite:
+        return [_find_sqlite(bin_dirs, directories)]
+    return _find_server_and_clients(details, directories)
+
+
+def _find_sqlite(bin_dirs: Sequence[Path], all_directories: Sequence[Path]) -> Path:
+    """Return the prefix of ``sqlite3``, or of Python, which includes SQLite. Every version reads every file."""
+    preferred_directories = [*bin_dirs, *map(Path, _SYSTEM_DIRECTORIES)]
+    programs = [
+        *_find_all("sqlite3", preferred_directories),
+        *_find_all("python3", preferred_directories),
+        *_find_all("sqlite3", all_directories),
+    ]
+
+    if not programs:
         raise PreflightFailed("sqlite3 is not installed on this machine", "install sqlite3")
+    return _prefix_of(programs[0])
+
+
+def _find_server_and_clients(details: CommandDetails, directories: Sequence[Path]) -> list[Path]:
+    """Return the prefix of the database server, followed by those of any clients that are installed elsewhere."""
     if details.server not in SERVERS:
         raise PreflightFailed("the backup does not record the version of its server", "drkit backup")
-    server = SERVERS[details.server]
-    wanted = f"{details.server} {details.series}"
-    setting = ", and add DIR/bin to verify.bin_dirs in drkit.yaml" if "DIR" in server.installation else ""
-    installation = server.installation.format(series=details.series)
-    hint = f"{installation}{setting}; or start a Docker engine that can pull the source's image"
+
+    version = f"{details.server} {details.series}"
+    hint = _installation_hint(details)
+
     candidates = _find_all(details.server, directories)
-    programs = [next((path for path in candidates if _describe_version(path) == wanted), None)]
-    near = [path.parents[1] / "bin" for path in programs if path]
-    programs += [next(iter(_find_all(name, [*near, *directories])), None) for name in server.clients]
-    for name, path in zip((wanted, *server.clients), programs, strict=True):
-        if path is None:
+    server = next((path for path in candidates if _describe_version(path) == version), None)
+    if server is None:
+        raise PreflightFailed(f"{version} is not installed on this machine", hint)
+
+    server_prefix = _prefix_of(server)
+    prefixes = [server_prefix]
+    for name in SERVERS[details.server].clients:
+        clients = _find_all(name, [server_prefix / "bin", *directories])
+        if not clients:
             raise PreflightFailed(f"{name} is not installed on this machine", hint)
-    prefixes = list(dict.fromkeys(path.parents[1] for path in programs if path))
-    if missing := _missing_extensions(details, prefixes[0]):
-        raise PreflightFailed(f"{wanted} on this machine does not have the extensions {', '.join(missing)}", hint)
-    return prefixes
+        prefixes.append(_prefix_of(clients[0]))
+
+    if missing := _missing_extensions(details, server_prefix):
+        raise PreflightFailed(f"{version} on this machine does not have the extensions {', '.join(missing)}", hint)
+    return list(dict.fromkeys(prefixes))
+
+
+def _installation_hint(details: CommandDetails) -> str:
+    installation = SERVERS[details.server].installation.format(series=details.series)
+    return f"{installation}; or start a Docker engine that can pull the source's image"
 
 
 def _missing_extensions(details: CommandDetails, prefix: Path) -> list[str]:
+    """Return the extensions of PostgreSQL that the dump needs, and that an installation does not have."""
     needed = {text.removeprefix("extension=") for text in details.server_arguments if text.startswith("extension=")}
-    shares = (prefix / "share", prefix / "share/postgresql", prefix / "../../../share/postgresql" / prefix.name)
-    return sorted(needed - {file.stem for share in shares for file in share.glob("extension/*.control")})
+
+    share_directories = (
+        prefix / "share",
+        prefix / "share/postgresql",
+        prefix / "../../../share/postgresql" / prefix.name,  # for Debian's prefix, such as /usr/lib/postgresql/17
+    )
+    installed = {file.stem for share in share_directories for file in share.glob("extension/*.control")}
+
+    return sorted(needed - installed)
 
 
 def _find_all(name: str, directories: Sequence[Path]) -> list[Path]:
-    """Return each installation's program. A link to another name stays, because Redis acts on the name."""
-    paths = (Path(found) for directory in directories if (found := shutil.which(name, path=directory)))
-    return list(dict.fromkeys(path.resolve().with_name(name) for path in paths))
+    """Return a program's path in each installation that has it, in the order of the directories."""
+    programs = []
+    for directory in directories:
+        if path := shutil.which(name, path=directory):
+            # A link is followed to its installation, but keeps its name: Redis acts on the name that it is called by.
+            programs.append(Path(path).resolve().with_name(name))
+
+    return list(dict.fromkeys(programs))
+
+
+def _prefix_of(program: Path) -> Path:
+    return program.parent.parent
 
 
 def _describe_version(program: Path) -> str:
-    """Return the name and the series of a server, such as ``mysqld 8.4``, or nothing if it does not run."""
-    env = _environment([program.parents[1]])
+    """Return the name and the series of a database server, such as ``mysqld 8.4``, or nothing if it does not run."""
+    environment = _environment([_prefix_of(program)])
     try:
-        output = process.run([str(program), "--version"], deadline=_VERSION_SECONDS, env=env).stdout
+        output = process.run([str(program), "--version"], deadline=_VERSION_SECONDS, env=environment).stdout
     except (process.DeadlineExceeded, OSError):
         return ""
-    name = "valkey-server" if output.startswith(b"Valkey") else program.name
-    series = re.search(rb" (?:Ver |v=?)(\d+\.\d+)", output) or re.search(rb"\(PostgreSQL\) (\d+)", output)
-    return f"{name} {series[1].decode()}" if series else ""
+
+    version = _SERIES.search(output) or _POSTGRES_SERIES.search(output)
+    if version is None:
+        return ""
+
+    name = "valkey-server" if output.startswith(b"Valkey") else program.name  # it may be installed as redis-server
+    return f"{name} {version['series'].decode()}"
 
 
 def _environment(prefixes: Sequence[Path]) -> dict[str, str]:
-    """Return the search paths. Debian's packages need the second one if they were only unpacked."""
+    """Return the search paths. Debian's packages need ``LD_LIBRARY_PATH`` if they were only unpacked."""
     programs = [str(prefix / part) for prefix in prefixes for part in ("bin", "sbin", "scripts")]
     libraries = [str(path) for prefix in prefixes for path in prefix.glob("lib/*-linux-gnu")]
     return {"PATH": ":".join([*programs, "/usr/bin", "/bin"]), "LD_LIBRARY_PATH": ":".join(libraries)}
 
 
-def _copy_installation(prefix: Path, copy: Path, user: str) -> Path:
-    copy.mkdir()
-    os.chown(copy, -1, pwd.getpwnam(user).pw_gid)
-    copy.chmod(0o750)
-    parts = [str(prefix / part) for part in _PARTS if (prefix / part).exists()]
-    result = process.run(["cp", "--archive", "--link", *parts, str(copy)], deadline=_COPY_SECONDS)
-    if result.status != 0:  # another file system
-        result = process.run(["cp", "--archive", "--remove-destination", *parts, str(copy)], deadline=_COPY_SECONDS)
+def _copy_installation(prefix: Path, new_prefix: Path, user: str) -> Path:
+    new_prefix.mkdir()
+    os.chown(new_prefix, -1, pwd.getpwnam(user).pw_gid)
+    new_prefix.chmod(0o750)
+
+    parts = [str(prefix / part) for part in _INSTALLATION_PARTS if (prefix / part).exists()]
+    operands = [*parts, str(new_prefix)]
+    result = process.run(["cp", "--archive", "--link", *operands], deadline=_COPY_SECONDS)
+    if result.status != 0:  # hard links cannot lead to another file system
+        result = process.run(["cp", "--archive", "--remove-destination", *operands], deadline=_COPY_SECONDS)
+
     if result.status != 0:
         raise PreflightFailed(f"cannot copy {prefix} for the sandbox: {process.tail(result.stderr)}", ROOM_HINT)
-    return copy
+    return new_prefix

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -20,9 +21,11 @@ from drkit.config.model import Config
 from drkit.interfaces.source import SourceStream
 from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.dump_readers import OPLOG
-from drkit.sources.commands.presets import PRESETS
+from drkit.sources.commands.presets import CUSTOM_COMMANDS, PRESETS
 from drkit.sources.commands.scratch_programs import find_programs, program_directories
-from drkit.sources.commands.workload_pod import find_workload_pod
+from drkit.sources.commands.workload_pod import DumpSummary, find_workload_pod
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -43,45 +46,51 @@ class CommandSource:
 
     @property
     def file_name(self) -> str:
-        return PRESETS.get(self.entry.preset, PRESETS[None]).file_name  # opening reports an unknown preset
+        preset = PRESETS.get(self.entry.preset, CUSTOM_COMMANDS)  # open() reports an unknown preset
+        return preset.file_name
 
     @contextmanager
     def open(self) -> Iterator[SourceStream]:
         try:
             pod = find_workload_pod(self.api, self.entry)
-            facts = pod.describe().replace(services=self._services(pod.pod))
+            pod_details = pod.describe().replace(services=self._services_of(pod.pod))
         except SourceFailed as error:
-            error.transient = not error.final  # the pod or its server may be restarting
+            error.transient = not error.final  # the pod or its database server may be restarting
             raise
 
-        room = pod.free_bytes()
+        _log.info("dumping %s in container %s of pod %s", self.name, pod.container["name"], fields.name(pod.pod))
+        free_bytes = pod.free_bytes()
         with pod.dump() as stream:
-            yield _DumpStream(stream, facts, self.name, room)
+            yield _DumpStream(stream=stream, pod_details=pod_details, source_name=self.name, free_bytes=free_bytes)
 
     def covered_claims(self) -> set[Ref]:
-        """Return the claims that need no other backup; none if the pod is not found."""
+        """Return the claims that need no backup besides this dump; none if the pod is not found."""
         try:
-            return {
-                Ref(self.entry.namespace, name) for name in find_workload_pod(self.api, self.entry).replaced_claims()
-            }
+            claims = find_workload_pod(self.api, self.entry).replaced_claims()
         except SourceFailed:
             return set()
 
-    def _services(self, pod: Object) -> list[str]:
-        return [
-            fields.name(service)
-            for service in list_if_served(self.api, f"/api/v1/namespaces/{self.entry.namespace}/services")
-            if (selector := fields.strings(service, "spec", "selector"))
-            and selector.items() <= fields.labels(pod).items()
-        ]
+        return {Ref(self.entry.namespace, claim) for claim in claims}
+
+    def _services_of(self, pod: Object) -> list[str]:
+        names = []
+        for service in list_if_served(self.api, f"/api/v1/namespaces/{self.entry.namespace}/services"):
+            selector = fields.strings(service, "spec", "selector")
+            if selector and selector.items() <= fields.labels(pod).items():
+                names.append(fields.name(service))
+
+        return names
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class _DumpStream:
+    """A running dump, whose counts complete the details that were known before it started."""
+
     stream: FilteredStream
-    facts: CommandDetails
-    name: str
-    room: int | None
+    pod_details: CommandDetails
+    source_name: str
+    free_bytes: int | None
+    """The room in the pod's temporary directory, if known. A restore keeps the entire dump there."""
 
     def fileno(self) -> int:
         return self.stream.fileno()
@@ -90,34 +99,57 @@ class _DumpStream:
         self.stream.finish()
 
     def details(self) -> dict[str, Any]:
-        counts = dict(self.stream.details()["counts"])
-        has_oplog = self.facts.settings.preset == "mongodb" and counts.pop(OPLOG, None) is not None
-        details = self.facts.replace(counts=counts, oplog=has_oplog)
-        if self.room is not None and self.stream.details()["bytes"] > self.room:
-            text = f"{self.name}: the pod has no room to restore this dump: give it a larger /tmp"
-            details = details.replace(warnings=[*details.warnings, text])
+        summary = DumpSummary.of(self.stream)
+
+        counts = dict(summary.counts)
+        has_oplog = self.pod_details.settings.preset == "mongodb" and OPLOG in counts
+        if has_oplog:
+            del counts[OPLOG]  # it is replayed, and does not become a collection
+        details = self.pod_details.replace(counts=counts, oplog=has_oplog)
+
+        if self.free_bytes is not None and summary.size > self.free_bytes:
+            no_room = f"{self.source_name}: the pod has no room to restore this dump: give it a larger /tmp"
+            details = details.replace(warnings=[*details.warnings, no_room])
+
         return details.document()
 
 
 def is_deleted(entry: CommandSourceConfig, api: KubeClient) -> bool:
     """Return whether the workload of an optional entry is known not to exist."""
-    workloads = (str(workload.ref) for view in WORKLOAD_VIEWS for workload in view.read_all(api))
-    try:
-        return entry.optional and entry.workload not in workloads
-    except SourceFailed:  # the dump reports that
+    if not entry.optional:
         return False
+
+    try:
+        for view in WORKLOAD_VIEWS:
+            if any(str(workload.ref) == entry.workload for workload in view.read_all(api)):
+                return False
+    except SourceFailed:  # the dump will report that the API server fails
+        return False
+
+    _log.info("skipping %s: it is optional, and its workload no longer exists", entry.source)
+    return True
 
 
 def check_command(entry: CommandSourceConfig, api: KubeClient, config: Config) -> str | Finding:
-    """Test the programs and the login for ``drkit check``, and return where they run."""
+    """Test the programs and the login for ``drkit check``.
+
+    Returns:
+        Where the commands run. That is a warning if this machine has no scratch server for the dump.
+
+    Raises:
+        SourceFailed: no pod is running, a program is missing there, or the database refuses the login.
+    """
     if is_deleted(entry, api):
         return "the workload no longer exists"
+
     pod = find_workload_pod(api, entry)
     pod.probe()
     place = f"container {pod.container['name']} of pod {fields.name(pod.pod)}"
+
     if entry.preset and not config.verify.skips_restore(entry.source):
         try:
-            find_programs(pod.describe(), program_directories(config), None)
+            find_programs(pod.describe(), program_directories(config), reporter=None)
         except PreflightFailed as error:
             return warning(f"{place}; verify --deep cannot restore its dump: {error.message}", error.hint)
+
     return place

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
@@ -18,8 +17,9 @@ _SQLITE_FILES: Final = {
 }
 """The database file of images that use SQLite by default."""
 _PORTS: Final = {"postgres": 5432, "mariadb": 3306, "mysql": 3306, "mongodb": 27017, "redis": 6379, "valkey": 6379}
-"""The default port of each preset's server."""
+"""The default port of each preset's database server."""
 _OTHER_DATABASE: Final = frozenset({"DATABASE_URL", "GF_DATABASE_TYPE", "GF_DATABASE_URL", "UPTIME_KUMA_DB_TYPE"})
+"""The variables with which the images in ``_SQLITE_FILES`` choose another database."""
 
 
 @dataclass(frozen=True)
@@ -31,47 +31,81 @@ class SourceSuggestion:
 
 
 def suggest_dump(workload: WorkloadView, sources: Collection[str]) -> SourceSuggestion | None:
-    """Return a suggestion if a container keeps a known database on a claim, and no source dumps it."""
+    """Return a suggestion if a container keeps a known database on a claim, and no source dumps it.
+
+    Its settings look like ``{"command_sources": [{"workload": "shop/db", "preset": "mariadb"}]}``.
+
+    Args:
+        sources: the names of the sources that are backed up, such as ``volumes/shop/data``.
+    """
     if any(source_matches(source, f"command/{workload.ref}") for source in sources):
         return None
-    ephemeral = {volume.name for volume in workload.volumes if volume.ephemeral}
+
+    ephemeral_volumes = {volume.name for volume in workload.volumes if volume.ephemeral}
     for container in workload.containers:
         entry = _preset_settings(container)
+        if not entry:
+            continue
+
         claims = [workload.claims[mount.name] for mount in container.volume_mounts if mount.name in workload.claims]
-        if entry and (claims or any(mount.name in ephemeral for mount in container.volume_mounts)):
-            has_files = any(f"volumes/{workload.namespace}/{claim}" in sources for claim in claims)
-            state = "backed up as files only, which may be inconsistent" if has_files else "not backed up"
-            settings = {"command_sources": [{"workload": str(workload.ref), **entry}]}
-            return SourceSuggestion(f"its {entry['preset']} database is {state}", settings)
+        has_ephemeral_claim = any(mount.name in ephemeral_volumes for mount in container.volume_mounts)
+        if not claims and not has_ephemeral_claim:
+            continue
+
+        has_file_backup = any(f"volumes/{workload.namespace}/{claim}" in sources for claim in claims)
+        state = "backed up as files only, which may be inconsistent" if has_file_backup else "not backed up"
+        return SourceSuggestion(
+            reason=f"its {entry['preset']} database is {state}",
+            settings={"command_sources": [{"workload": str(workload.ref), **entry}]},
+        )
+
     return None
 
 
 def database_ports(workload: WorkloadView) -> dict[str, int]:
-    """Return the ports of the known database servers in a workload, by name or else by number."""
+    """Return the ports of the known database servers in a workload, such as ``{"mysql": 3306, "6379": 6379}``.
+
+    The key is the port's name, or else its number. A database server that declares no port has its default one.
+    """
     from drkit.sources.commands.presets import preset_for_image  # noqa: PLC0415 - slow to import
 
     ports: dict[str, int] = {}
     for container in workload.containers:
-        if default := _PORTS.get(preset_for_image(container.image) or ""):
-            declared = {port.name or str(port.container_port): port.container_port for port in container.ports}
-            is_server = not _is_client_or_standby(container) and bool(container.volume_mounts)
-            ports |= declared or ({str(default): default} if is_server else {})
+        default_port = _PORTS.get(preset_for_image(container.image) or "")
+        if default_port is None:
+            continue
+
+        declared = {port.name or str(port.container_port): port.container_port for port in container.ports}
+        is_server = not _is_client_or_standby(container) and bool(container.volume_mounts)
+        if declared:
+            ports |= declared
+        elif is_server:
+            ports[str(default_port)] = default_port
+
     return ports
 
 
 def _preset_settings(container: ContainerView) -> dict[str, str]:
+    """Return the keys of ``command_sources`` that dump the container's database; none if it has no known one."""
     from drkit.sources.commands.presets import preset_for_image, repository  # noqa: PLC0415 - slow to import
 
     if preset := preset_for_image(container.image):
         return {} if _is_client_or_standby(container) else {"preset": preset}
-    if not any(variable.name in _OTHER_DATABASE for variable in container.env):
-        for name, path in _SQLITE_FILES.items():
-            if f"/{repository(container.image)}".endswith(f"/{name}"):
-                return {"preset": "sqlite", "path": path}
+
+    if any(variable.name in _OTHER_DATABASE for variable in container.env):
+        return {}
+
+    for image_name, path in _SQLITE_FILES.items():
+        if f"/{repository(container.image)}".endswith(f"/{image_name}"):
+            return {"preset": "sqlite", "path": path}
     return {}
 
 
 def _is_client_or_standby(container: ContainerView) -> bool:
-    """Return whether a container has PostgreSQL's image, but no server that could load a dump."""
-    modes = {item.value for item in container.env if re.fullmatch("POSTGRES(QL)?_REPLICATION_MODE", item.name)}
-    return "slave" in modes or "pg_dump" in " ".join((*container.command, *container.args))
+    """Return whether a container with PostgreSQL's image runs no PostgreSQL server that could load a dump."""
+    for variable in container.env:
+        if variable.name in {"POSTGRES_REPLICATION_MODE", "POSTGRESQL_REPLICATION_MODE"} and variable.value == "slave":
+            return True
+
+    command_line = " ".join((*container.command, *container.args))
+    return "pg_dump" in command_line

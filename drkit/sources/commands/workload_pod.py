@@ -1,4 +1,8 @@
-"""Find the container of a command source, and run its commands there."""
+"""Find the container of a command source, and run its commands there.
+
+Each operation is one call of a function in the preset's shell script, such as ``probe``, ``backup`` or ``replace``.
+The script travels with the call, so nothing is installed in the container. ``common.sh`` describes the functions.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ import shlex
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeClient, Object, PodProcess, list_if_served
@@ -18,10 +22,10 @@ from drkit.common.errors import ConfigurationError, SourceFailed, VerificationFa
 from drkit.common.streams import FilteredStream, PipeReader, TeeReader, Write, background_stream
 from drkit.common.tar import TarInput
 from drkit.config.command_section import CommandSourceConfig
-from drkit.sources.commands import dump_readers
 from drkit.sources.commands.details import CommandDetails
+from drkit.sources.commands.dump_readers import RewrittenDump, count_records
 from drkit.sources.commands.output import public_command_output
-from drkit.sources.commands.presets import PRESETS, SERVERS, Preset, find_preset, preset_for_image
+from drkit.sources.commands.presets import CUSTOM_COMMANDS, PRESETS, SERVERS, Preset, find_preset, preset_for_image
 from drkit.sources.commands.script_report import ScriptReport
 from drkit.sources.commands.server_options import server_options
 from drkit.sources.volumes.claims import pod_claims
@@ -29,64 +33,107 @@ from drkit.sources.volumes.claims import pod_claims
 _BLOCK = 256 * 1024
 _MAX_REPORT_BYTES = 16 * 1024 * 1024
 _DATA_PATHS = ("/var/lib/m", "/var/lib/postgresql", "/home/postgres", "/data", "/bitnami")
+"""How the data directories of database images begin. The first one covers, for example, ``/var/lib/mysql``."""
 _LOADED = b"\nloaded\n"
+"""The line that ``replace.sh`` prints before it waits for ``commit`` or ``revert``."""
+
+# Matches "mariadbd 11.4" in "mariadbd 11.4.2-MariaDB".
+_SERVER_VERSION = re.compile(rf"(?P<program>{'|'.join(SERVERS)}) (?P<series>\d+(?:\.\d+)?)")
+# The last columns of `df -Pk`: the available space, the share in use, and the mount point.
+_AVAILABLE_SPACE = re.compile(rb" (?P<kibibytes>\d{1,18}) +\d{1,3}% /")
 
 SavePolicy = Literal["required", "optional", "never"]
 """Whether the live data is saved before a load. With ``optional``, the load starts even if that fails."""
+
+
+class DumpSummary(NamedTuple):
+    """The number of records by table in a dump, and the dump's size in bytes."""
+
+    counts: dict[str, int]
+    size: int
+
+    @classmethod
+    def of(cls, stream: FilteredStream) -> DumpSummary:
+        """Return the summary of a finished stream from ``WorkloadPod.dump``."""
+        return cls(**stream.details())
 
 
 def find_workload_pod(api: KubeClient, entry: CommandSourceConfig) -> WorkloadPod:
     """Return the workload's first running pod. Of a StatefulSet, only the first ordinal counts.
 
     Raises:
-        SourceFailed: no pod is running, or the configured container does not exist.
+        SourceFailed: no pod is running, or the configured container or preset does not exist.
     """
-    in_namespace = list_if_served(api, f"/api/v1/namespaces/{entry.namespace}/pods")
-    pods = [
-        pod
-        for pod in in_namespace
-        if f"{entry.namespace}/{_workload_name(pod)}" == entry.workload
-        and _is_first_replica(api, pod)
-        and fields.text(pod, "status", "phase") == "Running"
-        and not fields.text(pod, "metadata", "deletionTimestamp")
-    ]
-    if not pods:
+    running_pods = []
+    for pod in list_if_served(api, f"/api/v1/namespaces/{entry.namespace}/pods"):
+        is_of_workload = f"{entry.namespace}/{_workload_name(pod)}" == entry.workload
+        if is_of_workload and _is_first_replica(api, pod) and _is_running(pod):
+            running_pods.append(pod)
+
+    if not running_pods:
         raise SourceFailed(
             f"{entry.workload} has no running pod",
             f"a StatefulSet needs its first pod; check: kubectl get pods -n {entry.namespace}",
         )
-    pod = min(pods, key=fields.name)
-    containers = fields.items(pod, "spec", "containers")
-    if entry.container:
-        containers = [*containers, *fields.items(pod, "spec", "initContainers")]
-        containers = [container for container in containers if container["name"] == entry.container]
-    if not containers:
-        raise SourceFailed(f"pod {entry.namespace}/{fields.name(pod)} has no container {entry.container}", final=True)
-    try:
-        preset = find_preset(entry.preset)
-    except ConfigurationError as error:  # one mistyped entry must not cost the other sources their backup
-        raise SourceFailed(error.message, error.hint, final=True) from error
-    servers = [item for item in containers if preset.is_server and PRESETS[preset_for_image(item["image"])] is preset]
-    return WorkloadPod(api, entry, pod, (servers or containers)[0])
+
+    first_pod = min(running_pods, key=fields.name)
+    return WorkloadPod(api, entry, first_pod, _choose_container(first_pod, entry))
+
+
+def _workload_name(pod: Object) -> str:
+    """Return the name of the pod's Deployment, StatefulSet or DaemonSet, or an empty string."""
+    for owner in fields.items(pod, "metadata", "ownerReferences"):
+        if owner["kind"] == "ReplicaSet":  # named DEPLOYMENT-HASH
+            template_hash = fields.labels(pod).get("pod-template-hash")
+            return str(owner["name"]).removesuffix(f"-{template_hash}")
+        if owner["kind"] in {"StatefulSet", "DaemonSet"}:
+            return str(owner["name"])
+
+    return ""
 
 
 def _is_first_replica(api: KubeClient, pod: Object) -> bool:
     """Return False for the later pods of a StatefulSet, which are replicas or have other data."""
-    if not any(owner["kind"] == "StatefulSet" for owner in fields.items(pod, "metadata", "ownerReferences")):
+    owners = fields.items(pod, "metadata", "ownerReferences")
+    if not any(owner["kind"] == "StatefulSet" for owner in owners):
         return True
+
     name = _workload_name(pod)
-    owners = list_if_served(api, f"/apis/apps/v1/namespaces/{fields.namespace(pod)}/statefulsets")
-    starts = (fields.integer(owner, "spec", "ordinals", "start") for owner in owners if fields.name(owner) == name)
-    return fields.name(pod) == f"{name}-{next(starts, 0)}"
+    first_ordinal = 0
+    for stateful_set in list_if_served(api, f"/apis/apps/v1/namespaces/{fields.namespace(pod)}/statefulsets"):
+        if fields.name(stateful_set) == name:
+            first_ordinal = fields.integer(stateful_set, "spec", "ordinals", "start")
+            break
+
+    return fields.name(pod) == f"{name}-{first_ordinal}"
 
 
-def _workload_name(pod: Object) -> str:
-    for owner in fields.items(pod, "metadata", "ownerReferences"):
-        if owner["kind"] == "ReplicaSet":
-            return str(owner["name"]).removesuffix(f"-{fields.labels(pod).get('pod-template-hash')}")
-        if owner["kind"] in {"StatefulSet", "DaemonSet"}:
-            return str(owner["name"])
-    return ""
+def _is_running(pod: Object) -> bool:
+    is_terminating = bool(fields.text(pod, "metadata", "deletionTimestamp"))
+    return fields.text(pod, "status", "phase") == "Running" and not is_terminating
+
+
+def _choose_container(pod: Object, entry: CommandSourceConfig) -> Object:
+    """Return the configured container, else the one with the image of the preset's database, else the first one."""
+    containers: list[Object] = fields.items(pod, "spec", "containers")
+    if entry.container:
+        all_containers = [*containers, *fields.items(pod, "spec", "initContainers")]
+        containers = [container for container in all_containers if container["name"] == entry.container]
+
+    if not containers:
+        raise SourceFailed(f"pod {entry.namespace}/{fields.name(pod)} has no container {entry.container}", final=True)
+
+    try:
+        preset = find_preset(entry.preset)
+    except ConfigurationError as error:  # one mistyped entry must not cost the other sources their backup
+        raise SourceFailed(error.message, error.hint, final=True) from error
+
+    if preset.is_server:
+        for container in containers:
+            if PRESETS[preset_for_image(container["image"])] is preset:
+                return container
+
+    return containers[0]
 
 
 @dataclass(frozen=True)
@@ -104,45 +151,69 @@ class WorkloadPod:
 
     def data_volumes(self) -> set[str]:
         """Return the names of the pod's volumes that may hold the dumped data."""
-        return {mount["name"] for mount in (*self._data_mounts(), *fields.items(self.container, "volumeDevices"))}
+        block_devices = fields.items(self.container, "volumeDevices")
+        return {mount["name"] for mount in (*self._data_mounts(), *block_devices)}
 
     def _data_mounts(self) -> list[Object]:
-        mounts = [mount for mount in fields.items(self.container, "volumeMounts") if not mount.get("readOnly")]
+        """Return the mount of the SQLite file, or those of a known data directory, or else all writable mounts."""
+        writable = [mount for mount in fields.items(self.container, "volumeMounts") if not mount.get("readOnly")]
+
         if self.entry.path:
-            enclosing = [
-                mount for mount in mounts if f"{self.entry.path}/".startswith(mount["mountPath"].rstrip("/") + "/")
-            ]
-            mounts = sorted(enclosing, key=lambda mount: len(mount["mountPath"]))[-1:]
-        elif self.preset.is_server:
-            data = [mount for mount in mounts if mount["mountPath"].startswith(_DATA_PATHS)]
-            mounts = data or mounts
-        return mounts
+            innermost = _innermost_mount(writable, self.entry.path)
+            return [innermost] if innermost else []
+
+        if self.preset.is_server:
+            data_mounts = [mount for mount in writable if mount["mountPath"].startswith(_DATA_PATHS)]
+            return data_mounts or writable
+
+        return writable
 
     def claims(self) -> list[str]:
         """Return the names of the claims that may hold the dumped data."""
         return sorted({claim for volume, claim in pod_claims(self.pod).items() if volume in self.data_volumes()})
 
     def replaced_claims(self) -> list[str]:
-        """Return the claims that need no other backup: those of a database server that no other container mounts."""
-        claims = pod_claims(self.pod)
-        others = [item for item in self.pod["spec"]["containers"] if item["name"] != self.container["name"]]
-        others = [item for item in others if "postgres-exporter" not in item.get("image", "")]
-        shared = {claims.get(mount["name"]) for item in others for mount in fields.items(item, "volumeMounts")}
+        """Return the claims that need no other backup, because they hold only the data of a database server."""
+        if not self.preset.is_server:
+            return []
+
+        with_other_data = self._claims_of_other_containers() | self._partly_mounted_claims()
+        return [claim for claim in self.claims() if claim not in with_other_data]
+
+    def _claims_of_other_containers(self) -> set[str]:
+        claims: set[str] = set()
+        for container in self.pod["spec"]["containers"]:
+            is_exporter = "postgres-exporter" in container.get("image", "")
+            if container["name"] != self.container["name"] and not is_exporter:
+                claims |= self._claims_of(fields.items(container, "volumeMounts"))
+
+        return claims
+
+    def _partly_mounted_claims(self) -> set[str]:
+        """Return the claims of which the container mounts a subdirectory, and whose rest may hold other data."""
         mounts = fields.items(self.container, "volumeMounts")
-        divided = {claims.get(mount["name"]) for mount in mounts if mount.get("subPath") or mount.get("subPathExpr")}
-        if divided and self.preset.files_are_useless:  # initdb needs a subPath to avoid lost+found
-            other_paths = {claims.get(mount["name"]) for mount in mounts if mount not in self._data_mounts()}
-            divided &= other_paths | self._claims_of_other_workloads()
-        return [name for name in self.claims() if self.preset.is_server and name not in shared | divided]
+        subdirectory_mounts = [mount for mount in mounts if mount.get("subPath") or mount.get("subPathExpr")]
+        claims = self._claims_of(subdirectory_mounts)
+
+        # PostgreSQL's initdb needs a subPath to avoid lost+found. So its claim counts only if it has a second use.
+        if subdirectory_mounts and self.preset.files_are_useless:
+            other_mounts = [mount for mount in mounts if mount not in self._data_mounts()]
+            claims &= self._claims_of(other_mounts) | self._claims_of_other_workloads()
+
+        return claims
+
+    def _claims_of(self, mounts: list[Object]) -> set[str]:
+        claims_by_volume = pod_claims(self.pod)
+        return {claims_by_volume[mount["name"]] for mount in mounts if mount["name"] in claims_by_volume}
 
     def _claims_of_other_workloads(self) -> set[str]:
         pods = list_if_served(self.api, f"/api/v1/namespaces/{self.entry.namespace}/pods")
-        others = (pod for pod in pods if _workload_name(pod) != _workload_name(self.pod))
-        return {claim for pod in others for claim in pod_claims(pod).values()}
+        other_pods = (pod for pod in pods if _workload_name(pod) != _workload_name(self.pod))
+        return {claim for pod in other_pods for claim in pod_claims(pod).values()}
 
     def probe(self) -> bytes:
-        """Check that the programs exist and that the server accepts the login. Return the start of the output."""
-        with self._call("probe", *self._arguments()) as running:
+        """Check that the programs exist and that the database accepts the login. Return the start of the output."""
+        with self._call("probe", *self._backup_arguments()) as running:
             return _drain_and_finish(running)
 
     def describe(self) -> CommandDetails:
@@ -155,96 +226,129 @@ class WorkloadPod:
         )
         if not self.preset.is_server:
             return details
+
         with self._call("describe") as running:
             report = ScriptReport(_drain_and_finish(running))
-        if server := re.match(rf"({'|'.join(SERVERS)}) (\d+(?:\.\d+)?)", " ".join(report.texts("server"))):
-            details = details.replace(server=server[1], series=server[2])
+
+        if version := _SERVER_VERSION.match(" ".join(report.texts("server"))):
+            details = details.replace(server=version["program"], series=version["series"])
+
         warnings = [f"{self.entry.source}: {text}" for text in report.texts("warning")]
         return details.replace(server_arguments=report.texts("argument"), warnings=warnings)
 
     def free_bytes(self) -> int | None:
-        """Return the free space for a dump, or None if the container does not report it."""
-        with suppress(SourceFailed), self._execute(PRESETS[None].command("room")) as running:
-            if available := re.search(rb" (\d{1,18}) +\d{1,3}% /", _drain_and_finish(running)):
-                return int(available[1]) * 1024
+        """Return the free space in the directory that receives a dump, or None if the container does not report it."""
+        argv = CUSTOM_COMMANDS.command("room")  # this script needs no login
+        with suppress(SourceFailed), self._execute(argv) as running:
+            if available := _AVAILABLE_SPACE.search(_drain_and_finish(running)):
+                return int(available["kibibytes"]) * 1024
+
         return None
 
     @contextmanager
     def dump(self) -> Iterator[FilteredStream]:
-        """Stream a dump. Its details are ``counts``, the records by table, and ``bytes``."""
-        keys = self.preset.count_in_server(self.probe()) if self.preset.count_in_server else {}
-        with self._call("backup", *self._arguments()) as running:
+        """Stream a dump, which is checked and counted on its way. ``DumpSummary.of`` returns the result."""
+        counts_before = self.preset.count_in_server(self.probe()) if self.preset.count_in_server else {}
 
-            def copy(write: Write) -> dict[str, Any]:
-                source: TarInput = PipeReader(running.fileno())
+        with self._call("backup", *self._backup_arguments()) as running:
+
+            def forward_and_count(write: Write) -> dict[str, Any]:
+                output: TarInput = PipeReader(running.fileno())
                 if self.preset.rewrite:
-                    source = dump_readers.RewrittenDump(source, self.preset.rewrite)
-                reader = TeeReader(source, write)
-                counts = dump_readers.count_records(self.preset.read, reader)
-                if keys:  # the snapshot was taken between two counts
-                    counts = {name: min(count, keys[name]) for name, count in self.count().items() if name in keys}
-                return {"counts": counts, "bytes": reader.size}
+                    output = RewrittenDump(output, self.preset.rewrite)
 
-            with background_stream(copy, running.abort, lambda: _finish(running)) as stream:
+                reader = TeeReader(output, write)
+                counts = count_records(self.preset.read, reader)
+                if counts_before:  # the snapshot was taken at some time between two counts
+                    counts = _lower_counts(counts_before, self.count())
+
+                return DumpSummary(counts, reader.size)._asdict()
+
+            with background_stream(forward_and_count, stop=running.abort, finish=lambda: _finish(running)) as stream:
                 yield stream
 
     def count(self) -> Mapping[str, int]:
-        """Return the records by table, as a backup would count them now."""
+        """Return the records by table, as a backup would count them now. For most presets, that takes a full dump."""
         if self.preset.count_in_server:
             return self.preset.count_in_server(self.probe())
+
         with self.dump() as stream:
             _drain(stream)
             stream.finish()
-            return dict(stream.details()["counts"])
+            return DumpSummary.of(stream).counts
 
     @contextmanager
     def replace_data(
         self, send: Callable[[Write], None], *, size: int, details: CommandDetails, save: SavePolicy
     ) -> Iterator[ScriptReport]:
-        """Load the dump that ``send`` writes, and yield the report. Verify the result inside the block.
+        """Load the ``size`` bytes that ``send`` writes, and yield the report. Verify the result inside the block.
 
         Unless the block completes, the pod reverts to the saved data, even if drkit is killed: see ``replace.sh``.
         """
-        with self._call("replace", *self._replace_arguments(size, details, save), stdin=True) as running:
-            try:
-                send(running.write)
-            except SourceFailed:
-                with suppress(SourceFailed):
-                    running.close_stdin()
-                _drain_and_finish(running)  # raises the command's own error, which is more specific
-                raise
+        arguments = self._replace_arguments(size, details, save)
+        with self._call("replace", *arguments, stdin=True) as running:
+            _send_dump(running, send)
             report = _wait_until_loaded(running)
+
             try:
                 yield report
             except (SourceFailed, VerificationFailed) as error:
-                message = "; ".join([error.message, *_revert(running)])
+                revert_messages = _revert(running)
+                message = "; ".join([error.message, *revert_messages])
                 raise SourceFailed(message, error.hint, transient=error.transient) from error
+
             running.write(b"commit\n")
             _drain_and_finish(running)
 
     def _replace_arguments(self, size: int, details: CommandDetails, save: SavePolicy) -> list[str]:
-        arguments = self.entry.commands.restore if self.entry.commands else self._arguments()
-        if self.preset.is_server:
-            arguments = details.load_arguments
-        # The user's commands may archive or empty any volume. SQLite's load is atomic, and its volume may be public.
-        mounts = self._data_mounts() if self.preset.is_server else []
-        claimed = (mount["mountPath"] for mount in mounts if mount["name"] in pod_claims(self.pod))
+        """Return the arguments of the function ``replace`` in ``replace.sh``."""
         source_id = hashlib.sha256(self.entry.source.encode()).hexdigest()[:12]
-        quoted = shlex.join(self._arguments()), shlex.join(arguments)
-        return [source_id, str(size), save, next(claimed, ""), *quoted]
+        return [
+            source_id,
+            str(size),
+            save,
+            self._volume_for_saved_data(),
+            shlex.join(self._backup_arguments()),
+            shlex.join(self._restore_arguments(details)),
+        ]
 
-    def _arguments(self) -> list[str]:
+    def _volume_for_saved_data(self) -> str:
+        """Return the mount path of a claim that can keep the saved data during a load, or an empty string."""
+        # The user's commands may archive or empty any volume. SQLite's load is atomic, and its volume may be public.
+        if not self.preset.is_server:
+            return ""
+
+        for mount in self._data_mounts():
+            if mount["name"] in pod_claims(self.pod):
+                return str(mount["mountPath"])
+        return ""
+
+    def _backup_arguments(self) -> list[str]:
         if self.entry.commands:
             return self.entry.commands.backup
         return [self.entry.path] if self.entry.path else []
 
+    def _restore_arguments(self, details: CommandDetails) -> list[str]:
+        if self.preset.is_server:
+            return details.load_arguments
+        if self.entry.commands:
+            return self.entry.commands.restore
+        return self._backup_arguments()  # the path of the SQLite file
+
     @contextmanager
     def _call(self, function: str, *arguments: str, stdin: bool = False) -> Iterator[PodProcess]:
         """Start a function of the preset's script, with what ``login.sh`` needs."""
-        entry = self.entry
-        login = {"user": entry.user, "variable": entry.password_env, "FILE": entry.password_file, "port": entry.port}
-        argv = self.preset.command(function, *arguments, variables={f"configured_{key}": login[key] for key in login})
-        with self._execute(terminate_on_eof(argv) if stdin else argv, stdin=stdin) as running:
+        login = {
+            "configured_user": self.entry.user,
+            "configured_variable": self.entry.password_env,
+            "configured_FILE": self.entry.password_file,
+            "configured_port": self.entry.port,
+        }
+        argv = self.preset.command(function, *arguments, variables=login)
+        if stdin:
+            argv = terminate_on_eof(argv)
+
+        with self._execute(argv, stdin=stdin) as running:
             if self.preset.is_server:
                 with suppress(SourceFailed):  # the exit status has the reason
                     running.write(server_options(self.container))
@@ -254,32 +358,64 @@ class WorkloadPod:
         return self.api.execute(self.entry.namespace, fields.name(self.pod), self.container["name"], argv, stdin=stdin)
 
 
+def _innermost_mount(mounts: list[Object], path: str) -> Object | None:
+    """Return the mount that has a file, or None if the file is outside of all these mounts."""
+    innermost = None
+    for mount in sorted(mounts, key=lambda mount: len(mount["mountPath"])):
+        directory = mount["mountPath"].rstrip("/")
+        if f"{path}/".startswith(f"{directory}/"):
+            innermost = mount
+
+    return innermost
+
+
+def _lower_counts(before: Mapping[str, int], after: Mapping[str, int]) -> dict[str, int]:
+    return {table: min(count, before[table]) for table, count in after.items() if table in before}
+
+
+def _send_dump(running: PodProcess, send: Callable[[Write], None]) -> None:
+    try:
+        send(running.write)
+    except SourceFailed:
+        with suppress(SourceFailed):
+            running.close_stdin()
+        _drain_and_finish(running)  # raises the command's own error, which is more specific
+        raise
+
+
+def _wait_until_loaded(running: PodProcess) -> ScriptReport:
+    # The report is limited in size, so the end of the output is kept separately.
+    report = b""
+    last_bytes = b"\n"
+
+    while not last_bytes.endswith(_LOADED):
+        block = os.read(running.fileno(), _BLOCK)
+        if not block:
+            _finish(running)
+            raise SourceFailed("the load ended without a result", "check the pod: kubectl logs")
+
+        report += block[: _MAX_REPORT_BYTES - len(report)]
+        last_bytes = (last_bytes + block)[-len(_LOADED) :]
+
+    return ScriptReport(report)
+
+
+def _revert(running: PodProcess) -> list[str]:
+    """Have the pod revert to the saved data, and return its messages about that, if any."""
+    running.write(b"revert\n")
+
+    output = _drain_and_finish(running).decode(errors="replace")
+    return public_command_output(output.strip()).splitlines()
+
+
 def _drain_and_finish(running: PodProcess) -> bytes:
     start = _drain(running)
     _finish(running)
     return start
 
 
-def _wait_until_loaded(running: PodProcess) -> ScriptReport:
-    output = b""
-    end = b"\n"
-    while not end.endswith(_LOADED):
-        block = os.read(running.fileno(), _BLOCK)
-        if not block:
-            _finish(running)
-            raise SourceFailed("the load ended without a result", "check the pod: kubectl logs")
-        output = output + block[: _MAX_REPORT_BYTES - len(output)]
-        end = (end + block)[-len(_LOADED) :]
-    return ScriptReport(output)
-
-
-def _revert(running: PodProcess) -> list[str]:
-    """Wait for the revert, and return the pod's report of it, if any."""
-    running.write(b"revert\n")
-    return public_command_output(_drain_and_finish(running).decode(errors="replace").strip()).splitlines()
-
-
 def _drain(running: PodProcess | FilteredStream) -> bytes:
+    """Read the output to its end, and return only its start."""
     start = b""
     while block := os.read(running.fileno(), _BLOCK):
         start += block[: _BLOCK - len(start)]
@@ -287,9 +423,10 @@ def _drain(running: PodProcess | FilteredStream) -> bytes:
 
 
 def _finish(running: PodProcess) -> None:
+    """Raise ``SourceFailed`` if the command has failed, without the secrets and rows that its stderr may quote."""
     try:
         running.finish()
     except SourceFailed as error:
-        outcome, _, output = error.message.partition("\n")
-        error.replace_message(f"{outcome}\n{public_command_output(output)}".rstrip())
+        outcome, _, stderr = error.message.partition("\n")
+        error.replace_message(f"{outcome}\n{public_command_output(stderr)}".rstrip())
         raise

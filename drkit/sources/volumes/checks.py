@@ -13,7 +13,8 @@ from drkit.cluster.nodes.inventory import cluster_machines, connect_machine
 from drkit.common.check_runner import CheckSpec
 from drkit.common.errors import SourceFailed
 from drkit.config.model import Config
-from drkit.sources.volumes.claims import CLAIMS, ClaimAccess, select_claims
+from drkit.sources.volumes.claim_access import ClaimAccess
+from drkit.sources.volumes.claims import CLAIMS, select_claims
 from drkit.sources.volumes.job import uses_jobs
 from drkit.sources.volumes.node_agent import has_borg, install_borg, require_borg
 from drkit.sources.volumes.source import claim_sources
@@ -31,47 +32,70 @@ def volume_checks(config: Config, api: KubeClient) -> list[CheckSpec]:
 
 
 def check_volumes(config: Config, api: KubeClient) -> str:
-    """Locate the selected claims. Access to their nodes has its own checks."""
-    sources = claim_sources(config.volumes, api, lambda _: None)
+    """Return where the selected claims are, or raise ``SourceFailed``. Access to their nodes has its own checks."""
+    if claims := _claims_with_volumes(config, api):
+        return "; ".join(_describe_claim(claim) for claim in claims)
+
     is_required = not all(entry.optional for entry in config.volumes)
-    if is_required and not sources and not select_claims(config.volumes, list_items(api, CLAIMS)):
+    if is_required and not select_claims(config.volumes, list_items(api, CLAIMS)):
         raise SourceFailed("volumes: no claim has these labels", "list the claims: kubectl get pvc -A --show-labels")
-    return (
-        "; ".join(_describe_claim(ClaimAccess(api, source.claim, source.node)) for source in sources)
-        or "no selected claim has a volume yet"
-    )
+    return "no selected claim has a volume yet"
 
 
 def check_borg(config: Config, api: KubeClient) -> str:
     """Check that each node with a selected volume can run Borg, from drkit's image or from its own package."""
     if uses_jobs(api, config):
         return f"in Jobs with the image {config.volume_job_image}"
+
     versions = (f"{node.name} has {require_borg(node)}" for node in _nodes_with_volumes(config, api))
     return ", ".join(versions) or "no node has a selected volume yet"
 
 
 def offer_borg(config: Config, api: KubeClient, ask: Callable[[str], bool]) -> Iterator[str]:
-    """Install Borg where a volume needs the node's own package, if the user agrees, and yield what was done."""
-    nodes = [] if uses_jobs(api, config) else _nodes_with_volumes(config, api)
-    missing = [node for node in nodes if not has_borg(node)]
-    names = ", ".join(node.name for node in missing)
-    if missing and ask(f"Volumes are read by Borg on their nodes. Install the package borgbackup on {names}?"):
-        for node in missing:
-            install_borg(node)
-            yield f"installed: Borg {require_borg(node)} on {node.name}"
+    """Install Borg on the nodes whose volumes need it, if the user agrees. Yield a line for each installation.
+
+    Args:
+        ask: gets one question for all nodes, and returns the user's answer.
+
+    Raises:
+        SourceFailed: a volume cannot be located, or an installation fails.
+    """
+    if uses_jobs(api, config):  # their image has Borg
+        return
+
+    nodes_without_borg = [node for node in _nodes_with_volumes(config, api) if not has_borg(node)]
+    if not nodes_without_borg:
+        return
+
+    names = ", ".join(node.name for node in nodes_without_borg)
+    if not ask(f"Volumes are read by Borg on their nodes. Install the package borgbackup on {names}?"):
+        return
+
+    for node in nodes_without_borg:
+        install_borg(node)
+        yield f"installed: Borg {require_borg(node)} on {node.name}"
+
+
+def _claims_with_volumes(config: Config, api: KubeClient) -> list[ClaimAccess]:
+    """Return the selected claims, except unbound ones. They can be located, but have no connection to a node."""
+    sources = claim_sources(config.volumes, api, node=lambda _: None)
+    return [ClaimAccess(api, source.claim, source.node) for source in sources]
 
 
 def _nodes_with_volumes(config: Config, api: KubeClient) -> list[Node]:
-    sources = claim_sources(config.volumes, api, lambda _: None)
-    names = {ClaimAccess(api, source.claim, source.node).node_name() for source in sources}
-    # A volume that no pod mounts may be mounted on any node.
-    machines = [machine for machine in cluster_machines(config.cluster, api) if names & {"", machine.name}]
+    node_names = {claim.node_name() for claim in _claims_with_volumes(config, api)}
+
+    # A network volume that no pod mounts has no node yet, and may be mounted on any.
+    needs_all = "" in node_names
+    machines = [machine for machine in cluster_machines(config.cluster, api) if needs_all or machine.name in node_names]
+
     return [connect_machine(config.cluster, machine) for machine in machines]
 
 
 def _describe_claim(access: ClaimAccess) -> str:
     if node := access.node_name():
         return f"{access} on {node}"
+
     namespace = access.claim.namespace
     required = [replace(permission, namespace=namespace) for permission in load_permissions(VOLUMES_RBAC_FILE)]
     if missing_permissions(access.api, required):
@@ -79,4 +103,5 @@ def _describe_claim(access: ClaimAccess) -> str:
             f"no pod mounts {access}, and the user of cluster.kubeconfig may not start one",
             rbac_hint(VOLUMES_RBAC_FILE, namespace),
         )
+
     return f"{access} through a temporary pod"

@@ -12,11 +12,13 @@ class VolumeDetails(Details):
 
     node: str = ""
     path: str = ""
+    """The volume's directory on that node."""
     storage_class: str = ""
     files: int = 0
     bytes: int = 0
     exclude: list[str] = []
+    """The configured patterns of the paths that were left out."""
     caches: list[str] = []
-    """The first directories with a CACHEDIR.TAG."""
+    """The first few directories that were left out, because they have a CACHEDIR.TAG."""
     has_postgres: bool = False
     """Whether it had the files of a running PostgreSQL server."""

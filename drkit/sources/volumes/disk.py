@@ -5,9 +5,12 @@ from __future__ import annotations
 from pathlib import PurePosixPath
 
 from drkit.common.errors import SourceFailed
-from drkit.sources.volumes.claims import VolumeDirectory, parse_mount_table
+from drkit.sources.volumes.claim_access import VolumeDirectory, parse_mount_table
 
 _PROBE_SECONDS = 60.0
+
+# The script prints three sections: the directory without symlinks, the mount table, and /etc/fstab.
+_SECTIONS = 3
 _SEPARATOR = "\n-\n"
 _SCRIPT = f"""[ -d "$1" ] && [ ! -L "$1" ] || exit 1
 cd -P -- "$1" && pwd -P && printf '{_SEPARATOR}' && cat /proc/mounts && printf '{_SEPARATOR}'
@@ -23,18 +26,25 @@ def require_disk(directory: VolumeDirectory) -> str:
     """
     node = directory.node
     result = node.run(["sh", "-c", _SCRIPT, "sh", directory.path], deadline=_PROBE_SECONDS)
-    parts = result.stdout.decode(errors="replace").split(_SEPARATOR, 2)
-    if result.status != 0 or len(parts) != _SCRIPT.count(_SEPARATOR) + 1:
+    sections = result.stdout.decode(errors="replace").split(_SEPARATOR, maxsplit=_SECTIONS - 1)
+    if result.status != 0 or len(sections) != _SECTIONS:
         raise SourceFailed(
             f"{node.name}: {directory.path} is not a readable directory", "check that its disk is mounted"
         )
-    path, mounted, configured = PurePosixPath(parts[0].removesuffix("\n")), *map(parse_mount_table, parts[1:])
-    above = [str(parent) for parent in (path, *path.parents)]
-    for point in above:
-        if point in mounted:
-            return point
-        if point in configured and "noauto" not in configured[point]:
+
+    real_path, mount_table, fstab = sections
+    path = PurePosixPath(real_path.removesuffix("\n"))
+    mounted = parse_mount_table(mount_table)
+    configured = parse_mount_table(fstab)
+
+    # On the way up to the root, the first mount point decides.
+    for ancestor in map(str, (path, *path.parents)):
+        if ancestor in mounted:
+            return ancestor
+        if ancestor in configured and "noauto" not in configured[ancestor]:
             raise SourceFailed(
-                f"{node.name}: the disk at {point} is in /etc/fstab, but is not mounted", f"on that node: mount {point}"
+                f"{node.name}: the disk at {ancestor} is in /etc/fstab, but is not mounted",
+                f"on that node: mount {ancestor}",
             )
+
     return "/"

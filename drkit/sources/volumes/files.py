@@ -1,4 +1,8 @@
-"""Reading a volume's backup on this machine: listing and extracting files, and verifying their chunks."""
+"""Reading a volume's backup on this machine: listing and extracting files, and verifying their chunks.
+
+The work is done by the agent (``agent/``), which runs as a local process. Paths start at the volume's root, and ``.``
+stands for the entire volume.
+"""
 
 from __future__ import annotations
 
@@ -32,10 +36,11 @@ from drkit.vault.points.descriptor import LinkedArchive, SourceEntry
 
 R = TypeVar("R", bound=Value)
 _ESCAPE = re.compile(r"(\\(?:x[0-9a-f]{2}|u[0-9a-f]{4}|U000[0-9a-f]{5}|[nrt]))")
+"""An escape that ``printable_name`` writes. The group makes ``split`` keep it."""
 _WHILE_UNREACHABLE = while_unreachable(RESTART_SECONDS)
 _MAX_MIXED_SPELLINGS = 100
 _MAX_NAMED_FILES = 20
-"""Of each type of change in a diff. A busy volume must not hide the other sources."""
+"""How many files a diff names for each type of change. A busy volume must not hide the other sources."""
 
 
 class VolumeFile(NamedTuple):
@@ -73,6 +78,7 @@ class RestoredFiles(Value):
 
 class _UnpackedFiles(RestoredFiles):
     found: list[str]
+    """The requested paths that the archive has."""
 
 
 def linked_archive(source: SourceEntry) -> LinkedArchive:
@@ -106,45 +112,58 @@ def _list_existing(vault: Vault, source: SourceEntry, paths: Sequence[str]) -> l
         arguments={**archive_arguments(source), "paths": spellings(paths)},
         on_rows=lambda rows: files.extend(VolumeFile(*row) for row in rows),
     )
+
     _run(vault, source, task, Value)
     return sorted(set(files))  # a task that starts again repeats its rows
 
 
 def diff_files(old: SourceEntry, new: SourceEntry, vaults: Mapping[str, Vault]) -> list[PointDifference]:
     """Return the first files that were removed, changed or added, and the number of the others. Reads only metadata."""
-    has_digests = len({(source.vault, linked_archive(source).repository) for source in (old, new)}) == 1
-    before, after = (
-        {
-            file.name: file if has_digests else file._replace(digest="")
-            for file in list_volume_files(vaults[source.vault], source, ["."])
-            if not file.is_directory
-        }
-        for source in (old, new)
-    )
-    changes = {
+    in_same_repository = linked_archive(old).repository == linked_archive(new).repository and old.vault == new.vault
+    before = _files_by_name(vaults[old.vault], old, with_digests=in_same_repository)
+    after = _files_by_name(vaults[new.vault], new, with_digests=in_same_repository)
+
+    names_by_change = {
         "removed": before.keys() - after.keys(),
         "changed": {name for name in before.keys() & after.keys() if before[name] != after[name]},
         "added": after.keys() - before.keys(),
     }
+
     differences = []
-    for change, names in changes.items():
+    for change, names in names_by_change.items():
         items = [f"file {printable_name(name)}" for name in sorted(names)[:_MAX_NAMED_FILES]]
         if len(names) > len(items):
             items.append(f"further files: {len(names) - len(items)}")
         differences += [PointDifference(source=new.name, item=item, change=change) for item in items]
+
     return differences
 
 
-def _require_paths(vault: Vault, source: SourceEntry, paths: Sequence[str], found: Iterable[str]) -> None:
-    missing = set(paths).difference(".", *((name, printable_name(name)) for name in found))
+def _files_by_name(vault: Vault, source: SourceEntry, *, with_digests: bool) -> dict[str, VolumeFile]:
+    files = {}
+    for file in list_volume_files(vault, source, ["."]):
+        if not file.is_directory:
+            files[file.name] = file if with_digests else file._replace(digest="")
+
+    return files
+
+
+def _require_paths(vault: Vault, source: SourceEntry, paths: Sequence[str], existing_names: Iterable[str]) -> None:
+    """Raise ``NoSuchPoint`` unless each path is an existing name, either as it is or as drkit prints it."""
+    missing = set(paths) - {"."}
+    for name in existing_names:
+        missing.discard(name)
+        missing.discard(printable_name(name))
+
     if not missing:
         return
 
     path = Path(min(missing))
     message = f"{path} not found in {source.name}"
     rule = "a path starts at the volume's root, without the pod's mount point"
-    if meant := _without_mount_point(vault, source, path):
-        raise SimilarNameExists(message, f"{rule}; did you mean {meant}?")
+
+    if suggestion := _without_mount_point(vault, source, path):
+        raise SimilarNameExists(message, f"{rule}; did you mean {suggestion}?")
     raise NoSuchPoint(message, f"{rule}; search all backups: drkit find {shlex.quote(path.name)}")
 
 
@@ -167,6 +186,7 @@ def unpack_files(vault: Vault, source: SourceEntry, paths: Sequence[str], direct
     arguments = {**archive_arguments(source), "paths": spellings(paths)}
     unpack = AgentTask(function="extract:unpack", arguments=arguments, progress=task)
     unpacked = _run(vault, source, unpack, _UnpackedFiles, directory.absolute())
+
     _require_paths(vault, source, paths, unpacked.found)
     return unpacked
 
@@ -181,49 +201,68 @@ def read_archive(vault: Vault, source: SourceEntry, task: Task) -> None:
 
 def read_share(vault: Vault, sources: Sequence[SourceEntry], share: RepositoryShare, task: Task) -> ShareResult:
     """Read a share of the repository that has these backups of a volume."""
+    # The backups of an unchanged volume have the same archive.
     archives = dict.fromkeys((archive.archive, archive.archive_id) for archive in map(linked_archive, sources))
     arguments: Mapping[str, object] = {"archives": list(archives), **share._asdict()}
-    return _run(
-        vault, sources[0], AgentTask(function="read:read_share", arguments=arguments, progress=task), ShareResult
-    )
+
+    read = AgentTask(function="read:read_share", arguments=arguments, progress=task)
+    return _run(vault, sources[0], read, ShareResult)
 
 
 def export_repository(vault: Vault, source: SourceEntry, write: Callable[[str, bytes], None], task: Task) -> None:
-    """Write the files of a repository that has only this backup. After a compaction or an outage, start again."""
-    content = bytearray()
-    done = 0
-    failures: list[DrkitError] = []
+    """Call ``write`` with the path and content of each file of a repository that has only this backup.
 
-    def write_file(rows: list[str]) -> None:
-        nonlocal done
-        try:
-            with watchdog.own_deadline():
-                write(rows[0], bytes(content))
-        except DrkitError as error:
-            failures.append(error)
-            raise
-        done += len(content)
-        content.clear()
-        task.update(done)
-
-    arguments = {**archive_arguments(source), "segment_bytes": PIECE_BYTES}
+    After a compaction or an outage, the export starts again, so a path may be written more than once.
+    """
+    receiver = _ExportReceiver(write, task)
     export = AgentTask(
-        function="export_repository:export", arguments=arguments, on_rows=write_file, on_bytes=content.extend
+        function="export_repository:export",
+        arguments={**archive_arguments(source), "segment_bytes": PIECE_BYTES},
+        on_bytes=receiver.add_content,
+        on_rows=receiver.finish_file,
     )
 
     def export_from_the_start() -> None:
-        nonlocal done
-        done = 0
-        content.clear()
-
+        receiver.reset()
         _run_once(vault, source, export, Value)
 
     try:
-        # The writer makes its own attempts.
-        retry(export_from_the_start, lambda error: None if failures else _WHILE_UNREACHABLE(error))
+        # An error of the writer is final, because the writer makes its own attempts.
+        retry(export_from_the_start, lambda error: None if receiver.write_errors else _WHILE_UNREACHABLE(error))
     finally:
-        for failure in failures:
-            failure.unreadable = None  # it is the writer that has failed
+        for write_error in receiver.write_errors:
+            write_error.unreadable = None  # open_repository has blamed the vault, but it is the writer that has failed
+
+
+class _ExportReceiver:
+    """Collects each exported file, which arrives as blocks of content and then one row with its path."""
+
+    def __init__(self, write: Callable[[str, bytes], None], task: Task) -> None:
+        self._write = write
+        self._task = task
+        self._content = bytearray()
+        self._written_bytes = 0
+        self.write_errors: list[DrkitError] = []
+
+    def reset(self) -> None:
+        self._written_bytes = 0
+        self._content.clear()
+
+    def add_content(self, block: bytes) -> None:
+        self._content.extend(block)
+
+    def finish_file(self, rows: list[str]) -> None:
+        path = rows[0]
+        try:
+            with watchdog.own_deadline():
+                self._write(path, bytes(self._content))
+        except DrkitError as error:
+            self.write_errors.append(error)
+            raise
+
+        self._written_bytes += len(self._content)
+        self._content.clear()
+        self._task.update(self._written_bytes)
 
 
 def _run(vault: Vault, source: SourceEntry, task: AgentTask, result: type[R], directory: Path = Path("/")) -> R:
@@ -238,37 +277,60 @@ def _run_once(vault: Vault, source: SourceEntry, task: AgentTask, result: type[R
 
 @contextmanager
 def open_repository(vault: Vault, source: SourceEntry) -> Iterator[BorgVault]:
-    """Yield the repository of a volume's backup. If it fails, the caller can try the copy in another vault."""
+    """Yield the repository of a volume's backup. Its errors name the source, so the caller can try another vault."""
     with attribute_errors_to(source):
         try:
             archive = linked_archive(source)
             reader = cast("BorgVault | CopiedVault", vault)
-            yield (
-                reader.repository_of(archive) if isinstance(reader, CopiedVault) else reader.linked(archive.repository)
-            )
+
+            if isinstance(reader, CopiedVault):
+                yield reader.repository_of(archive)
+            else:
+                yield reader.linked(archive.repository)
         except NoRepository as error:
-            raise VerificationFailed(
-                f"the repository of {source.name} is missing\n{error.message}", DAMAGE_HINT
-            ) from error
+            message = f"the repository of {source.name} is missing\n{error.message}"
+            raise VerificationFailed(message, DAMAGE_HINT) from error
 
 
 def spellings(paths: Iterable[str]) -> list[str]:
-    """Return the names that ``printable_name`` shows as one of the paths.
+    r"""Return the file names that ``printable_name`` shows as one of the paths.
 
-    An escape stands for a character, for an invalid byte, or for itself. Of a path with many escapes, this returns
-    the three names in which all are of one kind, and some of the mixed ones.
+    A user selects a file by its printed name, in which an escape is ambiguous: ``\x85`` stands for these four
+    characters, for the character U+0085, or for an invalid byte. Of a path with many escapes, this returns the three
+    names in which all are of one kind, and some of the mixed ones.
     """
     names: list[str] = []
     for path in paths:
-        pieces = [_readings(piece) if _ESCAPE.fullmatch(piece) else (piece,) * 3 for piece in _ESCAPE.split(path)]
-        mixed = islice(product(*map(dict.fromkeys, pieces)), _MAX_MIXED_SPELLINGS)
-        names += map("".join, (*zip(*pieces, strict=True), *mixed))
+        pieces = [_readings(piece) for piece in _ESCAPE.split(path)]
+        names.append("".join(piece.literal for piece in pieces))
+        names.append("".join(piece.character for piece in pieces))
+        names.append("".join(piece.byte for piece in pieces))
+
+        distinct_readings = [dict.fromkeys(piece) for piece in pieces]
+        for combination in islice(product(*distinct_readings), _MAX_MIXED_SPELLINGS):
+            names.append("".join(combination))
+
     return list(dict.fromkeys(names))
 
 
-def _readings(escape: str) -> tuple[str, str, str]:
-    character = escape.encode().decode("unicode_escape")
-    return escape, character, os.fsdecode(bytes.fromhex(escape[2:])) if escape[1] == "x" else character
+class _Readings(NamedTuple):
+    """What a piece of a printed name may stand for. The three are equal unless the piece is an escape."""
+
+    literal: str
+    character: str
+    byte: str
+
+
+def _readings(piece: str) -> _Readings:
+    if not _ESCAPE.fullmatch(piece):
+        return _Readings(literal=piece, character=piece, byte=piece)
+
+    character = piece.encode().decode("unicode_escape")
+    if not piece.startswith("\\x"):
+        return _Readings(literal=piece, character=character, byte=character)
+
+    raw_byte = bytes.fromhex(piece.removeprefix("\\x"))
+    return _Readings(literal=piece, character=character, byte=os.fsdecode(raw_byte))
 
 
 def is_within(name: str, paths: Iterable[str]) -> bool:

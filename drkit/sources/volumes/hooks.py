@@ -1,10 +1,13 @@
-"""The commands ``before`` and ``after`` of a volume. Both run in one session, whose end starts the second.
+"""The user's commands ``before`` and ``after``, which run in a pod around the backup of its volume.
 
-So ``after`` runs even if drkit is killed. Their output is discarded, because it may contain a user's data.
+Both run in one exec session. It runs ``before``, waits until its stdin ends, and then runs ``after``. So ``after`` runs
+even if drkit is killed. The session prints only their exit statuses, as in ``before 0``. Their own output is discarded,
+because it may contain a user's data.
 """
 
 from __future__ import annotations
 
+import logging
 import os
 import select
 from collections.abc import Iterator
@@ -18,10 +21,15 @@ from drkit.common.errors import SourceFailed
 from drkit.common.values import Ref
 from drkit.common.waiting import poll
 from drkit.config.volume_section import VolumeHooks
-from drkit.sources.volumes.claims import ClaimAccess, pod_claims
+from drkit.sources.volumes.claim_access import ClaimAccess
+from drkit.sources.volumes.claims import pod_claims
 
-# The supervisor stops this when stdin ends, whether or not the command has finished.
+_log = logging.getLogger(__name__)
+
+# terminate_on_eof stops this script when stdin ends, whether or not the command has finished.
 _BEFORE_SCRIPT = 'sh -c "$1" >/dev/null 2>&1; echo "before $?"; exec sleep 2147483647'
+
+# Arguments: the command `after`, its timeout in seconds, and the command line that runs the script above.
 _SESSION_SCRIPT = """trap : HUP PIPE TERM
 after=$1 seconds=$2
 shift 2
@@ -31,7 +39,10 @@ if timeout 5 true 2>/dev/null; then set -- timeout "$seconds" "$@"; fi
 "$@" </dev/null >/dev/null 2>&1
 echo "after $?"
 """
+
 _STOP_SECONDS = 10.0
+"""The time for the first script to stop, on top of the timeout of ``after``."""
+_MAX_OUTPUT_BYTES = 100
 
 
 @contextmanager
@@ -41,14 +52,20 @@ def quiet_moment(api: KubeClient, access: ClaimAccess, hooks: VolumeHooks | None
     Raises:
         SourceFailed: a command failed or timed out.
     """
-    pods = [pod for pod in access.workload_pods() if fields.text(pod, "status", "phase") == "Running"] if hooks else []
-    if hooks is None or not pods:
+    if hooks is None:
         yield
         return
+
+    pods = [pod for pod in access.workload_pods() if fields.text(pod, "status", "phase") == "Running"]
+    if not pods:
+        _log.info("skipping the hooks of %s: no running pod mounts it", access.claim)
+        yield
+        return
+
     pod, container = _choose_container(pods, access.claim, hooks.container)
-    before = terminate_on_eof(["sh", "-c", _BEFORE_SCRIPT, "sh", hooks.before])
-    argv = ["sh", "-c", _SESSION_SCRIPT, "sh", hooks.after, str(max(1, round(hooks.timeout))), *before]
-    with api.execute(access.claim.namespace, pod, container, argv, stdin=True) as running:
+    _log.info("running the hooks of %s in container %s of pod %s", access.claim, container, pod)
+
+    with api.execute(access.claim.namespace, pod, container, _session_command(hooks), stdin=True) as running:
         session = _HookSession(running, f"{access.claim.namespace}/{pod}")
         try:
             session.require_success("before", hooks.timeout)
@@ -61,18 +78,29 @@ def quiet_moment(api: KubeClient, access: ClaimAccess, hooks: VolumeHooks | None
 
 
 def _choose_container(pods: list[Object], claim: Ref, name: str | None) -> tuple[str, str]:
+    """Return the names of a pod and its container: by default the first one that mounts the claim."""
     for pod in sorted(pods, key=fields.name):
-        volumes = {volume for volume, claimed in pod_claims(pod).items() if claimed == claim.name}
+        claim_volumes = {volume for volume, claim_name in pod_claims(pod).items() if claim_name == claim.name}
+
         for container in fields.items(pod, "spec", "containers"):
-            mounts = {mount["name"] for mount in fields.items(container, "volumeMounts")}
-            if container["name"] == name or (name is None and volumes & mounts):
+            mounts_claim = any(mount["name"] in claim_volumes for mount in fields.items(container, "volumeMounts"))
+            if container["name"] == name or (name is None and mounts_claim):
                 return fields.name(pod), container["name"]
+
     raise SourceFailed(
         f"no pod that mounts {claim} has the container {name or 'that mounts it'}", "set hooks.container"
     )
 
 
+def _session_command(hooks: VolumeHooks) -> list[str]:
+    before = terminate_on_eof(["sh", "-c", _BEFORE_SCRIPT, "sh", hooks.before])
+    timeout_seconds = max(1, round(hooks.timeout))
+    return ["sh", "-c", _SESSION_SCRIPT, "sh", hooks.after, str(timeout_seconds), *before]
+
+
 class _HookSession:
+    """Reads the exit statuses that the session prints."""
+
     def __init__(self, running: PodProcess, pod: str) -> None:
         self._running = running
         self._pod = pod
@@ -81,19 +109,34 @@ class _HookSession:
 
     def require_success(self, hook: str, seconds: float) -> None:
         poll(lambda: self._status(hook) or self._has_ended, seconds=seconds, interval=0.05)
-        if (status := self._status(hook)) != "0":
-            unfinished = "was interrupted" if self._has_ended else f"did not end within {seconds:.0f} s"
-            outcome = f"ended with status {status}" if status else unfinished
-            consequence = "the application may still be paused; " if hook == "after" else ""
-            raise SourceFailed(
-                f"the hook `{hook}` in pod {self._pod} {outcome}",
-                f"{consequence}run the command with kubectl exec to see its output",
-            )
+        status = self._status(hook)
+        if status == "0":
+            return
+
+        if status:
+            outcome = f"ended with status {status}"
+        elif self._has_ended:
+            outcome = "was interrupted"
+        else:
+            outcome = f"did not end within {seconds:.0f} s"
+
+        hint = "run the command with kubectl exec to see its output"
+        if hook == "after":
+            hint = f"the application may still be paused; {hint}"
+        raise SourceFailed(f"the hook `{hook}` in pod {self._pod} {outcome}", hint)
 
     def _status(self, hook: str) -> str:
-        if select.select([self._running], [], [], 0)[0]:
-            block = os.read(self._running.fileno(), 100)
-            self._output = (self._output + block)[-100:]
+        """Return a hook's exit status without waiting, or an empty string if it has not arrived."""
+        readable, _, _ = select.select([self._running], [], [], 0)
+        if readable:
+            block = os.read(self._running.fileno(), _MAX_OUTPUT_BYTES)
+            self._output = (self._output + block)[-_MAX_OUTPUT_BYTES:]
             self._has_ended = not block
-        reports = (line.partition(" ") for line in self._output.decode(errors="replace").split("\n")[:-1])
-        return next((status for name, _, status in reports if name == hook and status.isdecimal()), "")
+
+        complete_lines = self._output.decode(errors="replace").split("\n")[:-1]
+        for line in complete_lines:
+            name, _, status = line.partition(" ")
+            if name == hook and status.isdecimal():
+                return status
+
+        return ""

@@ -25,21 +25,25 @@ VOLUME_PATH = "/volume"
 CACHE_PATH = "/cache"
 _CONTAINER = "agent"
 _START_SECONDS = 300.0
+
 _AGENTS = "/tmp/agents"  # noqa: S108 - in the container
 """Each agent locks this file while it runs, and adds its pid."""
 _START_SCRIPT = f"""
 exec 9>>{_AGENTS}; flock --shared 9; echo $$ >&9
 exec nice -n 10 ionice -t -c 2 -n 7 python3 "$@"
 """
-# The kubelet signals only this script when it evicts the pod, but the agent has to write its checkpoint.
+
+# The main program of the container. It gives the first agent two minutes to start, and each further one a minute.
+# On an eviction, the kubelet signals only this script. It passes that on, and waits for the checkpoint of the agent.
 _WAIT_SCRIPT = f"""
 trap 'kill $(tail -n 1 {_AGENTS}); flock {_AGENTS} true; exit' TERM
 sleep 120; until flock --nonblock {_AGENTS} true; do flock {_AGENTS} true; sleep 60; done
 """
-_HOPELESS = frozenset({"ErrImageNeverPull", "ErrImagePull", "ImagePullBackOff", "InvalidImageName"})
-_TO_READ = ("DAC_OVERRIDE", "FOWNER")
-"""The second keeps access times as they are."""
-_TO_WRITE = (*_TO_READ, "CHOWN", "FSETID", "MKNOD", "SETFCAP")
+
+_IMAGE_FAILURES = frozenset({"ErrImageNeverPull", "ErrImagePull", "ImagePullBackOff", "InvalidImageName"})
+_READ_CAPABILITIES = ("DAC_OVERRIDE", "FOWNER")
+"""With FOWNER, reading keeps access times as they are."""
+_WRITE_CAPABILITIES = (*_READ_CAPABILITIES, "CHOWN", "FSETID", "MKNOD", "SETFCAP")
 
 _log = logging.getLogger(__name__)
 
@@ -50,7 +54,7 @@ class JobNotStarted(SourceFailed):
 
 @dataclass(frozen=True, kw_only=True)
 class VolumeMounts:
-    """What a Job gets of its node: the volume, and the cache of its repository."""
+    """What a Job gets of its node: the directories of the volume, and of the cache of its repository."""
 
     node: str
     volume: str
@@ -67,6 +71,7 @@ class RunningJob:
     pod: str
 
     def start_python(self, arguments: Sequence[str]) -> AbstractContextManager[PodProcess]:
+        """Start Python in the pod, with a low priority. The pod stays as long as it runs."""
         argv = ["sh", "-c", _START_SCRIPT, "sh", *arguments]
         return self.api.execute(self.namespace, self.pod, _CONTAINER, argv, stdin=True)
 
@@ -86,11 +91,12 @@ def start_job(api: KubeClient, config: Config, mounts: VolumeMounts) -> Iterator
         JobNotStarted: with the reason that Kubernetes gives.
     """
     job = build_job(config, mounts)
-    namespace = config.volume_job_namespace
     name = fields.name(job)
-    jobs = f"/apis/batch/v1/namespaces/{namespace}/jobs"
+    namespace = config.volume_job_namespace
+    job_path = f"{_jobs_path(namespace)}/{name}"
+
     try:
-        _create(api, config, jobs, job)
+        _create_job(api, namespace, job)
         with watchdog.own_deadline():
             pod = wait_for(
                 f"the pod of Job {namespace}/{name}",
@@ -100,58 +106,105 @@ def start_job(api: KubeClient, config: Config, mounts: VolumeMounts) -> Iterator
                 error=JobNotStarted,
             )
     except KubeRefused as error:
-        _delete(api, f"{jobs}/{name}")
+        _delete_job(api, job_path)
         raise JobNotStarted(f"cannot start a Job in namespace {namespace}: {error.reason}") from error
     except BaseException:
-        _delete(api, f"{jobs}/{name}")
+        _delete_job(api, job_path)
         raise
+
     yield RunningJob(api, namespace, pod)
-    _delete(api, f"{jobs}/{name}")
+    _delete_job(api, job_path)  # on purpose only after a success
 
 
-def _create(api: KubeClient, config: Config, jobs: str, job: Object) -> None:
+def _jobs_path(namespace: str) -> str:
+    return f"/apis/batch/v1/namespaces/{namespace}/jobs"
+
+
+def _create_job(api: KubeClient, namespace: str, job: Object) -> None:
     try:
-        api.create(jobs, job)
+        api.create(_jobs_path(namespace), job)
     except KubeRefused as error:
         if error.status == HTTPStatus.CONFLICT:  # from a retry of this request
             return
         if error.status != HTTPStatus.NOT_FOUND:
             raise
-        name = config.volume_job_namespace
-        labels = {"pod-security.kubernetes.io/enforce": "privileged"}
-        namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": labels}}
-        api.apply(f"/api/v1/namespaces/{name}", namespace, dry_run=False)
-        api.create(jobs, job)
+
+        _log.info("creating the namespace %s: the Jobs for volumes need it", namespace)
+        _create_namespace(api, namespace)
+        api.create(_jobs_path(namespace), job)
+
+
+def _create_namespace(api: KubeClient, name: str) -> None:
+    labels = {"pod-security.kubernetes.io/enforce": "privileged"}  # the stricter levels forbid hostPath volumes
+    namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": labels}}
+    api.apply(f"/api/v1/namespaces/{name}", namespace, dry_run=False)
 
 
 def _running_pod(api: KubeClient, namespace: str, job: str) -> str:
-    for pod in list_items(api, f"/api/v1/namespaces/{namespace}/pods", selector=f"job-name={job}"):
-        phase = fields.text(pod, "status", "phase")
-        if phase == "Running":
-            return fields.name(pod)
-        container: Object = next(iter(fields.items(pod, "status", "containerStatuses")), {})
-        reason = fields.text(container, "state", "waiting", "reason") or fields.text(pod, "status", "reason")
-        if phase in {"Failed", "Succeeded"} or reason in _HOPELESS:
-            raise JobNotStarted(f"the pod {namespace}/{fields.name(pod)} does not start: {reason or phase}")
-        raise NotReady(reason)
-    raise NotReady("it has no pod")
+    """Return the name of the Job's pod. Raise ``NotReady`` while it starts, and ``JobNotStarted`` if it cannot."""
+    pods = list_items(api, f"/api/v1/namespaces/{namespace}/pods", selector=f"job-name={job}")
+    if not pods:
+        raise NotReady("it has no pod")
+
+    pod = pods[0]
+    phase = fields.text(pod, "status", "phase")
+    if phase == "Running":
+        return fields.name(pod)
+
+    containers = fields.items(pod, "status", "containerStatuses")
+    container: Object = containers[0] if containers else {}
+    reason = fields.text(container, "state", "waiting", "reason") or fields.text(pod, "status", "reason")
+
+    if phase in {"Failed", "Succeeded"} or reason in _IMAGE_FAILURES:
+        raise JobNotStarted(f"the pod {namespace}/{fields.name(pod)} does not start: {reason or phase}")
+    raise NotReady(reason)
 
 
-def _delete(api: KubeClient, job: str) -> None:
+def _delete_job(api: KubeClient, path: str) -> None:
     try:
         with process.cleaning_up():
-            api.delete(job)
+            api.delete(path)
     except SourceFailed as error:
-        _log.info("cannot delete %s, which ends by itself: %s", job, error.message)
+        _log.info("cannot delete %s, which ends by itself: %s", path, error.message)
 
 
 def build_job(config: Config, mounts: VolumeMounts) -> Object:
     """Return a Job that has root's access to one volume, and neither a token nor any other path of its node."""
+    pull_secrets = config.kubernetes.image_pull_secrets if config.kubernetes else []
+    pod = {
+        "nodeName": mounts.node,
+        "tolerations": [{"operator": "Exists"}],
+        "restartPolicy": "Never",
+        "automountServiceAccountToken": False,
+        "enableServiceLinks": False,
+        "dnsPolicy": "Default",  # a restore must not need the cluster's DNS
+        "imagePullSecrets": [{"name": name} for name in pull_secrets],
+        "containers": [_build_container(config, mounts)],
+        "volumes": [
+            {"name": "volume", "hostPath": {"path": mounts.volume, "type": "Directory"}},
+            {"name": "cache", "hostPath": {"path": mounts.cache, "type": "DirectoryOrCreate"}},
+            {"name": "tmp", "emptyDir": {"medium": "Memory", "sizeLimit": "16Mi"}},
+        ],
+    }
+
+    template = {"metadata": {"labels": VOLUME_JOB_LABELS}, "spec": pod}
+    return {
+        "apiVersion": "batch/v1",
+        "kind": "Job",
+        "metadata": {"name": f"volume-{secrets.token_hex(5)}", "labels": VOLUME_JOB_LABELS},
+        "spec": {"backoffLimit": 0, "ttlSecondsAfterFinished": 0, "template": template},
+    }
+
+
+def _build_container(config: Config, mounts: VolumeMounts) -> Object:
     image = str(config.volume_job_image)
-    container = {
+    is_in_registry = "/" in image
+    capabilities = _WRITE_CAPABILITIES if mounts.writable else _READ_CAPABILITIES
+
+    return {
         "name": _CONTAINER,
         "image": image,
-        "imagePullPolicy": "IfNotPresent" if "/" in image else "Never",
+        "imagePullPolicy": "IfNotPresent" if is_in_registry else "Never",
         "command": ["tini", "-g", "--", "sh", "-c", _WAIT_SCRIPT],
         "resources": {"requests": {"cpu": "10m", "memory": "64Mi"}},
         "volumeMounts": [
@@ -165,29 +218,6 @@ def build_job(config: Config, mounts: VolumeMounts) -> Object:
             "allowPrivilegeEscalation": False,
             "readOnlyRootFilesystem": True,
             "seccompProfile": {"type": "RuntimeDefault"},
-            "capabilities": {"drop": ["ALL"], "add": list(_TO_WRITE if mounts.writable else _TO_READ)},
+            "capabilities": {"drop": ["ALL"], "add": list(capabilities)},
         },
-    }
-    pull_secrets = config.kubernetes.image_pull_secrets if config.kubernetes else []
-    pod = {
-        "nodeName": mounts.node,
-        "tolerations": [{"operator": "Exists"}],
-        "restartPolicy": "Never",
-        "automountServiceAccountToken": False,
-        "enableServiceLinks": False,
-        "dnsPolicy": "Default",  # a restore must not need the cluster's DNS
-        "imagePullSecrets": [{"name": name} for name in pull_secrets],
-        "containers": [container],
-        "volumes": [
-            {"name": "volume", "hostPath": {"path": mounts.volume, "type": "Directory"}},
-            {"name": "cache", "hostPath": {"path": mounts.cache, "type": "DirectoryOrCreate"}},
-            {"name": "tmp", "emptyDir": {"medium": "Memory", "sizeLimit": "16Mi"}},
-        ],
-    }
-    template = {"metadata": {"labels": VOLUME_JOB_LABELS}, "spec": pod}
-    return {
-        "apiVersion": "batch/v1",
-        "kind": "Job",
-        "metadata": {"name": f"volume-{secrets.token_hex(5)}", "labels": VOLUME_JOB_LABELS},
-        "spec": {"backoffLimit": 0, "ttlSecondsAfterFinished": 0, "template": template},
     }

@@ -24,7 +24,7 @@ from drkit.common.errors import HostKeyError, SourceFailed, VaultUnreachable
 from drkit.common.values import Value
 from drkit.config.model import Config
 from drkit.sources.volumes.agent_session import AgentLocation, AgentTask, run_agent
-from drkit.sources.volumes.claims import VolumeDirectory
+from drkit.sources.volumes.claim_access import VolumeDirectory
 from drkit.sources.volumes.job import CACHE_PATH, VOLUME_PATH, JobNotStarted, VolumeMounts, start_job, uses_jobs
 from drkit.sources.volumes.repository_routes import DirectRoute, LocalRoute, RelayedRoute
 from drkit.vault.borg import BorgVault

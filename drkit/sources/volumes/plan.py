@@ -6,6 +6,7 @@ suspended until it is ready.
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Iterator, Mapping, Sequence
 
@@ -26,6 +27,8 @@ from drkit.target.infrastructure import HETZNER
 from drkit.vault.base import Vault
 from drkit.vault.points.descriptor import SourceEntry
 
+_log = logging.getLogger(__name__)
+
 
 class VolumeRestorer(Restorer):
     """Decides where the data of each claim comes from: the volume that outlived the cluster, or the backup."""
@@ -33,92 +36,128 @@ class VolumeRestorer(Restorer):
     unpacks = True
 
     def plan(self, draft: PlanDraft) -> None:
-        old = draft.shared(OldVolumes)
-        _plan_old_volumes(draft, old)
-        for source in sorted(draft.of_kind("volumes"), key=lambda source: VolumeDetails.of(source).bytes):
-            claim = Ref.parse(source.name.partition("/")[2])
+        old_volumes = draft.shared(OldVolumes)
+        _plan_old_volumes(draft, old_volumes)
+
+        smallest_first = sorted(draft.of_kind("volumes"), key=lambda source: VolumeDetails.of(source).bytes)
+        for source in smallest_first:
+            claim = _subject_of(source)
             if source.name in draft.selected:
-                require_workload_copy(draft, source)
-                _plan_files(draft, source, claim, old)
-            elif draft.mode.is_rebuild and claim not in old.reused:
+                require_rehearsal_workload(draft, source)
+                _plan_files(draft, source, claim, old_volumes)
+            elif draft.mode.is_rebuild and claim not in old_volumes.reused:
                 draft.warn(f"{source.name} is skipped: its volume will be empty")
-        for claim, users in _claims_without_backup(draft):
-            if claim not in old.reused:
-                used_by = f", used by {', '.join(users)}" if users else ""
-                draft.warn(f"the volume {claim} has no backup and will be empty{used_by}")
-                if users:
-                    draft.empty.append(str(claim))
+
+        _warn_of_empty_volumes(draft, old_volumes)
 
     def has_paths(self, selector: str) -> bool:
+        """Return whether the selector has the form ``volumes/NAMESPACE/CLAIM``."""
         return re.fullmatch(r"volumes/[^/ ]+/[^/ ]+", selector) is not None
 
     def require_items(self, vaults: Mapping[str, Vault], source: SourceEntry, request: RestoreRequest) -> Contents:
         files = list_volume_files(vaults[source.vault], source, request.paths)
-        names = [printable_name(file.name) for file in files if not file.is_directory]
-        directories = set(request.paths).difference(names)
-        return {path: {name for name in names if is_within(name, [path])} for path in directories}
+        file_names = [printable_name(file.name) for file in files if not file.is_directory]
+
+        contents = {}
+        for directory in set(request.paths).difference(file_names):
+            contents[directory] = {name for name in file_names if is_within(name, [directory])}
+        return contents
 
     def extract(self, extraction: ExtractCall) -> None:
         source = extraction.source
         with extraction.directory() as directory:
             restored = unpack_files(extraction.vault, source, extraction.paths or ["."], directory, extraction.task)
+
         for problem in restored.problems:
             extraction.warn(f"{source.name}: {printable_name(problem)}")
 
 
-def require_workload_copy(draft: PlanDraft, source: SourceEntry) -> None:
-    """Raise ``UsageError`` if a rehearsal in the live cluster would load a source into the live workload."""
-    namespace = source.name.split("/")[1]
-    if (
-        draft.policies.isolates_workloads
-        and not draft.mode.is_rebuild
-        and namespace not in selected_namespaces(draft.request)
-    ):
+def require_rehearsal_workload(draft: PlanDraft, source: SourceEntry) -> None:
+    """Raise ``UsageError`` if a rehearsal in the live cluster would load a volume or dump into the live workload."""
+    _, namespace, *_ = source.name.split("/")
+
+    rehearses_in_live_cluster = draft.policies.isolates_workloads and not draft.mode.is_rebuild
+    if rehearses_in_live_cluster and namespace not in selected_namespaces(draft.request):
         raise UsageError(f"a rehearsal of {source.name} needs a copy of its workload: add --only manifests/{namespace}")
 
 
-def _plan_old_volumes(draft: PlanDraft, old: OldVolumes) -> None:
-    draft.pending.claims += old.reused
-    draft.pending.replaced_volumes += [volume.name for volume in old.replaced.values()]
-    volumes = [volume for volume in old.reused.values() if volume.driver == HETZNER_DRIVER]
-    if volumes and draft.target.provider == HETZNER:
-        draft.pending.reattached_volumes += [int(volume.handle) for volume in volumes]
-        names = ", ".join(f"{volume.handle} ({volume.claim})" for volume in volumes)
+def _plan_old_volumes(draft: PlanDraft, old_volumes: OldVolumes) -> None:
+    draft.pending.claims += old_volumes.reused.keys()
+    draft.pending.replaced_volumes += [volume.name for volume in old_volumes.replaced.values()]
+
+    hetzner_volumes = [volume for volume in old_volumes.reused.values() if volume.driver == HETZNER_DRIVER]
+    if hetzner_volumes and draft.target.provider == HETZNER:
+        draft.pending.reattached_volumes += [int(volume.handle) for volume in hetzner_volumes]
+        names = ", ".join(f"{volume.handle} ({volume.claim})" for volume in hetzner_volumes)
         draft.add(RestorePhase.OLD_STORAGE, ReattachVolumes(volumes=names))
 
 
-def _plan_files(draft: PlanDraft, source: SourceEntry, claim: Ref, old: OldVolumes) -> None:
-    survivor = old.reused.get(claim)
-    request = draft.request
+def _plan_files(draft: PlanDraft, source: SourceEntry, claim: Ref, old_volumes: OldVolumes) -> None:
+    """Add the step that restores the files of a claim, or the reason why they are not restored."""
+    survivor = old_volumes.reused.get(claim)
     if survivor and survivor.driver == HETZNER_DRIVER:
         draft.warn(f"{source.name} is not loaded: Hetzner volume {survivor.handle} has newer data; {USE_BACKUP_HINT}")
         return
-    if old.has_no_replacement(claim):
-        draft.skip(source.name, f"nothing provisions a replacement for the static volume {old.replaced[claim].name}")
+
+    if old_volumes.has_no_replacement(claim):
+        static_volume = old_volumes.replaced[claim]
+        draft.skip(source.name, f"nothing provisions a replacement for the static volume {static_volume.name}")
         draft.empty.append(str(claim))
         return
-    claim = request.renamed(claim)
-    draft.pending.claims.append(claim)
-    phase = RestorePhase.OLD_STORAGE_DATA if survivor else RestorePhase.DATA
-    if not draft.mode.is_rebuild or (survivor and request.volumes == FROM_BACKUP):
-        draft.add(phase, MergeFiles(source=source.name, claim=claim, paths=request.paths))
-        if request.policies.swaps_live_data and not request.paths:
-            draft.pending.offline_sources.append(source.name)
-        if request.volumes == FROM_BACKUP:
-            draft.overwrites.append(source.name)
+
+    target_claim = draft.request.renamed(claim)
+    draft.pending.claims.append(target_claim)
+
+    if not draft.mode.is_rebuild:
+        _plan_merge(draft, RestorePhase.DATA, source, target_claim)
+    elif survivor is None:
+        load = LoadVolume(source=source.name, claim=target_claim, survived=False)
+        load_id = draft.add(RestorePhase.BACKGROUND_DATA, load)
+        plan_early_resume(draft, target_claim, load_id)
+    elif draft.request.volumes == FROM_BACKUP:
+        _log.info("merging %s into its old volume: nothing provisions a new one", source.name)
+        _plan_merge(draft, RestorePhase.OLD_STORAGE_DATA, source, target_claim)
     else:
-        phase = phase if survivor else RestorePhase.BACKGROUND_DATA
-        loaded = draft.add(phase, LoadVolume(source=source.name, claim=claim, survived=survivor is not None))
-        if not survivor:
-            plan_early_resume(draft, claim, loaded)
+        _log.info("loading %s only if its old volume is empty: it may have newer data", source.name)
+        draft.add(RestorePhase.OLD_STORAGE_DATA, LoadVolume(source=source.name, claim=target_claim, survived=True))
+
+
+def _plan_merge(draft: PlanDraft, phase: RestorePhase, source: SourceEntry, claim: Ref) -> None:
+    request = draft.request
+    draft.add(phase, MergeFiles(source=source.name, claim=claim, paths=request.paths))
+
+    if request.policies.swaps_live_data and not request.paths:
+        draft.pending.offline_sources.append(source.name)
+    if request.volumes == FROM_BACKUP:
+        draft.overwrites.append(source.name)
+
+
+def _warn_of_empty_volumes(draft: PlanDraft, old_volumes: OldVolumes) -> None:
+    for claim, users in _claims_without_backup(draft):
+        if claim in old_volumes.reused:
+            continue
+
+        warning = f"the volume {claim} has no backup and will be empty"
+        if users:
+            warning += f", used by {', '.join(users)}"
+            draft.empty.append(str(claim))
+        draft.warn(warning)
 
 
 def _claims_without_backup(draft: PlanDraft) -> Iterator[tuple[Ref, Sequence[str]]]:
     """Yield each claim that no source covers or whose source always failed, with the workloads that use it."""
     if draft.cluster_backup is None:
         return
+
     for volume in draft.cluster_backup.volumes:
         yield Ref(volume.namespace, volume.claim), volume.used_by
+
     for source in draft.cluster_backup.sources:
         if source.kind in {"volumes", "command"} and source.name not in draft.sources:
-            yield Ref.parse(source.name.partition("/")[2]), ["a workload whose backup never succeeded"]
+            yield _subject_of(source), ["a workload whose backup never succeeded"]
+
+
+def _subject_of(source: SourceEntry) -> Ref:
+    """Return what follows the kind in a source's name, such as the claim ``shop/data`` of ``volumes/shop/data``."""
+    _, _, subject = source.name.partition("/")
+    return Ref.parse(subject)

@@ -1,4 +1,9 @@
-"""The routes from the agent to a volume's repository. A node reaches only that repository, and only appends."""
+"""The routes from the agent to a volume's repository. A node reaches only that repository, and only appends.
+
+- ``LocalRoute``: the agent runs on this machine, and connects as drkit itself does.
+- ``DirectRoute``: the node connects to the vault's host, and drkit signs its login.
+- ``RelayedRoute``: the node sends Borg's requests to drkit, which checks and forwards them.
+"""
 
 from __future__ import annotations
 
@@ -27,9 +32,29 @@ Send = Callable[[Frame], None]
 _MAX_REQUEST_BYTES = 32 * 1024**2
 """Borg's largest object has 20 MiB."""
 _EXIT_SECONDS = 30.0
-_OPENING = (b"negotiate", b"open", b"load_key", b"get_free_nonce", b"commit_nonce_reservation")
-_RELAYED_METHODS = (*_OPENING, b"__len__", b"list", b"get", b"put", b"delete", b"commit", b"rollback")
+
+_RELAYED_METHODS = (
+    b"negotiate",
+    b"open",
+    b"load_key",
+    b"get_free_nonce",
+    b"commit_nonce_reservation",
+    b"__len__",
+    b"list",
+    b"get",
+    b"put",
+    b"delete",
+    b"commit",
+    b"rollback",
+)
 """What ``borg create`` and ``borg extract`` call. Not among them: replacing the key, and breaking a lock."""
+_LOCK_ARGUMENTS = frozenset({b"lock", b"lock_wait", b"exclusive"})
+"""The only arguments of ``open`` that the node may choose."""
+
+# A request of Borg is a mapping with these keys. Only the negotiation has the old format, which is a list.
+_METHOD = b"m"
+_ARGUMENTS = b"a"
+_METHOD_IN_OLD_FORMAT = 2
 
 
 class Route:
@@ -41,16 +66,19 @@ class Route:
     @contextmanager
     def open(self) -> Iterator[RepositoryAccess]:
         """Yield what the agent needs. The locks that a killed task has left in a local repository are removed."""
-        vault = self.repository
         settings = self.repository.repository
-        environment = {**borg_command.SETTINGS, "BORG_REMOTE_PATH": settings.remote_path or "borg"}
         access = RepositoryAccess(
-            url=settings.location, passphrase=vault.passphrase, environment=environment, lock_wait=settings.lock_wait
+            url=settings.location,
+            passphrase=self.repository.passphrase,
+            environment={**borg_command.SETTINGS, "BORG_REMOTE_PATH": settings.remote_path or "borg"},
+            lock_wait=settings.lock_wait,
         )
-        with borg_locks.ownership_locks(vault.paths.cache, settings.url):
+
+        with borg_locks.ownership_locks(self.repository.paths.cache, settings.url):
             yield self._complete(access)
 
     def _complete(self, access: RepositoryAccess) -> RepositoryAccess:
+        """Add what is particular to this route."""
         return access
 
     def explain(self, status: int, log: str) -> DrkitError:
@@ -58,12 +86,15 @@ class Route:
         return self.repository.error_for(status, log)
 
     def sign(self, data: str) -> str:  # noqa: ARG002 - for subclasses
+        """Return the signature for the node's SSH login. The data and the signature are in base64."""
         raise SourceFailed("the node asked for a signature that it does not need")
 
     def connect(self, send: Send) -> None:  # noqa: ARG002 - for subclasses
+        """Start a relayed connection, whose responses reach the agent through ``send``."""
         raise SourceFailed("the node asked for a connection that it does not need")
 
     def forward(self, requests: bytes) -> None:  # noqa: ARG002 - for subclasses
+        """Pass on the next bytes of the agent's requests. They may end in the middle of one."""
         raise SourceFailed("the node sent data without a connection")
 
     def disconnect(self) -> None:
@@ -99,17 +130,21 @@ class DirectRoute(Route):
             ) from error
 
     def _complete(self, access: RepositoryAccess) -> RepositoryAccess:
-        address = urlsplit(self.repository.repository.url)
+        settings = self.repository.repository
+        address = urlsplit(settings.url)
         host = address.hostname or ""
         port = address.port or host_keys.SSH_PORT
-        trusted = host_keys.trusted_host_keys(host, port, self.repository.repository.ssh.known_hosts)
+
+        trusted = host_keys.trusted_host_keys(host, port, settings.ssh.known_hosts)
         known_hosts = "".join(f"{host_keys.known_hosts_name(host, port)} {key.kind} {key.key}\n" for key in trusted)
+
         public_key = f"{self._key.get_name()} {self._key.get_base64()}"
         return replace(access, shell=borg_command.remote_shell(VaultSsh()), login=(public_key, known_hosts))
 
     def sign(self, data: str) -> str:
-        algorithm = "rsa-sha2-512" if self._key.get_name() == "ssh-rsa" else None
-        return base64.b64encode(self._key.sign_ssh_data(base64.b64decode(data), algorithm).asbytes()).decode()
+        algorithm = "rsa-sha2-512" if self._key.get_name() == "ssh-rsa" else None  # the algorithm ssh-rsa uses SHA-1
+        signature = self._key.sign_ssh_data(base64.b64decode(data), algorithm)
+        return base64.b64encode(signature.asbytes()).decode()
 
     def explain(self, status: int, log: str) -> DrkitError:
         return borg_command.translate_error(self.repository.name, self.repository.repository.url, status, log)
@@ -121,10 +156,10 @@ class RelayedRoute(Route):
     def __init__(self, repository: BorgVault) -> None:
         super().__init__(repository)
         self._connection: _RelayedConnection | None = None
-        self._server_log = ""
+        self._serve_log = ""
 
     def _complete(self, access: RepositoryAccess) -> RepositoryAccess:
-        return replace(access, url="ssh://relay/repository")
+        return replace(access, url="ssh://relay/repository")  # restrict_request inserts the real path
 
     def connect(self, send: Send) -> None:
         self.disconnect()
@@ -137,65 +172,85 @@ class RelayedRoute(Route):
 
     def disconnect(self) -> None:
         if connection := self._connection:
-            self._server_log = connection.close()
+            self._serve_log = connection.close()
             self._connection = None
 
     def explain(self, status: int, log: str) -> DrkitError:
         self.disconnect()
-        return super().explain(status, f"{self._server_log}\n{log}")
+        return super().explain(status, f"{self._serve_log}\n{log}")
 
 
 class _RelayedConnection:
+    """One process of ``borg serve``. Its requests are checked, and a thread relays its responses unchanged."""
+
     def __init__(self, repository: BorgVault, send: Send) -> None:
         import msgpack  # noqa: PLC0415 - only a relay needs it
 
-        url = repository.repository.url
-        argv = [*BORG, "serve", "--append-only"]
-        self._path = url
-        if url.startswith("ssh://"):
-            address = urlsplit(url)
-            login = f"{address.username}@{address.hostname}" if address.username else str(address.hostname)
-            argv = [*shlex.split(repository.ssh_command()), *(("-p", str(address.port)) if address.port else ()), login]
-            argv += [repository.repository.remote_path or "borg", "serve"]
-            self._path = address.path
+        argv, repository_path = _serve_command(repository)
+        self._repository_path = repository_path
         environment = process.clean_environment() | borg_command.SETTINGS | borg_locks.host_environment()
-        self._server = process.spawn(argv, name="borg serve", env=environment, stdin=subprocess.PIPE)
-        stdin = self._server.stdin
-        stdout = self._server.stdout
-        stderr = self._server.stderr
+        self._borg_serve = process.spawn(argv, name="borg serve", env=environment, stdin=subprocess.PIPE)
+
+        stdin = self._borg_serve.stdin
+        stdout = self._borg_serve.stdout
+        stderr = self._borg_serve.stderr
         assert stdin and stdout and stderr  # noqa: S101, PT018 - opened by spawn
+
         widen_pipe(stdin.fileno())
         self._requests = stdin
         self._stderr = process.TailReader(stderr)
+
         self._unpacker = msgpack.Unpacker(raw=True, max_buffer_size=_MAX_REQUEST_BYTES)
         self._packer = msgpack.Packer(use_bin_type=False)
+
         self._responses = threading.Thread(target=_relay_responses, args=(os.dup(stdout.fileno()), send), daemon=True)
         self._responses.start()
 
     def forward(self, requests: bytes) -> None:
         import msgpack  # noqa: PLC0415 - only a relay needs it
 
+        checked = []
         try:
             self._unpacker.feed(requests)
-            checked = b"".join(self._packer.pack(restrict_request(request, self._path)) for request in self._unpacker)
+            for request in self._unpacker:
+                restricted = restrict_request(request, self._repository_path)
+                checked.append(self._packer.pack(restricted))
         except msgpack.UnpackException as error:
             raise ValueError("not a request of Borg") from error
-        with suppress(BrokenPipeError):  # the end of the responses tells the agent
-            write_all(self._requests.fileno(), memoryview(checked))
+
+        with suppress(BrokenPipeError):  # the agent notices that the responses end
+            write_all(self._requests.fileno(), memoryview(b"".join(checked)))
 
     def close(self) -> str:
-        """Let the server release its lock, and return its log."""
+        """Let ``borg serve`` release its lock, and return its log."""
         self._requests.close()
         with suppress(subprocess.TimeoutExpired):
-            self._server.wait(_EXIT_SECONDS)
-        process.stop(self._server)
+            self._borg_serve.wait(_EXIT_SECONDS)
+
+        process.stop(self._borg_serve)
         self._responses.join(_EXIT_SECONDS)
         return self._stderr.text()
+
+
+def _serve_command(repository: BorgVault) -> tuple[list[str], str]:
+    """Return the command that starts ``borg serve`` on the repository's machine, and the repository's path there."""
+    settings = repository.repository
+    if not settings.url.startswith("ssh://"):
+        return [*BORG, "serve", "--append-only"], settings.url
+
+    address = urlsplit(settings.url)
+    ssh = shlex.split(repository.ssh_command())
+    if address.port:
+        ssh += ["-p", str(address.port)]
+
+    login = f"{address.username}@{address.hostname}" if address.username else str(address.hostname)
+    return [*ssh, login, settings.remote_path or "borg", "serve"], address.path
 
 
 def _relay_responses(responses: int, send: Send) -> None:
     while block := os.read(responses, BLOCK_BYTES):
         send(block)
+
     os.close(responses)
     send(Disconnected())
 
@@ -206,10 +261,18 @@ def restrict_request(request: Any, path: str) -> object:
     Raises:
         SourceFailed: no backup or restore makes this request.
     """
-    is_negotiation = isinstance(request, list) and request[2] == b"negotiate"  # the only one in the old format
-    if not is_negotiation and (not isinstance(request, dict) or request[b"m"] not in _RELAYED_METHODS):
-        raise SourceFailed("the node sent a request to the vault that is not allowed", "check the node for an intruder")
-    if is_negotiation or request[b"m"] != b"open":
+    is_negotiation = isinstance(request, list) and request[_METHOD_IN_OLD_FORMAT] == b"negotiate"
+    if is_negotiation:
         return request
-    locking = {name: value for name, value in request[b"a"].items() if name in {b"lock", b"lock_wait", b"exclusive"}}
-    return {**request, b"a": {**locking, b"path": os.fsencode(path), b"append_only": True}}
+
+    if not isinstance(request, dict) or request[_METHOD] not in _RELAYED_METHODS:
+        raise SourceFailed("the node sent a request to the vault that is not allowed", "check the node for an intruder")
+
+    if request[_METHOD] != b"open":
+        return request
+
+    # All later requests act on the repository that this one opens, and in its mode.
+    arguments = {name: value for name, value in request[_ARGUMENTS].items() if name in _LOCK_ARGUMENTS}
+    arguments[b"path"] = os.fsencode(path)
+    arguments[b"append_only"] = True
+    return {**request, _ARGUMENTS: arguments}

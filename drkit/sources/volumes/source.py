@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 
@@ -19,9 +20,9 @@ from drkit.interfaces.linked_source import LinkedSource, Transfer, TransferCall
 from drkit.interfaces.source import Source, UnavailableSource
 from drkit.sources.commands.source import CommandSource
 from drkit.sources.postgres.cnpg_databases import CnpgDatabaseSource, FailedSource
-from drkit.sources.volumes import claims as volume_claims
 from drkit.sources.volumes.agent_session import AgentLocation, AgentTask
-from drkit.sources.volumes.claims import ClaimAccess, VolumeDirectory
+from drkit.sources.volumes.claim_access import ClaimAccess, VolumeDirectory
+from drkit.sources.volumes.claims import CLAIMS, VOLUMES, claim_key, find_uncovered_volumes, select_claims
 from drkit.sources.volumes.details import VolumeDetails
 from drkit.sources.volumes.disk import require_disk
 from drkit.sources.volumes.hooks import quiet_moment
@@ -29,6 +30,8 @@ from drkit.sources.volumes.node_agent import NodeAgent
 from drkit.vault.local_state import record_path
 from drkit.vault.points.archive_names import new_point_id, slug
 from drkit.vault.points.descriptor import LinkedArchive, UncoveredVolume
+
+_log = logging.getLogger(__name__)
 
 KIND = "volumes"
 
@@ -39,6 +42,7 @@ class StoredVolume(Value):
     Attributes:
         listing: the digest by which the next backup recognizes the volume as unchanged; empty if it cannot.
         added: the bytes that were new to the repository.
+        unreadable: the files that are missing from the archive, with the reasons.
     """
 
     archive: str = Field(pattern=r"^[0-9TZa-f-]{1,40}$")
@@ -54,7 +58,12 @@ class StoredVolume(Value):
 
 
 class LastBackup(Value):
-    """This machine's record of a volume's previous backup. ``disk`` is the mount point that had ``place``."""
+    """This machine's record of a volume's previous backup.
+
+    Attributes:
+        place: where the volume was, as ``NODE:PATH``.
+        disk: the mount point of the file system that had that path.
+    """
 
     stored: StoredVolume
     place: str
@@ -85,20 +94,74 @@ class ClaimSource(LinkedSource):
 
     def transfer(self, call: TransferCall) -> Transfer:
         access = ClaimAccess(self.api, self.claim, self.node)
-        storage_class = fields.text(access.read()[0], "spec", "storageClassName")
-        record = record_path(call.repository, slug(call.config.cluster.name), "volume")
-        last_backup = StateFile[LastBackup | None](record, LastBackup, default=None)
+        claim, _ = access.read()
+        storage_class = fields.text(claim, "spec", "storageClassName")
+
+        state_path = record_path(call.repository, slug(call.config.cluster.name), "volume")
+        last_backup = StateFile[LastBackup | None](state_path, LastBackup, default=None)
         previous = last_backup.read()
-        warnings = list[str]()
+
+        warnings: list[str] = []
         with call.wait_for_turn(access.node_name()), access.open() as directory:
             place = f"{directory.node.name}:{directory.path}"
             disk = require_disk(directory)
+
+            # Both mount points lead to the same path, so a shorter one means that the inner disk is missing.
             if previous and previous.place == place and len(disk) < len(previous.disk):
                 warnings.append(f"the disk that had its files is no longer mounted at {previous.disk}")
-            stored = self._store(call, directory, previous, warnings.append)
+
+            stored = self._store(call, directory, previous, warn=warnings.append)
             directory.require_mounted()
+
         last_backup.write(LastBackup(stored=stored, place=place, disk=disk))
-        details = VolumeDetails(
+
+        details = self._describe(stored, directory, storage_class, warnings)
+        archive = LinkedArchive(repository=call.repository_name, archive=stored.archive, archive_id=stored.archive_id)
+        return Transfer(archive=archive, size=stored.bytes, added=stored.added, details=details.document())
+
+    def _store(
+        self, call: TransferCall, directory: VolumeDirectory, previous: LastBackup | None, warn: Callable[[str], None]
+    ) -> StoredVolume:
+        """Have the agent store the files, between the hooks. A missing repository is created."""
+        agent = NodeAgent(config=call.config, api=self.api, directory=directory, repository=call.repository, warn=warn)
+
+        def back_up() -> StoredVolume:
+            with quiet_moment(self.api, ClaimAccess(self.api, self.claim, self.node), self.hooks):
+                return agent.run(lambda location: self._backup_task(call, previous, location), StoredVolume)
+
+        if previous is None:
+            call.create_repository()
+
+        try:
+            return back_up()
+        except NoRepository:
+            call.create_repository()
+            warn("its repository was deleted, with all its earlier backups; a new one was created")
+            return back_up()
+
+    def _backup_task(self, call: TransferCall, previous: LastBackup | None, location: AgentLocation) -> AgentTask:
+        previous_archive = None
+        if previous is not None:
+            previous_archive = previous.stored.model_dump(include={"archive", "archive_id", "listing"})
+
+        return AgentTask(
+            function="create:back_up",
+            arguments={
+                "archive": new_point_id(call.clock.now()),
+                "previous": previous_archive,
+                "exclude": list(self.exclude),
+                "compression": call.repository.repository.compression,
+                "cache": location.cache,
+            },
+            progress=call.task,
+            stall_seconds=call.config.stall_timeout,
+        )
+
+    def _describe(
+        self, stored: StoredVolume, directory: VolumeDirectory, storage_class: str, warnings: list[str]
+    ) -> VolumeDetails:
+        """Return the details for the descriptor. The agent's texts quote file names, so they are made printable."""
+        return VolumeDetails(
             node=directory.node.name,
             path=directory.path,
             storage_class=storage_class,
@@ -110,36 +173,6 @@ class ClaimSource(LinkedSource):
             warnings=[f"{self.name}: {printable_name(text)}" for text in (*warnings, *stored.warnings)],
             unreadable={printable_name(name): printable_name(reason) for name, reason in stored.unreadable.items()},
         )
-        archive = LinkedArchive(repository=call.repository_name, archive=stored.archive, archive_id=stored.archive_id)
-        return Transfer(archive=archive, size=stored.bytes, added=stored.added, details=details.document())
-
-    def _store(
-        self, call: TransferCall, directory: VolumeDirectory, previous: LastBackup | None, warn: Callable[[str], None]
-    ) -> StoredVolume:
-        def create_task(location: AgentLocation) -> AgentTask:
-            arguments = {
-                "archive": new_point_id(call.clock.now()),
-                "previous": previous and previous.stored.model_dump(include={"archive", "archive_id", "listing"}),
-                "exclude": list(self.exclude),
-                "compression": call.repository.repository.compression,
-                "cache": location.cache,
-            }
-            stall = call.config.stall_timeout
-            return AgentTask(function="create:back_up", arguments=arguments, progress=call.task, stall_seconds=stall)
-
-        def back_up() -> StoredVolume:
-            with quiet_moment(self.api, ClaimAccess(self.api, self.claim, self.node), self.hooks):
-                return agent.run(create_task, StoredVolume)
-
-        agent = NodeAgent(config=call.config, api=self.api, directory=directory, repository=call.repository, warn=warn)
-        if previous is None:
-            call.create_repository()
-        try:
-            return back_up()
-        except NoRepository:
-            call.create_repository()
-            warn("its repository was deleted, with all its earlier backups; a new one was created")
-            return back_up()
 
 
 def volume_sources(
@@ -155,25 +188,28 @@ def volume_sources(
 def claim_sources(
     entries: Sequence[VolumeSelector], api: KubeClient, node: Callable[[str], Node | None]
 ) -> list[ClaimSource]:
-    """Return a source for each claim that the ``volumes`` setting selects. An unbound claim has no data yet.
+    """Return a source for each claim that the ``volumes`` setting selects, unless it has no volume yet.
+
+    A claim that several entries select gets the vaults and exclusions of all of them, and the first hooks.
 
     Raises:
         SourceFailed: the claims cannot be listed.
     """
-    claims = list_items(api, volume_claims.CLAIMS)
-    unbound = {volume_claims.claim_key(claim) for claim in claims if not fields.text(claim, "spec", "volumeName")}
-    return [
-        ClaimSource(
-            claim,
-            api,
-            node,
-            vaults=tuple(dict.fromkeys(vault for entry in selectors for vault in entry.vaults)),
-            exclude=tuple(dict.fromkeys(pattern for entry in selectors for pattern in entry.exclude)),
-            hooks=next((entry.hooks for entry in selectors if entry.hooks), None),
-        )
-        for claim, selectors in volume_claims.select_claims(entries, claims).items()
-        if claim not in unbound
-    ]
+    claims = list_items(api, CLAIMS)
+    unbound = {claim_key(claim) for claim in claims if not fields.text(claim, "spec", "volumeName")}
+
+    sources = []
+    for claim, selectors in select_claims(entries, claims).items():
+        if claim in unbound:
+            _log.info("skipping the claim %s: it has no volume yet", claim)
+            continue
+
+        vaults = dict.fromkeys(vault for entry in selectors for vault in entry.vaults)
+        exclude = dict.fromkeys(pattern for entry in selectors for pattern in entry.exclude)
+        hooks = next((entry.hooks for entry in selectors if entry.hooks), None)
+        sources.append(ClaimSource(claim, api, node, vaults=tuple(vaults), exclude=tuple(exclude), hooks=hooks))
+
+    return sources
 
 
 def _source_name(entry: VolumeSelector) -> str:
@@ -182,16 +218,27 @@ def _source_name(entry: VolumeSelector) -> str:
 
 def list_uncovered_volumes(kube: KubeApi, sources: Collection[Source]) -> list[UncoveredVolume]:
     """Return the volumes that no source backs up, or raise ``SourceFailed``."""
-    # A failed database source still covers its volumes. The failure is reported separately.
-    owners = [source.cluster for source in sources if isinstance(source, CnpgDatabaseSource | FailedSource)]
-    covered = None if None in owners else {owner for owner in owners if owner is not None}
     backed_up = {source.claim for source in sources if isinstance(source, ClaimSource)}
-    backed_up.update(*(source.covered_claims() for source in sources if isinstance(source, CommandSource)))
-    return volume_claims.find_uncovered_volumes(
-        list_items(kube, volume_claims.VOLUMES),
-        list_items(kube, volume_claims.CLAIMS),
-        list_items(kube, "/api/v1/pods"),
-        list_items(kube, "/apis/apps/v1/statefulsets"),
-        covered,
-        backed_up,
+    for source in sources:
+        if isinstance(source, CommandSource):
+            backed_up |= source.covered_claims()
+
+    return find_uncovered_volumes(
+        volumes=list_items(kube, VOLUMES),
+        claims=list_items(kube, CLAIMS),
+        pods=list_items(kube, "/api/v1/pods"),
+        stateful_sets=list_items(kube, "/apis/apps/v1/statefulsets"),
+        covered=_covered_postgres_clusters(sources),
+        backed_up=backed_up,
     )
+
+
+def _covered_postgres_clusters(sources: Collection[Source]) -> set[Ref] | None:
+    """Return the CloudNativePG clusters that have a source, or None if a source stands for all of them.
+
+    A failed source still covers its volumes, because the failure is reported separately.
+    """
+    clusters = [source.cluster for source in sources if isinstance(source, CnpgDatabaseSource | FailedSource)]
+    if None in clusters:
+        return None
+    return {cluster for cluster in clusters if cluster is not None}

@@ -7,6 +7,7 @@ volumes that shared a node stay together.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cache
@@ -20,9 +21,9 @@ from drkit.common.text_format import printable_name
 from drkit.common.values import Ref, Value
 from drkit.common.waiting import NotReady, wait_for
 from drkit.interfaces.linked_source import PARALLEL_TRANSFERS
-from drkit.sources.volumes import claims
 from drkit.sources.volumes.agent_session import AgentTask
-from drkit.sources.volumes.claims import ClaimAccess, VolumeDirectory
+from drkit.sources.volumes.claim_access import ClaimAccess, VolumeDirectory
+from drkit.sources.volumes.claims import VOLUMES
 from drkit.sources.volumes.details import VolumeDetails
 from drkit.sources.volumes.disk import require_disk
 from drkit.sources.volumes.files import RestoredFiles, archive_arguments, open_repository, spellings
@@ -37,6 +38,8 @@ from drkit.target.cluster_nodes import connect_target_node
 from drkit.target.infrastructure import Infrastructure
 from drkit.target.live_objects import AlsoDeleted, LiveObjects
 from drkit.target.machines import TargetMachines
+
+_log = logging.getLogger(__name__)
 
 SELECTED_NODE = "volume.kubernetes.io/selected-node"
 LOADING_ANNOTATION = "drkit.dev/loading"
@@ -53,10 +56,14 @@ R = TypeVar("R", bound=Value)
 
 
 class _Comparison(Value):
+    """The agent's answer to whether a volume has the files of the backup."""
+
     is_equal: bool
 
 
 class _ClaimStep(Step):
+    """A step that runs the agent in the volume of one claim."""
+
     limit = ConcurrencyLimit("volumes", PARALLEL_TRANSFERS)
 
     claim: Ref
@@ -74,13 +81,19 @@ class _ClaimStep(Step):
         api = admin_api(call)
         machines = call.context.shared(TargetMachines)
         old_node = VolumeDetails.of(call.source).node
-        with ExitStack() as stack:
-            preferred = choose_node(inventory.list_nodes(api), machines.successors().get(old_node, old_node))
-            _bind_claim(api, self.claim, preferred)
-            access = ClaimAccess(api, self.claim, cache(lambda name: connect_target_node(name, call, stack)))
-            with access.open(writable=True, preferred_node=preferred) as directory:
-                if machines.planned and not directory.is_mount:  # a new node has no static volumes yet
+
+        nodes = inventory.list_nodes(api)
+        successor = machines.successors().get(old_node, old_node)
+        preferred_node = choose_node(nodes, successor)
+        _bind_claim(api, self.claim, preferred_node)
+
+        with ExitStack() as connections:
+            access = ClaimAccess(api, self.claim, cache(lambda name: connect_target_node(name, call, connections)))
+
+            with access.open(writable=True, preferred_node=preferred_node) as directory:
+                if machines.planned and not directory.is_mount:  # a new node has no directory for a static volume yet
                     directory.node.pipe(["mkdir", "-m", "0777", "-p", "--", directory.path], (), size=0)
+
                 require_disk(directory)
                 yield directory
                 directory.require_mounted()
@@ -88,7 +101,7 @@ class _ClaimStep(Step):
     def run_agent(
         self, call: StepCall, directory: VolumeDirectory, function: str, result: type[R], **arguments: object
     ) -> R:
-        """Run a task of the agent on the step's archive."""
+        """Run the agent's ``MODULE:FUNCTION`` on the step's archive, and return its answer as a ``result``."""
         source = call.source
         context = call.context
         task = AgentTask(
@@ -98,6 +111,7 @@ class _ClaimStep(Step):
             total=source.size,
             stall_seconds=context.config.stall_timeout,
         )
+
         with open_repository(call.vault, source) as repository:
             agent = NodeAgent(
                 config=context.config,
@@ -134,26 +148,39 @@ class LoadVolume(_ClaimStep):
         api = admin_api(call)
         path = claim_path(self.claim)
         restore_id = call.context.restore_id
+
         with self.open_claim(call) as directory:
             was_interrupted = fields.text(api.get(path), "metadata", "annotations", LOADING_ANNOTATION) == restore_id
-            if not was_interrupted and _has_files(directory):
+            if was_interrupted:
+                _log.info("continuing to fill %s: this restore has begun with it earlier", self.claim)
+            elif _has_files(directory):
                 return self._keep_files(call, directory)
-            api.patch(path, {"metadata": {"annotations": {LOADING_ANNOTATION: restore_id}}})
-            self.report_problems(call, self.run_agent(call, directory, "extract:load", RestoredFiles))
+
+            api.patch(path, _annotation_patch(LOADING_ANNOTATION, restore_id))
+            restored = self.run_agent(call, directory, "extract:load", RestoredFiles)
+            self.report_problems(call, restored)
+
         if directory.is_unpinned and len(call.context.plan.machines) > 1:
             node = directory.node.name
             call.warn(f"{self.source} is a hostPath with its files only on {node}: pin its pods to that node")
-        admin_api(call).patch(path, {"metadata": {"annotations": {LOADING_ANNOTATION: None}}})
+
+        admin_api(call).patch(path, _annotation_patch(LOADING_ANNOTATION, None))
         return _COMPARED
 
     def _keep_files(self, call: StepCall, directory: VolumeDirectory) -> StepResult:
-        if call.is_retry and self.run_agent(call, directory, "extract:is_loaded", _Comparison).is_equal:
-            return _COMPARED
+        """Accept a volume with files if it is the old one, or if an earlier attempt has filled it. Change nothing."""
+        if call.is_retry:
+            comparison = self.run_agent(call, directory, "extract:is_loaded", _Comparison)
+            if comparison.is_equal:
+                _log.info("not loading %s again: its files match the backup", self.claim)
+                return _COMPARED
+
         if not self.survived:
             raise RestoreFailed(
                 f"the volume of {self.claim} is not empty; nothing was changed",
                 "stop what writes to it and move its files away, then continue with --resume",
             )
+
         call.warn(f"{self.source} is not loaded: its volume still has its files")
         return StepResult(skipped=True)
 
@@ -165,41 +192,52 @@ class MergeFiles(_ClaimStep):
     loads_source = True
 
     paths: tuple[str, ...] = ()
+    """The files and directories to restore, from the volume's root. Empty for all files."""
 
     def describe(self) -> str:
         return f"restore {', '.join(self.paths) or 'all files'} into the volume; read them back"
 
     def list_changes(self, context: RestoreContext) -> Iterator[PlannedChange]:
-        (namespace, name) = self.claim
-        files = ", ".join(self.paths) or "all files"
+        namespace, name = self.claim
         live = context.shared(LiveObjects)
         claim = live.get(namespace, claim_path(self.claim))
+
         is_deleted = claim is None or bool(fields.at(claim, "metadata", "deletionTimestamp"))
-        selector = f"manifests/{namespace}/PersistentVolumeClaim/{name}"
         if is_deleted and namespace not in context.plan.namespaces:
+            selector = f"manifests/{namespace}/PersistentVolumeClaim/{name}"
             raise AlsoDeleted(f"the claim {self.claim}", selector, self.source)
-        if not fields.text(claim, "spec", "volumeName"):
+
+        files = ", ".join(self.paths) or "all files"
+        has_volume = bool(fields.text(claim, "spec", "volumeName"))
+        if not has_volume:
             yield PlannedChange(f"restore {files} into volume {self.claim}")
             return
-        added = "are deleted" if context.request.is_revert else "stay"
+
+        effect = "added files are deleted" if context.request.is_revert else "added files stay"
         yield PlannedChange(
-            f"overwrite {files} in volume {self.claim}; added files {added}",
+            f"overwrite {files} in volume {self.claim}; {effect}",
             overwrites=self.source,
             needs_pods=is_deleted or self._is_found_by_pods(live.api),  # a deleted claim goes with its last pod
         )
 
     def _is_found_by_pods(self, api: KubeApi) -> bool:
-        """Return whether the volume is a hostPath that may be on any of several nodes."""
+        """Return whether only its pods show where the volume is: a hostPath that may be on any of several nodes."""
         try:
-            _, location = ClaimAccess(api, self.claim, lambda _: None).read()
+            _, location = ClaimAccess(api, self.claim, connect=lambda _: None).read()
         except SourceFailed as error:
             raise PreflightFailed(error.message, error.hint, transient=error.transient) from error
-        return location is not None and not location.node and len(inventory.list_nodes(api)) > 1
+
+        is_unpinned = location is not None and not location.node
+        return is_unpinned and len(inventory.list_nodes(api)) > 1
 
     def run(self, call: StepCall) -> StepResult:
         request = call.context.request
-        # A rehearsal's namespace is its own, and an undo has saved the volume.
-        prefer = request.volumes if request.policies.existing_data is ExistingData.PROTECT else FROM_BACKUP
+
+        # Where a file differs, --volumes decides. A rehearsal and an undo always take the backup: the first has a
+        # namespace of its own, and the second has saved the volume.
+        is_protected = request.policies.existing_data is ExistingData.PROTECT
+        prefer = request.volumes if is_protected else FROM_BACKUP
+
         with self.open_claim(call) as directory:
             restored = self.run_agent(
                 call,
@@ -211,21 +249,26 @@ class MergeFiles(_ClaimStep):
                 prefer=prefer,
                 exact=request.is_revert,
             )
+
         self.report_problems(call, restored)
         call.note(f"{self.source}: files restored: {restored.files}")
+
+        keeps_changed_files = prefer == KEEP_EXISTING
         if restored.kept:
-            kept = "added or changed" if prefer == KEEP_EXISTING else "added"
-            call.warn(f"{self.source}: kept what was {kept} since the backup: {printable_name(restored.kept)}")
-        return StepResult(unverified=bool(restored.kept) and prefer == KEEP_EXISTING)
+            change = "added or changed" if keeps_changed_files else "added"
+            call.warn(f"{self.source}: kept what was {change} since the backup: {printable_name(restored.kept)}")
+
+        return StepResult(unverified=bool(restored.kept) and keeps_changed_files)
 
 
 class ReattachVolumes(Step):
-    """Frees ``PendingData.reattached_volumes`` from the old servers."""
+    """Frees ``PendingData.reattached_volumes`` from the old Hetzner servers."""
 
     action = "reattach-volumes"
     title = "take over Hetzner volumes: {volumes}"
 
     volumes: str
+    """Their ids and claims, for the title."""
 
     @property
     def can_be_given_up(self) -> bool:
@@ -240,20 +283,31 @@ def _bind_claim(api: KubeApi, claim: Ref, node_name: str) -> None:
     """Have the claim's volume provisioned, and raise ``RestoreFailed`` unless it is bound in time."""
 
     def check_bound() -> None:
-        obj = get_if_exists(api, claim_path(claim))
-        if obj is None:
+        live_claim = get_if_exists(api, claim_path(claim))
+        if live_claim is None:
             raise PrerequisiteRefused(f"claim {claim} not found", "create the claim")
-        if name := fields.text(obj, "spec", "volumeName"):
-            volumes = list_if_served(api, claims.VOLUMES)
-            if any(fields.name(volume) == name and fields.mapping(volume, "spec", "claimRef") for volume in volumes):
-                return
-        elif not fields.text(obj, "metadata", "annotations", SELECTED_NODE):
-            # On every round: a CSI provisioner removes the annotation after a failure.
-            patch_if_exists(api, claim_path(claim), {"metadata": {"annotations": {SELECTED_NODE: node_name}}})
+
+        volume_name = fields.text(live_claim, "spec", "volumeName")
+        if volume_name and _is_claimed(api, volume_name):
+            return
+
+        # This is checked on every round, because a CSI provisioner removes the annotation after a failure.
+        if not volume_name and not fields.text(live_claim, "metadata", "annotations", SELECTED_NODE):
+            patch_if_exists(api, claim_path(claim), _annotation_patch(SELECTED_NODE, node_name))
         raise NotReady
 
     hint = "check kubectl describe pvc and the provisioner's log, then continue with --resume"
     wait_for(f"a volume for {claim} on {node_name}", check_bound, seconds=_BIND_SECONDS, error=RestoreFailed, hint=hint)
+
+
+def _is_claimed(api: KubeApi, volume_name: str) -> bool:
+    volumes = list_if_served(api, VOLUMES)
+    return any(fields.name(volume) == volume_name and fields.mapping(volume, "spec", "claimRef") for volume in volumes)
+
+
+def _annotation_patch(name: str, value: str | None) -> Object:
+    """Return the merge patch that sets an annotation, or with None removes it."""
+    return {"metadata": {"annotations": {name: value}}}
 
 
 def choose_node(nodes: list[Object], preferred: str) -> str:
@@ -262,17 +316,21 @@ def choose_node(nodes: list[Object], preferred: str) -> str:
     Raises:
         RestoreFailed: no node is schedulable.
     """
-    by_name: dict[str, Any] = {str(node["metadata"]["name"]): node.get("spec") or {} for node in nodes}
-    if preferred in by_name:
+    specs_by_name: dict[str, Any] = {str(node["metadata"]["name"]): node.get("spec") or {} for node in nodes}
+    if preferred in specs_by_name:
         return preferred
-    for name, spec in sorted(by_name.items()):
-        taints = {taint.get("effect") for taint in spec.get("taints") or []}
-        if not spec.get("unschedulable") and not taints & _BLOCKING_TAINT_EFFECTS:
+
+    for name, spec in sorted(specs_by_name.items()):
+        is_tainted = any(taint.get("effect") in _BLOCKING_TAINT_EFFECTS for taint in spec.get("taints") or [])
+        if not spec.get("unschedulable") and not is_tainted:
+            _log.info("preferring the node %s for a volume: the cluster has no node %s", name, preferred)
             return name
+
     raise RestoreFailed("no schedulable node for the volume", "check the nodes' taints: kubectl get nodes")
 
 
 def _has_files(directory: VolumeDirectory) -> bool:
+    """Return whether the volume has more than ``lost+found``. If it cannot be listed, assume that it has."""
     result = directory.node.run(["sh", "-c", _FIRST_ENTRY_SCRIPT, "sh", directory.path], deadline=_PROBE_SECONDS)
     return result.status != 0 or bool(result.stdout)
 

@@ -1,14 +1,17 @@
-"""Deciding which volumes that outlived the cluster stay bound to their claims."""
+"""Deciding which volumes that outlived the cluster stay bound to their claims.
+
+A network volume may have newer data than the backup, so a rebuild *reuses* it if it can. Otherwise the volume is
+*replaced*: its claim gets a new one, and the old storage is left alone.
+"""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from functools import cached_property
 
 from drkit.cluster.kube.restorable import NODE_STORAGE
-from drkit.cluster.topology import (
-    hetzner_resources,
-)
+from drkit.cluster.topology import hetzner_resources
 from drkit.common.errors import PreflightFailed
 from drkit.common.values import Ref
 from drkit.providers import factory
@@ -19,12 +22,14 @@ from drkit.steps.plan_draft import PlanDraft
 from drkit.steps.request import FROM_BACKUP, KEEP_EXISTING, RestoreMode
 from drkit.target.infrastructure import HETZNER
 
+_log = logging.getLogger(__name__)
+
 HETZNER_DRIVER = "csi.hetzner.cloud"
 USE_BACKUP_HINT = "to fill new volumes from the backup instead, add --volumes backup"
 
 
 class OldVolumes:
-    """The network volumes of the old cluster, by claim. The storage of a replaced one is left alone.
+    """The network volumes of the old cluster, by claim. There are none unless the restore is a rebuild.
 
     Raises:
         PreflightFailed: a volume may still exist, but cannot be attached to the target.
@@ -34,67 +39,102 @@ class OldVolumes:
         self._draft = draft
         self._request = draft.request
         self._target = draft.target
+
         self.reused: dict[Ref, NetworkVolume] = {}
         self.replaced: dict[Ref, NetworkVolume] = {}
-        for entry in draft.topology.get("volumes", ()) if draft.mode.is_rebuild else ():
+        if not draft.mode.is_rebuild:
+            return
+
+        for entry in draft.topology.get("volumes", ()):
             volume = NetworkVolume(**entry)
-            claim = Ref.parse(entry["claim"])
-            (self.reused if self._should_reuse(claim, volume) else self.replaced)[claim] = volume
+            claim = Ref.parse(volume.claim)
+
+            if self._should_reuse(claim, volume):
+                _log.info("reusing the volume %s of %s: it does not depend on the old nodes", volume.name, claim)
+                self.reused[claim] = volume
+            else:
+                self.replaced[claim] = volume
 
     def has_no_replacement(self, claim: Ref) -> bool:
         """Return whether a claim loses a static volume, which nothing provisions again."""
         return claim in self.replaced and not _is_replaceable(self.replaced[claim])
 
     def _should_reuse(self, claim: Ref, volume: NetworkVolume) -> bool:
-        is_copy = not self._draft.policies.succeeds_old_cluster or is_disposable(self._target.provider)
-        if is_copy or any(name in volume.driver for name in NODE_STORAGE):
+        is_for_practice = not self._draft.policies.succeeds_old_cluster or is_disposable(self._target.provider)
+        if is_for_practice:
+            _log.info("not reusing the volume %s of %s: the new cluster is only for practice", volume.name, claim)
             return False
+
+        if _is_on_nodes(volume):
+            _log.info("not reusing the volume %s of %s: its data was on the old nodes", volume.name, claim)
+            return False
+
+        if reason := self._reason_for_new_volume(claim, volume):
+            self._draft.warn(f"{claim} gets a new volume ({reason}); the old volume {volume.handle} is left alone")
+            return False
+
+        if volume.driver == HETZNER_DRIVER:
+            return self._can_reattach(volume)
+        return True
+
+    def _reason_for_new_volume(self, claim: Ref, volume: NetworkVolume) -> str | None:
+        """Return why this request replaces a volume that may be intact, or None if it does not."""
         has_dumps = any(name.startswith(f"database/{volume.cnpg}/") for name in self._draft.selected)
         if volume.cnpg and (self._draft.mode is RestoreMode.MANIFESTS or has_dumps):
-            reason = "PostgreSQL is restored from its backup"
-        elif self._request.renamed(claim) != claim:
-            reason = "its namespace is renamed"
-        elif self._request.volumes == FROM_BACKUP and _is_replaceable(volume):
-            reason = "--volumes backup"
-        else:
-            return volume.driver != HETZNER_DRIVER or self._can_reattach(volume)
-        self._draft.warn(f"{claim} gets a new volume ({reason}); the old volume {volume.handle} is left alone")
-        return False
+            return "PostgreSQL is restored from its backup"
 
-    @cached_property
-    def _at_provider(self) -> Mapping[str, ProviderVolume]:
-        return factory.list_hetzner_volumes(self._draft.config, self._request.target)
+        if self._request.renamed(claim) != claim:
+            return "its namespace is renamed"
+        if self._request.volumes == FROM_BACKUP and _is_replaceable(volume):
+            return "--volumes backup"
+        return None
 
     def _can_reattach(self, volume: NetworkVolume) -> bool:
+        """Return False only if a Hetzner volume is missing. Any other obstacle is an error, so the user decides."""
         label = f"Hetzner volume {volume.handle} of {volume.claim}"
-        required = self._request.volumes == KEEP_EXISTING
+        is_required = self._request.volumes == KEEP_EXISTING
+
         if self._target.provider != HETZNER:
-            if required:
+            if is_required:
                 return True
             raise PreflightFailed(
                 f"cannot tell whether {label} can be attached: the target's provider is not hetzner",
                 "if the hosts are in its project and location, detach it and add --volumes existing; "
                 + USE_BACKUP_HINT,
             )
-        current = self._at_provider.get(volume.handle)
+
+        current = self._hetzner_volumes.get(volume.handle)
         if current is None:
-            if required:
+            if is_required:
                 raise PreflightFailed(f"{label} not found in the project", "check the token, or omit --volumes")
             self._draft.warn(f"{label} not found in the target's project: the claim gets a new volume")
             return False
+
         if self._target.location not in {None, current.location}:
             raise PreflightFailed(
                 f"{label} is in {current.location}, and cannot be attached to servers in {self._target.location}",
                 f"set the target's location to {current.location}; {USE_BACKUP_HINT}",
             )
-        old_servers = {server["id"] for server in hetzner_resources(self._draft.topology, "servers")}
-        if old_servers and current.server not in {None, *old_servers}:
+
+        old_server_ids = {server["id"] for server in hetzner_resources(self._draft.topology, "servers")}
+        if old_server_ids and current.server not in {None, *old_server_ids}:
             raise PreflightFailed(
                 f"{label} is attached to server {current.server}, which the backed-up cluster did not have",
                 f"if nothing uses it, run hcloud volume detach {volume.handle}; {USE_BACKUP_HINT}",
             )
+
         return True
+
+    @cached_property
+    def _hetzner_volumes(self) -> Mapping[str, ProviderVolume]:
+        """The volumes in the target's project, by id."""
+        return factory.list_hetzner_volumes(self._draft.config, self._request.target)
+
+
+def _is_on_nodes(volume: NetworkVolume) -> bool:
+    """Return whether the volume's driver keeps its data on the cluster's own disks, as Longhorn does."""
+    return any(name in volume.driver for name in NODE_STORAGE)
 
 
 def _is_replaceable(volume: NetworkVolume) -> bool:
-    return volume.dynamic or any(name in volume.driver for name in (HETZNER_DRIVER, *NODE_STORAGE))
+    return volume.dynamic or HETZNER_DRIVER in volume.driver or _is_on_nodes(volume)

@@ -10,7 +10,7 @@ import pytest
 from drkit.common.errors import SourceFailed
 from drkit.common.values import Ref
 from drkit.config.volume_section import VolumeHooks
-from drkit.sources.volumes.claims import ClaimAccess
+from drkit.sources.volumes.claim_access import ClaimAccess
 from drkit.sources.volumes.hooks import quiet_moment
 from tests.support.kube.command_pod import CommandPod, command_pod
 from tests.support.waiting import until

@@ -25,7 +25,7 @@ from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.base import WatchedProcess
 from drkit.common.errors import BackupFailed, DrkitError
 from drkit.config.sections import Server, Target
-from drkit.sources.volumes.claims import ClaimAccess
+from drkit.sources.volumes.claim_access import ClaimAccess
 from drkit.vault.points.signing import load_verifier
 from drkit.vault.site import Site
 from tests.support.k3s.directory_node import DirectoryNode

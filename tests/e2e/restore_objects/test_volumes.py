@@ -11,7 +11,7 @@ from drkit.sources.objects.restore.apply import apply
 from drkit.sources.objects.restore.selection import spool_objects
 from drkit.sources.objects.restore.verification import verify_objects
 from drkit.sources.volumes import claims
-from drkit.sources.volumes.claims import build_mount_pod
+from drkit.sources.volumes.claim_access import build_mount_pod
 from tests.support.lab.planes import plane
 from tests.support.waiting import until
 

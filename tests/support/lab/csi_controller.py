@@ -20,7 +20,7 @@ from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.kubeconfig import parse_remote_kubeconfig
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.common.errors import DrkitError
-from drkit.sources.volumes import claims
+from drkit.sources.volumes import claim_access, claims
 from drkit.sources.volumes.steps import SELECTED_NODE
 from drkit_lab.hetzner_api.project_state import SimulatedProject
 from drkit_lab.k3s.standin.agent import PAUSE_IMAGE
@@ -140,7 +140,7 @@ class CsiController:
         elif not attachment["status"]["attached"] and volume["server"] in {None, server}:
             api.patch(path, {"metadata": {"finalizers": ["external-attacher/csi-hetzner-cloud"]}})
             # The real k3s has this image. Without it, the temporary pod would contact a registry.
-            tag = f"k3s ctr images tag --force {PAUSE_IMAGE} {claims._IMAGE}"
+            tag = f"k3s ctr images tag --force {PAUSE_IMAGE} {claim_access._IMAGE}"
             self._run(node, f"{{ [ -d {_DISKS} ] || {tag}; }} && mkdir -p {_DISKS}/{handle}/lost+found")
             if volume["server"] is None and handle in self._archives:
                 self._run(node, f"tar -x -C {_DISKS}", self._archives[handle])
