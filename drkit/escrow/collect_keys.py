@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Iterable, Mapping
 from dataclasses import KW_ONLY, dataclass
 from functools import partial
@@ -29,12 +30,13 @@ from drkit.vault.points.model import SourceArchives
 from drkit.vault.points.signing import load_verifier
 
 SIGNING_KEY = "signing_key"
-TOKEN = "k3s-token"  # noqa: S105 - a name
+TOKEN = "k3s-token"  # noqa: S105 - the name of an item
+
 _NOT_REQUESTED = "not requested"
 _IMPLICIT_SSH_KEY = "it is not set, so drkit uses ssh-agent or ~/.ssh; set it in drkit.yaml and export again"
-_VOLATILE = ("known_hosts", "kubeconfig")
-"""Files that change often without making the escrow outdated."""
-_DESCRIPTIONS = {
+_VOLATILE_KEYS = ("known_hosts", "kubeconfig")
+"""The files of these settings change often, which does not make the escrow outdated."""
+_DESCRIPTION_BY_KEY = {
     "passphrase": "the passphrase of a vault",
     "key": "an SSH private key",
     "key_file": "a Borg key",
@@ -45,18 +47,7 @@ _DESCRIPTIONS = {
     "kubeconfig": "the cluster's kubeconfig",
 }
 
-
-@dataclass(frozen=True)
-class _Collected:
-    """An item that has no file name yet. ``config_path`` is empty if ``drkit.yaml`` does not mention it."""
-
-    config_path: KeyPath
-    name: str
-    description: str
-    content: bytes
-    _: KW_ONLY
-    essential: bool = True
-    track_changes: bool = True
+_log = logging.getLogger(__name__)
 
 
 def collect_key_material(config: Config, config_text: str) -> KeyMaterial:
@@ -68,233 +59,285 @@ def collect_key_material(config: Config, config_text: str) -> KeyMaterial:
     """
     vaults = open_vaults(config)
     collector = _Collector(config)
-    escrowed_vaults = [
-        collector.add_vault(str(name), vault, vaults[str(name)]) for name, vault in config.vaults.items()
-    ]
+
+    for name, vault_config in config.vaults.items():
+        collector.add_host_keys(str(name), vault_config)
+        collector.add_repository(str(name), vault_config, vaults[str(name)])
     for reference in find_secret_references(config):
         collector.add_reference(reference)
-    public_keys = collector.add_signing_key()
+    collector.add_signing_key()
     collector.add_k3s_token(vaults)
-    return _build_material(config, config_text, escrowed_vaults, public_keys, collector)
+
+    return collector.build_material(config_text)
 
 
 def collect_local_key_material(config: Config, config_text: str) -> KeyMaterial:
-    """Collect only the items that need no vault, server or command. Report the others as missing.
+    """Collect only the items that need no vault, node or command. List the others as missing.
+
+    The signing key and its public keys are always listed as missing, even if they were collected.
 
     Raises:
         ConfigurationError: a local key is invalid.
     """
     collector = _Collector(config)
-    for name, vault in config.vaults.items():
-        if vault.is_remote and name not in config.derived_vaults:
-            collector.add_host_keys(str(name), vault)
-        collector.missing.append(MissingItem(name=f"vaults.{name}.borg-key", reason=_NOT_REQUESTED))
+
+    for name, vault_config in config.vaults.items():
+        collector.add_host_keys(str(name), vault_config)
+        collector.add_missing(f"vaults.{name}.borg-key", _NOT_REQUESTED)
+
     for reference in find_secret_references(config):
-        if reference.config_path[-1] == "key_file" or (
-            isinstance(reference.value, Secret) and reference.value.command is not None
-        ):
-            collector.missing.append(MissingItem(name=reference.name, reason=_NOT_REQUESTED))
+        is_borg_key = reference.config_path[-1] == "key_file"
+        needs_command = isinstance(reference.value, Secret) and reference.value.command is not None
+        if is_borg_key or needs_command:
+            collector.add_missing(reference.name, _NOT_REQUESTED)
         else:
             collector.add_reference(reference)
-    public_keys: tuple[str, ...] = ()
+
     if config.signing_key.command is None:
-        public_keys = collector.add_signing_key()
-    collector.missing += [
-        MissingItem(name=item_name, reason=_NOT_REQUESTED) for item_name in (SIGNING_KEY, f"{SIGNING_KEY}.pub", TOKEN)
-    ]
-    return _build_material(config, config_text, [], public_keys, collector)
+        collector.add_signing_key()
+    for item_name in (SIGNING_KEY, f"{SIGNING_KEY}.pub", TOKEN):
+        collector.add_missing(item_name, _NOT_REQUESTED)
+
+    return collector.build_material(config_text)
 
 
-def _build_material(
-    config: Config, text: str, vaults: list[EscrowedVault], public_keys: tuple[str, ...], collector: _Collector
-) -> KeyMaterial:
-    names = assign_file_names(item.name for item in collector.items)
-    files = {item.config_path: names[item.name] for item in collector.items if item.config_path}
-    # Set even if the signing key is missing: the public keys are looked up next to its path.
-    bundled_config = rewrite_config_paths(text, config, {(SIGNING_KEY,): f"{KEYS}/{SIGNING_KEY}", **files})
-    items = [
-        EscrowItem(
-            CONFIG,
-            "the configuration, with secrets as file paths",
-            CONFIG,
-            bundled_config.encode(),
-            fingerprint_input=canonical_config(config),
+@dataclass(frozen=True)
+class _CollectedItem:
+    """An ``EscrowItem`` that has no file name yet."""
+
+    name: str
+    description: str
+    content: bytes
+    config_path: KeyPath = ()
+    """The setting that will point to the item's file. Empty if ``drkit.yaml`` has none for it."""
+    _: KW_ONLY
+    essential: bool = True
+    track_changes: bool = True
+
+    def stored_in(self, file: str) -> EscrowItem:
+        return EscrowItem(
+            name=self.name,
+            description=self.description,
+            file=file,
+            content=self.content,
+            essential=self.essential,
+            fingerprint_input=self.content if self.track_changes else b"",
         )
-    ]
-    items += [
-        EscrowItem(
-            item.name,
-            item.description,
-            names[item.name],
-            item.content,
-            essential=item.essential,
-            fingerprint_input=item.content if item.track_changes else b"",
-        )
-        for item in collector.items
-    ]
-    return KeyMaterial(config.cluster.name, tuple(vaults), public_keys, tuple(items), tuple(collector.missing))
-
-
-def canonical_config(config: Config) -> bytes:
-    """Return the settings without defaults, so that a new setting in an upgrade does not make a bundle outdated."""
-    document = config.model_dump(mode="json", exclude_defaults=True, exclude={"kubernetes"})  # no restore needs it
-    return json.dumps(document, sort_keys=True).encode()
 
 
 class _Collector:
+    """Gathers the parts of a ``KeyMaterial``. An item that is not available is listed as missing, with the reason."""
+
     def __init__(self, config: Config) -> None:
         self._config = config
-        self.items: list[_Collected] = []
-        self.missing: list[MissingItem] = []
+        self._vaults: list[EscrowedVault] = []
+        self._public_keys: tuple[str, ...] = ()
+        self._items: list[_CollectedItem] = []
+        self._missing: list[MissingItem] = []
 
-    def add_vault(self, name: str, config: VaultConfig, vault: BorgVault) -> EscrowedVault:
-        """Add a vault's Borg key and host keys."""
-        if config.is_remote and name not in self._config.derived_vaults:
-            self.add_host_keys(name, config)
+    def add_missing(self, name: str, reason: str) -> None:
+        self._missing.append(MissingItem(name=name, reason=reason))
+
+    def add_host_keys(self, name: str, config: VaultConfig) -> None:
+        """Add only this vault's host keys: the rest of known_hosts is irrelevant and changes often."""
+        # A derived vault uses the SSH settings of its parent.
+        if not config.is_remote or name in self._config.derived_vaults:
+            return
+
+        config_path = ("vaults", name, "ssh", "known_hosts")
+        item_name = ".".join(config_path)
+        lines = "".join(f"{key.line}\n" for key in host_keys.known_host_keys(config.url, config.ssh))
+        if lines:
+            description = f"the host keys of the vault {name}"
+            self._items.append(_CollectedItem(item_name, description, lines.encode(), config_path))
+        elif config.ssh.known_hosts is None:
+            self.add_missing(item_name, "the vault's host key is not in known_hosts")
+
+        if config.ssh.key is None:
+            self.add_missing(f"vaults.{name}.ssh.key", _IMPLICIT_SSH_KEY)
+
+    def add_repository(self, name: str, config: VaultConfig, vault: BorgVault) -> None:
+        """Add a vault's Borg key, and describe the present state of its repository."""
+        item_name = f"vaults.{name}.borg-key"
         try:
             info = vault.info()
         except NoRepository:
             if name not in self._config.unused_vaults:
-                self.missing.append(MissingItem(name=f"vaults.{name}.borg-key", reason="there is no repository yet"))
-            return EscrowedVault(name=name, url=config.url)
-        key = register_secret(vault.export_key())
-        config_path: KeyPath = (
-            () if info.uses_repokey or name in self._config.derived_vaults else ("vaults", name, "key_file")
-        )
-        self._add(
-            f"vaults.{name}.borg-key", f"the passphrase-protected Borg key of vault {name}", key.encode(), config_path
-        )
+                self.add_missing(item_name, "there is no repository yet")
+            self._vaults.append(EscrowedVault(name=name, url=config.url))
+            return
+
+        # Borg finds a repokey in the repository, and a derived vault has no settings of its own.
+        config_path: KeyPath = ()
+        if not info.uses_repokey and name not in self._config.derived_vaults:
+            config_path = ("vaults", name, "key_file")
+
+        borg_key = register_secret(vault.export_key())
+        description = f"the passphrase-protected Borg key of vault {name}"
+        self._items.append(_CollectedItem(item_name, description, borg_key.encode(), config_path))
+
         points = sealed_point_ids(slug(self._config.cluster.name), (archive.name for archive in vault.archives()))
-        return EscrowedVault(
+        escrowed = EscrowedVault(
             name=name,
             url=config.url,
             repository_id=info.repository_id,
             encryption=info.encryption,
             newest_point=max(points, default=""),
         )
-
-    def add_host_keys(self, name: str, config: VaultConfig) -> None:
-        """Add only this vault's host keys: the rest of known_hosts is irrelevant and changes often."""
-        config_path = ("vaults", name, "ssh", "known_hosts")
-        lines = "".join(f"{key.line}\n" for key in host_keys.known_host_keys(config.url, config.ssh))
-        if lines:
-            self._add(".".join(config_path), f"the host keys of the vault {name}", lines.encode(), config_path)
-        elif config.ssh.known_hosts is None:
-            self.missing.append(
-                MissingItem(name=".".join(config_path), reason="the vault's host key is not in known_hosts")
-            )
-        if config.ssh.key is None:
-            self.missing.append(MissingItem(name=f"vaults.{name}.ssh.key", reason=_IMPLICIT_SSH_KEY))
+        self._vaults.append(escrowed)
 
     def add_reference(self, reference: SecretReference) -> None:
-        if reference.config_path[0] == SIGNING_KEY or any(
-            item.config_path == reference.config_path for item in self.items
-        ):
+        """Add what a setting refers to, unless the setting has an item already or is the signing key."""
+        section = reference.config_path[0]
+        is_collected = any(item.config_path == reference.config_path for item in self._items)
+        if section == SIGNING_KEY or is_collected:
             return
-        key = str(reference.config_path[-1])
+
         try:
             content = read_reference(reference)
         except ConfigurationError as error:
-            self.missing.append(
-                MissingItem(name=reference.name, reason=error.message.removeprefix(f"{reference.name}: "))
-            )
+            self.add_missing(reference.name, error.message.removeprefix(f"{reference.name}: "))
             return
-        self._add(
-            reference.name,
-            _DESCRIPTIONS.get(key, "a secret"),
-            content,
-            reference.config_path,
-            essential=reference.config_path[0] in {"vaults", "copies"} or key == "token",
-            track_changes=key not in _VOLATILE,
-        )
 
-    def add_signing_key(self) -> tuple[str, ...]:
-        """Add the signing key and the trusted public keys, and return the public keys."""
-        public = tuple(sorted(load_verifier(self._config).keys))
-        signer = signing.existing_signer(self._config)
-        if signer is None:
-            self.missing.append(
-                MissingItem(name=SIGNING_KEY, reason="not found on this machine; the first backup creates it")
-            )
+        key = str(reference.config_path[-1])
+        collected = _CollectedItem(
+            name=reference.name,
+            description=_DESCRIPTION_BY_KEY.get(key, "a secret"),
+            content=content,
+            config_path=reference.config_path,
+            essential=section in {"vaults", "copies"} or key == "token",
+            track_changes=key not in _VOLATILE_KEYS,
+        )
+        self._items.append(collected)
+
+    def add_signing_key(self) -> None:
+        """Add the private signing key, and all trusted public keys."""
+        self._public_keys = tuple(sorted(load_verifier(self._config).keys))
+
+        if signing.existing_signer(self._config) is None:
+            self.add_missing(SIGNING_KEY, "not found on this machine; the first backup creates it")
         else:
-            private = secrets.fetch(self._config.signing_key, SIGNING_KEY)
-            self._add(SIGNING_KEY, "the key that signs recovery points", f"{private}\n".encode(), (SIGNING_KEY,))
-        if public:
-            lines = "".join(f"{key}\n" for key in public).encode()
-            self._add(f"{SIGNING_KEY}.pub", "the public keys that verify recovery points", lines)
-        return public
+            private_key = secrets.fetch(self._config.signing_key, SIGNING_KEY)
+            content = f"{private_key}\n".encode()
+            description = "the key that signs recovery points"
+            self._items.append(_CollectedItem(SIGNING_KEY, description, content, config_path=(SIGNING_KEY,)))
+
+        if self._public_keys:
+            content = "".join(f"{key}\n" for key in self._public_keys).encode()
+            description = "the public keys that verify recovery points"
+            self._items.append(_CollectedItem(f"{SIGNING_KEY}.pub", description, content))
 
     def add_k3s_token(self, vaults: Mapping[str, BorgVault]) -> None:
-        """Add the token from the newest recovery point that has one, or else from a server."""
+        """Add the token from the newest recovery point that has one, or else from a k3s server."""
         cluster = self._config.cluster
         if not cluster.is_configured:
             return
+
         if cluster.ssh.key is None:
-            self.missing.append(MissingItem(name="cluster.ssh.key", reason=_IMPLICIT_SSH_KEY))
+            self.add_missing("cluster.ssh.key", _IMPLICIT_SSH_KEY)
+
         try:
-            token = token_from_backup(self._config, vaults) or _token_from_servers(self._config)
+            token = token_from_backup(self._config, vaults)
+            if not token:
+                _log.info("asking the k3s servers for their token, because no recovery point has it")
+                token = _token_from_k3s_servers(self._config)
         except (DrkitError, DeadlineExceeded) as error:
-            self.missing.append(MissingItem(name=TOKEN, reason=str(error)))
+            self.add_missing(TOKEN, str(error))
             return
+
         if not token:
-            self.missing.append(MissingItem(name=TOKEN, reason="not found in any recovery point or on any server"))
+            self.add_missing(TOKEN, "not found in any recovery point or on any server")
             return
+
         register_secret(token)
         register_secret(k3s.token_password(token))
-        self._add(TOKEN, "the k3s token, required to restore the datastore", f"{token}\n".encode())
+        description = "the k3s token, required to restore the datastore"
+        self._items.append(_CollectedItem(TOKEN, description, f"{token}\n".encode()))
 
-    def _add(
-        self,
-        name: str,
-        description: str,
-        content: bytes,
-        config_path: KeyPath = (),
-        *,
-        essential: bool = True,
-        track_changes: bool = True,
-    ) -> None:
-        self.items.append(
-            _Collected(config_path, name, description, content, essential=essential, track_changes=track_changes)
+    def build_material(self, config_text: str) -> KeyMaterial:
+        """Give each item a file, and add a ``drkit.yaml`` whose settings point to these files."""
+        file_by_name = assign_file_names(item.name for item in self._items)
+        key_items = [item.stored_in(file_by_name[item.name]) for item in self._items]
+
+        # The signing key gets a path even if it is missing, because the public keys are looked up next to it.
+        file_by_setting: dict[KeyPath, str] = {(SIGNING_KEY,): f"{KEYS}/{SIGNING_KEY}"}
+        for item in self._items:
+            if item.config_path:
+                file_by_setting[item.config_path] = file_by_name[item.name]
+
+        config_item = EscrowItem(
+            name=CONFIG,
+            description="the configuration, with secrets as file paths",
+            file=CONFIG,
+            content=rewrite_config_paths(config_text, self._config, file_by_setting).encode(),
+            fingerprint_input=canonical_config(self._config),
+        )
+
+        return KeyMaterial(
+            cluster=self._config.cluster.name,
+            vaults=tuple(self._vaults),
+            public_keys=self._public_keys,
+            items=(config_item, *key_items),
+            missing=tuple(self._missing),
         )
 
 
+def canonical_config(config: Config) -> bytes:
+    """Return, as JSON, the settings whose change makes a bundle outdated.
+
+    Defaults are left out, so that a new setting in a later drkit changes nothing. So is the section ``kubernetes``,
+    which no restore needs.
+    """
+    document = config.model_dump(mode="json", exclude_defaults=True, exclude={"kubernetes"})
+    return json.dumps(document, sort_keys=True).encode()
+
+
 def read_reference(reference: SecretReference) -> bytes:
-    """Return the content of a secret or a key file, or raise ``ConfigurationError``."""
+    """Return the bytes of a key file, or the value of a secret followed by a newline.
+
+    Raises:
+        ConfigurationError: the secret or the file cannot be read, or the file is too large for a bundle.
+    """
     if isinstance(reference.value, Secret):
-        return f"{secrets.fetch(reference.value, reference.name)}\n".encode()
+        secret = secrets.fetch(reference.value, reference.name)
+        return f"{secret}\n".encode()
+
     file = reference.value
-    name = reference.name
     try:
         with file.open("rb") as stream:
             content = stream.read(MAX_ITEM_BYTES + 1)
     except OSError as error:
-        raise ConfigurationError(f"{name}: {file} cannot be read: {error.strerror}") from error
+        raise ConfigurationError(f"{reference.name}: {file} cannot be read: {error.strerror}") from error
+
     if len(content) > MAX_ITEM_BYTES:
-        raise ConfigurationError(f"{name}: {file} is larger than {MAX_ITEM_BYTES} bytes")
+        raise ConfigurationError(f"{reference.name}: {file} is larger than {MAX_ITEM_BYTES} bytes")
     return content
 
 
 def token_from_backup(config: Config, vaults: Mapping[str, Vault]) -> str:
-    """Return the k3s token from the newest point with server files, or an empty string.
+    """Return the k3s token from the newest point with the files of a k3s server, or an empty string.
 
     Raises:
-        VerificationFailed: the server files do not match their descriptor.
+        VerificationFailed: these files do not match their descriptor.
     """
     try:
         contents = catalog.read_catalog(config.cluster.name, vaults, load_verifier(config))
     except NoRepository:
         return ""
+
     for point in contents.points:
-        copies = SourceArchives(point.usable(point.summary.complete_sources))
-        if token := copies.with_fallback(partial(_find_token, copies, vaults), lambda _: None):
+        sources = SourceArchives(point.usable(point.summary.complete_sources))
+        token = sources.with_fallback(partial(_find_token, sources, vaults), warn=lambda _: None)
+        if token:
             return token
+
     return ""
 
 
-def _find_token(copies: SourceArchives, vaults: Mapping[str, Vault]) -> str:
+def _find_token(sources: SourceArchives, vaults: Mapping[str, Vault]) -> str:
     from drkit.sources.k3s.server_files import read_stored_token  # noqa: PLC0415 - only an export needs it
 
-    for source in copies.values():
+    for source in sources.values():
         if source.kind != ServerFiles.name:
             continue
         if token := read_stored_token(vaults[source.vault], source):
@@ -303,40 +346,49 @@ def _find_token(copies: SourceArchives, vaults: Mapping[str, Vault]) -> str:
     return ""
 
 
-def _token_from_servers(config: Config) -> str:
-    for server in map(inspect_server, start_discovery(config).servers):
+def _token_from_k3s_servers(config: Config) -> str:
+    for node in start_discovery(config).servers:
+        server = inspect_server(node)
         if token := server.token or server.settings.token:
             return token
+
     return ""
 
 
 def assign_file_names(names: Iterable[str]) -> dict[str, str]:
-    """Return a unique path in the bundle for each item name."""
+    """Return a unique path in the bundle for each item name, such as ``keys/vaults.cluster.passphrase``.
+
+    Different names can become equal when unsafe characters are replaced. The later ones then end in ``-2``, ``-3``, ….
+    """
     paths: dict[str, str] = {}
     for name in names:
-        safe_name = key_file_name(name)
-        taken = set(paths.values())
+        preferred_path = f"{KEYS}/{key_file_name(name)}"
+        taken_paths = set(paths.values())
+
+        path = preferred_path
         number = 1
-        path = f"{KEYS}/{safe_name}"
-        while path in taken:
+        while path in taken_paths:
             number += 1
-            path = f"{KEYS}/{safe_name}-{number}"
+            path = f"{preferred_path}-{number}"
+
         paths[name] = path
+
     return paths
 
 
 def rewrite_config_paths(text: str, config: Config, files: Mapping[KeyPath, str]) -> str:
     """Return the text of ``drkit.yaml`` with each setting in ``files`` pointing into the bundle."""
-    secret_paths = {
-        reference.config_path for reference in find_secret_references(config) if isinstance(reference.value, Secret)
-    }
-    changes: dict[KeyPath, Any] = {
-        path: {"file": file} if path in secret_paths else file for path, file in files.items()
-    }
-    # A relative vault path would resolve differently in the bundle.
-    changes |= {
-        ("vaults", str(name), "url"): vault.url
-        for name, vault in config.vaults.items()
-        if not vault.is_remote and name not in config.derived_vaults
-    }
+    references = find_secret_references(config)
+    secret_settings = {reference.config_path for reference in references if isinstance(reference.value, Secret)}
+
+    # A secret is written as {file: PATH}, and a key file as just its path.
+    changes: dict[KeyPath, Any] = {}
+    for setting, file in files.items():
+        changes[setting] = {"file": file} if setting in secret_settings else file
+
+    # A relative path of a vault would resolve differently in the bundle, so the resolved path replaces it.
+    for name, vault in config.vaults.items():
+        if not vault.is_remote and name not in config.derived_vaults:
+            changes["vaults", str(name), "url"] = vault.url
+
     return edit_config(text, changes)

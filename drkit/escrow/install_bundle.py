@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
-from contextlib import suppress
-from itertools import count
 from pathlib import Path
 
 from drkit.common import state
@@ -12,6 +11,7 @@ from drkit.common.config_location import user_config_directory
 from drkit.common.errors import ConfigurationError, WrongKey
 from drkit.common.progress import Confirm
 from drkit.config.loader import load_config
+from drkit.config.model import Config
 from drkit.config.references import find_secret_references
 from drkit.config.sections import Secret
 from drkit.escrow import bundle
@@ -21,67 +21,144 @@ from drkit.vault.points.archive_names import slug
 
 _IDENTITY_PATTERNS = ("*escrow*key*", "*identity*")
 
+_log = logging.getLogger(__name__)
+
 
 def find_identity(file: Path) -> Path | None:
-    """Return a private key that opens a bundle: beside it, in the working directory or in ``~/.ssh``."""
+    """Look for a private key that opens a bundle: beside it, in the working directory, and in ``~/.ssh``.
+
+    Raises:
+        ConfigurationError: the bundle cannot be read.
+        VerificationFailed: the file is damaged or is not a bundle.
+    """
     encrypted = read_encrypted_bundle(file)
-    nearby = [path for place in (file.parent, Path()) for pattern in _IDENTITY_PATTERNS for path in place.glob(pattern)]
-    for candidate in filter(Path.is_file, (*nearby, *Path.home().glob(".ssh/id_*"))):
-        with suppress(ConfigurationError, WrongKey):
-            bundle.decrypt(encrypted, bundle.read_identity(candidate))
+
+    candidates: list[Path] = []
+    for directory in (file.parent, Path()):
+        for pattern in _IDENTITY_PATTERNS:
+            candidates.extend(directory.glob(pattern))
+    candidates.extend(Path.home().glob(".ssh/id_*"))
+
+    for candidate in candidates:
+        if candidate.is_file() and _opens_bundle(candidate, encrypted):
             return candidate
+
+    _log.info("none of %d possible key files opens %s", len(candidates), file)
     return None
 
 
+def _opens_bundle(key_file: Path, encrypted: bytes) -> bool:
+    try:
+        bundle.decrypt(encrypted, bundle.read_identity(key_file))
+    except (ConfigurationError, WrongKey):
+        return False
+    return True
+
+
 def install_bundle(escrow: Bundle, file: Path, confirm: Confirm, *, scratch: Path | None = None) -> Path:
-    """Return the bundle's ``drkit.yaml`` in a lasting directory. One from an earlier call keeps its changes.
+    """Extract a bundle into the user's configuration directory, and return the path of its ``drkit.yaml``.
+
+    If the same bundle was installed before, that installation is used, with all changes that were made to it.
 
     Args:
-        scratch: a temporary directory to use instead of creating the lasting one.
+        file: the encrypted file that ``escrow`` came from.
+        confirm: is called before anything is written, if the bundle's configuration runs commands.
+        scratch: a temporary directory to extract into instead. Nothing is recorded then.
     """
     directory = _lasting_directory(escrow.manifest.cluster, {MANIFEST: escrow.files[MANIFEST]})
-    if not (directory / CONFIG).exists():
-        if commands := configured_commands(escrow):
-            confirm(f"a public key is enough to forge a bundle, and this one runs: {'; '.join(commands)}")
-        directory = scratch / "escrow" if scratch else directory
-        extract_files(escrow.files, directory)
-        if not scratch:
-            record_extracted(escrow, file, directory)
+    if (directory / CONFIG).exists():
+        _log.info("using %s: this bundle was installed there before", directory)
+        return directory / CONFIG
+
+    if commands := configured_commands(escrow):
+        confirm(f"a public key is enough to forge a bundle, and this one runs: {'; '.join(commands)}")
+
+    if scratch:
+        temporary_directory = scratch / "escrow"
+        extract_files(escrow.files, temporary_directory)
+        return temporary_directory / CONFIG
+
+    extract_files(escrow.files, directory)
+    record_extracted(escrow, file, directory)
     return directory / CONFIG
 
 
 def keep_opened_bundle(file: Path) -> Path:
-    """Copy a bundle that was opened in memory to a lasting directory, and return the ``drkit.yaml`` to use.
+    """Copy a bundle that was opened in memory, as in ``/dev/shm``, to the user's configuration directory.
 
     The old ``drkit.yaml`` becomes a link, so that commands and processes that still name it follow.
+
+    Returns:
+        The ``drkit.yaml`` to use from now on. That is ``file``, resolved, if it belongs to no such bundle, or if the
+        configuration directory is in memory too.
     """
     file = file.resolve()
-    opened = file.parent
     config = load_config(file)
-    if not (opened / MANIFEST).exists() or not state.is_in_memory(file) or state.is_in_memory(user_config_directory()):
+
+    is_bundle_in_memory = (file.parent / MANIFEST).exists() and state.is_in_memory(file)
+    if not is_bundle_in_memory or state.is_in_memory(user_config_directory()):
         return file
-    # Not the entire directory: by now it may contain the identity, or extracted dumps.
-    values = (reference.value for reference in find_secret_references(config))
-    named = [value.file if isinstance(value, Secret) else value for value in values]
-    paths = (path.resolve() for path in (opened / MANIFEST, opened / README, *opened.glob(f"{KEYS}/*"), *named) if path)
-    inside = (path for path in paths if path.is_relative_to(opened) and path.is_file())
-    files = {str(path.relative_to(opened)): path.read_bytes() for path in inside} | {CONFIG: file.read_bytes()}
-    lasting = _lasting_directory(config.cluster.name, files) / CONFIG
-    if not lasting.exists():
-        extract_files(files, lasting.parent)
+
+    files = _read_files_to_keep(config, file)
+    lasting_file = _lasting_directory(config.cluster.name, files) / CONFIG
+    if not lasting_file.exists():
+        _log.info("copying the opened bundle to %s: a reboot empties %s", lasting_file.parent, file.parent)
+        extract_files(files, lasting_file.parent)
+
+    # The link is renamed into place, so that the old path is never missing.
     link = file.with_name(f".{file.name}.link")
     link.unlink(missing_ok=True)
-    link.symlink_to(lasting)
+    link.symlink_to(lasting_file)
     link.replace(file)
-    return lasting
+
+    return lasting_file
+
+
+def _read_files_to_keep(config: Config, config_file: Path) -> dict[str, bytes]:
+    """Return, by relative path, the files of an opened bundle and the secrets that were configured beside them.
+
+    The rest of the directory is left behind: by now it may contain the identity, or extracted dumps.
+    """
+    directory = config_file.parent
+    candidates = [directory / MANIFEST, directory / README, *directory.glob(f"{KEYS}/*")]
+    for reference in find_secret_references(config):
+        secret_file = reference.value.file if isinstance(reference.value, Secret) else reference.value
+        if secret_file is not None:
+            candidates.append(secret_file)
+
+    files = {}
+    for candidate in candidates:
+        path = candidate.resolve()
+        if path.is_relative_to(directory) and path.is_file():
+            files[str(path.relative_to(directory))] = path.read_bytes()
+
+    files[CONFIG] = config_file.read_bytes()
+    return files
 
 
 def _lasting_directory(cluster: str, files: Mapping[str, bytes]) -> Path:
-    """Return the first directory that is unused or has these files. Commands find the first one without --config."""
+    """Return the first directory that is unused, or that has these files already.
 
-    def is_usable(directory: Path) -> bool:
-        same = ((directory / name).is_file() and (directory / name).read_bytes() == files[name] for name in files)
-        return not any(directory.glob("*")) or all(same)
-
+    The first choice is the user's configuration directory, which commands find without ``--config``. Its
+    subdirectories ``CLUSTER-1``, ``CLUSTER-2``, … follow.
+    """
     base = user_config_directory()
-    return next(filter(is_usable, (base / f"{slug(cluster)}-{number}" if number else base for number in count())))
+
+    directory = base
+    number = 0
+    while not _is_unused_or_has(directory, files):
+        number += 1
+        directory = base / f"{slug(cluster)}-{number}"
+
+    return directory
+
+
+def _is_unused_or_has(directory: Path, files: Mapping[str, bytes]) -> bool:
+    if not any(directory.glob("*")):
+        return True
+
+    for name, content in files.items():
+        path = directory / name
+        if not path.is_file() or path.read_bytes() != content:
+            return False
+    return True

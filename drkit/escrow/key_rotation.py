@@ -9,7 +9,9 @@ public signing key is added to ``trusted_keys`` before the new one is installed,
 
 from __future__ import annotations
 
-from contextlib import ExitStack, suppress
+import logging
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from secrets import token_urlsafe
 
@@ -27,17 +29,20 @@ from drkit.vault.borg import BorgVault, repository_from_config
 from drkit.vault.points import archive_names, signing
 from drkit.vault.points.descriptor import linked_repositories
 
-_PASSPHRASE_BYTES = 32
 NEXT_SUFFIX = ".next"
+"""Added to the name of a secret's file, for the new secret while a rotation is under way."""
 PREVIOUS_SUFFIX = ".before"
-"""Suffixes of the files with the pending secret and with earlier passphrases (one per line)."""
+"""Added to the name of a passphrase's file, for the earlier passphrases, one on each line."""
+_PASSPHRASE_BYTES = 32
+
+_log = logging.getLogger(__name__)
 
 
 def replace_passphrase(config: Config, name: str, reporter: Reporter) -> list[str]:
     """Change the passphrase of all vaults that share the named vault's passphrase file.
 
     Returns:
-        The names of the changed vaults.
+        The names of the changed vaults. A vault without a repository has nothing to change, and is left out.
 
     Raises:
         UsageError: there is no such vault.
@@ -46,81 +51,110 @@ def replace_passphrase(config: Config, name: str, reporter: Reporter) -> list[st
         VaultLocked: another process is using a vault.
     """
     file = _passphrase_file(config, name)
-    sharing = [
-        str(vault_name)
-        for vault_name, vault in config.vaults.items()
-        if vault.passphrase.file and vault.passphrase.file.resolve() == file
-    ]
     pending = file.with_name(file.name + NEXT_SUFFIX)
     setting = f"vaults.{name}.passphrase"
-    with ExitStack() as stack:
-        for vault_name in sharing:
-            locked = _open_vault(config, vault_name, "")
-            wait = locked.repository.lock_wait
-            stack.enter_context(local_state.acquire_vault_lock(locked, "changing its passphrase", wait, reporter))
+    vault_names = _vaults_with_passphrase_file(config, file)
+
+    with _lock_vaults(config, vault_names, reporter):
         old = secrets.fetch(Secret(file=file), setting)
         new = secrets.fetch(Secret(file=pending), setting) if pending.exists() else ""
-        changed = {
-            vault_name: is_changed
-            for vault_name in sharing
-            if (is_changed := _has_new_passphrase(config, vault_name, old, new)) is not None
-        }
+        is_changed_by_vault = _read_progress(config, vault_names, old, new)
+
         if new:
             reporter.note(f"resuming the interrupted rotation with {pending}")
         else:
             reporter.note(f"writing the new passphrase into {pending}")
             new = _generate_passphrase(file, pending, setting)
-        for vault_name, is_changed in changed.items():
-            if not is_changed:
-                _change_linked_passphrases(config, vault_name, old, new, reporter)
-                reporter.note(f"vault {vault_name}: changing the passphrase")
-                _open_vault(config, vault_name, old).change_passphrase(new)
-        for vault_name in changed:
+
+        for vault_name, is_changed in is_changed_by_vault.items():
+            if is_changed:
+                _log.info("skipping vault %s: the interrupted rotation has changed it", vault_name)
+                continue
+
+            # The vault comes last, so a vault with the new passphrase has no linked repository left to change.
+            _change_linked_passphrases(config, vault_name, old, new, reporter)
+            reporter.note(f"vault {vault_name}: changing the passphrase")
+            _open_vault(config, vault_name, old).change_passphrase(new)
+
+        for vault_name in is_changed_by_vault:
             reporter.note(f"vault {vault_name}: testing the new passphrase")
             _open_vault(config, vault_name, new).info()
-        previous = file.with_name(file.name + PREVIOUS_SUFFIX)
-        _save_old_passphrase(file, previous, old)
+
+        previous = _save_old_passphrase(file, old)
         reporter.note(f"replacing {file} with {pending}; the old passphrase is saved in {previous}")
         pending.replace(file)
         state.sync_directory(file.parent)
-    return list(changed)
 
-
-def _change_linked_passphrases(config: Config, name: str, old: str, new: str, reporter: Reporter) -> None:
-    """Change the passphrases that are derived from a vault's, for all clusters that use the vault."""
-    before = _open_vault(config, name, old)
-    after = _open_vault(config, name, new)
-    descriptors = [item.name for item in before.archives() if item.name.endswith(f".{archive_names.DESCRIPTOR}")]
-    repositories = set(written_repositories(before, archive_names.slug(config.cluster.name)).read())
-    for comment in before.comments(descriptors).values():
-        with suppress(VerificationFailed):
-            repositories |= linked_repositories(comment)
-    for repository in sorted(repositories):
-        reporter.note(f"vault {name}: changing the passphrase of the repository {repository}")
-        try:
-            before.linked(repository).change_passphrase(after.linked(repository).passphrase)
-        except WrongKey:
-            after.linked(repository).info()  # the interrupted rotation has changed it
-        except NoRepository:
-            continue
+    return list(is_changed_by_vault)
 
 
 def _passphrase_file(config: Config, name: str) -> Path:
     vault_config = config.vaults.get(name)
     if vault_config is None:
         raise UsageError(f"there is no vault {name}", f"configured vaults: {', '.join(map(str, config.vaults))}")
+
     if vault_config.passphrase.file is None:
         raise ConfigurationError(
             f"vaults.{name}.passphrase comes from an environment variable or a command, which drkit cannot change",
             "configure a file for the rotation, then copy the new passphrase to your secret store",
         )
+
     return vault_config.passphrase.file.resolve()
 
 
-def _save_old_passphrase(file: Path, previous: Path, old: str) -> None:
-    """Save the passphrase: a vault that is not in this drkit.yaml may have shared the file."""
-    lines = previous.read_text(encoding="utf-8").splitlines() if previous.exists() else []
-    state.write_durably(previous, "\n".join([*(line for line in lines if line != old), old, ""]), like=file)
+def _vaults_with_passphrase_file(config: Config, file: Path) -> list[str]:
+    names = []
+    for name, vault in config.vaults.items():
+        if vault.passphrase.file and vault.passphrase.file.resolve() == file:
+            names.append(str(name))
+    return names
+
+
+@contextmanager
+def _lock_vaults(config: Config, names: list[str], reporter: Reporter) -> Iterator[None]:
+    with ExitStack() as locks:
+        for name in names:
+            vault = _open_vault(config, name, passphrase="")  # the lock is on this machine, and needs none
+            wait = vault.repository.lock_wait
+            locks.enter_context(local_state.acquire_vault_lock(vault, "changing its passphrase", wait, reporter))
+
+        yield
+
+
+def _open_vault(config: Config, name: str, passphrase: str) -> BorgVault:
+    return BorgVault(name, repository_from_config(config.vaults[name]), passphrase)
+
+
+def _read_progress(config: Config, names: list[str], old: str, new: str) -> dict[str, bool]:
+    """Return, for each of the vaults that has a repository, whether it uses the ``new`` passphrase already.
+
+    ``new`` is empty unless an earlier rotation was interrupted.
+
+    Raises:
+        WrongKey: neither passphrase opens a vault.
+    """
+    is_changed_by_vault = {}
+    for name in names:
+        try:
+            _open_vault(config, name, old).info()
+        except NoRepository:
+            _log.info("skipping vault %s: it has no repository yet", name)
+        except WrongKey:
+            if not new or not _accepts_passphrase(config, name, new):
+                raise
+            is_changed_by_vault[name] = True
+        else:
+            is_changed_by_vault[name] = False
+
+    return is_changed_by_vault
+
+
+def _accepts_passphrase(config: Config, name: str, passphrase: str) -> bool:
+    try:
+        _open_vault(config, name, passphrase).info()
+    except WrongKey:
+        return False
+    return True
 
 
 def _generate_passphrase(file: Path, pending: Path, setting: str) -> str:
@@ -129,34 +163,52 @@ def _generate_passphrase(file: Path, pending: Path, setting: str) -> str:
         state.write_durably(pending, token_urlsafe(_PASSPHRASE_BYTES) + "\n", like=file)
     except OSError as error:
         raise ConfigurationError(f"{pending}: cannot be written: {error.strerror}; nothing was changed") from error
+
     return secrets.fetch(Secret(file=pending), setting)
 
 
-def _open_vault(config: Config, name: str, passphrase: str) -> BorgVault:
-    return BorgVault(name, repository_from_config(config.vaults[name]), passphrase)
+def _change_linked_passphrases(config: Config, name: str, old: str, new: str, reporter: Reporter) -> None:
+    """Change the repositories beside a vault, such as those of volumes, whose passphrases derive from the vault's."""
+    before = _open_vault(config, name, old)
+    after = _open_vault(config, name, new)
 
-
-def _has_new_passphrase(config: Config, name: str, old: str, new: str) -> bool | None:
-    """Return whether a vault already uses ``new``, or None if it has no repository yet.
-
-    ``new`` is empty unless an earlier rotation was interrupted.
-
-    Raises:
-        WrongKey: neither passphrase opens the vault.
-    """
-    try:
-        _open_vault(config, name, old).info()
-    except NoRepository:
-        return None
-    except WrongKey as error:
-        if not new:
-            raise
+    for repository in sorted(_list_linked_repositories(config, before)):
+        reporter.note(f"vault {name}: changing the passphrase of the repository {repository}")
         try:
-            _open_vault(config, name, new).info()
+            before.linked(repository).change_passphrase(after.linked(repository).passphrase)
         except WrongKey:
-            raise error from None
-        return True
-    return False
+            # An interrupted rotation must have changed it. This raises again if that is not so.
+            after.linked(repository).info()
+        except NoRepository:
+            _log.info("skipping the repository %s: it does not exist", repository)
+
+
+def _list_linked_repositories(config: Config, vault: BorgVault) -> set[str]:
+    """Return those that this machine has recorded, and those that a descriptor of any cluster in the vault names."""
+    descriptor_suffix = f".{archive_names.DESCRIPTOR}"
+    descriptors = [archive.name for archive in vault.archives() if archive.name.endswith(descriptor_suffix)]
+
+    repositories = set(written_repositories(vault, archive_names.slug(config.cluster.name)).read())
+    for comment in vault.comments(descriptors).values():
+        with suppress(VerificationFailed):
+            repositories |= linked_repositories(comment)
+
+    return repositories
+
+
+def _save_old_passphrase(file: Path, old: str) -> Path:
+    """Add a passphrase to the earlier ones of ``file``, and return where they are.
+
+    A vault that is not in this ``drkit.yaml`` may have shared the file, and would still need the old passphrase.
+    """
+    previous = file.with_name(file.name + PREVIOUS_SUFFIX)
+    saved = previous.read_text(encoding="utf-8").splitlines() if previous.exists() else []
+
+    passphrases = [passphrase for passphrase in saved if passphrase != old]
+    passphrases.append(old)
+
+    state.write_durably(previous, "\n".join(passphrases) + "\n", like=file)
+    return previous
 
 
 class RotatedKeys(Value):
@@ -179,54 +231,64 @@ def replace_signing_key(config_file: Path, reporter: Reporter) -> RotatedKeys:
             "signing_key comes from an environment variable or a command, which drkit cannot change",
             "replace the key by hand and add the old public key to trusted_keys",
         )
-    key = config.signing_key.file.resolve()
-    if not key.exists():
-        raise WrongKey(f"cannot rotate the signing key: {key} not found", "the first backup creates it")
-    pending = key.with_name(key.name + NEXT_SUFFIX)
-    old = _read_public_key(config, key)
+
+    key_file = config.signing_key.file.resolve()
+    if not key_file.exists():
+        raise WrongKey(f"cannot rotate the signing key: {key_file} not found", "the first backup creates it")
+
+    pending = key_file.with_name(key_file.name + NEXT_SUFFIX)
+    old_public = _public_key_of(config, key_file)
+
     try:
         if pending.exists():
             reporter.note(f"resuming the interrupted rotation with {pending}")
         else:
             reporter.note(f"writing the new key into {pending}")
-            state.write_durably(pending, signing.generate_signing_key(), like=key)
-        new = _read_public_key(config, pending)
-        _add_trusted_keys(config_file, config, (signing.load_verifier(config).keys | {old}) - {new}, reporter)
-        public_path = signing.public_key_path(config.signing_key.file)
-        reporter.note(f"writing the new public key into {public_path}")
-        state.write_durably(public_path, f"{new}\n", like=public_path if public_path.exists() else key)
-        reporter.note(f"replacing {key} with {pending}")
-        pending.replace(key)
-        state.sync_directory(key.parent)
+            state.write_durably(pending, signing.generate_signing_key(), like=key_file)
+        new_public = _public_key_of(config, pending)
+
+        # After an interruption, the public file may have the new key in place of the old one already.
+        earlier_keys = (signing.load_verifier(config).keys | {old_public}) - {new_public}
+        _add_trusted_keys(config_file, config, earlier_keys, reporter)
+
+        public_file = signing.public_key_path(config.signing_key.file)
+        reporter.note(f"writing the new public key into {public_file}")
+        state.write_durably(public_file, f"{new_public}\n", like=public_file if public_file.exists() else key_file)
+
+        reporter.note(f"replacing {key_file} with {pending}")
+        pending.replace(key_file)
+        state.sync_directory(key_file.parent)
     except OSError as error:
         raise ConfigurationError(
             f"signing_key: {error.filename} cannot be written: {error.strerror}", "fix that and run the command again"
         ) from error
-    return RotatedKeys(old=old, new=new)
+
+    return RotatedKeys(old=old_public, new=new_public)
 
 
-def _read_public_key(config: Config, key: Path) -> str:
-    signer = signing.existing_signer(config.model_copy(update={"signing_key": Secret(file=key)}))
+def _public_key_of(config: Config, private_key_file: Path) -> str:
+    config_with_key = config.model_copy(update={"signing_key": Secret(file=private_key_file)})
+    signer = signing.existing_signer(config_with_key)
     assert signer is not None  # noqa: S101 - the file exists
     return signer.public
 
 
 def _add_trusted_keys(file: Path, config: Config, keys: frozenset[str], reporter: Reporter) -> None:
     """Add the keys to ``drkit.yaml``, checking that the edit changes no other setting."""
-    new = sorted(keys - set(config.trusted_keys))
-    if not new:
+    keys_to_add = sorted(keys - set(config.trusted_keys))
+    if not keys_to_add:
         return
+
     reporter.note(f"{file}: adding the old public key to trusted_keys")
     path = file.resolve()
-    directory = path.parent
     text = loader.read_config_text(path)
-    for key in new:
+    for key in keys_to_add:
         text = with_trusted_key(text, key)
-    updated = loader.parse_config(file, text, lambda relative: directory / relative.expanduser())
-    expected = set(config.trusted_keys) | keys
-    if (
-        updated != config.model_copy(update={"trusted_keys": updated.trusted_keys})
-        or set(updated.trusted_keys) != expected
-    ):
-        raise ConfigurationError(f"{file}: cannot edit trusted_keys safely", f"add by hand: {', '.join(new)}")
+
+    edited = loader.parse_config(file, text, resolve=lambda relative: path.parent / relative.expanduser())
+    has_expected_keys = set(edited.trusted_keys) == set(config.trusted_keys) | keys
+    is_otherwise_unchanged = edited == config.model_copy(update={"trusted_keys": edited.trusted_keys})
+    if not (has_expected_keys and is_otherwise_unchanged):
+        raise ConfigurationError(f"{file}: cannot edit trusted_keys safely", f"add by hand: {', '.join(keys_to_add)}")
+
     state.write_durably(path, text, like=path)

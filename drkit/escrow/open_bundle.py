@@ -27,62 +27,51 @@ from drkit.escrow.collect_keys import collect_local_key_material
 from drkit.escrow.export_bundle import ExportRecord, keep_bundle, last_export, needed_to_restore
 
 _MAX_BUNDLE_BYTES = 32 * 1024 * 1024
+_USUAL_BORG_PROGRAM = re.compile(r"borg[-.\d]*")
+"""Such as ``borg`` or ``borg-1.4``."""
 
 
 class OpenedBundle(Value):
-    """The files that were written, and the commands that their configuration ``runs``."""
+    """A bundle that was extracted into a directory."""
 
     directory: Path
     files: list[str]
+    """Paths relative to ``directory``."""
     created: Timestamp
     runs: tuple[str, ...]
+    """The commands in its configuration, which the user must review."""
 
 
 def open_escrow(file: Path, identity: Identity, directory: Path) -> OpenedBundle:
-    """Decrypt a bundle into a new directory."""
+    """Decrypt a bundle into a new or empty directory. No command in the bundle is run.
+
+    Raises:
+        DrkitError: as ``decrypt_bundle``, ``configured_commands`` and ``extract_files`` do.
+    """
     escrow = decrypt_bundle(file, identity)
-    commands = configured_commands(escrow)
+    commands = configured_commands(escrow)  # may refuse the bundle, so it comes before any write
+
     extract_files(escrow.files, directory)
     record_extracted(escrow, file, directory)
+
     return OpenedBundle(directory=directory, files=sorted(escrow.files), created=escrow.manifest.created, runs=commands)
 
 
-def record_opened(escrow: Bundle) -> None:
-    """Record that a private key has opened a bundle, if that is the last export or its paper copy."""
-    manifest = escrow.manifest
-    with suppress(DrkitError, OSError):  # the record is only for drkit status
-        record = last_export(manifest.cluster)
-        last = record.read()
-        if last and last.created == manifest.created and manifest.fingerprints.items() <= last.items.items():
-            record.write(last.replace(opened=SystemClock().now()))
+def decrypt_bundle(file: Path, identity: Identity) -> Bundle:
+    """Decrypt and unpack a bundle in memory, with an age identity or an SSH private key.
 
-
-def record_extracted(escrow: Bundle, file: Path, directory: Path) -> None:
-    """On a machine without an export of its own, record the bundle that is now in ``directory`` as the last one."""
-    record_opened(escrow)
-    manifest = escrow.manifest
-    with suppress(DrkitError, OSError):  # the record is only for drkit status
-        record = last_export(manifest.cluster)
-        if record.read() is None and file.is_file():
-            # The fingerprint of a configuration covers its paths, which have changed.
-            opened = loader.load_config(directory / CONFIG)
-            keep_bundle(opened, read_encrypted_bundle(file).decode(errors="replace"))
-            local = collect_local_key_material(opened, escrow.config)
-            config = fingerprint_items(manifest.cluster, (item for item in local.items if item.name == CONFIG))
-            record.write(
-                ExportRecord(
-                    created=manifest.created,
-                    file=str(file.absolute()),
-                    sha256=hashlib.sha256(read_encrypted_bundle(file)).hexdigest(),
-                    items=manifest.fingerprints | config,
-                    missing=needed_to_restore(manifest.missing),
-                    opened=SystemClock().now(),
-                )
-            )
+    Raises:
+        ConfigurationError: the file cannot be read, or the identity has no usable key.
+        WrongKey: the identity matches no recipient.
+        VerificationFailed: the file is damaged or is not a bundle.
+    """
+    encrypted = read_encrypted_bundle(file)
+    packed = bundle.decrypt(encrypted, identity)
+    return bundle.unpack_bundle(packed)
 
 
 def read_encrypted_bundle(file: Path) -> bytes:
-    """Read an encrypted bundle from a bundle file or from the transcribed lines of a paper copy.
+    """Read an encrypted bundle from a bundle file, or from the transcribed lines of a printed page.
 
     Raises:
         ConfigurationError: the file cannot be read.
@@ -90,29 +79,21 @@ def read_encrypted_bundle(file: Path) -> bytes:
     """
     try:
         with file.open("rb") as stream:
-            text = stream.read(_MAX_BUNDLE_BYTES + 1)
+            content = stream.read(_MAX_BUNDLE_BYTES + 1)
     except OSError as error:
         raise ConfigurationError(f"bundle {file}: cannot be read: {error.strerror}") from error
-    if len(text) > _MAX_BUNDLE_BYTES:
+
+    if len(content) > _MAX_BUNDLE_BYTES:
         raise VerificationFailed(f"{file} is larger than {_MAX_BUNDLE_BYTES} bytes, the limit for a bundle")
-    if bundle.is_encrypted(text):
-        return text
-    plain = text.decode(errors="replace")
-    if not paper_copy.is_paper_copy(plain):
+    if bundle.is_encrypted(content):
+        return content
+
+    transcript = content.decode(errors="replace")
+    if not paper_copy.is_paper_copy(transcript):
         raise VerificationFailed(
             f"{file} is not an escrow bundle", "expected a file from drkit keys export, or the lines of a paper copy"
         )
-    return paper_copy.decode_paper_lines(plain).encode()
-
-
-def decrypt_bundle(file: Path, identity: Identity) -> Bundle:
-    """Decrypt and unpack a bundle with an age identity or an SSH private key.
-
-    Raises:
-        WrongKey: the identity matches no recipient.
-        VerificationFailed: the file is damaged or is not a bundle.
-    """
-    return bundle.unpack_bundle(bundle.decrypt(read_encrypted_bundle(file), identity))
+    return paper_copy.decode_paper_lines(transcript).encode()
 
 
 @contextmanager
@@ -125,64 +106,82 @@ def load_config_in_memory(escrow: Bundle) -> Iterator[Config]:
         VerificationFailed: a vault passphrase is not in the bundle.
     """
     with ExitStack() as stack:
-        paths = {name: stack.enter_context(memory_file(content)) for name, content in escrow.files.items()}
-        config = loader.parse_config(Path(CONFIG), escrow.config, lambda path: paths.get(str(path), path))
+        in_memory = {name: stack.enter_context(memory_file(content)) for name, content in escrow.files.items()}
+        config = loader.parse_config(Path(CONFIG), escrow.config, resolve=lambda path: in_memory.get(str(path), path))
+
         # Bundles are not authenticated, so passphrase commands in them must not be run.
-        bundled = set(paths.values())
+        bundled_files = set(in_memory.values())
         for name, vault in config.vaults.items():
-            if vault.passphrase.file not in bundled:
+            if vault.passphrase.file not in bundled_files:
                 raise VerificationFailed(
                     f"vaults.{name}.passphrase is not in the bundle", "export a new bundle: drkit keys export"
                 )
+
         yield config
 
 
 def configured_commands(escrow: Bundle) -> tuple[str, ...]:
-    """Return the commands that the bundle's configuration would run, each with its setting.
+    """Return the commands that the bundle's configuration would run, each as ``SETTING: COMMAND``.
 
     A public key is enough to forge a bundle, so the user must review these commands.
 
     Raises:
         VerificationFailed: a passphrase is a command, whereas ``drkit keys export`` stores it as a file.
     """
-    config = loader.parse_config(Path(CONFIG), escrow.config, lambda path: path)
-    for vault, vault_config in config.vaults.items():
-        if vault_config.passphrase.command is not None:
+    config = loader.parse_config(Path(CONFIG), escrow.config, resolve=lambda path: path)
+    for vault_name, vault in config.vaults.items():
+        if vault.passphrase.command is not None:
             raise VerificationFailed(
-                f"vaults.{vault}.passphrase is a command, not a file in the bundle; nothing was written",
+                f"vaults.{vault_name}.passphrase is a command, not a file in the bundle; nothing was written",
                 "this bundle may be forged: use another copy. If it is yours and was exported incomplete,"
                 " extract it by hand: age --decrypt -i IDENTITY BUNDLE | tar -xz",
             )
-    lines = [
-        f"{name}: {shlex.join(command) if isinstance(command, list) else command}"
-        for name, command in _command_settings(config)
-        if command
-    ]
-    # Every file, because the configuration can spell the kubeconfig's path in many ways.
+
+    lines = []
+    for setting, command in (*_command_settings(config), *_program_settings(config)):
+        if command:
+            shown = shlex.join(command) if isinstance(command, list) else command
+            lines.append(f"{setting}: {shown}")
+
+    # Every file is examined as a kubeconfig, because the configuration can spell the kubeconfig's path in many ways.
     for name, content in escrow.files.items():
-        lines += [f"{name}: {action}" for action in describe_local_actions(Path(name), content)]
+        for action in describe_local_actions(Path(name), content):
+            lines.append(f"{name}: {action}")
+
     return tuple(lines)
 
 
 def _command_settings(config: Config) -> Iterator[tuple[str, object]]:
-    """Yield each setting that chooses a program to run: here, in a pod, on a new server or on a vault's host."""
+    """Yield the name and value of each setting that can run a command: here, in a pod, or on a new machine."""
     for reference in find_secret_references(config):
         if isinstance(reference.value, Secret):
             yield reference.name, reference.value.command
+
     for index, entry in enumerate(config.command_sources):
         for name, command in entry.commands or ():
             yield f"command_sources.{index}.commands.{name}", command
+
     for name, target in config.targets.items():
-        yield from ((f"targets.{name}.dns", record.command) for record in target.dns if isinstance(record, DnsName))
+        for record in target.dns:
+            if isinstance(record, DnsName):
+                yield f"targets.{name}.dns", record.command
         for key, value in target.k3s.model_dump(exclude_defaults=True).items():
             yield f"targets.{name}.k3s.{key}", value
+
+
+def _program_settings(config: Config) -> Iterator[tuple[str, object]]:
+    """Yield the name and value of each setting that chooses the programs of Borg, PostgreSQL or k3s."""
     for name, vault in config.vaults.items():
-        if not re.fullmatch(r"borg[-.\d]*", vault.remote_path or "borg"):
+        if vault.remote_path and not _USUAL_BORG_PROGRAM.fullmatch(vault.remote_path):
             yield f"vaults.{name}.remote_path", vault.remote_path
+
     if config.verify.bin_dirs:
         yield "verify.bin_dirs", [str(path) for path in config.verify.bin_dirs]
+
     programs = config.postgresql.model_dump(mode="json", include={"bin_dirs", "scratch_image"}, exclude_defaults=True)
-    yield from ((f"postgresql.{key}", value) for key, value in programs.items())
+    for key, value in programs.items():
+        yield f"postgresql.{key}", value
+
     yield "drills.k3s_binary", config.drills.k3s_binary
 
 
@@ -196,20 +195,78 @@ def extract_files(files: Mapping[str, bytes], directory: Path) -> None:
     directory = directory.absolute()
     if directory.exists() and any(directory.iterdir()):
         raise TargetNotEmpty(f"{directory} is not empty; nothing was written", "choose a new directory")
-    partial = directory.with_name(f".{directory.name}.partial")
+
+    staging = directory.with_name(f".{directory.name}.partial")
     try:
-        shutil.rmtree(partial, ignore_errors=True)  # left by a killed run
-        partial.mkdir(mode=0o700, parents=True)
+        shutil.rmtree(staging, ignore_errors=True)  # a killed run may have left it
+        staging.mkdir(mode=0o700, parents=True)
         for name, content in files.items():
-            path = partial / name
-            path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-                file.write(content)
-                file.flush()
-                os.fsync(file.fileno())
-        partial.replace(directory)
+            _write_private_file(staging / name, content)
+
+        staging.replace(directory)
         state.sync_directory(directory.parent)
     except OSError as error:
         raise ConfigurationError(f"--output {directory}: cannot be written: {error.strerror}") from error
     finally:
-        shutil.rmtree(partial, ignore_errors=True)
+        shutil.rmtree(staging, ignore_errors=True)
+
+
+def _write_private_file(path: Path, content: bytes) -> None:
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    with os.fdopen(descriptor, "wb") as file:
+        file.write(content)
+        file.flush()
+        os.fsync(file.fileno())
+
+
+def record_opened(escrow: Bundle) -> None:
+    """Record that a private key has opened a bundle, if that is the last export from this machine."""
+    manifest = escrow.manifest
+    with suppress(DrkitError, OSError):  # the record is only for drkit status
+        record_file = last_export(manifest.cluster)
+        last = record_file.read()
+        if last is None:
+            return
+
+        # A subset is enough, because a printed bundle may have only the essential items.
+        has_exported_items = manifest.fingerprints.items() <= last.items.items()
+        if last.created == manifest.created and has_exported_items:
+            record_file.write(last.replace(opened=SystemClock().now()))
+
+
+def record_extracted(escrow: Bundle, file: Path, directory: Path) -> None:
+    """Record that the bundle in ``file`` was opened into ``directory``.
+
+    On a machine without an export of its own, it becomes the last export.
+    """
+    record_opened(escrow)
+
+    with suppress(DrkitError, OSError):  # the record is only for drkit status
+        has_own_export = last_export(escrow.manifest.cluster).read() is not None
+        if not has_own_export and file.is_file():  # a pipe cannot be read again
+            _record_as_last_export(escrow, file, directory)
+
+
+def _record_as_last_export(escrow: Bundle, file: Path, directory: Path) -> None:
+    manifest = escrow.manifest
+    config = loader.load_config(directory / CONFIG)
+
+    encrypted = read_encrypted_bundle(file)
+    keep_bundle(config, encrypted.decode(errors="replace"))
+
+    # The fingerprint of a configuration covers its paths. These have changed, so it is computed again.
+    material = collect_local_key_material(config, escrow.config)
+    config_items = [item for item in material.items if item.name == CONFIG]
+    fingerprints = manifest.fingerprints | fingerprint_items(manifest.cluster, config_items)
+
+    record = ExportRecord(
+        created=manifest.created,
+        file=str(file.absolute()),
+        sha256=hashlib.sha256(encrypted).hexdigest(),
+        items=fingerprints,
+        missing=needed_to_restore(manifest.missing),
+        opened=SystemClock().now(),
+    )
+    last_export(manifest.cluster).write(record)
