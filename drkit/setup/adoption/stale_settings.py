@@ -19,29 +19,46 @@ from drkit.target.machines import CreatedMachine
 
 
 def find_stale_settings(config: Config, file: Path, history: RestoreHistory) -> Iterator[Finding]:
-    """Yield a warning for each of them, given the configuration after the switch."""
-    for message, hint in _review(config, file, history):
-        yield Finding(severity=Severity.WARNING, subject="settings", message=message, hint=hint)
-
-
-def _review(config: Config, file: Path, history: RestoreHistory) -> Iterator[tuple[str, str]]:
-    name = history.plan.target
-    target = config.targets.get(name, Target())
-    if moved := [entry.name for entry, _ in find_moved_databases(config, history)]:
-        yield (
-            f"backups still read {', '.join(moved)} at the old address",
+    """Yield a warning for each setting to review. ``config`` is the configuration after the switch."""
+    moved_names = [moved.entry.name for moved in find_moved_databases(config, history)]
+    if moved_names:
+        yield _warning(
+            f"backups still read {', '.join(moved_names)} at the old address",
             "once your applications use the restored copy, stop the old server; then: drkit adopt",
         )
-    if target.datastore_endpoint or target.databases or (target.servers and not target.creates_servers):
-        yield f"targets.{name} is now in use", "give it unused servers or databases for the next disaster"
-    if not history.plan.machines:
-        return
+
+    name = history.plan.target
+    target = config.targets.get(name, Target())
+    uses_existing_machines = bool(target.servers) and not target.creates_servers
+    if target.datastore_endpoint or target.databases or uses_existing_machines:
+        yield _warning(f"targets.{name} is now in use", "give it unused servers or databases for the next disaster")
+
+    if history.plan.machines:
+        yield from _check_other_config(config, file, history)
+        yield from _check_tokens(config, target, history)
+
+
+def _check_other_config(config: Config, file: Path, history: RestoreHistory) -> Iterator[Finding]:
+    """Warn if another file on this machine owns the cluster's name, and has not adopted the restore."""
     owner = find_name_owner(config.cluster.name, besides=file)
-    if owner and owner[1].cluster.restored_by != history.restore_id:
-        yield f"{owner[0]} still names the old servers", f"drkit adopt --config {shlex.quote(str(owner[0]))}"
-    servers = {created.server.name for created in CreatedMachine.all_of(history).values()}
-    for key, token in {"cluster.token": config.cluster.token, "drills.token": config.drills.token}.items():
-        if token and target.provider == HETZNER and target.token not in (None, token):
+    if owner and owner.config.cluster.restored_by != history.restore_id:
+        hint = f"drkit adopt --config {shlex.quote(str(owner.file))}"
+        yield _warning(f"{owner.file} still names the old servers", hint)
+
+
+def _check_tokens(config: Config, target: Target, history: RestoreHistory) -> Iterator[Finding]:
+    """Warn of tokens for the old Hetzner project. A target with a token of its own may have built in another one."""
+    if target.provider != HETZNER or target.token is None:
+        return
+
+    new_servers = {created.server.name for created in CreatedMachine.all_of(history).values()}
+    tokens = {"cluster.token": config.cluster.token, "drills.token": config.drills.token}
+    for key, token in tokens.items():
+        if token and token != target.token:
             listed = project.read_project(secrets.fetch(token, key), project.cloud_endpoint())["servers"]
-            if servers.isdisjoint(server["name"] for server in listed):
-                yield f"{key} does not see the new servers", "replace it with a token of their project"
+            if new_servers.isdisjoint(server["name"] for server in listed):
+                yield _warning(f"{key} does not see the new servers", "replace it with a token of their project")
+
+
+def _warning(message: str, hint: str) -> Finding:
+    return Finding(severity=Severity.WARNING, subject="settings", message=message, hint=hint)

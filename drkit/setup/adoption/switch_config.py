@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import base64
 import json
+import logging
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
@@ -37,136 +38,213 @@ from drkit.steps.target_lock import lock_target
 from drkit.target.machines import CreatedMachine, ip_family
 
 _LOGIN_SECONDS = 30.0
+_HTTPS_PORT = 443
+_API_SERVER_NAME = "kubernetes"
+"""Every API server's certificate has this name, whereas it may not have the public address."""
+
+_log = logging.getLogger(__name__)
 
 
 def switch_config(file: Path, history: RestoreHistory) -> None:
-    """Make the restore's servers those of the configuration, unless that was done before.
+    """Make the restore's nodes and databases those of the configuration, unless that was done before.
 
     Raises:
-        NodeUnreachable: the first server does not accept the login. ``drkit.yaml`` is unchanged.
+        NodeUnreachable: the first k3s server does not accept the login. ``drkit.yaml`` is unchanged.
     """
     with lock_target(history.plan.target):
         config = loader.load_config(file)
-        if history.plan.machines and config.cluster.restored_by != history.restore_id:
+
+        if config.cluster.restored_by == history.restore_id:
+            _log.info("keeping the cluster's settings: they were switched to restore %s before", history.restore_id)
+        elif history.plan.machines:
             changes = _Switch(file, config, history).prepare()
-            before = loader.read_settings(loader.read_config_text(file), changes)
-            _previous_settings(file, history.restore_id).write(list(before.items()))
+
+            previous = loader.read_settings(loader.read_config_text(file), changes)
+            _previous_settings(file, history.restore_id).write(list(previous.items()))
             loader.update_config(file, changes)
-        follow_lost_databases(file, history, _directory(file, history.restore_id))
+
+        follow_lost_databases(file, history, _adoption_directory(file, history.restore_id))
 
 
 def revert_config(file: Path, restore_id: str) -> bool:
-    """Revert the settings that the adoption of a restore has changed, and return whether there were any."""
+    """Point the configuration back at the cluster from before a restore. The entries of ``databases`` stay as they are.
+
+    Returns:
+        Whether anything was reverted. Nothing is, unless this restore is the one that the configuration has adopted.
+    """
     file = file.resolve()
     previous = _previous_settings(file, restore_id).read()
     if not previous or loader.load_config(file).cluster.restored_by != restore_id:
         return False
+
+    changes = dict(previous)
     # This sorts after the restore's id, so that the next backups count as those of the current cluster.
-    loader.update_config(file, dict(previous) | {("cluster", "restored_by"): f"{restore_id}-reverted"})
+    changes["cluster", "restored_by"] = f"{restore_id}-reverted"
+
+    loader.update_config(file, changes)
     return True
 
 
-def _directory(file: Path, restore_id: str) -> Path:
+def _adoption_directory(file: Path, restore_id: str) -> Path:
     return file.parent / "adopted" / f"{file.stem}-{restore_id}"
 
 
 def _previous_settings(file: Path, restore_id: str) -> StateFile[list[tuple[KeyPath, Any]]]:
-    return StateFile(_directory(file, restore_id) / "previous.json", list[tuple[KeyPath, Any]], default=[])
+    """Return the record of each changed setting with its earlier value, which is None if it was not set."""
+    path = _adoption_directory(file, restore_id) / "previous.json"
+    return StateFile(path, list[tuple[KeyPath, Any]], default=[])
 
 
 class _Switch:
+    """Works out the settings for the new cluster, given the ``config`` of the old one."""
+
     def __init__(self, file: Path, config: Config, history: RestoreHistory) -> None:
         self._file = file
         self._config = config
         self._history = history
-        self._directory = _directory(file, history.restore_id)
+
+        self._directory = _adoption_directory(file, history.restore_id)
         self._machines = CreatedMachine.all_of(history)
-        self._first = next(iter(self._machines.values())).server
+        self._first_server = next(iter(self._machines.values())).server
 
     def prepare(self) -> dict[KeyPath, Any]:
-        """Write the new files, and return the changes to ``drkit.yaml``."""
+        """Write the new files, test the login, and return the changes to ``drkit.yaml``. None removes a setting."""
         ssh = write_host_keys(self._directory / "known_hosts", self._config, self._history)
-        connect_node(self._first.name, self._first.address, ssh).run(["true"], deadline=_LOGIN_SECONDS)
-        login = {key: self._setting(value) for key, value in ssh if value is not None}
+        node = connect_node(self._first_server.name, self._first_server.address, ssh)
+        node.run(["true"], deadline=_LOGIN_SECONDS)
+
+        login = {key: self._as_setting(value) for key, value in ssh if value is not None}
         changes: dict[KeyPath, Any] = {
             ("cluster", "servers"): list_hosts(self._history, "server"),
-            # A new machine is rarely inside the private network, whose addresses the Nodes report.
+            # The Node objects report addresses in the private network, and a new machine for drkit is rarely inside it.
             ("cluster", "agents"): list_hosts(self._history, "agent") or None,
             ("cluster", "etcd"): list_hosts(self._history, "etcd") or None,
             ("cluster", "ssh"): login,
-            ("cluster", "kubeconfig"): self._setting(self._choose_kubeconfig(ssh)),
+            ("cluster", "kubeconfig"): self._as_setting(self._choose_kubeconfig(ssh)),
             ("cluster", "restored_by"): self._history.restore_id,
         }
-        for name in self._live_targets():
-            settings = {
-                "servers": list_hosts(self._history, "server"),
-                "agents": list_hosts(self._history, "agent"),
-                "ssh": login,
-            }
-            changes |= {("targets", name, key): value for key, value in settings.items()}
-        return changes | dict(self._drill_settings())
 
-    def _setting(self, value: object) -> object:
+        for name in self._targets_for_live_cluster():
+            changes["targets", name, "servers"] = list_hosts(self._history, "server")
+            changes["targets", name, "agents"] = list_hosts(self._history, "agent")
+            changes["targets", name, "ssh"] = login
+
+        return changes | self._drill_changes()
+
+    def _as_setting(self, value: object) -> object:
+        """Return a path as text, relative to ``drkit.yaml`` if it is below that directory. Leave other values alone."""
         if not isinstance(value, Path):
             return value
-        return str(value.relative_to(self._file.parent) if value.is_relative_to(self._file.parent) else value)
+        if value.is_relative_to(self._file.parent):
+            return str(value.relative_to(self._file.parent))
+        return str(value)
 
     def _choose_kubeconfig(self, ssh: SshConfig) -> Path | str | None:
-        """Keep the old account if the new cluster accepts it, because it may have fewer rights than the admin's."""
-        old = self._config.cluster.kubeconfig
-        if not isinstance(old, Path):
-            return old
+        """Return the new ``cluster.kubeconfig``.
+
+        The old account is kept if the new cluster accepts it, because it may have fewer rights than the admin's.
+        The last resort is ``ssh``, which stands for the admin's account on a k3s server.
+        """
+        old_kubeconfig = self._config.cluster.kubeconfig
+        if not isinstance(old_kubeconfig, Path):
+            return old_kubeconfig
+
         with suppress(DrkitError):
-            access = load_kubeconfig(old)
+            access = load_kubeconfig(old_kubeconfig)
             if self._reaches_new_cluster(access):
-                return old
-            for port in () if ssh.jump else dict.fromkeys((urlsplit(access.server).port or API_PORT, API_PORT)):
-                # Every API server's certificate has this name, but not always the public address.
-                url = f"https://{join_host_port(self._first.address, port)}"
-                file = self._directory / "kubeconfig"
-                state.write_durably(file, _render_kubeconfig(replace(access, server=url, server_name="kubernetes")))
-                if self._reaches_new_cluster(load_kubeconfig(file)):
-                    return file
-                file.unlink()
+                _log.info("keeping the kubeconfig %s: it reaches the new cluster", old_kubeconfig)
+                return old_kubeconfig
+
+            if ssh.jump:
+                _log.info("not trying the old account at the new address: the nodes are behind a jump host")
+            elif new_kubeconfig := self._write_kubeconfig_for_new_address(access):
+                return new_kubeconfig
+
         return "ssh"
 
+    def _write_kubeconfig_for_new_address(self, old_access: ApiAccess) -> Path | None:
+        """Try the old account on the first k3s server, at the old and the default port. Return None if both fail."""
+        ports = [urlsplit(old_access.server).port or API_PORT]
+        if API_PORT not in ports:
+            ports.append(API_PORT)
+
+        file = self._directory / "kubeconfig"
+        for port in ports:
+            url = f"https://{join_host_port(self._first_server.address, port)}"
+            access = replace(old_access, server=url, server_name=_API_SERVER_NAME)
+            state.write_durably(file, _render_kubeconfig(access))
+
+            if self._reaches_new_cluster(load_kubeconfig(file)):
+                return file
+            file.unlink()
+
+        return None
+
     def _reaches_new_cluster(self, access: ApiAccess) -> bool:
-        """TLS is not enough: the old cluster may answer, with the same CA."""
+        """Ask the API server which restore has built it. TLS proves nothing: the old cluster may have the same CA."""
         url = urlsplit(access.server)
         with suppress(DrkitError):
-            if is_port_open(url.hostname or "", url.port or 443):
-                return read_restore_id(connect(access, FAIL_FAST_LIMITS)) == self._history.restore_id
+            if is_port_open(url.hostname or "", url.port or _HTTPS_PORT):
+                api = connect(access, FAIL_FAST_LIMITS)
+                return read_restore_id(api) == self._history.restore_id
+
         return False
 
     def _successors(self) -> dict[str, str]:
-        """Return the new address for each name and address of an old node."""
-        configured = {server.name: server.address for server in self._config.cluster.servers}
-        return {
-            old: created.server.address
-            for machine, created in self._machines.items()
-            for old in (machine.old_node, configured.get(machine.old_node), *created.old_addresses)
-            if old
-        }
+        """Return, for each name and address of an old node, the address of the node that replaces it."""
+        configured_addresses = {server.name: server.address for server in self._config.cluster.servers}
 
-    def _live_targets(self) -> Iterator[str]:
-        """Yield the targets in the file that stand for the cluster itself."""
-        old = {*self._successors(), *(server.address or server.name for server in self._config.cluster.servers)}
-        written = loader.read_settings(loader.read_config_text(self._file), [("targets",)])[("targets",)] or {}
-        for name in written:
+        successors = {}
+        for machine, created in self._machines.items():
+            old_hosts = (machine.old_node, configured_addresses.get(machine.old_node), *created.old_addresses)
+            for old_host in old_hosts:
+                if old_host:
+                    successors[old_host] = created.server.address
+
+        return successors
+
+    def _targets_for_live_cluster(self) -> Iterator[str]:
+        """Yield the other targets in the file whose k3s servers are all old nodes. These move with the cluster."""
+        old_hosts = set(self._successors())
+        old_hosts.update(server.address or server.name for server in self._config.cluster.servers)
+
+        section = ("targets",)
+        written_settings = loader.read_settings(loader.read_config_text(self._file), [section])
+        written_targets = written_settings[section] or {}
+
+        for name in written_targets:
             target = self._config.targets[name]
+            if target.creates_servers or name == self._history.plan.target:
+                continue
+
             addresses = {server.address for server in target.servers if isinstance(server, Server)}
-            if addresses and addresses <= old and not target.creates_servers and name != self._history.plan.target:
+            if addresses and addresses <= old_hosts:
+                _log.info("pointing target %s at the new nodes: it names the old ones", name)
                 yield name
 
-    def _drill_settings(self) -> Iterator[tuple[KeyPath, str]]:
+    def _drill_changes(self) -> dict[KeyPath, Any]:
         drills = self._config.drills
         successors = self._successors()
-        if watchdog := successors.get(drills.watchdog or ""):
-            yield ("drills", "watchdog"), watchdog
-        results = (result for result in self._history.results.values() if isinstance(result, MovedTraffic))
-        entries = [address for result in results for address in result.addresses]
-        if drills.address and ip_family(drills.address) and drills.address not in entries:
-            yield ("drills", "address"), successors.get(drills.address) or next(iter(entries), drills.address)
+        changes: dict[KeyPath, Any] = {}
+
+        if new_watchdog := successors.get(drills.watchdog or ""):
+            changes["drills", "watchdog"] = new_watchdog
+
+        # Only an IP address is replaced, never a host name.
+        entry_addresses = self._entry_addresses()
+        if drills.address and ip_family(drills.address) and drills.address not in entry_addresses:
+            fallback = entry_addresses[0] if entry_addresses else drills.address
+            changes["drills", "address"] = successors.get(drills.address) or fallback
+
+        return changes
+
+    def _entry_addresses(self) -> list[str]:
+        """Return the addresses at which users reach the new cluster."""
+        addresses: list[str] = []
+        for result in self._history.results.values():
+            if isinstance(result, MovedTraffic):
+                addresses.extend(result.addresses)
+        return addresses
 
 
 def _render_kubeconfig(access: ApiAccess) -> str:
@@ -184,6 +262,7 @@ def _render_kubeconfig(access: ApiAccess) -> str:
         "token": access.credentials.token,
         "tokenFile": str(access.credentials.token_file or ""),
     }
+
     document = {
         "apiVersion": "v1",
         "kind": "Config",
