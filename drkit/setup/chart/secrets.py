@@ -1,9 +1,14 @@
-"""The Secrets of the chart: copies of the keys on this machine, in groups, so that a pod mounts only what it needs."""
+"""The Secrets of the chart, which give its pods the keys from this machine.
+
+The keys are divided into *groups*, with one Secret each, so that a pod mounts only what it needs. For example, the pod
+that backs up databases does not get the signing key. It gets a *delegated* key, which can sign only database backups.
+"""
 
 from __future__ import annotations
 
 import base64
 import json
+import logging
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
@@ -50,10 +55,17 @@ _GROUP_BY_SECTION = {
     "targets": "provider",
     SIGNING_KEY: "signing",
 }
-_SCENARIOS = "drkit-scenarios"
-_RESTRICTED = {f"pod-security.kubernetes.io/{mode}": "restricted" for mode in ("enforce", "warn")}
+"""The group for the keys in each section of ``drkit.yaml``. Those in ``vaults`` go to several groups."""
+_SCENARIOS_CONFIG_MAP = "drkit-scenarios"
+_RESTRICTED_POD_SECURITY = {
+    "pod-security.kubernetes.io/enforce": "restricted",
+    "pod-security.kubernetes.io/warn": "restricted",
+}
 
 SecretGroups = dict[str, dict[str, bytes]]
+"""The entries of each group, such as ``{"cluster": {"vaults.cluster.passphrase": b"…"}}``."""
+
+_log = logging.getLogger(__name__)
 
 
 class _StoredSetup(Value):
@@ -63,7 +75,10 @@ class _StoredSetup(Value):
 
 
 def update_secrets(file: Path) -> bool:
-    """Create or update the namespace and the Secrets. Restart the Deployment's pod and return True if they changed.
+    """Create or update the chart's namespace, its Secrets, and the ConfigMap with the user's drill scenarios.
+
+    Returns:
+        Whether a Secret or the ConfigMap has changed. The Deployment's pod is then restarted.
 
     Raises:
         PreflightFailed: no escrow bundle was exported, or the cluster is a restored one that is not adopted.
@@ -73,104 +88,163 @@ def update_secrets(file: Path) -> bool:
     config = load_config(file)
     release = ChartRelease.of(config)
     prefix = chart_settings(config).secret_prefix
-    paths = {group: release.path("secrets", f"{prefix}-{group}") for group in ("setup", "databases")}
-    stored = {group: fields.strings(get_if_exists(release.api, path), "data") for group, path in paths.items()}
-    restore = query_restore_id(release.api)
-    stored_setup = base64.b64decode(stored["setup"].get(SETUP_KEY, ""))
-    if (
-        restore != config.cluster.restored_by
-        and stored_setup
-        and _StoredSetup.model_validate_json(stored_setup).restore != restore
-    ):
-        # New Secrets would start its pods.
-        raise PreflightFailed(f"restore {restore} has built this cluster, and it is not adopted", "drkit adopt")
-    delegated = base64.b64decode(stored["databases"].get(DATABASES_SIGNING_KEY, ""))
-    machines = (*cluster_machines(config.cluster, release.api), *etcd_machines(config.cluster))
-    groups = collect_secrets(file, machines, restore, delegated)
 
-    namespace = _manifest("Namespace", release.namespace, labels=_RESTRICTED)
+    stored_setup = _read_entry(release, f"{prefix}-setup", SETUP_KEY)
+    delegated_key = _read_entry(release, f"{prefix}-databases", DATABASES_SIGNING_KEY)
+    restore = query_restore_id(release.api)
+    _require_adopted(config, restore, stored_setup)
+
+    machines = (*cluster_machines(config.cluster, release.api), *etcd_machines(config.cluster))
+    groups = collect_secrets(file, machines, restore, delegated_key)
+
+    namespace = _manifest("Namespace", release.namespace, labels=_RESTRICTED_POD_SECURITY)
     release.api.apply(f"/api/v1/namespaces/{release.namespace}", namespace, dry_run=False)
-    changed = False
-    for group, keys in groups.items():
-        data = {key: base64.b64encode(content).decode() for key, content in keys.items()}
-        changed |= _write(release, "Secret", f"{prefix}-{group}", data)
-    if (scenarios := file.resolve().parent / SCENARIO_DIRECTORY).is_dir():  # an escrow bundle does not have them
-        texts = {path.name: path.read_text(encoding="utf-8") for path in scenarios.glob("[!.]*.yaml")}
-        changed |= _write(release, "ConfigMap", _SCENARIOS, texts)
-    for pod in release.pods(SERVICE) if changed else ():  # a kubelet takes a minute to update the mounted files
-        release.api.delete(release.path("pods", pod.name))
-    return changed
+
+    has_changed = False
+    for group, entries in groups.items():
+        data = {key: base64.b64encode(content).decode() for key, content in entries.items()}
+        has_changed |= _write_data(release, "Secret", f"{prefix}-{group}", data)
+    has_changed |= _write_scenarios(release, file)
+
+    # Without a restart, the kubelet takes a minute to update the mounted files.
+    if has_changed:
+        for pod in release.pods(SERVICE):
+            _log.info("restarting pod %s: its Secrets or scenarios have changed", pod.name)
+            release.api.delete(release.path("pods", pod.name))
+
+    return has_changed
+
+
+def _require_adopted(config: Config, restore: str, stored_setup: bytes) -> None:
+    """Refuse a restored cluster that is not adopted, because new Secrets would start its pods.
+
+    Such a cluster still has the Secrets that were written for the cluster in the backup.
+    """
+    is_adopted = restore == config.cluster.restored_by
+    if is_adopted or not stored_setup:
+        return
+
+    written_for = _StoredSetup.model_validate_json(stored_setup).restore
+    if written_for != restore:
+        raise PreflightFailed(f"restore {restore} has built this cluster, and it is not adopted", "drkit adopt")
 
 
 def collect_secrets(file: Path, nodes: Sequence[NodeView], restore: str, delegated: bytes = b"") -> SecretGroups:
-    """Return the keys of each Secret.
+    """Return the entries of each Secret, as read from this machine.
 
     Args:
-        restore: the restore that has built the cluster.
-        delegated: the signing key of the database backups, which is kept while its issuer is the signing key.
+        restore: the id of the restore that has built the cluster; empty for the original cluster.
+        delegated: the delegated key that the cluster has now. It is kept if the current signing key has issued it.
     """
     config = load_config(file)
     require_usable_in_pods(config)
+
     escrow = read_escrow_facts(config, file)
     signer = signing.existing_signer(config)
     if escrow.exported_at is None or signer is None:
         raise PreflightFailed("drkit dies with the cluster, so it needs an exported escrow bundle", "drkit init")
+
     groups: SecretGroups = {group: {} for group in GROUPS}
-    for path, content in _read_keys(config, nodes):
-        groups[_group_of(config, path)][secret_key(config, path)] = content
+    for setting, content in _read_keys(config, nodes):
+        group = _group_of(config, setting)
+        groups[group][secret_key(config, setting)] = content
+
+    # The pods get digests of the keys so far, to notice a change that makes the escrow bundle outdated.
+    tracked_keys: dict[str, bytes] = {}
+    for entries in groups.values():
+        tracked_keys.update(entries)
+
     setup = _describe_cluster(config, nodes, restore)
-    tracked = {key: content for keys in groups.values() for key, content in keys.items()}
-    groups["service"][ESCROW_KEY] = _as_json(publish_escrow(escrow, file, setup, tracked))
+    groups["service"][ESCROW_KEY] = _as_json(publish_escrow(escrow, file, setup, tracked_keys))
     if config.copies:
         groups["copies"][BUNDLE_KEY] = read_exported_bundle(config, file)
-    trusted = "".join(f"{key}\n" for key in sorted(signing.load_verifier(config).keys))
-    groups["setup"] = {SETUP_KEY: _as_json(setup), f"{SIGNING_KEY}.pub": trusted.encode()}
-    groups["setup"][AUTHORITIES_KEY] = private_authorities()
+
+    trusted_keys = "".join(f"{key}\n" for key in sorted(signing.load_verifier(config).keys))
+    groups["setup"] = {
+        SETUP_KEY: _as_json(setup),
+        f"{SIGNING_KEY}.pub": trusted_keys.encode(),
+        AUTHORITIES_KEY: private_authorities(),
+    }
+
+    # A delegated key contains the public key of its issuer.
     if signer.public.encode() not in delegated:
+        _log.info("delegating a new key for database backups: the cluster has none from the current signing key")
         delegated = signer.delegate(database_kinds()).encode()
     groups["databases"][DATABASES_SIGNING_KEY] = delegated
+
     return groups
 
 
-def _group_of(config: Config, path: KeyPath) -> str:
-    if path[0] != "vaults":
-        return _GROUP_BY_SECTION[str(path[0])]
-    if path[-1] in {"prune_key", "prune_token"}:
+def _group_of(config: Config, setting: KeyPath) -> str:
+    """Return the group for a setting such as ``("vaults", "cluster", "ssh", "key")``."""
+    section = str(setting[0])
+    if section != "vaults":
+        return _GROUP_BY_SECTION[section]
+
+    _, vault, vault_setting, *_ = setting
+    key = setting[-1]
+    if key in {"prune_key", "prune_token"}:
         return "prune"
-    if path[-1] == "volume_key":
+    if key == "volume_key":
         return "nodes"
-    if path[2] == "storage_box":
+    if vault_setting == "storage_box":
         return "service"
-    return "databases" if path[1] in database_vaults(config) else "cluster"
+
+    return "databases" if vault in database_vaults(config) else "cluster"
 
 
 def _read_keys(config: Config, nodes: Sequence[NodeView]) -> Iterator[tuple[KeyPath, bytes]]:
+    """Yield each setting for which a pod needs a file, and the content of that file."""
     if config.cluster.ssh.key is None:
         raise ConfigurationError("cluster.ssh.key: a pod has no ~/.ssh and no ssh-agent", "drkit init --ssh-key FILE")
-    host_key_files: dict[KeyPath, str] = {("cluster", "ssh", "known_hosts"): "".join(_node_host_keys(config, nodes))}
-    for name in config.vaults.keys() - config.derived_vaults.keys():
-        keys = host_keys.known_host_keys(config.vaults[name].url, config.vaults[name].ssh)
-        host_key_files["vaults", name, "ssh", "known_hosts"] = "".join(f"{key.line}\n" for key in keys)
-    yield from ((path, text.encode()) for path, text in host_key_files.items())
+
+    known_hosts_files = _known_hosts_files(config, nodes)
+    for setting, text in known_hosts_files.items():
+        yield setting, text.encode()
+
+    # A pod reaches the API server with its service account, so it needs no kubeconfig.
+    skipped_settings = {*known_hosts_files, ("cluster", "kubeconfig")}
     for reference in find_secret_references(config):
-        if reference.config_path not in {*host_key_files, ("cluster", "kubeconfig")}:
+        if reference.config_path not in skipped_settings:
             yield reference.config_path, read_reference(reference)
 
 
+def _known_hosts_files(config: Config, nodes: Sequence[NodeView]) -> dict[KeyPath, str]:
+    """Return, by setting, a known_hosts file for the nodes and one for each vault, with only the keys of those."""
+    files: dict[KeyPath, str] = {("cluster", "ssh", "known_hosts"): "".join(_node_host_keys(config, nodes))}
+
+    for name, vault in config.vaults.items():
+        if name not in config.derived_vaults:
+            keys = host_keys.known_host_keys(vault.url, vault.ssh)
+            files["vaults", name, "ssh", "known_hosts"] = "".join(f"{key.line}\n" for key in keys)
+
+    return files
+
+
 def _node_host_keys(config: Config, nodes: Sequence[NodeView]) -> Iterator[str]:
-    """Yield lines of known_hosts that trust the key of each node under all its addresses."""
-    port = config.cluster.ssh.port or host_keys.SSH_PORT
+    """Yield lines of known_hosts that trust the key of each node under all its addresses.
+
+    A pod may reach a node at another address than this machine does.
+    """
+    ssh = config.cluster.ssh
+    port = ssh.port or host_keys.SSH_PORT
+
     for node in nodes:
-        for key in host_keys.trusted_host_keys(ssh_address(config.cluster, node), port, config.cluster.ssh.known_hosts):
-            for address in dict.fromkeys(node.ips):
+        keys = host_keys.trusted_host_keys(ssh_address(config.cluster, node), port, ssh.known_hosts)
+        unique_addresses = dict.fromkeys(node.ips)
+        for key in keys:
+            for address in unique_addresses:
                 yield f"{host_keys.known_hosts_name(address, port)} {key.kind} {key.key}\n"
 
 
 def _describe_cluster(config: Config, nodes: Sequence[NodeView], restore: str) -> PodSetup:
+    # The first address of a node is its internal one, if it has one.
+    servers = [Server(name=node.name, address=node.ips[0]) for node in nodes if node.is_server]
+
     return PodSetup(
         restore=restore,
         restored_by=config.cluster.restored_by,
-        servers=[Server(name=node.name, address=node.ips[0]) for node in nodes if node.is_server],
+        servers=servers,
         ssh_user=config.cluster.ssh.user,
         ssh_port=config.cluster.ssh.port,
         drills_address=config.drills.address,
@@ -182,18 +256,41 @@ def _as_json(value: Value) -> bytes:
     return json.dumps(to_document(value), sort_keys=True).encode()
 
 
-def _manifest(kind: str, name: str, *, labels: Mapping[str, str] | None = None) -> Object:
-    return {"apiVersion": "v1", "kind": kind, "metadata": {"name": name, "labels": {**DRKIT_LABELS, **(labels or {})}}}
+def _read_entry(release: ChartRelease, secret_name: str, key: str) -> bytes:
+    """Return one entry of a Secret, or no bytes if the Secret or the entry is missing."""
+    secret = get_if_exists(release.api, release.path("secrets", secret_name))
+    data = fields.strings(secret, "data")
+    return base64.b64decode(data.get(key, ""))
 
 
-def _write(release: ChartRelease, kind: str, name: str, data: Mapping[str, str]) -> bool:
-    """Give a Secret or a ConfigMap exactly this data, and return whether it had other data."""
+def _write_scenarios(release: ChartRelease, file: Path) -> bool:
+    """Put the scenarios beside ``drkit.yaml`` into their ConfigMap, and return whether that has changed."""
+    directory = file.resolve().parent / SCENARIO_DIRECTORY
+    if not directory.is_dir():
+        # An escrow bundle has no scenarios, so a machine that was set up from one must not remove the cluster's.
+        return False
+
+    texts = {path.name: path.read_text(encoding="utf-8") for path in directory.glob("[!.]*.yaml")}
+    return _write_data(release, "ConfigMap", _SCENARIOS_CONFIG_MAP, texts)
+
+
+def _write_data(release: ChartRelease, kind: str, name: str, data: Mapping[str, str]) -> bool:
+    """Give a Secret or a ConfigMap exactly this data, and return whether it was missing or had other data."""
     plural = f"{kind.lower()}s"
     existing = get_if_exists(release.api, release.path(plural, name))
     if existing is None:
         release.api.create(release.path(plural), _manifest(kind, name) | {"data": data})
-    elif (old := fields.strings(existing, "data")) != data:
-        release.api.patch(release.path(plural, name), {"data": {**dict.fromkeys(old), **data}})
-    else:
+        return True
+
+    old_data = fields.strings(existing, "data")
+    if old_data == data:
         return False
+
+    removals = dict.fromkeys(old_data)  # in a merge patch, null removes a key
+    release.api.patch(release.path(plural, name), {"data": {**removals, **data}})
     return True
+
+
+def _manifest(kind: str, name: str, *, labels: Mapping[str, str] | None = None) -> Object:
+    all_labels = {**DRKIT_LABELS, **(labels or {})}
+    return {"apiVersion": "v1", "kind": kind, "metadata": {"name": name, "labels": all_labels}}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -23,10 +24,14 @@ from drkit.service.monitor.deliveries import backup_switches
 
 VALUES_FILE = "values.yaml"
 _POSTGRESQL_PORT = 5432
+_MISSING = object()
+"""Differs from every value in a YAML document."""
+
+_log = logging.getLogger(__name__)
 
 
 def enable_chart(file: Path) -> None:
-    """Add the section ``kubernetes``, unless it exists.
+    """Add the section ``kubernetes`` to the configuration, unless it exists.
 
     Raises:
         ConfigurationError: the configuration has no cluster, or cannot work in pods.
@@ -35,16 +40,19 @@ def enable_chart(file: Path) -> None:
     if config.cluster.kubeconfig is None:
         raise ConfigurationError("--kubernetes needs the cluster's API", "drkit init --force --kubeconfig FILE")
     require_usable_in_pods(config)
+
     if config.kubernetes is None:
-        update_config(file, {("kubernetes",): block_style({"namespace": KubernetesConfig().namespace})})
+        section = block_style({"namespace": KubernetesConfig().namespace})
+        update_config(file, {("kubernetes",): section})
 
 
 def require_usable_in_pods(config: Config) -> None:
-    """Raise ``ConfigurationError`` for a setting that needs the user's machine."""
+    """Raise ``ConfigurationError`` for a vault that can be reached only from the user's machine."""
     for name, vault in config.vaults.items():
         if not vault.is_remote:
             message = f"vaults.{name}.url: a directory would be lost with the cluster"
             raise ConfigurationError(message, "drkit init --vault ssh://USER@HOST:PORT/./DIR")
+
         if vault.ssh.jump or not vault.ssh.key:
             message = f"vaults.{name}.ssh: a pod has no ~/.ssh"
             raise ConfigurationError(message, "set ssh: {key: FILE}, and reach the vault without a jump host")
@@ -58,65 +66,97 @@ def require_dead_mans_switch(config: Config) -> None:
 
 
 def add_chart_settings(file: Path) -> Iterator[str]:
-    """Add what the chart's templates cannot find out: the namespaces with databases, and the ports in secrets."""
+    """Add what the chart's templates cannot find out: the namespaces with databases, and the ports in secrets.
+
+    Yields:
+        A message for the user if namespaces were added. The work is done only as the caller iterates.
+
+    Raises:
+        ConfigurationError: drkit's own namespace has a database, or a secret cannot be read.
+    """
     config = load_config(file)
     settings = chart_settings(config)
+
     namespaces = {cluster.namespace for cluster in cnpg.list_clusters(ChartRelease.of(config).api)}
     namespaces |= {entry.cluster.namespace for entry in config.databases if isinstance(entry, CnpgDatabase)}
     if settings.namespace in namespaces:
         message = f"kubernetes.namespace: the administrators of a database in {settings.namespace} could read all keys"
         raise ConfigurationError(message, "choose a namespace that only drkit uses")
-    if new_namespaces := sorted(namespaces.difference(settings.database_namespaces)):
+
+    new_namespaces = sorted(namespaces.difference(settings.database_namespaces))
+    if new_namespaces:
         update_config(file, {("kubernetes", "database_namespaces"): [*settings.database_namespaces, *new_namespaces]})
         yield f"the pods may read the databases in {', '.join(new_namespaces)}"
-    if new_ports := set(_ports_in_secrets(config)).difference(settings.ports):
+
+    new_ports = set(_ports_in_secrets(config)).difference(settings.ports)
+    if new_ports:
+        _log.info("adding %d ports to kubernetes.ports: notifications or databases use them", len(new_ports))
         update_config(file, {("kubernetes", "ports"): sorted({*settings.ports, *new_ports})})
 
 
 def _ports_in_secrets(config: Config) -> Iterator[int]:
+    """Yield the ports in the URLs for notifications and in the connection strings of databases."""
     for secret in (*config.notify.urls, *config.notify.ping.values()):
         with suppress(ValueError):  # some services have a token with a colon in place of the host
-            if port := urlsplit(secrets.fetch(secret, "notify")).port:
-                yield port
+            url = urlsplit(secrets.fetch(secret, "notify"))
+            if url.port:
+                yield url.port
+
     for entry in config.databases:
         if isinstance(entry, DsnDatabase):
-            ports = parse_dsn(secrets.fetch(entry.dsn, entry.name), entry.name).parameters.get("port", "")
-            yield from (int(port or _POSTGRESQL_PORT) for port in ports.split(","))
+            dsn = parse_dsn(secrets.fetch(entry.dsn, entry.name), entry.name)
+            # A connection string can list a port for each of several hosts. An empty one means the default.
+            for port in dsn.parameters.get("port", "").split(","):
+                yield int(port or _POSTGRESQL_PORT)
 
 
 def link_values(file: Path, directory: Path) -> Iterator[str]:
-    """Make ``values.yaml`` a link to the configuration, so that there is only one file to edit.
+    """Make ``values.yaml`` in ``directory`` a link to the configuration, so that there is only one file to edit.
+
+    Yields:
+        A message for the user, unless the link exists already. The work is done only as the caller iterates.
 
     Raises:
         ConfigurationError: another file has that name, or Helm would read the configuration differently.
     """
     _require_same_for_helm(file)
+
     link = directory / VALUES_FILE
-    if link.exists() and link.samefile(file):
-        return
     if link.exists():
+        if link.samefile(file):
+            return
         raise ConfigurationError(f"{link} exists, and is not drkit's", f"move it away, or use: helm … -f {file}")
-    link.unlink(missing_ok=True)  # a link to a file that was removed
+
+    link.unlink(missing_ok=True)  # exists() is false for a link to a file that was removed
     link.symlink_to(file.absolute())
     yield f"written: {VALUES_FILE}, a link to {file}"
 
 
 def _require_same_for_helm(file: Path) -> None:
-    """Helm reads YAML 1.1, in which ``on`` and ``no`` are booleans, and ``0644`` is octal."""
+    """Compare with YAML 1.1, which Helm reads. There, ``on`` and ``no`` are booleans, and ``0644`` is octal."""
     text = read_config_text(file)
-    as_helm = YAML(typ="safe", pure=True)
-    as_helm.version = (1, 1)
-    if where := _first_difference(safe_yaml.load(text, YAML(typ="safe", pure=True)), safe_yaml.load(text, as_helm)):
-        raise ConfigurationError(f"{file}: {where}: Helm would read this as a boolean or a number", "put it in quotes")
+    for_drkit = safe_yaml.load(text, YAML(typ="safe", pure=True))
+
+    helm_parser = YAML(typ="safe", pure=True)
+    helm_parser.version = (1, 1)
+    for_helm = safe_yaml.load(text, helm_parser)
+
+    if key := _first_difference(for_drkit, for_helm):
+        raise ConfigurationError(f"{file}: {key}: Helm would read this as a boolean or a number", "put it in quotes")
 
 
-def _first_difference(own: object, helms: object, path: str = "") -> str:
-    if own == helms:
+def _first_difference(for_drkit: object, for_helm: object, path: str = "") -> str:
+    """Return the key of the first value that differs, such as ``databases.0.name``, or an empty string."""
+    if for_drkit == for_helm:
         return ""
-    if isinstance(own, list) and isinstance(helms, list):
-        own = dict(enumerate(own))
-        helms = dict(enumerate(helms))
-    if isinstance(own, dict) and isinstance(helms, dict):
-        found = (_first_difference(value, helms.get(key, ...), f"{path}.{key}") for key, value in own.items())
-        return next(filter(None, found), path)
+
+    if isinstance(for_drkit, list) and isinstance(for_helm, list):
+        return _first_difference(dict(enumerate(for_drkit)), dict(enumerate(for_helm)), path)
+
+    if isinstance(for_drkit, dict) and isinstance(for_helm, dict):
+        for key, value in for_drkit.items():
+            if difference := _first_difference(value, for_helm.get(key, _MISSING), f"{path}.{key}"):
+                return difference
+        return path
+
     return path.removeprefix(".")
