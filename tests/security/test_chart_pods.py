@@ -17,7 +17,7 @@ from drkit.common.check_runner import run_check
 from drkit.config.model import Config
 from drkit.config.web_section import WebConfig
 from drkit.setup.chart.secrets import GROUPS
-from drkit.setup.checks.cluster import permission_checks
+from drkit.setup.checks.permissions import permission_checks
 from drkit.sources.objects.restore import suspend_workloads
 from drkit.sources.objects.restore.isolation import RehearsalFilter, find_backup_secrets
 from drkit.sources.objects.restore.workloads_to_suspend import workloads_to_suspend

@@ -24,7 +24,7 @@ from drkit.config.loader import load_config
 from drkit.config.model import Config
 from drkit.config.sections import Secret
 from drkit.setup.chart.values import add_chart_settings
-from drkit.setup.checks import cluster
+from drkit.setup.checks.permissions import permission_checks
 from drkit.sources.kinds import database_kinds, find_kind
 from drkit.sources.objects.restore.suspend_workloads import suspend
 from drkit.sources.postgres import cnpg_databases
@@ -158,7 +158,7 @@ def check_rights(*extra: ApiPermission, databases: str = "postgres") -> dict[str
             for right in access_review.load_permissions(access_review.DATABASES_RBAC_FILE)
         ]
         api.granted = (*access_review.load_permissions(access_review.READ_RBAC_FILE), *scoped, *extra)
-        return {check.name: run_check(check) for check in cluster.permission_checks(configure(), connect(api.access))}
+        return {check.name: run_check(check) for check in permission_checks(configure(), connect(api.access))}
 
 
 def test_documented_rights_are_sufficient_and_not_excessive() -> None:

@@ -13,7 +13,7 @@ import pytest
 import yaml
 
 from drkit.config.loader import load_config
-from drkit.setup.checks.credentials import SFTP_PORTS
+from drkit.setup.checks.ssh_keys import SFTP_PORTS
 from drkit_lab.ports import free_port
 from drkit_lab.storage_box_server import LoopbackStorageBox, run_storage_box
 from tests.support.security.checking import run_check

@@ -14,7 +14,7 @@ from drkit.common.check_runner import run_check
 from drkit.common.findings import Finding
 from drkit.config import secrets
 from drkit.config.loader import load_config, update_config
-from drkit.setup.checks.credentials import SFTP_PORTS, ssh_key_checks
+from drkit.setup.checks.ssh_keys import SFTP_PORTS, ssh_key_checks
 from drkit.setup.checks.volume_keys import volume_key_checks
 from drkit.setup.complete_config import relocate_vaults
 from drkit_lab.storage_box_server import LoopbackStorageBox, run_storage_box

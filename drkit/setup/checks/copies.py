@@ -22,78 +22,105 @@ from drkit.verify.recoverability import longest_interval
 
 _DAY = timedelta(days=1)
 _MONTH = 30 * _DAY
+_DAILY_CRON = "0 0 * * *"
 
 
 def copy_checks(config: Config, file: Path) -> list[CheckSpec]:
-    """Return the checks of each copy."""
+    """Return the checks of each copy. The one of the lock stores a small object in the bucket."""
     checks = []
     for name, copy in open_copies(config).items():
         checks += [
             CheckSpec(f"copy {name}", partial(_check_lock, config, copy), timeout_exit_code=VaultUnreachable.exit_code),
             CheckSpec(f"size of copy {name}", partial(_estimate_size, file, name), warn_only=True),
-            CheckSpec(f"lifecycle of copy {name}", partial(_check_lifecycle, name, config), warn_only=True),
+            CheckSpec(f"lifecycle of copy {name}", partial(_check_lifecycle, config, name), warn_only=True),
         ]
+
     return checks
 
 
 def _check_lock(config: Config, copy: StoredCopy) -> Finding:
     prove_lock(copy, datetime.now(UTC))
-    job = config.schedule.copies
-    keep = copy.settings.keep
-    if job and (longest_interval(job.cron) or 0) >= keep:
-        message = f"each lock ends after {format_age(keep)}, before the next copy is made"
-        return warning(message, f"raise copies.{copy.name}.keep, or copy more often with schedule.copies")
-    return passed(f"the bucket refused to delete a locked version; each copy is locked for {format_age(keep)}")
+
+    lock_seconds = copy.settings.keep
+    if job := config.schedule.copies:
+        seconds_between_copies = longest_interval(job.cron) or 0
+        if seconds_between_copies >= lock_seconds:
+            message = f"each lock ends after {format_age(lock_seconds)}, before the next copy is made"
+            return warning(message, f"raise copies.{copy.name}.keep, or copy more often with schedule.copies")
+
+    return passed(f"the bucket refused to delete a locked version; each copy is locked for {format_age(lock_seconds)}")
 
 
-def _check_lifecycle(name: str, config: Config) -> Finding:
+def _check_lifecycle(config: Config, name: str) -> Finding:
     copy = StoredCopy(name, config)
     try:
-        days = copy.bucket.expiration_days(copy.root)
+        expiration_days = copy.bucket.expiration_days(copy.root)
     except WrongKey:
         return skipped("the access key may not read the lifecycle rules")
-    if days is None:
-        keep = timedelta(seconds=copy.settings.keep).days
-        hint = f"add a rule with Expiration after {keep} days and NoncurrentVersionExpiration after 1 day"
+
+    if expiration_days is None:
+        lock_days = timedelta(seconds=copy.settings.keep).days
+        hint = f"add a rule with Expiration after {lock_days} days and NoncurrentVersionExpiration after 1 day"
         return warning("no lifecycle rule removes old copies, so the bucket grows forever", hint)
-    return passed(f"copies are removed after {days} days, or when their lock ends if that is later")
+
+    return passed(f"copies are removed after {expiration_days} days, or when their lock ends if that is later")
 
 
 def _estimate_size(file: Path, name: str) -> Finding:
+    """Estimate what a month uploads, assuming that every copy is as large as one that is made now."""
     site = open_site(file, lock_wait=1)
     now = datetime.now(UTC)
     settings = site.config.copies[name]
+
     try:
-        points = sources_to_copy(site, site.read_catalog(), settings)
+        sources_by_point = sources_to_copy(site, site.read_catalog(), settings)
     except (NoRepository, NoSuchPoint):
         return skipped("there is no backup yet")
-    each = sum(source.size for sources in points.values() for source in sources)
-    archived = [part.entry for part in archived_parts(site, make_reporter())] if settings.wal else []
+    bytes_per_copy = sum(source.size for sources in sources_by_point.values() for source in sources)
+
+    wal_bytes = 0.0
+    if settings.wal:
+        archived_wal = [part.entry for part in archived_parts(site, make_reporter())]
+        wal_bytes = wal_of_a_month(archived_wal, timedelta(seconds=settings.keep), now)
+
     runs = _runs_in_a_month(site.config, now)
-    wal = wal_of_a_month(archived, timedelta(seconds=settings.keep), now)
-    month = runs * each + wal
-    parts = f"{runs} × {format_size(each)}" + (f", and {format_size(wal)} of WAL" if wal else "")
-    locked = month * settings.keep / _MONTH.total_seconds()
-    return passed(
-        f"a month stores about {format_size(month)} before compression ({parts});"
-        f" {format_size(locked)} is locked at a time",
-        f"to store less, lower copies.{name}.keep, or copy less often with schedule.copies",
+    monthly_bytes = runs * bytes_per_copy + wal_bytes
+    locked_bytes = monthly_bytes * settings.keep / _MONTH.total_seconds()
+
+    breakdown = f"{runs} × {format_size(bytes_per_copy)}"
+    if wal_bytes:
+        breakdown += f", and {format_size(wal_bytes)} of WAL"
+
+    message = (
+        f"a month stores about {format_size(monthly_bytes)} before compression ({breakdown});"
+        f" {format_size(locked_bytes)} is locked at a time"
     )
+    return passed(message, f"to store less, lower copies.{name}.keep, or copy less often with schedule.copies")
 
 
 def _runs_in_a_month(config: Config, now: datetime) -> int:
-    """Assume daily copies if the user starts them."""
-    times = CronSchedule(config.schedule.copies.cron if config.schedule.copies else "0 0 * * *")
+    """Count the copies of the next month. Without a schedule, assume that the user starts one each day."""
+    job = config.schedule.copies
+    schedule = CronSchedule(job.cron if job else _DAILY_CRON)
+
     runs = 0
-    due = next_due_time(times, now)
+    due = next_due_time(schedule, now)
     while due <= now + _MONTH:
-        runs = runs + 1
-        due = next_due_time(times, due)
+        runs += 1
+        due = next_due_time(schedule, due)
+
     return runs
 
 
 def wal_of_a_month(entries: Sequence[SourceEntry], keep: timedelta, now: datetime) -> float:
-    """Return the bytes that a month uploads. What stays in the vault is copied again after half of each lock."""
+    """Estimate the bytes of WAL that a month uploads, from the ``entries`` that the vault has now.
+
+    That amount is uploaded once in the time that it took to accumulate, counted as at least a day. It is uploaded more
+    often if the lock is short: WAL that stays in the vault is copied again after half of ``keep``.
+    """
     oldest = min((entry.started for entry in entries if entry.started), default=now)
-    period = min(max(now - oldest, _DAY), keep / 2)
-    return sum(entry.size for entry in entries) * (_MONTH / period)
+    accumulation_time = max(now - oldest, _DAY)
+    upload_interval = min(accumulation_time, keep / 2)
+
+    stored_bytes = sum(entry.size for entry in entries)
+    return stored_bytes * (_MONTH / upload_interval)

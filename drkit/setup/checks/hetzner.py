@@ -6,13 +6,12 @@ import logging
 import threading
 from collections.abc import Iterator
 from functools import partial
+from typing import NamedTuple
 
 import hcloud
 import requests
 
-from drkit.cluster.topology import (
-    ClusterTopology,
-)
+from drkit.cluster.topology import ClusterTopology
 from drkit.common import progress
 from drkit.common.certificate_authorities import certificate_hint
 from drkit.common.check_runner import CheckSpec, passed, skipped, warning
@@ -33,14 +32,16 @@ from drkit.target.machines import assign_old_nodes, authorized_key, target_ssh_s
 from drkit.vault.borg import open_vaults
 from drkit.vault.points import catalog, signing
 
-_AVAILABILITY_TIMEOUT = 300.0
+_AVAILABILITY_SECONDS = 300.0
 
 _INHERITED_SETTINGS = ("server_type", "location", "image")
 """Target settings that default to the backed-up values. Backups record them only with ``cluster.token``."""
 
-_TOKEN_TIMEOUT = 15.0
+_TOKEN_SECONDS = 15.0
 _READ_ONLY_CODES = frozenset({"token_readonly", "forbidden"})
 _INVALID_REQUEST_CODES = frozenset({"invalid_input", "json_error", "unprocessable_entity"})
+
+_log = logging.getLogger(__name__)
 
 
 class _NewestTopology:
@@ -52,24 +53,30 @@ class _NewestTopology:
         self._result: tuple[ClusterTopology, list[str]] | None = None
 
     def get(self) -> tuple[ClusterTopology, list[str]]:
-        """Return the topology, which is empty if there is none, and warnings."""
+        """Return the topology, which is empty if there is none, and a warning if it could not be read."""
         with self._lock:
-            try:
-                self._result = self._result or (self._read(), [])
-            except NoRepository:
-                self._result = {}, []
-            except DrkitError as error:
-                self._result = {}, [f"cannot read the newest topology: {error.message}"]
+            if self._result is None:
+                self._result = self._read_or_warn()
             return self._result
+
+    def _read_or_warn(self) -> tuple[ClusterTopology, list[str]]:
+        try:
+            return self._read(), []
+        except NoRepository:
+            return {}, []
+        except DrkitError as error:
+            return {}, [f"cannot read the newest topology: {error.message}"]
 
     def _read(self) -> ClusterTopology:
         vaults = open_vaults(self._config)
         verifier = signing.load_verifier(self._config)
         listing = catalog.read_catalog(self._config.cluster.name, vaults, verifier)
+
         for point in listing.points:
             for source in point.complete_sources:
                 if topology := kind_of(source).restorer.read_topology(vaults, source):
                     return topology
+
         if listing.problems:
             raise listing.problems[0]
         return {}
@@ -78,42 +85,52 @@ class _NewestTopology:
 def availability_checks(config: Config) -> list[CheckSpec]:
     """Return a check for each Hetzner target: its types, images and locations can still be ordered."""
     if is_disposable(config.drills.provider) and project.is_default_endpoint():
-        return []  # the token is not Hetzner's
+        _log.info("not checking what the targets can order: the token of a disposable cluster is not sent to Hetzner")
+        return []
+
     topology = _NewestTopology(config)
-    return [
-        CheckSpec(
-            f"servers for target {name}",
-            partial(_check_availability, config, name, topology),
-            _AVAILABILITY_TIMEOUT,
-            PreflightFailed.exit_code,
-        )
-        for name, target in config.targets.items()
-        if target.provider == "hetzner"
-    ]
+    checks = []
+    for name, target in config.targets.items():
+        if target.provider == "hetzner":
+            check = CheckSpec(
+                f"servers for target {name}",
+                partial(_check_availability, config, name, topology),
+                timeout=_AVAILABILITY_SECONDS,
+                timeout_exit_code=PreflightFailed.exit_code,
+            )
+            checks.append(check)
+
+    return checks
 
 
 def _check_availability(config: Config, name: str, topology: _NewestTopology) -> Finding:
     document, warnings = topology.get()
     target = config.targets[name]
     section = f"targets.{name}"
+
+    # Before the first backup, one machine is enough to test the settings of the target.
     if not document and not target.servers:
         target = target.model_copy(update={"servers": ["server"]})
+
     try:
-        desired = plan_resources(
-            document, target, "check", (), section=section, replaced_nodes=_predecessors(document, target)
-        )
+        replaced_nodes = _predecessors(document, target)
+        desired = plan_resources(document, target, "check", (), section=section, replaced_nodes=replaced_nodes)
     except ConfigurationError as error:
         if document:
             raise
+
+        # The target may leave settings to the topology, so without one this does not show a mistake.
         reason = "; ".join(warnings) or "there is no backup of the topology yet"
         severity = Severity.WARNING if warnings else Severity.SKIPPED
         return Finding(severity=severity, message=f"{reason}; {error.message}")
+
     api = HetznerApi(factory.hetzner_token(config, name), project.cloud_endpoint(), PlainReporter(), timeout=0)
     with parsing_responses():
         warnings = [*warnings, *preflight_warnings(api, desired)]
     if warnings:
         hint = f"review server_type, image, location and alternatives of {section}"
         return warning("\n".join(warnings), hint)
+
     orders = {f"{server.server_type} with {server.image} in {server.location}" for server in desired.servers}
     return passed(f"can be ordered: {', '.join(sorted(orders))}")
 
@@ -124,139 +141,182 @@ def _predecessors(topology: ClusterTopology, target: Target) -> dict[str, str]:
     for machines, is_server in ((target.servers, True), (target.agents, False)):
         old = [node["name"] for node in topology.get("nodes", ()) if (CONTROL_PLANE in node["labels"]) == is_server]
         if machines and old:
-            pairs.update(
-                assign_old_nodes([machine if isinstance(machine, str) else machine.name for machine in machines], old)
-            )
+            names = [machine if isinstance(machine, str) else machine.name for machine in machines]
+            pairs.update(assign_old_nodes(names, old))
+
     return pairs
+
+
+class _Problem(NamedTuple):
+    message: str
+    hint: str
 
 
 def storage_box_checks(config: Config) -> list[CheckSpec]:
     """Return a check for each vault on a Storage Box: fill level, snapshot plan, delete protection, access."""
-    return [
-        CheckSpec(
-            f"Storage Box of vault {name}",
-            partial(_check_storage_box, config, name),
-            warn_only=True,
-            depends_on=f"vault {name}",
-        )
-        for name in storage_box.vault_names(config)
-    ]
+    checks = []
+    for name in storage_box.vault_names(config):
+        action = partial(_check_storage_box, config, name)
+        checks.append(CheckSpec(f"Storage Box of vault {name}", action, warn_only=True, depends_on=f"vault {name}"))
+
+    return checks
 
 
 def _check_storage_box(config: Config, name: str) -> Finding:
-    found = storage_box.storage_box_for_vault(config, name)
-    if found is None:
+    connected = storage_box.storage_box_for_vault(config, name)
+    if connected is None:
         hint = f"set vaults.{name}.storage_box.token to a read-only token of the Storage Box's project"
         return skipped("no token shows its fill level and snapshot plan", hint)
-    api, box = found
+
+    api, box = connected
     vault = config.vaults[name]
     access = storage_box.access_settings(api, box, vault.url)
-    problems = dict([*_box_problems(box), *_access_problems(access), *_token_problems(config, vault)])
-    summary = [f"{box.name}: {box.fill_level}", *problems]
+    problems = [*_storage_box_problems(box), *_access_problems(access), *_prune_token_problems(config, vault)]
+
+    details = [f"{box.name}: {box.fill_level}"]
+    details += [problem.message for problem in problems]
     if access and not access["reachable_externally"]:
-        summary.append("external reachability is off: a restore must run inside Hetzner's network")
-    severity = Severity.WARNING if problems else Severity.OK
-    return Finding(severity=severity, message="; ".join(summary), hint="; ".join(problems.values()))
+        details.append("external reachability is off: a restore must run inside Hetzner's network")
+
+    message = "; ".join(details)
+    if problems:
+        return warning(message, "; ".join(problem.hint for problem in problems))
+    return passed(message)
 
 
-def _box_problems(box: storage_box.StorageBox) -> Iterator[tuple[str, str]]:
+def _storage_box_problems(box: storage_box.StorageBox) -> Iterator[_Problem]:
     if not box.has_snapshot_plan:
-        yield (
+        yield _Problem(
             "no snapshot plan: snapshots are the copy that a stolen SSH key cannot delete",
             f"hcloud storage-box enable-snapshot-plan --max-snapshots 10 --hour 2 --minute 0 {box.id}",
         )
     if not box.delete_protection:
-        yield "no delete protection", f"hcloud storage-box enable-protection {box.id} delete"
+        yield _Problem("no delete protection", f"hcloud storage-box enable-protection {box.id} delete")
+
     if box.nearly_full:
-        yield "nearly full", storage_box.FULL_HINT
+        yield _Problem("nearly full", storage_box.FULL_HINT)
     if box.status != "active":
-        yield f"its status is {box.status}", "see the Hetzner Console"
+        yield _Problem(f"its status is {box.status}", "see the Hetzner Console")
 
 
-def _access_problems(access: dict[str, bool] | None) -> Iterator[tuple[str, str]]:
+def _access_problems(access: dict[str, bool] | None) -> Iterator[_Problem]:
     if access is None:
-        yield "the sub-account does not exist", "check the user in the vault's url"
+        yield _Problem("the sub-account does not exist", "check the user in the vault's url")
     elif not access["ssh_enabled"]:
-        yield "SSH is disabled for the account", "enable SSH support in the Hetzner Console"
+        yield _Problem("SSH is disabled for the account", "enable SSH support in the Hetzner Console")
     elif access.get("readonly"):
-        yield "the sub-account is read-only", "allow writing in the Hetzner Console"
+        yield _Problem("the sub-account is read-only", "allow writing in the Hetzner Console")
 
 
-def _token_problems(config: Config, vault: VaultConfig) -> Iterator[tuple[str, str]]:
-    # Only a machine that makes backups has the private signing key.
-    if vault.storage_box.prune_token is None or signing.existing_signer(config) is None:
+def _prune_token_problems(config: Config, vault: VaultConfig) -> Iterator[_Problem]:
+    prune_token = vault.storage_box.prune_token
+    if prune_token is None:
         return
+
+    # Only a machine that makes backups has the private signing key.
+    if signing.existing_signer(config) is None:
+        return
+
     try:
-        secrets.fetch(vault.storage_box.prune_token, "prune_token")
+        secrets.fetch(prune_token, "prune_token")
     except ConfigurationError:
         return
-    yield (
+
+    yield _Problem(
         "this backup machine can read prune_token, which can delete the Storage Box and its snapshots",
         "keep prune_token only on a separate machine that prunes, or remove it and rely on the snapshot plan",
     )
 
 
 def target_checks(config: Config) -> list[CheckSpec]:
-    """Return a check for each target whose servers drkit creates."""
-    return [
-        CheckSpec(
-            f"target {name}",
-            partial(_check_target, config, name, target),
-            timeout_exit_code=ConfigurationError.exit_code,
-        )
-        for name, target in config.targets.items()
-        if target.creates_servers
-    ]
+    """Return a check for each target whose machines drkit creates: the settings for that are complete."""
+    checks = []
+    for name, target in config.targets.items():
+        if target.creates_servers:
+            action = partial(_check_target, config, name, target)
+            checks.append(CheckSpec(f"target {name}", action, timeout_exit_code=ConfigurationError.exit_code))
+
+    return checks
 
 
 def _check_target(config: Config, name: str, target: Target) -> Finding:
-    authorized_key(f"targets.{name}", target_ssh_settings(target.ssh, config.cluster.ssh, creates_servers=True))
-    unknown = [key for key in _INHERITED_SETTINGS if getattr(target, key) is None]
-    if target.provider == "hetzner" and unknown and config.cluster.token is None:
-        message = f"{', '.join(unknown)}: not set, and backups record the current values only with cluster.token"
+    ssh = target_ssh_settings(target.ssh, config.cluster.ssh, creates_servers=True)
+    authorized_key(f"targets.{name}", ssh)  # raises if there is no key to give to new machines
+
+    unset_keys = [key for key in _INHERITED_SETTINGS if getattr(target, key) is None]
+    if target.provider == "hetzner" and unset_keys and config.cluster.token is None:
+        message = f"{', '.join(unset_keys)}: not set, and backups record the current values only with cluster.token"
         hint = f"add them to targets.{name}, or set cluster: {{token: …}} before the next backup"
         return warning(message, hint)
+
     return passed("an SSH key for new servers is configured")
+
+
+class _ConfiguredToken(NamedTuple):
+    setting: str
+    secret: Secret
+    needs_write: bool
+
+
+class ProbedToken(NamedTuple):
+    """A token that Hetzner's API accepts."""
+
+    summary: str
+    """Such as ``valid: a project with 3 servers; read-only``."""
+    may_write: bool
 
 
 def token_checks(config: Config) -> list[CheckSpec]:
     """Return a check for each configured token. Those of a disposable cluster are never sent to Hetzner."""
+    tokens = _configured_tokens(config)
     if is_disposable(config.drills.provider) and project.is_default_endpoint():
-        message = "the token of a disposable cluster is not sent to Hetzner"
-        return [CheckSpec(f"token {section}", lambda: skipped(message)) for section, _, _ in _configured_tokens(config)]
-    return [
-        CheckSpec(
-            f"token {section}",
-            partial(_check_token, config, token, section, needs_write=needs_write),
-            timeout_exit_code=PreflightFailed.exit_code,
-        )
-        for section, token, needs_write in _configured_tokens(config)
-    ]
+        skip = partial(skipped, "the token of a disposable cluster is not sent to Hetzner")
+        return [CheckSpec(f"token {token.setting}", skip) for token in tokens]
+
+    checks = []
+    for token in tokens:
+        action = partial(_check_token, config, token)
+        checks.append(CheckSpec(f"token {token.setting}", action, timeout_exit_code=PreflightFailed.exit_code))
+
+    return checks
 
 
-def _configured_tokens(config: Config) -> Iterator[tuple[str, Secret, bool]]:
-    """Yield the configuration key of each token, the token, and whether it needs write access."""
+def _configured_tokens(config: Config) -> Iterator[_ConfiguredToken]:
     if config.cluster.token is not None:
-        yield "cluster.token", config.cluster.token, False
+        yield _ConfiguredToken("cluster.token", config.cluster.token, needs_write=False)
+
     for name, vault in config.vaults.items():
         if vault.storage_box.token is not None and name not in config.derived_vaults:
-            yield f"vaults.{name}.storage_box.token", vault.storage_box.token, False
+            yield _ConfiguredToken(f"vaults.{name}.storage_box.token", vault.storage_box.token, needs_write=False)
+
     if config.drills.token is not None:
-        yield "drills.token", config.drills.token, bool(config.drills.allow)
+        yield _ConfiguredToken("drills.token", config.drills.token, needs_write=bool(config.drills.allow))
+
     for name, target in config.targets.items():
         if target.provider == "hetzner" and target.token is not None:
-            yield f"targets.{name}.token", target.token, True
+            yield _ConfiguredToken(f"targets.{name}.token", target.token, needs_write=True)
 
 
-def _check_token(config: Config, secret: Secret, section: str, *, needs_write: bool) -> Finding:
-    token = secrets.fetch(secret, section)
-    summary, may_write = probe_token(token, section, needs_write=needs_write)
-    summary += "; a read-only token would be enough" if may_write and section == "cluster.token" else ""
-    return check_token_scope(config, token, summary) if may_write else passed(summary)
+def _check_token(config: Config, configured: _ConfiguredToken) -> Finding:
+    token = secrets.fetch(configured.secret, configured.setting)
+    summary, may_write = probe_token(token, configured.setting, needs_write=configured.needs_write)
+    if not may_write:
+        return passed(summary)
+
+    if configured.setting == "cluster.token":
+        summary += "; a read-only token would be enough"
+    return check_token_scope(config, token, summary)
 
 
-def probe_token(token: str, section: str, *, needs_write: bool) -> tuple[str, bool]:
-    """Return a description of the token, and whether it may write. Raise ``PreflightFailed`` if it is of no use."""
+def probe_token(token: str, section: str, *, needs_write: bool) -> ProbedToken:
+    """Ask Hetzner's API what a token may do. This changes nothing in the project.
+
+    Args:
+        section: the token's name in messages, such as ``cluster.token``.
+
+    Raises:
+        PreflightFailed: the token is invalid, it is read-only despite ``needs_write``, or the API does not answer.
+    """
     if not token.isascii():  # an HTTP header could not carry it
         raise PreflightFailed(f"{section}: the token has a character that no token has", "copy it again")
 
@@ -264,12 +324,14 @@ def probe_token(token: str, section: str, *, needs_write: bool) -> tuple[str, bo
         token=token,
         api_endpoint=project.cloud_endpoint(),
         application_name="drkit",
-        timeout=_TOKEN_TIMEOUT,
+        timeout=_TOKEN_SECONDS,
         poll_max_retries=0,
     )
+
     try:
-        with progress.log_duration(logging.getLogger(__name__), "Hetzner: GET /servers, POST /ssh_keys"):
-            servers = client.request("GET", "/servers", params={"per_page": 1})["meta"]["pagination"]["total_entries"]
+        with progress.log_duration(_log, "Hetzner: GET /servers, POST /ssh_keys"):
+            first_page = client.request("GET", "/servers", params={"per_page": 1})
+            server_count = first_page["meta"]["pagination"]["total_entries"]
             may_write = _has_write_access(client)
     except hcloud.APIException as error:
         raise PreflightFailed(
@@ -282,25 +344,13 @@ def probe_token(token: str, section: str, *, needs_write: bool) -> tuple[str, bo
         ) from error
     except (KeyError, TypeError, AttributeError) as error:
         raise PreflightFailed(f"{section}: unexpected response from Hetzner's API: {error!r}") from error
-    summary = f"valid: a project with {servers} servers; {'read and write access' if may_write else 'read-only'}"
+
+    access = "read and write access" if may_write else "read-only"
+    summary = f"valid: a project with {server_count} servers; {access}"
     if needs_write and not may_write:
         raise PreflightFailed(f"{section}: {summary}", "use a token with the permission Read & Write")
-    return summary, may_write
 
-
-def check_token_scope(config: Config, token: str, summary: str) -> Finding:
-    """Warn if the project of a write token contains a vault's Storage Box. Only lists the Storage Boxes."""
-    api = storage_box.connect(token)
-    urls = [vault.url for name, vault in config.vaults.items() if vault.is_remote and name not in config.derived_vaults]
-    hint = "move the Storage Box to a Hetzner project of its own; a write token can lift delete protection"
-    try:
-        names = sorted({box.name for url in urls if (box := storage_box.find_storage_box(api, url))})
-    except DrkitError as error:
-        message = f"{summary}; cannot tell whether it can delete the Storage Box: {error.message}"
-        return warning(message, "run drkit check again")
-    if not names:
-        return passed(summary)
-    return warning(f"{summary}; it can delete Storage Box {', '.join(names)} and all snapshots", hint)
+    return ProbedToken(summary, may_write)
 
 
 def _has_write_access(client: hcloud.Client) -> bool:
@@ -317,4 +367,30 @@ def _has_write_access(client: hcloud.Client) -> bool:
         if error.code in _INVALID_REQUEST_CODES:
             return True
         raise
+
     return True
+
+
+def check_token_scope(config: Config, token: str, summary: str) -> Finding:
+    """Warn if the project of a write token contains a vault's Storage Box. This only lists the Storage Boxes.
+
+    Args:
+        summary: the start of the finding's message.
+    """
+    api = storage_box.connect(token)
+    urls = [vault.url for name, vault in config.vaults.items() if vault.is_remote and name not in config.derived_vaults]
+
+    try:
+        boxes = [storage_box.find_storage_box(api, url) for url in urls]
+    except DrkitError as error:
+        message = f"{summary}; cannot tell whether it can delete the Storage Box: {error.message}"
+        return warning(message, "run drkit check again")
+
+    exposed_names = sorted({box.name for box in boxes if box is not None})
+    if not exposed_names:
+        return passed(summary)
+
+    return warning(
+        f"{summary}; it can delete Storage Box {', '.join(exposed_names)} and all snapshots",
+        "move the Storage Box to a Hetzner project of its own; a write token can lift delete protection",
+    )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from functools import partial
 from pathlib import Path
 from typing import Self
@@ -10,7 +11,7 @@ from pydantic import computed_field
 
 from drkit.cluster import host_keys
 from drkit.common import process
-from drkit.common.check_runner import UNTRUSTED_HOST_KEY, CheckRunner, CheckSpec, passed, skipped, warning
+from drkit.common.check_runner import UNTRUSTED_HOST_KEY, CheckRunner, CheckSpec, RunningCheck, passed, skipped, warning
 from drkit.common.errors import DrkitError, HostKeyError, NoRepository, PreflightFailed, UsageError
 from drkit.common.findings import Finding, Severity
 from drkit.common.progress import make_reporter
@@ -21,10 +22,11 @@ from drkit.escrow.export_bundle import compare_escrow
 from drkit.restore.assess_plan import assess_targets
 from drkit.restore.open_backups import backups_of
 from drkit.service.status.escrow import check_escrow_facts, read_escrow_facts
-from drkit.setup.checks import cluster as cluster_checks
 from drkit.setup.checks import hetzner, service, vaults
+from drkit.setup.checks.cluster import cluster_access_checks
 from drkit.setup.checks.copies import copy_checks
-from drkit.setup.checks.credentials import local_credential_checks, ssh_key_checks
+from drkit.setup.checks.credentials import local_credential_checks
+from drkit.setup.checks.ssh_keys import ssh_key_checks
 from drkit.setup.checks.volume_keys import volume_key_checks
 from drkit.sources.postgres.checks import database_checks, replication_checks, scratch_checks
 from drkit.vault.borg import BORG
@@ -33,6 +35,8 @@ from drkit.vault.points import signing
 from drkit.vault.site import open_site
 
 _SELF_TEST_SECONDS = 60.0
+
+_log = logging.getLogger(__name__)
 
 
 class CheckReport(Value):
@@ -59,46 +63,102 @@ class CheckReport(Value):
 
 
 def run_all_checks(config: Config, file: Path) -> CheckReport:
-    """Run all checks and return the results in the order in which a backup depends on them."""
-    check_runner = CheckRunner()
-    basic_checks = [
+    """Run all checks and return the results in the order in which a backup depends on them.
+
+    Args:
+        file: the ``drkit.yaml`` that ``config`` was read from.
+    """
+    runner = CheckRunner()
+    running_basic = runner.start(_basic_checks(config))
+    running_other = runner.start(_other_checks(config, file))
+
+    # This lists the nodes through the API while the other checks run.
+    cluster_checks, cluster_findings = _collect_cluster_checks(config)
+    running_cluster = runner.start(cluster_checks)
+
+    results = _wait_for(running_basic)
+    results += cluster_findings
+    results += _wait_for(running_cluster)
+    results += _wait_for(running_other)
+
+    # These start only now, because a Storage Box accepts only ten connections at a time.
+    running_security = runner.start(_security_checks(config, file))
+    results += _wait_for(running_security)
+
+    # These follow the other checks of the vaults, because they read the topology from a vault.
+    running_availability = runner.start(hetzner.availability_checks(config))
+    results += _wait_for(running_availability)
+
+    if config.targets or config.cluster.is_configured:
+        if any(result.is_failure for result in _wait_for(running_basic)):
+            _log.info("not checking the restores: the check of Borg, a vault or the signing key has failed")
+        else:
+            results += _check_restores(file)
+
+    results.append(_check_escrow(config, file).replace(subject="escrow"))
+
+    checks = [running.check for running in (*running_basic, *running_other, *running_security)]
+    return CheckReport.of(_without_repeated_causes(results, checks))
+
+
+def run_target_checks(config: Config) -> CheckReport:
+    """Check that the targets' machines can be ordered. Warnings become failures, so that the scheduler reports them."""
+    running = CheckRunner().start(hetzner.availability_checks(config))
+
+    results = []
+    for result in _wait_for(running):
+        if result.severity is Severity.WARNING:
+            results.append(result.replace(severity=Severity.ERROR, exit_code=PreflightFailed.exit_code))
+        else:
+            results.append(result)
+
+    return CheckReport.of(results)
+
+
+def _basic_checks(config: Config) -> list[CheckSpec]:
+    """Return the checks of what every backup and every restore needs."""
+    return [
         CheckSpec("borg", _check_borg, timeout_exit_code=PreflightFailed.exit_code),
         *vaults.repository_checks(config),
         CheckSpec("signing key", partial(_check_signing_key, config)),
     ]
-    running_basic = check_runner.start(basic_checks)
-    running_other = check_runner.start(
-        [
-            *database_checks(config),
-            *replication_checks(config),
-            *scratch_checks(config),
-            *vaults.storage_checks(config),
-            *copy_checks(config, file),
-            *hetzner.storage_box_checks(config),
-            *hetzner.token_checks(config),
-            *hetzner.target_checks(config),
-            *service.drill_checks(config, file),
-            *service.health_checks(config),
-            *service.metrics_checks(config),
-        ]
-    )
-    # This lists the nodes through the API while the other checks run.
-    cluster, cluster_errors = _collect_cluster_checks(config)
-    running_cluster = check_runner.start(cluster)
-    results = [*(check.wait() for check in running_basic), *cluster_errors]
-    results += [check.wait() for check in [*running_cluster, *running_other]]
-    # Last, because a Storage Box accepts only ten connections at a time.
-    security = check_runner.start(
-        [*ssh_key_checks(config), *volume_key_checks(config), *local_credential_checks(config, file)]
-    )
-    results += [check.wait() for check in security]
-    # After the other checks of the vaults, because it reads the topology from them.
-    results += [check.wait() for check in check_runner.start(hetzner.availability_checks(config))]
-    if (config.targets or config.cluster.is_configured) and not any(check.wait().is_failure for check in running_basic):
-        results += _check_restores(file)
-    escrow = _check_escrow(config, file).replace(subject="escrow")
-    checks = [running.check for running in (*running_basic, *running_other, *security)]
-    return CheckReport.of(_without_repeated_causes([*results, escrow], checks))
+
+
+def _other_checks(config: Config, file: Path) -> list[CheckSpec]:
+    return [
+        *database_checks(config),
+        *replication_checks(config),
+        *scratch_checks(config),
+        *vaults.storage_checks(config),
+        *copy_checks(config, file),
+        *hetzner.storage_box_checks(config),
+        *hetzner.token_checks(config),
+        *hetzner.target_checks(config),
+        *service.drill_checks(config, file),
+        *service.health_checks(config),
+        *service.metrics_checks(config),
+    ]
+
+
+def _security_checks(config: Config, file: Path) -> list[CheckSpec]:
+    return [*ssh_key_checks(config), *volume_key_checks(config), *local_credential_checks(config, file)]
+
+
+def _collect_cluster_checks(config: Config) -> tuple[list[CheckSpec], list[Finding]]:
+    """Return the checks of the cluster and no finding, or else no checks and a finding that explains why."""
+    if config.cluster.kubeconfig is None and not config.cluster.servers:
+        message = "no cluster.kubeconfig and no cluster.servers: only databases with a connection string are backed up"
+        finding = skipped(message) if config.databases else warning(message, "add cluster: {kubeconfig: …}")
+        return [], [finding.replace(subject="cluster")]
+
+    try:
+        return cluster_access_checks(config), []
+    except DrkitError as error:
+        return [], [Finding.from_error(error, "cluster")]
+
+
+def _wait_for(running: list[RunningCheck]) -> list[Finding]:
+    return [check.wait() for check in running]
 
 
 def _without_repeated_causes(results: list[Finding], checks: list[CheckSpec]) -> list[Finding]:
@@ -106,30 +166,43 @@ def _without_repeated_causes(results: list[Finding], checks: list[CheckSpec]) ->
     untrusted = [result for result in results if result.code == UNTRUSTED_HOST_KEY]
     untrusted_subjects = {result.subject for result in untrusted}
     dependents = {check.name for check in checks if check.depends_on in untrusted_subjects}
-    first_with_hint = {result.hint: result for result in reversed(untrusted)}
 
-    kept = []
+    first_with_hint: dict[str, Finding] = {}
+    for result in untrusted:
+        first_with_hint.setdefault(result.hint, result)
+
+    reported = []
     for result in results:
-        repeats_advice = first_with_hint.get(result.hint, result) is not result
+        repeats_advice = result.hint in first_with_hint and first_with_hint[result.hint] is not result
         is_consequence = result.subject in dependents and not result.is_failure
         if not (repeats_advice or is_consequence):
-            kept.append(result)
-    return kept
+            reported.append(result)
+
+    return reported
 
 
-def run_target_checks(config: Config) -> CheckReport:
-    """Check that the targets' servers can be ordered. Warnings are failures, so that the scheduler reports them."""
-    results = [check.wait() for check in CheckRunner().start(hetzner.availability_checks(config))]
-    failure = {"severity": Severity.ERROR, "exit_code": PreflightFailed.exit_code}
-    return CheckReport.of(
-        [result.replace(**failure) if result.severity is Severity.WARNING else result for result in results]
-    )
+def _check_borg() -> str:
+    """Return Borg's version. This also runs Borg's self-test, which other commands skip to save 0.1 s."""
+    result = process.run([*BORG, "--version"], deadline=_SELF_TEST_SECONDS, env=process.clean_environment())
+    if result.status != 0:
+        raise PreflightFailed(f"borg does not work: {process.tail(result.stderr)}", UNSUPPORTED_BORG_HINT)
+
+    return result.stdout.decode().strip()
+
+
+def _check_signing_key(config: Config) -> str:
+    trusted_keys = signing.load_verifier(config).keys
+    if not trusted_keys:
+        return "none yet, the first backup creates it"
+    return f"trusted: {', '.join(sorted(trusted_keys))}"
 
 
 def _check_restores(file: Path) -> list[Finding]:
+    """Assess a restore to each target. There is nothing to assess before the first backup."""
     try:
         site = open_site(file, lock_wait=1)
-        return assess_targets(backups_of(site, site.list_backups(""), make_reporter()))
+        backups = backups_of(site, site.list_backups(""), make_reporter())
+        return assess_targets(backups)
     except NoRepository:
         return []
     except DrkitError as error:
@@ -139,58 +212,43 @@ def _check_restores(file: Path) -> list[Finding]:
 def _check_escrow(config: Config, file: Path) -> Finding:
     """Check the key escrow. Errors become warnings, because another check reports the same cause."""
     if config.is_in_pod:
-        problem = next(check_escrow_facts(read_escrow_facts(config, file)), None)
-        return warning(problem.message, problem.hint) if problem else passed("exported, and nothing has changed since")
+        # The record of the export is on the user's machine. A pod has what that machine has put into its Secret.
+        problems = check_escrow_facts(read_escrow_facts(config, file))
+        if problem := next(problems, None):
+            return warning(problem.message, problem.hint)
+        return passed("exported, and nothing has changed since")
+
     try:
-        status = compare_escrow(config, read_config_text(file))
+        finding = compare_escrow(config, read_config_text(file))
     except DrkitError as error:
         return warning(f"cannot be checked: {error.message}", error.hint)
-    return warning(status.message, status.hint) if status.is_failure else status
 
-
-def _collect_cluster_checks(config: Config) -> tuple[list[CheckSpec], list[Finding]]:
-    """Return the cluster checks, or a result that explains why there are none."""
-    if config.cluster.kubeconfig is None and not config.cluster.servers:
-        message = "no cluster.kubeconfig and no cluster.servers: only databases with a connection string are backed up"
-        finding = skipped(message) if config.databases else warning(message, "add cluster: {kubeconfig: …}")
-        return [], [finding.replace(subject="cluster")]
-    try:
-        return cluster_checks.cluster_access_checks(config), []
-    except DrkitError as error:
-        return [], [Finding.from_error(error, "cluster")]
-
-
-def _check_borg() -> str:
-    """Return Borg's version. This also runs Borg's self-test, which other commands skip to save 0.1 s."""
-    result = process.run([*BORG, "--version"], deadline=_SELF_TEST_SECONDS, env=process.clean_environment())
-    if result.status != 0:
-        raise PreflightFailed(f"borg does not work: {process.tail(result.stderr)}", UNSUPPORTED_BORG_HINT)
-    return result.stdout.decode().strip()
-
-
-def _check_signing_key(config: Config) -> str:
-    trusted = signing.load_verifier(config).keys
-    if not trusted:
-        return "none yet, the first backup creates it"
-    return f"trusted: {', '.join(sorted(trusted))}"
+    if finding.is_failure:
+        return warning(finding.message, finding.hint)
+    return finding
 
 
 def accept_vault_host_keys(config: Config, fingerprint: str) -> list[str]:
-    """Pin the host key with this fingerprint for every vault that offers it, and return the known_hosts lines.
+    """Trust the host key with this fingerprint for every vault that offers it, and return the known_hosts lines.
 
     Raises:
+        UsageError: no vault is reached over SSH.
         HostKeyError: no vault offers the key.
     """
-    remote = [vault for vault in config.vaults.values() if vault.is_remote]
-    if not remote:
+    remote_vaults = [vault for vault in config.vaults.values() if vault.is_remote]
+    if not remote_vaults:
         raise UsageError("no vault is reached over SSH, so there is no host key to accept")
-    accepted: list[str] = []
+
+    accepted_lines: list[str] = []
     last_error: HostKeyError | None = None
-    for vault in remote:
+    for vault in remote_vaults:
         try:
-            accepted.append(host_keys.accept_host_key(vault.url, vault.ssh, fingerprint).line)
+            key = host_keys.accept_host_key(vault.url, vault.ssh, fingerprint)
         except HostKeyError as error:
-            last_error = error
-    if not accepted and last_error is not None:
+            last_error = error  # the vaults may be on different hosts
+        else:
+            accepted_lines.append(key.line)
+
+    if not accepted_lines and last_error is not None:
         raise last_error
-    return accepted
+    return accepted_lines

@@ -12,7 +12,7 @@ from drkit.cluster.nodes.inventory import cluster_machines, connect_node
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.check_runner import CheckSpec, passed, skipped, warning
 from drkit.common.errors import ConfigurationError, PreflightFailed
-from drkit.common.findings import Finding, Severity
+from drkit.common.findings import Finding
 from drkit.config.health_section import HealthUrl
 from drkit.config.model import Config
 from drkit.config.sections import LOCAL_WATCHDOG
@@ -34,20 +34,23 @@ def metrics_checks(config: Config) -> list[CheckSpec]:
         checks.append(CheckSpec("metrics.push", partial(_check_pushgateway, config.metrics.push), warn_only=True))
     if config.metrics.textfile is not None:
         checks.append(CheckSpec("metrics.textfile", partial(_check_textfile, config.metrics.textfile), warn_only=True))
+
     return checks
 
 
 def _check_pushgateway(url: str) -> Finding:
     """Query the readiness endpoint (https://github.com/prometheus/pushgateway#management-api)."""
     response = probe_url(f"{url.rstrip('/')}/-/ready")
-    hint = "" if response.healthy else "check that the Pushgateway is running and reachable from this machine"
-    severity = Severity.WARNING if not response.healthy else Severity.OK
-    return Finding(severity=severity, message=f"{url}: {response.message}", hint=hint)
+
+    message = f"{url}: {response.message}"
+    if not response.healthy:
+        return warning(message, "check that the Pushgateway is running and reachable from this machine")
+    return passed(message)
 
 
 def _check_textfile(path: Path) -> Finding:
-
     prometheus.check_textfile_path(path)
+
     if not os.access(path.parent, os.W_OK):
         return warning(f"{path.parent} is not writable", "give this user write access")
     return passed(f"{path} is writable")
@@ -56,74 +59,94 @@ def _check_textfile(path: Path) -> Finding:
 def health_checks(config: Config) -> list[CheckSpec]:
     """Return a check for each health URL. A URL that fails today cannot confirm a restore."""
     # The names of a disposable cluster are not in the public DNS.
-    address = config.drills.address if is_disposable(config.drills.provider) else None
+    fixed_address = config.drills.address if is_disposable(config.drills.provider) else None
+
     return [
-        CheckSpec(f"health URL {health.url}", partial(_check_health_url, health, address), warn_only=True)
+        CheckSpec(f"health URL {health.url}", partial(_check_health, health, fixed_address), warn_only=True)
         for health in config.health
     ]
 
 
-def _check_health_url(health: HealthUrl, fixed_address: str | None) -> Finding:
-    if address := fixed_address or (urlsplit(health.url).hostname if health.is_tcp else None):
-        problem = check_health_url(health, address)
-        hint = "" if not problem else "deploy the application" if fixed_address else _HEALTH_HINT
-        severity = Severity.WARNING if problem else Severity.OK
-        return Finding(severity=severity, message=problem or f"healthy at {address}", hint=hint)
+def _check_health(health: HealthUrl, fixed_address: str | None) -> Finding:
+    if fixed_address:
+        return _check_health_at(health, fixed_address, hint="deploy the application")
+
+    if health.is_tcp and (host := urlsplit(health.url).hostname):
+        return _check_health_at(health, host, hint=_HEALTH_HINT)
+
     response = probe_url(health.url)
-    hint = "" if response.healthy else _HEALTH_HINT
-    severity = Severity.WARNING if not response.healthy else Severity.OK
-    return Finding(severity=severity, message=response.message, hint=hint)
+    if not response.healthy:
+        return warning(response.message, _HEALTH_HINT)
+    return passed(response.message)
+
+
+def _check_health_at(health: HealthUrl, host: str, *, hint: str) -> Finding:
+    if problem := check_health_url(health, host):
+        return warning(problem, hint)
+    return passed(f"healthy at {host}")
 
 
 def drill_checks(config: Config, file: Path | None) -> list[CheckSpec]:
     """Return the checks for drills. Custom scenarios are looked up next to the configuration ``file``."""
-    if not config.drills.allow:
-        reason = (
-            "a disposable cluster allows every scenario"
-            if is_disposable(config.drills.provider)
-            else "no scenario is allowed (drills: allow)"
-        )
-        return [CheckSpec("drills", lambda: skipped(reason))]
-    code = PreflightFailed.exit_code
-    return [
-        CheckSpec("allowed drills", partial(_check_allowed_scenarios, config, file)),
-        CheckSpec("drill watchdog", partial(_check_watchdog, config), timeout_exit_code=code),
-    ]
+    if config.drills.allow:
+        return [
+            CheckSpec("allowed drills", partial(_check_allowed_scenarios, config, file)),
+            CheckSpec("drill watchdog", partial(_check_watchdog, config), timeout_exit_code=PreflightFailed.exit_code),
+        ]
+
+    if is_disposable(config.drills.provider):
+        reason = "a disposable cluster allows every scenario"
+    else:
+        reason = "no scenario is allowed (drills: allow)"
+    return [CheckSpec("drills", partial(skipped, reason))]
 
 
 def _check_allowed_scenarios(config: Config, file: Path | None) -> str:
+    allowed = config.drills.allow
     available = {entry.name: entry for entry in find_scenarios(file)}
-    unknown = [name for name in config.drills.allow if name not in available]
+
+    unknown = [name for name in allowed if name not in available]
     if unknown:
         raise ConfigurationError(
             f"drills.allow: unknown scenario {', '.join(unknown)}", f"choose from: {', '.join(sorted(available))}"
         )
-    for entry, scenario in load_scenarios(available[name] for name in config.drills.allow):
+
+    for entry, scenario in load_scenarios(available[name] for name in allowed):
         if scenario.disposable_only and not is_disposable(config.drills.provider):
             raise ConfigurationError(
                 f"drills.allow: {entry.name} can only run on a disposable cluster", "remove it from the list"
             )
-    return ", ".join(config.drills.allow)
+
+    return ", ".join(allowed)
 
 
 def _check_watchdog(config: Config) -> Finding:
+    """Check the machine that reverts the fault of a drill, such as a powered-off node, if drkit cannot."""
     host = config.drills.watchdog
     uses_provider = config.drills.provider == "hetzner"
+
     if host is None:
         if not uses_provider:
             return skipped("not configured, and not needed without a provider")
         message = "not configured: drills that power off a node are refused"
         return warning(message, "set drills.watchdog to a host with curl and systemd, or to `local`")
+
     if host == LOCAL_WATCHDOG:
         return passed("this machine")
-    # If the watchdog is a cluster node, use its configured address.
-    addresses = {machine.name: machine.address for machine in cluster_machines(config.cluster, None)}
-    node = connect_node(host, addresses.get(host, host), config.cluster.ssh)
+
+    # If the watchdog is a node of the cluster, use its configured address.
+    address_by_node = {node.name: node.address for node in cluster_machines(config.cluster, None)}
+    watchdog = connect_node(host, address_by_node.get(host, host), config.cluster.ssh)
+
     try:
-        problem = watchdog_obstacle(node, cloud_endpoint()) if uses_provider else revert_timer.unmet_requirements(node)
+        if uses_provider:
+            problem = watchdog_obstacle(watchdog, cloud_endpoint())
+        else:
+            problem = revert_timer.unmet_requirements(watchdog)
     finally:
-        if isinstance(node, SshNode):
-            node.close()
+        if isinstance(watchdog, SshNode):
+            watchdog.close()
+
     if problem:
         raise PreflightFailed(f"watchdog {host}: {problem}", "fix this on the host, or choose another host")
     return passed(f"{host}: reachable and able to revert faults")

@@ -1,4 +1,7 @@
-"""Checks of the keys for the volumes' repositories. Nodes log in with ``volume_key``, so it must open no vault."""
+"""Checks of the SSH keys for the repositories of volumes, which are in a directory beside their vault.
+
+The vault's own key must open them. Nodes log in with ``volume_key``, which must open them too, but no vault.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +18,8 @@ from drkit.common.findings import Finding
 from drkit.config.model import Config
 from drkit.config.sections import VaultConfig
 from drkit.config.volume_section import volume_repositories_url
-from drkit.setup.checks.credentials import SSH_FAILED, has_file_access, with_key
-from drkit.setup.checks.vaults import run_remote
+from drkit.setup.checks.ssh_keys import has_file_access, with_key
+from drkit.setup.checks.vaults import SSH_FAILED, run_remote
 from drkit.setup.vault_keys import VOLUME_KEY_FILE, vault_key_options, volume_key_options
 from drkit.vault import borg_command
 from drkit.vault.borg import BORG
@@ -24,24 +27,28 @@ from drkit.vault.borg import BORG
 _CHECK_SECONDS = 180.0
 _BORG_SECONDS = 60.0
 _UNUSED_REPOSITORY = "0" * 32
+"""Looks like the name of a volume's repository."""
+
 _PATH_NOT_ALLOWED = 83
+"""Borg's exit code if ``borg serve`` is restricted to other paths."""
 _PATH_ALLOWED = frozenset({0, 13, 15, 42, 44, 52, 73})
-"""Borg's exit codes for success, no repository, an invalid one, a missing key, a wrong passphrase, and a lock."""
+"""Borg's exit codes once it is past that restriction.
+
+They stand for success, no repository, an invalid one, a missing key, a wrong passphrase, and a lock.
+"""
 
 
 def volume_key_checks(config: Config) -> list[CheckSpec]:
     """Return one check for each remote vault that stores volumes."""
-    used = {name for entry in config.volumes for name in entry.vaults}
-    return [
-        CheckSpec(
-            f"volume key of vault {name}",
-            partial(_check_keys, config, name),
-            _CHECK_SECONDS,
-            depends_on=f"vault {name}",
-        )
-        for name, vault in config.vaults.items()
-        if name in used and vault.is_remote
-    ]
+    vaults_with_volumes = {name for entry in config.volumes for name in entry.vaults}
+
+    checks = []
+    for name, vault in config.vaults.items():
+        if name in vaults_with_volumes and vault.is_remote:
+            action = partial(_check_keys, config, name)
+            checks.append(CheckSpec(f"volume key of vault {name}", action, _CHECK_SECONDS, depends_on=f"vault {name}"))
+
+    return checks
 
 
 def _check_keys(config: Config, name: str) -> Finding:
@@ -49,12 +56,15 @@ def _check_keys(config: Config, name: str) -> Finding:
     login = run_remote(vault, ["pwd"])
     if login.status == SSH_FAILED:
         return skipped(f"cannot log in: {process.tail(login.stderr)}")
+
     directory = volume_repositories_url(vault.url)
-    if not _is_allowed(vault, f"{directory}/{_UNUSED_REPOSITORY}"):
+    if not _may_open(vault, f"{directory}/{_UNUSED_REPOSITORY}"):
         options = vault_key_options(vault.url, with_volumes=True)
-        raise PreflightFailed(f"vaults.{name}.ssh.key may not open {directory}", _line_hint(options))
+        raise PreflightFailed(f"vaults.{name}.ssh.key may not open {directory}", _options_hint(options))
+
     if vault.ssh.jump:
         return passed("nodes do not use the jump host, so the volumes' data passes through this machine")
+
     if vault.ssh.volume_key is None:
         file = VOLUME_KEY_FILE.format(vault=name)
         return warning(
@@ -62,45 +72,61 @@ def _check_keys(config: Config, name: str) -> Finding:
             f"run ssh-keygen -t ed25519 -N '' -f {file} beside drkit.yaml, set volume_key: {file}, and add "
             f"{file}.pub to .ssh/authorized_keys, after {volume_key_options(vault.url)}",
         )
+
     _require_restricted(config, name, vault.ssh.volume_key)
     return passed(f"restricted to Borg in {directory}")
 
 
-def _require_restricted(config: Config, name: str, key: Path) -> None:
-    vault = with_key(config.vaults[name], key)
+def _require_restricted(config: Config, name: str, volume_key: Path) -> None:
+    """Log in as a node would, and raise ``PreflightFailed`` unless that opens only the volumes' repositories."""
+    vault = with_key(config.vaults[name], volume_key)
     setting = f"vaults.{name}.ssh.volume_key"
     options = volume_key_options(vault.url)
-    directory = volume_repositories_url(vault.url)
+
     login = run_remote(vault, ["pwd"])
     if login.status == SSH_FAILED:
         hint = f"add its public key to .ssh/authorized_keys, after {options}"
         raise PreflightFailed(f"{setting} cannot log in: {process.tail(login.stderr)}", hint)
+
     if has_file_access(vault, login):
         message = f"{setting} has shell or SFTP access, so a node could delete all backups"
-        raise PreflightFailed(message, _line_hint(options))
-    for other_name, other in config.vaults.items():
-        if urlsplit(other.url).netloc == urlsplit(vault.url).netloc and _is_allowed(vault, other.url):
-            message = f"{setting} can open vault {other_name}, so a node could damage it"
-            raise PreflightFailed(message, f"use a key of its own, and {_line_hint(options)}")
-    if not _is_allowed(vault, f"{directory}/{_UNUSED_REPOSITORY}"):
-        raise PreflightFailed(f"{setting} may not open {directory}", _line_hint(options))
+        raise PreflightFailed(message, _options_hint(options))
+
+    for candidate_name, candidate in config.vaults.items():
+        is_in_same_account = urlsplit(candidate.url).netloc == urlsplit(vault.url).netloc
+        if is_in_same_account and _may_open(vault, candidate.url):
+            message = f"{setting} can open vault {candidate_name}, so a node could damage it"
+            raise PreflightFailed(message, f"use a key of its own, and {_options_hint(options)}")
+
+    directory = volume_repositories_url(vault.url)
+    if not _may_open(vault, f"{directory}/{_UNUSED_REPOSITORY}"):
+        raise PreflightFailed(f"{setting} may not open {directory}", _options_hint(options))
 
 
-def _line_hint(options: str) -> str:
+def _options_hint(options: str) -> str:
     return f"start the key's line in .ssh/authorized_keys with {options}"
 
 
-def _is_allowed(vault: VaultConfig, url: str) -> bool:
-    """Return whether ``borg serve`` admits the vault's key to a repository, which need not exist."""
-    remote_path = ["--remote-path", vault.remote_path] if vault.remote_path else []
-    argv = [*BORG, "list", "--lock-wait=1", "--rsh", borg_command.remote_shell(vault.ssh), *remote_path, url]
+def _may_open(vault: VaultConfig, url: str) -> bool:
+    """Return whether ``borg serve`` admits the key ``vault.ssh.key`` to a repository, which need not exist."""
+    argv = [*BORG, "list", "--lock-wait=1", "--rsh", borg_command.remote_shell(vault.ssh)]
+    if vault.remote_path:
+        argv += ["--remote-path", vault.remote_path]
+    argv.append(url)
+
     # Without a passphrase and in a directory of its own, Borg reads no backup and changes none of its records.
     with TemporaryDirectory() as home:
-        settings = {"BORG_BASE_DIR": home, "BORG_PASSPHRASE": "", "BORG_EXIT_CODES": "modern"}
-        settings[guard.ID_FILE_VARIABLE] = f"{home}/id"
-        result = process.run(argv, deadline=_BORG_SECONDS, env={**process.clean_environment(), **settings})
+        environment = {
+            **process.clean_environment(),
+            "BORG_BASE_DIR": home,
+            "BORG_PASSPHRASE": "",
+            "BORG_EXIT_CODES": "modern",
+            guard.ID_FILE_VARIABLE: f"{home}/id",
+        }
+        result = process.run(argv, deadline=_BORG_SECONDS, env=environment)
+
+    if result.status in _PATH_ALLOWED:
+        return True
     if result.status == _PATH_NOT_ALLOWED:
         return False
-    if result.status not in _PATH_ALLOWED:
-        raise VaultUnreachable(f"cannot test the access to {url}: {process.tail(result.stderr)}", "drkit check")
-    return True
+    raise VaultUnreachable(f"cannot test the access to {url}: {process.tail(result.stderr)}", "drkit check")

@@ -1,0 +1,167 @@
+"""Checks that the SSH key of a vault cannot delete backups: it may run Borg, but has neither a shell nor SFTP.
+
+A Storage Box obeys ``command=`` on port 23 only. Port 22 gives SFTP access to the whole account to every key that
+``authorized_keys`` lists in RFC 4716 format, and ``install-ssh-key`` writes both formats. So a key that is restricted
+on the vault's port is also tried on this *second port*.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections.abc import Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from drkit.common import process
+from drkit.common.check_runner import CheckSpec, passed, skipped, warning
+from drkit.common.errors import PreflightFailed
+from drkit.common.findings import Finding
+from drkit.config.model import Config
+from drkit.config.sections import VaultConfig
+from drkit.setup.checks.vaults import SSH_FAILED, run_remote
+from drkit.vault import borg_command
+
+SFTP_PORTS = {23: 22}
+"""The second port of the same account, by the port in the vault's URL."""
+_SSH_PORT = 22
+_SFTP_SECONDS = 20.0
+_CHECK_SECONDS = 90.0
+
+_REMOVE_BLOCK_HINT = (
+    "remove the key's block from '---- BEGIN SSH2 PUBLIC KEY ----' to '---- END SSH2 PUBLIC KEY ----' "
+    "from .ssh/authorized_keys on the Storage Box"
+)
+_RESTRICT_HINT = (
+    "start the key's line in .ssh/authorized_keys with "
+    'restrict,command="borg-1.4 serve --append-only --restrict-to-repository PATH"'
+)
+
+
+def ssh_key_checks(config: Config) -> list[CheckSpec]:
+    """Return one check for each remote vault that has SSH settings of its own."""
+    checks = []
+    for name, vault in config.vaults.items():
+        if vault.is_remote and name not in config.derived_vaults:
+            action = partial(_check_key, name, vault)
+            checks.append(CheckSpec(f"SSH key of vault {name}", action, _CHECK_SECONDS, depends_on=f"vault {name}"))
+
+    return checks
+
+
+def _check_key(name: str, vault: VaultConfig) -> Finding:
+    login = run_remote(vault, ["pwd"])
+    if login.status == SSH_FAILED:
+        return skipped(f"cannot log in: {process.tail(login.stderr)}")
+
+    setting = f"vaults.{name}.ssh.key"
+    volume_keys: dict[str, Path | None] = {}
+    if vault.ssh.volume_key:
+        volume_keys[f"vaults.{name}.ssh.volume_key"] = vault.ssh.volume_key
+
+    if has_file_access(vault, login):
+        # The nodes log in with the volume key, so it must be restricted even if the vault's key is not.
+        _check_second_port(vault, volume_keys)
+        return _report_unrestricted_key(setting, vault)
+
+    if not_tested := _check_second_port(vault, {setting: vault.ssh.key, **volume_keys}):
+        return not_tested
+
+    if vault.ssh.prune_key is not None and vault.ssh.prune_key.exists():
+        message = f"{setting} is restricted to Borg, but prune_key is on the same machine and can delete all backups"
+        return warning(message, "prune from another machine, or rely on Storage Box snapshots")
+
+    return passed(
+        "restricted to Borg, no SFTP access; Borg does not reveal whether --append-only is set",
+        "enable snapshots too: append-only does not stop a modified Borg client",
+    )
+
+
+def _report_unrestricted_key(setting: str, vault: VaultConfig) -> Finding:
+    """Return a warning. Fail instead if a separate ``prune_key`` shows that the user relies on append-only."""
+    access = f"shell or SFTP access on port {_port(vault)}"
+    message = f"{setting} is not append-only: it has {access} and can delete all backups"
+
+    if vault.ssh.prune_key is not None:
+        raise PreflightFailed(message, _RESTRICT_HINT)
+    return warning(message, _RESTRICT_HINT)
+
+
+def with_key(vault: VaultConfig, key: Path | None) -> VaultConfig:
+    """Return a vault's settings for a login with another SSH key. None is OpenSSH's default key."""
+    ssh = vault.ssh.model_copy(update={"key": key})
+    return vault.model_copy(update={"ssh": ssh})
+
+
+def has_file_access(vault: VaultConfig, pwd: process.Completed) -> bool:
+    """Return whether the vault's key has a shell or SFTP on the vault's port, given the result of running ``pwd``."""
+    has_shell = pwd.stdout.startswith(b"/")
+    return has_shell or _try_sftp(vault, _port(vault), [vault.ssh.key]).status == 0
+
+
+def _port(vault: VaultConfig) -> int:
+    return urlsplit(vault.url).port or _SSH_PORT
+
+
+def _check_second_port(vault: VaultConfig, key_by_setting: Mapping[str, Path | None]) -> Finding | None:
+    """Require that the second port, if there is one, refuses all keys. Return a warning if that cannot be tested.
+
+    Raises:
+        PreflightFailed: a key has SFTP access there.
+    """
+    port = SFTP_PORTS.get(_port(vault))
+    if not port or not key_by_setting:
+        return None
+
+    # One login offers all keys, because sshd blocks a client after a few failed logins (PerSourcePenalties).
+    sftp = _try_sftp(vault, port, list(key_by_setting.values()))
+    if sftp.status == 0:
+        setting = _find_accepted_key(vault, port, key_by_setting)
+        raise PreflightFailed(
+            f"{setting} bypasses append-only: it has SFTP access on port {port} and can delete all backups",
+            _REMOVE_BLOCK_HINT,
+        )
+
+    if "Permission denied (" in sftp.stderr:
+        return None
+
+    settings = " and ".join(key_by_setting)
+    message = f"cannot test {settings} for SFTP access on port {port}: {process.tail(sftp.stderr)}"
+    return warning(message, f"to be sure, {_REMOVE_BLOCK_HINT}")
+
+
+def _find_accepted_key(vault: VaultConfig, port: int, key_by_setting: Mapping[str, Path | None]) -> str:
+    """Return the setting of a key with SFTP access. One of them is known to have it, so the last needs no test."""
+    *other_settings, last_setting = key_by_setting
+    for setting in other_settings:
+        if _try_sftp(vault, port, [key_by_setting[setting]]).status == 0:
+            return setting
+
+    return last_setting
+
+
+def _try_sftp(vault: VaultConfig, port: int, keys: Sequence[Path | None]) -> process.Completed:
+    """Log in with SFTP, offering all keys, and do nothing. The status is 0 if a key was accepted."""
+    argv = ["sftp", "-b", os.devnull, "-P", str(port)]
+
+    # Port 22 has host keys of its own, which are not recorded. An unknown one must not look like a refused login, and
+    # public key authentication gives an impostor nothing.
+    overrides = ["StrictHostKeyChecking=no", f"UserKnownHostsFile={os.devnull}", "ControlPath=none", "LogLevel=ERROR"]
+    argv += [f"-o{option}" for option in overrides]
+
+    # The usual options come second, because OpenSSH uses the first value of each option.
+    first_key, *other_keys = keys
+    ssh_command = borg_command.remote_shell(with_key(vault, first_key).ssh)
+    _program, *usual_options = shlex.split(ssh_command)
+    argv += usual_options
+    for key in other_keys:
+        argv += ["-i", str(key)]
+
+    url = urlsplit(vault.url)
+    argv.append(f"{url.username}@[{url.hostname}]" if url.username else f"[{url.hostname}]")
+
+    try:
+        return process.run(argv, deadline=_SFTP_SECONDS, env=process.clean_environment())
+    except process.DeadlineExceeded as error:
+        return process.Completed(status=SSH_FAILED, stdout=b"", stderr=str(error))
