@@ -4,7 +4,16 @@ from __future__ import annotations
 
 import typer
 
-from drkit.cli.common import ConfigOption, JsonOption, exit_codes_help, handle_errors, print_lines, reporter, show_json
+from drkit.cli.common import (
+    PARTIAL_FAILURE,
+    ConfigOption,
+    JsonOption,
+    exit_codes_help,
+    handle_errors,
+    print_lines,
+    reporter,
+    show_json,
+)
 from drkit.cli.restore_options import IdentityOption
 
 
@@ -30,10 +39,12 @@ def adopt(identity: IdentityOption = None, config_file: ConfigOption = None, as_
     key = read_identity(identity) if identity else None
     with reporter() as progress:
         findings = adopt_cluster(find_config(config_file), key, progress)
+
     failed = any(finding.is_failure for finding in findings)
     if as_json:
         show_json({"adopted": not failed, "findings": findings})
     else:
         print_lines(format_adoption(findings))
+
     if failed:
-        raise typer.Exit(3)
+        raise typer.Exit(PARTIAL_FAILURE)

@@ -8,12 +8,14 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from drkit.cli.common import (
+    PARTIAL_FAILURE,
     ConfigOption,
     ConfirmOption,
     JsonOption,
     exit_codes_help,
     handle_errors,
     is_verbose,
+    print_line,
     print_lines,
     print_table,
     reporter,
@@ -26,12 +28,14 @@ if TYPE_CHECKING:
     from drkit.audit.failover.run import FailoverRequest
 
 FINDINGS_EXIT_CODE = 23
-_RESTARTS = "this replaces pods and restarts k3s on one node after the other"
+"""The audit has found a risk, or ``harden --plan`` has found something to change."""
+_RESTART_CONSEQUENCE = "this replaces pods and restarts k3s on one node after the other"
 
 
 def add_to(app: typer.Typer) -> None:
     """Register the commands."""
     app.command("audit", epilog=exit_codes_help(3, 10, 11, 12, 13, 15, 16, FINDINGS_EXIT_CODE))(audit)
+
     meaning = "Exits with 23 if --plan finds changes to apply, and with 3 if one cannot be applied. "
     app.command("harden", epilog=meaning + exit_codes_help(3, 16, 20, 21, 22, FINDINGS_EXIT_CODE))(harden)
 
@@ -54,9 +58,9 @@ def audit(
     as_json: JsonOption = False,
 ) -> None:
     """Find single points of failure and slow failover settings."""
-    from drkit.audit import report as audit_report
-    from drkit.audit import run as run_audit
+    from drkit.audit import run as audit_run
     from drkit.audit.history import record_audit
+    from drkit.audit.report import render_html, render_summary, render_text
     from drkit.audit.rules.base import RISKS
     from drkit.common.errors import UsageError
     from drkit.vault.site import open_site
@@ -64,17 +68,22 @@ def audit(
     if rules:
         _print_rules(as_json=as_json)
         return
+
     if fail_on not in {*RISKS, "never"}:
         raise UsageError(f"invalid --fail-on {fail_on!r}", f"use one of {', '.join(RISKS)}, or never")
-    site = open_site(config_file)
-    report = run_audit.audit(site)
+
+    report = audit_run.audit(open_site(config_file))
     history = record_audit(report)
     if html_file is not None:
-        write_report(html_file, audit_report.render_html(report, history.fixed))
+        write_report(html_file, render_html(report, history.fixed))
+
     if as_json:
         show_json(report)
+    elif is_verbose():
+        print_lines(render_text(report))
     else:
-        print_lines(audit_report.render_text(report) if is_verbose() else audit_report.render_summary(report))
+        print_lines(render_summary(report))
+
     if fail_on != "never" and report.count_at_least(fail_on):
         raise typer.Exit(FINDINGS_EXIT_CODE)
 
@@ -87,10 +96,8 @@ def _print_rules(*, as_json: bool) -> None:
     if as_json:
         show_json({"rules": to_document(RULES, tuple[AuditRule, ...])})
     else:
-        print_table(
-            ["RULE", "RISK", "DESCRIPTION"],
-            [[rule.id, rule.risk, f"{rule.title} ({rule.runbook})"] for rule in RULES],
-        )
+        rows = [[rule.id, rule.risk, f"{rule.title} ({rule.runbook})"] for rule in RULES]
+        print_table(["RULE", "RISK", "DESCRIPTION"], rows)
 
 
 @handle_errors
@@ -120,18 +127,21 @@ def harden(
 
     if failover and revert:
         raise UsageError("expected either --failover or --revert")
+
     if failover:
-        goal = try_parse_duration(failover)
-        if not goal:
+        goal_seconds = try_parse_duration(failover)
+        if not goal_seconds:
             raise UsageError(f"invalid --failover {failover!r}", "use a time such as 15s")
-        request = FailoverRequest(goal=goal, runs=0 if no_drills else repeat, plan=plan, forced=force or ())
+
+        runs = 0 if no_drills else repeat
+        request = FailoverRequest(goal=goal_seconds, runs=runs, plan=plan, forced=force or ())
         _harden_failover(config_file, request, confirm, as_json=as_json)
     elif no_drills or force or repeat > 1:
         raise UsageError("--repeat, --no-drills and --force need --failover")
     elif revert:
         _revert_failover(config_file, confirm, plan=plan, as_json=as_json)
     else:
-        _apply_declared(config_file, plan=plan, as_json=as_json)
+        _apply_declared_patches(config_file, plan=plan, as_json=as_json)
 
 
 def _harden_failover(config_file: Path | None, request: FailoverRequest, confirmation: str, *, as_json: bool) -> None:
@@ -142,17 +152,26 @@ def _harden_failover(config_file: Path | None, request: FailoverRequest, confirm
     with reporter() as progress:
         report = preview_failover(open_cluster(config_file, progress), request)
     if not as_json:
-        print("\n".join(render_plan(report)), flush=True)  # a diff must not be wrapped
+        print("\n".join(render_plan(report)), flush=True)  # print_lines would wrap the diff
+
     if not request.plan:
-        drills = ", and powers nodes off in drills" if request.runs else ""
-        require_cluster_name(report.cluster, confirmation=confirmation, consequence=_RESTARTS + drills)
+        consequence = _RESTART_CONSEQUENCE
+        if request.runs:
+            consequence += ", and powers nodes off in drills"
+        require_cluster_name(report.cluster, confirmation=confirmation, consequence=consequence)
+
         with reporter() as progress:
             report = harden_failover(open_cluster(config_file, progress), request, report, progress)
+
     if as_json:
         show_json(report)
     else:
         print_lines(render_result(report))
-    raise typer.Exit(FINDINGS_EXIT_CODE if request.plan and report.changes else EXIT_CODES.get(report.outcome or "", 0))
+
+    if request.plan and report.changes:
+        raise typer.Exit(FINDINGS_EXIT_CODE)
+    if report.outcome:
+        raise typer.Exit(EXIT_CODES.get(report.outcome, 0))
 
 
 def _revert_failover(config_file: Path | None, confirmation: str, *, plan: bool, as_json: bool) -> None:
@@ -162,19 +181,25 @@ def _revert_failover(config_file: Path | None, confirmation: str, *, plan: bool,
     from drkit.config.loader import load_config
 
     if not plan:
-        name = load_config(find_config(config_file)).cluster.name
-        require_cluster_name(name, confirmation=confirmation, consequence=_RESTARTS)
+        config = load_config(find_config(config_file))
+        require_cluster_name(config.cluster.name, confirmation=confirmation, consequence=_RESTART_CONSEQUENCE)
+
     with reporter() as progress:
         result = undo_failover(open_cluster(config_file, progress), progress, plan=plan)
+
     if as_json:
         show_json(result)
-    else:
+    elif result.reverted:
         state = "to be reverted" if plan else "reverted"
-        print_lines([printable(f"{subject}: {state}") for subject in result.reverted] or ["nothing to revert"])
-    raise typer.Exit(FINDINGS_EXIT_CODE if plan and result.reverted else 0)
+        print_lines(printable(f"{subject}: {state}") for subject in result.reverted)
+    else:
+        print_line("nothing to revert")
+
+    if plan and result.reverted:
+        raise typer.Exit(FINDINGS_EXIT_CODE)
 
 
-def _apply_declared(config_file: Path | None, *, plan: bool, as_json: bool) -> None:
+def _apply_declared_patches(config_file: Path | None, *, plan: bool, as_json: bool) -> None:
     from drkit.audit.harden import harden_cluster
     from drkit.cluster.declared_patches import format_patch_results
     from drkit.common.config_location import find_config
@@ -183,9 +208,11 @@ def _apply_declared(config_file: Path | None, *, plan: bool, as_json: bool) -> N
     file = find_config(config_file)
     with reporter() as progress:
         report = harden_cluster(load_config(file), file, progress, plan=plan)
+
     if as_json:
         show_json(report)
     else:
         print_lines(format_patch_results(report.patches))
+
     if report.drifted:
-        raise typer.Exit(FINDINGS_EXIT_CODE if plan else 3)
+        raise typer.Exit(FINDINGS_EXIT_CODE if plan else PARTIAL_FAILURE)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from drkit.cli.common import (
+    PARTIAL_FAILURE,
     ConfigOption,
     ConfirmOption,
     JsonOption,
@@ -17,7 +18,6 @@ from drkit.cli.common import (
     handle_errors,
     is_verbose,
     print_line,
-    print_lines,
     print_table,
     reporter,
     show_json,
@@ -59,68 +59,98 @@ def backup(
     from drkit.restore.previous_runs import find_unadopted
     from drkit.vault.site import open_site
 
-    if (final and reopen) or ((final or reopen) and what not in {None, BackupScope.DATABASES}):
+    includes_databases = what in {None, BackupScope.DATABASES}
+    has_wrong_scope = (final or reopen) and not includes_databases
+    if (final and reopen) or has_wrong_scope:
         raise UsageError("expected either --final or --reopen, for everything or for databases")
+
     if reopen:
         _reopen(config_file, as_json=as_json)
         return
+
     site = open_site(config_file, claim_name=True)
     request = backup_run.BackupRequest(scope=what or "", final=final)
     with reporter() as progress:
-        if restored := find_unadopted(site.config):  # no refusal: the old servers or other sources may still be in use
+        # This is only a warning, because the old nodes or other sources may still be in use.
+        if restored := find_unadopted(site.config):
             progress.warn(f"the cluster has moved to {restored.plan.target}; to back it up there, run: drkit adopt")
         report = backup_run.backup(site, request, confirm_by_name(site, confirm), progress)
+
     if as_json:
         show_json(report)
     else:
-        print_backup(report, site.config.cluster.name)
-        if report.point and not report.incomplete_in:
-            print_line("next: test a restore: drkit verify --deep")
+        _print_report(report, site.config.cluster.name)
+
     if report.has_failures:
-        raise typer.Exit(3)
+        raise typer.Exit(PARTIAL_FAILURE)
 
 
 def _reopen(config_file: Path | None, *, as_json: bool) -> None:
     from drkit.backup.run import reopen_sources
     from drkit.vault.site import read_own_config
 
-    names = reopen_sources(read_own_config(config_file, claim_name=True)[0])
+    config, _ = read_own_config(config_file, claim_name=True)
+    names = reopen_sources(config)
+
     if as_json:
         show_json({"reopened": names})
+    elif names:
+        print_line(printable(f"writable again: {', '.join(names)}"))
     else:
-        print_line(printable(f"writable again: {', '.join(names)}") if names else "no database was made read-only")
+        print_line("no database was made read-only")
 
 
-def print_backup(report: BackupReport, cluster: str) -> None:
-    """Print the result of a backup."""
+def _print_report(report: BackupReport, cluster: str) -> None:
     if report.point is None:
         print_line(f"nothing to back up: cluster {cluster} has no databases")
         return
+
     _print_sources(report.point)
+    _print_totals(report.point)
     for volume in report.point.volumes:
         print_line(printable(f"not backed up: volume {volume}"))
-    defects = [f"incomplete in vault {name}" for name in report.incomplete_in] if report.complete else ["INCOMPLETE"]
-    print_line(f"recovery point {report.id}: {', '.join(['sealed with a signature', *defects])}")
+
+    if report.complete:
+        defects = [f"incomplete in vault {name}" for name in report.incomplete_in]
+    else:
+        defects = ["INCOMPLETE"]
+    condition = ", ".join(["sealed with a signature", *defects])
+    print_line(f"recovery point {report.id}: {condition}")
+
     for finding in report.shrinkage:
         print_line(f"warning: {finding.message}\nhint: {finding.hint}")
+
     if defects:
         print_line("next: find the cause: drkit check")
+    if not report.incomplete_in:
+        print_line("next: test a restore: drkit verify --deep")
 
 
 def _print_sources(point: PublicDescriptor) -> None:
-    """Print the failed sources and the totals, or with ``--verbose`` every source."""
+    """Print a line for each source that has failed or, with ``--verbose``, a table of all sources."""
     from drkit.sources.kinds import kind_of
 
     rows = []
     for source in point.sources:
-        size = format_size(source.size) if source.stored else ""
-        detail = kind_of(source).summarize(source) or printable(source.error.partition("\n")[0])
-        if not source.ok and not is_verbose():
-            print_lines([f"{printable(point.label(source))}: {source.status}: {detail}"])
-        rows.append([printable(point.label(source)), source.status, size, detail])
+        label = printable(point.label(source))
+        first_error_line, _, _ = source.error.partition("\n")
+        detail = kind_of(source).summarize(source) or printable(first_error_line)
+
+        if is_verbose():
+            size = format_size(source.size) if source.stored else ""
+            rows.append([label, source.status, size, detail])
+        elif not source.ok:
+            print_line(f"{label}: {source.status}: {detail}")
+
     if is_verbose():
         print_table(["SOURCE", "STATUS", "SIZE", ""], rows)
-    complete = {source.name: source.size for source in point.sources if source.ok}
-    count = f"{len(complete)} of {len({source.name for source in point.sources})} sources"
-    added = sum(source.added for source in point.sources if source.stored)
-    print_line(f"backed up {count}: {format_size(sum(complete.values()))}, {format_size(added)} new in the vaults")
+
+
+def _print_totals(point: PublicDescriptor) -> None:
+    # A source has an entry for each of its vaults, but counts only once.
+    names = {source.name for source in point.sources}
+    complete_sizes = {source.name: source.size for source in point.sources if source.ok}
+
+    total = format_size(sum(complete_sizes.values()))
+    added = format_size(sum(source.added for source in point.sources if source.stored))
+    print_line(f"backed up {len(complete_sizes)} of {len(names)} sources: {total}, {added} new in the vaults")

@@ -14,7 +14,6 @@ from drkit.cli.common import (
     indent_lines,
     is_verbose,
     print_line,
-    print_lines,
     reporter,
     show_json,
 )
@@ -27,7 +26,7 @@ if TYPE_CHECKING:
 
 
 _STATUS_LABELS = {"ok": "ok", "warning": "WARNING", "error": "FAILED", "skipped": "skipped"}
-_INDENT = 9
+_STATUS_WIDTH = 9
 
 
 def add_to(app: typer.Typer) -> None:
@@ -60,27 +59,50 @@ def check(
 
     config, file = read_own_config(config_file)
     if trust_host_key:
-        for line in dict.fromkeys(accept_vault_host_keys(config, trust_host_key)):
+        pinned_keys = accept_vault_host_keys(config, trust_host_key)
+        for line in dict.fromkeys(pinned_keys):  # several vaults may have the same host
             reporter().note(f"pinned {line}")
         share_keys(file)
-    report = run_target_checks(config) if targets else run_all_checks(config, file)
+
+    if targets:
+        report = run_target_checks(config)
+    else:
+        report = run_all_checks(config, file)
+
     if as_json:
         show_json(report)
+    elif targets or is_verbose():
+        for result in report.checks:
+            _print_result(result)
     else:
-        _print_results(report.checks, brief=not (targets or is_verbose()))
+        _print_summary(report.checks)
+
     raise typer.Exit(report.exit_code)
 
 
-def _print_results(results: list[Finding], *, brief: bool) -> None:
-    passed = [result for result in results if brief and result.severity == "ok" and not result.hint]
+def _print_summary(results: list[Finding]) -> None:
+    """Only count the checks that have passed without a hint, and print the others."""
+    passed = [result for result in results if result.severity == "ok" and not result.hint]
     if passed:
-        print_line(f"{'ok':<{_INDENT}}{len(passed)} of {len(results)} checks; --verbose lists them")
+        _print_status("ok", f"{len(passed)} of {len(results)} checks; --verbose lists them")
+
     for result in results:
         if result not in passed:
-            print_line(f"{_STATUS_LABELS[result.severity]:<{_INDENT}}{printable(result.subject)}")
-            print_lines([indent_lines(mask(result.message), _INDENT)])
-            if result.hint:
-                print_lines([indent_lines(f"hint: {mask(result.hint)}", _INDENT)])
-    if brief:
-        failed = sum(result.is_failure for result in results)
-        print_line(f"checks that failed: {failed}" if failed else "no check failed")
+            _print_result(result)
+
+    failures = [result for result in results if result.is_failure]
+    if failures:
+        print_line(f"checks that failed: {len(failures)}")
+    else:
+        print_line("no check failed")
+
+
+def _print_result(result: Finding) -> None:
+    _print_status(_STATUS_LABELS[result.severity], printable(result.subject))
+    print_line(indent_lines(mask(result.message), _STATUS_WIDTH))
+    if result.hint:
+        print_line(indent_lines(f"hint: {mask(result.hint)}", _STATUS_WIDTH))
+
+
+def _print_status(status: str, text: str) -> None:
+    print_line(status.ljust(_STATUS_WIDTH) + text)

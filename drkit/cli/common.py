@@ -1,4 +1,7 @@
-"""Options, error handling, output and confirmation prompts shared by all commands."""
+"""Options, error handling, output and confirmation prompts shared by all commands.
+
+A command's result goes to stdout. Progress, prompts and errors go to stderr, so that stdout stays valid with --json.
+"""
 
 from __future__ import annotations
 
@@ -32,18 +35,30 @@ R = TypeVar("R")
 
 VERBOSE_VARIABLE = "DRKIT_VERBOSE"
 DEBUG_VARIABLE = "DRKIT_DEBUG"
-"""Set to 1 by ``--verbose`` and ``--debug``."""
+"""The environment variables that ``--verbose`` and ``--debug`` set to 1."""
+
+PARTIAL_FAILURE = 3
+"""The exit code of a command that could do only some of its work."""
+_COMMON_EXIT_CODES = (0, 1, 2, 4, 130)
+"""Any command can end with these. ``EXIT_CODES`` has their meanings."""
+_EXIT_CODES_WITHOUT_LOG = (0, UsageError.exit_code, NOT_SAFE)
+
+UNLIMITED_WIDTH = sys.maxsize
 
 
 def repeat_config_in_hints(ctx: typer.Context, value: Path | None) -> Path | None:
     """Have the commands that drkit suggests name this configuration file. This is the callback of ``--config``."""
     if value is not None:
-        ctx.with_resource(suggesting_config(value, dict(_list_commands("drkit", ctx.find_root().command))))
+        accepts_config = dict(_list_commands("drkit", ctx.find_root().command))
+        ctx.with_resource(suggesting_config(value, accepts_config))
+
     return value
 
 
 def _list_commands(name: str, command: Command) -> Iterator[tuple[str, bool]]:
+    """Yield the full name of the command and of each one below it, and whether it accepts ``--config``."""
     yield name, any("--config" in parameter.opts for parameter in command.params)
+
     for word, subcommand in getattr(command, "commands", {}).items():
         yield from _list_commands(f"{name} {word}", subcommand)
 
@@ -66,8 +81,8 @@ ConfirmOption = Annotated[
 
 def exit_codes_help(*codes: int) -> str:
     """Return the help epilog that lists the common exit codes and ``codes``."""
-    all_codes = (0, *codes, 1, 2, 4, 130)
-    listing = " · ".join(f"{code} {EXIT_CODES[code]}" for code in sorted(set(all_codes)))
+    all_codes = sorted({*_COMMON_EXIT_CODES, *codes})
+    listing = " · ".join(f"{code} {EXIT_CODES[code]}" for code in all_codes)
     return f"Exit codes: {listing}"
 
 
@@ -85,17 +100,22 @@ def job_log() -> Log:
     log = make_log()
     if is_verbose() and isinstance(log, JsonLog):
         os.environ[LOG_FORMAT_VARIABLE] = "json"  # the diagnostic log shares stderr with this one
+
     return log
 
 
 def handle_errors(command: Callable[P, R]) -> Callable[P, R]:
-    """Decorate a command to turn errors into a message, a hint and an exit code."""
+    """Decorate a command to turn errors and signals into a message, a hint and an exit code.
+
+    If the command has a parameter ``as_json`` that is true, an error is also printed to stdout as JSON.
+    """
 
     @functools.wraps(command)
     def run(*args: P.args, **kwargs: P.kwargs) -> R:
         as_json = bool(kwargs.get("as_json"))
-        report = functools.partial(_report_error, as_json=as_json)
-        with _diagnostic_log(), _error_exit(as_json=as_json), shutdown.interruptible(report):
+        report_interruption = functools.partial(_report_error, as_json=as_json)
+
+        with _diagnostic_log(), _exit_on_error(as_json=as_json), shutdown.interruptible(report_interruption):
             return command(*args, **kwargs)
 
     return run
@@ -119,13 +139,15 @@ def _diagnostic_log() -> Iterator[None]:
         try:
             yield
         except typer.Exit as end:
-            if end.exit_code not in {0, UsageError.exit_code, NOT_SAFE}:
-                progress.save_log(f"drkit {' '.join(sys.argv[1:])}: exit code {end.exit_code}")
+            if end.exit_code not in _EXIT_CODES_WITHOUT_LOG:
+                arguments = " ".join(sys.argv[1:])
+                progress.save_log(f"drkit {arguments}: exit code {end.exit_code}")
             raise
 
 
 @contextmanager
-def _error_exit(*, as_json: bool) -> Iterator[None]:
+def _exit_on_error(*, as_json: bool) -> Iterator[None]:
+    """Report an error of the block, and raise ``typer.Exit`` with its exit code instead."""
     try:
         yield
     except typer.Exit:
@@ -144,19 +166,17 @@ def _error_exit(*, as_json: bool) -> Iterator[None]:
         if isinstance(error, OSError) and error.errno in {errno.ENOSPC, errno.EDQUOT}:
             message = f"this machine's disk is full: {error}"
             _fail(PreflightFailed(message, "free disk space; see df -h"), as_json=as_json)
+
         from drkit.common.progress import unexpected_error
 
         _fail(unexpected_error(error), as_json=as_json)
 
 
-def _print_debug_traceback() -> None:
-    """With ``--debug``, print the exception that is being handled."""
+def _fail(error: DrkitError, *, as_json: bool) -> NoReturn:
+    """Report an error and exit. With ``--debug``, first print the exception that is being handled."""
     if os.environ.get(DEBUG_VARIABLE) == "1":
         _print_error(mask_credentials(traceback.format_exc().rstrip()))
 
-
-def _fail(error: DrkitError, *, as_json: bool) -> NoReturn:
-    _print_debug_traceback()
     _report_error(error, as_json=as_json)
     raise typer.Exit(error.exit_code)
 
@@ -170,7 +190,12 @@ def _report_error(error: DrkitError, *, as_json: bool) -> None:
 def error_as_json(error: DrkitError) -> dict[str, Any]:
     """Return the part of a command's JSON document that reports an error."""
     return {
-        "error": {"code": error.exit_code, "message": error.message, "hint": error.hint, "transient": error.transient}
+        "error": {
+            "code": error.exit_code,
+            "message": error.message,
+            "hint": error.hint,
+            "transient": error.transient,
+        }
     }
 
 
@@ -181,7 +206,8 @@ def _print_error(message: str, hint: str = "", *, prefix: str = "", code: int | 
     if progress.json_logs_enabled():
         progress.JsonLog().emit(progress.LogLevel.ERROR, message, code=code, hint=hint or None)
         return
-    progress.buffer_message(f"{prefix}{message}")
+
+    progress.buffer_message(f"{prefix}{message}")  # for the log that is saved after a failure
     print_notice(f"{prefix}{message}")
     if hint:
         print_notice(f"hint: {add_config_option(hint)}")
@@ -191,7 +217,19 @@ def show_json(result: object) -> None:
     """Print the command's result to stdout as JSON, with secrets masked."""
     from drkit.common.values import to_document
 
-    print(printable_json(mask_document(to_document(result))), flush=True)
+    document = mask_document(to_document(result))
+    print(printable_json(document), flush=True)
+
+
+def show_json_with_error(result: object, error: DrkitError | None) -> None:
+    """Print a result as ``show_json`` does. If an error has left it incomplete, add that to the same document."""
+    from drkit.common.values import to_document
+
+    document = to_document(result)
+    if error is not None:
+        document = {**document, **error_as_json(error)}
+
+    show_json(document)
 
 
 def write_report(path: Path, text: str) -> None:
@@ -208,15 +246,18 @@ def write_report(path: Path, text: str) -> None:
 
 def print_table(headings: list[str], rows: list[list[str]]) -> None:
     """Print a plain table to stdout, with secrets masked."""
-    masked = [[mask(cell) for cell in row] for row in rows]
-    print("\n".join(fit_table(headings, masked, output_width())))
+    masked_rows = [[mask(cell) for cell in row] for row in rows]
+    lines = fit_table(headings, masked_rows, output_width())
+    print("\n".join(lines))
 
 
 def print_lines(lines: Iterable[str]) -> None:
     """Print lines to stdout with secrets masked. On a terminal, wrap them at spaces unless details were requested."""
-    # Details include wide tables and commands to copy.
-    width = sys.maxsize if is_verbose() else output_width()
-    for line in printable_lines(add_config_option(mask("\n".join(lines)))).splitlines():
+    # Wrapping would break the wide tables among the details, and the commands that the user has to copy.
+    width = UNLIMITED_WIDTH if is_verbose() else output_width()
+
+    text = add_config_option(mask("\n".join(lines)))
+    for line in printable_lines(text).splitlines():
         print(wrap_text(line, width))
 
 
@@ -227,17 +268,27 @@ def print_line(line: str) -> None:
 
 def print_notice(text: str) -> None:
     """Print to stderr with secrets masked. Only a terminal gets wrapped lines, whatever $COLUMNS says."""
-    width = sys.maxsize
-    if sys.stderr.isatty():
-        # Not shutil's function, which asks stdout: that may be a pipe.
-        columns = os.environ.get("COLUMNS", "")
-        width = (int(columns) if columns.isdecimal() else os.get_terminal_size(sys.stderr.fileno()).columns) or width
-    print(wrap_text(printable_lines(mask(text)), width), file=sys.stderr)
+    safe_text = printable_lines(mask(text))
+    print(wrap_text(safe_text, _stderr_width()), file=sys.stderr)
+
+
+def _stderr_width() -> int:
+    if not sys.stderr.isatty():
+        return UNLIMITED_WIDTH
+
+    columns = os.environ.get("COLUMNS", "")
+    if columns.isdecimal():
+        width = int(columns)
+    else:
+        # shutil.get_terminal_size would ask stdout, which may be a pipe.
+        width = os.get_terminal_size(sys.stderr.fileno()).columns
+
+    return width or UNLIMITED_WIDTH
 
 
 def output_width() -> int:
-    """Return $COLUMNS or the terminal's width. A pipe has no limit, so that grep sees complete lines."""
-    return shutil.get_terminal_size((sys.maxsize, 0)).columns
+    """Return $COLUMNS or the terminal's width. A pipe has ``UNLIMITED_WIDTH``, so that grep sees complete lines."""
+    return shutil.get_terminal_size(fallback=(UNLIMITED_WIDTH, 0)).columns
 
 
 def indent_lines(text: str, indent: int) -> str:
@@ -248,7 +299,11 @@ def indent_lines(text: str, indent: int) -> str:
 
 def confirm_by_name(site: Site, confirmation: str) -> Callable[[str], None]:
     """Return the callback with which a use case has the user confirm a consequence; see ``require_cluster_name``."""
-    return lambda text: require_cluster_name(site.config.cluster.name, confirmation=confirmation, consequence=text)
+
+    def confirm(consequence: str) -> None:
+        require_cluster_name(site.config.cluster.name, confirmation=confirmation, consequence=consequence)
+
+    return confirm
 
 
 def require_cluster_name(cluster: str, *, confirmation: str, consequence: str) -> None:
@@ -263,18 +318,23 @@ def require_cluster_name(cluster: str, *, confirmation: str, consequence: str) -
         UsageError: the name is missing or wrong.
     """
     answer = confirmation
-    if not answer and sys.stdin is not None and sys.stdin.isatty() and sys.stderr.isatty():
-        # On stderr, because stdout is reserved for the --json document.
+    if not answer and _is_interactive():
         print_notice(printable(consequence))
         print(f"type the cluster's name ({cluster}) to continue: ", end="", file=sys.stderr, flush=True)
         answer = sys.stdin.readline().strip()
+
     if not answer:
         raise UsageError(
             f"not confirmed, nothing was changed: {consequence}",
             f"to continue, run the command again with --confirm {cluster}",
         )
+
     if answer != cluster:
         raise UsageError(
             f"not confirmed, nothing was changed: the configuration is for cluster {cluster}, not {answer}",
             "check the name, and that --config names the right file",
         )
+
+
+def _is_interactive() -> bool:
+    return sys.stdin is not None and sys.stdin.isatty() and sys.stderr.isatty()

@@ -20,25 +20,25 @@ if TYPE_CHECKING:
 
 
 _SAFE_NAME = re.compile(r"\w[\w./-]*")
-"""Shells evaluate completions."""
+"""Shells evaluate what they complete, so a name with any other character is not offered."""
 
 
 def complete_targets(ctx: typer.Context) -> list[str]:
     """Return the configured restore targets."""
     config = _load_config(ctx)
-    return _safe_names(config.targets if config else ())
+    return _safe_names(config.targets) if config else []
 
 
 def complete_vaults(ctx: typer.Context) -> list[str]:
     """Return the configured vaults."""
     config = _load_config(ctx)
-    return _safe_names(config.vaults if config else ())
+    return _safe_names(config.vaults) if config else []
 
 
 def complete_copies(ctx: typer.Context) -> list[str]:
     """Return the configured locked copies."""
     config = _load_config(ctx)
-    return _safe_names(config.copies if config else ())
+    return _safe_names(config.copies) if config else []
 
 
 def complete_vaults_and_copies(ctx: typer.Context) -> list[str]:
@@ -53,8 +53,13 @@ def complete_jobs(ctx: typer.Context) -> list[str]:
     config = _load_config(ctx)
     if config is None:
         return []
-    jobs = (*configured_jobs(config, Path()), find_job(config, Path(), "backup"))
-    return _safe_names(job.name for job in jobs if job)
+
+    any_file = Path()  # the jobs' names do not depend on the path of the configuration
+    jobs = list(configured_jobs(config, any_file))
+    if full_backup := find_job(config, any_file, "backup"):
+        jobs.append(full_backup)
+
+    return _safe_names(job.name for job in jobs)
 
 
 def complete_modes() -> list[str]:
@@ -79,19 +84,22 @@ def complete_runbooks() -> list[str]:
 
 
 def _safe_names(names: Iterable[str]) -> list[str]:
-    return sorted(set(filter(_SAFE_NAME.fullmatch, names)))
+    return sorted({name for name in names if _SAFE_NAME.fullmatch(name)})
 
 
 def _config_file(ctx: typer.Context) -> Path | None:
     from drkit.common.config_location import find_config
 
     option = ctx.params.get("config_file")
+    named_file = Path(option).expanduser() if option else None
+
     with suppress(DrkitError):
-        return find_config(Path(option).expanduser() if option else None)
+        return find_config(named_file)
     return None
 
 
 def _load_config(ctx: typer.Context) -> Config | None:
+    """Return the configuration for the command line so far, or None if it is missing or invalid."""
     from drkit.config.loader import load_config
 
     with suppress(DrkitError):

@@ -2,23 +2,25 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from drkit.cli.common import (
     ConfigOption,
     JsonOption,
-    error_as_json,
     exit_codes_help,
     handle_errors,
     print_table,
     reporter,
-    show_json,
+    show_json_with_error,
 )
 from drkit.cli.completion import complete_copies
 from drkit.common.clock import SystemClock, format_timestamp
 from drkit.common.text_format import format_size
+
+if TYPE_CHECKING:
+    from drkit.copy.run import CopyReport
 
 
 def add_to(app: typer.Typer) -> None:
@@ -42,7 +44,6 @@ def copy(
     Also copies the escrow bundle, and the WAL and volumes if drkit.yaml asks for them. After an interruption, run it
     again to continue.
     """
-    from drkit.common.values import to_document
     from drkit.copy.run import CopyRequest, copy_backups
     from drkit.vault.site import open_site
 
@@ -50,18 +51,27 @@ def copy(
     request = CopyRequest(names=names or (), only_wal=only_wal)
     with reporter() as progress:
         report = copy_backups(site, request, SystemClock(), progress)
-        for later in report.errors[1:]:
-            progress.warn(later.message_with_hint)
-    error = next(iter(report.errors), None)
+
+        # The command ends with the first error, so it can only warn of the others.
+        for later_error in report.errors[1:]:
+            progress.warn(later_error.message_with_hint)
+
+    error = report.errors[0] if report.errors else None
     if as_json:
-        show_json(to_document(report) | (error_as_json(error) if error else {}))
+        show_json_with_error(report, error)
         raise typer.Exit(error.exit_code if error else 0)
-    rows = [
-        [name, item.subject, format_size(item.sent) if item.sent else "up to date", format_timestamp(item.locked_until)]
-        for name, result in report.copies.items()
-        for item in result.items
-    ]
-    if rows:
-        print_table(["COPY", "CONTENT", "UPLOADED", "LOCKED UNTIL"], rows)
+
+    _print_report(report)
     if error:
         raise error
+
+
+def _print_report(report: CopyReport) -> None:
+    rows = []
+    for name, result in report.copies.items():
+        for item in result.items:
+            uploaded = format_size(item.sent) if item.sent else "up to date"
+            rows.append([name, item.subject, uploaded, format_timestamp(item.locked_until)])
+
+    if rows:
+        print_table(["COPY", "CONTENT", "UPLOADED", "LOCKED UNTIL"], rows)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from drkit.cli.common import (
+    PARTIAL_FAILURE,
     ConfigOption,
     JsonOption,
     exit_codes_help,
@@ -26,6 +27,7 @@ from drkit.common.text_format import printable
 
 if TYPE_CHECKING:
     from drkit.drill.report.suite import SuiteResult
+    from drkit.drill.run_suite import DrillRequest
     from drkit.drill.scenario_list import ListedScenario
     from drkit.drill.verdict import Verdict
 
@@ -39,10 +41,12 @@ def add_to(app: typer.Typer) -> None:
         rich_markup_mode=None, epilog=exit_codes_help(3, 10, 12, 16, *VERDICT_EXIT_CODES), no_args_is_help=True
     )
     group.callback()(drill)
+
     group.command("list", epilog=exit_codes_help(*VERDICT_EXIT_CODES))(list_drills)
     group.command("run", epilog=exit_codes_help(3, 10, 12, 16, *VERDICT_EXIT_CODES))(run)
     group.command("baseline", epilog=exit_codes_help())(record_baseline)
     group.command("revert", epilog=exit_codes_help(3, 16))(revert)
+
     app.add_typer(group, name="drill")
 
 
@@ -83,7 +87,8 @@ def list_drills(
     if len(selections) > 1:
         raise UsageError("expected either NAME, --last or --record FILE")
 
-    if record is None:  # a named file is on this machine
+    # The file of --record is on this machine, even if the history is in the cluster.
+    if record is None:
         forward_command(config_file, configured_release)
 
     if name:
@@ -134,7 +139,9 @@ def _show_scenarios(config_file: Path | None, *, as_json: bool) -> None:
 
 
 def _describe_last_run(entry: ListedScenario) -> str:
-    return f"{entry.last_verdict} {entry.last_run.started:%Y-%m-%d}" if entry.last_run else "never run"
+    if entry.last_run is None:
+        return "never run"
+    return f"{entry.last_verdict} {entry.last_run.started:%Y-%m-%d}"
 
 
 @handle_errors
@@ -166,28 +173,46 @@ def run(
 
     Faults are always reverted. Faults left by an earlier run are reverted first.
     """
-    from drkit.common.errors import PreflightFailed
-    from drkit.drill.report.suite import render_preview
-    from drkit.drill.run_suite import DrillRequest, preview_suite, run_suite
+    from drkit.drill.run_suite import DrillRequest, run_suite
 
     request = DrillRequest(
-        config_file=config_file, names=names or (), suite=suite, repeat=repeat, forced=force or (), database=database
+        config_file=config_file,
+        names=names or (),
+        suite=suite,
+        repeat=repeat,
+        forced=force or (),
+        database=database,
     )
     if plan:
-        with reporter() as progress:
-            preview = preview_suite(request, progress)
-        if as_json:
-            show_json(preview)
-        else:
-            print_line(render_preview(preview))
-        raise typer.Exit(PreflightFailed.exit_code if preview.problem else 0)
+        _show_plan(request, as_json=as_json)
+        return
+
     with reporter() as progress:
         result = run_suite(request, progress)
+
     if as_json:
         show_json(result)
     else:
         _print_suite(result)
+
     raise typer.Exit(result.exit_code)
+
+
+def _show_plan(request: DrillRequest, *, as_json: bool) -> None:
+    from drkit.common.errors import PreflightFailed
+    from drkit.drill.report.suite import render_preview
+    from drkit.drill.run_suite import preview_suite
+
+    with reporter() as progress:
+        preview = preview_suite(request, progress)
+
+    if as_json:
+        show_json(preview)
+    else:
+        print_line(render_preview(preview))
+
+    if preview.problem:
+        raise typer.Exit(PreflightFailed.exit_code)
 
 
 @handle_errors
@@ -209,20 +234,20 @@ def record_baseline(
     from drkit.vault.site import read_own_config
 
     forward_command(config_file)
+
     config, _ = read_own_config(find_config(config_file))
     baseline = accept_baseline(config.cluster.name, names or (), runs)
     if as_json:
         show_json(baseline)
         return
-    rows = [
-        [
-            printable(entry.drill),
-            printable(entry.probe),
-            str(len(entry.seconds)),
-            *(f"{seconds:.0f} s" for seconds in (max(entry.seconds), entry.window, entry.goal)),
-        ]
-        for entry in baseline.outages
-    ]
+
+    rows = []
+    for outage in baseline.outages:
+        run_count = str(len(outage.seconds))
+        longest = max(outage.seconds)
+        durations = [f"{seconds:.0f} s" for seconds in (longest, outage.window, outage.goal)]
+        rows.append([printable(outage.drill), printable(outage.probe), run_count, *durations])
+
     print_table(["DRILL", "PROBE", "RUNS", "LONGEST", "ALLOWED", "GOAL"], rows)
 
 
@@ -236,23 +261,29 @@ def revert(config_file: ConfigOption = None, as_json: JsonOption = False) -> Non
 
     with reporter() as progress:
         result = revert_drills(config_file, progress)
+
     if as_json:
         show_json(result)
-    else:
+    elif result.reverted or result.failed:
         for line in result.reverted:
             print_line(printable(line))
-        if not result.reverted and not result.failed:
-            print_line("nothing to revert")
         for line in result.failed:
             print_line(f"NOT reverted: {printable(line)}")
+    else:
+        print_line("nothing to revert")
+
     if result.failed:
-        raise typer.Exit(3)
+        raise typer.Exit(PARTIAL_FAILURE)
 
 
 def _print_verdict(verdict: Verdict) -> None:
     from drkit.drill.report.verdict_text import render_verdict, render_verdict_summary
 
-    print_lines(render_verdict(verdict) if is_verbose() else render_verdict_summary(verdict))
+    if is_verbose():
+        print_lines(render_verdict(verdict))
+    else:
+        print_lines(render_verdict_summary(verdict))
+
     if verdict.files:
         print_line(f"page: {verdict.files.page}")
 
@@ -263,5 +294,8 @@ def _print_suite(result: SuiteResult) -> None:
     for verdict in result.verdicts:
         _print_verdict(verdict)
         print()
-    if len(result.verdicts) != 1 or result.not_run:
-        print_lines([*render_suite(result), *(f"report: {path}" for path in result.reports)])
+
+    is_single_drill = len(result.verdicts) == 1 and not result.not_run
+    if not is_single_drill:
+        report_lines = [f"report: {path}" for path in result.reports]
+        print_lines([*render_suite(result), *report_lines])

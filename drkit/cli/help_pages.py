@@ -11,7 +11,7 @@ import os
 import re
 import textwrap
 from collections.abc import Mapping
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 import typer
 from typer._click import Command, Context, HelpFormatter, Parameter
@@ -27,6 +27,7 @@ _COMMAND_GROUPS = {
     "Keep running": "schedule web notify metrics copy prune accept",
     "Set up and troubleshoot": "check keys kubernetes support-bundle",
 }
+"""The headings of ``drkit --help``, in order, and the commands under each."""
 _OPTION_GROUPS = {
     "restore": {
         "What to restore": "--point --at --take --only --path --volumes --mode",
@@ -41,30 +42,47 @@ _OPTION_GROUPS = {
         "Trying an upgrade": "--k3s --apply --timeout",
     },
 }
+"""Likewise the headings for the options of those commands that have many."""
 _COMMON_OPTIONS = {"Common options": "--config --json --verbose --debug --help"}
-_RANGE = re.compile(r"\s*\[[\d.]+<=x<=[\d.]+\]|; x>=[\d.]+")
-"""Typer's notation for the limits of a number. The error for a wrong value still names them."""
+
+_NUMBER_RANGE = re.compile(r"\s*\[[\d.]+<=x<=[\d.]+\]|; x>=[\d.]+")
+"""Typer's ``[0<=x<=65535]`` or ``; x>=1``. The help leaves it out, and the error for a wrong value names the limits."""
+_UNBREAKABLE_SPACE = "\0"
+"""Takes the place of a space while a text is wrapped."""
+
+
+class _Row(NamedTuple):
+    """The two columns of one entry on a help page."""
+
+    usage: str
+    description: str
 
 
 def style_commands(app: typer.Typer) -> None:
     """Give all commands that are registered below ``app`` this layout and the diagnostic options."""
     app.info.cls = _Group
+
     for command in app.registered_commands:
         command.cls = _Command
         if command.callback is not None:
             # Typer would evaluate each annotation four times, which is a tenth of the time of --help.
             command.callback.__annotations__.update(inspect.get_annotations(command.callback, eval_str=True))
+
     for group in app.registered_groups:
         if group.typer_instance is not None:
             style_commands(group.typer_instance)
 
 
 class _Command(TyperCommand):
+    """A command without subcommands, such as ``drkit backup``."""
+
     def get_params(self, ctx: Context) -> list[Parameter]:
         return [*super().get_params(ctx), *_diagnostic_options()]
 
     def collect_usage_pieces(self, ctx: Context) -> list[str]:
-        return [piece.upper().replace("{", "").replace("}", "") for piece in super().collect_usage_pieces(ctx)]
+        """Return the parts of the usage line, with ``NAME`` instead of Typer's ``{name}``."""
+        pieces = super().collect_usage_pieces(ctx)
+        return [piece.upper().replace("{", "").replace("}", "") for piece in pieces]
 
     def format_options(self, ctx: Context, formatter: HelpFormatter) -> None:
         _write_parameters(self, ctx, formatter)
@@ -74,29 +92,42 @@ class _Command(TyperCommand):
 
 
 class _Group(TyperGroup):
+    """A command with subcommands, such as ``drkit keys`` or ``drkit`` itself."""
+
     def get_params(self, ctx: Context) -> list[Parameter]:
         return [*super().get_params(ctx), *_diagnostic_options()]
 
     def format_options(self, ctx: Context, formatter: HelpFormatter) -> None:
-        width = max(map(len, self.commands))
-        rows = {
-            name: (name.ljust(width), (command.help or "").partition("\n")[0])
-            for name, command in self.commands.items()
-            if not command.hidden
-        }
-        _write_sections(formatter, rows, {} if ctx.parent else _command_groups(self.commands), rest="Commands")
+        _write_commands(self.commands, ctx, formatter)
         _write_parameters(self, ctx, formatter)
 
     def format_epilog(self, ctx: Context, formatter: HelpFormatter) -> None:  # noqa: ARG002 - typer's signature
         _write_epilog(self, formatter)
 
 
+def _write_commands(commands: Mapping[str, Command], ctx: Context, formatter: HelpFormatter) -> None:
+    # Each section is a table of its own. Names of equal width align them all.
+    width = max(len(name) for name in commands)
+
+    rows = {}
+    for name, command in commands.items():
+        if not command.hidden:
+            first_line, _, _ = (command.help or "").partition("\n")
+            rows[name] = _Row(name.ljust(width), first_line)
+
+    is_top_level = ctx.parent is None
+    groups = _command_groups(commands) if is_top_level else {}
+    _write_sections(formatter, rows, groups, default_heading="Commands")
+
+
 def _command_groups(commands: Mapping[str, Command]) -> dict[str, str]:
-    """Return the commands by heading. That of another package chooses its heading with ``rich_help_panel``."""
+    """Return the commands by heading. A plugin's command chooses its heading with ``rich_help_panel``."""
     groups = dict(_COMMAND_GROUPS)
     for name, command in commands.items():
-        if isinstance(heading := getattr(command, "rich_help_panel", None), str):
+        heading = getattr(command, "rich_help_panel", None)
+        if isinstance(heading, str):
             groups[heading] = f"{groups.get(heading, '')} {name}"
+
     return groups
 
 
@@ -105,43 +136,68 @@ def _write_parameters(command: Command, ctx: Context, formatter: HelpFormatter) 
     options = {}
     for parameter in command.get_params(ctx):
         record = parameter.get_help_record(ctx)
-        if record and isinstance(parameter, TyperArgument):
-            choices = f" One of: {_type_name(parameter, ctx)}." if parameter.type_descriptor.is_choice else ""
-            arguments[parameter.name] = (parameter.display_name_raw.upper(), record[1] + choices)
-        elif record and isinstance(parameter, TyperOption):
-            usage = record[0].replace(parameter.display_type(ctx), _type_name(parameter, ctx))
-            options[max(parameter.opts, key=len)] = (usage, _RANGE.sub("", record[1]))
-    _write_sections(formatter, arguments, {}, rest="Arguments")
-    groups = {**_OPTION_GROUPS.get(command.name or "", {}), "Options": "", **_COMMON_OPTIONS}
-    _write_sections(formatter, options, groups, rest="Options")
+        if not record:  # the parameter is hidden
+            continue
+
+        usage, description = record
+        if isinstance(parameter, TyperArgument):
+            if parameter.type_descriptor.is_choice:
+                description += f" One of: {_type_name(parameter, ctx)}."
+            arguments[parameter.name] = _Row(parameter.display_name_raw.upper(), description)
+        elif isinstance(parameter, TyperOption):
+            long_name = max(parameter.opts, key=len)
+            usage = usage.replace(parameter.display_type(ctx), _type_name(parameter, ctx))
+            options[long_name] = _Row(usage, _NUMBER_RANGE.sub("", description))
+
+    _write_sections(formatter, arguments, groups={}, default_heading="Arguments")
+
+    # The empty group reserves the place of "Options" before the common ones.
+    specific_groups = _OPTION_GROUPS.get(command.name or "", {})
+    groups = {**specific_groups, "Options": "", **_COMMON_OPTIONS}
+    _write_sections(formatter, options, groups, default_heading="Options")
 
 
 def _type_name(parameter: TyperArgument | TyperOption, ctx: Context) -> str:
-    python_name = parameter.display_type(ctx).strip("<>")
+    """Return what to show instead of a Python type such as ``<int>``: the choices, FILE, NUMBER or TEXT."""
+    typer_name = parameter.display_type(ctx).strip("<>")
+
     if parameter.type_descriptor.is_choice:
-        return python_name
+        return typer_name
     if parameter.type_descriptor.is_path:
         return "FILE"
-    return "NUMBER" if python_name.startswith(("int", "float")) else "TEXT"
+    if typer_name.startswith(("int", "float")):
+        return "NUMBER"
+    return "TEXT"
 
 
 def _write_sections(
-    formatter: HelpFormatter, rows: Mapping[str, tuple[str, str]], groups: Mapping[str, str], *, rest: str
+    formatter: HelpFormatter, rows: Mapping[str, _Row], groups: Mapping[str, str], *, default_heading: str
 ) -> None:
-    """Write the rows under the headings of their groups, and those without a group under ``rest``."""
+    """Write each row under the heading of its group, or else under the default heading.
+
+    Args:
+        rows: by the name of the command, argument or option.
+        groups: such names, separated by spaces, by heading.
+    """
     sections = {heading: names.split() for heading, names in groups.items()}
-    sections[rest] = [name for name in rows if not any(name in names for names in sections.values())]
+    grouped_names = {name for names in sections.values() for name in names}
+    sections[default_heading] = [name for name in rows if name not in grouped_names]
+
     for heading, names in sections.items():
-        if present := [rows[name] for name in names if name in rows]:
+        section_rows = [rows[name] for name in names if name in rows]
+        if section_rows:
             with formatter.section(heading):
-                formatter.write_dl(present)
+                formatter.write_dl(section_rows)
 
 
 def _write_epilog(command: Command, formatter: HelpFormatter) -> None:
-    """Wrap the epilog without separating an exit code from its meaning."""
-    first, *codes = (command.epilog or "").split(" · ")
-    text = " · ".join([first, *(code.replace(" ", "\0", 1) for code in codes)])
-    formatter.write("\n" + textwrap.fill(text, formatter.width, subsequent_indent="  ").replace("\0", " ") + "\n")
+    """Wrap an epilog such as ``Exit codes: 0 done · 2 usage`` without separating an exit code from its meaning."""
+    introduction, *entries = (command.epilog or "").split(" · ")
+    joined_entries = [entry.replace(" ", _UNBREAKABLE_SPACE, 1) for entry in entries]
+    text = " · ".join([introduction, *joined_entries])
+
+    wrapped = textwrap.fill(text, formatter.width, subsequent_indent="  ")
+    formatter.write("\n" + wrapped.replace(_UNBREAKABLE_SPACE, " ") + "\n")
 
 
 def _export_switch(ctx: typer.Context, param: typer.CallbackParam, value: bool) -> None:
@@ -157,6 +213,8 @@ _switch = functools.partial(typer.Option, callback=_export_switch, expose_value=
 
 @functools.cache
 def _diagnostic_options() -> list[Parameter]:
+    """Return ``--verbose`` and ``--debug``, taken from a command that exists only to declare them."""
+
     def declaration(
         verbose: Annotated[
             bool, _switch("--verbose", "-v", help="Show details, and log each program, request and step.")

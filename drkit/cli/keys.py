@@ -8,6 +8,7 @@ from typing import Annotated
 import typer
 
 from drkit.cli.common import (
+    PARTIAL_FAILURE,
     ConfigOption,
     JsonOption,
     exit_codes_help,
@@ -35,10 +36,12 @@ def add_to(app: typer.Typer) -> None:
     group.command("export", epilog=exit_codes_help(3, 10, 11, 12))(export)
     group.command("check", epilog=exit_codes_help(10, 11, 12, 13))(check)
     group.command("open", epilog=exit_codes_help(12, 13, 14))(open_)
+
     rotate_group = typer.Typer(rich_markup_mode=None, epilog=exit_codes_help(10, 11, 12), no_args_is_help=True)
     rotate_group.callback()(rotate)
     rotate_group.command("passphrase", epilog=exit_codes_help(10, 11, 12))(rotate_passphrase)
     rotate_group.command("signing-key", epilog=exit_codes_help(12))(rotate_signing_key)
+
     group.add_typer(rotate_group, name="rotate")
     app.add_typer(group, name="keys")
 
@@ -72,22 +75,28 @@ def export(
     config, file = read_own_config(config_file)
     if output is None and paper_copy is None:
         output = export_bundle.default_bundle_path(config)
+
     result = export_bundle.export_escrow(config, file, output, paper_copy, SystemClock().now())
     share_keys(config_file)
+
     if as_json:
         show_json(result)
     else:
         lines = [f"written: {printable(str(path))}" for path in (result.bundle, result.printable) if path is not None]
-        lines += [f"items: {len(result.items)}, recipients: {len(result.recipients)}", f"SHA-256: {result.sha256}"]
-        lines += [_describe_missing(missing.name, missing.reason) for missing in result.missing]
+        lines.append(f"items: {len(result.items)}, recipients: {len(result.recipients)}")
+        lines.append(f"SHA-256: {result.sha256}")
+
         if result.missing:
+            lines.extend(_describe_missing(item.name, item.reason) for item in result.missing)
             lines.append("next: provide what is not included, and export again")
         else:
             lines.append("next: test that it opens the vaults: drkit keys check --identity PRIVATE_KEY")
             lines.append("then move the bundle and the private key off this machine, to two places")
+
         print_lines(lines)
+
     if result.missing:
-        raise typer.Exit(3)
+        raise typer.Exit(PARTIAL_FAILURE)
 
 
 def _describe_missing(name: str, reason: str) -> str:
@@ -105,23 +114,42 @@ def check(
 
     Without --identity, only check that the last export is up to date.
     """
-    from drkit.escrow.bundle import read_identity
-    from drkit.escrow.check_bundle import check_last_export, last_bundle_file, verify_bundle
+    if identity is None:
+        _check_up_to_date(config_file, bundle, as_json=as_json)
+    else:
+        _check_opens_vaults(config_file, bundle, identity, as_json=as_json)
+
+
+def _check_up_to_date(config_file: Path | None, bundle: Path | None, *, as_json: bool) -> None:
+    from drkit.escrow.check_bundle import check_last_export
     from drkit.vault.site import read_own_config
 
-    if identity is None:
-        current = check_last_export(*read_own_config(config_file), bundle)
-        if as_json:
-            show_json(current)
-        else:
-            print_line(f"escrow: {printable_message(current.message)}")
-            print_line("decryption was not tested; run: drkit keys check --identity FILE")
-        return
-    verified = verify_bundle(bundle or last_bundle_file(read_own_config(config_file)[0]), read_identity(identity))
+    config, file = read_own_config(config_file)
+    result = check_last_export(config, file, bundle)
+
+    if as_json:
+        show_json(result)
+    else:
+        print_line(f"escrow: {printable_message(result.message)}")
+        print_line("decryption was not tested; run: drkit keys check --identity FILE")
+
+
+def _check_opens_vaults(config_file: Path | None, bundle: Path | None, identity: Path, *, as_json: bool) -> None:
+    from drkit.escrow.bundle import read_identity
+    from drkit.escrow.check_bundle import last_bundle_file, verify_bundle
+    from drkit.vault.site import read_own_config
+
+    if bundle is None:
+        config, _ = read_own_config(config_file)
+        bundle = last_bundle_file(config)
+
+    verified = verify_bundle(bundle, read_identity(identity))
     share_keys(config_file)
+
     if as_json:
         show_json(verified)
         return
+
     print_line(f"decrypted the bundle created at {format_timestamp(verified.created)}")
     for result in verified.vaults:
         point = f" ({result.point})" if result.point else ""
@@ -152,8 +180,10 @@ def open_(
     if as_json:
         show_json(opened)
         return
+
     for command in opened.runs:
         print_line(f"check that you trust what the bundle runs: {printable(command)}")
+
     print_line(f"written, unencrypted: {printable(str(into))}")
     print_line(f"next: read {printable(str(into / README))}, then run in that directory: drkit points")
 
@@ -181,12 +211,16 @@ def rotate_passphrase(
     from drkit.config.loader import load_config
     from drkit.escrow.key_rotation import replace_passphrase
 
-    changed = replace_passphrase(load_config(find_config(config_file)), vault, reporter())
+    config = load_config(find_config(config_file))
+    changed_vaults = replace_passphrase(config, vault, reporter())
     share_keys(config_file)
+
     if as_json:
-        show_json({"changed": changed})
+        show_json({"changed": changed_vaults})
         return
-    print_line(f"the new passphrase opens: {', '.join(changed) or 'no vault, there is no repository yet'}")
+
+    names = ", ".join(changed_vaults) or "no vault, there is no repository yet"
+    print_line(f"the new passphrase opens: {names}")
     print_line("copy it to every other machine that uses these vaults, then export a new bundle: drkit keys export")
 
 
@@ -201,9 +235,11 @@ def rotate_signing_key(config_file: ConfigOption = None, as_json: JsonOption = F
 
     rotation = replace_signing_key(find_config(config_file), reporter())
     share_keys(config_file)
+
     if as_json:
         show_json(rotation)
         return
+
     print_line(
         f"recovery points are signed with {rotation.new} from now on; {rotation.old} stays trusted for older ones"
     )

@@ -23,9 +23,11 @@ def add_to(app: typer.Typer) -> None:
     """Register the commands."""
     group = typer.Typer(rich_markup_mode=None, epilog=exit_codes_help(3, 10, 11, 12), no_args_is_help=True)
     group.callback()(kubernetes)
+
     group.command("push-image", epilog=exit_codes_help(3, 10, 11, 12))(push_image)
     for command in (serve, job, away_drills, finish_drills, status, uninstall):
         group.command(hidden=True, epilog=exit_codes_help())(command)
+
     app.add_typer(group, name="kubernetes")
 
 
@@ -49,8 +51,10 @@ def push_image(config_file: ConfigOption = None, as_json: JsonOption = False) ->
 
     if sys.stdin.isatty():
         raise UsageError("expected an image on stdin", "make push-image")
+
     with reporter() as progress:
         pushed = node_image.push_image(open_site(config_file), sys.stdin.buffer, progress)
+
     if as_json:
         show_json(pushed)
     else:
@@ -72,7 +76,8 @@ def job(name: Annotated[str, typer.Argument(help="The job's name.")], config_fil
     from drkit.common.config_location import find_config
     from drkit.service.in_cluster.cronjob_pod import run_cronjob_pod
 
-    raise typer.Exit(run_cronjob_pod(find_config(config_file), name, job_log()).exit_status)
+    result = run_cronjob_pod(find_config(config_file), name, job_log())
+    raise typer.Exit(result.exit_status)
 
 
 @handle_errors
@@ -86,9 +91,10 @@ def away_drills(
     from drkit.vault.site import read_own_config
 
     config, file = read_own_config(config_file)
-    result = run_away_drills(
-        config, file, DrillHandover.model_validate_json(handover), spooling_context(config, job_log())
-    )
+    parsed_handover = DrillHandover.model_validate_json(handover)
+    context = spooling_context(config, job_log())
+
+    result = run_away_drills(config, file, parsed_handover, context)
     raise typer.Exit(result.exit_status)
 
 
@@ -101,7 +107,9 @@ def finish_drills(config_file: ConfigOption = None) -> None:
 
     config, file = read_own_config(config_file)
     returned = away.DrillReturn.model_validate_json(sys.stdin.buffer.read())
-    away.finish_drills(config, file, returned, spooling_context(config, job_log()))
+    context = spooling_context(config, job_log())
+
+    away.finish_drills(config, file, returned, context)
 
 
 @handle_errors
@@ -114,6 +122,7 @@ def status(config_file: ConfigOption = None, as_json: JsonOption = False) -> Non
     result, vault_error = read_status(open_site(config_file), reporter())
     if vault_error is not None:
         raise vault_error
+
     show_json(StatusReply(status=result, points=result.recovery_points))
 
 

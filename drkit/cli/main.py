@@ -47,6 +47,7 @@ app = typer.Typer(
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["-h", "--help"]},
 )
+
 init.add_to(app)
 check.add_to(app)
 backup.add_to(app)
@@ -67,8 +68,11 @@ keys.add_to(app)
 schedule.add_to(app)
 kubernetes.add_to(app)
 support_bundle.add_to(app)
+
 for plugin in entry_points(group="drkit.commands"):
-    plugin.load()(app)
+    add_plugin_commands = plugin.load()
+    add_plugin_commands(app)
+
 style_commands(app)
 
 
@@ -84,7 +88,7 @@ def _root(
         False, "--version", callback=_print_version, is_eager=True, help="Show the version and exit."
     ),
 ) -> None:
-    pass
+    pass  # this function only declares --version
 
 
 def main() -> None:
@@ -92,9 +96,11 @@ def main() -> None:
     # Imports create many long-lived objects: scanning them for cycles is a fifth of a short command's time.
     gc.set_threshold(50_000)
     atexit.register(gc.freeze)
+
     for stream in (sys.stdout, sys.stderr):
         # A terminal or pipe that cannot show a character gets a question mark, not a traceback.
         stream.reconfigure(errors="replace")  # type: ignore[union-attr]  # both are text files
+
     trust_machine_authorities()
     shutdown.start_watchdog()
     app()

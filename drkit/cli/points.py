@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -29,7 +28,9 @@ from drkit.common.text_format import format_size, printable, printable_message
 if TYPE_CHECKING:
     from drkit.browse.find_items import FoundItem
     from drkit.browse.inspect_points import ListedPoint, PointList, ShownPoint
+    from drkit.interfaces.continuous_archive import ContinuousStatus
     from drkit.interfaces.source_kind import PointDifference
+    from drkit.vault.points.descriptor import SourceEntry
     from drkit.vault.site import Site
 
 
@@ -40,10 +41,12 @@ def add_to(app: typer.Typer) -> None:
     """Register the commands."""
     group = typer.Typer(rich_markup_mode=None, epilog=exit_codes_help(*_EXIT_CODES))
     group.callback(invoke_without_command=True)(points)
+
     group.command("list", epilog=exit_codes_help(*_EXIT_CODES))(list_points)
     group.command("show", epilog=exit_codes_help(*_EXIT_CODES, 13))(show)
     group.command("diff", epilog=exit_codes_help(*_EXIT_CODES, 13))(diff)
     group.command("drop", epilog=exit_codes_help(*_EXIT_CODES, 13, 16))(drop)
+
     app.add_typer(group, name="points")
     app.command(epilog=exit_codes_help(*_EXIT_CODES))(find)
 
@@ -56,8 +59,10 @@ def points(context: typer.Context, config_file: ConfigOption = None, as_json: Js
     """
     if context.invoked_subcommand is None:
         _show_catalog(config_file, as_json=as_json)
-    else:  # options before the subcommand apply to it
-        context.default_map = {context.invoked_subcommand: {"config_file": config_file, "as_json": as_json}}
+    else:
+        # Options before the subcommand apply to it, as in "drkit points --json show".
+        options = {"config_file": config_file, "as_json": as_json}
+        context.default_map = {context.invoked_subcommand: options}
 
 
 @handle_errors
@@ -77,38 +82,63 @@ def _show_catalog(config_file: Path | None, from_vault: str = "", *, as_json: bo
         show_json(listing)
     else:
         _print_list(listing)
+
     if listing.wrong_key and not listing.points:
         raise typer.Exit(WrongKey.exit_code)
 
 
 def _print_list(listing: PointList) -> None:
     if listing.points:
-        print_table(
-            ["POINT (UTC)", "STATE", "SOURCES", "SIZE", "VERIFIED", "HOLDS"], [*map(_format_row, listing.points)]
-        )
+        rows = [_format_row(point) for point in listing.points]
+        print_table(["POINT (UTC)", "STATE", "SOURCES", "SIZE", "VERIFIED", "HOLDS"], rows)
     elif listing.problems:
         print_line(f"no trusted recovery point; {len(listing.problems)} untrusted or unreadable")
     else:
         print_line("no recovery point yet; create one: drkit backup")
+
     for status in listing.continuous:
-        covered = " and ".join(
-            f"from {format_timestamp(first)} to {format_timestamp(last)}" for first, last in status.periods
-        )
-        lines = (covered and f"recoverable to any second {covered}", status.problem)
-        print_line(printable_message(f"{status.source}: {'; '.join(filter(None, lines))}"))
+        print_line(printable_message(f"{status.source}: {_describe_continuous_archive(status)}"))
 
 
 def _format_row(point: ListedPoint) -> list[str]:
+    state = point.state
+    if point.shrinkage:
+        state += ", SHRANK"
+
+    # A source has an entry for each of its vaults, but counts only once.
+    source_names = {source.name for source in point.sources}
+    intact = f"{point.intact} of {len(source_names)}"
+
+    return [point.id, state, intact, format_size(point.size), _describe_verification(point), _describe_kinds(point)]
+
+
+def _describe_verification(point: ListedPoint) -> str:
     from drkit.vault.points.descriptor import RESTORED
 
-    verified = "partial" if point.partly_verified else "no"
-    if last := point.verified:
-        verified = f"{last.at:%Y-%m-%d} ({'test restore' if last.level == RESTORED else last.level})"
-    count = f"{point.intact} of {len({source.name for source in point.sources})}"
-    condition = f"{point.state}, SHRANK" if point.shrinkage else point.state
-    kinds = Counter({source.name: source.kind for source in point.sources if source.stored}.values())
-    holds = ", ".join(f"{kind} ({number})" if number > 1 else kind for kind, number in kinds.items())
-    return [point.id, condition, count, format_size(point.size), verified, holds]
+    verified = point.verified
+    if verified is None:
+        return "partial" if point.partly_verified else "no"
+
+    level = "test restore" if verified.level == RESTORED else verified.level
+    return f"{verified.at:%Y-%m-%d} ({level})"
+
+
+def _describe_kinds(point: ListedPoint) -> str:
+    """Return the kinds of the stored sources, such as ``globals, database (2)``."""
+    kind_by_source = {source.name: source.kind for source in point.sources if source.stored}
+    counts = Counter(kind_by_source.values())
+    return ", ".join(f"{kind} ({count})" if count > 1 else kind for kind, count in counts.items())
+
+
+def _describe_continuous_archive(status: ContinuousStatus) -> str:
+    parts = []
+    if status.periods:
+        periods = [f"from {format_timestamp(first)} to {format_timestamp(last)}" for first, last in status.periods]
+        parts.append(f"recoverable to any second {' and '.join(periods)}")
+    if status.problem:
+        parts.append(status.problem)
+
+    return "; ".join(parts)
 
 
 @handle_errors
@@ -169,29 +199,41 @@ def _show_files(site: Site, point: str, volume: str, path: str, *, as_json: bool
 
 
 def _print_point(point: ShownPoint) -> None:
-    from drkit.sources.kinds import kind_of
-
     period = f"{format_timestamp(point.created)} to {format_timestamp(point.finished)}"
     print_line(f"{point.id} of {printable(point.cluster)}, {period}")
     print_line(point.state)
+
     for warning in point.warnings:
         print_line(f"warning: {printable_message(warning)}")
     for loss in point.shrinkage:
         print_line(printable(f"{loss.source} shrank since {loss.last_good} in vault {loss.vault}: {loss.description}"))
+
     for source in point.sources:
-        label = point.label(source)
-        note = f" ({point.missing_copies[label]})" if label in point.missing_copies else ""
-        print_line(f"\n{printable(label)}: {source.status}{note}")
-        if not source.ok:
-            print_line(f"  {printable_message(source.error)}")
-        if not source.stored:
-            continue
-        print_line(f"  {format_size(source.size)}, SHA-256 {source.sha256}")
-        print_line(
-            f"  vault {source.vault}, archive {source.archive}" + (f", file {source.path}" if source.path else "")
-        )
-        for line in kind_of(source).describe(source):
-            print_line(f"  {printable(line)}")
+        _print_source(point, source)
+
+
+def _print_source(point: ShownPoint, source: SourceEntry) -> None:
+    from drkit.sources.kinds import kind_of
+
+    label = point.label(source)
+    heading = f"{printable(label)}: {source.status}"
+    if label in point.missing_copies:
+        heading += f" ({point.missing_copies[label]})"
+    print_line(f"\n{heading}")
+
+    if not source.ok:
+        print_line(f"  {printable_message(source.error)}")
+    if not source.stored:
+        return
+
+    location = f"vault {source.vault}, archive {source.archive}"
+    if source.path:
+        location += f", file {source.path}"
+
+    print_line(f"  {format_size(source.size)}, SHA-256 {source.sha256}")
+    print_line(f"  {location}")
+    for line in kind_of(source).describe(source):
+        print_line(f"  {printable(line)}")
 
 
 @handle_errors
@@ -210,14 +252,18 @@ def diff(
 
     with reporter() as progress:
         result = diff_points(open_site(config_file), old, new, progress)
+
     if as_json:
         show_json(result)
         return
+
     for pair in result.compared:
         print_line(f"{pair.old} → {pair.new}")
+
     if not result.changes:
         print_line("no difference")
         return
+
     rows = [
         [printable(change.source), printable(change.item), change.change, printable(_format_values(change))]
         for change in result.changes
@@ -228,9 +274,12 @@ def diff(
 def _format_values(change: PointDifference) -> str:
     if change.before is None and change.after is None:
         return ""
-    return {"added": f"{change.after}", "removed": f"{change.before}"}.get(
-        change.change, f"{change.before} → {change.after}"
-    )
+
+    if change.change == "added":
+        return f"{change.after}"
+    if change.change == "removed":
+        return f"{change.before}"
+    return f"{change.before} → {change.after}"
 
 
 @handle_errors
@@ -251,6 +300,7 @@ def drop(
     site = open_site(config_file, pruning=True)
     with reporter() as progress:
         point_id = drop_point(site, point, confirm_by_name(site, confirm), SystemClock(), progress)
+
     if as_json:
         show_json({"dropped": point_id})
     else:
@@ -271,20 +321,30 @@ def find(
     from drkit.vault.site import open_site
 
     with reporter() as progress:
-        found = find_items(open_site(config_file), pattern, progress)
-        for problem in found.not_searched:
+        matches = find_items(open_site(config_file), pattern, progress)
+        for problem in matches.not_searched:
             progress.warn(f"not searched: {problem}")
-    if not found.items:
+
+    if not matches.items:
         raise NoSuchPoint(f"nothing found for {pattern}", "try a shorter part of the name")
+
     if as_json:
-        show_json(found)
+        show_json(matches)
     else:
-        rows = [row for item in found.items for row in _format_versions(item)]
+        rows = [row for item in matches.items for row in _format_versions(item)]
         print_table(["NAME", "SINCE", "LAST POINT", ""], rows)
 
 
-def _format_versions(item: FoundItem) -> Iterator[list[str]]:
-    rows = [[format_timestamp(item.missing_since), "", "MISSING"]] if item.missing_since else []
-    rows += [[format_timestamp(version.first_seen), version.point, version.summary] for version in item.versions]
-    for index, row in enumerate(rows):
-        yield ["" if index else printable(item.name), *row]
+def _format_versions(item: FoundItem) -> list[list[str]]:
+    """Return a row for each version, after one for the item's absence. Only the first row has the item's name."""
+    name = printable(item.name)
+
+    rows: list[list[str]] = []
+    if item.missing_since:
+        rows.append([name, format_timestamp(item.missing_since), "", "MISSING"])
+
+    for version in item.versions:
+        label = "" if rows else name
+        rows.append([label, format_timestamp(version.first_seen), version.point, version.summary])
+
+    return rows

@@ -49,6 +49,7 @@ _UPGRADE_OPTIONS = frozenset(
     {"--k3s", "--apply", "--timeout", "--to", "--point", "--keep", "--for", "--config", "--json"}
 )
 _MIN_LIFETIME_SECONDS = 60.0
+
 LifetimeOption = Annotated[str, typer.Option("--for", metavar="TIME", help="The rehearsal expires after this time.")]
 
 
@@ -129,7 +130,7 @@ def rehearse(
 
 
 def _require_only_upgrade_options(context: typer.Context) -> None:
-    """Refuse options that an upgrade would ignore. Ignoring ``--plan``, for example, would order servers."""
+    """Refuse options that an upgrade would ignore. Ignoring ``--plan``, for example, would order machines."""
     for option in context.command.params:
         source = context.get_parameter_source(option.name or "")
         was_given = source is not None and source.name == "COMMANDLINE"
@@ -190,6 +191,7 @@ def _rehearse_upgrade(
         show_json(report)
     else:
         print_lines(format_upgrade(report, verbose=is_verbose()))
+
     raise typer.Exit(report.exit_code)
 
 
@@ -200,14 +202,16 @@ def list_active(config_file: ConfigOption = None, as_json: JsonOption = False) -
     from drkit.config.loader import load_config
     from drkit.restore.rehearsals import list_rehearsals
 
-    result = list_rehearsals(load_config(find_config(config_file)))
+    config = load_config(find_config(config_file))
+    result = list_rehearsals(config)
+
     if as_json:
         show_json(result)
     elif result.rehearsals:
-        rows = [
-            [item.restore, item.target, "restored" if item.finished else "unfinished", format_timestamp(item.expires)]
-            for item in result.rehearsals
-        ]
+        rows = []
+        for rehearsal in result.rehearsals:
+            state = "restored" if rehearsal.finished else "unfinished"
+            rows.append([rehearsal.restore, rehearsal.target, state, format_timestamp(rehearsal.expires)])
         print_table(["REHEARSAL", "TARGET", "STATE", "EXPIRES"], rows)
     else:
         print_line("no rehearsals")
@@ -230,11 +234,14 @@ def stop(
 
     if not (to or expired):
         raise UsageError("expected --to TARGET or --expired", "list the rehearsals: drkit rehearsals list")
+
     with reporter() as progress:
         if expired:
-            result = stop_expired_rehearsals(load_config(find_config(config_file)), to, SystemClock().now(), progress)
+            config = load_config(find_config(config_file))
+            result = stop_expired_rehearsals(config, to, SystemClock().now(), progress)
         else:
             result = stop_rehearsals(open_site(config_file), to, progress)
+
     if as_json:
         show_json(result)
     elif any(result.reaped.values()):
@@ -242,6 +249,7 @@ def stop(
             print_lines(f"{target}: {resource.kind} {resource.name}: {resource.outcome}" for resource in resources)
     elif not result.failed:
         print_line("no expired rehearsals" if expired else "nothing to remove")
+
     raise typer.Exit(result.exit_code)
 
 
@@ -255,7 +263,10 @@ def _parse_seconds(option: str, text: str) -> float:
 
 
 def _parse_expiry(text: str) -> datetime:
+    """Return when a rehearsal with a lifetime such as ``4h`` expires, in whole seconds."""
     seconds = _parse_seconds("--for", text)
     if seconds < _MIN_LIFETIME_SECONDS:
         raise UsageError(f"--for {text}: expected at least one minute")
-    return SystemClock().now().replace(microsecond=0) + timedelta(seconds=round(seconds))
+
+    now = SystemClock().now().replace(microsecond=0)
+    return now + timedelta(seconds=round(seconds))

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
-from drkit.common.findings import Severity
+from drkit.common.findings import Finding, Severity
 from drkit.common.text_format import first_lines, printable_message
 from drkit.drill.resolved_scenario import CONTROL
 from drkit.drill.upgrade.rehearsal_cluster import DATA
 from drkit.drill.upgrade.run import UpgradeReport
+from drkit.drill.verdict import Verdict
 
 _MAX_CHANGES = 8
 
@@ -17,19 +18,54 @@ def format_upgrade(report: UpgradeReport, *, verbose: bool) -> Iterator[str]:
     """Yield the outages, the changes, and last the problems."""
     verdict = report.verdict
     findings = sorted(report.findings, key=lambda finding: finding.severity.rank)
-    for probe in dict.fromkeys(series.probe for series in verdict.series if series.kind != CONTROL):
-        longest = max(series.longest for series in verdict.series if series.probe == probe)
-        yield f"{probe}: {f'down for {longest:.1f} s' if longest else 'no outage'}"
-    for ledger in verdict.ledgers:
-        yield f"{ledger.probe}: {len(ledger.lost)} of {ledger.acknowledged} acknowledged writes lost"
-    data = [finding.severity for finding in findings if finding.code == DATA]
-    yield f"data: {data.count(Severity.OK)} of {len(data)} databases and volumes are equal"
-    changes = [f"changed: {item.subject}: {item.message}" for item in findings if item.severity is Severity.NOTE]
-    yield from map(printable_message, changes if verbose else first_lines(changes, _MAX_CHANGES))
-    for item in (item for item in findings if item.severity.rank >= Severity.WARNING.rank):
-        yield printable_message(": ".join(filter(None, (item.severity, item.code, item.subject, item.message))))
-        yield from [f"    {item.hint}"] if item.hint else ()
-    yield from (printable_message(f"error: {reason}") for reason in verdict.reasons)
+
+    yield from _format_probes(verdict)
+
+    comparisons = [finding.severity for finding in findings if finding.code == DATA]
+    yield f"data: {comparisons.count(Severity.OK)} of {len(comparisons)} databases and volumes are equal"
+
+    yield from _format_changes(findings, verbose=verbose)
+    yield from _format_problems(findings)
+    for reason in verdict.reasons:
+        yield printable_message(f"error: {reason}")
+
     if verdict.files:
         yield f"time line: {verdict.files.page}"
-    yield f"{report.title} {'did not pass' if report.exit_code else 'passed'} in a rehearsal of {report.point}"
+
+    outcome = "did not pass" if report.exit_code else "passed"
+    yield f"{report.title} {outcome} in a rehearsal of {report.point}"
+
+
+def _format_probes(verdict: Verdict) -> Iterator[str]:
+    """Yield the longest outage of each probe, and the lost writes."""
+    # A probe can have several series. The control probe measures this machine, not the cluster.
+    probes = dict.fromkeys(series.probe for series in verdict.series if series.kind != CONTROL)
+    for probe in probes:
+        longest = max(series.longest for series in verdict.series if series.probe == probe)
+        if longest:
+            yield f"{probe}: down for {longest:.1f} s"
+        else:
+            yield f"{probe}: no outage"
+
+    for ledger in verdict.ledgers:
+        yield f"{ledger.probe}: {len(ledger.lost)} of {ledger.acknowledged} acknowledged writes lost"
+
+
+def _format_changes(findings: Sequence[Finding], *, verbose: bool) -> list[str]:
+    changes = [finding for finding in findings if finding.severity is Severity.NOTE]
+    lines = [f"changed: {change.subject}: {change.message}" for change in changes]
+    if not verbose:
+        lines = first_lines(lines, _MAX_CHANGES)
+
+    return [printable_message(line) for line in lines]
+
+
+def _format_problems(findings: Sequence[Finding]) -> Iterator[str]:
+    for finding in findings:
+        if finding.severity.rank < Severity.WARNING.rank:
+            continue
+
+        parts = (finding.severity, finding.code, finding.subject, finding.message)
+        yield printable_message(": ".join(part for part in parts if part))
+        if finding.hint:
+            yield f"    {finding.hint}"

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from drkit.cli.common import (
+    UNLIMITED_WIDTH,
     ConfigOption,
     JsonOption,
     exit_codes_help,
@@ -50,23 +50,33 @@ def runbook(
     Without SITUATION, list the runbooks. If drkit.yaml or the vault is unavailable, the runbook is still printed and
     reports which names are examples.
     """
-    from drkit.audit.runbook_pages import list_runbooks, read_runbook, render_printable_page
+    from drkit.audit.runbook_pages import read_runbook, render_printable_page
     from drkit.common.clock import SystemClock
 
     if not situation:
-        runbooks = list_runbooks()
-        if as_json:
-            show_json(runbooks)
-        else:
-            print_table(["SITUATION", "TITLE"], [[page.situation, page.title] for page in runbooks.situations])
+        _show_list(as_json=as_json)
         return
+
     page = read_runbook(situation, config_file)
     if html_file is not None:
-        write_report(html_file, render_printable_page(page, SystemClock().now().date()))
+        today = SystemClock().now().date()
+        write_report(html_file, render_printable_page(page, today))
+
     if as_json:
         show_json(page)
     else:
         _print_runbook(page)
+
+
+def _show_list(*, as_json: bool) -> None:
+    from drkit.audit.runbook_pages import list_runbooks
+
+    runbooks = list_runbooks()
+    if as_json:
+        show_json(runbooks)
+    else:
+        rows = [[page.situation, page.title] for page in runbooks.situations]
+        print_table(["SITUATION", "TITLE"], rows)
 
 
 def _print_runbook(page: FilledPage) -> None:
@@ -76,8 +86,13 @@ def _print_runbook(page: FilledPage) -> None:
     from drkit.common.redaction import mask
     from drkit.common.text_format import printable, printable_lines
 
-    notes = "\n>\n".join(f"> {printable(note)}" for note in page.preamble)
-    parts = (f"# {printable(page.title)}", notes, add_config_option(page.text))
-    markdown = mask("\n\n".join(filter(None, parts)))
+    heading = f"# {printable(page.title)}"
+    quoted_notes = "\n>\n".join(f"> {printable(note)}" for note in page.preamble)
+    body = add_config_option(page.text)
+    markdown = mask("\n\n".join(part for part in (heading, quoted_notes, body) if part))
+
     width = output_width()
-    print(printable_lines(markdown if width == sys.maxsize else render_text(markdown, width)))
+    if width == UNLIMITED_WIDTH:
+        print(printable_lines(markdown))
+    else:
+        print(printable_lines(render_text(markdown, width)))

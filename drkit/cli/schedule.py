@@ -37,12 +37,14 @@ def add_to(app: typer.Typer) -> None:
     """Register ``drkit schedule``."""
     group = typer.Typer(rich_markup_mode=None, epilog=exit_codes_help(11), no_args_is_help=True)
     group.callback()(schedule)
+
     group.command("run", epilog=exit_codes_help(3, 11, 12))(run)
     group.command("once", epilog=exit_codes_help(3, 10, 11, 12, 13, 16, 20, 21, 22))(once)
     group.command("show", epilog=exit_codes_help())(show)
     group.command("install", epilog=exit_codes_help(16))(install)
     group.command("wal-lag", hidden=True, epilog=exit_codes_help(3, 12))(wal_lag)
     group.command(hidden=True, epilog=exit_codes_help())(console)
+
     app.add_typer(group, name="schedule")
 
 
@@ -84,25 +86,30 @@ def once(
         retry_seconds = parse_duration(retry_for)
     except ValueError as error:
         raise UsageError(f"--retry-for {retry_for}: {error}") from error
+
     if release := find_release(config_file):
         result = _run_job_in_cluster(release, name)
     else:
         result = run_job_once(config_file, name, job_log(), retry_seconds=retry_seconds)
+
     if as_json:
         show_json({"job": name, **to_document(result)})
     raise typer.Exit(result.exit_status)
 
 
 def _run_job_in_cluster(release: ChartRelease, name: str) -> FinishedRun:
+    """Run a job from its CronJob. For any other job, run this command line in the Deployment's pod and exit."""
     from drkit.service.in_cluster.remote_history import find_remote_job, run_cronjob
     from drkit.service.schedule.jobs import CRONJOB_KINDS
 
     job = find_remote_job(release, name)
     if job is None or job.kind not in CRONJOB_KINDS:
         raise typer.Exit(run_in_cluster(release))
+
     with reporter() as progress:
         result = run_cronjob(release, job, progress)
         progress.note(f"{result.outcome}: {result.summary}")
+
     return result
 
 
@@ -162,12 +169,17 @@ def wal_lag(config_file: ConfigOption = None, as_json: JsonOption = False) -> No
     from drkit.sources.kinds import read_continuous_status
 
     statuses = read_continuous_status(_open_archived_site(config_file), reporter())
-    if problems := [f"{status.source}: {status.problem}" for status in statuses if status.problem]:
-        raise SourceFailed("\n".join(problems), next(status.hint for status in statuses if status.problem))
+
+    failing = [status for status in statuses if status.problem]
+    if failing:
+        message = "\n".join(f"{status.source}: {status.problem}" for status in failing)
+        raise SourceFailed(message, failing[0].hint)
+
     if as_json:
         show_json({"continuous": statuses})
     else:
-        print_table(["SOURCE", "LAG"], [[printable(status.source), f"{status.lag_seconds} s"] for status in statuses])
+        rows = [[printable(status.source), f"{status.lag_seconds} s"] for status in statuses]
+        print_table(["SOURCE", "LAG"], rows)
 
 
 @handle_errors
@@ -177,41 +189,71 @@ def show(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
     from drkit.vault.site import read_own_config
 
     forward_command(config_file)
-    overview = read_overview(*read_own_config(config_file))
+
+    config, file = read_own_config(config_file)
+    overview = read_overview(config, file)
     if as_json:
         show_json(overview)
         return
-    status = f"scheduler: {overview.scheduler.holder}" if overview.scheduler.running else "SCHEDULER NOT RUNNING"
+
+    if overview.scheduler.running:
+        status = f"scheduler: {overview.scheduler.holder}"
+    else:
+        status = "SCHEDULER NOT RUNNING"
     print_line(f"cluster {printable(overview.cluster)}: {status}")
+
     rows = [job_row(job, overview.at) for job in overview.jobs]
-    headings = list(rows[0]) if is_verbose() else ["JOB", "NEXT", "LAST RUN", "RESULT"]
-    print_table(headings, [[row[heading] for heading in headings] for row in rows])
+    if is_verbose():
+        headings = list(rows[0].keys())
+    else:
+        headings = ["JOB", "NEXT", "LAST RUN", "RESULT"]
+
+    cells = [[row[heading] for heading in headings] for row in rows]
+    print_table(headings, cells)
 
 
 def job_row(job: JobOverview, now: datetime) -> dict[str, str]:
-    """Return a job's cells by heading. The unbounded one comes last, so that a narrow terminal cuts nothing else."""
+    """Return a job's cells by heading, with times in the job's time zone.
+
+    The result can have any length. It comes last, because that is the column that wraps on a narrow terminal.
+    """
     from drkit.config.time_formats import load_time_zone
-    from drkit.service.monitor.job_events import JobOutcome
 
-    def local(moment: datetime | None) -> str:
-        return "never" if moment is None else f"{moment.astimezone(load_time_zone(job.time_zone)):%Y-%m-%d %H:%M}"
+    def format_time(moment: datetime) -> str:
+        local_time = moment.astimezone(load_time_zone(job.time_zone))
+        return f"{local_time:%Y-%m-%d %H:%M}"
 
-    upcoming = "now" if job.next <= now else local(job.next)
-    last = job.last
-    result = ""
-    if last is not None:
-        streak = f" ({job.consecutive_failures} in a row)" if job.consecutive_failures > 1 else ""
-        outcome = last.outcome if last.outcome is JobOutcome.DONE else last.outcome.upper() + streak
-        result = printable(f"{outcome}: {last.summary}")
+    if job.running_since:
+        next_run = f"running since {format_time(job.running_since)}"
+    elif job.next <= now:
+        next_run = "now"
+    else:
+        next_run = format_time(job.next)
+
     return {
         "JOB": job.job,
         "WHEN": f"{job.cron} {job.time_zone}",
-        "NEXT": f"running since {local(job.running_since)}" if job.running_since else upcoming,
-        "LAST RUN": local(last.started if last else None),
-        "TOOK": format_duration(last.seconds) if last else "",
-        "LAST SUCCESS": local(job.last_success),
-        "RESULT": result,
+        "NEXT": next_run,
+        "LAST RUN": format_time(job.last.started) if job.last else "never",
+        "TOOK": format_duration(job.last.seconds) if job.last else "",
+        "LAST SUCCESS": format_time(job.last_success) if job.last_success else "never",
+        "RESULT": printable(_describe_last_result(job)),
     }
+
+
+def _describe_last_result(job: JobOverview) -> str:
+    from drkit.service.monitor.job_events import JobOutcome
+
+    last_run = job.last
+    if last_run is None:
+        return ""
+    if last_run.outcome is JobOutcome.DONE:
+        return f"{last_run.outcome}: {last_run.summary}"
+
+    outcome = last_run.outcome.upper()
+    if job.consecutive_failures > 1:
+        outcome += f" ({job.consecutive_failures} in a row)"
+    return f"{outcome}: {last_run.summary}"
 
 
 @handle_errors
@@ -232,9 +274,11 @@ def install(
         _print_unit(config_file, as_json=as_json)
         return
 
-    result = install_schedule(*read_own_config(config_file), reporter())
+    config, file = read_own_config(config_file)
+    result = install_schedule(config, file, reporter())
     if result.is_failure:
         raise PreflightFailed(result.message, result.hint)
+
     if as_json:
         show_json(result)
     else:
@@ -249,10 +293,12 @@ def _print_unit(config_file: Path | None, *, as_json: bool) -> None:
 
     config, file = read_own_config(config_file)
     text = generate_unit(config, file)
+
     if problem := find_volatile_setup(config, file):
         reporter().warn(f"{problem.message}: {problem.hint}")
     for name in config.unscheduled_vaults:
         print_notice(f"warning: {UNSCHEDULED_WARNING.format(name)}: add vaults.{name}.schedule")
+
     if as_json:
         show_json({"unit": text})
     else:
@@ -270,4 +316,6 @@ def console(
     from drkit.web.console_worker import answer_requests
     from drkit.web.mailbox import Mailbox
 
-    answer_requests(Mailbox(ConsoleDirectory(directory)), ConsoleCall(find_config(config_file).resolve(), reporter()))
+    mailbox = Mailbox(ConsoleDirectory(directory))
+    call = ConsoleCall(file=find_config(config_file).resolve(), reporter=reporter())
+    answer_requests(mailbox, call)

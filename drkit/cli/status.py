@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from drkit.vault.site import Site
 
 _LOCK_SECONDS = 30.0
-"""Short, so that publishing after one job reports a locked vault instead of waiting for the next job."""
+"""How long ``metrics`` waits for a locked vault. It runs after one job, and must not wait for the next one to end."""
 
 
 def add_to(app: typer.Typer) -> None:
@@ -60,15 +60,20 @@ def status(
         result = read_remote_status(release)
         vault_error = None
     else:
-        result, vault_error = read_status(open_site(config_file, uses_records=True), reporter())
+        site = open_site(config_file, uses_records=True)
+        result, vault_error = read_status(site, reporter())
+
+    # The page is written even if no vault could be read.
     if html is not None:
         write_report(html, report.render_status_html(result))
     if vault_error is not None:
         raise vault_error
+
     if as_json:
         show_json(result)
     else:
         print_lines(report.render_status_text(result, brief=not is_verbose()))
+
     if result.verdict != SAFE:
         raise typer.Exit(NOT_SAFE)
 
@@ -104,21 +109,27 @@ def metrics(
     from drkit.service.status.run import read_status
     from drkit.vault.site import open_site
 
-    if serve is not None and (textfile is not None or push or as_json):
+    has_other_output = textfile is not None or bool(push) or as_json
+    if serve is not None and has_other_output:
         raise UsageError("--serve cannot be combined with --textfile, --push or --json")
+
     site = open_site(config_file, lock_wait=_LOCK_SECONDS, uses_records=True)
     if serve is not None:
-        _serve_metrics(site, address, serve, every)
+        _serve_metrics(site, address, port=serve, interval=every)
         return
-    assessment, _ = read_status(site, reporter())
-    if textfile is None and not push and not as_json:
+
+    assessment = read_status(site, reporter()).status
+    if not has_other_output:
         print(mask(prometheus.render_metrics(assessment)), end="")
+        return
+
     try:
         if textfile is not None:
             prometheus.write_textfile(assessment, textfile)
     finally:  # push even if the file cannot be written
         if push:
             prometheus.push_metrics(assessment, push)
+
     if as_json:
         show_json({"metrics": build_samples(assessment)})
 
@@ -131,14 +142,18 @@ def _serve_metrics(site: Site, address: str, port: int, interval: float) -> None
     from drkit.service.status.run import read_status
     from drkit.vault.site import open_site
 
-    assessment, _ = read_status(site, reporter())
+    assessment = read_status(site, reporter()).status
+
+    # The lambda reads the variable when it is called, so it sees each new value from the loop.
     with reporter() as progress, prometheus.serve_metrics(lambda: assessment, address, port) as bound_port:
         progress.note(f"serving metrics on {address} port {bound_port}")
+
         while True:
             process.pause(interval)
             try:
-                site = open_site(site.file, lock_wait=_LOCK_SECONDS, uses_records=True)  # it may have changed
-                assessment, _ = read_status(site, progress)
+                # The configuration may have changed.
+                site = open_site(site.file, lock_wait=_LOCK_SECONDS, uses_records=True)
+                assessment = read_status(site, progress).status
             except DrkitError as error:
                 progress.warn(error.message)
 
@@ -161,11 +176,20 @@ def notify(
     from drkit.vault.site import open_site
 
     forward_command(config_file)
+
     site = open_site(config_file, uses_records=True)
     with reporter() as progress:
         notifier = Notifier(site.config, SystemClock(), progress)
-        message = notifier.send_test() if test else notifier.notify_status(read_status(site, progress).status)
+        if not test:
+            assessment = read_status(site, progress).status
+            message = notifier.notify_status(assessment)
+        else:
+            message = notifier.send_test()
+
+    summary = message.title if message else "nothing new to report"
     if as_json:
-        show_json({"sent": message, "summary": message.title if message else "nothing new to report"})
-        return
-    print_line("nothing new to report" if message is None else f"{message.title}\n{message.body}")
+        show_json({"sent": message, "summary": summary})
+    elif message is None:
+        print_line(summary)
+    else:
+        print_line(f"{message.title}\n{message.body}")

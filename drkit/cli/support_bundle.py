@@ -7,7 +7,9 @@ from typing import Annotated
 
 import typer
 
-from drkit.cli.common import ConfigOption, JsonOption, exit_codes_help, handle_errors, print_lines, show_json
+from drkit.cli.common import ConfigOption, JsonOption, exit_codes_help, handle_errors, print_line, show_json
+
+_DEFAULT_OUTPUT = Path("drkit-support.txt")
 
 
 def add_to(app: typer.Typer) -> None:
@@ -17,9 +19,7 @@ def add_to(app: typer.Typer) -> None:
 
 @handle_errors
 def support_bundle(
-    output: Annotated[Path, typer.Option("--output", metavar="FILE", help="The file to write.")] = Path(
-        "drkit-support.txt"
-    ),
+    output: Annotated[Path, typer.Option("--output", metavar="FILE", help="The file to write.")] = _DEFAULT_OUTPUT,
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -31,7 +31,9 @@ def support_bundle(
     from drkit.setup.support_bundle import write_support_bundle
 
     bundle = write_support_bundle(config_file, output)
+
     if as_json:
         show_json(bundle)
-        return
-    print_lines([f"written: {output}", "read it before you share it: secrets are masked, names and addresses are not"])
+    else:
+        print_line(f"written: {output}")
+        print_line("read it before you share it: secrets are masked, names and addresses are not")

@@ -50,13 +50,20 @@ def prune_vaults(
 
     with reporter() as progress:
         report = prune(open_site(config_file, pruning=True), SystemClock(), progress, plan=plan)
+
     if as_json:
         show_json(report)
         return
+
+    removal = "would be removed" if plan else "removed"
     rows = []
     for vault, result in report.vaults.items():
-        rows += [[vault, point, f"kept: {reason}"] for point, reason in result.kept.items()]
-        rows += [[vault, point, "would be removed" if plan else "removed"] for point in result.removed]
+        for point, reason in result.kept.items():
+            rows.append([vault, point, f"kept: {reason}"])
+        for point in result.removed:
+            rows.append([vault, point, removal])
+
+    # A point's id starts with its time, so each vault's newest point comes first.
     print_table(["VAULT", "POINT", ""], sorted(rows, reverse=True))
 
 
@@ -112,6 +119,7 @@ def accept_loss(
 
 
 def _repeat_in_cluster(config_file: Path | None, names: list[str], cluster: str) -> None:
+    """Accept the same losses in the Helm chart, if there is one. It has its own records of the vaults."""
     release = configured_release(config_file)
     if release is None:
         return

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import typer
 
 from drkit.cli.common import (
+    PARTIAL_FAILURE,
     ConfigOption,
     JsonOption,
-    error_as_json,
     exit_codes_help,
     handle_errors,
     indent_lines,
@@ -18,9 +18,10 @@ from drkit.cli.common import (
     print_line,
     reporter,
     show_json,
+    show_json_with_error,
 )
 from drkit.cli.completion import complete_vaults_and_copies
-from drkit.common.errors import UsageError
+from drkit.common.errors import PreflightFailed, UsageError, VerificationFailed
 from drkit.common.text_format import format_age, printable
 
 if TYPE_CHECKING:
@@ -30,6 +31,19 @@ if TYPE_CHECKING:
 
 
 _MAX_LISTED = 18
+"""If there are more checks, those that have passed are only counted."""
+_STATUS_WIDTH = 6
+_UPGRADE_STATUS_WIDTH = 9
+_UPGRADE_SUMMARY_BY_EXIT_CODE = {
+    0: "what loads today survives",
+    PARTIAL_FAILURE: "fix the above before you upgrade",
+    PreflightFailed.exit_code: "not everything was tested",
+}
+
+
+class _Conclusion(NamedTuple):
+    exit_code: int
+    next_step: str
 
 
 def add_to(app: typer.Typer) -> None:
@@ -74,91 +88,145 @@ def verify(
     Without POINT, reads the newest archives and some older ones, so that each is read once per vaults.NAME.read_every
     (30 days). With POINT, reads all archives of that point.
     """
-    from drkit.common.values import to_document
     from drkit.vault.site import open_site
-    from drkit.verify import run as verify_run
+    from drkit.verify.run import VerifyRequest
 
     if api is not None and not deep:
         raise UsageError("--api requires --deep")
     if postgres and (api or not deep):
         raise UsageError("--postgres requires --deep, and cannot be combined with --api")
+
     site = open_site(config_file, uses_records=True)
-    request = verify_run.VerifyRequest(point=point, deep=deep, from_vault=from_vault, api=_connect(api))
+    request = VerifyRequest(point=point, deep=deep, from_vault=from_vault, api=_connect(api))
+
     if postgres:
-        raise typer.Exit(_verify_upgrade(site, request, postgres, as_json=as_json))
+        exit_code = _verify_upgrade(site, request, postgres, as_json=as_json)
+    else:
+        exit_code = _verify_backups(site, request, as_json=as_json)
+
+    raise typer.Exit(exit_code)
+
+
+def _verify_backups(site: Site, request: VerifyRequest, *, as_json: bool) -> int:
+    """Run the verification, print its result, and return the exit code."""
+    from drkit.verify import run as verify_run
+
     with reporter() as progress:
         report = verify_run.verify(site, request, progress)
+
     error = report.error
-    code, next_step = _conclude(report)
+    conclusion = _conclude(report)
     if as_json:
-        show_json(to_document(report) | (error_as_json(error) if error else {}))
-        raise typer.Exit(error.exit_code if error else code)
+        show_json_with_error(report, error)
+        return error.exit_code if error else conclusion.exit_code
+
     _print_report(report)
     if error:
         raise error
-    print_line(f"next: {next_step}")
-    raise typer.Exit(code)
+
+    print_line(f"next: {conclusion.next_step}")
+    return conclusion.exit_code
 
 
 def _verify_upgrade(site: Site, request: VerifyRequest, major: int, *, as_json: bool) -> int:
+    """Test an upgrade to this major version of PostgreSQL, print the result, and return the exit code."""
     from drkit.verify.upgrade import verify_upgrade
 
     with reporter() as progress:
         result = verify_upgrade(site, request, major, progress)
+
     if as_json:
         show_json(result)
         return result.exit_code
-    for item in result.findings:
-        text = indent_lines(f"{item.subject}: {item.message}\n{item.hint}".strip(), 9).lstrip()
-        print_line(f"{'FAIL' if item.is_failure else item.severity:<9}{text}")
-    summaries = {0: "what loads today survives", 3: "fix the above before you upgrade", 16: "not everything was tested"}
-    print_line(f"PostgreSQL {major}: {summaries[result.exit_code]}")
+
+    for finding in result.findings:
+        status = "FAIL" if finding.is_failure else str(finding.severity)
+        text = f"{finding.subject}: {finding.message}\n{finding.hint}".strip()
+
+        # The status takes the place of the first line's indentation.
+        indented = indent_lines(text, _UPGRADE_STATUS_WIDTH)
+        print_line(status.ljust(_UPGRADE_STATUS_WIDTH) + indented.lstrip())
+
+    print_line(f"PostgreSQL {major}: {_UPGRADE_SUMMARY_BY_EXIT_CODE[result.exit_code]}")
     return result.exit_code
 
 
-def _conclude(report: VerifyReport) -> tuple[int, str]:
-    """Return the exit code and the next step."""
+def _conclude(report: VerifyReport) -> _Conclusion:
     if report.failures:
-        return 13, "drkit runbook verification-failed"
+        return _Conclusion(VerificationFailed.exit_code, "drkit runbook verification-failed")
     if report.refused:
-        return 3, "fix these objects in the source, then: drkit backup"
-    return 0, "see what is left to do: drkit status" if report.deep else "test a restore: drkit verify --deep"
+        return _Conclusion(PARTIAL_FAILURE, "fix these objects in the source, then: drkit backup")
+
+    if report.deep:
+        return _Conclusion(0, "see what is left to do: drkit status")
+    return _Conclusion(0, "test a restore: drkit verify --deep")
 
 
 def _print_report(report: VerifyReport) -> None:
-    shown = report.checked
-    failures = report.failures
-    left_out = report.refused
-    only_read = report.read_not_restored
-    if len(shown) > _MAX_LISTED and not is_verbose():
-        shown = [item for item in shown if item.problems or item.subject in left_out or item.subject in only_read]
-        print_line(f"ok    {len(report.checked) - len(shown)} checks; --verbose lists them")
-    for item in shown:
-        warnings = [f"a restore will leave out {text}" for text in left_out.get(item.subject, ())]
-        if item.subject in only_read:
-            warnings.append(f"read, not restored: {only_read[item.subject]}")
-        status = "WARN" if warnings else "ok"
-        print_line(f"{'FAIL' if item.problems else status:<6}{printable(item.subject)}")
-        for text in (*item.problems, *warnings):
-            print_line(indent_lines(text, 6))
+    checks = report.checked
+    warnings = _warnings_by_subject(report)
+
+    listed = checks
+    if len(checks) > _MAX_LISTED and not is_verbose():
+        listed = [check for check in checks if check.problems or check.subject in warnings]
+        print_line(f"ok    {len(checks) - len(listed)} checks; --verbose lists them")
+
+    for check in listed:
+        _print_check(check.subject, check.problems, warnings.get(check.subject, []))
+
     for vault, coverage in report.coverage.items():
-        print_line(
-            f"vault {vault}: {coverage.read} of {coverage.archives} archives read within {format_age(coverage.period)}"
-        )
+        period = format_age(coverage.period)
+        print_line(f"vault {vault}: {coverage.read} of {coverage.archives} archives read within {period}")
+
+    print_line(_summarize(report))
+
+
+def _warnings_by_subject(report: VerifyReport) -> dict[str, list[str]]:
+    warnings: dict[str, list[str]] = {}
+    for subject, refusals in report.refused.items():
+        warnings[subject] = [f"a restore will leave out {refusal}" for refusal in refusals]
+
+    for subject, reason in report.read_not_restored.items():
+        warnings.setdefault(subject, []).append(f"read, not restored: {reason}")
+
+    return warnings
+
+
+def _print_check(subject: str, problems: list[str], warnings: list[str]) -> None:
+    if problems:
+        status = "FAIL"
+    elif warnings:
+        status = "WARN"
+    else:
+        status = "ok"
+
+    print_line(status.ljust(_STATUS_WIDTH) + printable(subject))
+    for text in (*problems, *warnings):
+        print_line(indent_lines(text, _STATUS_WIDTH))
+
+
+def _summarize(report: VerifyReport) -> str:
+    """Return one line with the most serious result."""
+    if report.failures:
+        return f"FAILED checks: {len(report.failures)}"
+    if report.refused:
+        return "no damage found, but a restore would be partial"
+    if report.read_not_restored:
+        return f"no damage found; sources read, not restored: {len(report.read_not_restored)}"
+
     unread = sum(coverage.archives - coverage.read for coverage in report.coverage.values())
-    summary = "all reachable archives are intact" if report.unreachable else "everything is intact"
     if unread:
-        summary = f"no damage found; {unread} archives were not read yet, later runs read them"
-    if only_read:
-        summary = f"no damage found; sources read, not restored: {len(only_read)}"
-    if left_out:
-        summary = "no damage found, but a restore would be partial"
-    print_line(summary if not failures else f"FAILED checks: {len(failures)}")
+        return f"no damage found; {unread} archives were not read yet, later runs read them"
+
+    if report.unreachable:
+        return "all reachable archives are intact"
+    return "everything is intact"
 
 
 def _connect(kubeconfig: Path | None) -> KubeApi | None:
     if kubeconfig is None:
         return None
+
     from drkit.cluster.kube.client import connect
     from drkit.cluster.kube.kubeconfig import load_kubeconfig
 

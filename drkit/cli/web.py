@@ -40,10 +40,12 @@ def web(
         if as_json:
             show_json(link)
             return
+
         if link.tunnel:
             print(f"the console runs in the cluster; keep this running:\n  {link.tunnel}")
         print(f"open this link, which works once:\n  {link.url}", flush=True)
 
     if not local:
         forward_command(config_file)
+
     run_console(config_file, port, announce, job_log())
