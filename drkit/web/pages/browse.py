@@ -27,7 +27,7 @@ from drkit.web.console_request import ConsoleCall, ConsoleRequest, Name
 PAGE_SIZE = 300
 """The rows of one page."""
 _last_read: dict[tuple[str, str, str], Mapping[str, str]] = {}
-"""The items of the backup that was opened last. The next click is likely to open one of its folders."""
+"""A cache of ``_read_summaries`` for the backup that was opened last. The next click often opens a folder in it."""
 
 
 class PointChoice(Value):
@@ -51,16 +51,14 @@ class ListPoints(ConsoleRequest[PointChoices]):
     activity: ClassVar = "Reading the vaults"
 
     def answer(self, call: ConsoleCall) -> PointChoices:
-        points = (
-            PointChoice(
-                id=point.id,
-                created=point.created,
-                state=describe_state(point),
-                groups=" and ".join(sorted({source.traits.group for source in point.sources})),
-            )
-            for point in call.site().read_catalog().points
-        )
-        return PointChoices(points=tuple(points))
+        catalog = call.site().read_catalog()
+
+        choices = []
+        for point in catalog.points:
+            groups = " and ".join(sorted({source.traits.group for source in point.sources}))
+            choices.append(PointChoice(id=point.id, created=point.created, state=describe_state(point), groups=groups))
+
+        return PointChoices(points=tuple(choices))
 
 
 class BrowsedSource(Value):
@@ -89,8 +87,11 @@ class ItemList(Value):
     source: BrowsedSource | None = None
     items: tuple[BrowsedItem, ...] = ()
     total: int
+    """The number of rows on all pages."""
     can_show: bool = False
+    """Whether ``ShowItem`` can show the items."""
     can_restore: bool = False
+    """Whether a single item can be restored."""
 
 
 class ListItems(ConsoleRequest[ItemList]):
@@ -107,15 +108,20 @@ class ListItems(ConsoleRequest[ItemList]):
         site = call.site()
         catalog = site.read_catalog()
         rows = slice(self.page * PAGE_SIZE, (self.page + 1) * PAGE_SIZE)
+
         if not self.source:
-            sources = sorted(map(_describe_source, list_backups(catalog, self.point)), key=lambda source: source.name)
+            sources = [_describe_source(backup) for backup in list_backups(catalog, self.point)]
+            sources.sort(key=lambda source: source.name)
             return ItemList(sources=tuple(sources[rows]), total=len(sources))
+
         backup = find_backup(catalog, self.point, self.source)
-        kind = kind_of(backup.source)
         name = backup.source.name
+        kind = kind_of(backup.source)
         has_objects = isinstance(kind, Manifests)
+
         summaries = _read_summaries(site, backup, call.reporter)
         items = list_folder(name, summaries, self.folder, is_tree=reads_to_list(backup.source))
+
         return ItemList(
             source=_describe_source(backup),
             items=tuple(items[rows]),
@@ -152,8 +158,9 @@ class FindItems(ConsoleRequest[SearchResult]):
     pattern: Name
 
     def answer(self, call: ConsoleCall) -> SearchResult:
-        found = find_items(call.site(), self.pattern, call.reporter)
-        return SearchResult(items=found.items[:PAGE_SIZE], not_searched=found.not_searched, total=len(found.items))
+        matches = find_items(call.site(), self.pattern, call.reporter)
+        first_page = matches.items[:PAGE_SIZE]
+        return SearchResult(items=first_page, not_searched=matches.not_searched, total=len(matches.items))
 
 
 class DiffResult(PointDiff):
@@ -178,10 +185,11 @@ class DiffPoints(ConsoleRequest[DiffResult]):
 
 def list_backups(catalog: Catalog, point: str) -> list[SelectedSource]:
     """Return the sources of a point, or the newest backup of each source for the point ``latest``."""
-    named = catalog.find(point)
+    named_point = catalog.find(point)  # also for "latest", because it explains why there is no point
     if point == LATEST:
         return list(select_newest(catalog.points).chosen)
-    return [SelectedSource(source, named) for source in named.sources]
+
+    return [SelectedSource(source, named_point) for source in named_point.sources]
 
 
 def has_tables(source: SourceEntry) -> bool:
@@ -190,44 +198,66 @@ def has_tables(source: SourceEntry) -> bool:
 
 
 def list_folder(source: str, summaries: Mapping[str, str], folder: str, *, is_tree: bool) -> list[BrowsedItem]:
-    """Return the subfolders of a folder, and then its items, given the summary of each item by its full name."""
-    folders: Counter[str] = Counter()
+    """Return the subfolders of a folder, and then its items.
+
+    Args:
+        summaries: of all items in the source, by full name. That is the source's name, one separator and a path, as in
+            ``volumes/wiki/data:uploads/logo.png``.
+        folder: such as ``uploads/``, or empty for the top.
+        is_tree: whether a slash separates folders. In the name of a table it does not.
+    """
+    path_start = len(source) + 1
+    label_start = path_start + len(folder)
+    names = sorted(name for name in summaries if name.startswith(folder, path_start))
+
     items = []
-    start = len(source) + 1 + len(folder)
-    for name in sorted(name for name in summaries if name.startswith(folder, len(source) + 1)):
-        label, slash, _ = name[start:].partition("/") if is_tree else (name[start:], "", "")
-        if slash:
-            folders[name[:start] + label] += 1
+    counts_by_subfolder: Counter[str] = Counter()
+    for name in names:
+        label = name[label_start:]
+        if is_tree and "/" in label:
+            subfolder, _, _ = label.partition("/")
+            counts_by_subfolder[name[:label_start] + subfolder] += 1
         else:
             items.append(BrowsedItem(label=label, name=name, summary=summaries[name], is_folder=False))
-    return [
-        *(
-            BrowsedItem(label=f"{name[start:]}/", name=name, summary=f"{count} item{'s' * (count > 1)}", is_folder=True)
-            for name, count in folders.items()
-        ),
-        *items,
-    ]
+
+    subfolders = []
+    for name, count in counts_by_subfolder.items():
+        summary = "1 item" if count == 1 else f"{count} items"
+        subfolders.append(BrowsedItem(label=f"{name[label_start:]}/", name=name, summary=summary, is_folder=True))
+
+    return subfolders + items
 
 
 def _read_summaries(site: Site, backup: SelectedSource, reporter: Reporter) -> Mapping[str, str]:
-    key = backup.point.id, backup.source.name, backup.source.sha256
-    summaries = _last_read.get(key)
-    if summaries is None:
-        states = read_backup(site, backup, list_items, reporter)
-        summaries = {item: state.summary for item, state in states.items()}
-        _last_read.clear()
-        _last_read[key] = summaries
+    """Return the summary of each item in a backup, by its full name."""
+    key = (backup.point.id, backup.source.name, backup.source.sha256)
+    cached = _last_read.get(key)
+    if cached is not None:
+        return cached
+
+    states = read_backup(site, backup, list_items, reporter)
+    summaries = {name: state.summary for name, state in states.items()}
+
+    _last_read.clear()
+    _last_read[key] = summaries
     return summaries
 
 
 def _describe_source(backup: SelectedSource) -> BrowsedSource:
     source = backup.source
-    is_stored = backup.source in backup.point.stored_sources
-    status = f"{source.status}: {source.error}" if source.error else source.status
+    is_in_vault = source in backup.point.stored_sources
+
+    if source.stored and not is_in_vault:
+        status = "no longer in the vault"
+    elif source.error:
+        status = f"{source.status}: {source.error}"
+    else:
+        status = source.status
+
     return BrowsedSource(
         name=source.name,
         created=backup.point.created,
         size=source.size,
-        status="no longer in the vault" if source.stored and not is_stored else status,
-        can_restore=is_stored and not kind_of(source).restorer.needs_rebuild,
+        status=status,
+        can_restore=is_in_vault and not kind_of(source).restorer.needs_rebuild,
     )

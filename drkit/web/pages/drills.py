@@ -12,22 +12,24 @@ from drkit.common.values import Value
 from drkit.drill import history
 from drkit.drill.baseline import DrillBaseline, baseline_file
 from drkit.drill.record import AnyRecordEntry, read_record
-from drkit.drill.report.trend import Trend, build_trend
+from drkit.drill.report.trend import Trend, TrendLine, build_trend
 from drkit.drill.report.verdict_text import series_label
 from drkit.drill.verdict import Verdict
 from drkit.web.console_request import ConsoleCall, ConsoleRequest, Name
 
-_RUNS_OF_ALL = 30
-_RUNS_OF_ONE = 90
+_MAX_RUNS_IN_OVERVIEW = 30
+_MAX_RUNS_ON_SCENARIO_PAGE = 90
 
 
 class ScenarioTrend(Value):
-    """A scenario's last runs, the cause of each one's worst outage, and each probe's longest accepted outage."""
+    """A scenario's last runs."""
 
     title: str
     trend: Trend
     causes: dict[str, str]
+    """The cause of each run's worst outage, by the run's name. Empty in the overview of all scenarios."""
     baselines: dict[str, float]
+    """The longest outage that the user has accepted, in seconds, by the probe's label."""
 
 
 class DrillList(Value):
@@ -45,15 +47,24 @@ class ListDrills(ConsoleRequest[DrillList]):
 
     def answer(self, call: ConsoleCall) -> DrillList:
         cluster = call.config().cluster.name
-        runs: dict[str, list[str]] = defaultdict(list)
-        for run in history.list_runs():
-            runs[run.partition("-")[2]].append(run)
+        runs_by_scenario = _list_runs_by_scenario()
         baseline = baseline_file(cluster).read()
-        scenarios = []
-        for scenario in sorted(runs.keys() & {self.scenario} if self.scenario else runs):
-            verdicts = [*islice(read_runs(cluster, runs[scenario]), _RUNS_OF_ONE if self.scenario else _RUNS_OF_ALL)]
-            scenarios += [_describe_trend(verdicts, baseline, all_probes=bool(self.scenario))] if verdicts else []
-        return DrillList(scenarios=tuple(scenarios))
+
+        if self.scenario:
+            scenarios = [self.scenario]
+            max_runs = _MAX_RUNS_ON_SCENARIO_PAGE
+        else:
+            scenarios = sorted(runs_by_scenario)
+            max_runs = _MAX_RUNS_IN_OVERVIEW
+
+        trends = []
+        for scenario in scenarios:
+            runs = runs_by_scenario.get(scenario, [])
+            verdicts = list(islice(read_runs(cluster, runs), max_runs))
+            if verdicts:
+                trends.append(_describe_trend(verdicts, baseline, all_probes=bool(self.scenario)))
+
+        return DrillList(scenarios=tuple(trends))
 
 
 class RecordedDrill(Value):
@@ -71,12 +82,17 @@ class ShowDrill(ConsoleRequest[RecordedDrill]):
     run: Name
 
     def answer(self, call: ConsoleCall) -> RecordedDrill:
-        for verdict in read_runs(call.config().cluster.name, [run for run in history.list_runs() if run == self.run]):
-            record = history.record_path(self.run)
-            return RecordedDrill.model_validate(
-                {"verdict": verdict, "entries": read_record(record) if record.exists() else ()}
-            )
-        raise NoSuchPoint(f"no drill {self.run} was run on this machine")
+        cluster = call.config().cluster.name
+
+        # The name comes from the browser, so it becomes part of a path only if such a run exists.
+        matching_runs = [run for run in history.list_runs() if run == self.run]
+        verdict = next(read_runs(cluster, matching_runs), None)
+        if verdict is None:
+            raise NoSuchPoint(f"no drill {self.run} was run on this machine")
+
+        record = history.record_path(self.run)
+        entries = read_record(record) if record.exists() else []
+        return RecordedDrill.model_validate({"verdict": verdict, "entries": entries})
 
 
 def read_runs(cluster: str, runs: Sequence[str]) -> Iterator[Verdict]:
@@ -87,22 +103,44 @@ def read_runs(cluster: str, runs: Sequence[str]) -> Iterator[Verdict]:
             yield verdict
 
 
+def _list_runs_by_scenario() -> dict[str, list[str]]:
+    """Return the names of each scenario's runs, newest first. A name is ``TIME-SCENARIO``."""
+    runs: dict[str, list[str]] = defaultdict(list)
+    for run in history.list_runs():
+        _, _, scenario = run.partition("-")
+        runs[scenario].append(run)
+
+    return runs
+
+
 def _describe_trend(verdicts: Sequence[Verdict], baseline: DrillBaseline, *, all_probes: bool) -> ScenarioTrend:
     newest = verdicts[0]
     trend = build_trend(newest.scenario, verdicts)
-    if not all_probes:
-        closest = sorted(trend.lines, key=lambda line: (line.points[-1].window or 0.0) - line.points[-1].seconds)
-        trend = trend.replace(lines=tuple(closest[:1]))
-    accepted = {
-        (item.probe, item.redundancy): max(item.seconds) for item in baseline.outages if item.drill == newest.name
-    }
-    return ScenarioTrend(
-        title=newest.title,
-        trend=trend,
-        causes={verdict.run: verdict.cause for verdict in verdicts} if all_probes else {},
-        baselines={
-            series_label(series): accepted[key]
-            for series in newest.series
-            if (key := (series.probe, series.redundancy)) in accepted
-        },
-    )
+
+    causes: dict[str, str] = {}
+    if all_probes:
+        causes = {verdict.run: verdict.cause for verdict in verdicts}
+    elif trend.lines:
+        closest_to_window = min(trend.lines, key=_margin_seconds)
+        trend = trend.replace(lines=(closest_to_window,))
+
+    return ScenarioTrend(title=newest.title, trend=trend, causes=causes, baselines=_accepted_outages(newest, baseline))
+
+
+def _margin_seconds(line: TrendLine) -> float:
+    """Return how much shorter than its window a probe's last outage was. It is negative if the outage was longer."""
+    last_result = line.points[-1]
+    return (last_result.window or 0.0) - last_result.seconds
+
+
+def _accepted_outages(verdict: Verdict, baseline: DrillBaseline) -> dict[str, float]:
+    outages = [outage for outage in baseline.outages if outage.drill == verdict.name]
+    longest_seconds = {(outage.probe, outage.redundancy): max(outage.seconds) for outage in outages}
+
+    seconds_by_label: dict[str, float] = {}
+    for series in verdict.series:
+        key = (series.probe, series.redundancy)
+        if key in longest_seconds:
+            seconds_by_label[series_label(series)] = longest_seconds[key]
+
+    return seconds_by_label

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import subprocess
+from pathlib import Path
 from typing import ClassVar, Literal
 
 from drkit.common import process
@@ -18,6 +20,9 @@ from drkit.service.schedule.jobs import require_job, require_jobs
 from drkit.service.schedule.overview import ScheduleOverview, read_overview
 from drkit.web.console_request import ConsoleCall, ConsoleRequest, Name
 
+_log = logging.getLogger(__name__)
+
+_STDERR_DESCRIPTOR = 2
 _started: dict[str, subprocess.Popen[bytes]] = {}
 """The last process of each job that this worker has started. They end with the worker, so it waits for them."""
 
@@ -37,7 +42,9 @@ class ListJobs(ConsoleRequest[JobList]):
     def answer(self, call: ConsoleCall) -> JobList:
         config = call.config()
         schedule = read_overview(config, call.file)
-        return JobList(schedule=schedule, active=tuple(job.job for job in schedule.jobs if _is_active(config, job.job)))
+
+        active = tuple(job.job for job in schedule.jobs if _is_active(config, job.job))
+        return JobList(schedule=schedule, active=active)
 
 
 class JobRuns(Value):
@@ -60,11 +67,18 @@ class ShowJobLog(ConsoleRequest[JobRuns]):
         config = call.config()
         name = require_job(config, call.file, self.job).name
         is_active = _is_active(config, name)
+
         logs = JobLogs(config.cluster.name, name)
         runs = tuple(logs.list_runs())
-        shown = next((logs.with_lines(log) for log in runs if self.run in {"", log.run}), None)
-        if self.run and shown is None:
-            raise NoSuchPoint(f"the log of run {self.run} of {name} no longer exists")
+
+        if self.run:
+            chosen = next((log for log in runs if log.run == self.run), None)
+            if chosen is None:
+                raise NoSuchPoint(f"the log of run {self.run} of {name} no longer exists")
+        else:
+            chosen = runs[0] if runs else None
+
+        shown = logs.with_lines(chosen) if chosen else None
         return JobRuns(shown=shown, runs=runs, is_active=is_active)
 
 
@@ -88,20 +102,42 @@ class StartJobs(ConsoleRequest[StartedJobs]):
         jobs = [job.name for job in require_jobs(config, call.file) if job.kind == self.kind]
         if not jobs:
             raise UsageError(f"no job {self.kind} is scheduled", "add its schedule to drkit.yaml")
-        for name in (name for name in jobs if not _is_active(config, name)):
-            if not config.is_in_pod:
-                argv = (*process.DRKIT_ARGV, "schedule", "once", name, "--config", str(call.file))
-                environment = {**os.environ, LOG_FORMAT_VARIABLE: "json"}
-                _started[name] = process.spawn(argv, env=environment, stdout=subprocess.DEVNULL, stderr=2)
-            elif not (release := ChartRelease.of(config)).pods(job_component(name)):
-                release.start_job(job_component(name))
+
+        for name in jobs:
+            if _is_active(config, name):
+                _log.info("not starting job %s: it is running or queued", name)
+            elif config.is_in_pod:
+                _start_kubernetes_job(config, name)
+            else:
+                _start_process(call.file, name)
+
         return StartedJobs(jobs=tuple(jobs))
 
 
 def has_running_jobs() -> bool:
     """Return whether a job that this process has started is still running."""
-    return any(child.poll() is None for child in list(_started.values()))
+    children = list(_started.values())  # another thread may add one
+    return any(child.poll() is None for child in children)
 
 
 def _is_active(config: Config, job: str) -> bool:
-    return (job in _started and _started[job].poll() is None) or JobQueue(config.cluster.name).has(job)
+    is_running_here = job in _started and _started[job].poll() is None
+    return is_running_here or JobQueue(config.cluster.name).has(job)
+
+
+def _start_kubernetes_job(config: Config, job: str) -> None:
+    release = ChartRelease.of(config)
+    component = job_component(job)
+
+    if release.pods(component):
+        _log.info("not starting job %s: it already has a pod", job)
+    else:
+        release.start_job(component)
+
+
+def _start_process(config_file: Path, job: str) -> None:
+    argv = (*process.DRKIT_ARGV, "schedule", "once", job, "--config", str(config_file))
+
+    # The job logs to the worker's stderr, whose JSON lines the worker's supervisor relays.
+    environment = {**os.environ, LOG_FORMAT_VARIABLE: "json"}
+    _started[job] = process.spawn(argv, env=environment, stdout=subprocess.DEVNULL, stderr=_STDERR_DESCRIPTOR)

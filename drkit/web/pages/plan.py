@@ -47,13 +47,18 @@ class ListChoices(ConsoleRequest[RestoreChoices]):
         site = call.site()
         catalog = site.read_catalog()
         sources = {backup.source.name: backup.source for backup in list_backups(catalog, LATEST)}
+
         names = sorted(name for name, source in sources.items() if not kind_of(source).restorer.needs_rebuild)
         choices = RestoreChoices(sources=tuple(names), targets=tuple(site.config.targets))
-        if self.source not in sources or not has_tables(sources[self.source]):
+
+        chosen_source = sources.get(self.source)
+        if chosen_source is None or not has_tables(chosen_source):
             return choices
+
         backup = find_backup(catalog, LATEST, self.source)
         tables = read_backup(site, backup, list_items, call.reporter)
-        return choices.replace(tables={name: tables[name].summary for name in sorted(tables)[:_MAX_TABLES]})
+        listed_names = sorted(tables)[:_MAX_TABLES]
+        return choices.replace(tables={name: tables[name].summary for name in listed_names})
 
 
 class PlannedRestore(Value):
@@ -79,47 +84,77 @@ class PlanRestore(ConsoleRequest[PlannedRestore]):
     def answer(self, call: ConsoleCall) -> PlannedRestore:
         if not (self.name or self.target):
             raise UsageError("nothing was chosen", "name what to restore, or choose a target to restore everything")
+
         site = call.site()
-        request = RestoreRequest(target=self.target, only=(self.name,) * bool(self.name), at=self.at, point=self.point)
+        only = (self.name,) if self.name else ()
+        request = RestoreRequest(target=self.target, only=only, at=self.at, point=self.point)
         if selects_table(site, request):
             request = request.replace(new_name=new_table_name(self.name, self.at or SystemClock().now()))
-        planned = PlannedRestore(command=format_command(self._arguments(request.new_name), call.file))
+
+        # Only drkit undo restores a single table, even to a target.
+        uses_undo = bool(request.new_name) or not self.target
+        arguments = self._arguments(request.new_name, uses_undo=uses_undo)
+        planned = PlannedRestore(command=format_command(arguments, call.file))
+
         try:
-            if request.new_name or not self.target:
+            if uses_undo:
                 return _with_changes(planned, preview_undo(site, request, call.reporter))
             plan = preview_restore(site, request, call.reporter)
-        except DrkitError as error:  # the command may work on the user's machine, which has other permissions
+        except DrkitError as error:
+            # Still show the command: it may work on the user's machine, which has other permissions.
             return planned.replace(refusals=(Finding.from_error(error),))
+
         steps = tuple(f"{step.id}: {step.describe()}" for step in plan.steps)
         warnings = (*plan.warnings, *plan.notes)
         return planned.replace(sources=plan.sources, steps=steps, warnings=warnings, refusals=plan.refusals)
 
-    def _arguments(self, new_table: str) -> list[str]:
-        if any(text.startswith("-") or printable(text) != text for text in (self.name, self.point, self.target)):
-            raise UsageError("a name starts with a dash or has control characters", "choose the item under Browse")
+    def _arguments(self, new_table: str, *, uses_undo: bool) -> list[str]:
+        # The texts come from the page's address, and the user will paste the command into a terminal.
+        for text in (self.name, self.point, self.target):
+            if text.startswith("-") or printable(text) != text:
+                raise UsageError("a name starts with a dash or has control characters", "choose the item under Browse")
 
-        uses_restore = bool(self.target) and not new_table
-        options = {
-            "--to": self.target,
-            "--only": self.name if uses_restore else "",
-            "--as": new_table,
-            "--at": format_timestamp(self.at) if self.at else "",
-            "--point": "" if self.point == LATEST else self.point,
-        }
-        command = ["restore"] if uses_restore else ["undo", self.name]
-        return [*command, *(word for option, value in options.items() if value for word in (option, value))]
+        arguments = ["undo", self.name] if uses_undo else ["restore"]
+        if self.target:
+            arguments += ["--to", self.target]
+        if self.name and not uses_undo:
+            arguments += ["--only", self.name]
+        if new_table:
+            arguments += ["--as", new_table]
+
+        if self.at:
+            arguments += ["--at", format_timestamp(self.at)]
+        if self.point and self.point != LATEST:
+            arguments += ["--point", self.point]
+
+        return arguments
 
 
 def new_table_name(selector: str, at: datetime) -> str:
-    """Return a name such as ``orders_20260301_1429`` for the copy of a table. The time is in UTC."""
-    stem = re.sub(r"[^a-z0-9]+", "_", selector.rpartition(":")[2].rpartition(".")[2].lower()).strip("_")
-    return f"{stem[:_MAX_STEM_LENGTH] if stem[:1].isalpha() else 'restored'}_{at:%Y%m%d_%H%M}"
+    """Return a name for a restored table that needs no quotes in SQL. The time is in UTC.
+
+    For example, ``database/shop:public.orders`` becomes ``orders_20260301_1429``.
+    """
+    _, _, qualified_table = selector.rpartition(":")
+    _, _, table = qualified_table.rpartition(".")
+
+    stem = re.sub(r"[^a-z0-9]+", "_", table.lower()).strip("_")
+    starts_with_letter = stem[:1].isalpha()
+    if not starts_with_letter:
+        stem = "restored"
+
+    return f"{stem[:_MAX_STEM_LENGTH]}_{at:%Y%m%d_%H%M}"
 
 
-def format_command(arguments: Sequence[str], file: Path) -> str:
+def format_command(arguments: Sequence[str], config_file: Path) -> str:
     """Return a command line for a POSIX shell that works in any directory."""
-    is_default = file in (path.resolve() for path in config_candidates() if path.is_absolute())
-    return shlex.join(["drkit", *arguments, *(() if is_default else ("--config", str(file)))])
+    words = ["drkit", *arguments]
+
+    default_files = (path.resolve() for path in config_candidates() if path.is_absolute())
+    if config_file not in default_files:
+        words += ["--config", str(config_file)]
+
+    return shlex.join(words)
 
 
 def _with_changes(planned: PlannedRestore, preview: UndoPreview) -> PlannedRestore:

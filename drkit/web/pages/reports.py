@@ -21,11 +21,11 @@ class ShowStatus(ConsoleRequest[ClusterStatus]):
     activity: ClassVar = "Reading the vaults"
 
     def answer(self, call: ConsoleCall) -> ClusterStatus:
-        return read_status(call.site(), call.reporter)[0]
+        return read_status(call.site(), call.reporter).status
 
 
 class AuditAnswer(Value):
-    """The audits, and the reason if the last one is not new."""
+    """The recorded audits. ``problem`` is set if a new audit has failed, so that the last one is old."""
 
     history: AuditHistory
     problem: Finding | None = None
@@ -39,10 +39,13 @@ class ShowAudit(ConsoleRequest[AuditAnswer]):
 
     def answer(self, call: ConsoleCall) -> AuditAnswer:
         site = call.site()
+
         try:
-            return AuditAnswer(history=record_audit(audit(site)))
+            report = audit(site)
+            return AuditAnswer(history=record_audit(report))
         except DrkitError as error:
-            if (history := read_audit_history(site.config.cluster.name)) is None:
+            history = read_audit_history(site.config.cluster.name)
+            if history is None:
                 raise
             return AuditAnswer(history=history, problem=Finding.from_error(error))
 

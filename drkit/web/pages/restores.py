@@ -13,7 +13,7 @@ from drkit.common.values import Timestamp, Value
 from drkit.config.model import Config
 from drkit.restore.report import RestoreReport, build_report
 from drkit.steps.restore_journal import AttemptEntry, RestoreHistory, read_history
-from drkit.steps.restore_summaries import RunStatus, journal_paths, read_summaries
+from drkit.steps.restore_summaries import RestoreSummary, RunStatus, journal_paths, read_summaries
 from drkit.steps.target_lock import running_restores
 from drkit.vault.points.archive_names import point_time
 from drkit.web.console_request import ConsoleCall, ConsoleRequest, Name
@@ -23,6 +23,7 @@ FINISHED = "finished"
 UNFINISHED = "not finished"
 REMOVED = "removed"
 WAITING = "waiting"
+
 _MAX_LISTED = 30
 
 
@@ -47,7 +48,9 @@ class ListRestores(ConsoleRequest[RestoreList]):
     max_age: ClassVar = 2.0
 
     def answer(self, call: ConsoleCall) -> RestoreList:
-        return RestoreList(restores=tuple(list_restores(call.config(), journal_paths()[:_MAX_LISTED])))
+        config = call.config()
+        newest_journals = journal_paths()[:_MAX_LISTED]
+        return RestoreList(restores=tuple(list_restores(config, newest_journals)))
 
 
 class StepProgress(Value):
@@ -77,45 +80,86 @@ class ShowRestore(ConsoleRequest[RestoreProgress]):
     restore: Name
 
     def answer(self, call: ConsoleCall) -> RestoreProgress:
-        paths = [path for path in journal_paths(self.target) if path.stem == self.restore]
-        listed = next(list_restores(call.config(), paths), None)  # first: a restore that has ended has its report
-        if listed is None or not (history := read_history(paths[0])).entries_of(AttemptEntry):
-            raise NoSuchPoint(f"no restore {self.restore} to {self.target} was started on this machine")
+        journals = [path for path in journal_paths(self.target) if path.stem == self.restore]
+
+        # The state is read first. If the restore had ended by then, what is read later includes its report.
+        listed = next(list_restores(call.config(), journals), None)
+        if listed is None:
+            raise self._not_started_error()
+
+        history = read_history(journals[0])
+        if not history.entries_of(AttemptEntry):
+            raise self._not_started_error()
+
         report = build_report(history.plan, history)
-        progress = RestoreProgress(**dict(listed))
+        progress = RestoreProgress(target=listed.target, started=listed.started)
         if listed.state == RUNNING:
             return progress.replace(steps=tuple(_list_steps(history, report)))
-        # The saved report also has the adoption. It is missing or outdated if the restore was killed.
-        saved = StateFile[RestoreReport](report.report.with_suffix(".json"), RestoreReport, default=report).read()
-        return progress.replace(report=saved if len(saved.attempts) == len(report.attempts) else report)
+        return progress.replace(report=_prefer_saved_report(report))
+
+    def _not_started_error(self) -> NoSuchPoint:
+        return NoSuchPoint(f"no restore {self.restore} to {self.target} was started on this machine")
 
 
 def list_restores(config: Config, journals: list[Path]) -> Iterator[ListedRestore]:
     """Yield the restores of this cluster among the journals."""
-    locked = {path for target in {path.parent.name for path in journals} for path in _running_journal(target)}
+    targets = {path.parent.name for path in journals}
+    running_journals = {_running_journal(target) for target in targets}
+
     for summary in read_summaries(journals):
-        started = point_time(summary.restore_id.upper())
+        started = point_time(summary.restore_id.upper())  # the id has the form of a point's id, in lower case
         if started and summary.plan.cluster == config.cluster.name:
-            ended = REMOVED if summary.destroyed else FINISHED if summary.succeeded else UNFINISHED
             yield ListedRestore(
                 target=summary.plan.target,
                 restore=summary.restore_id,
                 started=started,
-                state=RUNNING if summary.path in locked and ended == UNFINISHED else ended,
+                state=_restore_state(summary, holds_lock=summary.path in running_journals),
             )
 
 
-def _running_journal(target: str) -> Iterator[Path]:
-    """Yield the journal that was written last, if a restore holds the target's lock. It may be a resumed one."""
+def _running_journal(target: str) -> Path | None:
+    """Return the journal of the restore that holds the target's lock, if one does.
+
+    That is the journal that was written last. It need not be the newest, because an older restore can be resumed.
+    """
     with suppress(FileNotFoundError, PreflightFailed, ValueError):
         if running_restores([target]):
-            yield max(journal_paths(target), key=lambda path: path.stat().st_mtime)
+            return max(journal_paths(target), key=lambda path: path.stat().st_mtime)
+
+    return None
+
+
+def _restore_state(summary: RestoreSummary, *, holds_lock: bool) -> str:
+    if summary.destroyed:
+        return REMOVED
+    if summary.succeeded:
+        return FINISHED
+    return RUNNING if holds_lock else UNFINISHED
+
+
+def _prefer_saved_report(from_journal: RestoreReport) -> RestoreReport:
+    """Return the report that the restore has saved, because only that one includes the adoption.
+
+    If the restore was killed, the saved report is missing or outdated. Then return the one from the journal.
+    """
+    path = from_journal.report.with_suffix(".json")
+    saved = StateFile[RestoreReport](path, RestoreReport, default=from_journal).read()
+
+    is_up_to_date = len(saved.attempts) == len(from_journal.attempts)
+    return saved if is_up_to_date else from_journal
 
 
 def _list_steps(history: RestoreHistory, report: RestoreReport) -> Iterator[StepProgress]:
     durations = {step.id: step.seconds for step in report.steps}
     statuses = history.steps
+
     for step in history.plan.steps:
         status = statuses.get(step.id)
-        state = WAITING if status is None else RUNNING if status is RunStatus.STARTED else status
+        if status is None:
+            state = WAITING
+        elif status is RunStatus.STARTED:
+            state = RUNNING
+        else:
+            state = status
+
         yield StepProgress(id=step.id, title=step.describe(), state=state, seconds=durations.get(step.id))

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta, tzinfo
 from enum import StrEnum
-from itertools import count, takewhile
-from typing import ClassVar, Final
+from typing import ClassVar, Final, NamedTuple
 
 from pydantic import Field
 
@@ -25,13 +24,32 @@ from drkit.web.console_request import ConsoleCall, ConsoleRequest
 from drkit.web.pages.drills import read_runs
 from drkit.web.pages.restores import UNFINISHED, list_restores
 
-POINTS, SHRINKAGE, DRILLS, RESTORES = LANES = "Recovery points", "Shrinkage", "Drills", "Restores"
+POINTS = "Recovery points"
+SHRINKAGE = "Shrinkage"
+DRILLS = "Drills"
+RESTORES = "Restores"
+LANES = (POINTS, SHRINKAGE, DRILLS, RESTORES)
+"""The rows of the drawing. The template relies on this order."""
+
 _MAX_LISTED = 100
 _SLOTS = 120
-"""A lane shows only the worst of the events in each of this many parts of the axis."""
+"""The axis is divided into this many slots. In each, a lane shows only its most important event."""
 _MIN_SPAN = timedelta(minutes=10)
+_MARGIN_DIVISOR = 20
+"""The margin before the first event is the time since that event, divided by this."""
 _MAX_TICKS = 5
-_TICK_MINUTES: Final = (2, 5, 15, 30, 60, 180, 360, 720, *(1440 * days for days in (1, 2, 7, 14, 28, 91)))
+_TICK_INTERVALS: Final = (
+    *(timedelta(minutes=minutes) for minutes in (2, 5, 15, 30)),
+    *(timedelta(hours=hours) for hours in (1, 3, 6, 12)),
+    *(timedelta(days=days) for days in (1, 2, 7, 14, 28, 91)),
+)
+
+
+class Tick(NamedTuple):
+    """A labeled time on the axis. ``position`` is a percentage."""
+
+    position: float
+    label: str
 
 
 class EventMark(StrEnum):
@@ -65,19 +83,24 @@ class TimeLine(Value):
 
     def position(self, moment: datetime) -> float:
         """Return the percentage of the axis at which a time is."""
-        return round(min(max((moment - self.start) / (self.end - self.start), 0.0), 1.0) * 100, 2)
+        fraction = (moment - self.start) / (self.end - self.start)
+        within_axis = min(max(fraction, 0.0), 1.0)
+        return round(within_axis * 100, 2)
 
-    def ticks(self, zone: tzinfo) -> list[tuple[float, str]]:
-        """Return the position and label of a few round times in the viewer's zone."""
-        steps = (timedelta(minutes=minutes) for minutes in _TICK_MINUTES)
-        step = next(step for step in steps if (self.end - self.start) / step <= _MAX_TICKS)
-        midnight = self.start.astimezone(zone).replace(hour=0, minute=0, second=0)
-        times = takewhile(lambda moment: moment <= self.end, (midnight + step * number for number in count()))
-        return [
-            (self.position(moment), f"{moment:%H:%M}" if moment.hour or moment.minute else f"{moment:%b} {moment.day}")
-            for moment in times
-            if moment >= self.start
-        ]
+    def ticks(self, zone: tzinfo) -> list[Tick]:
+        """Return a few round times in the viewer's zone."""
+        span = self.end - self.start
+        interval = next(interval for interval in _TICK_INTERVALS if span / interval <= _MAX_TICKS)
+
+        # Counting from midnight makes the times round.
+        moment = self.start.astimezone(zone).replace(hour=0, minute=0, second=0)
+        ticks = []
+        while moment <= self.end:
+            if moment >= self.start:
+                ticks.append(Tick(self.position(moment), _tick_label(moment)))
+            moment += interval
+
+        return ticks
 
 
 class ShowTimeLine(ConsoleRequest[TimeLine]):
@@ -91,55 +114,109 @@ class ShowTimeLine(ConsoleRequest[TimeLine]):
         site = call.site()
         end = SystemClock().now()
         start = end - timedelta(days=self.days)
-        events = [event for point in site.read_catalog().points for event in _point_events(point)]
-        events += [*_drill_events(site.config, start), *_restore_events(site.config)]
-        return build_time_line(events, read_continuous_status(site, call.reporter), start, end)
+
+        events: list[TimeLineEvent] = []
+        for point in site.read_catalog().points:
+            events.append(_point_event(point))
+            events.extend(_shrinkage_events(point))
+        events.extend(_drill_events(site.config, start))
+        events.extend(_restore_events(site.config))
+
+        streams = read_continuous_status(site, call.reporter)
+        return build_time_line(events, streams, start, end)
 
 
 def build_time_line(
     events: Sequence[TimeLineEvent], streams: Sequence[ContinuousStatus], start: datetime, end: datetime
 ) -> TimeLine:
-    """Return the time line for a period. It starts later if nothing happened before that."""
-    times = [*(event.at for event in events), *(first for stream in streams for first, _ in stream.periods)]
-    first = min([*times, end - _MIN_SPAN])
-    start = max(start, first - (end - first) / 20)
-    shown = sorted((event for event in events if start <= event.at <= end), key=lambda event: event.at, reverse=True)
-    by_importance = sorted(shown, key=lambda event: list(EventMark).index(event.mark))
-    slots = {(event.lane, int((event.at - start) / (end - start) * _SLOTS)): event for event in by_importance}
+    """Return the time line for a period. If the history is shorter, it starts just before the history does."""
+    start = max(start, _start_of_history(events, streams, end))
+
+    in_period = [event for event in events if start <= event.at <= end]
+    newest_first = sorted(in_period, key=lambda event: event.at, reverse=True)
+
     return TimeLine(
         start=start,
         end=end,
         streams=tuple(streams),
-        drawn=tuple(sorted(slots.values(), key=lambda event: list(EventMark).index(event.mark))),
-        listed=tuple(shown[:_MAX_LISTED]),
-        total=len(shown),
+        drawn=_select_drawn(newest_first, start, end),
+        listed=tuple(newest_first[:_MAX_LISTED]),
+        total=len(newest_first),
     )
 
 
-def _point_events(point: Point) -> Iterator[TimeLineEvent]:
+def _start_of_history(events: Sequence[TimeLineEvent], streams: Sequence[ContinuousStatus], end: datetime) -> datetime:
+    times = [event.at for event in events]
+    for stream in streams:
+        times.extend(period_start for period_start, _ in stream.periods)
+
+    earliest = min([*times, end - _MIN_SPAN])
+    margin = (end - earliest) / _MARGIN_DIVISOR
+    return earliest - margin
+
+
+def _select_drawn(events: Sequence[TimeLineEvent], start: datetime, end: datetime) -> tuple[TimeLineEvent, ...]:
+    """Return one event for each slot of each lane. The most important come last, so that they are drawn on top."""
+    by_lane_and_slot = {}
+    for event in sorted(events, key=_importance):
+        slot = int((event.at - start) / (end - start) * _SLOTS)
+        by_lane_and_slot[event.lane, slot] = event  # replaces a less important one
+
+    return tuple(sorted(by_lane_and_slot.values(), key=_importance))
+
+
+def _importance(event: TimeLineEvent) -> int:
+    return list(EventMark).index(event.mark)
+
+
+def _tick_label(moment: datetime) -> str:
+    """Return a time such as ``14:30`` or, at midnight, a date such as ``Mar 1``."""
+    if moment.hour or moment.minute:
+        return f"{moment:%H:%M}"
+    return f"{moment:%b} {moment.day}"
+
+
+def _point_event(point: Point) -> TimeLineEvent:
     is_verified = point.verified is not None and point.verified.level == RESTORED
-    mark = EventMark.GOOD if is_verified else EventMark.PLAIN
-    yield TimeLineEvent(
-        lane=POINTS,
-        at=point.created,
-        mark=mark if point.complete or point.partly_pruned else EventMark.BAD,
-        text=f"{point.id}: {describe_state(point)}{', verified' if is_verified else ''}",
-        link={"point": point.id},
-    )
+    text = f"{point.id}: {describe_state(point)}"
+    if is_verified:
+        text += ", verified"
+
+    if not (point.complete or point.partly_pruned):
+        mark = EventMark.BAD
+    elif is_verified:
+        mark = EventMark.GOOD
+    else:
+        mark = EventMark.PLAIN
+
+    return TimeLineEvent(lane=POINTS, at=point.created, mark=mark, text=text, link={"point": point.id})
+
+
+def _shrinkage_events(point: Point) -> Iterator[TimeLineEvent]:
+    # The summary has all shrinkage, and the point itself only what the user has not accepted.
     for loss in point.summary.shrinkage:
+        is_accepted = loss not in point.shrinkage
+        text = f"{loss.source} shrank: {loss.description}"
+        if is_accepted:
+            text += " (accepted)"
+
         yield TimeLineEvent(
             lane=SHRINKAGE,
             at=point.created,
-            mark=EventMark.BAD if loss in point.shrinkage else EventMark.PLAIN,
-            text=f"{loss.source} shrank: {loss.description}{'' if loss in point.shrinkage else ' (accepted)'}",
+            mark=EventMark.PLAIN if is_accepted else EventMark.BAD,
+            text=text,
             link={"old": loss.last_good, "new": point.id},
         )
 
 
 def _drill_events(config: Config, start: datetime) -> Iterator[TimeLineEvent]:
-    runs = [run for run in history.list_runs() if run >= history.run_name("", start)]
+    # A run's name starts with its time, so older runs can be left out without reading them.
+    earliest_name = history.run_name(scenario="", started=start)
+    runs = [run for run in history.list_runs() if run >= earliest_name]
+
+    marks_by_outcome = {PASSED: EventMark.GOOD, INVALID: EventMark.WARNING}
     for verdict in read_runs(config.cluster.name, runs):
-        mark = {PASSED: EventMark.GOOD, INVALID: EventMark.WARNING}.get(verdict.outcome, EventMark.BAD)
+        mark = marks_by_outcome.get(verdict.outcome, EventMark.BAD)
         text = f"{verdict.name}: {verdict.outcome}"
         yield TimeLineEvent(lane=DRILLS, at=verdict.started, mark=mark, text=text, link={"run": verdict.run})
 
