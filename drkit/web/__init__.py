@@ -5,7 +5,11 @@
     browser ── server/ ── requests/ ──> console_worker.py ── vaults, cluster, records
               (confined) <── answers/ ──  (has the keys)
 
-Each file in ``pages/`` declares typed requests, and the code that answers them. The server leaves a request in the
-``Mailbox``, and renders the last answer at once. The scheduler, or else ``drkit web``, starts the worker when a request
-is waiting. ``known_requests.py`` lists all that a server under an attacker's control could request.
+The *web process* (``server/``) has no key. For each page it leaves typed requests in the ``Mailbox``, and at once
+renders the last answers that it finds there. While a request is waiting, the browser keeps reloading the page.
+
+The *worker* answers the requests. The scheduler, or else ``drkit web``, starts it when one is waiting.
+
+Each file in ``pages/`` declares requests, and the code that answers them. ``known_requests.py`` lists all that a web
+process under an attacker's control could request.
 """

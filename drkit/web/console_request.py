@@ -1,4 +1,4 @@
-"""``ConsoleRequest``: one question of the web process, whose fields are its arguments."""
+"""``ConsoleRequest``: what the web process asks the worker for. Its fields are its arguments."""
 
 from __future__ import annotations
 
@@ -19,19 +19,24 @@ R = TypeVar("R", bound=Value)
 Name = Annotated[str, Field(max_length=4096)]
 """Text from the browser."""
 
+_DIGEST_LENGTH = 32
 _LOCK_SECONDS = 30.0
 """A page reports a locked vault, instead of waiting for the job that has locked it."""
 
 
 @dataclass(frozen=True)
 class ConsoleCall:
-    """The means to answer a request. The configuration is read for each one, because it may have changed."""
+    """What the worker needs to answer a request.
+
+    ``file`` is the configuration. It is read for each request, because it may have changed.
+    """
 
     file: Path
     reporter: Reporter
 
     def config(self) -> Config:
-        return read_own_config(self.file)[0]
+        config, _ = read_own_config(self.file)
+        return config
 
     def site(self) -> Site:
         return open_site(self.file, lock_wait=_LOCK_SECONDS, uses_records=True)
@@ -53,9 +58,11 @@ class ConsoleRequest(Value, Generic[R]):
 
     @property
     def file_name(self) -> str:
-        """The name of the request's file and of its answer's. Equal requests share it."""
-        return f"{type(self).__name__}.{hashlib.sha256(self.model_dump_json().encode()).hexdigest()[:32]}.json"
+        """The name of the request's file and of its answer's: ``CLASS.DIGEST.json``. Equal requests share it."""
+        digest = hashlib.sha256(self.model_dump_json().encode()).hexdigest()
+        return f"{type(self).__name__}.{digest[:_DIGEST_LENGTH]}.json"
 
     @classmethod
     def result_type(cls) -> Any:
+        """Return the class that ``R`` stands for, as the annotation of ``answer`` declares it."""
         return get_type_hints(cls.answer)["return"]

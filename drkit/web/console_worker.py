@@ -16,32 +16,45 @@ from drkit.web.pages.jobs import has_running_jobs
 
 _IDLE_SECONDS = 120.0
 _POLL_SECONDS = 0.05
-_SLOW_THREADS = 3
+_VAULT_THREADS = 3
 
 
 def answer_requests(mailbox: Mailbox, call: ConsoleCall) -> None:
-    """Answer requests until none has arrived for two minutes. One that needs no vault never waits for one."""
+    """Answer requests until there has been no work for two minutes. A job that a request has started counts as work.
+
+    Requests that read only this machine's records have a thread of their own, so that they never wait for a vault.
+    """
     running: dict[str, Future[None]] = {}
     last_active = time.monotonic()
-    with process.thread_pool(_SLOW_THREADS, "vaults") as slow, process.thread_pool(1, "records") as quick:
+
+    with (
+        process.thread_pool(_VAULT_THREADS, "vaults") as vault_pool,
+        process.thread_pool(1, "records") as record_pool,
+    ):
         while time.monotonic() - last_active < _IDLE_SECONDS:
-            mailbox.show_life()
+            mailbox.record_heartbeat()
+
+            # A request stays in the mailbox while it is being answered, and must not be started twice.
             running = {name: future for name, future in running.items() if not future.done()}
             for request in mailbox.waiting(KNOWN_REQUESTS):
                 if request.file_name not in running:
-                    running[request.file_name] = (slow if request.activity else quick).submit(
-                        answer_request, mailbox, request, call
-                    )
+                    pool = vault_pool if request.activity else record_pool
+                    running[request.file_name] = pool.submit(_answer_request, mailbox, request, call)
+
             if running or has_running_jobs():
                 last_active = time.monotonic()
             process.pause(_POLL_SECONDS)
+
     mailbox.prune()
 
 
-def answer_request(mailbox: Mailbox, request: ConsoleRequest[Any], call: ConsoleCall) -> None:
+def _answer_request(mailbox: Mailbox, request: ConsoleRequest[Any], call: ConsoleCall) -> None:
     """Deliver the result of a request, or its error."""
     try:
         mailbox.deliver(request, request.answer(call))
     except Exception as error:  # noqa: BLE001 - the page shows it, and the other requests continue
-        if not process.is_stopping():  # otherwise the next worker answers
-            mailbox.deliver_error(request, error if isinstance(error, DrkitError) else unexpected_error(error))
+        if process.is_stopping():  # the request stays in the mailbox for the next worker
+            return
+
+        shown_error = error if isinstance(error, DrkitError) else unexpected_error(error)
+        mailbox.deliver_error(request, shown_error)

@@ -14,10 +14,29 @@ from drkit.web.pages.restores import ListRestores, ShowRestore
 from drkit.web.pages.time_line import ShowTimeLine
 
 _REQUESTS: Final[tuple[type[ConsoleRequest[Any]], ...]] = (
-    *(ShowStatus, ShowTimeLine, ShowAudit, ListRunbooks, ShowRunbook),
-    *(ListPoints, ListItems, ShowItem, FindItems, DiffPoints),
-    *(ListChoices, PlanRestore, ListRestores, ShowRestore),
-    *(ListDrills, ShowDrill),
-    *(ListJobs, ShowJobLog, StartJobs),
+    # Reports
+    ShowStatus,
+    ShowTimeLine,
+    ShowAudit,
+    ListRunbooks,
+    ShowRunbook,
+    # Recovery points
+    ListPoints,
+    ListItems,
+    ShowItem,
+    FindItems,
+    DiffPoints,
+    # Restores
+    ListChoices,
+    PlanRestore,
+    ListRestores,
+    ShowRestore,
+    # Drills
+    ListDrills,
+    ShowDrill,
+    # Jobs
+    ListJobs,
+    ShowJobLog,
+    StartJobs,
 )
 KNOWN_REQUESTS: Final = {request.__name__: request for request in _REQUESTS}

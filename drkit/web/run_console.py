@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import subprocess
 import sys
 from collections.abc import Callable
@@ -19,10 +20,14 @@ from drkit.service.schedule.console_supervisor import ConsoleDirectory, supervis
 from drkit.service.schedule.job_records import read_scheduler_facts
 from drkit.vault.site import read_own_config
 from drkit.web.mailbox import Mailbox
+from drkit.web.server import CANNOT_LISTEN
 from drkit.web.server.login import issue_token
 from drkit.web.server.settings import ServerSettings
 
+_log = logging.getLogger(__name__)
+
 _START_SECONDS = 60.0
+_EXIT_SECONDS = 5.0
 
 
 class ConsoleLink(Value):
@@ -35,54 +40,113 @@ class ConsoleLink(Value):
 def run_console(config_file: Path | None, port: int | None, announce: Callable[[ConsoleLink], None], log: Log) -> None:
     """Serve the console until a signal arrives. If it is running already, only announce a new link.
 
+    Args:
+        port: None for the configured port, or 0 for any free one.
+        announce: is called once, with the link to show to the user.
+
     Raises:
         PreflightFailed: the web process cannot start, or has ended.
     """
     config, file = read_own_config(config_file)
     directory = ConsoleDirectory.of(config)
+
     if config.is_in_pod and config.kubernetes:
+        _log.info("only issuing a link: the Helm chart runs the console")
         tunnel = f"kubectl -n {config.kubernetes.namespace} port-forward deployment/drkit {config.web.port}"
-        announce(_new_link(directory, config.web.port).replace(tunnel=tunnel))
+        announce(_new_link(directory, config.web.port, tunnel=tunnel))
         return
+
+    if port is None:
+        port = config.web.port
     Mailbox(directory).create()
-    running = StateFile[int | None](directory.path / "port.json", int, default=None)
+
     try:
-        with state.exclusive_lock(f"console-{directory.path.name}", "drkit web", 0, SchedulerLocked, lambda _: None):
-            running.remove()
-            server, port = _start_server(config, directory, config.web.port if port is None else port)
-            running.write(port)
-            # The scheduler answers if it is running: it may have secrets in its environment that this process has not.
-            with supervise_console(config, file.resolve(), log, lambda: not read_scheduler_facts(config).running):
-                announce(_new_link(directory, port))
-                _wait_for_signal(server)
+        with state.exclusive_lock(
+            f"console-{directory.path.name}",
+            activity="drkit web",
+            wait=0,
+            make_error=SchedulerLocked,
+            on_wait=lambda _: None,
+        ):
+            _serve(config, file, directory, port, announce, log)
     except SchedulerLocked as error:
-        if (port := poll(running.read, seconds=_START_SECONDS)) is None:
+        _log.info("only issuing a link: another process runs the console")
+        running_port = poll(_port_file(directory).read, seconds=_START_SECONDS)
+        if running_port is None:
             raise PreflightFailed(f"the console of {error.message} does not start", "stop that process") from error
-        announce(_new_link(directory, port))
+
+        announce(_new_link(directory, running_port))
 
 
-def _start_server(config: Config, directory: ConsoleDirectory, port: int) -> tuple[subprocess.Popen[bytes], int]:
-    """Return the web process and its port. It gets none of this process's environment, which may have secrets."""
+def _serve(
+    config: Config,
+    file: Path,
+    directory: ConsoleDirectory,
+    port: int,
+    announce: Callable[[ConsoleLink], None],
+    log: Log,
+) -> None:
+    port_file = _port_file(directory)
+    port_file.remove()
+
+    web_process = _start_web_process(config, directory, port)
+    bound_port = _wait_for_port(web_process)
+    port_file.write(bound_port)
+
+    def has_to_start_worker() -> bool:
+        # A running scheduler starts the worker itself. Its environment may have secrets that this one does not have.
+        return not read_scheduler_facts(config).running
+
+    with supervise_console(config, file.resolve(), log, has_to_start_worker):
+        announce(_new_link(directory, bound_port))
+        _wait_for_signal(web_process)
+
+
+def _port_file(directory: ConsoleDirectory) -> StateFile[int | None]:
+    """Return the file from which a second ``drkit web`` learns the port of the first."""
+    return StateFile[int | None](directory.path / "port.json", int, default=None)
+
+
+def _start_web_process(config: Config, directory: ConsoleDirectory, port: int) -> subprocess.Popen[bytes]:
     web = config.web.model_copy(update={"port": port})
     settings = ServerSettings(cluster=config.cluster.name, directory=directory.path, web=web)
     argv = (sys.executable, "-I", "-m", "drkit.web.server", settings.model_dump_json())
-    server = process.spawn(argv, env={"PATH": "/usr/bin:/bin"}, stderr=sys.stderr.fileno(), cwd="/")
-    line = server.stdout.readline().decode(errors="replace").strip() if server.stdout else ""
-    if not line.isdecimal():
-        process.stop(server)
-        hint = "choose another port with --port" if "listen" in line else "drkit status --html FILE needs no server"
-        raise PreflightFailed(line or "the web process has failed to start", hint)
-    return server, int(line)
+
+    # It gets none of this process's environment, which may have secrets.
+    return process.spawn(argv, env={"PATH": "/usr/bin:/bin"}, stderr=sys.stderr.fileno(), cwd="/")
 
 
-def _wait_for_signal(server: subprocess.Popen[bytes]) -> None:
+def _wait_for_port(web_process: subprocess.Popen[bytes]) -> int:
+    """Read the one line that the web process prints: its port once it is ready, or why it cannot start."""
+    output = web_process.stdout.readline() if web_process.stdout else b""
+    line = output.decode(errors="replace").strip()
+    if line.isdecimal():
+        return int(line)
+
+    # Let it exit by itself, because a signal would replace its exit status.
+    with suppress(subprocess.TimeoutExpired):
+        web_process.wait(_EXIT_SECONDS)
+    process.stop(web_process)
+
+    if web_process.returncode == CANNOT_LISTEN:
+        hint = "choose another port with --port"
+    else:
+        hint = "drkit status --html FILE needs no server"
+    raise PreflightFailed(line or "the web process has failed to start", hint)
+
+
+def _wait_for_signal(web_process: subprocess.Popen[bytes]) -> None:
+    """Return after a signal, which is the normal end of the console. Raise if the web process ends first."""
     try:
         with suppress(KeyboardInterrupt):
-            raise PreflightFailed(f"the web process has ended with status {server.wait()}", "run drkit web again")
+            status = web_process.wait()
+            raise PreflightFailed(f"the web process has ended with status {status}", "run drkit web again")
+
         process.clear_interrupt()
     finally:
-        process.stop(server)
+        process.stop(web_process)
 
 
-def _new_link(directory: ConsoleDirectory, port: int) -> ConsoleLink:
-    return ConsoleLink(url=f"http://127.0.0.1:{port}/login?token={issue_token(directory)}")
+def _new_link(directory: ConsoleDirectory, port: int, *, tunnel: str = "") -> ConsoleLink:
+    token = issue_token(directory)
+    return ConsoleLink(url=f"http://127.0.0.1:{port}/login?token={token}", tunnel=tunnel)

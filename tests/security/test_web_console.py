@@ -186,7 +186,7 @@ print(json.dumps(done))
 
 def test_confined_process_can_only_read_answers_and_leave_requests(mailbox: Mailbox, tmp_path: Path) -> None:
     (tmp_path / "key").write_text("secret")
-    mailbox.show_life()
+    mailbox.record_heartbeat()
     argv = [sys.executable, "-c", _ATTACKER, str(mailbox.directory.path), str(tmp_path / "key")]
     assert json.loads(subprocess.check_output(argv)) == ["leave a request", "read an answer"]
 

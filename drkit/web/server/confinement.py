@@ -1,4 +1,8 @@
-"""What the kernel lets the web process do, even as root: answer on its socket, read answers and write requests."""
+"""What the kernel lets the web process do, even as root: answer on its socket, read answers and write requests.
+
+Landlock restricts the files. Two seccomp filters restrict the system calls, and a call has to pass both: the allow list
+of the sandbox for databases, and a deny list of those calls in it that the web process does not need.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,7 @@ from drkit.service.schedule.console_supervisor import ConsoleDirectory
 
 _LIBRARIES = ("/lib", "/lib64", "/usr/lib", "/usr/lib64", "/usr/local/lib", "/etc/ld.so.cache")
 _DENIED_SYSCALLS = "execve socket bind kill tgkill shmget shmat shmctl link linkat symlink symlinkat"
-"""The sandbox of a database allows these. Without the first two, a key could be neither used nor sent anywhere."""
+"""Without ``execve`` and ``socket``, an attacker could neither use a key nor send it anywhere."""
 
 
 def confine(directory: ConsoleDirectory, *, has_own_container: bool) -> None:
@@ -28,15 +32,20 @@ def confine(directory: ConsoleDirectory, *, has_own_container: bool) -> None:
     Raises:
         OSError: the kernel has no Landlock, or libseccomp is missing.
     """
-    allowed = allow_list(connect=False)
-    denied = SeccompFilter(ALLOW)
+    allow_filter = allow_list(connect=False)
+    deny_filter = SeccompFilter(ALLOW)
     for call in _DENIED_SYSCALLS.split():
-        denied.add(ERRNO | errno.EPERM, call)
-    # Not sys.path: in a checkout it has the repository, where the user may keep drkit.yaml and its keys.
+        deny_filter.add(ERRNO | errno.EPERM, call)
+
+    # sys.path would allow too much. In a checkout it has the repository, where the user may keep drkit.yaml and keys.
     code = [sysconfig.get_path("stdlib"), *site.getsitepackages(), Path(drkit.__file__).parent, runbook_directory()]
     readable = [*_LIBRARIES, *zoneinfo.TZPATH, *map(str, code), str(directory.answers)]
+
     forbid_new_privileges()
-    if not has_own_container or landlock_version() > 0:
+
+    needs_landlock = not has_own_container
+    if needs_landlock or landlock_version() > 0:
         restrict_paths(read=readable, write=[str(directory.requests)], sockets=[])
-    denied.load()
-    allowed.load()
+
+    deny_filter.load()
+    allow_filter.load()

@@ -18,12 +18,12 @@ from drkit.web.server.page_view import PageView
 from drkit.web.server.routes import routes
 from drkit.web.server.settings import ServerSettings
 
-_POLICY: Final = (
+_CONTENT_SECURITY_POLICY: Final = (
     "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; img-src 'self'; "
     "form-action 'self'; base-uri 'none'; frame-ancestors 'none'"
 )
 _HEADERS: Final = {
-    "Content-Security-Policy": _POLICY,
+    "Content-Security-Policy": _CONTENT_SECURITY_POLICY,
     "Cache-Control": "no-store",
     "Cross-Origin-Opener-Policy": "same-origin",
     "Cross-Origin-Resource-Policy": "same-origin",
@@ -31,6 +31,7 @@ _HEADERS: Final = {
     "X-Content-Type-Options": "nosniff",
 }
 _LOGIN_HINT = "Run drkit web again: it prints a new link. Each link works once."
+_DEFAULT_HTTP_PORT = "80"
 
 
 def create_app(settings: ServerSettings) -> flask.Flask:
@@ -43,19 +44,28 @@ def create_app(settings: ServerSettings) -> flask.Flask:
 
     @app.before_request
     def admit() -> Response | None:
+        """Return None to let the request reach its route, or else the response that takes its place."""
         request = flask.request
-        origin = login.expected_origin(request.remote_addr or "", request.headers.get("Host", ""), proxy)
+        origin = login.expected_origin(
+            peer=request.remote_addr or "",
+            host=request.headers.get("Host", ""),
+            proxy=proxy,
+        )
         if origin is None or not login.is_same_origin(request.method, dict(request.headers), origin):
             return _refuse(HTTPStatus.FORBIDDEN, "This address or origin is not allowed.")
+
         if proxy and origin == proxy.url:
-            is_known = bool(request.headers.get(proxy.header, "").strip())
+            user_name = request.headers.get(proxy.header, "").strip()
+            is_logged_in = bool(user_name)
         elif request.path == "/login" and request.method == "GET":
             return _log_in(sessions)
         else:
-            is_known = sessions.is_valid(request.cookies.get(_cookie_name(), ""))
-        if not is_known:
+            is_logged_in = _has_session(sessions)
+
+        if not is_logged_in:
             return _refuse(HTTPStatus.UNAUTHORIZED, f"You are not logged in. {_LOGIN_HINT}")
-        flask.g.view = PageView(mailbox, settings.cluster, request.cookies.get("drkit-zone", ""))
+
+        flask.g.view = PageView(mailbox, settings.cluster, zone=request.cookies.get("drkit-zone", ""))
         return None
 
     @app.after_request
@@ -66,25 +76,37 @@ def create_app(settings: ServerSettings) -> flask.Flask:
     app.register_blueprint(routes)
     app.register_error_handler(HTTPException, lambda error: _refuse(HTTPStatus(error.code), error.description))
     app.register_error_handler(ValidationError, lambda _: _refuse(HTTPStatus.BAD_REQUEST, "The address is not valid."))
+
     compile_templates()
     return app
 
 
 def _log_in(sessions: login.Sessions) -> Response:
+    """Exchange a link's token for a session cookie. A browser that is logged in may also open a used link."""
     session = sessions.log_in(flask.request.args.get("token", ""))
-    if session is None and not sessions.is_valid(flask.request.cookies.get(_cookie_name(), "")):
+    if session is None and not _has_session(sessions):
         return _refuse(HTTPStatus.UNAUTHORIZED, f"This link was used already, or has expired. {_LOGIN_HINT}")
+
     response = flask.redirect("/", HTTPStatus.SEE_OTHER)
     if session:
-        response.set_cookie(_cookie_name(), session, login.SESSION_SECONDS, httponly=True, samesite="Strict")
+        response.set_cookie(_cookie_name(), session, max_age=login.SESSION_SECONDS, httponly=True, samesite="Strict")
+
     return response
 
 
+def _has_session(sessions: login.Sessions) -> bool:
+    return sessions.is_valid(flask.request.cookies.get(_cookie_name(), ""))
+
+
 def _cookie_name() -> str:
-    """Return a name for this port: a browser shares its cookies among the consoles of two clusters."""
-    port = flask.request.host.rpartition(":")[2]
-    return f"drkit-session-{port if port.isdecimal() else 80}"
+    """Return a name with the port. A browser shares cookies among ports, and so among the consoles of two clusters."""
+    _, _, port = flask.request.host.rpartition(":")
+    if not port.isdecimal():
+        port = _DEFAULT_HTTP_PORT
+
+    return f"drkit-session-{port}"
 
 
 def _refuse(status: HTTPStatus, message: str) -> Response:
-    return Response(render_page("console/refusal.html", status=status, message=message), status, mimetype="text/html")
+    page = render_page("console/refusal.html", status=status, message=message)
+    return Response(page, status, mimetype="text/html")

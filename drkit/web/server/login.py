@@ -1,6 +1,10 @@
 """Who may use the console: a browser that has opened a login link, or a user whom a trusted proxy names.
 
-A link has a random token. ``drkit web`` stores its hash among the answers, where the web process cannot write.
+A link has a random token. ``drkit web`` creates an empty file among the answers, whose name is the token's hash and
+whose time is when it was issued.
+
+The web process cannot write there, so it can neither issue a token nor delete a used one. It keeps the used tokens in
+memory instead. A restart loses that list, so all tokens from before the start count as used.
 """
 
 from __future__ import annotations
@@ -21,16 +25,18 @@ from drkit.service.schedule.console_supervisor import ConsoleDirectory
 
 LINK_SECONDS = 900.0
 SESSION_SECONDS = 12 * 3600
+_SECRET_BYTES = 32
 _LOOPBACK_NAMES = frozenset({"localhost", "127.0.0.1", "::1"})
 
 
 def issue_token(directory: ConsoleDirectory) -> str:
-    """Return a token that logs one browser in, within ``LINK_SECONDS``."""
-    for path in _tokens(directory).glob("*"):
+    """Return a token that logs one browser in, within ``LINK_SECONDS``. Also delete the expired ones."""
+    for path in _token_directory(directory).glob("*"):
         if not _is_recent(path):
             path.unlink(missing_ok=True)
-    token = secrets.token_urlsafe(32)
-    state.write_durably(_tokens(directory) / _digest(token), "")
+
+    token = secrets.token_urlsafe(_SECRET_BYTES)
+    state.write_durably(_token_directory(directory) / _digest(token), "")
     return token
 
 
@@ -38,37 +44,51 @@ class Sessions:
     """The sessions of one web process. They end with it, and so do the tokens from before ``started`` (Unix time)."""
 
     def __init__(self, directory: ConsoleDirectory, started: float) -> None:
-        self._tokens = _tokens(directory)
+        self._token_directory = _token_directory(directory)
         self._lock = threading.Lock()
-        self._used = {path.name for path in self._tokens.glob("*") if _issued(path) < started}
-        self._expiries: dict[str, float] = {}
+
+        # Both have only digests, never the secrets themselves.
+        self._used_tokens = {path.name for path in self._token_directory.glob("*") if _issued_at(path) < started}
+        self._session_expiries: dict[str, float] = {}
 
     def log_in(self, token: str) -> str | None:
         """Use a token up and return the id of a new session, or return None if the token is not valid."""
+        digest = _digest(token)
+
         with self._lock:
-            if _digest(token) in self._used or not _is_recent(self._tokens / _digest(token)):
+            if digest in self._used_tokens or not _is_recent(self._token_directory / digest):
                 return None
-            self._used.add(_digest(token))
-            session = secrets.token_urlsafe(32)
-            self._expiries[_digest(session)] = time.time() + SESSION_SECONDS
+            self._used_tokens.add(digest)
+
+            session = secrets.token_urlsafe(_SECRET_BYTES)
+            self._session_expiries[_digest(session)] = time.time() + SESSION_SECONDS
             return session
 
     def is_valid(self, session: str) -> bool:
-        return self._expiries.get(_digest(session), 0.0) > time.time()
+        expires = self._session_expiries.get(_digest(session))
+        return expires is not None and expires > time.time()
 
 
 def expected_origin(peer: str, host: str, proxy: WebProxyConfig | None) -> str | None:
     """Return the console's origin for a request, or None if its address or its Host header is not allowed.
 
-    Any other host name could be one that an attacker's site has pointed at the loopback address (DNS rebinding).
-    The port is free, because a tunnel may use another one.
+    A request must come from the proxy with the proxy's host, or from a loopback address with a loopback host. Any other
+    host could be one that an attacker's site has pointed at the loopback address (DNS rebinding). A loopback host may
+    have any port, because a tunnel may use another one.
+
+    Args:
+        peer: the IP address that the connection comes from.
+        host: the Host header, such as ``localhost:8470``.
     """
     if proxy and host == urlsplit(proxy.url).netloc and is_from_proxy(peer, proxy):
         return proxy.url
+
     with suppress(ValueError):
-        parts = urlsplit(f"//{host}")
-        if parts.hostname in _LOOPBACK_NAMES and "@" not in host and _parse_peer(peer).is_loopback:
+        # urlsplit would take anything before an "@" for a user name.
+        is_loopback_host = urlsplit(f"//{host}").hostname in _LOOPBACK_NAMES and "@" not in host
+        if is_loopback_host and _parse_peer(peer).is_loopback:
             return f"http://{host}"
+
     return None
 
 
@@ -78,17 +98,27 @@ def is_from_proxy(peer: str, proxy: WebProxyConfig) -> bool:
 
 
 def is_same_origin(method: str, headers: Mapping[str, str], origin: str) -> bool:
-    """Return whether no other site has sent a request. For cookies, another port of this machine is the same site."""
-    sent = headers.get("Origin")
-    return sent == origin or (sent is None and method in {"GET", "HEAD"})
+    """Return whether a request's Origin header is the console's. Only a request that reads may have none.
+
+    The cookie's SameSite attribute is not enough: for cookies, another port of this machine is the same site.
+    """
+    sent_origin = headers.get("Origin")
+    if sent_origin is None:
+        return method in {"GET", "HEAD"}
+
+    return sent_origin == origin
 
 
 def _parse_peer(peer: str) -> IPv4Address | IPv6Address:
     address = ip_address(peer)
-    return (address.ipv4_mapped or address) if isinstance(address, IPv6Address) else address
+
+    # A socket that accepts both versions reports an IPv4 peer as ::ffff:127.0.0.1.
+    if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
+        return address.ipv4_mapped
+    return address
 
 
-def _tokens(directory: ConsoleDirectory) -> Path:
+def _token_directory(directory: ConsoleDirectory) -> Path:
     return directory.answers / "tokens"
 
 
@@ -97,10 +127,11 @@ def _digest(secret: str) -> str:
 
 
 def _is_recent(path: Path) -> bool:
-    return time.time() - _issued(path) < LINK_SECONDS
+    return time.time() - _issued_at(path) < LINK_SECONDS
 
 
-def _issued(path: Path) -> float:
+def _issued_at(path: Path) -> float:
+    """Return the Unix time of a token's file. A token that has no file gets 0, and so counts as expired."""
     try:
         return path.stat().st_mtime
     except FileNotFoundError:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta, tzinfo
-from typing import Any
+from typing import Any, NamedTuple
 from zoneinfo import ZoneInfo
 
 from drkit.common.findings import Finding
@@ -20,40 +20,56 @@ _NO_WORKER = Finding(
 )
 
 
+class _UsedAnswer(NamedTuple):
+    """An answer on the page, with the ``activity`` of its request."""
+
+    activity: str
+    answer: Answer[Any]
+
+
 class PageView:
-    """The rendering of one request. ``zone`` is the name that the browser has reported."""
+    """The rendering of one page. A route asks for all its results first, because the frame describes those so far.
+
+    Args:
+        zone: the name of the time zone that the browser has reported. An unknown one means UTC.
+    """
 
     def __init__(self, mailbox: Mailbox, cluster: str, zone: str) -> None:
         self.mailbox = mailbox
         self.zone = _load_zone(zone)
         self._cluster = cluster
         self._zone_name = zone
-        self._answers: list[tuple[str, Answer[Any]]] = []
+        self._answers: list[_UsedAnswer] = []
 
     def ask(self, request: ConsoleRequest[R]) -> R | None:
         """Return the last result at once, if there is one. The frame reports the rest."""
         answer = self.mailbox.ask(request)
-        self._answers.append((request.activity, answer))
+        self._answers.append(_UsedAnswer(request.activity, answer))
         return answer.result
 
     def follow(self, request: ConsoleRequest[R]) -> R | None:
-        """Return the result of a request that a form has left. Opening an address must never start a job."""
+        """Return the result of a request that a form has left.
+
+        Unlike ``ask``, this never leaves the request again, because opening an address must not start a job.
+        """
         answer = self.mailbox.read(request)
-        self._answers.append((request.activity, replace(answer, at=None)))
+
+        # Such a result is never renewed, so its age must not make the page stale.
+        self._answers.append(_UsedAnswer(request.activity, replace(answer, at=None)))
         return answer.result
 
     def frame(self, section: str, *, problem: Finding | None = None, is_live: bool = False) -> PageFrame:
         """Return the frame for the answers so far. A live page requests itself again every second."""
         answers = [answer for _, answer in self._answers]
+        is_waiting = any(answer.waiting_seconds is not None for answer in answers)
         now = datetime.now(UTC)
-        waiting = [(activity, answer) for activity, answer in self._answers if answer.waiting_seconds is not None]
-        activities = (
-            activity or "Reading the records"
-            for activity, answer in waiting
-            if activity or answer.at is None or now - answer.at > _QUIET_AGE
-        )
-        problems = [problem, *(answer.error for answer in answers)]
-        problems += [_NO_WORKER for answer in answers if self.mailbox.is_abandoned(answer)]
+
+        problems = [problem] if problem else []
+        problems.extend(answer.error for answer in answers if answer.error)
+        if any(self.mailbox.is_abandoned(answer) for answer in answers):
+            problems.append(_NO_WORKER)
+        distinct_problems = tuple(dict.fromkeys(problems))
+
         return PageFrame(
             cluster=self._cluster,
             section=section,
@@ -61,9 +77,9 @@ class PageView:
             zone_name=self._zone_name,
             now=now,
             read_at=min((answer.at for answer in answers if answer.at), default=None),
-            activity=next(activities, ""),
-            problems=tuple(dict.fromkeys(filter(None, problems))),
-            is_updating=is_live or bool(waiting),
+            activity=self._describe_activity(now),
+            problems=distinct_problems,
+            is_updating=is_live or is_waiting,
         )
 
     def render(self, section: str, template: str, *, is_live: bool = False, **values: object) -> str:
@@ -73,6 +89,19 @@ class PageView:
     def render_waiting(self, section: str) -> str:
         """Return the page for a report that has no result yet."""
         return self.render(section, "waiting")
+
+    def _describe_activity(self, now: datetime) -> str:
+        """Return the notice for the first waiting request that needs one, or an empty string."""
+        for activity, answer in self._answers:
+            if answer.waiting_seconds is None:
+                continue
+
+            if activity:
+                return activity
+            if answer.at is None or now - answer.at > _QUIET_AGE:
+                return "Reading the records"
+
+        return ""
 
 
 def _load_zone(name: str) -> tzinfo:

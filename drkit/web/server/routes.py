@@ -1,4 +1,8 @@
-"""The addresses of the console. Each turns its arguments into requests, and renders their last answers."""
+"""The addresses of the console. Each turns its arguments into requests, and renders their last answers.
+
+No route waits for the worker: a result is None until its first answer has arrived. The first argument of ``render``
+and ``frame`` is the page's entry in the menu. ``console_app.py`` has checked the login before a route runs.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +36,7 @@ from drkit.web.server.page_view import PageView
 Q = TypeVar("Q", bound=ConsoleRequest[Any])
 
 routes = flask.Blueprint("console", __name__)
+
 _ADOPTION_TIME = timedelta(minutes=30)
 """A report stays live this long, because an adoption changes its to-do list, and --resume continues it."""
 _ASSET_TYPES = {"css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
@@ -40,13 +45,17 @@ _ASSET_TYPES = {"css": "text/css", "js": "text/javascript", "svg": "image/svg+xm
 @routes.get("/")
 def _overview() -> str:
     status = _view().ask(ShowStatus())
-    return render_status_html(status, _view().frame("Overview")) if status else _view().render_waiting("Overview")
+    if status is None:
+        return _view().render_waiting("Overview")
+
+    return render_status_html(status, _view().frame("Overview"))
 
 
 @routes.get("/time-line")
 def _time_line() -> str:
     request = _from_arguments(ShowTimeLine)
-    return _view().render("Time line", "time_line", days=request.days, line=_view().ask(request), lanes=LANES)
+    time_line = _view().ask(request)
+    return _view().render("Time line", "time_line", days=request.days, line=time_line, lanes=LANES)
 
 
 @routes.get("/browse")
@@ -60,28 +69,31 @@ def _browse() -> str:
 @routes.get("/browse/object")
 def _object() -> str:
     request = _from_arguments(ShowItem)
-    return _view().render("Browse", "object", request=request, item=_view().ask(request))
+    item = _view().ask(request)
+    return _view().render("Browse", "object", request=request, item=item)
 
 
 @routes.get("/browse/search")
 def _search() -> str:
     pattern = flask.request.args.get("pattern", "").strip()
-    found = _view().ask(FindItems(pattern=pattern)) if pattern else None
-    return _view().render("Browse", "search", pattern=pattern, found=found)
+    matches = _view().ask(FindItems(pattern=pattern)) if pattern else None
+    return _view().render("Browse", "search", pattern=pattern, found=matches)
 
 
 @routes.get("/browse/diff")
 def _diff() -> str:
     request = _from_arguments(DiffPoints)
-    return _view().render(
-        "Browse", "diff", request=request, diff=_view().ask(request), points=_view().ask(ListPoints())
-    )
+    diff = _view().ask(request)
+    points = _view().ask(ListPoints())
+    return _view().render("Browse", "diff", request=request, diff=diff, points=points)
 
 
 @routes.get("/restore")
 def _restore() -> str:
     form = _restore_form()
-    choices = _view().ask(ListChoices(source=form["name"].partition(":")[0]))
+    source, _, _ = form["name"].partition(":")  # the name may be SOURCE:TABLE
+
+    choices = _view().ask(ListChoices(source=source))
     restores = _view().ask(ListRestores())
     return _view().render("Restore", "restore", form=form, choices=choices, restores=restores)
 
@@ -90,16 +102,22 @@ def _restore() -> str:
 def _plan() -> str | Response:
     form = _restore_form()
     view = _view()
+
     try:
         at = parse_user_time(form["at"], datetime.now(UTC), view.zone) if form["at"] else None
     except ValueError as error:
         frame = view.frame("Restore", problem=Finding(message=f"{form['at']}: {error}"))
         return render_page("console/plan.html", frame, form=form, at=None, plan=None)
-    exact = format_timestamp(at) if at else ""
-    if exact != form["at"]:  # "2 hours ago" must not mean another time whenever the page is updated
-        return flask.redirect(flask.url_for("._plan", **{**form, "at": exact}), HTTPStatus.SEE_OTHER)
-    request = PlanRestore.model_validate({name: value for name, value in form.items() if value})
-    return view.render("Restore", "plan", form=form, at=at, plan=view.ask(request))
+
+    # Put the exact time into the address. Otherwise "2 hours ago" would change whenever the page is updated.
+    exact_time = format_timestamp(at) if at else ""
+    if exact_time != form["at"]:
+        exact_form: dict[str, Any] = {**form, "at": exact_time}
+        return flask.redirect(flask.url_for("._plan", **exact_form), HTTPStatus.SEE_OTHER)
+
+    filled_fields = {name: value for name, value in form.items() if value}
+    plan = view.ask(PlanRestore.model_validate(filled_fields))
+    return view.render("Restore", "plan", form=form, at=at, plan=plan)
 
 
 @routes.get("/restore/run")
@@ -107,16 +125,21 @@ def _restore_run() -> str:
     progress = _view().ask(_from_arguments(ShowRestore))
     if progress is None:
         return _view().render_waiting("Restore")
-    if report := progress.report:
-        is_recent = datetime.now(UTC) < report.started + timedelta(seconds=report.rto_seconds) + _ADOPTION_TIME
-        return report_output.render_html(report, _view().frame("Restore", is_live=is_recent))
-    return _view().render("Restore", "restore_progress", is_live=True, progress=progress)
+
+    report = progress.report
+    if report is None:
+        return _view().render("Restore", "restore_progress", is_live=True, progress=progress)
+
+    ended = report.started + timedelta(seconds=report.rto_seconds)
+    is_recent = datetime.now(UTC) < ended + _ADOPTION_TIME
+    return report_output.render_html(report, _view().frame("Restore", is_live=is_recent))
 
 
 @routes.get("/drills")
 def _drills() -> str:
     request = _from_arguments(ListDrills)
-    return _view().render("Drills", "drills", scenario=request.scenario, drills=_view().ask(request))
+    drills = _view().ask(request)
+    return _view().render("Drills", "drills", scenario=request.scenario, drills=drills)
 
 
 @routes.get("/drills/run")
@@ -124,6 +147,7 @@ def _drill_run() -> str:
     drill = _view().ask(_from_arguments(ShowDrill))
     if drill is None:
         return _view().render_waiting("Drills")
+
     return render_verdict_page(drill.verdict, drill.entries, _view().frame("Drills"))
 
 
@@ -132,33 +156,45 @@ def _audit() -> str:
     audit = _view().ask(ShowAudit())
     if audit is None:
         return _view().render_waiting("Audit")
-    frame = _view().frame("Audit", problem=audit.problem)._replace(read_at=audit.history.report.taken)
-    return audit_report.render_html(audit.history.report, audit.history.fixed, frame)
+
+    # If a new audit has failed, the report is older than the answer that contains it.
+    report = audit.history.report
+    frame = _view().frame("Audit", problem=audit.problem)._replace(read_at=report.taken)
+    return audit_report.render_html(report, audit.history.fixed, frame)
 
 
 @routes.get("/jobs")
 def _jobs() -> str:
-    started = _view().follow(_from_arguments(StartJobs)) if "click" in flask.request.args else None
-    return _view().render("Jobs", "jobs", is_live=True, jobs=_view().ask(ListJobs()), started=started)
+    started = None
+    if "click" in flask.request.args:  # _start_jobs has redirected the browser here
+        started = _view().follow(_from_arguments(StartJobs))
+
+    jobs = _view().ask(ListJobs())
+    return _view().render("Jobs", "jobs", is_live=True, jobs=jobs, started=started)
 
 
 @routes.post("/jobs")
 def _start_jobs() -> Response:
     request = StartJobs.model_validate({"kind": flask.request.form.get("kind"), "click": secrets.token_hex(8)})
     _view().mailbox.leave(request)
-    return flask.redirect(flask.url_for("._jobs", **dict(request)), HTTPStatus.SEE_OTHER)
+
+    address = flask.url_for("._jobs", kind=request.kind, click=request.click)
+    return flask.redirect(address, HTTPStatus.SEE_OTHER)
 
 
 @routes.get("/jobs/log")
 def _job_log() -> str:
     request = _from_arguments(ShowJobLog)
     log = _view().ask(request)
-    return _view().render("Jobs", "job_log", is_live=bool(log and log.is_active), job=request.job, log=log)
+
+    is_active = log is not None and log.is_active
+    return _view().render("Jobs", "job_log", is_live=is_active, job=request.job, log=log)
 
 
 @routes.get("/runbooks")
 def _runbooks() -> str:
-    return _view().render("Runbooks", "runbooks", runbooks=_view().ask(ListRunbooks()))
+    runbooks = _view().ask(ListRunbooks())
+    return _view().render("Runbooks", "runbooks", runbooks=runbooks)
 
 
 @routes.get("/runbooks/page")
@@ -166,25 +202,34 @@ def _runbook() -> str:
     page = _view().ask(_from_arguments(ShowRunbook))
     if page is None:
         return _view().render_waiting("Runbooks")
+
     frame = _view().frame("Runbooks")
-    return render_printable_page(page, frame.now.astimezone(frame.zone).date(), frame)
+    today = frame.now.astimezone(frame.zone).date()
+    return render_printable_page(page, today, frame)
 
 
 @routes.get("/<any('page.css', 'console.js', 'icon.svg'):name>")
 def _asset(name: str) -> Response:
-    return Response(read_asset(name), mimetype=_ASSET_TYPES[name.rpartition(".")[2]])
+    _, _, extension = name.rpartition(".")
+    return Response(read_asset(name), mimetype=_ASSET_TYPES[extension])
 
 
 def _view() -> PageView:
+    """Return the view of the current HTTP request. Every call returns the same one."""
     return cast("PageView", flask.g.view)
 
 
 def _from_arguments(request_class: type[Q]) -> Q:
+    """Build a request from the query string, without its unknown and empty arguments.
+
+    Raises:
+        ValidationError: an argument is invalid or missing. The application answers with 400.
+    """
     arguments = flask.request.args
-    return request_class.model_validate(
-        {name: arguments[name] for name in request_class.model_fields if arguments.get(name)}
-    )
+    fields = {name: arguments[name] for name in request_class.model_fields if arguments.get(name)}
+    return request_class.model_validate(fields)
 
 
 def _restore_form() -> dict[str, Any]:
+    """Return the text of each field of ``PlanRestore``, which is empty if the query string has none."""
     return {name: flask.request.args.get(name, "").strip() for name in PlanRestore.model_fields}

@@ -16,7 +16,9 @@ class ServerSettings(Value):
 
     cluster: str
     directory: Path
+    """The ``ConsoleDirectory`` that it shares with the worker."""
     web: WebConfig = WebConfig()
     has_own_container: bool = False
+    """Whether it runs in a container of the Helm chart that has no keys."""
     started: float = Field(default_factory=time.time)
     """When the process started, in Unix time. It adds this itself."""

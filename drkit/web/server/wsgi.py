@@ -17,7 +17,7 @@ _MAX_REQUEST_BYTES = 32 * 1024
 
 
 class _Server(wsgi.Server):
-    """A server for a socket that is bound already, because the confined process cannot create one."""
+    """An HTTP server for a socket that is bound already, because the confined process cannot create one."""
 
     listener: socket.socket
 
@@ -27,13 +27,26 @@ class _Server(wsgi.Server):
 
 
 def prepare_server(listener: socket.socket, document: Mapping[str, object]) -> wsgi.Server:
-    """Confine this process, and return a server that is ready to serve. Raises as ``confine`` does."""
+    """Confine this process, and return an HTTP server that is ready to serve.
+
+    Args:
+        document: the fields of ``ServerSettings``.
+
+    Raises:
+        OSError: the process cannot be confined.
+    """
     settings = ServerSettings.model_validate(document)
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # or each page would wait 40 ms for an ACK
+
+    # This must happen before the HTTP server starts its threads, which would stay unrestricted.
     confine(ConsoleDirectory(settings.directory), has_own_container=settings.has_own_container)
-    server = _Server(listener.getsockname()[:2], create_app(settings), numthreads=_THREADS, server_name="drkit")
+
+    address, port, *_ = listener.getsockname()
+    server = _Server((address, port), create_app(settings), numthreads=_THREADS, server_name="drkit")
     server.listener = listener
     server.request_queue_size = socket.SOMAXCONN
-    server.max_request_header_size = server.max_request_body_size = _MAX_REQUEST_BYTES
+    server.max_request_header_size = _MAX_REQUEST_BYTES
+    server.max_request_body_size = _MAX_REQUEST_BYTES
+
     server.prepare()
     return server

@@ -66,7 +66,7 @@ def test_page_says_if_no_worker_answers(mailbox: Mailbox) -> None:
     assert "no drkit process answers" not in render(mailbox)
     let_time_pass(mailbox, 60)
     assert "no drkit process answers" in render(mailbox)
-    mailbox.show_life()
+    mailbox.record_heartbeat()
     assert "no drkit process answers" not in render(mailbox)
 
 
