@@ -205,6 +205,9 @@ def host_key_error(vault: str, url: str, ssh: VaultSsh) -> HostKeyError:
     if offered:
         preferred = next((key for key in offered if key.kind == "ssh-ed25519"), offered[0])
         hint += f"; if it is right: drkit check --trust-host-key {preferred.fingerprint}"
+    else:
+        # drkit check takes equal hints for the same key, and shows only the first of them.
+        hint += f"; the host of vault {vault} offers no key now"
 
     return HostKeyError("\n".join(lines), hint)
 

@@ -21,7 +21,7 @@ _CONTINUATION_INDENT = 2
 
 _COMMAND_START = r"""
     (?: drkit[ ](?:audit|backup|check|drill|harden|init|keys|metrics|notify|points|prune|restore|runbook
-                  |schedule|status|support-bundle|vault|verify|accept|extract|rehearse|teardown|web)\b
+                  |schedule|status|support-bundle|verify|accept|extract|rehearse|rehearsals|teardown|web)\b
       | (?:kubectl|hcloud|etcdctl|etcdutl|ssh-keygen|ssh-add|systemctl|journalctl|sudo|chmod|usermod|rm|mv|pipx)[ ]
       | (?:age|df|docker|ssh)[ ]- | export[ ]\w+=
       | drkit[ ](?:\w+[ ]){1,2}-- | (?<=run:[ ])\S | (?<=or:[ ])alter[ ] )

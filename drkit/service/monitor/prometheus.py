@@ -64,7 +64,7 @@ def write_textfile(status: ClusterStatus, path: Path) -> None:
     except OSError as error:
         raise DeliveryFailed(
             f"{path} cannot be written: {error.strerror or error}",
-            "grant this user write access; for the systemd service, regenerate the unit: drkit schedule install",
+            "grant this user write access; with systemd, regenerate the unit: drkit schedule install --print",
         ) from error
 
 
