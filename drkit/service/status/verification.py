@@ -6,7 +6,6 @@ possible for a source, or is switched off, the source is *only read*.
 
 from __future__ import annotations
 
-import re
 import shlex
 from collections.abc import Iterable, Iterator
 from datetime import datetime
@@ -24,7 +23,6 @@ from drkit.verify.recoverability import DEEP_VERIFY_SECONDS, longest_interval, m
 
 _DEEP_SUBJECT = "deep-verification"
 _DEEP_COMMAND = "drkit verify --deep"
-_PLAIN_COMMAND = re.compile(r"drkit [\w /-]+")
 
 
 def configured_deep_interval(config: Config) -> float | None:
@@ -89,7 +87,8 @@ def _find_only_read(facts: StatusFacts) -> dict[str, Finding]:
             if source.removed or restored_elsewhere_since:
                 continue
 
-        hint = _as_command(trial.hint)
+        # A hint must be one line that a shell can run, so the advice becomes its comment.
+        hint = f"{_DEEP_COMMAND}  # first: {'; '.join(trial.hint.splitlines())}"
         findings[name] = risk(f"{_DEEP_SUBJECT}/{name}", f"{name} was {READ_NOT_RESTORED}: {trial.message}", hint)
 
     for name in sorted(facts.restore_skipped):
@@ -98,14 +97,6 @@ def _find_only_read(facts: StatusFacts) -> dict[str, Finding]:
         findings[name] = note(f"{_DEEP_SUBJECT}/{name}", message, hint)
 
     return findings
-
-
-def _as_command(advice: str) -> str:
-    """Return one line that a shell can run. Advice that is not a command itself becomes a comment."""
-    if _PLAIN_COMMAND.fullmatch(advice):
-        return advice
-
-    return f"{_DEEP_COMMAND}  # first: {'; '.join(advice.splitlines())}"
 
 
 def _check_age(facts: StatusFacts, sources: Iterable[AssessedSource]) -> Iterator[Finding]:
