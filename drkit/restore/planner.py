@@ -10,7 +10,7 @@ import logging
 from collections.abc import Iterable, Sequence
 
 from drkit.common.clock import SystemClock
-from drkit.common.errors import DrkitError, PreflightFailed, UsageError
+from drkit.common.errors import ConfigurationError, DrkitError, PreflightFailed, UsageError
 from drkit.common.findings import Finding
 from drkit.config.model import Config
 from drkit.interfaces.restorer import TableRestorer
@@ -47,14 +47,12 @@ def build_plan(backups: Backups, request: RestoreRequest) -> RestorePlan:
     """
     selector = SourceSelector(backups, request)
     try:
-        selection = selector.select()
-        plan, used = _plan_steps(selector.backups, request, selection)
+        selection, plan, used = _select_and_plan(selector, request)
     except DrkitError:
         if request.accept_data_loss or not selector.gaps:
             raise
         return empty_plan(backups.config, request).with_findings(selector.gaps)
 
-    selector.check_vaults(used)
     findings = [
         *selector.gaps,
         *PlanCode.WARNING.findings(*selection.warnings),
@@ -91,6 +89,30 @@ def with_recovery(plan: RestorePlan, config: Config) -> RestorePlan:
         plan = plan.with_findings(PlanCode.CHOICE.findings(_RECOVERY_CHOICE))
 
     return plan.after(steps).replace(is_provisional=True)
+
+
+def _select_and_plan(
+    selector: SourceSelector, request: RestoreRequest
+) -> tuple[Selection, RestorePlan, Sequence[SelectedSource]]:
+    """Plan with the best backups, and once more if that needs a vault which is no longer configured.
+
+    Only the plan shows which backups it reads. An unused backup in such a vault is no gap.
+    """
+    selection = selector.select()
+    try:
+        plan, used = _plan_steps(selector.backups, request, selection)
+        if selector.check_vaults(used):
+            return selection, plan, used
+    except ConfigurationError:  # planning reads some archives, such as the topology
+        if selector.check_vaults(selection.available):
+            raise
+    except PreflightFailed:  # the source that the target cannot accept may be in such a vault
+        if selector.check_vaults(selection.requested):
+            raise
+
+    selection = selector.select_in_configured_vaults()
+    plan, used = _plan_steps(selector.backups, request, selection)
+    return selection, plan, used
 
 
 def _plan_steps(

@@ -53,6 +53,9 @@ def prepare(site: Site, request: RestoreRequest, operation: Operation, reporter:
     check_request(site.config, request)
 
     backups = open_backups(site, request, reporter)
+    if operation is Operation.EXTRACT and request.accept_data_loss:
+        backups = backups.in_configured_vaults()  # the search for the named items cannot read any other vault
+
     request = resolve_request(backups, request)
     return Preparation(backups, request, build_first_plan(backups, request))
 

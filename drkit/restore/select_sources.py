@@ -58,15 +58,12 @@ class SourceSelector:
         self._request = request
 
     def select(self) -> Selection:
-        """Return the best backups that can be read, or raise ``NoSuchPoint`` if the request matches none."""
+        """Return the best backups in any vault, or raise ``NoSuchPoint`` if the request matches none."""
         self._check_named_point(source_selectors(self._request))
-        selection = self._select_from_catalog()
+        return self._select_from_catalog()
 
-        # Only the plan will show which other sources it reads, so those are no reason to refuse yet.
-        at_stake = selection.available if self._request.accept_data_loss else selection.requested
-        if self.check_vaults(at_stake):
-            return selection
-
+    def select_in_configured_vaults(self) -> Selection:
+        """Select again, after ``check_vaults`` has noted a gap."""
         _log.info("selecting from the configured vaults only: the preferred archives are in another one")
         self.backups = self.backups.in_configured_vaults()
         return self._select_from_catalog()

@@ -166,6 +166,14 @@ def test_gap_is_a_finding_that_has_to_be_accepted(
     assert not accepted.accepts_further_loss
 
 
+def test_unused_backup_in_an_unconfigured_vault_is_no_gap() -> None:
+    backups = _planning(source("database/a"), source("globals/a"), source("globals/shop/db").replace(vault="former"))
+
+    plan = _build(backups, only=("database/a",), accept_data_loss=True)
+
+    assert plan.accepts_further_loss
+
+
 def test_database_is_not_restored_without_its_roles() -> None:
     """A dump refers to the roles that own its objects."""
     with pytest.raises(PreflightFailed, match="is incomplete: globals/a failed"):
