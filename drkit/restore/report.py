@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
 
-from pydantic import computed_field
+from pydantic import computed_field, field_validator
 
 from drkit.common import state
 from drkit.common.findings import Finding, Severity
@@ -107,6 +107,16 @@ class RestoreReport(Value):
     attempts: tuple[AttemptReport, ...]
     report: Path
     """The HTML page. The ``.json`` and ``.txt`` versions are next to it."""
+
+    @field_validator("request", mode="before")
+    @classmethod
+    def _drop_unknown_options(cls, request: object) -> object:
+        """Keep the report of another version readable. Unlike a journal, a report is never resumed."""
+        if not isinstance(request, dict):
+            return request
+
+        options = {field.alias or name for name, field in RestoreRequest.model_fields.items()}
+        return {name: value for name, value in request.items() if name in options}
 
     @property
     def finished(self) -> bool:

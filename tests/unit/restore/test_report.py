@@ -129,6 +129,15 @@ def test_status_ignores_the_report_of_another_cluster(tmp_path: Path) -> None:
     assert not read_latest_restores(tmp_path, "b")
 
 
+def test_status_reads_a_report_with_an_option_of_another_version(tmp_path: Path) -> None:
+    document = to_document(_resumed())
+    document["request"]["is_undo"] = False
+    (tmp_path / "spare").mkdir()
+    (tmp_path / "spare/1.json").write_text(json.dumps(document))
+
+    assert len(read_latest_restores(tmp_path, document["cluster"])) == 1
+
+
 def test_json_has_the_keys_that_scripts_use() -> None:
     document = json.loads(json.dumps(to_document(_resumed())))
     assert {
