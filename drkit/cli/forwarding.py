@@ -6,7 +6,6 @@ the history is *forwarded*: the same command line runs in the Deployment's pod, 
 
 from __future__ import annotations
 
-import logging
 import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -22,8 +21,6 @@ from drkit.common.text_format import printable_lines
 
 if TYPE_CHECKING:
     from drkit.service.in_cluster.chart_release import ChartRelease
-
-_log = logging.getLogger(__name__)
 
 
 def find_release(config_file: Path | None) -> ChartRelease | None:
@@ -63,7 +60,6 @@ def search_release(config_file: Path | None) -> ChartRelease | None:
     from drkit.setup.discover import InitOptions, kubeconfig_candidates
 
     for file in filter(os.path.exists, kubeconfig_candidates(InitOptions())):
-        _log.info("looking for the Helm chart with kubeconfig %s: this machine has no configuration", file)
         with suppress(ConfigurationError, SourceFailed):
             api = connect(load_kubeconfig(file), LIMITS)
             return ChartRelease.find(api)
@@ -91,7 +87,6 @@ def forward_command(
 
 def run_in_cluster(release: ChartRelease) -> int:
     """Run this command line in the Deployment's pod, print its output, and return its exit code."""
-    _log.info("running the command in the cluster: the Helm chart keeps the history there")
     arguments = list(_without_config(sys.argv[1:]))
     result = release.run(arguments, env={"COLUMNS": str(output_width())})
 
