@@ -97,9 +97,9 @@ def _is_event_trigger(entry: TocEntry) -> bool:
     return is_label or entry.kind == "EVENT TRIGGER"
 
 
-def _bare_name(tag: str) -> str:
-    """Return the last name in an entry's tag: ``total`` for ``total(integer)``, or ``pk`` for ``orders pk``."""
-    without_arguments, _, _ = tag.partition("(")
+def _bare_name(name: str) -> str:
+    """Return the last part of a name: ``total`` for ``public.total(integer)``, or ``pk`` for ``public.orders pk``."""
+    without_arguments, _, _ = name.partition("(")
     return re.split(r"[ .]", without_arguments)[-1]
 
 
@@ -627,7 +627,8 @@ class DumpLoad:
         for table, extension in extensions.list_lost_tables(self._session, self._details):
             reason = f"it was added to the extension {extension}, so pg_dump left it out"
             advice = f"on the source, before the next backup: ALTER EXTENSION {extension} DROP TABLE {table};"
-            self.result.refused.append(RefusedObject(what=f"table {table}", reason=reason, advice=advice))
+            lost = RefusedObject(what=f"table {table}", name=_bare_name(table), reason=reason, advice=advice)
+            self.result.refused.append(lost)
 
         for entry in self._toc.entries:
             if entry.kind == "SUBSCRIPTION":
@@ -685,7 +686,7 @@ class DumpLoad:
             what=f"{noun} {name}",
             reason=reason,
             kind=_REFUSED_KINDS.get(entry.kind, RefusedKind.OTHER),
-            name=_bare_name(self._toc.text(entry.tag)),
+            name=_bare_name(name),
             statement=f"{definition} {self._runner.owner_statement(entry)}".strip(),
         )
 
