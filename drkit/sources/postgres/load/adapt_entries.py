@@ -104,13 +104,15 @@ def _redefine_partitioned_exclusions(toc: Toc) -> dict[int, bytes]:
     definitions: dict[int, bytes] = {}
 
     for attachment in attachments:
-        for number in exclusions.keys() & set(attachment.dependencies):
-            constraint = exclusions[number]
+        for entry_id in exclusions.keys() & set(attachment.dependencies):
+            constraint = exclusions[entry_id]
             is_of_partition = constraint.schema == attachment.schema and constraint.tag.endswith(b" " + attachment.tag)
             if is_of_partition:
-                definitions[number] = definitions[attachment.id] = _NO_STATEMENT
+                definitions[entry_id] = _NO_STATEMENT
+                definitions[attachment.id] = _NO_STATEMENT
             else:
-                definitions.setdefault(number, constraint.definition.replace(b"ALTER TABLE ONLY ", b"ALTER TABLE ", 1))
+                for_all_partitions = constraint.definition.replace(b"ALTER TABLE ONLY ", b"ALTER TABLE ", 1)
+                definitions.setdefault(entry_id, for_all_partitions)
 
     return definitions
 

@@ -163,18 +163,24 @@ def allow_nulls_statement(table: str, columns: Sequence[str]) -> str:
 def add_not_valid(session: SqlSession, statement: str) -> str:
     """Add a constraint for new rows only. Return the statement that validates it, or nothing if it is refused."""
     match = _ADD_CONSTRAINT.match(statement)
-    if match is None or try_statement(session, f"{statement.removesuffix(';')} NOT VALID"):
+    if match is None:
         return ""
+
+    refusal = try_statement(session, f"{statement.removesuffix(';')} NOT VALID")
+    if refusal:
+        return ""
+
     return f"{match['alter']} VALIDATE CONSTRAINT {match['name']};"
 
 
 def load_accepted_rows(dump: StoredDump, program: PgRestore, entry: TocEntry) -> list[range]:
     """Load the rows of a table that PostgreSQL accepts, and return the positions of the others, counted from 1."""
     lost: list[range] = []
-    first = 1
+    batch_start = 1
     refusals = 0
 
     for rows in _batches(dump.table_data(entry)):
+        # Each round splits the spans that are not loaded yet, and tries their parts. The first span is the batch.
         refused = [range(len(rows))]
         while True:
             parts = [part for span in refused for part in _split(span)]
@@ -187,8 +193,8 @@ def load_accepted_rows(dump: StoredDump, program: PgRestore, entry: TocEntry) ->
             if only_single_rows or may_exceed_limit:
                 break
 
-        lost += [range(first + span.start, first + span.stop) for span in refused]
-        first += len(rows)
+        lost += [range(batch_start + span.start, batch_start + span.stop) for span in refused]
+        batch_start += len(rows)
 
     return lost
 

@@ -177,14 +177,15 @@ class DumpLoad:
         ]
 
         status, stderr = self._dump.run(self._program, entries, "--single-transaction")
-        if status != 0 and not pg_restore.is_refusal(stderr):
+        if status != 0:
+            if pg_restore.is_refusal(stderr):
+                return False
             raise pg_restore.restore_error(status, stderr)
 
-        if status == 0:
-            self._report_differences()
-            self._schemas.complete()
-            self.result.warnings += self._schemas.describe_differences()
-        return status == 0
+        self._report_differences()
+        self._schemas.complete()
+        self.result.warnings += self._schemas.describe_differences()
+        return True
 
     def load_in_sections(self, log_in: LogIn, *, jobs: int, before_rows: Callable[[], None] = lambda: None) -> None:
         """Restore everything that PostgreSQL accepts.
@@ -289,11 +290,16 @@ class DumpLoad:
         for entry in reversed(self._toc.entries):
             self._drop_object(entry)
 
+        self._delete_extension_rows(since=since)
+        self._delete_large_objects()
+
+    def _delete_extension_rows(self, *, since: int) -> None:
         tables = "select t::regclass::text, c from pg_extension, unnest(extconfig, extcondition) as config (t, c)"
         for table, condition in self._session.execute(tables).fetchall():
             loaded = f"ctid in (select ctid from {table} {condition}) and age(xmin) < age('{since}'::xid)"  # noqa: S608 - from the catalog
             try_statement(self._session, f"delete from {table} where {loaded}")  # noqa: S608 - as above
 
+    def _delete_large_objects(self) -> None:
         unlink_batch = "select lo_unlink(oid) from (select oid from pg_largeobject_metadata limit 500) as batch"
         while self._session.execute(unlink_batch).fetchall():
             pass
@@ -327,7 +333,7 @@ class DumpLoad:
             return []
 
         if all(entry.has_data for entry in entries):  # repeated ones come in any order, but a stream cannot go back
-            positions = {number: position for position, number in enumerate(self._entries)}
+            positions = {entry_id: position for position, entry_id in enumerate(self._entries)}
             entries = sorted(entries, key=lambda entry: positions[entry.id])
 
         errors = self._runner.run([self._adapt(entry) for entry in entries])
@@ -435,8 +441,8 @@ class DumpLoad:
     def _repeat_early(self, errors: list[RestoreError], is_early: Callable[[RestoreError], bool]) -> list[RestoreError]:
         """Repeat the entries that ran too early."""
         early = [error for error in errors if error.entry_id and is_early(error)]
-        remaining = self._run(self._refused_entries(early))
-        return [*(error for error in errors if error not in early), *remaining]
+        other_errors = [error for error in errors if error not in early]
+        return other_errors + self._run(self._refused_entries(early))
 
     def _repeat_all(self, errors: list[RestoreError]) -> list[RestoreError]:
         return self._repeat(self._refused_entries(errors), errors)
@@ -445,7 +451,11 @@ class DumpLoad:
         """Validate the constraints that read a materialized view or needed a privilege before those were restored."""
         for item in list(self.result.refused):
             was_early = _NOT_POPULATED in item.reason or item.reason.startswith(DENIAL_PREFIXES)
-            if was_early and item.awaits_validation and not try_statement(self._runner.table_session(), item.statement):
+            if not (was_early and item.awaits_validation):
+                continue
+
+            refusal = try_statement(self._runner.table_session(), item.statement)
+            if not refusal:
                 self.result.refused.remove(item)
 
     def _repeat_with_path(self, errors: list[RestoreError]) -> list[RestoreError]:

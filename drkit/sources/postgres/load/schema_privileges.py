@@ -153,14 +153,18 @@ class SchemaPrivileges:
         revocations = []
         for schema, role in schemas_and_roles:
             for privilege in privileges:
-                query = _IS_NOT_GRANTED.format(
-                    schema=quote_literal(schema), role=quote_literal(role), privilege=quote_literal(privilege)
-                )
+                if not self._needs_grant(schema, role, privilege):
+                    continue
 
                 what = f"{privilege} on schema {quote_identifier(schema)}"
                 recipient = quote_identifier(role)
-                if self._session.execute(query).fetchall():
-                    try_statement(self._session, f"grant {what} to {recipient}")
-                    revocations.append(f"revoke {what} from {recipient}")
+                try_statement(self._session, f"grant {what} to {recipient}")
+                revocations.append(f"revoke {what} from {recipient}")
 
         return revocations
+
+    def _needs_grant(self, schema: str, role: str, privilege: str) -> bool:
+        query = _IS_NOT_GRANTED.format(
+            schema=quote_literal(schema), role=quote_literal(role), privilege=quote_literal(privilege)
+        )
+        return bool(self._session.execute(query).fetchall())

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 
 from drkit.sources.postgres.load.pg_restore import NO_SHARED_MEMORY
 
-_REQUIRED_MEMORY = re.compile(r"memory required is (\d{1,7}) MB, maintenance_work_mem is ")
+_REQUIRED_MEMORY = re.compile(r"memory required is (?P<megabytes>\d{1,7}) MB, maintenance_work_mem is ")
 """pgvector's error for an IVFFlat index."""
 _WITHOUT_WORKERS = {"max_parallel_maintenance_workers": "0", "max_parallel_workers_per_gather": "0"}
 
@@ -18,7 +18,8 @@ _WITHOUT_WORKERS = {"max_parallel_maintenance_workers": "0", "max_parallel_worke
 def settings_to_avoid(server_message: str) -> Mapping[str, str]:
     """Return the settings that avoid an error of the server, or nothing if it is not about such a limit."""
     if required := _REQUIRED_MEMORY.match(server_message):
-        return {"maintenance_work_mem": f"{int(required[1]) + 1}MB"}
+        megabytes = int(required["megabytes"]) + 1
+        return {"maintenance_work_mem": f"{megabytes}MB"}
 
     # Parallel workers share their memory through /dev/shm, which has 64 MB in a container by default.
     if server_message.startswith(NO_SHARED_MEMORY):

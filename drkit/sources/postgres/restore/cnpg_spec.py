@@ -40,8 +40,17 @@ _BLOCKING_ANNOTATIONS: Final = {
 """Annotations that keep instances from running, and the warning given when each is removed."""
 _PRESERVED_INITDB_KEYS: Final = frozenset(
     {
-        *("encoding", "locale", "localeCollate", "localeCType", "localeProvider", "icuLocale", "icuRules"),
-        *("builtinLocale", "walSegmentSize", "dataChecksums", "options"),
+        "encoding",
+        "locale",
+        "localeCollate",
+        "localeCType",
+        "localeProvider",
+        "icuLocale",
+        "icuRules",
+        "builtinLocale",
+        "walSegmentSize",
+        "dataChecksums",
+        "options",
     }
 )
 """The ``initdb`` options that shape the data directory. The effects of all others are in the dumps."""
@@ -133,9 +142,11 @@ def finishing_patch(replacement: Object) -> Object | None:
     except (ValueError, RecursionError):
         return None
 
-    spec = {
-        key: replacing_patch(fields.at(replacement, "spec", key), fields.at(declared, key)) for key in _DATA_SOURCES
-    }
+    spec = {}
+    for key in _DATA_SOURCES:
+        temporary = fields.at(replacement, "spec", key)
+        spec[key] = replacing_patch(temporary, fields.at(declared, key))
+
     return {"metadata": {"annotations": {RESTORE_ID_ANNOTATION: None, _SOURCES_ANNOTATION: None}}, "spec": spec}
 
 

@@ -92,7 +92,7 @@ class RecreateCluster(Step):
 
     def _build_replacement(self, call: StepCall) -> ReplacementCluster:
         context = call.context
-        backup = call.context.shared(BackedUpObjects)
+        backup = context.shared(BackedUpObjects)
         secrets = [secret for secret in backup.of_kinds(SECRETS) if fields.namespace(secret) == self.cluster.namespace]
         original = admission_filter(context)(backup.find_cnpg_cluster(self.cluster)) or {}
 

@@ -244,14 +244,15 @@ def _require_unique_destinations(target: str, databases: Sequence[str], destinat
 
 def is_maintenance(source: str) -> bool:
     """Return whether a source is the ``postgres`` maintenance database of a CloudNativePG cluster."""
-    kind, *_, name = source.split("/")
-    return kind == "database" and name == "postgres" and source.count("/") > 1
+    kind, *cluster, name = source.split("/")
+    return kind == "database" and bool(cluster) and name == "postgres"
 
 
 def is_empty_maintenance(source: SourceEntry) -> bool:
     """Return whether the source is an unused ``postgres`` database, which every new cluster already has."""
     details = DumpDetails.of(source)
-    return is_maintenance(source.name) and not (details.tables or details.sequence_values or details.large_objects)
+    has_data = bool(details.tables or details.sequence_values or details.large_objects)
+    return is_maintenance(source.name) and not has_data
 
 
 def _add_external_roles(draft: PlanDraft, sources: Sequence[SourceEntry]) -> list[str]:

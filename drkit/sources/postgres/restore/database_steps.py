@@ -221,6 +221,7 @@ class LoadDatabase(DatabaseStep):
         return DataLocation(hosts=_remote_hosts([external]), database=external.database)
 
     def list_changes(self, context: RestoreContext) -> Iterator[PlannedChange]:
+        """Describe whether an undo creates, fills or replaces the database, or raise why it cannot."""
         request = context.request
         name = request.new_name or self.subject
 
@@ -539,10 +540,13 @@ def planned_databases(context: RestoreContext, cluster: Ref | None) -> dict[str,
 
 def pending_hosts(context: RestoreContext) -> tuple[str, ...]:
     """Return the external database hosts and the Services (``NAMESPACE/NAME``) whose clients must wait for data."""
-    return (*_remote_hosts(context.shared(_external_databases).values()), *map(str, context.plan.pending.services))
+    hosts = _remote_hosts(context.shared(_external_databases).values())
+    services = [str(service) for service in context.plan.pending.services]
+    return (*hosts, *services)
 
 
 def _remote_hosts(databases: Iterable[NetworkDatabase]) -> tuple[str, ...]:
+    """Return the hosts of the databases, without loopback addresses and the directories of Unix sockets."""
     hosts = {database.dsn.parameters.get("host", "") for database in databases}
     return tuple(sorted(host for host in hosts - _LOOPBACK_HOSTS if host and not host.startswith("/")))
 

@@ -451,12 +451,17 @@ class _DatabaseLoad:
     def _load_in_sections(
         self, load: DumpLoad, server: DatabaseServer, session: SqlSession, *, database_names: Sequence[str] = ()
     ) -> None:
+        """Load the dump. Raise ``_NeedsFinalName`` if the refusal of an extension has one of the ``database_names``."""
+
         def before_rows() -> None:
-            if any(name in item.reason for item in load.result.refused_extensions for name in database_names):
-                raise _NeedsFinalName
+            for extension in load.result.refused_extensions:
+                if any(name in extension.reason for name in database_names):
+                    raise _NeedsFinalName
+
             require_complete(self.server, load.result.refused, strict=self.strict)
 
-        load.load_in_sections(partial(log_in, server, self._major(session)), jobs=self.jobs, before_rows=before_rows)
+        log_in_as_role = partial(log_in, server, self._major(session))
+        load.load_in_sections(log_in_as_role, jobs=self.jobs, before_rows=before_rows)
         require_complete(self.server, load.result.refused, strict=self.strict)
 
     def _major(self, session: SqlSession) -> int:

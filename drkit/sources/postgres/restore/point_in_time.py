@@ -79,7 +79,7 @@ class RecoverFromWal(RecoveryStep):
 
     def run(self, call: StepCall) -> RecoveredPoints:
         context = call.context
-        recovery = _start_recovery(call.context)
+        recovery = _start_recovery(context)
 
         try:
             points = recovery.recover(physical=self.keep_files)
@@ -132,7 +132,11 @@ class _Subject:
     def time(self) -> datetime:
         """The requested time, or the end of the WAL if that is earlier or no time was requested."""
         end = self.choice.windows[0].end
-        return min(self.at or end, end)
+        return min(self.at, end) if self.at else end
+
+    def describe(self) -> str:
+        time = format_timestamp(self.time)
+        return f"{self.history.source} is first recovered to {time} from its WAL, which replaces its dumps above"
 
 
 class PointInTimeRecovery:
@@ -187,11 +191,7 @@ class PointInTimeRecovery:
                     self._report_absence(absence)
         self._settle()
 
-        template = "{} is first recovered to {} from its WAL, which replaces its dumps above"
-        return [
-            *(template.format(item.history.source, format_timestamp(item.time)) for item in subjects),
-            *self.warnings,
-        ]
+        return [subject.describe() for subject in subjects] + self.warnings
 
     def recover(self, *, physical: bool = False) -> list[Descriptor]:
         """Recover the selected sources. With ``physical``, also keep the files of CloudNativePG clusters.

@@ -167,11 +167,13 @@ def _quote(name: Sequence[str]) -> str:
 def recorded_rows(source: SourceEntry, name: tuple[str, ...]) -> dict[tuple[str, ...], int]:
     """Return the recorded row count of the table, or of each of its partitions."""
     tables = DumpDetails.of(source).tables
-    counts = {
-        split_identifiers(key): table.rows
-        for key, table in tables.items()
-        if name in map(split_identifiers, (key, *table.partition_of))
-    }
+
+    counts = {}
+    for quoted_name, table in tables.items():
+        table_name = split_identifiers(quoted_name)
+        parents = [split_identifiers(parent) for parent in table.partition_of]
+        if name == table_name or name in parents:
+            counts[table_name] = table.rows
 
     if not counts:
         raise PreflightFailed(
@@ -185,6 +187,9 @@ def recorded_rows(source: SourceEntry, name: tuple[str, ...]) -> dict[tuple[str,
 def _create_sql(columns: Mapping[str, _Column], new: TableName, *, owner: str) -> str:
     """Return the statements that create the tables. They have no expression, which PostgreSQL would simplify."""
     dumped = [name for name, column in columns.items() if not column.expression]
+    dumped_as_text = ", ".join(f"{name} text" for name in dumped)
+    dumped_with_types = ", ".join(f"{name} {columns[name].type}" for name in dumped)
+    all_with_types = ", ".join(f"{name} {column.type}" for name, column in columns.items())
 
     # The table starts under a secret name. The schema's owner could swap the schema between two statements, but cannot
     # prepare another table under that name.
@@ -196,9 +201,9 @@ def _create_sql(columns: Mapping[str, _Column], new: TableName, *, owner: str) -
     )
 
     return f"""set local search_path = '';
-        create table {_TEMP_TABLE} ({", ".join(f"{name} text" for name in dumped)});
-        create type {_ROW_TYPE} as ({", ".join(f"{name} {columns[name].type}" for name in dumped)});
-        create table {table} ({", ".join(f"{name} {column.type}" for name, column in columns.items())});
+        create table {_TEMP_TABLE} ({dumped_as_text});
+        create type {_ROW_TYPE} as ({dumped_with_types});
+        create table {table} ({all_with_types});
         create view {_NEW_TABLE_VIEW} as table {table};
         {skip_statistics}
         {_ownership_sql(table, owner)}
@@ -206,6 +211,7 @@ def _create_sql(columns: Mapping[str, _Column], new: TableName, *, owner: str) -
 
 
 def _insert_sql(columns: Mapping[str, _Column], *, alias: str, condition: str) -> str:
+    """Return the statement that converts the loaded text, computes generated columns, and inserts the selected rows."""
     values = ", ".join(
         f"({column.expression})::{column.type} as {name}" if column.expression else name
         for name, column in columns.items()
