@@ -6,7 +6,6 @@ backup and verification also adds an event to a journal on this machine, which h
 
 from __future__ import annotations
 
-import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -14,7 +13,6 @@ from datetime import date, datetime, timedelta
 from enum import StrEnum
 
 from drkit.common import state
-from drkit.common.findings import Finding
 from drkit.common.state_files import Journal
 from drkit.common.values import Timestamp, Value
 from drkit.vault.points.archive_names import slug
@@ -74,23 +72,6 @@ def backup_event(at: datetime, entries: Sequence[SourceEntry], vault_sizes: Mapp
         failed=tuple(entry.name for entry in entries if not entry.ok),
         stored={**vault_sizes, **linked_sizes},
     )
-
-
-def verification_event(
-    at: datetime, sources: Collection[str], restored: Iterable[str], failures: Iterable[Finding]
-) -> SourceEvent:
-    """Return the event for a verification. Those of ``sources`` that its failures name count as damaged."""
-    text = " ".join(f"{failure.subject} {failure.message}" for failure in failures)
-    damaged = sorted(name for name in sources if _mentions(text, name))
-    return SourceEvent(at=at, verified=tuple(restored), damaged=tuple(damaged))
-
-
-def _mentions(text: str, source: str) -> bool:
-    """Return whether a text has exactly this name: ``database/shop-eu`` does not mention ``database/shop``."""
-    if source not in text:
-        return False  # much faster than compiling a pattern
-
-    return re.search(rf"(?<!\S){re.escape(source)}(?![\w/.-])", text) is not None
 
 
 def record_event(cluster: str, event: SourceEvent) -> None:

@@ -18,7 +18,7 @@ from __future__ import annotations
 import json
 import logging
 import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import CancelledError, ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import datetime
@@ -157,15 +157,17 @@ class VerifyRun:
             return self._descriptors[point.id]
 
         lost = sorted((source, vault) for source, vault in point.unexplained if vault in self._selected_vaults)
+        lost_sources = {source for source, _ in lost}
+
         descriptor: Descriptor | None = None  # stays None if it is damaged
-        with self.findings.collect(f"point {point.id}") as messages:
+        with self.findings.collect(f"point {point.id}", sources=lost_sources) as messages:
             for source, vault in lost:
                 messages.append(f"the archive of {source} in vault {vault} is missing or was replaced")
             if bypass_cache:
                 messages.extend(self._descriptor_read_errors(point, self._selected_vaults))
             descriptor = open_descriptor(point, self._vaults, self._verifier)
 
-        lost_in_all_vaults = {source for source, _ in lost}.intersection(point.missing_sources)
+        lost_in_all_vaults = lost_sources.intersection(point.missing_sources)
         if lost_in_all_vaults:
             descriptor = None
         else:
@@ -384,7 +386,7 @@ class VerifyRun:
         subject = f"repository of {newest.name} in vault {newest.vault}"
         problems_before = len(self.findings.problems)
         with (
-            self._collect_or_skip(subject) as messages,
+            self._collect_or_skip(subject, sources=[newest.name]) as messages,
             self._reporter.task(f"reading {share.share:.0%} of the {subject}") as task,
         ):
             try:
@@ -487,10 +489,10 @@ class VerifyRun:
     # Keeping track of the outcomes
 
     @contextmanager
-    def _collect_or_skip(self, subject: str) -> Iterator[list[str]]:
+    def _collect_or_skip(self, subject: str, *, sources: Collection[str] = ()) -> Iterator[list[str]]:
         """Collect problems like ``FindingLog.collect``. With several vaults, other errors become access errors."""
         try:
-            with self.findings.collect(subject) as messages:
+            with self.findings.collect(subject, sources=sources) as messages:
                 yield messages
         except DrkitError as error:
             if len(self._vaults) == 1:
@@ -510,15 +512,15 @@ class VerifyRun:
         except DrkitError as error:
             if error.unreadable:
                 self._mark_unreadable(point, source, error)
-                collector = self._collect_or_skip(label)
+                collector = self._collect_or_skip(label, sources=[source.name])
             else:
-                collector = self.findings.collect(label)
+                collector = self.findings.collect(label, sources=[source.name])
 
             with collector:
                 raise  # the collector either records the error, or lets it end the run
         else:
             self._intact[source.location] = True
-            self.findings.add(label, findings)
+            self.findings.add(label, findings, sources=[source.name])
 
     def _mark_unreadable(self, point: Point, source: SourceEntry, error: DrkitError) -> None:
         """Note that an archive could not be read. If it is damaged, the next run reads it again."""

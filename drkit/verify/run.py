@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from pydantic import Field, computed_field
 
-from drkit.backup.source_history import record_event, verification_event
+from drkit.backup.source_history import SourceEvent, record_event
 from drkit.cluster.kube.api import KubeApi
 from drkit.common.clock import Clock, SystemClock
 from drkit.common.errors import DrkitError, NoSuchPoint, PreflightFailed
@@ -22,7 +22,6 @@ from drkit.common.values import Value
 from drkit.interfaces.finding_log import FindingLog
 from drkit.interfaces.trial_restore import READ_NOT_RESTORED, is_unrestored
 from drkit.sources.kinds import continuous_archives, expected_sources_if_any
-from drkit.sources.selectors import known_sources
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.missing_archives import describe_unreadable_records
 from drkit.vault.points.model import Point
@@ -167,7 +166,7 @@ def verify(site: Site, request: VerifyRequest, reporter: Reporter) -> VerifyRepo
     report = VerifyReport(
         deep=request.deep, findings=run.findings.items, coverage=coverage, access_errors=run.access_errors
     )
-    _record_for_status(site, report, run, catalog, _scope(point, request.from_vault), clock)
+    _record_for_status(site, report, run, _scope(point, request.from_vault), clock)
     return report
 
 
@@ -239,9 +238,7 @@ def _verify_copy(site: Site, request: VerifyRequest, reporter: Reporter) -> Veri
     return VerifyReport(deep=request.deep, findings=findings.items, coverage={}, access_errors=[])
 
 
-def _record_for_status(
-    site: Site, report: VerifyReport, run: VerifyRun, catalog: Catalog, scope: str, clock: Clock
-) -> None:
+def _record_for_status(site: Site, report: VerifyReport, run: VerifyRun, scope: str, clock: Clock) -> None:
     """Update this machine's records: the open problems, the sources that were only read, and the daily history."""
     cluster = site.config.cluster.name
     update_known_problems(cluster, report.findings, clock.now(), deep=report.deep, point=scope)
@@ -249,7 +246,7 @@ def _record_for_status(
         update_failed_trials(cluster, run.tried, clock.now(), of_all=not scope)
 
     restored = [name for name, obstacle in run.tried.items() if obstacle is None]
-    event = verification_event(clock.now(), known_sources(catalog.points), restored, report.failures)
+    event = SourceEvent(at=clock.now(), verified=tuple(restored), damaged=tuple(sorted(run.findings.damaged_sources)))
     record_event(cluster, event)
 
 

@@ -14,9 +14,9 @@ from drkit.backup.source_history import (
     read_backup_history,
     record_event,
     summarize_events,
-    verification_event,
 )
-from drkit.common.findings import Finding
+from drkit.common.findings import Finding, Severity
+from drkit.interfaces.finding_log import FindingLog
 from tests.support.builders import NOON, failed, point, source
 
 NAME = "database/billing"
@@ -40,9 +40,14 @@ def test_success_never_hides_a_failure(outcomes: str, mark: DayMark) -> None:
     assert summarize_events(events, [NAME], [NOON.date()]).marks == {NAME: (mark,)}
 
 
-def test_only_the_named_source_is_damaged() -> None:
-    failure = Finding(subject="point 1", message=f"{NAME}-eu in vault far: the checksum differs")
-    assert verification_event(NOON, [NAME, f"{NAME}-eu"], [], [failure]).damaged == (f"{NAME}-eu",)
+def test_only_the_source_of_a_failure_is_damaged() -> None:
+    findings = FindingLog()
+
+    findings.add(NAME, [Finding(severity=Severity.WARNING, message="an object is refused")], sources=[NAME])
+    with findings.collect("point 1", sources=[f"{NAME}-eu"]) as problems:
+        problems.append(f"the table {NAME} differs")
+
+    assert findings.damaged_sources == {f"{NAME}-eu"}
 
 
 def test_history_outlives_the_points_and_includes_those_of_other_machines(
