@@ -6,7 +6,7 @@ tests:
   - name: age and verification alerts keep firing while the vault is locked for an hour a day
     interval: 5m
     input_series:
-      - {series: 'drkit_source_copies{cluster="docfast",source="database/a"}', values: "3x275 _x11 3x275 _x11 3x275 _x11 3x275 _x11 3x275 _x11 3x275 _x11 3x275 _x11 3x275 _x11 3x275 _x11"}
+      - {series: 'drkit_source_recovery_points{cluster="docfast",source="database/a"}', values: "3x275 _x11 3x275 _x11 3x275 _x11 3x275 _x11 3x275 _x11 3x275 _x11 3x275 _x11 3x275 _x11 3x275 _x11"}
       - {series: 'drkit_source_last_success_timestamp_seconds{cluster="docfast",source="database/a"}', values: "0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11"}
       - {series: 'drkit_source_age_limit_seconds{cluster="docfast",source="database/a"}', values: "25200x275 _x11 25200x275 _x11 25200x275 _x11 25200x275 _x11 25200x275 _x11 25200x275 _x11 25200x275 _x11 25200x275 _x11 25200x275 _x11"}
       - {series: 'drkit_source_verified_timestamp_seconds{cluster="docfast",source="database/a"}', values: "0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11"}
@@ -34,7 +34,7 @@ tests:
       - {series: 'drkit_verification_timestamp_seconds{cluster="docfast",level="any"}', values: "0x2400"}
       - {series: 'drkit_verification_timestamp_seconds{cluster="docfast",level="restored"}', values: "0x2400"}
       - {series: 'drkit_verification_age_limit_seconds{cluster="docfast"}', values: "691200x2400"}
-      - {series: 'drkit_source_copies{cluster="docfast",source="database/a"}', values: "3x2400"}
+      - {series: 'drkit_source_recovery_points{cluster="docfast",source="database/a"}', values: "3x2400"}
       - {series: 'drkit_source_verified_timestamp_seconds{cluster="docfast",source="database/a"}', values: "0x2400"}
       - {series: 'drkit_escrow_timestamp_seconds{cluster="docfast"}', values: "0x2400"}
       - {series: 'drkit_uncovered_volumes{cluster="docfast"}', values: "2x2400"}
@@ -64,7 +64,7 @@ tests:
             exp_annotations:
               summary: "docfast: the escrow bundle is missing or older than the keys"
               description: "If the machine that runs drkit is lost, the vaults cannot be decrypted. Run `drkit keys export`."
-              runbook: runbooks/alerts/no-second-copy.md
+              runbook: runbooks/alerts/not-backed-up.md
       - eval_time: 25h
         alertname: DrkitUncoveredVolumes
         exp_alerts:
@@ -72,4 +72,4 @@ tests:
             exp_annotations:
               summary: "docfast: 2 volumes are not backed up"
               description: "The data on these volumes would be lost with their nodes."
-              runbook: runbooks/alerts/no-second-copy.md
+              runbook: runbooks/alerts/not-backed-up.md

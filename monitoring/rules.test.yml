@@ -9,7 +9,7 @@ tests:
       - {series: 'drkit_collected_timestamp_seconds{cluster="docfast"}', values: "0+300x300"}
       - {series: 'drkit_status{cluster="docfast",verdict="would be lost"}', values: "0x300"}
       - {series: 'drkit_vault_up{cluster="docfast",vault="cluster"}', values: "1x300"}
-      - {series: 'drkit_source_copies{cluster="docfast",source="database/a",kind="database",vault="databases"}', values: "9x300"}
+      - {series: 'drkit_source_recovery_points{cluster="docfast",source="database/a",kind="database",vault="databases"}', values: "9x300"}
       - {series: 'drkit_source_last_success_timestamp_seconds{cluster="docfast",source="database/a",kind="database",vault="databases"}', values: "0x71 21600x71 43200x71 64800x71"}
       - {series: 'drkit_source_age_limit_seconds{cluster="docfast",source="database/a",kind="database",vault="databases"}', values: "25200x300"}
       - {series: 'drkit_source_result{cluster="docfast",source="database/a",kind="database",vault="databases",result="failed"}', values: "0x300"}
@@ -50,7 +50,7 @@ tests:
   - name: a source alerts after its age limit and recovers with the next backup
     interval: 5m
     input_series:
-      - {series: 'drkit_source_copies{cluster="docfast",source="database/a"}', values: "9x200"}
+      - {series: 'drkit_source_recovery_points{cluster="docfast",source="database/a"}', values: "9x200"}
       - {series: 'drkit_source_last_success_timestamp_seconds{cluster="docfast",source="database/a"}', values: "0x100 30000x100"}
       - {series: 'drkit_source_age_limit_seconds{cluster="docfast",source="database/a"}', values: "25200x200"}
     alert_rule_test:
@@ -68,7 +68,7 @@ tests:
   - name: a source without a backup is reported as never backed up, not as too old
     interval: 5m
     input_series:
-      - {series: 'drkit_source_copies{cluster="docfast",source="database/new"}', values: "0x50"}
+      - {series: 'drkit_source_recovery_points{cluster="docfast",source="database/new"}', values: "0x50"}
       - {series: 'drkit_source_last_success_timestamp_seconds{cluster="docfast",source="database/new"}', values: "0x50"}
       - {series: 'drkit_source_age_limit_seconds{cluster="docfast",source="database/new"}', values: "1x50"}
       - {series: 'drkit_source_verified_timestamp_seconds{cluster="docfast",source="database/new"}', values: "0x50"}

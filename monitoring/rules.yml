@@ -25,7 +25,7 @@ groups:
           runbook: runbooks/alerts/backup-is-late.md
 
       - alert: DrkitSourceNeverBackedUp
-        expr: drkit_source_copies == 0
+        expr: drkit_source_recovery_points == 0
         for: 1h
         labels: {severity: critical}
         annotations:
@@ -37,7 +37,7 @@ groups:
         expr: >-
           (time() - last_over_time(drkit_source_last_success_timestamp_seconds[3h])
           > last_over_time(drkit_source_age_limit_seconds[3h]))
-          and last_over_time(drkit_source_copies[3h]) > 0
+          and last_over_time(drkit_source_recovery_points[3h]) > 0
         for: 15m
         labels: {severity: critical}
         annotations:
@@ -94,7 +94,7 @@ groups:
       - alert: DrkitSourceNotVerified
         expr: >-
           last_over_time(drkit_source_verified_timestamp_seconds[3h]) == 0
-          and last_over_time(drkit_source_copies[3h]) > 0
+          and last_over_time(drkit_source_recovery_points[3h]) > 0
         for: 8d
         labels: {severity: warning}
         annotations:
@@ -164,7 +164,7 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }}: the escrow bundle is missing or older than the keys"
           description: "If the machine that runs drkit is lost, the vaults cannot be decrypted. Run `drkit keys export`."
-          runbook: runbooks/alerts/no-second-copy.md
+          runbook: runbooks/alerts/not-backed-up.md
 
       - alert: DrkitUncoveredVolumes
         expr: drkit_uncovered_volumes > 0
@@ -173,7 +173,7 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }}: {{ $value }} volumes are not backed up"
           description: "The data on these volumes would be lost with their nodes."
-          runbook: runbooks/alerts/no-second-copy.md
+          runbook: runbooks/alerts/not-backed-up.md
 
       - alert: DrkitMetricsStale
         # The scheduler publishes only after a job, so allow time for the next job to start and finish.

@@ -298,7 +298,7 @@ def _shrinkage(site: Site, reporter: Reporter, *, only: str = "") -> Iterator[_L
             yield _Loss(
                 name=f"{SHRINKAGE}/{point.id}",
                 message="; ".join(finding.message for finding in findings),
-                consequence="this lets retention delete the only copy of lost data",
+                consequence="this lets retention delete the only backup of lost data",
                 accept=partial(_accept_shrinkage, site, point),
             )
 

@@ -12,7 +12,7 @@ from datetime import datetime
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from drkit.audit.k3s_servers import parse_tls_secret, with_servers
+from drkit.audit.k3s_servers import parse_tls_secret, with_k3s_servers
 from drkit.audit.snapshot import (
     BACKUPS,
     BALANCER,
@@ -82,7 +82,7 @@ def collect_snapshot(site: Site, now: datetime) -> AuditSnapshot:
         snapshot = replace(snapshot, heartbeat=config.failover.nodes.heartbeat)
 
     snapshot = _with_provider(snapshot, config)
-    snapshot = with_servers(snapshot, config.cluster)
+    snapshot = with_k3s_servers(snapshot, config.cluster)
     snapshot = _with_ingress_certificates(snapshot, api)
     snapshot = _with_replication_lag(snapshot, api)
     snapshot = with_patches(snapshot, api, config)

@@ -85,7 +85,7 @@ _MASK: Final = "********"
 
 
 @dataclass(kw_only=True)
-class _ServerInspection:
+class _K3sServerInspection:
     """The facts of one k3s server; partial if ``problem`` is set."""
 
     k3s_args: tuple[str, ...] = ()
@@ -97,7 +97,7 @@ class _ServerInspection:
     problem: str = ""
 
 
-def with_servers(snapshot: AuditSnapshot, cluster: ClusterConfig) -> AuditSnapshot:
+def with_k3s_servers(snapshot: AuditSnapshot, cluster: ClusterConfig) -> AuditSnapshot:
     """Return the snapshot with the facts of all k3s servers added.
 
     The servers that respond are audited. The others are reported in the snapshot, so that they do not appear healthy.
@@ -105,7 +105,7 @@ def with_servers(snapshot: AuditSnapshot, cluster: ClusterConfig) -> AuditSnapsh
     nodes = inventory.merge_members(cluster.servers, snapshot.nodes)
     servers = [node for node in nodes if node.is_server]
     with ThreadPoolExecutor(_MAX_WORKERS, "servers") as pool:
-        results = list(pool.map(partial(_inspect_server, cluster=cluster), servers))
+        results = list(pool.map(partial(_inspect_k3s_server, cluster=cluster), servers))
 
     datastores = {result.datastore for result in results if result.datastore}
     agreed_datastore = datastores.pop() if len(datastores) == 1 else ""
@@ -140,9 +140,9 @@ def _missing_parts(snapshot: AuditSnapshot) -> list[str]:
     return missing
 
 
-def _inspect_server(server: NodeView, cluster: ClusterConfig) -> _ServerInspection:
+def _inspect_k3s_server(server: NodeView, cluster: ClusterConfig) -> _K3sServerInspection:
     """Read the facts of one k3s server. After a failure, keep those that were read before it."""
-    result = _ServerInspection()
+    result = _K3sServerInspection()
     node = connect_machine(cluster, server)
 
     try:
@@ -152,7 +152,7 @@ def _inspect_server(server: NodeView, cluster: ClusterConfig) -> _ServerInspecti
         result.has_local_firewall = local_firewall.is_enabled(firewall_files)
         result.has_ipv6_firewall = local_firewall.IPV6_LINK in firewall_files
 
-        installation = datastore_type.inspect_server(node)
+        installation = datastore_type.inspect_k3s_server(node)
         result.datastore = str(datastore_type.detect_datastore(installation))
 
         tls_directory = f"{installation.settings.server_directory}/tls"

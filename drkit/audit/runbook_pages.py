@@ -89,8 +89,8 @@ PLACEHOLDERS: Final = (
     Placeholder(
         "application's namespace",
         "docfast",
-        r"(?<=--namespace )docfast|(?<=-n )docfast|(?<=manifests/)docfast|(?<==)docfast(?=-(?:before|copy))|"
-        r"(?<=undo )docfast|(?<=volumes/)docfast|(?<=namespace )docfast(?=-(?:before|copy))",
+        r"(?<=--namespace )docfast|(?<=-n )docfast|(?<=manifests/)docfast|(?<==)docfast(?=-(?:before|rehearsal))|"
+        r"(?<=undo )docfast|(?<=volumes/)docfast|(?<=namespace )docfast(?=-(?:before|rehearsal))",
     ),
     Placeholder("application", "docfast", rf"(?<![\w/'-])docfast(?=-api)|(?<![\w/'-])docfast{_NAME_END}"),
     Placeholder("server", "k3s-mgr", rf"(?<![\w-])k3s-mgr{_NAME_END}"),
@@ -339,7 +339,7 @@ def _target_names(config: Config) -> dict[str, str]:
     live_names = [name for name, target in config.targets.items() if _is_live_cluster(target, config)]
     others = {name: target for name, target in config.targets.items() if name not in live_names}
 
-    creating_providers = {str(target.provider) for target in others.values() if target.creates_servers}
+    creating_providers = {str(target.provider) for target in others.values() if target.creates_machines}
     new = _pick_target(others, creating_providers, preferred="new-cluster") or _pick_target(others, {_SSH})
 
     unused = {name: target for name, target in others.items() if name != new}

@@ -70,7 +70,7 @@ class PointList(Value):
 class ShownPoint(PointCondition, PointContents):
     """One point with the public details of its sources."""
 
-    missing_copies: dict[str, str]
+    missing_archives: dict[str, str]
     """What has happened to each archive that no longer exists, by the label of its source."""
 
 
@@ -111,7 +111,7 @@ def show_point(site: Site, name: str) -> ShownPoint:
 
     # Both have the field ``complete``. The present condition replaces what was true when the point was sealed.
     fields = dict(descriptor) | dict(_condition(point))
-    return ShownPoint(**fields, missing_copies=missing)
+    return ShownPoint(**fields, missing_archives=missing)
 
 
 def public_descriptor(descriptor: Descriptor) -> PublicDescriptor:

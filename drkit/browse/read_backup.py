@@ -100,7 +100,7 @@ def find_backup(catalog: Catalog, point: str, source: str) -> SelectedSource:
     if point == "latest":
         chosen = select_newest(catalog.points, only=[source]).chosen
     else:
-        chosen = select_point(named_point, only=[source], accept_data_loss=False).chosen
+        chosen = select_point(named_point, only=[source], allow_data_loss=False).chosen
 
     names = [choice.source.name for choice in chosen]
     if names != [source]:

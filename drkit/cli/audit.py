@@ -175,7 +175,7 @@ def _harden_failover(config_file: Path | None, request: FailoverRequest, confirm
 
 
 def _revert_failover(config_file: Path | None, confirmation: str, *, plan: bool, as_json: bool) -> None:
-    from drkit.audit.failover.run import open_cluster, undo_failover
+    from drkit.audit.failover.run import open_cluster, revert_failover
     from drkit.common.config_location import find_config
     from drkit.common.text_format import printable
     from drkit.config.loader import load_config
@@ -185,7 +185,7 @@ def _revert_failover(config_file: Path | None, confirmation: str, *, plan: bool,
         require_cluster_name(config.cluster.name, confirmation=confirmation, consequence=_RESTART_CONSEQUENCE)
 
     with reporter() as progress:
-        result = undo_failover(open_cluster(config_file, progress), progress, plan=plan)
+        result = revert_failover(open_cluster(config_file, progress), progress, plan=plan)
 
     if as_json:
         show_json(result)

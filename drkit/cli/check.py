@@ -54,12 +54,12 @@ def check(
 
     To test the backups themselves, use drkit verify.
     """
-    from drkit.setup.checks.run import accept_vault_host_keys, run_all_checks, run_target_checks
+    from drkit.setup.checks.run import run_all_checks, run_target_checks, trust_vault_host_keys
     from drkit.vault.site import read_own_config
 
     config, file = read_own_config(config_file)
     if trust_host_key:
-        pinned_keys = accept_vault_host_keys(config, trust_host_key)
+        pinned_keys = trust_vault_host_keys(config, trust_host_key)
         for line in dict.fromkeys(pinned_keys):  # several vaults may have the same host
             reporter().note(f"pinned {line}")
         share_keys(file)

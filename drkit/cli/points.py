@@ -217,8 +217,8 @@ def _print_source(point: ShownPoint, source: SourceEntry) -> None:
 
     label = point.label(source)
     heading = f"{printable(label)}: {source.status}"
-    if label in point.missing_copies:
-        heading += f" ({point.missing_copies[label]})"
+    if label in point.missing_archives:
+        heading += f" ({point.missing_archives[label]})"
     print_line(f"\n{heading}")
 
     if not source.ok:

@@ -21,7 +21,7 @@ from drkit.cli.common import (
     show_json,
 )
 from drkit.cli.restore_options import (
-    AcceptLossOption,
+    AllowDataLossOption,
     AtOption,
     ExpectPointOption,
     FromVaultOption,
@@ -82,7 +82,7 @@ def rehearse(
     at: AtOption = "",
     from_vault: FromVaultOption = "",
     expect_point: ExpectPointOption = None,
-    accept_data_loss: AcceptLossOption = False,
+    allow_data_loss: AllowDataLossOption = False,
     mode: ModeOption = "",
     namespace: NamespaceOption = None,
     strict: StrictOption = False,
@@ -117,7 +117,7 @@ def rehearse(
         at=parse_restore_time(at),
         from_vault=from_vault,
         expect_points=tuple(expect_point or ()),
-        accept_data_loss=accept_data_loss,
+        allow_data_loss=allow_data_loss,
         mode=parse_mode(mode),
         namespaces=parse_namespace_renames(namespace or []),
         strict=strict,

@@ -24,7 +24,7 @@ from drkit.cli.common import (
     show_json,
 )
 from drkit.cli.restore_options import (
-    AcceptLossOption,
+    AllowDataLossOption,
     AtOption,
     EscrowOption,
     ExpectPointOption,
@@ -77,7 +77,7 @@ def restore(
     take: TakeOption = None,
     from_vault: FromVaultOption = "",
     expect_point: ExpectPointOption = None,
-    accept_data_loss: AcceptLossOption = False,
+    allow_data_loss: AllowDataLossOption = False,
     mode: ModeOption = "",
     namespace: NamespaceOption = None,
     strict: StrictOption = False,
@@ -114,7 +114,7 @@ def restore(
         take=parse_taken(take or []),
         from_vault=from_vault,
         expect_points=tuple(expect_point or ()),
-        accept_data_loss=accept_data_loss,
+        allow_data_loss=allow_data_loss,
         mode=parse_mode(mode),
         namespaces=parse_namespace_renames(namespace or []),
         strict=strict,
@@ -195,7 +195,7 @@ def extract(
     take: TakeOption = None,
     from_vault: FromVaultOption = "",
     expect_point: ExpectPointOption = None,
-    accept_data_loss: AcceptLossOption = False,
+    allow_data_loss: AllowDataLossOption = False,
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -212,7 +212,7 @@ def extract(
         take=parse_taken(take or []),
         from_vault=from_vault,
         expect_points=tuple(expect_point or ()),
-        accept_data_loss=accept_data_loss,
+        allow_data_loss=allow_data_loss,
     )
 
     with reporter() as progress:

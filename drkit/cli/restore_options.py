@@ -87,7 +87,7 @@ PlanOption = Annotated[bool, typer.Option("--plan", help="Only show the steps. E
 StrictOption = Annotated[
     bool, typer.Option("--strict", help="Restore a database completely or not at all, instead of exiting with 3.")
 ]
-AcceptLossOption = Annotated[
+AllowDataLossOption = Annotated[
     bool, typer.Option("--allow-data-loss", help="Continue despite the loss of data that a refusal has named.")
 ]
 VolumesOption = Annotated[

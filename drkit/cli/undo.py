@@ -23,7 +23,7 @@ from drkit.cli.common import (
 )
 from drkit.cli.completion import complete_targets
 from drkit.cli.restore_options import (
-    AcceptLossOption,
+    AllowDataLossOption,
     AtOption,
     ExpectPointOption,
     FromVaultOption,
@@ -74,7 +74,7 @@ def undo(
     from_vault: FromVaultOption = "",
     expect_point: ExpectPointOption = None,
     no_save: Annotated[bool, typer.Option("--no-save", help="Do not save what is overwritten.")] = False,
-    accept_data_loss: AcceptLossOption = False,
+    allow_data_loss: AllowDataLossOption = False,
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -97,7 +97,7 @@ def undo(
         new_name=new_name,
         where=where,
         no_save=no_save,
-        accept_data_loss=accept_data_loss,
+        allow_data_loss=allow_data_loss,
     )
     site = open_site(config_file)
 

@@ -212,7 +212,7 @@ def host_key_error(vault: str, url: str, ssh: VaultSsh) -> HostKeyError:
     return HostKeyError("\n".join(lines), hint)
 
 
-def accept_host_key(url: str, ssh: VaultSsh, fingerprint: str) -> HostKey:
+def trust_host_key(url: str, ssh: VaultSsh, fingerprint: str) -> HostKey:
     """Replace the host's keys in known_hosts with the offered key that has this fingerprint.
 
     Raises:

@@ -54,7 +54,7 @@ class RecordedInterface(TypedDict):
 
 
 class MachineFacts(TypedDict, total=False):
-    """What a machine's operating system reports. Sizes are in bytes. ``inventory.inspect_host`` has an example."""
+    """What a machine's operating system reports. Sizes are in bytes. ``inventory.inspect_machine`` has an example."""
 
     system: dict[str, str]
     architecture: str

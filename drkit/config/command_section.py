@@ -46,7 +46,7 @@ class CommandSourceConfig(Model):
     optional: bool = False
     """If the workload is deleted, report that as shrinkage instead of failing every backup."""
     vaults: VaultNames = [CLUSTER]
-    """The vaults that each store a copy of the dump."""
+    """The vaults that each store the dump."""
 
     @model_validator(mode="after")
     def _require_preset_or_commands(self) -> Self:

@@ -44,7 +44,7 @@ class RehearsalJob(JobConfig):
     """The schedule and options of restore rehearsals."""
 
     mode: Literal["etcd", "manifests"] | None = None
-    """``etcd``, the default, is not allowed with ``to``: the copy would share the live cluster's identity."""
+    """``etcd``, the default, is not allowed with ``to``: the rehearsal would share the live cluster's identity."""
     to: str | None = None
     """The target for the newest recovery point. If unset, a disposable cluster is lost and restored instead."""
     lifetime: Seconds = Field(default=4 * 3600.0, ge=60)

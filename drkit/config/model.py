@@ -189,7 +189,7 @@ class Config(Model):
     def _can_rebuild_on(self, target: Target) -> bool:
         if target.databases_only:
             return False
-        if target.creates_servers:
+        if target.creates_machines:
             return True
 
         live_addresses = {server.address or server.name for server in self.cluster.servers}
@@ -297,7 +297,7 @@ class Config(Model):
 
         target = rehearsal.to
         if target not in self.targets or not self.targets[target].supports_rehearsals:
-            raise ValueError(f"schedule.rehearsal.to: expected a target under clusters that has servers, not {target}")
+            raise ValueError(f"schedule.rehearsal.to: expected an entry of targets that has servers, not {target}")
 
         return self
 

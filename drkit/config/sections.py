@@ -227,7 +227,7 @@ class CnpgDatabase(Model):
     continuous: bool = False
     """Also archive the WAL, for recovery to any second."""
     vaults: VaultNames = [DATABASES]
-    """The vaults that each store a copy of the dumps."""
+    """The vaults that each store the dumps."""
 
     @property
     def cluster(self) -> Ref:
@@ -244,7 +244,7 @@ class DsnDatabase(Model):
     continuous: bool = False
     """Also archive the WAL of the whole server, for recovery to any second. Needs the REPLICATION attribute."""
     vaults: VaultNames = [DATABASES]
-    """The vaults that each store a copy of the dump. Not used in a restore target."""
+    """The vaults that each store the dump. Not used in a restore target."""
     restored_by: str = ""
     """The restore that filled the database at this address. ``drkit adopt`` sets it."""
 
@@ -446,7 +446,7 @@ class Target(Model):
     @property
     def databases_only(self) -> bool:
         """Whether the target can take nothing but databases: it lists no machine, and no provider creates one."""
-        if self.servers or self.agents or self.creates_servers:
+        if self.servers or self.agents or self.creates_machines:
             return False
         return bool(self.databases) or self.provider is None
 
@@ -454,10 +454,10 @@ class Target(Model):
     def supports_rehearsals(self) -> bool:
         """Whether a rehearsal can leave machines or namespaces on this target."""
         has_machines = any(isinstance(server, Server) and server.address for server in self.servers)
-        return self.creates_servers or has_machines
+        return self.creates_machines or has_machines
 
     @property
-    def creates_servers(self) -> bool:
+    def creates_machines(self) -> bool:
         """Whether a restore creates the machines instead of using existing ones."""
         return self.provider not in {None, "ssh"}
 

@@ -53,7 +53,7 @@ class VolumeSelector(Model):
     """Shell patterns for the paths to leave out, from the volume's root: ``cache``, ``*/previews``, ``**/*.tmp``."""
     hooks: VolumeHooks | None = None
     vaults: VaultNames = [CLUSTER]
-    """The vaults that each store a copy of the files."""
+    """The vaults that each store the files."""
 
     @model_validator(mode="after")
     def _require_claim_or_namespace(self) -> Self:

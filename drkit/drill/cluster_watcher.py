@@ -109,7 +109,7 @@ class ClusterWatcher:
             thread.join(_seconds_until(deadline))
 
 
-class WatchedServer:
+class WatchedApiServer:
     """The observed state of one API server. It changes only under the pool's lock.
 
     Attributes:
@@ -133,7 +133,7 @@ class WatchedServer:
 class TrackedWatch:
     """An open watch, which is aborted when its API server is lost."""
 
-    def __init__(self, server: WatchedServer, watch: Watch) -> None:
+    def __init__(self, server: WatchedApiServer, watch: Watch) -> None:
         self._server = server
         self._watch = watch
         self._response_before_abort: float | None = None
@@ -169,7 +169,7 @@ class ApiServerPool:
     """
 
     def __init__(self, apis: Sequence[WatchableApi], writer: ChangeWriter) -> None:
-        self._servers = [WatchedServer(api) for api in apis]
+        self._servers = [WatchedApiServer(api) for api in apis]
         self._writer = writer
         self._changed = threading.Condition()
         self.stopped = threading.Event()
@@ -193,7 +193,7 @@ class ApiServerPool:
                 server.abort_watches()
             self._changed.notify_all()
 
-    def choose(self, avoided: WatchedServer | None) -> WatchedServer | None:
+    def choose(self, avoided: WatchedApiServer | None) -> WatchedApiServer | None:
         """Wait for an API server that is not lost, preferably not ``avoided``. Return None once the pool is closed."""
         with self._changed:
             while not self.stopped.is_set():
@@ -209,7 +209,7 @@ class ApiServerPool:
         return None
 
     @contextmanager
-    def track(self, server: WatchedServer, watch: Watch) -> Iterator[TrackedWatch]:
+    def track(self, server: WatchedApiServer, watch: Watch) -> Iterator[TrackedWatch]:
         """Abort the watch if its API server is lost, or the pool is closed, before the block ends."""
         tracked = TrackedWatch(server, watch)
         with self._changed:
@@ -223,7 +223,7 @@ class ApiServerPool:
             with self._changed:
                 server.watches.discard(tracked)
 
-    def _ping(self, server: WatchedServer) -> None:
+    def _ping(self, server: WatchedApiServer) -> None:
         while not self.stopped.is_set():
             try:
                 server.api.get(_PING_PATH)
@@ -241,7 +241,7 @@ class ApiServerPool:
 
             self.stopped.wait(PING_SECONDS)
 
-    def _record_ping(self, server: WatchedServer, message: str, *, healthy: bool) -> None:
+    def _record_ping(self, server: WatchedApiServer, message: str, *, healthy: bool) -> None:
         with self._changed:
             server.last_error = message
             if not healthy or self.stopped.is_set():
@@ -261,7 +261,7 @@ class ApiServerPool:
             for server in self._servers:
                 self._mark_lost_if_silent(server)
 
-    def _mark_lost_if_silent(self, server: WatchedServer) -> None:
+    def _mark_lost_if_silent(self, server: WatchedApiServer) -> None:
         with self._changed:
             silent_seconds = time.monotonic() - server.last_response
             if server.is_lost or silent_seconds <= SILENCE_SECONDS:
@@ -298,7 +298,7 @@ class KindWatcher:
 
     def run(self) -> None:
         """Watch until the pool of API servers is closed. Never raises."""
-        avoided: WatchedServer | None = None
+        avoided: WatchedApiServer | None = None
         must_poll = False
 
         while server := self._servers.choose(avoided):
@@ -333,7 +333,7 @@ class KindWatcher:
 
             self._servers.stopped.wait(pause)
 
-    def _list_and_watch(self, server: WatchedServer) -> None:
+    def _list_and_watch(self, server: WatchedApiServer) -> None:
         listed: Views = {}
         version = ""
         for page in server.api.pages(self._path):
@@ -350,7 +350,7 @@ class KindWatcher:
                 # A quiet watch proves that nothing changed, but only for as long as its API server answered pings.
                 self._known_until = max(self._known_until, tracked.last_response)
 
-    def _poll(self, server: WatchedServer) -> None:
+    def _poll(self, server: WatchedApiServer) -> None:
         started = time.monotonic()
         response = server.api.get(f"{self._path}?resourceVersion=0")
 

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any
 
 from drkit.cluster import host_keys, k3s
-from drkit.cluster.nodes.datastore_type import inspect_server
+from drkit.cluster.nodes.datastore_type import inspect_k3s_server
 from drkit.common.errors import ConfigurationError, DrkitError, NoRepository
 from drkit.common.process import DeadlineExceeded
 from drkit.common.redaction import register_secret
@@ -348,7 +348,7 @@ def _find_token(sources: SourceArchives, vaults: Mapping[str, Vault]) -> str:
 
 def _token_from_k3s_servers(config: Config) -> str:
     for node in start_discovery(config).servers:
-        server = inspect_server(node)
+        server = inspect_k3s_server(node)
         if token := server.token or server.settings.token:
             return token
 

@@ -58,7 +58,7 @@ class BalancerCheck:
 class ProviderRevert:
     """A pending revert: reattach ``attachments``, or power the machine on if there are none. Holds no secret."""
 
-    server: str
+    machine: str
     attachments: tuple[BalancerAttachment, ...] = ()
 
 
@@ -169,12 +169,12 @@ def apply_revert(power: PowerControl, revert: ProviderRevert) -> str:
         return _reattach(power, revert)
 
     # Do not check the status first: a pending power-off would then leave the machine off.
-    was_off = power.power_on(revert.server)
-    return f"{revert.server} is powered on again" if was_off else ""
+    was_off = power.power_on(revert.machine)
+    return f"{revert.machine} is powered on again" if was_off else ""
 
 
 def _reattach(power: PowerControl, revert: ProviderRevert) -> str:
-    current = power.attachments(revert.server)
+    current = power.attachments(revert.machine)
     missing = [attachment for attachment in revert.attachments if attachment not in current]
     if not missing:
         return ""
@@ -183,4 +183,4 @@ def _reattach(power: PowerControl, revert: ProviderRevert) -> str:
         power.attach(attachment)
 
     balancers = ", ".join(attachment.balancer for attachment in missing)
-    return f"{revert.server} is a target of {balancers} again"
+    return f"{revert.machine} is a target of {balancers} again"

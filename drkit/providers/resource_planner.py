@@ -342,7 +342,7 @@ class _ResourcePlanner:
         return reported_addresses | machine_addresses
 
     def _machine_addresses(self, old_name: str) -> set[str]:
-        return inventory.host_addresses(self._machine_facts.get(old_name) or {})
+        return inventory.machine_addresses(self._machine_facts.get(old_name) or {})
 
     def _old_machines(self) -> tuple[OldMachine, ...]:
         """Return the machines to fence: all old nodes, and the members of an external etcd that are replaced."""

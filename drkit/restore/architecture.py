@@ -16,7 +16,7 @@ from drkit.common import process
 from drkit.common.errors import PreflightFailed
 from drkit.providers.factory import machine_architecture
 from drkit.steps.base import RestoreContext
-from drkit.target.infrastructure import checking_hosts, connect_host, desired_resources
+from drkit.target.infrastructure import checking_machines, connect_existing_machine, desired_resources
 from drkit.target.machines import kubernetes_architecture
 
 _log = logging.getLogger(__name__)
@@ -27,22 +27,22 @@ _UNAME_SECONDS = 30.0
 def check_server_types(context: RestoreContext) -> None:
     """Raise ``PreflightFailed`` if the provider would create machines of another architecture. No request is sent."""
     servers = desired_resources(context).servers
-    if not context.target.creates_servers:
+    if not context.target.creates_machines:
         return
 
     provider = context.target.provider
     _compare(context, {server.node_name: machine_architecture(provider, server.server_type) for server in servers})
 
 
-def check_existing_hosts(context: RestoreContext, *, skip_unreachable: bool = False) -> None:
+def check_existing_machines(context: RestoreContext, *, skip_unreachable: bool = False) -> None:
     """Log in to the target's own machines, and raise ``PreflightFailed`` if they have another architecture."""
-    if context.target.creates_servers or context.target.allow_other_architecture:
+    if context.target.creates_machines or context.target.allow_other_architecture:
         return
     if not _recorded_architectures(context.topology):
         _log.info("not comparing CPU architectures: the backup has recorded none")
         return
 
-    nodes = {machine.name: connect_host(context, machine.name) for machine in context.plan.all_machines}
+    nodes = {machine.name: connect_existing_machine(context, machine.name) for machine in context.plan.all_machines}
     architectures = {}
     with process.thread_pool(len(nodes), "uname") as pool:
         answers = {name: pool.submit(_read_architecture, node) for name, node in nodes.items()}
@@ -56,7 +56,7 @@ def check_existing_hosts(context: RestoreContext, *, skip_unreachable: bool = Fa
 
 
 def _read_architecture(node: Node) -> str:
-    with checking_hosts():
+    with checking_machines():
         result = node.run(["uname", "-m"], deadline=_UNAME_SECONDS)
 
     if result.status != 0:
@@ -88,7 +88,9 @@ def _compare(context: RestoreContext, architectures: Mapping[str, str]) -> None:
 
     if differences:
         section = f"targets.{context.plan.target}"
-        choice = f"change {section}.server_type" if context.target.creates_servers else f"list other hosts in {section}"
+        choice = (
+            f"change {section}.server_type" if context.target.creates_machines else f"list other hosts in {section}"
+        )
         raise PreflightFailed(
             "the target has another CPU architecture than the backup, so images may not start: "
             + ", ".join(differences),

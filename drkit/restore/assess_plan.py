@@ -19,7 +19,7 @@ from drkit.common.findings import Finding, Severity
 from drkit.config.model import Config
 from drkit.config.sections import NEW_CLUSTER
 from drkit.providers.factory import create_provider
-from drkit.restore.architecture import check_existing_hosts
+from drkit.restore.architecture import check_existing_machines
 from drkit.restore.open_backups import Backups
 from drkit.restore.prepare import build_first_plan
 from drkit.restore.previous_runs import find_conflicting, read_previous
@@ -98,7 +98,7 @@ def _refusals_of_new_plan(config: Config, plan: RestorePlan) -> list[DrkitError]
     refusals: list[DrkitError] = []
     if unfinished := _find_unfinished(config, plan):
         refusals.append(unfinished)
-    if plan.losses and not plan.request.accept_data_loss:
+    if plan.losses and not plan.request.allow_data_loss:
         refusals.append(LossNotAccepted(plan.losses, plan.choices))
     return refusals
 
@@ -136,7 +136,7 @@ def probe_target(backups: Backups, plan: RestorePlan) -> list[DrkitError]:
 
         if plan.machines:
             create_provider(backups.config, plan.target, backups.reporter)  # raises without a token
-            check_existing_hosts(context, skip_unreachable=True)  # spare machines may be off until they are needed
+            check_existing_machines(context, skip_unreachable=True)  # spare machines may be off until they are needed
 
     return assessment.refusals
 
@@ -166,7 +166,7 @@ def assess_targets(backups: Backups) -> list[Finding]:
             blocked.add(name)
 
     for name in blocked:
-        if targets[name].creates_servers or blocked == targets.keys():
+        if targets[name].creates_machines or blocked == targets.keys():
             findings[name] = findings[name].replace(severity=Severity.ERROR, exit_code=PreflightFailed.exit_code)
 
     if needs_rebuild and not rebuild_targets:
@@ -222,7 +222,7 @@ def _assess_target(backups: Backups, name: str, *, probe: bool) -> tuple[Finding
 
 def _find_unfinished(config: Config, plan: RestorePlan) -> PreflightFailed | None:
     """Return the refusal to create a second cluster beside an unfinished one."""
-    creates_cluster = plan.machines and config.targets[plan.target].creates_servers
+    creates_cluster = plan.machines and config.targets[plan.target].creates_machines
     if not creates_cluster or running_restores([plan.target]):  # the target's lock reports a running restore later
         return None
 

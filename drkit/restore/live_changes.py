@@ -102,7 +102,7 @@ class LiveData:
         except DrkitError as error:
             message = f"cannot save the current state, so it was not changed: {error.message}"
             refusal = PreflightFailed(message, error.hint)
-            refusal.add_hint("name only what was lost; or overwrite it without a copy: --no-save")
+            refusal.add_hint("name only what was lost; or overwrite it without a backup: --no-save")
             raise refusal from error
 
         context.reporter.note(f"the current state is saved in point {point}")

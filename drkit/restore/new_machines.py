@@ -13,7 +13,7 @@ from drkit.steps.restore_journal import RestoreHistory
 from drkit.target.machines import CreatedMachine, target_ssh_settings
 
 
-def list_hosts(history: RestoreHistory, role: Role) -> list[dict[str, str]]:
+def list_machines(history: RestoreHistory, role: Role) -> list[dict[str, str]]:
     """Return the machines of a role in the form of ``cluster.servers``. ``etcd`` includes the nodes with a member."""
     plan = history.plan
     chosen = plan.etcd_members if role == "etcd" else [machine for machine in plan.machines if machine.role == role]
@@ -29,7 +29,7 @@ def write_host_keys(file: Path, config: Config, history: RestoreHistory) -> SshC
     """
     target = get_target(config, history.plan.target)
     old = config.cluster.ssh
-    ssh = target_ssh_settings(target.ssh, old, creates_servers=target.creates_servers)
+    ssh = target_ssh_settings(target.ssh, old, creates_machines=target.creates_machines)
     port = ssh.port or host_keys.SSH_PORT
 
     keys: dict[str, tuple[str, ...]] = {}

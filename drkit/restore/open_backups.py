@@ -72,7 +72,7 @@ class Backups:
         """
         catalog = self.catalog
         if request.point != LATEST:
-            return select_point(catalog.find(request.point), only=only, accept_data_loss=True)
+            return select_point(catalog.find(request.point), only=only, allow_data_loss=True)
         if not catalog.points:
             catalog.find(LATEST)  # raises the error that explains the empty catalog
 

@@ -49,7 +49,7 @@ def build_plan(backups: Backups, request: RestoreRequest) -> RestorePlan:
     try:
         selection, plan, used = _select_and_plan(selector, request)
     except DrkitError:
-        if request.accept_data_loss or not selector.gaps:
+        if request.allow_data_loss or not selector.gaps:
             raise
         return empty_plan(backups.config, request).with_findings(selector.gaps)
 

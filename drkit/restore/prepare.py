@@ -53,7 +53,7 @@ def prepare(site: Site, request: RestoreRequest, operation: Operation, reporter:
     check_request(site.config, request)
 
     backups = open_backups(site, request, reporter)
-    if operation is Operation.EXTRACT and request.accept_data_loss:
+    if operation is Operation.EXTRACT and request.allow_data_loss:
         backups = backups.in_configured_vaults()  # the search for the named items cannot read any other vault
 
     request = resolve_request(backups, request)
@@ -101,7 +101,7 @@ def plan_restore(backups: Backups, request: RestoreRequest) -> RestorePlan:
     """
     plan = build_plan(backups, request)
     gaps = with_code(plan.findings, PlanCode.GAP)
-    if not gaps or request.accept_data_loss:
+    if not gaps or request.allow_data_loss:
         return plan
 
     first_gap = gaps[0]

@@ -21,7 +21,7 @@ from drkit.common.process import DeadlineExceeded
 from drkit.common.waiting import NotReady, wait_for
 from drkit.providers import first_boot
 from drkit.providers.base import ADOPTED, ProvisionedMachine
-from drkit.restore.architecture import check_existing_hosts, check_server_types
+from drkit.restore.architecture import check_existing_machines, check_server_types
 from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.plan_contents import PlannedMachine, Role
 from drkit.steps.plan_draft import PlanDraft
@@ -29,7 +29,7 @@ from drkit.steps.request import RestoreMode
 from drkit.steps.results import Reminder
 from drkit.target.admin_api import admin_api
 from drkit.target.infrastructure import HETZNER, Infrastructure
-from drkit.target.machines import NETWORK_STEP_ID, CreatedMachine, NewNode, TargetMachines, ip_family, server_step_id
+from drkit.target.machines import NETWORK_STEP_ID, CreatedMachine, NewNode, TargetMachines, ip_family, machine_step_id
 
 BOOT_SECONDS = 600.0
 """How long a running server may take to accept SSH and get its private address."""
@@ -38,7 +38,7 @@ _SSH_TIMEOUT_SECONDS = 30.0
 
 def provision_steps(draft: PlanDraft) -> list[Step]:
     """Return the steps after which all machines of a rebuild accept SSH."""
-    if not draft.target.creates_servers:
+    if not draft.target.creates_machines:
         return [CreateMachine(machine=machine, exists=True) for machine in draft.all_machines]
 
     is_hetzner = draft.target.provider == HETZNER
@@ -101,7 +101,7 @@ class CreateMachine(Step):
 
     @property
     def id(self) -> str:
-        return server_step_id(self.machine.name)
+        return machine_step_id(self.machine.name)
 
     def describe(self) -> str:
         return self.title if self.exists else f"create or adopt the server; {self.title}"
@@ -127,7 +127,7 @@ class CreateMachine(Step):
 
         for note in infrastructure.provider.check(infrastructure.desired):
             context.reporter.note(note)
-        check_existing_hosts(context)
+        check_existing_machines(context)
 
     def run(self, call: StepCall) -> CreatedMachine:
         infrastructure = call.context.shared(Infrastructure)
@@ -159,7 +159,7 @@ class CreateMachine(Step):
             call.reissue(reminder.what, reminder.detail)
 
         # Kubernetes may not have listed all addresses of the node's interfaces.
-        on_interfaces = inventory.host_addresses(recorded_facts(context.topology, old_node))
+        on_interfaces = inventory.machine_addresses(recorded_facts(context.topology, old_node))
         return tuple(sorted({*listed, *on_interfaces}))
 
 
@@ -195,7 +195,7 @@ def wait_for_addresses(node: Node, role: Role, server: ProvisionedMachine) -> Ne
 
     def inspect() -> NewNode:
         try:
-            new_node = build_new_node(server, role, inventory.inspect_host(node))
+            new_node = build_new_node(server, role, inventory.inspect_machine(node))
         except SourceFailed as error:
             raise RestoreFailed(error.message, error.hint) from error
 

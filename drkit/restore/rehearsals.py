@@ -105,7 +105,7 @@ def stop_rehearsals(
 
 def _remove_rehearsal(site: Site, target: str, summary: RestoreSummary, reporter: Reporter) -> list[ResourceResult]:
     config = site.config
-    if get_target(config, target).creates_servers and summary.plan.machines:
+    if get_target(config, target).creates_machines and summary.plan.machines:
         provider = factory.create_provider(config, target, reporter)
         require_unused(config, provider, summary.restore_id, lambda: read_points(site, reporter))
         return list(destroy_restore(config, provider, summary.restore_id))
@@ -166,7 +166,7 @@ def reap_target(config: Config, target: str, now: datetime, reporter: Reporter) 
         return ()
 
     with lock_target(target):
-        if settings.creates_servers:
+        if settings.creates_machines:
             removed = tuple(reap_restores(config, factory.create_provider(config, target, reporter), now))
         else:
             with _connect(config, target) as api:
@@ -218,7 +218,7 @@ def _connect(config: Config, target: str) -> Iterator[KubeApi]:
         yield api
         return
 
-    ssh = target_ssh_settings(settings.ssh, config.cluster.ssh, creates_servers=False)
+    ssh = target_ssh_settings(settings.ssh, config.cluster.ssh, creates_machines=False)
     with ExitStack() as stack:
         api_host = find_existing_api_machine(settings, target, ssh, stack)
         access, _ = open_api_access(api_host, stack)

@@ -77,7 +77,7 @@ class RestoreReport(Value):
     mode: RestoreMode
     request: RestoreRequest
     sources: tuple[PlannedSource, ...]
-    copies: dict[str, str] = {}
+    source_vaults: dict[str, str] = {}
     """The vault from which each source was read."""
     locked_copies: dict[str, str] = {}
     """The locked copy that was read in place of that vault, if any."""
@@ -187,7 +187,7 @@ def build_report(plan: RestorePlan, history: RestoreHistory) -> RestoreReport:
         mode=plan.mode,
         request=plan.request,
         sources=plan.sources,
-        copies=history.source_vaults,
+        source_vaults=history.source_vaults,
         locked_copies=history.locked_copies,
         partial=tuple(item for items in unrestored.values() for item in items),
         differing_objects=sum(result.differing_objects for result in results.values()),

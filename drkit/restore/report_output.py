@@ -143,7 +143,7 @@ def _format_origins(report: RestoreReport) -> Iterator[str]:
     times_by_origin: dict[str, set[str]] = {}
     for planned in report.sources:
         time = point_time(planned.point)
-        if time and planned.source in report.copies:
+        if time and planned.source in report.source_vaults:
             times_by_origin.setdefault(_origin_of(report, planned.source), set()).add(format_timestamp(time))
 
     origins_by_period: dict[str, list[str]] = {}
@@ -159,7 +159,7 @@ def _origin_of(report: RestoreReport, source: str) -> str:
     if source in report.locked_copies:
         return f"copy {report.locked_copies[source]}"
 
-    vault = report.copies[source]
+    vault = report.source_vaults[source]
     return "the WAL" if vault == RECOVERED else f"vault {vault}"
 
 

@@ -69,7 +69,7 @@ def _check_target(target: Target, request: RestoreRequest) -> None:
             f" {request.target} has only databases, so these options do not apply"
         )
 
-    if request.replace_servers and not target.creates_servers:
+    if request.replace_servers and not target.creates_machines:
         raise UsageError(f"--replace: target {request.target} uses existing servers, which keep their names")
 
 

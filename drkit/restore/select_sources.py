@@ -84,7 +84,7 @@ class SourceSelector:
 
         point = self.backups.catalog.find(self._request.point)
         try:
-            select_point(point, only=selectors, accept_data_loss=False)
+            select_point(point, only=selectors, allow_data_loss=False)
         except PreflightFailed as error:
             self.gaps.append(gap_finding(error))
 

@@ -47,7 +47,7 @@ def tear_down(site: Site, target: str, confirm: Confirm, reporter: Reporter) -> 
     summary = find_destroyable(read_previous(config, target, strict=True))
     if summary is None:
         raise PreflightFailed(f"no restore to {target} was started on this machine, so its resources are unknown")
-    if settings.servers and not settings.creates_servers:
+    if settings.servers and not settings.creates_machines:
         raise PreflightFailed(
             f"the hosts of {target} are your own: drkit does not delete hosts that it did not create",
             "reinstall them (or: k3s-uninstall.sh; rm /etc/rancher/node/password /etc/drkit/restore*), then"

@@ -59,7 +59,7 @@ def dns_steps(draft: PlanDraft) -> list[Step]:
 def describe_unmoved_traffic(context: RestoreContext) -> str:
     """Return why clients would still go to the old cluster after a rebuild; empty if they would not."""
     target = context.target
-    if target.creates_servers and context.plan.steps_of(MoveBalancer):
+    if target.creates_machines and context.plan.steps_of(MoveBalancer):
         return ""
     if not target.dns:
         return "the target has no load balancer and no DNS names"

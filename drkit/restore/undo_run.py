@@ -167,7 +167,7 @@ def _describe_earlier_saves(backups: Backups, plan: RestorePlan) -> Iterator[str
         if interrupted_since and (saved_at is None or saved_at >= interrupted_since):
             yield f"an earlier undo was interrupted; for the state from before it, revert with --point {point.id}"
         else:
-            yield f"not used: the newer copy of {', '.join(newer)} that an earlier undo saved in point {point.id}"
+            yield f"not used: the newer backup of {', '.join(newer)} that an earlier undo saved in point {point.id}"
 
 
 def _start_of_interrupted_undos(backups: Backups, target: str) -> datetime | None:

@@ -303,7 +303,7 @@ def add_read_token(file: Path, token: str) -> Iterator[str]:
 
 def _spare_settings(config: Config, nodes: Sequence[NodeView], addresses: Sequence[str]) -> Changes:
     """Return a target of existing machines. The addresses replace the k3s servers first, and then the agents."""
-    if NEW_CLUSTER in config.targets and config.targets[NEW_CLUSTER].creates_servers:
+    if NEW_CLUSTER in config.targets and config.targets[NEW_CLUSTER].creates_machines:
         raise UsageError(f"--spare: the target {NEW_CLUSTER} creates its own servers", "omit --spare")
 
     servers = [node.name for node in nodes if node.is_server]

@@ -39,7 +39,7 @@ def connect_vaults(file: Path, fingerprint: str, ask: Callable[[str], bool], *, 
     for name, vault in remote.items():
         if not host_keys.known_host_keys(vault.url, vault.ssh):
             trusted = fingerprint or _confirm_host_key(vault, ask)
-            host_keys.accept_host_key(vault.url, vault.ssh, trusted)
+            host_keys.trust_host_key(vault.url, vault.ssh, trusted)
 
         has_generated_key = vault.ssh.key == file.with_name(SSH_KEY_FILE.format(vault=name))
         if has_generated_key and _is_refused(vault):

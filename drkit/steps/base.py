@@ -294,7 +294,7 @@ class RestorePlan(Value):
 
         If the plan itself needs ``--allow-data-loss``, the user gave the option for that, and has to give it again.
         """
-        return self.request.accept_failures or (self.request.accept_data_loss and not self.losses)
+        return self.request.accept_failures or (self.request.allow_data_loss and not self.losses)
 
     @property
     def recovery_steps(self) -> list[RecoveryStep]:

@@ -88,7 +88,7 @@ class PlanExecutor:
         self._failed = threading.Event()
         """Set after a failure that ends the attempt. No step starts or retries from then on."""
         self._lock = threading.Lock()
-        self._recorded_vaults = VaultsEntry(copies={})
+        self._recorded_vaults = VaultsEntry(source_vaults={})
         self._unrecorded_warnings: list[str] = []
 
     def preflight(self) -> None:
@@ -249,7 +249,7 @@ class PlanExecutor:
         sources = self._context.sources
         with self._lock:
             in_use = VaultsEntry(
-                copies={name: entry.vault for name, entry in sources.items()},
+                source_vaults={name: entry.vault for name, entry in sources.items()},
                 locked_copies=used_copies(self._context.vaults, sources.values()),
             )
             if in_use != self._recorded_vaults:

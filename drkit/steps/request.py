@@ -79,7 +79,7 @@ class RestoreRequest(Value):
     """Pairs of old and new namespace names."""
     expires: Timestamp | None = None
     """When a rehearsal expires. A real restore does not."""
-    accept_data_loss: bool = False
+    allow_data_loss: bool = False
     """Go on despite the loss for which the restore would be refused; see ``RestorePlan.accepts_further_loss``."""
     accept_failures: bool = False
     """Go on without the data that an earlier attempt failed to restore: ``--resume --allow-data-loss``."""
@@ -134,10 +134,10 @@ class RestoreRequest(Value):
         return self.replace(
             old_is_dead=self.old_is_dead or later.old_is_dead,
             switch_off=self.switch_off or later.switch_off,
-            strict=later.strict or (self.strict and not later.accept_data_loss),
-            accept_data_loss=self.accept_data_loss or later.accept_data_loss,
+            strict=later.strict or (self.strict and not later.allow_data_loss),
+            allow_data_loss=self.allow_data_loss or later.allow_data_loss,
             give_up=(*self.give_up, *later.give_up),
-            accept_failures=later.accept_data_loss,
+            accept_failures=later.allow_data_loss,
         )
 
 

@@ -61,8 +61,8 @@ class StatusEntry(Value):
 class VaultsEntry(Value):
     """The vault from which each source is read. A new entry follows each fallback to another vault."""
 
-    entry: Literal["copies"] = "copies"
-    copies: dict[str, str]
+    entry: Literal["vaults"] = "vaults"
+    source_vaults: dict[str, str]
     locked_copies: dict[str, str] = {}
     """The locked copy that has stood in for that vault, if any."""
 
@@ -110,7 +110,7 @@ class RestoreHistory:
     def source_vaults(self) -> dict[str, str]:
         """The vault from which each source was last read."""
         entries = self.entries_of(VaultsEntry)
-        return entries[-1].copies if entries else {}
+        return entries[-1].source_vaults if entries else {}
 
     @property
     def locked_copies(self) -> dict[str, str]:

@@ -44,7 +44,7 @@ class Infrastructure:
         return self.provider.ensure_machine(self.desired, name_at_provider)
 
 
-def connect_host(context: RestoreContext, machine: str) -> Node:
+def connect_existing_machine(context: RestoreContext, machine: str) -> Node:
     """Return a lazy connection to an existing machine of the target, before any step has run.
 
     Do not call this for a target that creates its machines: it would create this one.
@@ -55,7 +55,7 @@ def connect_host(context: RestoreContext, machine: str) -> Node:
 
 
 @contextmanager
-def checking_hosts() -> Iterator[None]:
+def checking_machines() -> Iterator[None]:
     """Raise ``PreflightFailed`` if a machine cannot be reached in the block, which must not change anything."""
     try:
         yield
@@ -72,7 +72,7 @@ def desired_resources(context: RestoreContext) -> DesiredResources:
     """
     ssh = context.shared(TargetMachines).ssh
     keys = []
-    if context.target.creates_servers:
+    if context.target.creates_machines:
         keys.append(authorized_key(f"targets.{context.plan.target}", ssh))
 
     return resources_for_plan(context.plan, context.target, context.topology, context.restore_id, keys)

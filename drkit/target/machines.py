@@ -78,11 +78,11 @@ class CreatedMachine(StepResult):
     @staticmethod
     def all_of(history: RestoreHistory) -> dict[PlannedMachine, CreatedMachine]:
         """Return the machines that a restore has provisioned, starting with the first k3s server."""
-        results = {machine: history.results.get(server_step_id(machine.name)) for machine in history.plan.all_machines}
+        results = {machine: history.results.get(machine_step_id(machine.name)) for machine in history.plan.all_machines}
         return {machine: result for machine, result in results.items() if isinstance(result, CreatedMachine)}
 
 
-def server_step_id(machine: str) -> str:
+def machine_step_id(machine: str) -> str:
     """Return the id of the step after which a machine accepts SSH."""
     return f"server {machine}"
 
@@ -96,12 +96,12 @@ class TargetMachines:
 
     def __init__(self, context: RestoreContext) -> None:
         self._context = context
-        self._creates_servers = context.target.creates_servers
+        self._creates_machines = context.target.creates_machines
 
         self.planned = {machine.name: machine for machine in context.plan.machines}
         """The machines that become nodes; empty in a restore into a running cluster."""
         self.ssh = target_ssh_settings(
-            context.target.ssh, context.config.cluster.ssh, creates_servers=self._creates_servers
+            context.target.ssh, context.config.cluster.ssh, creates_machines=self._creates_machines
         )
 
         self._nodes: dict[str, Node] = {}
@@ -118,7 +118,7 @@ class TargetMachines:
     def created(self) -> dict[str, CreatedMachine]:
         """The machines that are provisioned so far, by name. The members of an external etcd are included."""
         etcd_members = [member.name for member in self._context.plan.etcd_members]
-        results = {name: self._context.results.get(server_step_id(name)) for name in (*self.planned, *etcd_members)}
+        results = {name: self._context.results.get(machine_step_id(name)) for name in (*self.planned, *etcd_members)}
         return {name: result for name, result in results.items() if isinstance(result, CreatedMachine)}
 
     def rebuilt_earlier(self) -> dict[str, ProvisionedMachine]:
@@ -129,7 +129,7 @@ class TargetMachines:
         """
         plan = self._context.plan
         has_addresses = any(isinstance(server, Server) and server.address for server in self._context.target.servers)
-        if has_addresses or not self._creates_servers or plan.policies.isolates_workloads:
+        if has_addresses or not self._creates_machines or plan.policies.isolates_workloads:
             return {}
 
         newest_first = read_summaries(journal_paths(plan.target))
@@ -186,7 +186,7 @@ class TargetMachines:
 
     def _create_connection(self, name: str, machine: ProvisionedMachine, ssh: SshConfig) -> Node:
         connection: Node
-        if self._creates_servers:
+        if self._creates_machines:
             # A machine that drkit has created is never this machine, whatever its address.
             connection = SshNode(machine.name, machine.address, ssh)
         else:
@@ -208,7 +208,7 @@ class TargetMachines:
         return self.ssh.model_copy(update={"known_hosts": path})
 
 
-def target_ssh_settings(target: SshConfig, cluster: SshConfig, *, creates_servers: bool) -> SshConfig:
+def target_ssh_settings(target: SshConfig, cluster: SshConfig, *, creates_machines: bool) -> SshConfig:
     """Return the target's SSH settings or, if it has none at all, those of the backed-up cluster.
 
     Machines that drkit creates inherit only the key, known_hosts and jump host, and their user defaults to root.
@@ -216,12 +216,12 @@ def target_ssh_settings(target: SshConfig, cluster: SshConfig, *, creates_server
     target_has_settings = any(value is not None for _, value in target)
     if target_has_settings:
         settings = target
-    elif creates_servers:
+    elif creates_machines:
         settings = SshConfig(key=cluster.key, known_hosts=cluster.known_hosts, jump=cluster.jump)
     else:
         settings = cluster
 
-    if creates_servers and settings.user is None:
+    if creates_machines and settings.user is None:
         return settings.model_copy(update={"user": _ROOT})
     return settings
 

@@ -57,7 +57,7 @@ class SourceStatus(Value):
         result: ``ok``, ``partial`` or ``failed`` for the latest attempt; empty if there was none.
         size: the bytes read for that backup, of which ``added`` were new to the vault.
         seconds: the duration of that backup, if known.
-        copies: the number of points with a complete backup.
+        recovery_points: the number of points with a complete backup.
         removed: whether the source no longer exists.
     """
 
@@ -72,7 +72,7 @@ class SourceStatus(Value):
     size: int = 0
     added: int = 0
     seconds: float | None = None
-    copies: int = 0
+    recovery_points: int = 0
     removed: bool = False
 
     @property
@@ -205,7 +205,7 @@ def _source_status(name: str, points: Sequence[Point], now: datetime, configured
         size=entry.size,
         added=entry.added,
         seconds=_duration(entry),
-        copies=sum(source.ok for _, source in backups),
+        recovery_points=sum(source.ok for _, source in backups),
         removed=selection.is_removed(entry, points, configured),
     )
 

@@ -191,7 +191,7 @@ def find_point(catalog: Catalog, request: VerifyRequest) -> Point | None:
 def select_sources(site: Site, catalog: Catalog, point: Point | None, reporter: Reporter) -> RecoverySet:
     """Return the sources of a point, even of an incomplete one, or else the newest backup of each source."""
     if point:
-        selected = select_point(point, accept_data_loss=True)
+        selected = select_point(point, allow_data_loss=True)
     else:
         selected = select_newest(catalog.points, expected=expected_sources_if_any(site.config))
 

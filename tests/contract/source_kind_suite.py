@@ -150,7 +150,7 @@ def require_refusal(world: EveryKind) -> LossNotAccepted:
     status, _ = read_status(world.site, PlainReporter())
     reasons = "; ".join(planned.message.splitlines())
     assert f"a restore to new would be refused: {reasons}" in [finding.message for finding in status.findings]
-    assert not preview(world, accept_data_loss=True).refusals
+    assert not preview(world, allow_data_loss=True).refusals
     return refused.value
 
 
@@ -217,7 +217,7 @@ class SourceKindSuite:
             restore(world.site, request.replace(only=(name, NEIGHBOR)), print, PlainReporter())
         assert world.neighbor.read_text() == "content\n"
         assert "--resume --allow-data-loss" in stopped.value.hint
-        report = resume(world.site, request.replace(accept_data_loss=True), print, PlainReporter())
+        report = resume(world.site, request.replace(allow_data_loss=True), print, PlainReporter())
         assert report.finished
         assert [name in item.what for item in report.partial] == [True]
 

@@ -66,7 +66,7 @@ class TwoVaultBackups:
 
 
 def dump(point: dict[str, Any], vault: str) -> dict[str, Any]:
-    """Return the descriptor's entry for one copy of the database."""
+    """Return the descriptor's entry for one archive of the database."""
     return next(source for source in point["sources"] if (source["name"], source["vault"]) == (SHOP, vault))
 
 
@@ -82,7 +82,7 @@ def copy_over(source: Path, target: Path) -> None:
 
 
 def back_up_while_writing(site: Site) -> dict[str, Any]:
-    """Back up a database that is in use, so that its two copies differ."""
+    """Back up a database that is in use, so that its two archives differ."""
     done = threading.Event()
 
     def write() -> None:
@@ -111,8 +111,10 @@ def original(postgres: LabPostgres, lab_directory: Path) -> Iterator[TwoVaultBac
         with site.connect(DATABASE) as connection:
             connection.execute("create table payment (card text)")
         options = f", compression: none, ssh: {{key: {box.key}, known_hosts: {box.known_hosts}}}"
-        copies = {"offsite": "offsite"}
-        site.write({"shop": DATABASE}, targets={"shop": TARGET}, url=box.url("db"), vault=options, copies=copies)
+        other_vaults = {"offsite": "offsite"}
+        site.write(
+            {"shop": DATABASE}, targets={"shop": TARGET}, url=box.url("db"), vault=options, other_vaults=other_vaults
+        )
         older = back_up_while_writing(site)
         copy_over(box.storage / "db", directory / "snapshot")
         newest = back_up_while_writing(site)
@@ -148,8 +150,8 @@ def test_files_reveal_no_content_and_no_names(backups: TwoVaultBackups) -> None:
 
 
 @pytest.mark.parametrize("attack", ["forged chunk", "bit rot", "deleted segment"])
-def test_restore_continues_with_the_second_copy(backups: TwoVaultBackups, attack: str) -> None:
-    """The second copy is loaded and verified against its own fingerprint, and the report names both vaults."""
+def test_restore_continues_with_the_second_vault(backups: TwoVaultBackups, attack: str) -> None:
+    """The second archive is loaded and verified against its own fingerprint, and the report names both vaults."""
     chunk = backups.content(backups.newest)
     if attack == "deleted segment":
         chunk.file.unlink()
@@ -162,7 +164,7 @@ def test_restore_continues_with_the_second_copy(backups: TwoVaultBackups, attack
 
 
 @pytest.mark.hours
-def test_from_vault_uses_no_other_copy(backups: TwoVaultBackups) -> None:
+def test_from_vault_uses_no_other_vault(backups: TwoVaultBackups) -> None:
     """A restore from the damaged vault fails, and can be resumed from the other one."""
     backups.content(backups.newest).flip_bit()
     backups.site.run("restore", "--to", "spare", "--from-vault", "databases", expect=13)
@@ -181,7 +183,7 @@ def test_forged_chunk_fails_verification_and_the_rest_is_checked(backups: TwoVau
 
 
 @pytest.mark.hours
-def test_deep_verification_continues_with_the_second_copy(backups: TwoVaultBackups) -> None:
+def test_deep_verification_continues_with_the_second_vault(backups: TwoVaultBackups) -> None:
     """The damage is reported, and the point counts as restorable."""
     backups.content(backups.newest).flip_bit()
     found = verdicts(backups.site, "latest", "--deep", expect=13)

@@ -16,7 +16,7 @@ import pytest
 
 from drkit.backup.create_point import BackupOutcome
 from drkit.cluster.k3s import K3sSettings
-from drkit.cluster.nodes.datastore_type import ServerInspection
+from drkit.cluster.nodes.datastore_type import K3sServerInspection
 from drkit.config.loader import load_config
 from drkit.interfaces.source import Source
 from drkit.interfaces.source_discovery import DiscoveryCall
@@ -144,7 +144,7 @@ def create_node(directory: Path) -> DirectoryNode:
     }
     node = DirectoryNode(directory / "k3s-w1", files)
     shutil.copy("/bin/sleep", node.path("/srv/bin/etcd"))
-    server = ServerInspection(K3sSettings(), has_etcd=False, has_sqlite=True, version="", token=TOKEN)
+    server = K3sServerInspection(K3sSettings(), has_etcd=False, has_sqlite=True, version="", token=TOKEN)
     with closing(sqlite3.connect(node.path(f"{SERVER}/db/state.db"))) as database, database:
         database.execute(TABLE)
         put(database, server.bootstrap_key)

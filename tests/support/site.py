@@ -64,7 +64,7 @@ class Site:
         targets: Mapping[str, str] | None = None,
         url: str = "vault",
         vault: str = "",
-        copies: Mapping[str, str] | None = None,
+        other_vaults: Mapping[str, str] | None = None,
         extra_yaml: str = "",
     ) -> None:
         """Write ``drkit.yaml``.
@@ -73,15 +73,15 @@ class Site:
             databases: source names mapped to databases on the site's server.
             targets: the same mapping for the target ``spare``.
             vault: extra vault keys in YAML flow style, with a leading comma.
-            copies: the names and URLs of additional vaults that receive every source.
+            other_vaults: the names and URLs of additional vaults that receive every source.
             extra_yaml: extra top-level keys in YAML.
         """
         (self.path / "passphrase").write_text(PASSPHRASE + "\n")
         lines = ["cluster: {name: shop}", "vaults:"]
         lines += [f"  databases: {{url: {json.dumps(url)}, passphrase: {{file: passphrase}}, lock_wait: 2{vault}}}"]
-        for name, address in (copies or {}).items():
+        for name, address in (other_vaults or {}).items():
             lines += [f"  {name}: {{url: {json.dumps(address)}, passphrase: {{file: passphrase}}, lock_wait: 2}}"]
-        vault_list = f", vaults: [{', '.join(['databases', *copies])}]" if copies else ""
+        vault_list = f", vaults: [{', '.join(['databases', *other_vaults])}]" if other_vaults else ""
         lines += ["databases:", *self._database_lines("  ", "from", databases, vault_list)]
         if targets is not None:
             lines += ["targets:", "  spare:", "    databases:", *self._database_lines("      ", "to", targets)]

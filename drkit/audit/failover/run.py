@@ -3,7 +3,7 @@
 ``preview_failover`` chooses a profile, and returns its plan for the user to confirm. ``harden_failover`` then measures
 the outage with drills, applies the profile if the outage is longer than the goal, and measures again.
 
-Two things are written before the cluster changes: the old values to an ``UndoRecord``, and the new ones to the section
+Two things are written before the cluster changes: the old values to a ``RevertRecord``, and the new ones to the section
 ``failover`` of drkit.yaml. After a crash, ``drkit harden`` can therefore complete the changes, and ``--revert`` can
 revert them.
 """
@@ -84,7 +84,7 @@ class FailoverRequest:
     forced: Sequence[str] = ()
 
 
-class UndoRecord(Value):
+class RevertRecord(Value):
     """The state before the first hardening. It is written before any change.
 
     Attributes:
@@ -100,7 +100,7 @@ class UndoRecord(Value):
     before: tuple[FailoverRun, ...] = ()
 
 
-class FailoverUndo(Value):
+class FailoverRevert(Value):
     """The subjects that ``--revert`` has reverted, or with ``plan`` would revert, in order."""
 
     cluster: str
@@ -256,16 +256,16 @@ def _execute_plan(
     cluster: DrillCluster, plan: FailoverPlan, runs_before: tuple[FailoverRun, ...], reporter: Reporter
 ) -> None:
     """Record the old values, declare the new ones, and only then change the cluster."""
-    undo_file = _undo_file(cluster)
+    revert_file = _revert_file(cluster)
     baseline = baseline_file(cluster.name)
 
-    earlier_record = undo_file.read()
-    record = earlier_record or UndoRecord(baseline=baseline.read(), before=runs_before)
+    earlier_record = revert_file.read()
+    record = earlier_record or RevertRecord(baseline=baseline.read(), before=runs_before)
     record = record.replace(
         objects=(*record.objects, *plan.original_objects),
         checks=(*record.checks, *plan.original_checks),
     )
-    undo_file.write(record)
+    revert_file.write(record)
 
     _declare(cluster, plan.section)
 
@@ -285,7 +285,7 @@ def _execute_plan(
 
         # After any other error, some changes remain, and --revert needs the new record.
         if isinstance(error, RolloutReverted):
-            undo_file.write(earlier_record)
+            revert_file.write(earlier_record)
             baseline.write(earlier_baseline)
             addons.install_owned_addons(cluster.config, cluster.kube)
         raise
@@ -307,7 +307,7 @@ def _declare(cluster: DrillCluster, section: FailoverConfig | None) -> None:
 def _complete_report(drills: FailoverDrills, report: FailoverReport) -> FailoverReport:
     """Measure the price of the declared settings, and add the runs from before the first hardening for comparison."""
     declared = drills.cluster.config.failover
-    record = _undo_file(drills.cluster).read()
+    record = _revert_file(drills.cluster).read()
 
     stall = None
     if declared and declared.nodes:
@@ -338,7 +338,7 @@ def _write_picture(report: FailoverReport) -> Path:
     return path
 
 
-def undo_failover(cluster: DrillCluster, reporter: Reporter, *, plan: bool) -> FailoverUndo:
+def revert_failover(cluster: DrillCluster, reporter: Reporter, *, plan: bool) -> FailoverRevert:
     """Revert all hardening for a failover, and return to the baseline from before it. With ``plan``, only list it.
 
     It is safe to repeat. It starts even without the API, because a k3s server's settings may be what keeps the API
@@ -348,29 +348,29 @@ def undo_failover(cluster: DrillCluster, reporter: Reporter, *, plan: bool) -> F
         PreflightFailed: drkit.yaml cannot be written.
         SourceFailed: something could not be reverted. The old values stay recorded for the next attempt.
     """
-    undo_file = _undo_file(cluster)
+    revert_file = _revert_file(cluster)
 
     with nullcontext() if plan else _locked(cluster, reporter):
-        stored_record = undo_file.read()
+        stored_record = revert_file.read()
         api_was_up = api_is_up(cluster)
         if stored_record is None and cluster.config.failover:
             reporter.warn(
-                f"objects and load balancer keep their settings: their earlier values were in {undo_file.path}"
+                f"objects and load balancer keep their settings: their earlier values were in {revert_file.path}"
             )
 
-        record = stored_record or UndoRecord()
-        steps = _undo_steps(cluster, record, reporter)
+        record = stored_record or RevertRecord()
+        steps = _revert_steps(cluster, record, reporter)
         if not plan:
-            _execute_undo(cluster, steps, record.baseline, reporter)
-            undo_file.remove()
+            _execute_revert(cluster, steps, record.baseline, reporter)
+            revert_file.remove()
 
     if not api_was_up:
         reporter.warn("the API was down, so agents may be unknown: run drkit harden --revert again")
 
-    return FailoverUndo(cluster=cluster.name, plan=plan, reverted=tuple(step.subject for step in steps))
+    return FailoverRevert(cluster=cluster.name, plan=plan, reverted=tuple(step.subject for step in steps))
 
 
-def _undo_steps(cluster: DrillCluster, record: UndoRecord, reporter: Reporter) -> list[RolloutStep]:
+def _revert_steps(cluster: DrillCluster, record: RevertRecord, reporter: Reporter) -> list[RolloutStep]:
     """Return the steps of a revert. Nodes need no record, because removing drkit's files reverts them."""
     manager_steps, kubelet_steps = node_steps(without_lost_agents(cluster, reporter), timing=None)
     check_changes = _checks_to_revert(cluster, record, reporter)
@@ -384,7 +384,7 @@ def _undo_steps(cluster: DrillCluster, record: UndoRecord, reporter: Reporter) -
     return [*manager_steps, *balancer_steps(cluster, check_changes), *object_steps, *kubelet_steps]
 
 
-def _checks_to_revert(cluster: DrillCluster, record: UndoRecord, reporter: Reporter) -> list[CheckChange]:
+def _checks_to_revert(cluster: DrillCluster, record: RevertRecord, reporter: Reporter) -> list[CheckChange]:
     """Return the health checks that differ from their oldest recorded values. Warn of those that are missing."""
     originals: dict[str, BalancerCheck] = {}
     for check in record.checks:
@@ -406,7 +406,7 @@ def _checks_to_revert(cluster: DrillCluster, record: UndoRecord, reporter: Repor
     return changes
 
 
-def _execute_undo(
+def _execute_revert(
     cluster: DrillCluster, steps: Sequence[RolloutStep], baseline: DrillBaseline, reporter: Reporter
 ) -> None:
     _declare(cluster, None)
@@ -431,5 +431,5 @@ def _locked(cluster: DrillCluster, reporter: Reporter) -> Iterator[None]:
             yield
 
 
-def _undo_file(cluster: DrillCluster) -> StateFile[UndoRecord | None]:
-    return StateFile(history.drills_dir() / f"{slug(cluster.name)}.failover.json", UndoRecord | None, default=None)
+def _revert_file(cluster: DrillCluster) -> StateFile[RevertRecord | None]:
+    return StateFile(history.drills_dir() / f"{slug(cluster.name)}.failover.json", RevertRecord | None, default=None)

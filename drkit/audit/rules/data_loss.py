@@ -141,7 +141,7 @@ RULES: Final = (
     AuditRule(
         id="one-provider",
         risk=MEDIUM,
-        title="All copies are at one provider",
+        title="All backups are at one provider",
         runbook=runbook_path("backups"),
         check=_check_single_provider,
     ),

@@ -19,7 +19,7 @@ _BOOTSTRAP_DIGITS = 12
 
 
 @dataclass(frozen=True)
-class ServerInspection:
+class K3sServerInspection:
     """The settings, version, cluster token and database files found on a k3s server."""
 
     settings: K3sSettings
@@ -51,7 +51,7 @@ def bootstrap_key_for(token: str) -> str:
     return f"/bootstrap/{digest[:_BOOTSTRAP_DIGITS]}"
 
 
-def inspect_server(node: Node) -> ServerInspection:
+def inspect_k3s_server(node: Node) -> K3sServerInspection:
     """Read a k3s server's settings and token, and check which database files exist.
 
     Raises:
@@ -64,7 +64,7 @@ def inspect_server(node: Node) -> ServerInspection:
     output = read_output(node, argv).decode(errors="replace")
     etcd_exists, sqlite_exists, *version_lines = output.splitlines()
 
-    return ServerInspection(
+    return K3sServerInspection(
         settings,
         has_etcd=etcd_exists == "yes",
         has_sqlite=sqlite_exists == "yes",
@@ -93,7 +93,7 @@ def _read_token(node: Node, settings: K3sSettings) -> str:
     return token
 
 
-def detect_datastore(server: ServerInspection) -> DatastoreType:
+def detect_datastore(server: K3sServerInspection) -> DatastoreType:
     """Return the datastore type. As in k3s (pkg/cluster/managed.go), etcd on disk overrides all settings.
 
     Raises:
@@ -124,7 +124,7 @@ def detect_datastore(server: ServerInspection) -> DatastoreType:
     return DatastoreType.SQLITE
 
 
-def require_bootstrap_key(keys: tuple[str, ...], server: ServerInspection) -> None:
+def require_bootstrap_key(keys: tuple[str, ...], server: K3sServerInspection) -> None:
     """Raise ``SourceFailed`` unless a snapshot's ``keys`` include the bootstrap data for the k3s server's token."""
     if server.bootstrap_key not in keys:
         raise SourceFailed(

@@ -246,8 +246,8 @@ def node_ip_addresses(nodes: list[RecordedNode]) -> set[str]:
     return ips
 
 
-def host_addresses(facts: MachineFacts) -> set[str]:
-    """Return the IP addresses of all interfaces in the result of ``inspect_host``, without their prefix lengths."""
+def machine_addresses(facts: MachineFacts) -> set[str]:
+    """Return the IP addresses of all interfaces in the result of ``inspect_machine``, without their prefix lengths."""
     ips: set[str] = set()
     for interface in facts.get("interfaces", ()):
         for address in interface["addresses"]:
@@ -258,12 +258,12 @@ def host_addresses(facts: MachineFacts) -> set[str]:
 
 
 def without_pod_routes(facts: MachineFacts, pod_ranges: Collection[str]) -> MachineFacts:
-    """Return the result of ``inspect_host`` without the routes to pod networks, such as ``10.42.1.0/24``."""
+    """Return the result of ``inspect_machine`` without the routes to pod networks, such as ``10.42.1.0/24``."""
     routes = [route for route in facts["routes"] if route["dst"] not in pod_ranges]
     return {**facts, "routes": routes}
 
 
-def inspect_host(node: Node) -> MachineFacts:
+def inspect_machine(node: Node) -> MachineFacts:
     """Return the facts about a machine that backups store in the source ``topology``.
 
     Sizes are in bytes. For example::

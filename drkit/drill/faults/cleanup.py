@@ -117,7 +117,7 @@ def _revert_provider_fault(
             result.reverted.append(f"{note.name}: removed the revert timer on {note.watchdog}")
         return
 
-    description = f"{note.fault} of {note.original.server} ({note.name})"
+    description = f"{note.fault} of {note.original.machine} ({note.name})"
     if power is None:
         result.failed.append(f"{description}: no provider configured")
         return

@@ -30,8 +30,8 @@ class PowerOff(ProviderFault):
         return ProviderRevert(self.target)
 
     def apply(self, original: ProviderRevert) -> str:
-        self.power.power_off(original.server)
-        return f"{self.power.name} powered off {original.server}"
+        self.power.power_off(original.machine)
+        return f"{self.power.name} powered off {original.machine}"
 
     def confirm(self) -> str:
         return f"{self.target} is off" if self.power.is_off(self.target) else ""

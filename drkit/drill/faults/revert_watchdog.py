@@ -196,7 +196,7 @@ class RemoteWatchdog:
         body = _REVERT_AND_MARK_TEMPLATE.format(
             script=remote_revert.script, directory=_FIRED_DIR, marker=_fired_marker(note)
         )
-        return timer.arm(body, f"{note.original.server} was restored", seconds, header=remote_revert.header)
+        return timer.arm(body, f"{note.original.machine} was restored", seconds, header=remote_revert.header)
 
     def is_armed(self, note: RevertNote) -> bool:
         timer = self._timer(note)

@@ -19,7 +19,7 @@ from drkit.config.sections import ClusterConfig, CnpgDatabase, DrillsConfig, Ser
 from drkit.drill.target_cluster import DrillCluster, open_target_cluster
 from drkit.interfaces.source import Source
 from drkit.interfaces.source_discovery import start_discovery
-from drkit.restore.new_machines import list_hosts, write_host_keys
+from drkit.restore.new_machines import list_machines, write_host_keys
 from drkit.restore.report import RestoreReport
 from drkit.sources.kinds import discover_sources, kind_of
 from drkit.steps.restore_journal import open_journal, read_history
@@ -59,8 +59,8 @@ def _rehearsal_config(production: Config, report: RestoreReport, directory: Path
         name=production.cluster.name,
         kubeconfig="ssh",
         ssh=write_host_keys(directory / "known_hosts", production, history),
-        servers=[Server(**machine) for machine in list_hosts(history, "server")],
-        agents=[Server(**machine) for machine in list_hosts(history, "agent")],
+        servers=[Server(**machine) for machine in list_machines(history, "server")],
+        agents=[Server(**machine) for machine in list_machines(history, "agent")],
     )
 
     settings = {

@@ -97,7 +97,7 @@ def rehearse_upgrade(site: Site, request: UpgradeRequest, reporter: Reporter) ->
         UsageError, PreflightFailed: the target or the upgrade is unsuitable.
         DrkitError: the restore has failed.
     """
-    if not get_target(site.config, request.restore.target).creates_servers:
+    if not get_target(site.config, request.restore.target).creates_machines:
         raise UsageError(
             f"--to {request.restore.target}: expected a target whose servers drkit creates and removes",
             "HCLOUD_TOKEN=… drkit init adds one",

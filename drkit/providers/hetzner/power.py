@@ -176,7 +176,7 @@ class HetznerPower:
             if revert.attachments:
                 steps = "".join(self._attach_script(attachment) for attachment in revert.attachments)
             else:
-                steps = self._power_on_script(revert.server)
+                steps = self._power_on_script(revert.machine)
 
         return RemoteRevertScript(
             script=_REQUEST_FUNCTION + steps,

@@ -135,7 +135,11 @@ def _set_source(gauges: _Gauges, source: AssessedSource) -> None:
     created = point_time(source.point or "")
     gauges.set("source_last_success_timestamp_seconds", created or 0, "Start of the newest complete backup; 0 if none.")
     gauges.set("source_age_limit_seconds", source.age_limit, "Maximum age of a backup, based on the vault's schedule.")
-    gauges.set("source_copies", source.copies, "Number of recovery points with a complete backup of the source.")
+    gauges.set(
+        "source_recovery_points",
+        source.recovery_points,
+        "Number of recovery points with a complete backup of the source.",
+    )
     gauges.set("source_verified_timestamp_seconds", source.verified_at or 0, "Last deep verification; 0 if never.")
     gauges.set("source_duration_seconds", source.seconds, "Duration of the newest complete backup.")
 

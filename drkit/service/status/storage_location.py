@@ -127,7 +127,9 @@ def check_one_account(config: Config, archives: Iterable[SourceEntry]) -> Iterat
     if not exposed:
         return
 
-    message = f"the servers and every copy of {join_truncated(exposed, _MAX_NAMED_SOURCES)} are in one Hetzner account"
+    message = (
+        f"the servers and every backup of {join_truncated(exposed, _MAX_NAMED_SOURCES)} are in one Hetzner account"
+    )
     hint = "drkit runbook account-lost"
     if copies_outside:  # only volumes are exposed, which are copied only on request because of their cost
         yield note("one-account", message, hint)

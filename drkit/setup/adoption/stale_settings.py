@@ -24,12 +24,12 @@ def find_stale_settings(config: Config, file: Path, history: RestoreHistory) -> 
     if moved_names:
         yield _warning(
             f"backups still read {', '.join(moved_names)} at the old address",
-            "once your applications use the restored copy, stop the old server; then: drkit adopt",
+            "once your applications use the restored database, stop the old server; then: drkit adopt",
         )
 
     name = history.plan.target
     target = config.targets.get(name, Target())
-    uses_existing_machines = bool(target.servers) and not target.creates_servers
+    uses_existing_machines = bool(target.servers) and not target.creates_machines
     if target.datastore_endpoint or target.databases or uses_existing_machines:
         yield _warning(f"targets.{name} is now in use", "give it unused servers or databases for the next disaster")
 

@@ -31,7 +31,7 @@ from drkit.config.model import Config
 from drkit.config.references import KeyPath
 from drkit.config.sections import Server, SshConfig
 from drkit.restore.fencing import MovedTraffic
-from drkit.restore.new_machines import list_hosts, write_host_keys
+from drkit.restore.new_machines import list_machines, write_host_keys
 from drkit.setup.adoption.moved_databases import follow_lost_databases
 from drkit.steps.restore_journal import RestoreHistory
 from drkit.steps.target_lock import lock_target
@@ -115,18 +115,18 @@ class _Switch:
 
         login = {key: self._as_setting(value) for key, value in ssh if value is not None}
         changes: dict[KeyPath, Any] = {
-            ("cluster", "servers"): list_hosts(self._history, "server"),
+            ("cluster", "servers"): list_machines(self._history, "server"),
             # The Node objects report addresses in the private network, and a new machine for drkit is rarely inside it.
-            ("cluster", "agents"): list_hosts(self._history, "agent") or None,
-            ("cluster", "etcd"): list_hosts(self._history, "etcd") or None,
+            ("cluster", "agents"): list_machines(self._history, "agent") or None,
+            ("cluster", "etcd"): list_machines(self._history, "etcd") or None,
             ("cluster", "ssh"): login,
             ("cluster", "kubeconfig"): self._as_setting(self._choose_kubeconfig(ssh)),
             ("cluster", "restored_by"): self._history.restore_id,
         }
 
         for name in self._targets_for_live_cluster():
-            changes["targets", name, "servers"] = list_hosts(self._history, "server")
-            changes["targets", name, "agents"] = list_hosts(self._history, "agent")
+            changes["targets", name, "servers"] = list_machines(self._history, "server")
+            changes["targets", name, "agents"] = list_machines(self._history, "agent")
             changes["targets", name, "ssh"] = login
 
         return changes | self._drill_changes()
@@ -214,7 +214,7 @@ class _Switch:
 
         for name in written_targets:
             target = self._config.targets[name]
-            if target.creates_servers or name == self._history.plan.target:
+            if target.creates_machines or name == self._history.plan.target:
                 continue
 
             addresses = {server.address for server in target.servers if isinstance(server, Server)}

@@ -93,7 +93,7 @@ def _inspect_machine(connection: Node, machine: NodeView) -> Finding:
         )
 
     if machine.is_server:
-        k3s_server = datastore_type.inspect_server(connection)
+        k3s_server = datastore_type.inspect_k3s_server(connection)
         details.append(f"datastore: {datastore_type.detect_datastore(k3s_server)}")
 
     before = time.time()

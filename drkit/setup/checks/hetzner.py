@@ -187,7 +187,7 @@ def _check_storage_box(config: Config, name: str) -> Finding:
 def _storage_box_problems(box: storage_box.StorageBox) -> Iterator[_Problem]:
     if not box.has_snapshot_plan:
         yield _Problem(
-            "no snapshot plan: snapshots are the copy that a stolen SSH key cannot delete",
+            "no snapshot plan: snapshots are the backup that a stolen SSH key cannot delete",
             f"hcloud storage-box enable-snapshot-plan --max-snapshots 10 --hour 2 --minute 0 {box.id}",
         )
     if not box.delete_protection:
@@ -232,7 +232,7 @@ def target_checks(config: Config) -> list[CheckSpec]:
     """Return a check for each target whose machines drkit creates: the settings for that are complete."""
     checks = []
     for name, target in config.targets.items():
-        if target.creates_servers:
+        if target.creates_machines:
             action = partial(_check_target, config, name, target)
             checks.append(CheckSpec(f"target {name}", action, timeout_exit_code=ConfigurationError.exit_code))
 
@@ -240,7 +240,7 @@ def target_checks(config: Config) -> list[CheckSpec]:
 
 
 def _check_target(config: Config, name: str, target: Target) -> Finding:
-    ssh = target_ssh_settings(target.ssh, config.cluster.ssh, creates_servers=True)
+    ssh = target_ssh_settings(target.ssh, config.cluster.ssh, creates_machines=True)
     authorized_key(f"targets.{name}", ssh)  # raises if there is no key to give to new machines
 
     unset_keys = [key for key in _INHERITED_SETTINGS if getattr(target, key) is None]

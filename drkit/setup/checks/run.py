@@ -228,7 +228,7 @@ def _check_escrow(config: Config, file: Path) -> Finding:
     return finding
 
 
-def accept_vault_host_keys(config: Config, fingerprint: str) -> list[str]:
+def trust_vault_host_keys(config: Config, fingerprint: str) -> list[str]:
     """Trust the host key with this fingerprint for every vault that offers it, and return the known_hosts lines.
 
     Raises:
@@ -243,7 +243,7 @@ def accept_vault_host_keys(config: Config, fingerprint: str) -> list[str]:
     last_error: HostKeyError | None = None
     for vault in remote_vaults:
         try:
-            key = host_keys.accept_host_key(vault.url, vault.ssh, fingerprint)
+            key = host_keys.trust_host_key(vault.url, vault.ssh, fingerprint)
         except HostKeyError as error:
             last_error = error  # the vaults may be on different hosts
         else:

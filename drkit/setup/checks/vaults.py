@@ -209,7 +209,7 @@ def _check_local_storage(repository: Path) -> Finding:
 
     # This is not a warning, but a hint makes the default output show it.
     finding = _judge_storage(f"{space}; not append-only: an intruder on this machine can delete it", space)
-    return finding.replace(hint=finding.hint or "keep a copy on an append-only Storage Box too")
+    return finding.replace(hint=finding.hint or "keep a vault on an append-only Storage Box too")
 
 
 def _is_append_only(repository: Path) -> bool:

@@ -34,7 +34,7 @@ from drkit.config.sections import ClusterConfig
 from drkit.interfaces.source import SourceStream
 from drkit.providers.hetzner import project
 from drkit.sources.k3s.details import TopologyDetails
-from drkit.sources.volumes.claims import CLAIMS, VOLUMES, affinity_hosts, find_network_volumes, node_names
+from drkit.sources.volumes.claims import CLAIMS, VOLUMES, affinity_hostnames, find_network_volumes, node_names
 from drkit.vault.base import Vault
 from drkit.vault.points.archive_reader import stream_archive
 from drkit.vault.points.descriptor import SourceEntry
@@ -127,7 +127,7 @@ class TopologySource:
         volumes = list_if_served(self.kube, VOLUMES)
 
         # A local volume names its node by the hostname label, which may differ from the node's name.
-        hostnames = {hostname for volume in volumes for hostname in affinity_hosts(volume["spec"])}
+        hostnames = {hostname for volume in volumes for hostname in affinity_hostnames(volume["spec"])}
         with_local_volumes = {name for hostname, name in node_names(nodes).items() if hostname in hostnames}
         with_attached_volumes = {fields.name(node) for node in nodes if fields.items(node, "status", "volumesInUse")}
 
@@ -136,7 +136,7 @@ class TopologySource:
     def _inspect_machines(self, pod_ranges: set[str]) -> tuple[dict[str, MachineFacts], dict[str, str]]:
         """Inspect all machines in parallel, and return the facts and the error messages by name."""
         with ThreadPoolExecutor(_MAX_WORKERS, "topology") as pool:
-            futures = {machine.name: pool.submit(inventory.inspect_host, machine) for machine in self.machines}
+            futures = {machine.name: pool.submit(inventory.inspect_machine, machine) for machine in self.machines}
 
         facts = {}
         errors = {}
@@ -151,7 +151,7 @@ class TopologySource:
     def _addresses(self, nodes: list[RecordedNode], facts: dict[str, MachineFacts]) -> set[str]:
         addresses = inventory.node_ip_addresses(nodes).union(self.etcd_addresses)
         for machine_facts in facts.values():
-            addresses |= inventory.host_addresses(machine_facts)
+            addresses |= inventory.machine_addresses(machine_facts)
 
         return addresses
 

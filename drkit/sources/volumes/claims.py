@@ -124,7 +124,7 @@ def locate_volume(claim: Ref, claims: Mapping[Ref, Object], volumes: Mapping[str
     if not path.startswith("/") or path == "/" or segments & {"", ".", ".."}:
         raise SourceFailed(f"the volume of {claim} has the invalid path {path!r}")
 
-    hostnames = affinity_hosts(spec)
+    hostnames = affinity_hostnames(spec)
     node = hostnames[0] if len(hostnames) == 1 else ""
     return VolumePath(node, path.rstrip("/"))
 
@@ -158,7 +158,7 @@ def is_bound(claim: Object, volume: Object) -> bool:
     return not owner.get("uid") or bool(owner["uid"] == claim["metadata"].get("uid"))
 
 
-def affinity_hosts(spec: Mapping[str, Any]) -> list[str]:
+def affinity_hostnames(spec: Mapping[str, Any]) -> list[str]:
     """Return the hostname labels that the spec of a PersistentVolume is pinned to. ``node_names`` has their nodes."""
     hostnames: list[str] = []
     for term in fields.items(spec, "nodeAffinity", "required", "nodeSelectorTerms"):

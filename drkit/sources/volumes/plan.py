@@ -78,7 +78,7 @@ def require_rehearsal_workload(draft: PlanDraft, source: SourceEntry) -> None:
 
     rehearses_in_live_cluster = draft.policies.isolates_workloads and not draft.mode.is_rebuild
     if rehearses_in_live_cluster and namespace not in selected_namespaces(draft.request):
-        raise UsageError(f"a rehearsal of {source.name} needs a copy of its workload: add --only manifests/{namespace}")
+        raise UsageError(f"a rehearsal of {source.name} needs its workload too: add --only manifests/{namespace}")
 
 
 def _plan_old_volumes(draft: PlanDraft, old_volumes: OldVolumes) -> None:

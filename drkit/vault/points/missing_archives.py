@@ -419,7 +419,7 @@ def require_point(catalog: Catalog, expected: str) -> None:
         if vaults := _vaults_without(point, catalog):
             raise NoSuchPoint(
                 f"the expected recovery point {point.id} was not found in vault {', '.join(sorted(vaults))}",
-                f"{hint}; to use only a second copy, add --from-vault",
+                f"{hint}; to use only another vault, add --from-vault",
             )
 
 

@@ -356,4 +356,4 @@ class SourceArchives(Mapping[str, SourceEntry]):
 def fallback_message(subject: str, failed_vault: str, next_vault: str, error: DrkitError) -> str:
     """Return the warning for a fallback to another vault, with the error's first line as the reason."""
     reason, _, _ = error.message.partition("\n")
-    return f"cannot read {subject} from vault {failed_vault}, using the copy in vault {next_vault}: {reason}"
+    return f"cannot read {subject} from vault {failed_vault}, using the archive in vault {next_vault}: {reason}"

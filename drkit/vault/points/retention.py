@@ -142,7 +142,7 @@ def _needed_partial_backups(points: Sequence[Point], vault: str) -> Reasons:
                 finished_sources.add(source.name)
             elif source.error not in errors:
                 errors.add(source.error)
-                reasons[point.id] = f"newest copy of some {source.name}"
+                reasons[point.id] = f"newest backup of some {source.name}"
 
     return reasons
 
@@ -155,14 +155,14 @@ def _last_backup_of_each_source(points: Sequence[Point], vault: str) -> Reasons:
         complete = {source.name for source in point.entries_in(vault) if source.ok}
         if uncovered := complete - covered_or_expired:
             covered_or_expired |= uncovered
-            reasons.setdefault(point.id, f"last copy of {', '.join(sorted(uncovered))}")
+            reasons.setdefault(point.id, f"last backup of {', '.join(sorted(uncovered))}")
 
     # A source that is still not covered has only partial backups.
     for point in points:
         stored = {source.name for source in point.entries_in(vault)}
         if uncovered := stored - covered_or_expired:
             covered_or_expired |= uncovered
-            reasons.setdefault(point.id, f"last partial copy of {', '.join(sorted(uncovered))}")
+            reasons.setdefault(point.id, f"last partial backup of {', '.join(sorted(uncovered))}")
 
     return reasons
 

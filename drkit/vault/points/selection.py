@@ -142,11 +142,11 @@ def _captured_at(source: SourceEntry, point: Point) -> datetime:
     return recorded or point.created  # very large summaries omit the times
 
 
-def select_point(point: Point, *, only: Sequence[str] = (), accept_data_loss: bool) -> RecoverySet:
+def select_point(point: Point, *, only: Sequence[str] = (), allow_data_loss: bool) -> RecoverySet:
     """Select sources from exactly one point, sorted by name.
 
     Raises:
-        PreflightFailed: a requested source is incomplete, and ``accept_data_loss`` is false.
+        PreflightFailed: a requested source is incomplete, and ``allow_data_loss`` is false.
         NoSuchPoint: the point has no source that matches ``only``.
     """
     requested = {source.name for source in point.sources if is_selected(source, only)}
@@ -154,7 +154,7 @@ def select_point(point: Point, *, only: Sequence[str] = (), accept_data_loss: bo
 
     warnings: list[str] = []
     if not requested <= complete:
-        if not accept_data_loss:
+        if not allow_data_loss:
             raise _incomplete_point_error(point)
         warnings.append(_describe_incomplete(point))
 

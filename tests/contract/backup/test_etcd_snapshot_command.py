@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from drkit.cluster.k3s import CONFIG
-from drkit.cluster.nodes.datastore_type import inspect_server
+from drkit.cluster.nodes.datastore_type import inspect_k3s_server
 from drkit.common.errors import SourceFailed
 from drkit.sources.k3s.datastore.embedded import snapshot_embedded_etcd
-from drkit.sources.k3s.datastore.source import SNAPSHOT_SECONDS, ServerFailures
+from drkit.sources.k3s.datastore.source import SNAPSHOT_SECONDS, K3sServerFailures
 from tests.support.k3s.directory_node import DirectoryNode
 
 DATABASE = "/var/lib/rancher/k3s/server/db"
@@ -32,7 +32,7 @@ def refusal(root: Path, save: str, *, journal: str = "", config: str = "") -> st
     node = DirectoryNode(root, files)
     node.path("/srv/bin/awk").symlink_to(Path(shutil.which("awk") or "").resolve())
     try:
-        with snapshot_embedded_etcd(node, inspect_server(node), "point"):
+        with snapshot_embedded_etcd(node, inspect_k3s_server(node), "point"):
             return ""
     except SourceFailed as error:
         return error.message
@@ -47,7 +47,7 @@ def test_an_error_id_is_looked_up(reason: str, seconds: float, tmp_path: Path) -
     journal = f'level=error msg="{ERROR_ID}: {reason}"' if reason else "etcd-snapshot error ID 99999: earlier"
     message = refusal(tmp_path, f"echo 'see server log for details: {ERROR_ID}'; exit 1", journal=journal)
     assert reason in message
-    assert ServerFailures((message,)).retry_seconds == seconds
+    assert K3sServerFailures((message,)).retry_seconds == seconds
 
 
 @pytest.mark.parametrize(

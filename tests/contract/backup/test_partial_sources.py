@@ -45,8 +45,8 @@ def test_partial_source_is_stored_reported_and_restorable_on_request(site: Clust
     (point,) = site.points().points
     assert not point.complete
     with pytest.raises(PreflightFailed, match="manifests is partial"):
-        select_point(point, accept_data_loss=False)
-    (chosen,) = select_point(point, accept_data_loss=True).chosen
+        select_point(point, allow_data_loss=False)
+    (chosen,) = select_point(point, allow_data_loss=True).chosen
     with site.vault.open(chosen.source.archive) as archive:
         stream = ChecksumReader(archive, chosen.source)
         names = [
@@ -78,7 +78,7 @@ def test_each_kind_comes_from_the_newest_backup_that_could_read_it(site: Cluster
     assert len(points_to_keep(catalog.points, RetentionPolicy(daily=1, weekly=0), "cluster")) == 3
     status = assess_recoverability(site.config, catalog, SystemClock().now(), None)
     (manifests,) = (source for source in status.sources if source.source == "manifests")
-    assert (manifests.point, manifests.result, manifests.copies) == (catalog.points[0].id, PARTIAL, 1)
+    assert (manifests.point, manifests.result, manifests.recovery_points) == (catalog.points[0].id, PARTIAL, 1)
     selection = select_newest(catalog.points)
     assert "v1/secrets" in selection.warnings[0]
     backups = make_backups(site.config, vaults=vaults, verifier=load_verifier(site.config), catalog=catalog)

@@ -137,6 +137,23 @@ def test_damage_is_reported_every_night_until_it_is_repaired(history: History) -
     assert history.verify() == []
 
 
+@pytest.mark.parametrize("damage", ["missing", "changed"])
+def test_damage_is_attributed_to_its_source(history: History, damage: str) -> None:
+    stored = history.vaults["offsite"]._repository()
+    name = next(name for name in stored if "small-sources" in name)
+    if damage == "missing":
+        del stored[name]
+    else:
+        stored[name] = replace(stored[name], files={})
+
+    work = start_verification(history.config, history.vaults, history.clock)
+    points = history.vaults.classified_points()
+    work.check_all_vaults(points)
+    work.read_due(points)
+
+    assert work.findings.damaged_sources == {"topology/a"}
+
+
 def test_a_vault_with_missing_archives_is_not_written_to(history: History) -> None:
     """Deleted archives may still be recoverable as long as the repository is left alone."""
     vault = history.vaults["offsite"]

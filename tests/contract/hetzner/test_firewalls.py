@@ -20,7 +20,7 @@ from drkit.sources.k3s.restore.firewall_steps import QueryAddresses, UpdateFirew
 from drkit.sources.k3s.restore.node_replacement import OldNode
 from drkit.sources.k3s.restore.node_setups import NodeSetups
 from drkit.target.infrastructure import Infrastructure
-from drkit.target.machines import CreatedMachine, NewNode, server_step_id
+from drkit.target.machines import CreatedMachine, NewNode, machine_step_id
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.support.hetzner.old_cluster import (
     NODES,
@@ -227,7 +227,7 @@ def test_own_firewall_stays_unless_the_local_one_can_take_over(
     runner = StepRunner(make_plan())
     node = NewNode("s1", "server", (internal or servers[0].address,))
     runner.add_machine(MACHINE, node, LocalNode("s1"))
-    runner.results[server_step_id("s1")] = CreatedMachine(server=replace(servers[0], host_keys=()), node=node)
+    runner.results[machine_step_id("s1")] = CreatedMachine(server=replace(servers[0], host_keys=()), node=node)
     runner.share(Infrastructure, provider=provider, desired=desired)
     with hetzner_k3s.ip_query_server("127.0.0.1", "secret-token", lambda: [servers[0].address] * is_listed) as url:
         files = {path: NodeFile(text.encode()) for path, text in hetzner_k3s.firewall_files(url, token, "").items()}

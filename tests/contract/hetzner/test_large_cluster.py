@@ -141,7 +141,7 @@ def test_150_nodes_need_at_most_1500_requests(
     monkeypatch.setattr(Backups, "topology", lambda *_: topology)
     monkeypatch.setattr(factory, "create_provider", lambda *_: hetzner(api, pause=1 / speed, timeout=600))
     monkeypatch.setattr(target_machines, "SshNode", MemoryMachine)
-    monkeypatch.setattr(inventory, "inspect_host", MemoryMachine.inspect)
+    monkeypatch.setattr(inventory, "inspect_machine", MemoryMachine.inspect)
     api.project.injected.seconds = _BOOT_SECONDS / 2 / speed
     api.project.injected.rate_limit = limit = RateLimit(refill_seconds=1 / speed)
     api.requests.clear()

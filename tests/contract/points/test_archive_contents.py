@@ -141,7 +141,7 @@ def test_only_restored_sources_of_a_point_count_as_verified(site: ClusterSite) -
     assert [bool(points.find(point_id).verified) for point_id in (new, old)] == [True, False]
     assert points.find(old).verification_times("restored").keys() == {"topology"}
     work = start_verification(site.config, {"cluster": site.vault}, Tomorrow())
-    work.verify_by_restore(select_point(points.find(old), accept_data_loss=False))
+    work.verify_by_restore(select_point(points.find(old), allow_data_loss=False))
     assert site.points().find(old).verified is not None
 
 

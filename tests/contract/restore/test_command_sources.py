@@ -77,8 +77,8 @@ def test_failed_load_stops_the_restore_unless_the_loss_is_accepted(pod: CommandP
     entry = pod.back_up(commands={"backup": ["echo"], "restore": ["sh", "-c", "echo Access denied >&2; false"]})
     for is_retry in (False, True):
         with pytest.raises(RestoreFailed, match="Access denied"):
-            pod.restore(entry, MANIFESTS, is_retry=is_retry, accept_data_loss=not is_retry)
-    assert "Access denied" in pod.restore(entry, MANIFESTS, is_retry=True, accept_data_loss=True)[0]
+            pod.restore(entry, MANIFESTS, is_retry=is_retry, allow_data_loss=not is_retry)
+    assert "Access denied" in pod.restore(entry, MANIFESTS, is_retry=True, allow_data_loss=True)[0]
     assert "Access denied" in pod.restore(entry)[0]  # a running cluster has no clients that wait
 
 
@@ -95,7 +95,7 @@ def test_missing_rows_show_in_shrinkage_verification_and_restore(pod: CommandPod
     assert loss.description == "orders: 100 → 2 rows, total: 100 → 2 rows"
     mismatched = small.replace(details=full.details)
     assert verify_source(pod.vault, mismatched) == ContentReport(("orders has 2 of 100 rows",))
-    assert pod.restore(mismatched, accept_data_loss=True) == ["orders has 2 of 100 rows"]
+    assert pod.restore(mismatched, allow_data_loss=True) == ["orders has 2 of 100 rows"]
 
 
 def test_suspended_application_is_started_loaded_and_restarted(pod: CommandPod, tmp_path: Path) -> None:

@@ -102,10 +102,10 @@ def test_copy_is_kept_while_the_revert_fails(pod: CommandPod, entry: SourceEntry
     (saved,) = pod.scratch.iterdir()
     assert f"the previous data is in {saved}" in reason
     assert "cannot revert an earlier load" in pod.restore(entry)[0]
-    assert pod.restore(entry, accept_data_loss=True)
+    assert pod.restore(entry, allow_data_loss=True)
     assert (saved.read_text(), saved.stat().st_mode & 0o777) == ("live\n", 0o600)
     data.with_name("on-backup").unlink()
-    assert not pod.restore(entry, accept_data_loss=True)
+    assert not pod.restore(entry, allow_data_loss=True)
     assert "hunter2" not in str([reason, pod.warnings])
     assert not list(pod.scratch.iterdir())
 
@@ -115,9 +115,9 @@ def test_data_that_cannot_be_saved_is_overwritten_only_on_request(
 ) -> None:
     data.unlink()
     assert "--allow-data-loss" in pod.restore(entry)[0]
-    assert pod.restore(entry, accept_data_loss=True, losses=("the option was given for a missing source",))
+    assert pod.restore(entry, allow_data_loss=True, losses=("the option was given for a missing source",))
     assert not data.exists()
-    assert not pod.restore(entry, accept_data_loss=True)
+    assert not pod.restore(entry, allow_data_loss=True)
     assert "cannot save the live data" in pod.warnings[0]
     assert data.read_text() == "backup\n"
 

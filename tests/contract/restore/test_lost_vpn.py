@@ -11,7 +11,7 @@ from drkit.providers.base import ProvisionedMachine
 from drkit.sources.k3s.restore.node_setups import WriteNodeFiles
 from drkit.sources.k3s.server_files import ServerFilesSource
 from drkit.steps.plan_contents import PlannedMachine
-from drkit.target.machines import CreatedMachine, NewNode, TargetMachines, server_step_id
+from drkit.target.machines import CreatedMachine, NewNode, TargetMachines, machine_step_id
 from tests.support.k3s.directory_node import DirectoryNode
 from tests.support.partial_topology import as_topology
 from tests.support.restore.step_runner import MACHINE, StepRunner, make_plan
@@ -37,7 +37,7 @@ def test_vpn_that_is_not_restored_causes_a_warning(tmp_path: Path, address: str,
     runner.add_machine(MACHINE, NewNode("s1", "server", ("203.0.113.1",), interface="eth0"), new)
     runner.context.plan = runner.context.plan.replace(machines=(MACHINE, AGENT))
     runner.context.shared(TargetMachines).planned[AGENT.name] = AGENT
-    runner.results[server_step_id(AGENT.name)] = CreatedMachine(
+    runner.results[machine_step_id(AGENT.name)] = CreatedMachine(
         server=ProvisionedMachine("added", "added", ""), node=NewNode("added", "agent", ("203.0.113.2",))
     )
     runner.run(steps[0])

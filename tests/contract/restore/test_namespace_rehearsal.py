@@ -97,8 +97,8 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ClusterSit
 
 
 def rehearse(site: ClusterSite, expires: datetime, part: str = "docfast") -> str:
-    """Restore a subset of ``docfast`` into ``docfast-copy`` and return the restore ID."""
-    plan = make_plan(only=(f"manifests/{part}",), namespaces=(("docfast", "docfast-copy"),), expires=expires)
+    """Restore a subset of ``docfast`` into ``docfast-rehearsal`` and return the restore ID."""
+    plan = make_plan(only=(f"manifests/{part}",), namespaces=(("docfast", "docfast-rehearsal"),), expires=expires)
     runner = StepRunner(plan, site.backup().sources, {"cluster": site.vault}, api=connect(site.api.access))
     runner.run(ApplySelectedObjects(objects=part))
     return RESTORE_ID
@@ -114,26 +114,26 @@ def test_namespace_is_rehearsed_beside_the_live_one(site: ClusterSite) -> None:
     """The copy has no vault key, Issuer or Ingress, and its CronJob is suspended."""
     originals = {kind.path: objects_in(site, kind, "docfast") for kind in (CONFIG_MAPS, SECRETS, CRON_JOBS, ISSUERS)}
     restore = rehearse(site, NOW)
-    assert set(objects_in(site, CONFIG_MAPS, "docfast-copy")) == {"settings"}
-    assert set(objects_in(site, SECRETS, "docfast-copy")) == {"of-the-application"}
-    assert objects_in(site, ISSUERS, "docfast-copy") == {}
-    assert objects_in(site, INGRESSES, "docfast-copy") == {}
-    assert objects_in(site, CRON_JOBS, "docfast-copy")["drkit-databases"]["spec"]["suspend"] is True
+    assert set(objects_in(site, CONFIG_MAPS, "docfast-rehearsal")) == {"settings"}
+    assert set(objects_in(site, SECRETS, "docfast-rehearsal")) == {"of-the-application"}
+    assert objects_in(site, ISSUERS, "docfast-rehearsal") == {}
+    assert objects_in(site, INGRESSES, "docfast-rehearsal") == {}
+    assert objects_in(site, CRON_JOBS, "docfast-rehearsal")["drkit-databases"]["spec"]["suspend"] is True
     assert {
         kind.path: objects_in(site, kind, "docfast") for kind in (CONFIG_MAPS, SECRETS, CRON_JOBS, ISSUERS)
     } == originals
-    (copied,) = [obj for obj in site.api.objects[NAMESPACES.path] if obj["metadata"]["name"] == "docfast-copy"]
+    (copied,) = [obj for obj in site.api.objects[NAMESPACES.path] if obj["metadata"]["name"] == "docfast-rehearsal"]
     assert copied["metadata"]["labels"][REHEARSAL_LABEL] == restore
     assert copied["metadata"]["labels"][EXPIRES_LABEL] == f"{NOW.timestamp():.0f}"
-    assert [removed.name for removed in reap_namespaces(connect(site.api.access), NOW)] == ["docfast-copy"]
+    assert [removed.name for removed in reap_namespaces(connect(site.api.access), NOW)] == ["docfast-rehearsal"]
     assert names(site.api) == {"docfast"}
 
 
 def test_vault_key_is_excluded_when_only_secrets_are_restored(site: ClusterSite) -> None:
     """The key is identified through drkit's CronJobs, even if those are not selected."""
     rehearse(site, NOW, "docfast/Secret")
-    assert set(objects_in(site, SECRETS, "docfast-copy")) == {"of-the-application"}
-    assert objects_in(site, CRON_JOBS, "docfast-copy") == {}
+    assert set(objects_in(site, SECRETS, "docfast-rehearsal")) == {"of-the-application"}
+    assert objects_in(site, CRON_JOBS, "docfast-rehearsal") == {}
 
 
 def test_a_stopped_rehearsal_loses_only_its_own_namespaces(memory_server: MemoryApi) -> None:

@@ -1,4 +1,4 @@
-"""Every kind of source falls back to its second copy, in every reader. Databases: ``tests/security``."""
+"""Every kind of source falls back to its second vault, in every reader. Databases: ``tests/security``."""
 
 from __future__ import annotations
 
@@ -197,7 +197,7 @@ def damaged_site(empty_site: TwoVaultSite) -> TwoVaultSite:
 
 def fallback_sources(warnings: list[str]) -> tuple[str, ...]:
     """Return the sources that the warnings report as read from the second vault."""
-    middle = " from vault cluster, using the copy in vault offsite"
+    middle = " from vault cluster, using the archive in vault offsite"
     return tuple(sorted(warning.partition(middle)[0].removeprefix("cannot read ") for warning in warnings))
 
 
@@ -210,7 +210,7 @@ def test_preflight_and_steps_fall_back(damaged_site: TwoVaultSite, error: type[D
 
 
 @pytest.mark.parametrize("from_vault", ["", "cluster"])
-def test_resume_verifies_against_the_copy_that_was_loaded(damaged_site: TwoVaultSite, from_vault: str) -> None:
+def test_resume_verifies_against_the_archive_that_was_loaded(damaged_site: TwoVaultSite, from_vault: str) -> None:
     """The first vault works again, but its fingerprint is not that of the restored files."""
     with pytest.raises(RestoreFailed, match="stopped"):
         damaged_site.restore(stop=True)
@@ -228,7 +228,7 @@ def test_into_falls_back_for_every_kind_and_the_descriptor(damaged_site: TwoVaul
     assert sorted(map(str, (damaged_site.directory / "out").iterdir())) == sorted(written["files"])
 
 
-def test_failure_of_all_copies_names_each_vault(damaged_site: TwoVaultSite) -> None:
+def test_failure_of_all_archives_names_each_vault(damaged_site: TwoVaultSite) -> None:
     """The error is transient if one of its causes is."""
     damaged_site.first.error = VaultConnectionLost
     damaged_site.second.error = VerificationFailed
@@ -240,7 +240,7 @@ def test_failure_of_all_copies_names_each_vault(damaged_site: TwoVaultSite) -> N
 @pytest.mark.hours
 @pytest.mark.parametrize("options", [(), ("latest",), ("--deep",), ("latest", "--deep")], ids=" ".join)
 def test_verify_continues_with_the_second_vault(empty_site: TwoVaultSite, options: tuple[str, ...]) -> None:
-    """Each copy gets its own result, and ``--from-vault`` restricts the run to one vault."""
+    """Each archive gets its own result, and ``--from-vault`` restricts the run to one vault."""
     empty_site.backup()
     empty_site.first.error = VerificationFailed
     verified = empty_site.run("verify", *options, expect=13)["checked"]
@@ -262,7 +262,7 @@ def test_from_vault_reports_sources_that_it_does_not_hold(empty_site: TwoVaultSi
 
 
 def test_diff_falls_back(damaged_site: TwoVaultSite) -> None:
-    """Commands that only look into archives use the second copy as well."""
+    """Commands that only look into archives use the second vault as well."""
     damaged_site.cluster.api.add(NODES, {"metadata": {"name": "k3s-w2"}, "spec": {}})
     damaged_site.first.error = None
     damaged_site.backup()
@@ -270,8 +270,8 @@ def test_diff_falls_back(damaged_site: TwoVaultSite) -> None:
     assert "k3s-w2" in str(damaged_site.run("points", "diff")["changes"])
 
 
-def test_a_partial_copy_does_not_replace_a_complete_one() -> None:
+def test_a_partial_archive_does_not_replace_a_complete_one() -> None:
     """A fallback never restores less than the user was promised."""
     complete = builders.source("manifests")
-    copies = [complete, complete.replace(vault="offsite", status=PARTIAL)]
-    assert builders.point(builders.NOON, copies).usable(copies) == [complete]
+    duplicates = [complete, complete.replace(vault="offsite", status=PARTIAL)]
+    assert builders.point(builders.NOON, duplicates).usable(duplicates) == [complete]

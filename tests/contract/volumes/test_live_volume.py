@@ -136,7 +136,7 @@ def test_damaged_archive_leaves_every_file(site: VolumeSite) -> None:
     site.damage_data()
     with pytest.raises(VerificationFailed, match="is damaged") as raised:
         site.merge(volumes="backup")
-    assert raised.value.unreadable, "another vault's copy can be tried"
+    assert raised.value.unreadable, "another vault's archive can be tried"
     assert contents(site.root) == live
 
 

@@ -17,7 +17,7 @@ from docker.models.containers import Container
 
 from drkit.cluster.k3s import K3sSettings
 from drkit.cluster.nodes import ssh
-from drkit.cluster.nodes.datastore_type import ServerInspection, inspect_server
+from drkit.cluster.nodes.datastore_type import K3sServerInspection, inspect_k3s_server
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common import process
 from drkit.common.errors import SourceFailed
@@ -234,12 +234,14 @@ def test_refused_key_and_changed_host_key_are_reported_per_server(etcd_lab: Lab,
     assert "host key has changed" in excinfo.value.message
 
 
-def as_external_etcd(node: SshNode, endpoint: str) -> ServerInspection:
+def as_external_etcd(node: SshNode, endpoint: str) -> K3sServerInspection:
     """Describe the server's embedded etcd as an external one, with the same certificates and token."""
     settings = K3sSettings(
         endpoint=endpoint, cafile=f"{TLS}/server-ca.crt", certfile=f"{TLS}/client.crt", keyfile=f"{TLS}/client.key"
     )
-    return ServerInspection(settings, has_etcd=False, has_sqlite=False, version="", token=inspect_server(node).token)
+    return K3sServerInspection(
+        settings, has_etcd=False, has_sqlite=False, version="", token=inspect_k3s_server(node).token
+    )
 
 
 def test_external_etcd_snapshot_comes_from_the_first_healthy_endpoint(etcd_lab: Lab, first_server: SshNode) -> None:

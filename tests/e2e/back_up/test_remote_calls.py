@@ -43,7 +43,7 @@ def test_routine_commands_make_no_avoidable_calls(site: Site, database: Callable
     """Three databases and their roles go to two vaults on one Storage Box."""
     with run_storage_box(tmp_path) as server:
         databases = {name: database("create table t as select 1 as n") for name in "abc"}
-        site.write(databases, url=server.url("one"), copies={"second": server.url("two")})
+        site.write(databases, url=server.url("one"), other_vaults={"second": server.url("two")})
         ssh = f"ssh: {{key: {server.full_key}, known_hosts: {server.known_hosts}}}"
         site.config.write_text(site.config.read_text().replace("lock_wait: 2", ssh))
         site.wrapper = (sys.executable, "-c", _LOG_PROGRAMS)

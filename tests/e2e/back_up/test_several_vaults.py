@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 def two_vault_site(site: Site, small_database: str, absent_database: Callable[..., str]) -> tuple[Site, str]:
     """Return a site that backs up to two vaults, and the name of its restore target."""
     target = absent_database()
-    site.write({"shop": small_database}, targets={"shop": target}, copies={"offsite": "offsite"})
+    site.write({"shop": small_database}, targets={"shop": target}, other_vaults={"offsite": "offsite"})
     return site, target
 
 
@@ -91,7 +91,7 @@ def test_each_vault_is_pruned_independently(two_vault_site: tuple[Site, str], sm
     site.run("backup", expect=3)
     shutil.move(site.path / "away", site.path / "offsite")
     newest, first = (point["id"] for point in site.points())
-    site.write({"shop": small_database}, vault=", keep: {daily: 1, weekly: 0}", copies={"offsite": "offsite"})
+    site.write({"shop": small_database}, vault=", keep: {daily: 1, weekly: 0}", other_vaults={"offsite": "offsite"})
     pruned = site.run("prune", "--json").json()["vaults"]
     assert (list(pruned["databases"]["kept"]), pruned["databases"]["removed"]) == ([newest], [first])
     assert (list(pruned["offsite"]["kept"]), pruned["offsite"]["removed"]) == ([first], [])
@@ -105,13 +105,13 @@ def test_damage_late_in_a_dump_falls_back(
     """Rows of the first copy that were loaded already are discarded, in a staging database and in an existing one."""
     sources = {"shop": database(LARGE_TABLE_SQL)}
     extra_yaml = "staging: staging" if directory_format else ""
-    site.write(sources, copies={"offsite": "offsite"}, extra_yaml=extra_yaml)
+    site.write(sources, other_vaults={"offsite": "offsite"}, extra_yaml=extra_yaml)
     site.run("backup")
     large = [chunk for chunk in borg_segments.chunks(site.vault) if len(chunk.entry) > 100_000]
     assert len(large) > 1
     large[-1].flip_bit()
     for target in (absent_database(), database()):
-        site.write(sources, targets={"shop": target}, copies={"offsite": "offsite"}, extra_yaml=extra_yaml)
-        assert "using the copy in vault offsite" in site.run("restore", "--to", "spare").err
+        site.write(sources, targets={"shop": target}, other_vaults={"offsite": "offsite"}, extra_yaml=extra_yaml)
+        assert "using the archive in vault offsite" in site.run("restore", "--to", "spare").err
         with site.connect(target) as connection:
             assert connection.execute("select count(*) from bulky").fetchone() == (3000,)

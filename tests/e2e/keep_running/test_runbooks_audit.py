@@ -248,7 +248,7 @@ def test_runbook_reverts_the_fault_of_a_killed_drill(runbook_lab: RunbookLab) ->
     assert (planned.status, refusals) in [(0, set()), (16, {"busy"})], planned
 
 
-@pytest.mark.parametrize("page", ["backup-is-late", "jobs-not-running", "no-second-copy", "not-verified", "vault-down"])
+@pytest.mark.parametrize("page", ["backup-is-late", "jobs-not-running", "not-backed-up", "not-verified", "vault-down"])
 def test_alert_runbook_ends_with_the_cluster_status(runbook_lab: RunbookLab, page: str) -> None:
     assert "main-db" in run_runbook(runbook_lab, page)[-1]
 

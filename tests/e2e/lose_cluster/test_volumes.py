@@ -153,9 +153,9 @@ class Scenario:
     def back_up(self, old: Workloads) -> None:
         point = self.drkit("backup")["point"]
         assert point["volumes"] == []
-        copies = [source for source in point["sources"] if source["name"] == "volumes/files/idle"]
-        assert [copy["vault"] for copy in copies] == ["cluster", "offsite"]
-        assert len({copy["details"]["files"] for copy in copies}) == 1
+        duplicates = [source for source in point["sources"] if source["name"] == "volumes/files/idle"]
+        assert [duplicate["vault"] for duplicate in duplicates] == ["cluster", "offsite"]
+        assert len({duplicate["details"]["files"] for duplicate in duplicates}) == 1
         until(lambda: not old.pods("drkit-mount"), _SECONDS, 1)
 
     def restore_into_running_cluster(self, old: Workloads) -> None:

@@ -319,7 +319,7 @@ def test_changed_renamed_and_deleted_archives_are_noticed(shop: Shop) -> None:
     for at in (None, window.end):
         with pytest.raises(VerificationFailed, match="nothing was changed"):
             shop.recovery(at=at).recover()
-    accepted = shop.recovery(accept_data_loss=True)
+    accepted = shop.recovery(allow_data_loss=True)
     assert accepted.recover() == []
     assert "data may be missing" in accepted.warnings[-1]
     assert shop.recovery(only=("manifests",)).recover() == []

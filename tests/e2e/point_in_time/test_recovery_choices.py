@@ -73,7 +73,7 @@ def test_a_dropped_database_comes_back_with_its_last_commit_and_stops_no_other(h
     history.store_batch()
     assert history.restored(before) == [0, 1]
     assert history.restored(offered_times(refusal(history, "was dropped"))[0]) == [0, 1]
-    assert history.restored(accept_data_loss=True) == [0, 1]
+    assert history.restored(allow_data_loss=True) == [0, 1]
     assert history.restored(source="blog") == [2]
     history.kill_archiver()
     assert offered_times(refusal(history, "its WAL ends before that", datetime.now(UTC)))[0] < before
@@ -155,7 +155,7 @@ def test_a_server_that_was_rolled_back_and_has_overtaken_the_archive_is_an_alarm
     history.write(2, padding=3_000_000)
     history.back_up()
     assert history.restored(offered_times(refusal(history, "went back"))[0]) == [0, 1]
-    assert history.restored(accept_data_loss=True) == [0, 2]
+    assert history.restored(allow_data_loss=True) == [0, 2]
 
 
 def test_new_tablespaces_prepared_transactions_and_closed_databases_are_recovered(history: ServerHistory) -> None:
@@ -198,7 +198,7 @@ def test_a_database_that_cannot_be_dumped_costs_only_itself(history: ServerHisto
     history.store_batch()
     with recovery(history) as step, pytest.raises(SourceFailed, match="cannot recover database/shop"):
         step.recover()
-    with recovery(history, accept_data_loss=True) as step:
+    with recovery(history, allow_data_loss=True) as step:
         assert [entry.name for entry in step.recover()[0].sources if entry.ok] == ["database/blog", "globals/shop"]
 
 

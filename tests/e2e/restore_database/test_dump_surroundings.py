@@ -162,12 +162,12 @@ def test_missing_extension_stops_the_restore_unless_the_loss_is_accepted(
         harmless.restore(target.access())
     assert "--allow-data-loss" in stopped.value.hint
 
-    refused = harmless.restore(target.access(), accept_data_loss=True).refused
+    refused = harmless.restore(target.access(), allow_data_loss=True).refused
     assert_reported(refused, ["default of public.item.id", "extension drkit_test"])
     assert "cannot test extension" in verify_deep(harmless).warnings[0]
 
     target.clear()
-    assert needed.restore(target.access(), accept_data_loss=True).missing == {"public.coded": 0}
+    assert needed.restore(target.access(), allow_data_loss=True).missing == {"public.coded": 0}
     assert target.sql("table item") == [(2,)]
 
 

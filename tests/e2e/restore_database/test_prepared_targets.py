@@ -119,7 +119,7 @@ def test_missing_locale_stops_the_restore(source: CaseServer, target: CaseServer
         backup.restore(target.access())
 
     assert target.databases() == []
-    assert backup.restore(target.access(), accept_data_loss=True).refused == []
+    assert backup.restore(target.access(), allow_data_loss=True).refused == []
 
 
 @pytest.mark.parametrize(
@@ -237,7 +237,7 @@ def test_owner_does_not_swap_away_the_settings_of_an_administrator(target: CaseS
     with pytest.raises(PreflightFailed, match=r"may not restore the settings app\.key$"):
         check_database(undo, must_be_empty=False)
 
-    check_database(undo, must_be_empty=False, accept_data_loss=True)
+    check_database(undo, must_be_empty=False, allow_data_loss=True)
 
 
 def test_copy_is_checked_against_the_settings_that_it_keeps(target: CaseServer, tmp_path: Path) -> None:

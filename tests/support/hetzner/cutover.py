@@ -10,7 +10,7 @@ from drkit.providers.base import ProvisionedMachine
 from drkit.providers.hetzner.provider import HetznerProvider
 from drkit.restore.fencing import Fence
 from drkit.target.infrastructure import Infrastructure
-from drkit.target.machines import CreatedMachine, NewNode, TargetMachines, server_step_id
+from drkit.target.machines import CreatedMachine, NewNode, TargetMachines, machine_step_id
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.support.hetzner import old_cluster
 from tests.support.hetzner.old_cluster import RecordingReporter, create_old_cluster
@@ -40,7 +40,7 @@ class Restore(StepRunner):
         return self.context.shared(TargetMachines).created[name].server
 
     def set_address(self, name: str, address: str) -> None:
-        step = server_step_id(name)
+        step = machine_step_id(name)
         self.results[step] = self.results[step].replace(server=replace(self.server(name), address=address))
 
     def check_fence(self) -> None:
@@ -65,7 +65,7 @@ def start_restore(api: HetznerStandIn, tmp_path: Path, port: int, name: str = "k
     for machine in old_cluster.NODES:
         server = shared.ensure_machine(machine)
         node = NewNode(server.name, "server", server.private, server.public)
-        case.results[server_step_id(machine)] = CreatedMachine(server=server, node=node)
+        case.results[machine_step_id(machine)] = CreatedMachine(server=server, node=node)
     return case
 
 

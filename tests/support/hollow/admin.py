@@ -53,7 +53,7 @@ class Machine:
             machine_plan(load_config(self.file), "new", "k3s-w1", **options).replace(steps=(CreateNetwork(),)),
             AttemptEntry(at=NOON),
             *(StatusEntry(step="network", status=status, since=1) for status in (RunStatus.STARTED, RunStatus.DONE)),
-            VaultsEntry(copies={"database/shop": RECOVERED}),
+            VaultsEntry(source_vaults={"database/shop": RECOVERED}),
             *(StatusEntry(step=step, status=RunStatus.DONE, result=item) for step, item in (done | others).items()),
             StatusEntry(status=RunStatus.FINISHED),
             restore_id=restore_id,

@@ -52,7 +52,7 @@ def read_source(source: Source) -> tuple[bytes, dict[str, Any]]:
 
 
 def find_leftovers(node: Node) -> list[str]:
-    """Return the datastore copies, snapshot metadata and processes that drkit left on a server."""
+    """Return the datastore snapshots, snapshot metadata and processes that drkit left on a server."""
     script = """
     find "$1" -name '*drkit-*'
     for entry in /proc/[0-9]*; do

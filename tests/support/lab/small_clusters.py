@@ -1,4 +1,4 @@
-"""Small clusters to back up and destroy, and assertions on their restored copies."""
+"""Small clusters to back up and destroy, and assertions on their restores."""
 
 from __future__ import annotations
 

@@ -87,10 +87,10 @@ class CaseBackup:
     def load(self, access: Access, *, resumed: bool = False, strict: bool = False) -> LoadResult:
         return load_and_verify.load_dump(self.target(access), self.origin, sessions=2, resumed=resumed, strict=strict)
 
-    def restore(self, access: Access, *, resumed: bool = False, accept_data_loss: bool = False) -> LoadResult:
+    def restore(self, access: Access, *, resumed: bool = False, allow_data_loss: bool = False) -> LoadResult:
         """Run the steps up to the publication, and return the result with the warnings of all."""
         target = self.target(access)
-        target_database.check_database(target, must_be_empty=not resumed, accept_data_loss=accept_data_loss)
+        target_database.check_database(target, must_be_empty=not resumed, allow_data_loss=allow_data_loss)
         load_and_verify.create_database(target)
         result = self.load(access, resumed=resumed)
         result.warnings += load_and_verify.analyze_database(target)

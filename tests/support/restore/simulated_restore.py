@@ -17,7 +17,7 @@ from drkit.sources.k3s.restore.rewrite_config import NodeSetup, rewrite_node_con
 from drkit.steps.base import RestorePlan
 from drkit.steps.request import RestoreMode, RestoreRequest
 from drkit.target.infrastructure import resources_for_plan
-from drkit.target.machines import CreatedMachine, TargetMachines, server_step_id
+from drkit.target.machines import CreatedMachine, TargetMachines, machine_step_id
 from tests.support.builders import source
 from tests.support.partial_topology import as_topology
 from tests.support.restore.planning import BackupContents, plan_restore
@@ -158,7 +158,7 @@ def simulate_restore(
     steps = {step.machine.name: step for step in plan.steps_of(WriteNodeFiles)}
     runner = StepRunner(plan)
     for number, server in enumerate(desired.servers, 11):
-        runner.results[server_step_id(server.node_name)] = _server_step_result(
+        runner.results[machine_step_id(server.node_name)] = _server_step_result(
             server, number, network=desired.network is not None
         )
     target_machines = runner.context.shared(TargetMachines)

@@ -25,7 +25,7 @@ from drkit.steps.restore_journal import PlanEntry, RestoreEntry, open_journal
 from drkit.steps.restore_summaries import RestoreSummary, journal_paths, read_summary
 from drkit.steps.results import StepResult
 from drkit.target.admin_api import AdminApi
-from drkit.target.machines import CreatedMachine, NewNode, TargetMachines, server_step_id
+from drkit.target.machines import CreatedMachine, NewNode, TargetMachines, machine_step_id
 from drkit.vault.base import Vault
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.descriptor import SourceEntry
@@ -132,7 +132,7 @@ class StepRunner:
         """Make a provisioned machine the only one of the plan."""
         self.context.plan = self.context.plan.replace(machines=(machine,))
         server = ProvisionedMachine(node.name, machine.name, address)
-        self.results[server_step_id(machine.name)] = CreatedMachine(server=server, node=node)
+        self.results[machine_step_id(machine.name)] = CreatedMachine(server=server, node=node)
         self.context.shared(TargetMachines)._nodes[machine.name] = connection
 
     def with_options(self, **options: Any) -> Self:

@@ -165,16 +165,16 @@ def test_probe_fix_patches_the_container_that_has_the_probe(rule: str) -> None:
 
 def test_unreachable_server_is_reported_while_others_are_audited(monkeypatch: pytest.MonkeyPatch) -> None:
 
-    def read_server(machine: NodeView, cluster: ClusterConfig) -> k3s_servers._ServerInspection:
+    def read_server(machine: NodeView, cluster: ClusterConfig) -> k3s_servers._K3sServerInspection:
         if machine.name == "k3s-s1":
-            return k3s_servers._ServerInspection(problem="k3s-s1: connection refused")
+            return k3s_servers._K3sServerInspection(problem="k3s-s1: connection refused")
         certificate = CertificateInfo("k3s", f"{machine.name}: tls/client-admin.crt", NOW)
-        return k3s_servers._ServerInspection(
+        return k3s_servers._K3sServerInspection(
             datastore="embedded-etcd", etcd=EtcdUsage(machine.name, 1, 1, 2), certificates=(certificate,)
         )
 
-    monkeypatch.setattr(k3s_servers, "_inspect_server", read_server)
-    snapshot = k3s_servers.with_servers(hardened(), ClusterConfig())
+    monkeypatch.setattr(k3s_servers, "_inspect_k3s_server", read_server)
+    snapshot = k3s_servers.with_k3s_servers(hardened(), ClusterConfig())
     assert (len(snapshot.certificates), snapshot.unknown) == (2, {})
     assert snapshot.limitations == ("k3s-s1: connection refused",)
 
@@ -250,7 +250,7 @@ def test_certificates_are_found_in_a_custom_data_directory(tmp_path: Path, monke
     }
     node = DirectoryNode(tmp_path, files)
     monkeypatch.setattr(k3s_servers, "connect_machine", lambda *_: node)
-    found = k3s_servers.with_servers(hardened(), ClusterConfig()).certificates
+    found = k3s_servers.with_k3s_servers(hardened(), ClusterConfig()).certificates
     assert "k3s-mgr: /srv/k3s/server/tls/admin.crt" in [certificate.location for certificate in found]
 
 

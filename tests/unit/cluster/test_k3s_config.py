@@ -8,7 +8,7 @@ import pytest
 
 from drkit.cluster import k3s
 from drkit.cluster.k3s import CONFIG, DatastoreType, K3sSettings, parse_settings
-from drkit.cluster.nodes.datastore_type import ServerInspection, detect_datastore
+from drkit.cluster.nodes.datastore_type import K3sServerInspection, detect_datastore
 from drkit.common.errors import SourceFailed
 from drkit.common.redaction import mask
 
@@ -97,8 +97,8 @@ def test_token_and_datastore_password_are_hidden() -> None:
 
 def datastore_files(
     *, etcd: bool = False, sqlite: bool = False, configured: K3sSettings | None = None
-) -> ServerInspection:
-    return ServerInspection(configured or K3sSettings(), has_etcd=etcd, has_sqlite=sqlite, version="v1.34.4+k3s1")
+) -> K3sServerInspection:
+    return K3sServerInspection(configured or K3sSettings(), has_etcd=etcd, has_sqlite=sqlite, version="v1.34.4+k3s1")
 
 
 POSTGRES = K3sSettings(endpoint="postgres://k3s@db/kine")
@@ -118,7 +118,7 @@ POSTGRES = K3sSettings(endpoint="postgres://k3s@db/kine")
         ),
     ],
 )
-def test_detected_datastore_is_the_one_k3s_uses(inspection: ServerInspection, kind: DatastoreType) -> None:
+def test_detected_datastore_is_the_one_k3s_uses(inspection: K3sServerInspection, kind: DatastoreType) -> None:
     """An etcd database on disk takes precedence over any setting."""
     assert detect_datastore(inspection) is kind
 
@@ -137,7 +137,7 @@ def test_detected_datastore_is_the_one_k3s_uses(inspection: ServerInspection, ki
         (datastore_files(configured=K3sSettings(endpoint="nonsense")), "not supported"),
     ],
 )
-def test_missing_or_unsupported_datastore_is_an_error(inspection: ServerInspection, message: str) -> None:
+def test_missing_or_unsupported_datastore_is_an_error(inspection: K3sServerInspection, message: str) -> None:
     with pytest.raises(SourceFailed, match=message):
         detect_datastore(inspection)
 

@@ -160,7 +160,7 @@ def test_gap_is_a_finding_that_has_to_be_accepted(
     with pytest.raises(refusal, match="database/b"):
         plan_restore(backups, request)
 
-    accepted = plan_restore(backups, request.replace(accept_data_loss=True))
+    accepted = plan_restore(backups, request.replace(allow_data_loss=True))
     assert [planned.source for planned in accepted.sources] == ["database/a"]
     assert gap in accepted.findings
     assert not accepted.accepts_further_loss
@@ -169,7 +169,7 @@ def test_gap_is_a_finding_that_has_to_be_accepted(
 def test_unused_backup_in_an_unconfigured_vault_is_no_gap() -> None:
     backups = _planning(source("database/a"), source("globals/a"), source("globals/shop/db").replace(vault="former"))
 
-    plan = _build(backups, only=("database/a",), accept_data_loss=True)
+    plan = _build(backups, only=("database/a",), allow_data_loss=True)
 
     assert plan.accepts_further_loss
 
@@ -320,21 +320,21 @@ def test_concurrent_extraction_into_one_directory_is_refused(tmp_path: Path, mon
 
 def test_accepting_a_missing_source_accepts_no_later_loss() -> None:
     backups = _planning(source("database/a"), failed("database/b"))
-    plan = _build(backups, point=point_id(NOON), accept_data_loss=True)
+    plan = _build(backups, point=point_id(NOON), allow_data_loss=True)
     assert not plan.accepts_further_loss
     assert not plan.replace(request=plan.request.resumed_with(RestoreRequest())).accepts_further_loss
-    assert plan.replace(request=plan.request.resumed_with(RestoreRequest(accept_data_loss=True))).accepts_further_loss
-    assert _build(backups, point=point_id(NOON), only=("database/a",), accept_data_loss=True).accepts_further_loss
+    assert plan.replace(request=plan.request.resumed_with(RestoreRequest(allow_data_loss=True))).accepts_further_loss
+    assert _build(backups, point=point_id(NOON), only=("database/a",), allow_data_loss=True).accepts_further_loss
 
 
 def test_accepting_a_missing_source_accepts_no_missing_extension(monkeypatch: pytest.MonkeyPatch) -> None:
     backups = _planning(source("database/a"), failed("database/b"))
-    plan = _build(backups, point=point_id(NOON), accept_data_loss=True)
+    plan = _build(backups, point=point_id(NOON), allow_data_loss=True)
     monkeypatch.setenv("DSN", "dbname=a")
     monkeypatch.setattr(database_steps, "check_database", check := Mock(side_effect=PreflightFailed("extension")))
     with pytest.raises(PreflightFailed):
         StepRunner(plan, [source("database/a")], config=backups.config).run("create")
-    assert not check.call_args.kwargs["accept_data_loss"]
+    assert not check.call_args.kwargs["allow_data_loss"]
 
 
 @pytest.mark.parametrize("step", [ApplyManifests(), RemoveStaleObjects()])

@@ -282,7 +282,7 @@ def test_partial_rehearsal_requires_a_new_namespace() -> None:
     }
     with pytest.raises(UsageError, match="--namespace docfast=NEW"):
         resolve_restore(backup, **options)
-    plan = resolve_restore(backup, **options, namespaces=(("docfast", "docfast-copy"),))
+    plan = resolve_restore(backup, **options, namespaces=(("docfast", "docfast-rehearsal"),))
     assert (plan.mode, plan.request.expires) == (PARTIAL, EXPIRES)
     database = f"database/{MAIN}/docfast"
     with pytest.raises(UsageError, match="--namespace postgres=NEW"):

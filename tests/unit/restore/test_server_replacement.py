@@ -86,12 +86,12 @@ def test_ssh_settings_come_from_the_target_or_else_the_cluster() -> None:
     """A newly created server inherits the key but not the user or port."""
     target_ssh = SshConfig(key=None, port=2222)
     old = SshConfig(user="admin", port=2200, key=Path("id"), jump="bastion")
-    assert target_ssh_settings(target_ssh, old, creates_servers=True) == SshConfig(user="root", port=2222)
-    assert target_ssh_settings(SshConfig(), old, creates_servers=True) == SshConfig(
+    assert target_ssh_settings(target_ssh, old, creates_machines=True) == SshConfig(user="root", port=2222)
+    assert target_ssh_settings(SshConfig(), old, creates_machines=True) == SshConfig(
         user="root", key=Path("id"), jump="bastion"
     )
-    assert target_ssh_settings(SshConfig(), old, creates_servers=False) == old
-    assert target_ssh_settings(SshConfig(), SshConfig(), creates_servers=False) == SshConfig()
+    assert target_ssh_settings(SshConfig(), old, creates_machines=False) == old
+    assert target_ssh_settings(SshConfig(), SshConfig(), creates_machines=False) == SshConfig()
 
 
 def test_public_key_file_is_used_without_opening_the_private_key(tmp_path: Path) -> None:

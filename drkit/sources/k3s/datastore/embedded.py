@@ -21,7 +21,7 @@ from typing import Any
 
 from drkit.cluster.k3s import API_PORT, K3sSettings
 from drkit.cluster.nodes.base import Node
-from drkit.cluster.nodes.datastore_type import ServerInspection, require_bootstrap_key
+from drkit.cluster.nodes.datastore_type import K3sServerInspection, require_bootstrap_key
 from drkit.common.errors import SourceFailed, VerificationFailed
 from drkit.common.sqlite_sandbox import query_sqlite
 from drkit.common.streams import FilteredStream, PipeReader, Prepared, ProcessOutput, TeeReader, Write, filter_output
@@ -205,7 +205,7 @@ def _server_option(settings: K3sSettings) -> list[str]:
 
 
 @contextmanager
-def snapshot_embedded_etcd(node: Node, server: ServerInspection, label: str) -> Iterator[FilteredStream]:
+def snapshot_embedded_etcd(node: Node, server: K3sServerInspection, label: str) -> Iterator[FilteredStream]:
     """Stream a snapshot of the server's etcd. ``label`` becomes part of the temporary file name.
 
     Raises:
@@ -241,7 +241,7 @@ def _etcd_snapshot_command(settings: K3sSettings, label: str) -> list[str]:
     return ["sh", "-c", script, "sh", directory, metadata, sanitize_label(label), NOT_HEALTHY, database, *options]
 
 
-def copy_etcd_snapshot(incoming: DatabaseInput, write: Write, size: int, server: ServerInspection) -> dict[str, Any]:
+def copy_etcd_snapshot(incoming: DatabaseInput, write: Write, size: int, server: K3sServerInspection) -> dict[str, Any]:
     """Copy a snapshot of ``size`` bytes (or ``UNKNOWN_SIZE``) to ``write`` and return its fingerprint.
 
     Raises:
@@ -298,7 +298,7 @@ def read_header(output: ProcessOutput, count: int, timeout: float, node_name: st
         byte = os.read(output.fileno(), 1)
         if not byte:
             output.finish()  # raises the script's own error, if it has failed
-            raise SourceFailed(f"{node_name}: the datastore copy has no header")
+            raise SourceFailed(f"{node_name}: the datastore snapshot has no header")
 
         if byte == b"\n":
             header.append(line.decode(errors="replace"))
@@ -306,7 +306,7 @@ def read_header(output: ProcessOutput, count: int, timeout: float, node_name: st
         elif len(line) < _MAX_HEADER_LINE_BYTES:
             line += byte
         else:
-            raise SourceFailed(f"{node_name}: the header of the datastore copy is too long")
+            raise SourceFailed(f"{node_name}: the header of the datastore snapshot is too long")
 
     return header
 
@@ -343,7 +343,7 @@ def fingerprint_sqlite(source: DatabaseInput, parent: Path) -> SqliteFingerprint
 
 
 @contextmanager
-def copy_sqlite(node: Node, server: ServerInspection, label: str) -> Iterator[FilteredStream]:
+def snapshot_sqlite(node: Node, server: K3sServerInspection, label: str) -> Iterator[FilteredStream]:
     """Stream an online backup of the server's database. ``label`` becomes part of the temporary file name.
 
     Raises:
@@ -368,7 +368,7 @@ def copy_sqlite(node: Node, server: ServerInspection, label: str) -> Iterator[Fi
                 received += len(block)
 
             if str(received) != size.strip():
-                raise SourceFailed(f"the copy has {size} bytes on the node, but {received} were received")
+                raise SourceFailed(f"the snapshot has {size} bytes on the node, but {received} were received")
 
             return {**asdict(fingerprint), "bootstrap": list(fingerprint.bootstrap)}
 

@@ -23,7 +23,7 @@ from urllib.parse import urlsplit
 
 from drkit.cluster.k3s import K3sSettings
 from drkit.cluster.nodes.base import Node
-from drkit.cluster.nodes.datastore_type import ServerInspection, require_bootstrap_key
+from drkit.cluster.nodes.datastore_type import K3sServerInspection, require_bootstrap_key
 from drkit.cluster.sql.connection import Dsn, parse_dsn
 from drkit.common.errors import ConfigurationError, SourceFailed
 from drkit.common.process import tail
@@ -52,7 +52,7 @@ select coalesce((select max(id) from {kine}), 0), coalesce((select string_agg(na
 
 
 @contextmanager
-def snapshot_external_etcd(node: Node, server: ServerInspection) -> Iterator[FilteredStream]:
+def snapshot_external_etcd(node: Node, server: K3sServerInspection) -> Iterator[FilteredStream]:
     """Stream a snapshot from the first healthy etcd endpoint.
 
     Raises:
@@ -231,7 +231,7 @@ class _BlobReader:
 
 
 @contextmanager
-def dump_postgresql(node: Node, server: ServerInspection, bin_dirs: tuple[Path, ...]) -> Iterator[SourceStream]:
+def dump_postgresql(node: Node, server: K3sServerInspection, bin_dirs: tuple[Path, ...]) -> Iterator[SourceStream]:
     """Stream a dump of kine's PostgreSQL database, connecting through ``node``.
 
     Raises:

@@ -13,7 +13,7 @@ from typing import Any
 
 from drkit.cluster.k3s import DatastoreType
 from drkit.cluster.nodes.base import Node
-from drkit.cluster.nodes.datastore_type import ServerInspection, detect_datastore, inspect_server
+from drkit.cluster.nodes.datastore_type import K3sServerInspection, detect_datastore, inspect_k3s_server
 from drkit.common.errors import SourceFailed
 from drkit.common.process import DeadlineExceeded
 from drkit.common.waiting import poll
@@ -21,10 +21,10 @@ from drkit.interfaces.source import AnnotatedStream, SourceStream
 from drkit.sources.k3s.datastore.bbolt import DatabaseInput
 from drkit.sources.k3s.datastore.embedded import (
     NOT_HEALTHY,
-    copy_sqlite,
     fingerprint_sqlite,
     is_busy,
     snapshot_embedded_etcd,
+    snapshot_sqlite,
 )
 from drkit.sources.k3s.datastore.etcd_snapshot import fingerprint_snapshot
 from drkit.sources.k3s.datastore.external import dump_postgresql, snapshot_external_etcd
@@ -42,7 +42,7 @@ _BLOCK_BYTES = 256 * 1024
 
 
 @dataclass(frozen=True)
-class ServerFailures:
+class K3sServerFailures:
     """The error message of each k3s server that failed to provide a snapshot."""
 
     messages: tuple[str, ...]
@@ -93,8 +93,8 @@ class DatastoreSource:
         """
         started = time.monotonic()
 
-        def should_stop(result: SourceStream | ServerFailures) -> bool:
-            if isinstance(result, ServerFailures):
+        def should_stop(result: SourceStream | K3sServerFailures) -> bool:
+            if isinstance(result, K3sServerFailures):
                 return time.monotonic() - started >= result.retry_seconds
             return True
 
@@ -102,7 +102,7 @@ class DatastoreSource:
             result = poll(
                 lambda: self._try_servers(stack), until=should_stop, seconds=SNAPSHOT_SECONDS, interval=_RETRY_SECONDS
             )
-            if isinstance(result, ServerFailures):
+            if isinstance(result, K3sServerFailures):
                 has_waited = result.retry_seconds > 0
                 raise SourceFailed(
                     "\n".join(result.messages),
@@ -113,7 +113,7 @@ class DatastoreSource:
 
             yield result
 
-    def _try_servers(self, stack: ExitStack) -> SourceStream | ServerFailures:
+    def _try_servers(self, stack: ExitStack) -> SourceStream | K3sServerFailures:
         """Try each k3s server once. The stream of the first that succeeds stays open until ``stack`` is closed."""
         messages: list[str] = []
         retryable: list[SourceFailed] = []
@@ -132,11 +132,11 @@ class DatastoreSource:
             )
 
         is_transient = any(error.transient for error in retryable)
-        return ServerFailures(tuple(messages), transient=is_transient, final=not retryable)
+        return K3sServerFailures(tuple(messages), transient=is_transient, final=not retryable)
 
     @contextmanager
     def _open_on(self, server: Node) -> Iterator[SourceStream]:
-        inspection = inspect_server(server)
+        inspection = inspect_k3s_server(server)
         kind = detect_datastore(inspection)
 
         details: dict[str, Any] = {"datastore": kind.value, "server": server.name, "k3s": inspection.version}
@@ -148,13 +148,13 @@ class DatastoreSource:
             yield AnnotatedStream(stream, details)
 
     def _snapshot(
-        self, server: Node, inspection: ServerInspection, kind: DatastoreType
+        self, server: Node, inspection: K3sServerInspection, kind: DatastoreType
     ) -> AbstractContextManager[SourceStream]:
         match kind:
             case DatastoreType.EMBEDDED_ETCD:
                 return snapshot_embedded_etcd(server, inspection, self.label)
             case DatastoreType.SQLITE:
-                return copy_sqlite(server, inspection, self.label)
+                return snapshot_sqlite(server, inspection, self.label)
             case DatastoreType.EXTERNAL_ETCD:
                 return snapshot_external_etcd(server, inspection)
             case DatastoreType.POSTGRESQL:

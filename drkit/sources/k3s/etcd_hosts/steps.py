@@ -31,7 +31,7 @@ from drkit.sources.k3s.restore.node_setups import DATASTORE, MachineStep, NodeSe
 from drkit.steps.base import RestoreContext, StepCall
 from drkit.steps.plan_contents import PlannedMachine
 from drkit.steps.plan_draft import PlanDraft
-from drkit.target.infrastructure import checking_hosts, connect_host
+from drkit.target.infrastructure import checking_machines, connect_existing_machine
 from drkit.target.machines import assign_old_nodes
 from drkit.vault.points.archive_reader import open_checked
 
@@ -85,7 +85,7 @@ def choose_etcd_members(draft: PlanDraft) -> list[PlannedMachine]:
             f"targets.{draft.request.target}.etcd: expected each host for the cluster's external etcd once",
             "list spare hosts there, or the names of the target's servers; or restore with --mode manifests",
         )
-    if not old_members and draft.target.creates_servers:
+    if not old_members and draft.target.creates_machines:
         raise PreflightFailed(
             "new servers have no etcd, and the backup has none because cluster.etcd was not set",
             "restore to existing servers that have etcd and etcdutl, or with --mode manifests",
@@ -109,7 +109,7 @@ def _choose_member_names(draft: PlanDraft, old_members: Sequence[str]) -> list[s
         return [member.name if isinstance(member, Server) else member for member in draft.target.etcd]
 
     successors = {machine.old_node: machine.name for machine in draft.machines}
-    if draft.target.creates_servers or all(name in successors for name in old_members):
+    if draft.target.creates_machines or all(name in successors for name in old_members):
         return [successors.get(name, name) for name in old_members]
 
     return []
@@ -133,12 +133,12 @@ class InstallEtcd(MachineStep):
 
     @classmethod
     def preflight(cls, context: RestoreContext) -> None:
-        if context.target.creates_servers:
+        if context.target.creates_machines:
             return
 
         for step in context.plan.steps_of(cls):
-            node = connect_host(context, step.machine.name)
-            with checking_hosts():
+            node = connect_existing_machine(context, step.machine.name)
+            with checking_machines():
                 install_k3s.require_unclaimed(node, context.restore_id)
                 _require_no_etcd_data(node)
 

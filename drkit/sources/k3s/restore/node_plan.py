@@ -59,7 +59,7 @@ from drkit.steps.plan_contents import PlannedMachine
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.request import RestoreMode
 from drkit.target.infrastructure import SSH, provider_name
-from drkit.target.machines import assign_old_nodes, server_step_id
+from drkit.target.machines import assign_old_nodes, machine_step_id
 from drkit.vault.base import Vault
 from drkit.vault.points.archive_reader import open_checked, read_json_archive
 from drkit.vault.points.descriptor import SourceEntry
@@ -280,7 +280,7 @@ def _prepare_machines(draft: PlanDraft, file_sources: Mapping[PlannedMachine, st
 
     marked = {}
     for machine in draft.all_machines:
-        marked[machine] = add(MarkMachine(machine=machine), server_step_id(machine.name))
+        marked[machine] = add(MarkMachine(machine=machine), machine_step_id(machine.name))
 
     installed = {}
     for machine in draft.machines:

@@ -30,7 +30,7 @@ from drkit.sources.postgres.restore.database_steps import pending_hosts, planned
 from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.results import StepResult
 from drkit.target.admin_api import admin_api
-from drkit.target.infrastructure import checking_hosts, connect_host
+from drkit.target.infrastructure import checking_machines, connect_existing_machine
 from drkit.target.machines import TargetMachines
 
 _DATASTORE_TITLES = {
@@ -50,12 +50,12 @@ class MarkMachine(MachineStep):
     @classmethod
     def preflight(cls, context: RestoreContext) -> None:
         """Check that existing machines are reachable and unused, and have no incompatible k3s."""
-        if context.target.creates_servers:
+        if context.target.creates_machines:
             return
 
         for step in context.plan.steps_of(InstallK3s):
-            node = connect_host(context, step.machine.name)
-            with checking_hosts():
+            node = connect_existing_machine(context, step.machine.name)
+            with checking_machines():
                 install_k3s.require_unclaimed(node, context.restore_id)
                 install_k3s.check_k3s_version(node, step.machine.role, step.version)
 

@@ -40,7 +40,7 @@ from drkit.sources.objects.restore.suspend_workloads import (
     suspend_patch,
 )
 from drkit.sources.objects.restore.workloads_to_suspend import workloads_to_suspend
-from drkit.sources.volumes.claims import affinity_hosts, find_uncovered_volumes
+from drkit.sources.volumes.claims import affinity_hostnames, find_uncovered_volumes
 from drkit.vault.points.descriptor import UncoveredVolume
 
 ObjectsByKind = Mapping[Resource, list[Object]]
@@ -240,7 +240,7 @@ def _is_lost(volume: Object, request: CleanupRequest) -> bool:
         return True
 
     # Nothing would replace a static volume, so it stays if a new node can hold it.
-    pinned_to = affinity_hosts(spec)
+    pinned_to = affinity_hostnames(spec)
     return bool(pinned_to) and request.nodes.isdisjoint(pinned_to)
 
 
@@ -429,7 +429,7 @@ def _warn_of_pinned_workloads(objects: ObjectsByKind, request: CleanupRequest) -
 
 def _warn_of_static_volumes(volumes: Iterable[Object], request: CleanupRequest) -> Iterator[str]:
     for volume in volumes:
-        nodes = affinity_hosts(volume["spec"])
+        nodes = affinity_hostnames(volume["spec"])
         if not nodes or provisioner(volume):
             continue
 

@@ -185,10 +185,10 @@ class CreateDatabase(DatabaseStep):
 
         # With --allow-data-loss, the preflight ignores a missing extension. If the user gave that option only for the
         # losses in the plan, such an extension must stop the restore here, where --resume can accept it too.
-        accepts_only_planned_losses = plan.request.accept_data_loss and not plan.accepts_further_loss
+        accepts_only_planned_losses = plan.request.allow_data_loss and not plan.accepts_further_loss
         if self.cluster or accepts_only_planned_losses:
             # Empty on a retry too: the restore puts nothing under the final name before the load step.
-            check_database(database, must_be_empty=True, accept_data_loss=plan.accepts_further_loss)
+            check_database(database, must_be_empty=True, allow_data_loss=plan.accepts_further_loss)
 
         created = load_and_verify.create_database(database)
         for difference in created.warnings:
@@ -228,7 +228,7 @@ class LoadDatabase(DatabaseStep):
         database = self.find_live(context)
         live_owner = None
         if database:
-            check_database(database, must_be_empty=False, accept_data_loss=request.accept_data_loss)
+            check_database(database, must_be_empty=False, allow_data_loss=request.allow_data_loss)
             live_owner = find_owner(current_server(database.destination))
 
         if database is None or live_owner is None:
@@ -473,7 +473,7 @@ def _check_targets(context: RestoreContext, loads: Sequence[LoadDatabase]) -> li
 
         must_be_empty = load.id not in context.started
         try:
-            check_database(database, must_be_empty=must_be_empty, accept_data_loss=context.request.accept_data_loss)
+            check_database(database, must_be_empty=must_be_empty, allow_data_loss=context.request.allow_data_loss)
         except (TargetNotEmpty, PreflightFailed) as error:
             has_others = len(loads) > 1 or context.plan.mode.is_rebuild
             if has_others and not context.policies.swaps_live_data:  # drkit undo has no such option

@@ -85,7 +85,7 @@ class RecoverFromWal(RecoveryStep):
             points = recovery.recover(physical=self.keep_files)
         except DrkitError as error:
             if context.restore_id:
-                again = "again " if context.request.accept_data_loss else ""
+                again = "again " if context.request.allow_data_loss else ""
                 error.hint += f"\ngive --allow-data-loss {again}with --resume; choose another state without --resume"
                 error.explains_resume = True
             raise
@@ -108,7 +108,7 @@ def _start_recovery(context: RestoreContext) -> PointInTimeRecovery:
 
     vaults = {name: vault for name, vault in context.vaults.items() if name != RECOVERED}
     archive = WalArchive(context.config, ConfiguredVaults(vaults), context.reporter)
-    request = context.request.replace(accept_data_loss=context.plan.accepts_further_loss)
+    request = context.request.replace(allow_data_loss=context.plan.accepts_further_loss)
 
     recovery = PointInTimeRecovery(archive, context.catalog, request, reported_losses)
     return context.stack.enter_context(closing(recovery))
@@ -166,7 +166,7 @@ class PointInTimeRecovery:
         """The losses that ``_settle`` has yet to decide on."""
         self._accepted_losses: list[DrkitError] = []
         self._reported_losses = reported_losses or set()
-        self._accepts_any = request.accept_data_loss and reported_losses is None
+        self._accepts_any = request.allow_data_loss and reported_losses is None
 
         self.warnings: list[str] = []
         self.omitted: list[str] = []

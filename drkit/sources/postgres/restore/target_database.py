@@ -79,11 +79,11 @@ class TargetDatabase:
         return major_version(self.details.versions.postgresql)
 
 
-def check_database(database: TargetDatabase, *, must_be_empty: bool, accept_data_loss: bool = False) -> None:
+def check_database(database: TargetDatabase, *, must_be_empty: bool, allow_data_loss: bool = False) -> None:
     """Check that the dump can be restored into the database, without changing anything.
 
     Args:
-        accept_data_loss: continue although an extension or the original's locale cannot be restored.
+        allow_data_loss: continue although an extension or the original's locale cannot be restored.
 
     Raises:
         TargetNotEmpty: the database contains objects.
@@ -95,12 +95,12 @@ def check_database(database: TargetDatabase, *, must_be_empty: bool, accept_data
     with maintenance_session(server) as session:
         _require_primary(session, server)
         _check_versions(session, server, database)
-        if not accept_data_loss:
+        if not allow_data_loss:
             _require_extensions(session, server, database)
 
         if not loads_in_place(session, server, database):
             _require_createdb(session, server, database)
-            if not accept_data_loss:
+            if not allow_data_loss:
                 _check_new_database(session, server, database)
             return
 
@@ -112,7 +112,7 @@ def check_database(database: TargetDatabase, *, must_be_empty: bool, accept_data
         if must_be_empty:
             require_empty(session, server)
 
-        if not accept_data_loss:
+        if not allow_data_loss:
             _check_prepared_database(session, server, database)
 
 

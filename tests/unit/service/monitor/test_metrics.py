@@ -103,7 +103,7 @@ def test_unreachable_vault_yields_absent_metrics_instead_of_zeros() -> None:
 def test_names_that_are_shortened_to_the_same_label_give_one_series() -> None:
     sources = [source("database/" + "x" * 500 + str(number)) for number in range(2)]
     text = prometheus.render_metrics(assess_status(make_facts(point(NOON, sources), names=())))
-    assert text.count("\ndrkit_source_copies{") == 1
+    assert text.count("\ndrkit_source_recovery_points{") == 1
 
 
 @given(st.text(min_size=1, max_size=30))
@@ -112,7 +112,7 @@ def test_any_name_is_escaped_as_a_label(name: str) -> None:
         text = prometheus.render_metrics(
             assess_status(make_facts(point(NOON, [source(f"database/{database}")]), names=()))
         )
-        assert len([key for key in parse_metrics(text) if key[0] == "drkit_source_copies"]) == 1
+        assert len([key for key in parse_metrics(text) if key[0] == "drkit_source_recovery_points"]) == 1
         assert all(line.startswith(("drkit_", "# HELP drkit_", "# TYPE drkit_")) for line in text.split("\n") if line)
 
 

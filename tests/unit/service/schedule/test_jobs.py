@@ -112,7 +112,7 @@ def test_rehearsal_can_restore_to_a_configured_target(tmp_path: Path) -> None:
     with pytest.raises(ConfigurationError, match="etcd is rehearsed only without `to`"):
         _jobs(tmp_path, VAULTS + target + template.format("scratch, mode: etcd"))
     for other in ("old", "nowhere"):
-        with pytest.raises(ConfigurationError, match="expected a target under clusters that has servers"):
+        with pytest.raises(ConfigurationError, match="expected an entry of targets that has servers"):
             _jobs(tmp_path, VAULTS + target + template.format(other))
 
 

@@ -34,7 +34,7 @@ def risks(**facts: Any) -> list[str]:
 
 
 @pytest.mark.parametrize("url", ["/backups", "ssh://127.0.0.1/./a", "ssh://root@192.0.2.77:2222/./a"])
-def test_onsite_vault_is_a_risk_unless_the_same_source_has_another_copy(url: str) -> None:
+def test_onsite_vault_is_a_risk_unless_the_same_source_has_another_vault(url: str) -> None:
     config = configure({"url": url})
     onsite = find_onsite_vaults(config, [source(), source("datastore", vault="cluster")])
     assert risks(onsite_vaults=onsite) == ["onsite/databases"]

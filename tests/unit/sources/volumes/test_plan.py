@@ -145,7 +145,7 @@ def test_rehearsal_cannot_write_to_live_data() -> None:
     assert plan(preset=None, expires=TOMORROW).skipped == ("database/billing", "command/shop/db")
     assert not before(plan(NFS, preset=None, expires=TOMORROW)) & {LOAD, DUMP}
     for name in ("volumes/shop/data", "command/shop/db"):
-        with pytest.raises(UsageError, match="needs a copy of its workload"):
+        with pytest.raises(UsageError, match="needs its workload too"):
             plan(only=(name,), expires=TOMORROW, namespaces=(("shop", "other"),))
 
 

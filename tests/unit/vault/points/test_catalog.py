@@ -57,7 +57,7 @@ def test_missing_archive_makes_its_point_incomplete() -> None:
         ((PARTIAL, PARTIAL), "cluster", False),
     ],
 )
-def test_best_copy_of_a_source_is_chosen(statuses: tuple[str, str], drawn: str, complete: bool) -> None:
+def test_best_archive_of_a_source_is_chosen(statuses: tuple[str, str], drawn: str, complete: bool) -> None:
     """A complete copy beats a partial one; the first vault wins a tie."""
     store = Vaults()
     sealed = store.seal_twice(*statuses)
@@ -198,7 +198,7 @@ def test_partial_verifications_add_up() -> None:
     assert len(store.catalog().points[0].verifications) == 4
 
 
-def test_verifying_one_copy_does_not_verify_another() -> None:
+def test_verifying_one_archive_does_not_verify_another() -> None:
     store = Vaults()
     sealed = store.seal_twice(OK, OK)
     record = (

@@ -65,11 +65,11 @@ def test_points_that_borg_keeps_are_kept_by_the_same_rule(ages: list[int], keep:
 
 
 @given(_AGES, _KEEP)
-def test_extra_points_are_kept_only_to_protect_the_last_good_copy(ages: list[int], keep: dict[str, int]) -> None:
+def test_extra_points_are_kept_only_to_protect_the_last_good_backup(ages: list[int], keep: dict[str, int]) -> None:
     points = _points(ages)
     for name, reason in retention.points_to_keep(points, RetentionPolicy(**keep), "databases").items():
         if name not in _borg_keeps(points, keep):
-            assert reason.startswith(("newest complete", "newest verified", "last copy of"))
+            assert reason.startswith(("newest complete", "newest verified", "last backup of"))
 
 
 _RUN_OUTCOMES = st.lists(
@@ -85,10 +85,10 @@ _RUN_OUTCOMES = st.lists(
 
 
 @given(_RUN_OUTCOMES, _KEEP)
-def test_the_last_good_copy_survives_every_rule(
+def test_the_last_good_backup_survives_every_rule(
     runs: list[tuple[int, dict[str, bool], bool]], keep: dict[str, int]
 ) -> None:
-    """The newest complete point, the newest verified point and the last copy of each source are kept."""
+    """The newest complete point, the newest verified point and the last backup of each source are kept."""
     points = [
         point(
             NOON - timedelta(hours=age),
@@ -150,7 +150,7 @@ def test_single_source_backup_does_not_displace_other_sources() -> None:
     assert len(_retained_days(points, "datastore", RetentionPolicy(daily=7, weekly=0))) == 7
 
 
-def test_daily_copy_is_kept_if_the_last_run_of_the_day_fails() -> None:
+def test_daily_backup_is_kept_if_the_last_run_of_the_day_fails() -> None:
     both = [source("database/a"), source("database/b")]
     points = [
         point(NOON - timedelta(days=day, hours=hours), sources, tail=f"{day:03x}{hours:03x}")
@@ -162,7 +162,7 @@ def test_daily_copy_is_kept_if_the_last_run_of_the_day_fails() -> None:
     assert len(retention.points_to_keep(points, rules, "databases")) == 14
 
 
-def test_last_copy_of_dropped_database_is_kept_for_half_a_year() -> None:
+def test_last_backup_of_dropped_database_is_kept_for_half_a_year() -> None:
     points = [
         point(NOON - timedelta(days=day), [source("database/a"), *([source("database/old")] if day > 20 else [])],
               tail=f"{day:06x}")
@@ -174,7 +174,7 @@ def test_last_copy_of_dropped_database_is_kept_for_half_a_year() -> None:
     assert _retained_days([*later, *points], "database/old", RetentionPolicy(daily=7, weekly=0)) == []
 
 
-def test_cluster_source_no_longer_backed_up_keeps_its_last_copy() -> None:
+def test_cluster_source_no_longer_backed_up_keeps_its_last_backup() -> None:
     """The user may simply have forgotten the cluster backup."""
     old = point(NOON, [source("datastore")], tail="aaaaaa")
     new = [point(NOON + timedelta(days=day), [source("database/a")], tail=f"{day:06x}") for day in range(400, 0, -1)]

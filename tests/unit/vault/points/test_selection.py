@@ -34,7 +34,7 @@ def _selected_points(points: list[Point], hours_ago: int | None = None) -> dict[
     return {choice.source.name: choice.point.id for choice in select_newest(points, at=at).chosen}
 
 
-def test_each_source_comes_from_its_newest_complete_copy() -> None:
+def test_each_source_comes_from_its_newest_complete_backup() -> None:
     newest = point(NOON, [source(A)])
     older = point(NOON - HOUR, [source(A), source("manifests")])
     assert _selected_points([newest, older]) == {A: newest.id, "manifests": older.id}
@@ -136,7 +136,7 @@ _POINTS = st.lists(
 
 
 @given(_POINTS, st.integers(-1, 21))
-def test_recovery_set_has_the_newest_complete_copies_at_any_time(
+def test_recovery_set_has_the_newest_complete_backups_at_any_time(
     runs: list[tuple[int, dict[str, str]]], hours_ago: int
 ) -> None:
     points = [
@@ -183,7 +183,7 @@ def test_files_and_manifests_come_from_the_point_of_the_datastore() -> None:
 
 
 def test_explicit_point_provides_only_its_own_sources() -> None:
-    chosen = select_point(point(NOON, [source(A), source(B)]), accept_data_loss=False)
+    chosen = select_point(point(NOON, [source(A), source(B)]), allow_data_loss=False)
     assert [choice.source.name for choice in chosen.chosen] == [A, B]
     assert chosen.warnings == ()
 
@@ -191,9 +191,9 @@ def test_explicit_point_provides_only_its_own_sources() -> None:
 def test_incomplete_point_must_be_accepted_explicitly() -> None:
     incomplete = point(NOON, [source(A), failed(B)])
     with pytest.raises(PreflightFailed, match=f"{B} failed") as refused:
-        select_point(incomplete, accept_data_loss=False)
+        select_point(incomplete, allow_data_loss=False)
     assert "--allow-data-loss" in refused.value.hint
-    chosen = select_point(incomplete, accept_data_loss=True)
+    chosen = select_point(incomplete, allow_data_loss=True)
     assert [choice.source.name for choice in chosen.chosen] == [A]
     assert len(chosen.warnings) == 1
 
@@ -201,10 +201,10 @@ def test_incomplete_point_must_be_accepted_explicitly() -> None:
 def test_only_requested_sources_must_be_complete() -> None:
     incomplete = point(NOON, [source("manifests"), failed(B)])
     assert [
-        choice.source.name for choice in select_point(incomplete, only=["manifests"], accept_data_loss=False).chosen
+        choice.source.name for choice in select_point(incomplete, only=["manifests"], allow_data_loss=False).chosen
     ] == ["manifests"]
     with pytest.raises(PreflightFailed, match=f"{B} failed"):
-        select_point(incomplete, only=["database"], accept_data_loss=False)
+        select_point(incomplete, only=["database"], allow_data_loss=False)
 
 
 def test_pruned_sources_are_not_reported_as_damage() -> None:
@@ -212,7 +212,7 @@ def test_pruned_sources_are_not_reported_as_damage() -> None:
     nightly = replace(point(NOON, sources, missing=[A]), pruned_vaults=frozenset({"databases"}))
     assert (nightly.complete, nightly.pruned_sources, describe_state(nightly)) == (False, (A,), "partly pruned")
     with pytest.raises(PreflightFailed, match=f"{A} was removed by retention") as refused:
-        select_point(nightly, accept_data_loss=False)
+        select_point(nightly, allow_data_loss=False)
     assert "--at 2026-03-01T12:00:00Z" in refused.value.hint
     damaged = replace(nightly, pruned_vaults=frozenset())
     assert (damaged.pruned_sources, describe_state(damaged)) == ((), "INCOMPLETE")
@@ -222,7 +222,7 @@ def test_only_option_lists_available_sources_if_none_match() -> None:
     with pytest.raises(NoSuchPoint, match=f"no complete backup of database/x .*available: {A}"):
         select_newest([point(NOON, [source(A)])], only=["database/x"])
     with pytest.raises(NoSuchPoint, match=B):
-        select_point(point(NOON, [source(A), failed(B)]), only=[B], accept_data_loss=True)
+        select_point(point(NOON, [source(A), failed(B)]), only=[B], allow_data_loss=True)
 
 
 def test_only_option_selects_exactly_the_named_sources() -> None:

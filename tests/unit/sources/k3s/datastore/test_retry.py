@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from drkit.sources.k3s.datastore.embedded import BUSY, NOT_HEALTHY
-from drkit.sources.k3s.datastore.source import ELECTION_SECONDS, SNAPSHOT_SECONDS, ServerFailures
+from drkit.sources.k3s.datastore.source import ELECTION_SECONDS, SNAPSHOT_SECONDS, K3sServerFailures
 
 
 @pytest.mark.parametrize(
@@ -18,4 +18,4 @@ from drkit.sources.k3s.datastore.source import ELECTION_SECONDS, SNAPSHOT_SECOND
 )
 def test_only_transient_failures_are_retried(stderr: str, seconds: float) -> None:
     """An election takes seconds and a k3s snapshot minutes, but a full disk stays full."""
-    assert ServerFailures(("s2: unreachable", stderr)).retry_seconds == seconds
+    assert K3sServerFailures(("s2: unreachable", stderr)).retry_seconds == seconds
