@@ -19,9 +19,7 @@ from drkit.service.monitor import prometheus
 from drkit.service.monitor.gauges import build_samples
 from drkit.service.status.assess import assess_status
 from drkit.service.status.facts import VaultFacts
-from drkit.service.status.model import (
-    ClusterStatus,
-)
+from drkit.service.status.run import StatusResult
 from drkit.vault.site import Site
 from tests.support.builders import NOON, point, source
 from tests.support.drill.example import passed
@@ -79,9 +77,9 @@ def test_metrics_use_a_short_lock_wait(tmp_path: Path, monkeypatch: pytest.Monke
     file.write_text("vaults: {databases: {url: vault, passphrase: {env: BORG}, lock_wait: 3600}}\n", encoding="utf-8")
     setups: list[Site] = []
 
-    def fake_status(setup: Site, _: object) -> tuple[ClusterStatus, None]:
+    def fake_status(setup: Site, _: object) -> StatusResult:
         setups.append(setup)
-        return sample_status(), None
+        return StatusResult(sample_status(), None)
 
     monkeypatch.setattr("drkit.service.status.run.read_status", fake_status)
     assert "drkit_status" in CliRunner().invoke(app, ["metrics", "--config", str(file)]).stdout
