@@ -1,10 +1,16 @@
-"""PostgreSQL's client programs, run inside a CloudNativePG pod."""
+"""PostgreSQL's client programs, run inside a CloudNativePG pod.
+
+The owner of a database is untrusted, and can *store* settings for all of its sessions with ``ALTER DATABASE … SET``,
+such as a role, a search path or a timeout. So each program overrides them with *start-up options* in ``PGOPTIONS``.
+
+The subclass ``PodDatabase`` adds ``pg_dump`` and ``pg_restore``.
+"""
 
 from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from dataclasses import dataclass, field, replace
 
@@ -22,7 +28,9 @@ SOCKET_DIRECTORY = "/controller/run"
 """Where the PostgreSQL server has its socket in a CloudNativePG pod."""
 _USER = "postgres"
 _MAINTENANCE_DATABASE = "postgres"
-_SAFE_OPTIONS = " ".join(f"-c {name}={value}" for name, value in {**SAFE_SETTINGS, "role": "none"}.items())
+
+_PROGRAM_SETTINGS = {**SAFE_SETTINGS, "role": "none"}
+_SESSION_SETTINGS = {name: value for name, value in _PROGRAM_SETTINGS.items() if name != "search_path"}
 _STORED_TIMEOUT = re.compile(r"terminating connection due to (idle-session|transaction) timeout")
 """The timeouts that start-up options can override only if the version of PostgreSQL is known."""
 
@@ -109,12 +117,12 @@ class PodClient:
 
     def _session_command(self, major: int) -> list[str]:
         """Return the psql command of a session, which uses UTF-8 whatever the database's encoding."""
-        argv = self._client_command("psql", *PSQL_ARGUMENTS, major=major, PGCLIENTENCODING="UTF8")
-
         # A session sets its time zone and search path with a statement. As start-up options, they would hide the
         # database's own values, which a backup records.
-        argv.remove("PGTZ=UTC")
-        return [word.replace("-c search_path= ", "") if word.startswith("PGOPTIONS=") else word for word in argv]
+        environment = self._environment(_SESSION_SETTINGS, major)
+        environment["PGCLIENTENCODING"] = "UTF8"
+
+        return _with_environment(environment, "psql", *PSQL_ARGUMENTS)
 
     def _execute(self, argv: Sequence[str], *, stdin: bool = False) -> AbstractContextManager[PodProcess]:
         return self.kube.execute(self.namespace, self.pod, CONTAINER, argv, stdin=stdin)
@@ -142,23 +150,34 @@ class PodClient:
             major: PostgreSQL's major version, which decides the stored settings that can be overridden.
             variables: further environment variables.
         """
-        options = f"{startup_options(major)} {options}"
+        environment = self._environment(_PROGRAM_SETTINGS, major, options)
+        environment["PGTZ"] = "UTC"  # makes dumps reproducible
+
+        return _with_environment(environment | variables, program, *arguments)
+
+    def _environment(self, settings: Mapping[str, str], major: int, further_options: str = "") -> dict[str, str]:
+        """Return the variables that connect a program to the database, with ``settings`` as start-up options."""
+        setting_options = " ".join(f"-c {name}={value}" for name, value in settings.items())
+        options = f"{setting_options} {startup_options(major)} {further_options}"
+
         environment = {
             "PGHOST": SOCKET_DIRECTORY,
             "PGUSER": _USER,
             "PGDATABASE": self.database,
             "PGAPPNAME": self.application,
-            # drkit matches English error messages. A fixed time zone makes dumps reproducible.
-            "PGOPTIONS": f"-c lc_messages=C {_SAFE_OPTIONS} {options}".strip(),
-            "PGTZ": "UTC",
+            # drkit matches English error messages.
+            "PGOPTIONS": f"-c lc_messages=C {options}".strip(),
             "LC_ALL": "C.UTF-8",
-            **variables,
         }
 
         if self.login:
             environment["PGUSER"] = self.login.user
             environment["PGHOST"] = "127.0.0.1"  # the socket admits only the superuser
-            environment["PGOPTIONS"] = f"{_SAFE_OPTIONS} {options}"  # only the superuser may set lc_messages
+            environment["PGOPTIONS"] = options  # only the superuser may set lc_messages
 
-        assignments = [f"{name}={value}" for name, value in environment.items()]
-        return ["env", *assignments, program, *arguments]
+        return environment
+
+
+def _with_environment(environment: Mapping[str, str], *argv: str) -> list[str]:
+    assignments = [f"{name}={value}" for name, value in environment.items()]
+    return ["env", *assignments, *argv]
