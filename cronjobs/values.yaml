@@ -11,7 +11,7 @@ kubernetes:
   secret_prefix: "drkit"
   # The namespaces in whose CloudNativePG pods drkit may run programs. `drkit init` adds those that it finds.
   database_namespaces: []
-  # Further TCP ports that the pods may connect to. `drkit init` adds those that only the secrets name.
+  # Further TCP ports that the pods may connect to. `drkit init` adds those of notifications and databases.
   ports: []
   # The namespace whose pods may scrape the metrics.
   monitoring_namespace: "monitoring"

@@ -45,7 +45,7 @@ def start_transfers(site: Site, sources: Sequence[Source], clock: Clock, reporte
     repository_names: dict[str, dict[str, str]] = {}
     for vault in vaults:
         in_vault = [source for source in linked if vault in source.vaults]
-        repository_names[vault] = transfers.name_repositories(vault, in_vault)
+        repository_names[vault] = transfers.register_repositories(vault, in_vault)
 
     with process.thread_pool(max(1, len(linked)), "transfer") as pool:
         for source in linked:
@@ -84,8 +84,8 @@ class Transfers:
         """Return the source that stands for each transfer that has ended so far, by ``(source name, vault)``."""
         return self._results.copy()
 
-    def name_repositories(self, vault: str, sources: Sequence[Source]) -> dict[str, str]:
-        """Return the name of each source's repository beside a vault, by source name.
+    def register_repositories(self, vault: str, sources: Sequence[Source]) -> dict[str, str]:
+        """Record the name of each source's repository beside a vault, and return these names by source name.
 
         If the vault cannot be used, the result is empty, and the transfers of these sources to it count as failed.
         """
@@ -96,6 +96,7 @@ class Transfers:
                 self._results[source.name, vault] = _failed(source, error)
             return {}
 
+        # No point names a repository whose first transfer was interrupted. Pruning and key rotation find it here.
         record = written_repositories(self._site.vaults[vault], self._site.slug)
         before = record.read()
         after = before | {repository: name for name, repository in repositories.items()}
@@ -115,7 +116,7 @@ class Transfers:
             return derive()
         except NoRepository:
             with self._site.lock_vaults([vault_name], "drkit backup", self._reporter):
-                if vault.create():
+                if vault.create():  # raises if this machine has used the vault before, so a loss is not hidden
                     self._reporter.note(f"vault {vault_name}: created the repository")
             return derive()
 
@@ -189,6 +190,7 @@ class Transfers:
 
     @contextmanager
     def _wait_for_turn(self, machine: str) -> Iterator[None]:
+        """Hold a turn on a machine, and one of all turns. The source calls this once it knows its machine."""
         # In this order, a transfer that waits for its machine holds no turn that another machine could use.
         with _acquired(self._turns_by_machine[machine]), _acquired(self._turns):
             yield

@@ -1,4 +1,8 @@
-"""``drkit drill``: list, run, baseline and revert."""
+"""``drkit drill``: list, run, baseline and revert.
+
+With the Helm chart, the history of drills is in the cluster. ``forward_command`` then runs the same command line there,
+and exits instead of returning.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +37,7 @@ if TYPE_CHECKING:
 
 
 VERDICT_EXIT_CODES = (20, 21, 22)
+"""The exit codes of the verdicts ``exceeded``, ``lost`` and ``invalid``."""
 
 
 def add_to(app: typer.Typer) -> None:

@@ -1,4 +1,9 @@
-"""``drkit kubernetes``: the image of the Helm chart, and the hidden commands that the chart's pods run."""
+"""``drkit kubernetes``: the image of the Helm chart, and the hidden commands that the chart's pods run.
+
+The Deployment runs ``serve``, and each CronJob runs ``job``. These pods share a state directory on one node. A drill
+may power that node off, so the job's first pod hands such drills over to a second pod on another node. That pod runs
+``away-drills``, and sends the result to ``finish-drills`` in the Deployment's pod.
+"""
 
 from __future__ import annotations
 

@@ -34,7 +34,7 @@ class KubernetesConfig(Model):
     database_namespaces: list[Label] = []
     """The namespaces in whose CloudNativePG pods drkit may run programs. ``drkit init`` adds those that it finds."""
     ports: list[Annotated[int, Field(ge=1, le=65535)]] = []
-    """Further TCP ports that the pods may connect to. ``drkit init`` adds those that only the secrets name."""
+    """Further TCP ports that the pods may connect to. ``drkit init`` adds those of notifications and databases."""
     monitoring_namespace: Label = "monitoring"
     """The namespace whose pods may scrape the metrics."""
     storage: Size = "10Gi"

@@ -129,6 +129,9 @@ def object_key(patch: ObjectPatch | ChartPatch) -> PatchedObject:
 def merge_patches(patches: Iterable[Patch]) -> list[Patch]:
     """Return one patch for each object.
 
+    One list in ``drkit.yaml`` cannot patch an object twice, but two lists can. For example, the user's ``patches`` are
+    followed by those for a fast failover.
+
     The fields of a later patch win, but ``create``, ``take_over`` and ``own`` stay as the first patch has them.
     Patches of charts are not merged: only the first is kept.
     """

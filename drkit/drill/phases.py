@@ -102,7 +102,8 @@ class DrillComponents:
 def run_phases(path: Path, begin: BeginEntry, components: DrillComponents, reporter: Reporter) -> None:
     """Run the drill that ``begin`` describes, and write its record to ``path``.
 
-    The faults are reverted and the record is closed even on errors.
+    The faults are reverted even on errors. The record gets its ``EndEntry`` unless an unexpected error is raised.
+    A cluster that does not reach the steady state gets no faults. That is recorded, and is not an error.
 
     Raises:
         Interrupted: a signal arrived. The message names any fault that could not be reverted.
@@ -176,7 +177,7 @@ class _PhaseRunner:
                     _check_can_continue(guard)
                     process.pause(_POLL_SECONDS)
             finally:
-                injector.stop()
+                injector.stop()  # reverts the faults that are still active
                 self.revert_failures = "; ".join(
                     f"NOT reverted: {failure}; wait for its timer or run drkit drill revert"
                     for failure in injector.revert_errors

@@ -74,7 +74,8 @@ def hetzner_token(config: Config, name: str) -> str:
     try:
         return secrets.fetch(token, section)
     except ConfigurationError as error:
-        if token.env == "HCLOUD_TOKEN":  # drkit init stores the value of this variable
+        # For MissingProviderToken, the user is advised to run drkit init, which stores the value of this variable.
+        if token.env == "HCLOUD_TOKEN":
             raise MissingProviderToken(error.message, error.hint) from error
         raise
 

@@ -6,6 +6,9 @@ The newest readable backup of a source is not the best one in these cases:
 - The backup is of a cluster that a restore has replaced, but that is still being backed up.
 - It comes from a locked copy, and the vault that cannot be read may have a newer one.
 - A newer backup existed, but is missing or unreadable.
+
+The catalog lists the points newest first, and a point's id starts with its time. A *recovered* point is in no vault:
+this restore has just built it from the archived WAL. Losses that the user has accepted are not reported.
 """
 
 from __future__ import annotations
@@ -47,7 +50,8 @@ def find_avoidable_losses(
     """Yield what speaks against restoring a source from the chosen point, with the other choice as the hint.
 
     Args:
-        anchor: the source whose point this one has to share, or its own name.
+        anchor: the source that a hint names in ``--take``. It is this source, unless that must come from the same
+            point as the one from which the cluster is rebuilt, such as the datastore.
         is_omitted: the restore leaves the source out, because later backups did not find it.
     """
     name = choice.source.name
@@ -65,12 +69,12 @@ def find_avoidable_losses(
     if is_omitted:
         return
 
-    if successor := _hidden_successor(catalog, choice):
+    if new_point := _last_backup_of_new_cluster(catalog, choice):
         yield Finding(
             subject=name,
-            message=f"{name} comes from the cluster that restore {successor.summary.restored_by} has replaced:"
+            message=f"{name} comes from the cluster that restore {new_point.summary.restored_by} has replaced:"
             " a machine with the old drkit.yaml still backs it up",
-            hint=f"for the new cluster's state of {_time(successor.id)}: {_take_option(anchor, successor)}",
+            hint=f"for the new cluster's state of {_time(new_point.id)}: {_take_option(anchor, new_point)}",
         )
 
     copy = catalog.replaced_by_copies.get(choice.source.vault)
@@ -101,11 +105,13 @@ def _reported_shrinkage(
 ) -> list[tuple[Point, Shrinkage]]:
     """Return each shrinkage that affects the choice, with the oldest point that reports it.
 
-    Only the first point after a loss reports it, so the points before the chosen one count too. For an omitted source,
+    Only the first point after a loss reports it, so points older than the chosen one count too. For an omitted source,
     the loss came after its last backup.
     """
     position = [point.id for point in catalog.points].index(choice.point.id)
-    points: Sequence[Point] = catalog.points[:position] if is_omitted else catalog.points[position:]
+    newer = catalog.points[:position]
+    chosen_and_older = catalog.points[position:]
+    points: Sequence[Point] = newer if is_omitted else chosen_and_older
 
     # A recovered point is the first of the catalog whatever its time, so later points may follow it.
     if at and (is_omitted or choice.point.recovered):
@@ -115,12 +121,12 @@ def _reported_shrinkage(
     for point in points:
         for loss in point.shrinkage:
             if loss.source == choice.source.name:
-                reports[loss.last_good] = (point, loss)
+                reports[loss.last_good] = (point, loss)  # an older report replaces a newer one
 
     return list(reports.values())
 
 
-def _hidden_successor(catalog: Catalog, choice: SelectedSource) -> Point | None:
+def _last_backup_of_new_cluster(catalog: Catalog, choice: SelectedSource) -> Point | None:
     """Return the new cluster's last backup of a source, if the chosen one is later but comes from the old cluster."""
     earlier = [point for point in regular_points(catalog.points) if point.created <= choice.point.created]
     superseded = {point.id for point in superseded_points(earlier)}
@@ -142,7 +148,7 @@ def _newest_unreadable(catalog: Catalog, request: RestoreRequest, choice: Select
     """Return the id of a later point that had, or may have had, a complete backup of the source; empty if none."""
     name = choice.source.name
 
-    # The source's archive is missing, or the entire point is.
+    # The source's archive is missing although it was neither pruned nor given up, or the entire point is missing.
     ids = {point.id for point in catalog.points if name in point.missing_sources and name in dict(point.unexplained)}
     ids |= {point.id for point in catalog.missing if any(entry.name == name for entry in point.complete_sources)}
 

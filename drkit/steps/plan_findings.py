@@ -17,8 +17,9 @@ class PlanCode(StrEnum):
     LOSS = auto()
     """The plan leaves data behind. It is shown, but runs only with ``--allow-data-loss``."""
     CHOICE = auto()
-    """A way to lose less that concerns no single loss."""
+    """Advice on how to lose less, such as to use ``--at``. It is shown before the hints of the ``LOSS`` findings."""
     WARNING = auto()
+    """A problem that does not stop the restore, and also appears in its report."""
     RISK = auto()
     """A warning that matters only before the restore, and stays out of its report."""
     NOTE = auto()

@@ -43,7 +43,7 @@ class CopyVerification:
     now: datetime
 
     def check_versions(self) -> Sequence[CopyIndex]:
-        """Check that each version that should still be locked exists, and return the intact indexes."""
+        """Check that each version that should still be locked exists, and return the intact indexes, oldest first."""
         copy = self.copy
 
         # With ignore_after, indexes that this machine has stored may be hidden on purpose.

@@ -1,4 +1,8 @@
-"""Run programs on a node over SSH, and open tunnels through it."""
+"""Run programs on a node over SSH, and open tunnels through it.
+
+Each program runs under the *watcher* of ``base.py``, a shell script that kills it when drkit closes its stdin or loses
+the connection. If no exit status arrives, the status is *lost*: drkit cannot know whether the program has finished.
+"""
 
 from __future__ import annotations
 
@@ -225,7 +229,7 @@ def forward_port(connection: SshConnection, target: tuple[str, int], *, private:
         thread.start()
 
         try:
-            connection.attach(listener)
+            connection.attach(listener)  # shuts the listener down when the connection closes
             yield port
         finally:
             with suppress(OSError):

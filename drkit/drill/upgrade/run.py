@@ -103,7 +103,7 @@ def rehearse_upgrade(site: Site, request: UpgradeRequest, reporter: Reporter) ->
             "HCLOUD_TOKEN=… drkit init adds one",
         )
 
-    effects = _read_production_objects(site, request.restore, reporter)
+    effects = _prepare_object_comparison(site, request.restore, reporter)
 
     # A version can be checked before any machine costs money. A binary reports its version only on a node.
     if isinstance(request.k3s, str):
@@ -123,8 +123,8 @@ def _refuse_confirmation(consequence: str) -> None:
     raise PreflightFailed(f"a rehearsal must change nothing that exists, but {consequence}")
 
 
-def _read_production_objects(site: Site, request: RestoreRequest, reporter: Reporter) -> UpgradeEffects:
-    """Read the Kubernetes objects from the backup that the restore will use."""
+def _prepare_object_comparison(site: Site, request: RestoreRequest, reporter: Reporter) -> UpgradeEffects:
+    """Start the comparison with production's Kubernetes objects, from the backup that the restore will use."""
     for planned in preview_restore(site, request, reporter).sources:
         if planned.source == Manifests.name:
             point = site.read_catalog().find(planned.point)
@@ -164,6 +164,7 @@ def _remove_machines(site: Site, request: UpgradeRequest, reporter: Reporter) ->
     try:
         process.allow_spawning()  # the machines must go even after an interruption
         with reporter.task("removing the servers"):
+            # The time of expiry distinguishes this rehearsal from others on the target.
             stop_rehearsals(site, target, reporter, expiring=request.restore.expires)
     except DrkitError as error:
         # Warn at once, because a rehearsal that has failed gives no report.
@@ -191,7 +192,8 @@ class _Rehearsal:
 
         with self.reporter.task("recording the state before the upgrade"):
             self._stage_k3s()
-            manifests = self._isolate_manifests(findings)
+            manifests, left_out = self._isolate_manifests()
+            findings += left_out
             findings += self.effects.repeat_edits(api)
 
             # This waits for the cluster to settle after the edits, so it precedes the recording.
@@ -226,19 +228,20 @@ class _Rehearsal:
             version = stage_release(node, release, mirror)
             require_upgrade(version, self.effects.k3s_versions)
 
-    def _isolate_manifests(self, findings: list[Finding]) -> list[Object]:
-        """Return the objects in a form that cannot affect production. Add a finding for each that has no such form."""
+    def _isolate_manifests(self) -> tuple[list[Object], list[Finding]]:
+        """Return the objects in a form that cannot affect production, and a finding for each that has no such form."""
         expires = self.restored.request.expires
         labels = naming.mark_created(self.restored.restore, expires=format_timestamp(expires) if expires else "")
 
         isolated = []
+        left_out = []
         for obj in self.request.objects:
             if admitted := self.effects.isolate(obj, labels):
                 isolated.append(admitted)
             else:
-                findings.append(_left_out(f"{obj['kind']} {fields.name(obj)} could affect production"))
+                left_out.append(_left_out(f"{obj['kind']} {fields.name(obj)} could affect production"))
 
-        return isolated
+        return isolated, left_out
 
     def _upgrade(self, manifests: Sequence[Object]) -> Iterator[Finding]:
         """Upgrade one node at a time, k3s servers first, then apply the objects. Yield the first failure and stop."""

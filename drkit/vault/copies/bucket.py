@@ -161,7 +161,7 @@ class LockedBucket:
         return ObjectVersion(key, version, len(content))
 
     def get(self, item: ObjectVersion) -> bytes:
-        """Return a version's content. An interrupted download continues where it stopped."""
+        """Return a version's content, unverified. An interrupted download continues where it stopped."""
         content = bytearray()
         retry(partial(self._download_rest, item, content), self._backoff_for, progress=lambda: len(content))
         return bytes(content)

@@ -1,7 +1,12 @@
 """Restoring a server's roles.
 
-In a server that the restore has created, every role becomes what it was, also one that the operator has created first.
-In a server that is in use, an existing role is not redefined, and the report says how it differs.
+The backup has the roles as a *globals script*, the output of ``pg_dumpall --globals-only``. Missing roles are created
+from it. What happens to an existing role depends on the PostgreSQL server:
+
+- If the restore has created the server, the CloudNativePG operator may have created some roles first. They get the
+  attributes, settings and groups of the backup, but keep a password that they already have.
+- If the server is in use, the role is not redefined, and a warning says how it differs from the backup. It does join
+  those of its former groups that the restore creates.
 """
 
 from __future__ import annotations
@@ -19,6 +24,8 @@ from drkit.sources.postgres.restore.target_database import maintenance_session, 
 
 _ATTEMPTS = 3
 _WITH_PASSWORD = "select rolname from pg_catalog.pg_authid where rolpassword is not null"  # noqa: S105 - a query
+
+# Returns rows of (role, fact, value), such as ("app", "attribute canlogin", "true") or ("app", "group staff", "").
 # A role can give its settings any size and any bytes, so only their checksums are read.
 _FACTS = """
 select rolname, 'attribute ' || substr(key, 4), value
@@ -38,11 +45,11 @@ class _DefinedRoles(NamedTuple):
 def missing_roles(destination: RestoreDestination, needed: Iterable[str]) -> set[str]:
     """Return the needed roles that do not exist on the server."""
 
-    def step(server: DatabaseServer, _: int) -> set[str]:
+    def attempt(server: DatabaseServer, _: int) -> set[str]:
         with maintenance_session(server) as session:
             return set(needed) - _list_roles(session)
 
-    return retry_on_failover(destination, step)
+    return retry_on_failover(destination, attempt)
 
 
 def create_roles(
@@ -60,11 +67,11 @@ def create_roles(
         only: the roles to create, or None for all.
         on_refusal: receives each refused statement. Without it, one refusal fails the step and no role is created.
         warn: receives a message for each existing role that has joined a group, or differs from the backup.
-        is_new: this restore has created the server. An existing role then keeps only its password.
+        is_new: this restore has created the server. All existing roles are then redefined, whatever ``only`` says.
     """
     names = None if only is None else set(only)
 
-    def step(server: DatabaseServer, _: int) -> tuple[_DefinedRoles, list[str]]:
+    def attempt(server: DatabaseServer, _: int) -> tuple[_DefinedRoles, list[str]]:
         with maintenance_session(server) as session:
             differences = [] if is_new else _describe_differences(session, script, names)
 
@@ -76,7 +83,7 @@ def create_roles(
 
         return defined, differences
 
-    defined, differences = retry_on_failover(destination, step)
+    defined, differences = retry_on_failover(destination, attempt)
 
     if not is_new:
         for warning in (*roles.describe_joined_groups(defined.executed), *differences):
@@ -98,13 +105,13 @@ def _define_roles(session: SqlSession, script: str, only: set[str] | None, *, is
     reasons: dict[str, str] = {}
 
     for _ in range(_ATTEMPTS):
-        session.execute("rollback and chain")
+        session.execute("rollback and chain")  # discards the previous attempt, and begins a new transaction
 
         existing = _list_roles(session)
         statements = roles.missing_role_statements(script, existing, only)
         if is_new:
             with_password = {name for (name,) in session.execute(_WITH_PASSWORD)}
-            statements += roles.existing_role_statements(script, existing, existing, keep_passwords=with_password)
+            statements += roles.existing_role_statements(script, existing, names=existing, keep_passwords=with_password)
 
         reasons = _try_statements(session, statements)
         if not reasons:
@@ -145,6 +152,8 @@ def _try_statements(session: SqlSession, statements: Iterable[str]) -> dict[str,
     reasons = {}
     for statement in statements:
         session.execute("savepoint statement")
+
+        # PostgreSQL accepts a missing library in session_preload_libraries, and then refuses the role's logins.
         libraries = roles.preloaded_libraries(statement)
         guarded = system_catalog.if_libraries_load(libraries, statement) if libraries else statement
 

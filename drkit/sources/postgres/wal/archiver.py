@@ -4,6 +4,12 @@ A *stream* is one PostgreSQL server with its standbys. ``pg_receivewal`` writes 
 all the time. For each *batch*, the archiver takes a *mark*, which ties the server's time to a position in the WAL. It
 waits for the WAL up to that position, and stores both. WAL that was received without a break forms a *chain*.
 
+A *position*, or LSN, is a byte offset in the WAL, and a *segment* is one of its files. Between marks, *heartbeats* read
+the server's position, to show until when nothing was committed. A recovery starts from a base backup, whose *window* is
+the period that the stored WAL lets it reach. ``docs/design/wal.md`` has the design.
+
+The service runs ``archiver_loops``. ``WalArchiver`` stores the batches, and ``back_up_stream`` the base backups.
+
 Invariants:
 
 - One process at a time owns a stream's spool. Other commands request a batch from it through ``archive_now``.
@@ -54,14 +60,18 @@ BATCH_SECONDS = 45.0
 """Leaves time for the upload within a recovery point objective of one minute."""
 IDLE_BATCHES = 3
 """While nothing commits, only one in this many batches is stored, because Borg writes its list of archives for each."""
+
 _STALL_SECONDS = 300.0
 _CONFIRM_SECONDS = 10.0
+"""How long to wait for the slot to show that a mark's WAL has arrived, or that its previous client has left."""
 _REQUEST_SECONDS = 3600
+"""How long a command waits for the batch that it has requested from the spool's owner."""
 _RETRY_SECONDS = 5.0
 _POLL_SECONDS = 0.2
 _IDLE_POLL_SECONDS = 0.5
 _POD_HEARTBEAT_SECONDS = 3.0
 """No restore reads the spool of a pod, so frequent heartbeats would only cost a percent of a core."""
+
 _MIN_FREE_BYTES = 512 * 1024**2
 _SEGMENT_REMOVED = re.compile(r"(?<![/\"0-9A-F])[0-9A-F]{24}(?![.\"0-9A-F])")
 """Matches "requested WAL segment 000000010000000000000003 has already been removed" in any language.
@@ -70,10 +80,12 @@ It looks for the bare name of a segment, because other messages quote file names
 BASE_INTERVAL = timedelta(hours=23)
 """Less than a day, so that the same scheduled run takes the base backup each day."""
 _FULL_INTERVAL = timedelta(days=7)
+"""How long incremental base backups may build on the same full one."""
 _BASE_POLL_SECONDS = 1.0
 _BASE_RETRY_SECONDS = 120.0
 _MAX_MANIFEST_BYTES = 256 * 1024**2
 _SUMMARIZE_WAL_QUERY = "select from pg_settings where name = 'summarize_wal' and setting = 'on'"
+"""Returns a row if the server writes the WAL summaries that an incremental base backup needs."""
 
 _log = logging.getLogger(__name__)
 
@@ -118,6 +130,8 @@ def _batch_loop(archive: WalArchive, stream: WalStream) -> NoReturn:
 def _base_backup_loop(archive: WalArchive, stream: WalStream) -> NoReturn:
     """Take a base backup as soon as a gap, a failover or a lost slot has left the new WAL without one."""
     spool = WalSpool(archive, stream.name)
+
+    # The chain, the timeline and the count of lost slots that are known to have a base backup.
     covered_state: tuple[str, int, int] | None = None
 
     while True:
@@ -270,6 +284,7 @@ class WalArchiver:
             if even_if_idle or receiver.must_store or receiver.idle_batches >= IDLE_BATCHES:
                 return self._store(receiver)
         except (SourceFailed, PreflightFailed):
+            # This includes SourceInterrupted, WalDiverged and SlotDropped, but not an unreachable vault.
             self.close()
             self.spool.drain()
             raise
@@ -294,10 +309,11 @@ class WalArchiver:
         last = receiver.newest
 
         with primary.session() as session:
-            primary.drop_slot_if_unsafe(session)
+            primary.drop_slot_if_unsafe(session)  # the slot must not be able to fill the server's disk
 
             mark = primary.mark(session)
-            if mark.identity != last.identity or mark.successor > last.successor:
+            another_host_was_promoted = mark.successor > last.successor
+            if mark.identity != last.identity or another_host_was_promoted:
                 raise SourceFailed(f"{self._stream.name}: another server has become the primary", transient=True)
 
             # Heartbeats count on from one reading of the server's clock. A restart gives them a fresh one.
@@ -327,6 +343,7 @@ class WalArchiver:
         arrived = [pending for pending in receiver.pending if pending.mark.lsn < receiver.position]
 
         try:
+            # The spool leaves out the marks whose WAL has not arrived.
             receiver.chain.store(thin_marks(pending.mark for pending in receiver.pending))
         except WalDiverged:
             self._diverged_chain = receiver.chain.name
@@ -452,6 +469,8 @@ class WalArchiver:
         if chain.name == self._chain_with_gap:
             return None, mark
 
+        # Without a slot, the server may have run with wal_level = minimal, and no recovery gets past that. So the
+        # marks count each loss, and only a base backup with the same count is relied on.
         # After a failover, a missing slot is normal: a standby does not inherit it.
         lost_slots = last.lost_slots
         if not acknowledged and mark.timeline == last.timeline:
@@ -479,7 +498,8 @@ def resume_segment(stored: StoredSegments, last: WalMark, current: WalMark, ackn
     fork = current.fork_from(last.timeline)
 
     if fork is not None:
-        # drkit may have received WAL that never reached the standby that was promoted.
+        # A failover has left the chain's timeline at the position ``fork``. drkit may have received WAL beyond it,
+        # which never reached the promoted standby. A fork at 0 has no byte before it, and is ignored.
         position = min(end, fork or end) - 1
     elif end > current.lsn:
         return None
@@ -608,7 +628,8 @@ def _leads_to(window: RecoveryWindow, chain: str, mark: WalMark) -> bool:
     if not is_same_timeline or window.marks[-1].lsn < mark.lsn:
         return False
 
-    if window.base.start.lost_slots != mark.lost_slots:
+    slot_was_lost_since = window.base.start.lost_slots != mark.lost_slots
+    if slot_was_lost_since:
         return False
 
     # If a failover has discarded stored WAL, the WAL before it could not be compared with the new primary's.
@@ -694,4 +715,4 @@ def _forward_tar(
         program.abort()  # it would block on its output
         raise
 
-    return {}
+    return {}  # background_stream expects the stream's metadata, and there is none
