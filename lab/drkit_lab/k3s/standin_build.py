@@ -37,6 +37,7 @@ _GO_CANDIDATES = ("go", "/usr/local/go/bin/go", "/usr/lib/go/bin/go")
 _BUILD_SECONDS = 3600.0
 _WAIT_SECONDS = 3600.0
 _PROGRESS_SECONDS = 60.0
+
 _STANDIN = Path(__file__).with_name("standin")
 UNITS = Path(__file__).with_name("units")
 """The systemd units for both the stand-in and the real k3s."""
@@ -48,12 +49,16 @@ _GO_DOCKERFILE = """\
 FROM {base}
 RUN apt-get update && apt-get install --yes --no-install-recommends golang-go ca-certificates && apt-get clean
 """
+
 _LIBRARY = Path("usr/local/lib/k3s-standin")
 PRELOAD_ARGV = ("env", f"PYTHONPATH=/{_LIBRARY}", "python3", "-m", "k3s_standin.preload")
+"""The command that unpacks the image archives in a node's container; see ``standin/preload.py``."""
 _NODE_ETCD = Path("/opt/etcd/usr/bin")
 """Where the node's Dockerfile unpacks etcd."""
+
 _GO_SETTINGS = {"CGO_ENABLED": "0", "GOTOOLCHAIN": "auto", "GOFLAGS": "", "GOGC": "off", "GOMEMLIMIT": "768MiB"}
 """Build static programs, fetch a newer Go if a module needs one, and trade memory for compile time."""
+
 _LAUNCHER = """\
 #!/usr/bin/python3
 # drkit's stand-in for k3s.
@@ -134,58 +139,6 @@ KINE_MODULE = GoModule(
 """Needed only for the datastores SQLite and PostgreSQL."""
 
 
-def render_go_mod(module: GoModule) -> str:
-    """Return a go.mod with the direct requirements. Go resolves the rest, and go.sum pins them."""
-    lines = [f"module drkit.lab/{module.name}", "", f"go {module.go}", ""]
-    lines += [f"require {path} v{version}" for path, version in module.requires]
-    return "\n".join(lines) + "\n"
-
-
-def build_command(module: GoModule, go: str) -> list[str]:
-    """Return the command that builds the programs into ``out/`` when it is run in the module's directory."""
-    variables = [f"-X {name}={value}" for name, value in module.variables]
-    flags = " ".join(["-s", "-w", *variables])
-    return [
-        *(go, "build", "-trimpath", "-buildvcs=false", "-ldflags", flags),
-        "-mod=mod",  # go.mod names only the direct requirements
-        "-gcflags=all=-l -dwarf=false",  # compile time matters more here than inlining and debug information
-        *("-o", "out/", *module.packages),
-    ]
-
-
-def module_digest(module: GoModule) -> str:
-    """Return a digest of all inputs of a module's build."""
-    content = hashlib.sha256()
-    content.update(render_go_mod(module).encode())
-    content.update("\0".join(build_command(module, "go")).encode())
-    for path in sorted(filter(Path.is_file, module.source.rglob("*"))):
-        content.update(bytes(path.relative_to(module.source)) + b"\0" + path.read_bytes() + b"\0")
-    return content.hexdigest()[:16]
-
-
-def is_supported_go(version_line: str) -> bool:
-    """Return whether the output of ``go version`` shows at least ``MIN_GO_VERSION``."""
-    for word in version_line.split():
-        if word.startswith("go1."):
-            numbers = word[2:].split(".")
-            digits = "".join(letter for letter in numbers[1] if letter.isdigit())
-            return (int(numbers[0]), int(digits or 0)) >= MIN_GO_VERSION
-    return False
-
-
-def find_go() -> str | None:
-    """Return the path of a recent enough Go toolchain, or None."""
-    for candidate in _GO_CANDIDATES:
-        path = shutil.which(candidate)
-        if path is None:
-            continue
-        with suppress(process.DeadlineExceeded, OSError):
-            version = process.run([path, "version"], deadline=20.0, env=_go_environment()).stdout.decode()
-            if is_supported_go(version):
-                return path
-    return None
-
-
 def compile_module(
     module: GoModule, report: Callable[[str], None], base_image: Callable[[], str] | None = None
 ) -> dict[str, Path]:
@@ -196,25 +149,95 @@ def compile_module(
         base_image: returns a Debian trixie image to build in. It is called only if this machine has no recent Go.
 
     Raises:
-        PreflightFailed: no Go toolchain is available, or the build failed.
+        PreflightFailed: no Go toolchain is available, the build failed, or another process's build takes too long.
     """
     programs = {name: _program_cache() / f"{name}-{module_digest(module)}" for name in module.programs}
+
     with exclusive_lock(
         f"lab-go-{module.name}", f"building {module.name}", _WAIT_SECONDS, _lock_timeout_error, report, cache_dir()
     ):
         if all(path.exists() for path in programs.values()):
             return programs
+
         report(f"compiling {', '.join(programs)}; this takes minutes, and the result is cached")
         with workspace(_program_cache()) as directory:
             source = directory / "source"
             shutil.copytree(module.source, source)
             (source / "go.mod").write_text(render_go_mod(module), encoding="utf-8")
             (source / "out").mkdir()
-            _run_build(module, _prepare_build(module, source, report, base_image), source, report)
-            for name, path in programs.items():
-                (source / "out" / name).replace(path)
+
+            argv = _prepare_build(module, source, report, base_image)
+            _run_build(module, argv, source, report)
+
+            for name, cached_path in programs.items():
+                (source / "out" / name).replace(cached_path)
+
         report(f"compiled {', '.join(programs)}")
+
     return programs
+
+
+def render_go_mod(module: GoModule) -> str:
+    """Return a go.mod with the direct requirements. Go resolves the rest, and go.sum pins them."""
+    lines = [f"module drkit.lab/{module.name}", "", f"go {module.go}", ""]
+    lines += [f"require {path} v{version}" for path, version in module.requires]
+    return "\n".join(lines) + "\n"
+
+
+def build_command(module: GoModule, go: str) -> list[str]:
+    """Return the command that builds the programs into ``out/`` when it is run in the module's directory."""
+    variables = [f"-X {name}={value}" for name, value in module.variables]
+    linker_flags = " ".join(["-s", "-w", *variables])
+
+    return [
+        go,
+        "build",
+        "-trimpath",
+        "-buildvcs=false",
+        *("-ldflags", linker_flags),
+        "-mod=mod",  # go.mod names only the direct requirements
+        "-gcflags=all=-l -dwarf=false",  # compile time matters more here than inlining and debug information
+        *("-o", "out/"),
+        *module.packages,
+    ]
+
+
+def module_digest(module: GoModule) -> str:
+    """Return a digest of all inputs of a module's build."""
+    content = hashlib.sha256()
+    content.update(render_go_mod(module).encode())
+    content.update("\0".join(build_command(module, "go")).encode())
+
+    for path in sorted(filter(Path.is_file, module.source.rglob("*"))):
+        content.update(bytes(path.relative_to(module.source)) + b"\0" + path.read_bytes() + b"\0")
+
+    return content.hexdigest()[:16]
+
+
+def is_supported_go(version_line: str) -> bool:
+    """Return whether a line such as ``go version go1.24.0 linux/amd64`` shows at least ``MIN_GO_VERSION``."""
+    for word in version_line.split():
+        if word.startswith("go1."):
+            major, minor, *_ = word.removeprefix("go").split(".")
+            minor_digits = "".join(character for character in minor if character.isdigit())
+            return (int(major), int(minor_digits or 0)) >= MIN_GO_VERSION
+
+    return False
+
+
+def find_go() -> str | None:
+    """Return the path of a recent enough Go toolchain, or None."""
+    for candidate in _GO_CANDIDATES:
+        path = shutil.which(candidate)
+        if path is None:
+            continue
+
+        with suppress(process.DeadlineExceeded, OSError):
+            version = process.run([path, "version"], deadline=20.0, env=_go_environment()).stdout.decode()
+            if is_supported_go(version):
+                return path
+
+    return None
 
 
 def _program_cache() -> Path:
@@ -230,24 +253,28 @@ def _lock_timeout_error(holder: str) -> PreflightFailed:
 def _prepare_build(
     module: GoModule, source: Path, report: Callable[[str], None], base_image: Callable[[], str] | None
 ) -> list[str]:
+    """Return the command that compiles ``source``. If this machine has no recent Go, first build an image with it."""
     go = find_go()
     if go is not None:
         return build_command(module, go)
+
     if base_image is None:
+        major, minor = MIN_GO_VERSION
         raise PreflightFailed(
-            f"Go {MIN_GO_VERSION[0]}.{MIN_GO_VERSION[1]} or newer not found",
+            f"Go {major}.{minor} or newer not found",
             "install Go, or install Docker so that the lab can build in a container",
         )
+
     report("the compiler runs in a container, so Go need not be installed")
     _build_go_image(base_image())
-    # Share the host's CA bundle, which may include a corporate proxy's CA.
-    ca_mount = [f"--volume={_CA_BUNDLE}:{_CA_BUNDLE}:ro"] if _CA_BUNDLE.exists() else []
-    return [
-        *("docker", "run", "--rm", f"--label={_LABEL}", "--network=host"),
-        *(f"--volume={source}:/source", "--workdir=/source", *ca_mount),
-        *(f"--env={name}" for name in (*_GO_SETTINGS, *_proxy_variables())),
-        *(_GO_IMAGE, *build_command(module, "go")),
-    ]
+
+    options = ["--rm", f"--label={_LABEL}", "--network=host", f"--volume={source}:/source", "--workdir=/source"]
+    if _CA_BUNDLE.exists():
+        # This machine's CA bundle may include a corporate proxy's CA.
+        options.append(f"--volume={_CA_BUNDLE}:{_CA_BUNDLE}:ro")
+    options += [f"--env={name}" for name in (*_GO_SETTINGS, *_proxy_variables())]
+
+    return ["docker", "run", *options, _GO_IMAGE, *build_command(module, "go")]
 
 
 def _build_go_image(base: str) -> None:
@@ -257,6 +284,7 @@ def _build_go_image(base: str) -> None:
         env={**process.clean_environment(), "DOCKER_BUILDKIT": "0"},
         stdin=_GO_DOCKERFILE.format(base=base).encode(),
     )
+
     if result.status != 0:
         raise PreflightFailed(
             f"docker build failed: {process.tail(result.stderr)}",
@@ -267,11 +295,13 @@ def _build_go_image(base: str) -> None:
 def _run_build(module: GoModule, argv: list[str], source: Path, report: Callable[[str], None]) -> None:
     child = process.spawn(argv, env=_go_environment(), cwd=str(source), stdout=subprocess.DEVNULL)
     stderr = process.TailReader(cast("IO[bytes]", child.stderr))
+
     try:
         for elapsed in _wait_with_progress(child.poll):
             report(f"still compiling {', '.join(module.programs)}: {elapsed:.0f} s")
     finally:
         process.stop(child)
+
     if child.returncode != 0:
         raise PreflightFailed(
             f"building {module.name} failed: {process.tail(stderr.text())}",
@@ -283,11 +313,13 @@ def _wait_with_progress(poll: Callable[[], int | None]) -> Iterator[float]:
     """Yield the elapsed seconds periodically until the child exits or the build times out."""
     started = time.monotonic()
     reported_at = started
+
     while poll() is None:
         time.sleep(0.2)
         now = time.monotonic()
         if now - started > _BUILD_SECONDS:
             return
+
         if now - reported_at > _PROGRESS_SECONDS:
             reported_at = now
             yield now - started
@@ -306,6 +338,7 @@ def _go_environment() -> dict[str, str]:
 def packaged_images(addons: Mapping[str, Path]) -> tuple[image_recipes.StaticImage, ...]:
     """Return the images that every lab cluster needs."""
     pause = addons["pause"]
+
     return (
         image_recipes.StaticImage(
             f"{IMAGE_PREFIX}/pause:1",
@@ -349,32 +382,46 @@ def write_kubernetes(root: Path) -> None:
 
 
 def write_addons(addons: Mapping[str, Path], root: Path) -> None:
-    """Write the network policy controller and the add-ons' images below ``root``."""
+    """Write the network policy controller and the add-ons' images below ``root``.
+
+    Args:
+        addons: the result of ``compile_module`` for ``ADDONS_MODULE``.
+    """
     write_programs({"kube-router": addons["kube-router"]}, root)
+
     (root / _LIBRARY / "images").mkdir()
     for image in packaged_images(addons):
-        name = image.name.rpartition("/")[2].replace(":", "-")
-        image_recipes.write_image_archive(image, root / _LIBRARY / f"images/{name}.tar", platform.machine())
+        _, _, name_and_tag = image.name.rpartition("/")
+        archive = root / _LIBRARY / "images" / f"{name_and_tag.replace(':', '-')}.tar"
+        image_recipes.write_image_archive(image, archive, platform.machine())
 
 
 def write_node_files(root: Path) -> None:
     """Write the stand-in's own code, the ``k3s`` command and its units below ``root``."""
-    library = root / _LIBRARY
-    for directory in (root / "usr/local/bin", root / "etc/systemd/system"):
+    command_directory = root / "usr/local/bin"
+    unit_directory = root / "etc/systemd/system"
+    for directory in (command_directory, unit_directory):
         directory.mkdir(parents=True, exist_ok=True)
-    shutil.copytree(_STANDIN, library / "k3s_standin", dirs_exist_ok=True, ignore=shutil.ignore_patterns("__pycache__"))
-    entry = root / "usr/local/bin/k3s"
-    entry.write_text(render_launcher(), encoding="utf-8")
-    entry.chmod(0o755)
-    kubectl = root / "usr/local/bin/kubectl"
+
+    package = root / _LIBRARY / "k3s_standin"
+    shutil.copytree(_STANDIN, package, dirs_exist_ok=True, ignore=shutil.ignore_patterns("__pycache__"))
+
+    launcher = command_directory / "k3s"
+    launcher.write_text(render_launcher(), encoding="utf-8")
+    launcher.chmod(0o755)
+
+    kubectl = command_directory / "kubectl"
     kubectl.unlink(missing_ok=True)
     kubectl.symlink_to("k3s")
+
     for unit in UNITS.iterdir():
-        shutil.copyfile(unit, root / "etc/systemd/system" / unit.name)
+        shutil.copyfile(unit, unit_directory / unit.name)
 
 
 def files_digest() -> str:
     """Return a digest of the files that ``write_node_files`` writes."""
-    sources = sorted(path for directory in (_STANDIN, UNITS) for path in directory.rglob("*") if path.suffix != ".pyc")
-    parts = [f"{path.name}:{path.read_text(encoding='utf-8')}" for path in sources if path.is_file()]
+    paths = sorted([*_STANDIN.rglob("*"), *UNITS.rglob("*")])
+    sources = [path for path in paths if path.suffix != ".pyc" and path.is_file()]
+
+    parts = [f"{path.name}:{path.read_text(encoding='utf-8')}" for path in sources]
     return hashlib.sha256("\0".join([*parts, _LAUNCHER]).encode()).hexdigest()[:16]

@@ -12,6 +12,9 @@ the rest of drkit. It identifies itself in ``k3s --version`` and in its log. Dif
 - The components are separate processes. As in k3s, all of them stop when one exits.
 - There are two releases, like ``+k3s1`` and ``+k3s2``. They differ only in the packaged CoreDNS manifest, and the
   ``k3s`` launcher selects one.
+
+Start reading at ``startup.py``. As in k3s, a *server* is the k3s that runs the control plane, and an *agent* is one
+that only runs pods. The *supervisor* is the API through which a server admits other nodes.
 """
 
 import os

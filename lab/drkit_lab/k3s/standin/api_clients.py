@@ -39,12 +39,16 @@ class NodeApiError(Exception):
 
 
 class NodeApiClient:
-    """An API client that uses a client certificate. Failed requests raise ``NodeApiError``."""
+    """A Kubernetes client that logs in with ``<stem>.crt`` and ``<stem>.key``, and trusts the CA in ``authority``.
+
+    Failed requests raise ``NodeApiError``.
+    """
 
     def __init__(self, server: str, authority: Path, stem: Path) -> None:
         parts = urlsplit(server)
         self._host = parts.hostname or ""
         self._port = parts.port or 443
+
         self._context = ssl.create_default_context(cafile=str(authority))
         self._context.load_cert_chain(f"{stem}.crt", f"{stem}.key")
 
@@ -95,26 +99,25 @@ class NodeApiClient:
         return document
 
     def _send(self, method: str, path: str, body: dict[str, Any] | None, content_type: str) -> bytes:
+        payload = None if body is None else json.dumps(body)
+        headers = {"Content-Type": content_type, "Accept": _JSON, "User-Agent": _USER_AGENT}
+
         connection = http.client.HTTPSConnection(
             self._host, self._port, timeout=_API_TIMEOUT_SECONDS, context=self._context
         )
         try:
-            connection.request(
-                method,
-                path,
-                None if body is None else json.dumps(body),
-                {"Content-Type": content_type, "Accept": _JSON, "User-Agent": _USER_AGENT},
-            )
+            connection.request(method, path, payload, headers)
             response = connection.getresponse()
             content = response.read()
         except (OSError, http.client.HTTPException) as error:
             raise NodeApiError(f"the API server at {self._host}:{self._port} is unreachable: {error}") from error
         finally:
             connection.close()
+
         if response.status >= http.client.BAD_REQUEST:
-            raise NodeApiError(
-                f"{method} {path}: {response.status} {content.decode(errors='replace')[:300]}", response.status
-            )
+            reason = content.decode(errors="replace")[:300]
+            raise NodeApiError(f"{method} {path}: {response.status} {reason}", response.status)
+
         return content
 
 
@@ -144,21 +147,25 @@ def parse_token(text: str) -> JoinToken:
         FatalError: the token is empty or malformed.
     """
     text = text.strip()
-    if text.startswith(_TOKEN_PREFIX) and "::" in text:
-        digest, _, rest = text[len(_TOKEN_PREFIX) :].partition("::")
-        user, separator, password = rest.partition(":")
-        if separator and password and len(digest) == _HASH_DIGITS:
-            return JoinToken(password, user, digest)
+    if not text:
+        raise FatalError("failed to normalize token; it is empty")
+
+    is_full_token = text.startswith(_TOKEN_PREFIX) and "::" in text
+    if not is_full_token:
+        return JoinToken(password=text)
+
+    digest, _, credentials = text.removeprefix(_TOKEN_PREFIX).partition("::")
+    user, _, password = credentials.partition(":")
+    if not password or len(digest) != _HASH_DIGITS:
         raise FatalError(
             "failed to normalize token; must be in format K10<CA-HASH>::<USERNAME>:<PASSWORD> or <PASSWORD>"
         )
-    if not text:
-        raise FatalError("failed to normalize token; it is empty")
-    return JoinToken(text)
+
+    return JoinToken(password=password, user=user, ca_hash=digest)
 
 
 def check_ca_hash(token: JoinToken, certificate: bytes) -> None:
-    """Raise ``FatalError`` if a CA certificate does not match the token's hash."""
+    """Raise ``FatalError`` if a CA certificate does not match the token's hash. A bare password accepts any CA."""
     if token.ca_hash and token.ca_hash != ca_hash(certificate):
         raise FatalError(f"token CA hash does not match the Cluster CA certificate hash: {token.ca_hash}")
 
@@ -180,6 +187,7 @@ def supervisor_address(server: str) -> tuple[str, int]:
     parts = urlsplit(server)
     if parts.scheme != "https" or not parts.hostname:
         raise FatalError(f"invalid server URL {server}: it must begin with https://")
+
     return parts.hostname, SUPERVISOR_PORT
 
 
@@ -195,7 +203,9 @@ class SupervisorClient:
     user: str
     password: str
     authority: bytes
+    """The CA's certificate, as PEM."""
     timeout: float = _SUPERVISOR_TIMEOUT_SECONDS
+    """The seconds to wait for a response once the connection is open."""
 
     def get(self, path: str) -> Any:
         """Send a GET request and parse the JSON response."""
@@ -208,15 +218,11 @@ class SupervisorClient:
         context = ssl.create_default_context(cadata=self.authority.decode())
         # The host may be a load balancer, so verify only the CA.
         context.check_hostname = False
+        connection = http.client.HTTPSConnection(self.host, self.port, timeout=_CONNECT_SECONDS, context=context)
+
         credentials = base64.b64encode(f"{self.user}:{self.password}".encode()).decode()
-        return _exchange(
-            http.client.HTTPSConnection(self.host, self.port, timeout=_CONNECT_SECONDS, context=context),
-            method,
-            path,
-            body,
-            {"Authorization": f"Basic {credentials}", **(headers or {})},
-            timeout=self.timeout,
-        )
+        all_headers = {"Authorization": f"Basic {credentials}", **(headers or {})}
+        return _exchange(connection, method, path, body, all_headers, timeout=self.timeout)
 
 
 def connect_supervisor(server: str, token: str, user: str) -> SupervisorClient:
@@ -230,19 +236,17 @@ def connect_supervisor(server: str, token: str, user: str) -> SupervisorClient:
         FatalError: the CA does not match the token, or the token or URL is malformed.
     """
     host, port = supervisor_address(server)
-    parsed = parse_token(token)
+    join_token = parse_token(token)
+
     unverified = ssl.create_default_context()
     unverified.check_hostname = False
     unverified.verify_mode = ssl.CERT_NONE  # the fetched CA is checked against the token below
-    authority = _exchange(
-        http.client.HTTPSConnection(host, port, timeout=_CONNECT_SECONDS, context=unverified),
-        "GET",
-        "/cacerts",
-        None,
-        {},
-    )
-    check_ca_hash(parsed, authority)
-    return SupervisorClient(host, port, parsed.user or user, parsed.password, authority)
+    connection = http.client.HTTPSConnection(host, port, timeout=_CONNECT_SECONDS, context=unverified)
+
+    authority = _exchange(connection, "GET", "/cacerts", body=None, headers={})
+    check_ca_hash(join_token, authority)
+
+    return SupervisorClient(host, port, user=join_token.user or user, password=join_token.password, authority=authority)
 
 
 def _exchange(
@@ -254,6 +258,9 @@ def _exchange(
     *,
     timeout: float = _SUPERVISOR_TIMEOUT_SECONDS,
 ) -> bytes:
+    """Send one request to a supervisor, close the connection, and return the response body."""
+    url = f"https://{connection.host}:{connection.port}{path}"
+
     try:
         connection.connect()
         connection.sock.settimeout(timeout)
@@ -261,12 +268,14 @@ def _exchange(
         response = connection.getresponse()
         content = response.read()
     except (OSError, http.client.HTTPException) as error:
-        raise SupervisorUnavailable(f"https://{connection.host}:{connection.port}{path}: {error}") from error
+        raise SupervisorUnavailable(f"{url}: {error}") from error
     finally:
         connection.close()
+
     if response.status == http.client.OK:
         return content
+
     text = content.decode(errors="replace").strip()
     if response.status in {http.client.UNAUTHORIZED, http.client.FORBIDDEN}:
         raise SupervisorRejected(text)
-    raise SupervisorUnavailable(f"https://{connection.host}:{connection.port}{path}: {response.status} {text}")
+    raise SupervisorUnavailable(f"{url}: {response.status} {text}")

@@ -25,7 +25,7 @@ from .log import FatalError
 PREFIX = "/bootstrap/"
 DIFFERENT_TOKEN = "bootstrap data already found and encrypted with different token"  # noqa: S105 - a message
 CLOCK_SKEW = 3
-"""Seconds by which a file may be newer than the datastore's copy, as k3s allows."""
+"""A file on disk counts as newer than the stored one only if it is at least this many seconds ahead, as in k3s."""
 
 _ITERATIONS = 4096
 _KEY_BYTES = 32
@@ -61,6 +61,7 @@ class BootstrapFile:
 
 
 Bundle = dict[str, BootstrapFile]
+"""The bootstrap files, by their names in ``FILES``."""
 
 
 def storage_key(password: str) -> str:
@@ -69,7 +70,7 @@ def storage_key(password: str) -> str:
 
 
 def encrypt(password: str, plain: bytes) -> str:
-    """Encrypt ``plain`` with the token's password."""
+    """Encrypt ``plain`` with the token's password, and return ``<salt>:<base64 of nonce and ciphertext>``."""
     salt = secrets.token_hex(8)
     nonce = os.urandom(_NONCE_BYTES)
     ciphertext = AESGCM(_derive_key(password, salt)).encrypt(nonce, plain, None)
@@ -83,9 +84,12 @@ def decrypt(password: str, ciphertext: str) -> bytes:
         FatalError: the password is wrong, or the data is damaged.
     """
     salt, _, body = ciphertext.partition(":")
+
     try:
         raw = base64.b64decode(body, validate=True)
-        return AESGCM(_derive_key(password, salt)).decrypt(raw[:_NONCE_BYTES], raw[_NONCE_BYTES:], None)
+        nonce = raw[:_NONCE_BYTES]
+        encrypted = raw[_NONCE_BYTES:]
+        return AESGCM(_derive_key(password, salt)).decrypt(nonce, encrypted, None)
     except (InvalidTag, binascii.Error, ValueError) as error:
         raise FatalError("failed to decrypt bootstrap data: cipher: message authentication failed") from error
 
@@ -102,64 +106,72 @@ def select_key(keys: Sequence[str], password: str) -> str | None:
     """
     if not keys:
         return None
+
     expected = storage_key(password)
     if expected not in keys:
         raise FatalError(DIFFERENT_TOKEN)
+
     return expected
 
 
 def dump(bundle: Bundle) -> bytes:
     """Serialize a bundle as JSON."""
-    return json.dumps(
-        {
-            name: {
-                "Timestamp": datetime.fromtimestamp(file.mtime, UTC).isoformat(),
-                "Content": base64.b64encode(file.content).decode(),
-            }
-            for name, file in bundle.items()
+    document: dict[str, dict[str, str]] = {}
+    for name, file in bundle.items():
+        document[name] = {
+            "Timestamp": datetime.fromtimestamp(file.mtime, UTC).isoformat(),
+            "Content": base64.b64encode(file.content).decode(),
         }
-    ).encode()
+
+    return json.dumps(document).encode()
 
 
 def load(text: bytes) -> Bundle:
-    """Parse the result of ``dump``."""
-    return {
-        name: BootstrapFile(
-            base64.b64decode(entry["Content"]),
-            int(datetime.fromisoformat(entry["Timestamp"]).timestamp()),
-        )
-        for name, entry in json.loads(text).items()
-        if name in FILES
-    }
+    """Parse the result of ``dump``, and leave out files with unknown names."""
+    bundle: Bundle = {}
+    for name, entry in json.loads(text).items():
+        if name in FILES:
+            content = base64.b64decode(entry["Content"])
+            modified_at = datetime.fromisoformat(entry["Timestamp"])
+            bundle[name] = BootstrapFile(content, int(modified_at.timestamp()))
+
+    return bundle
 
 
-def read_from_disk(server: Path) -> Bundle:
-    """Read the bootstrap files that exist below ``server``."""
-    paths = {name: server / relative for name, relative in FILES.items()}
-    return {
-        name: BootstrapFile(path.read_bytes(), int(path.stat().st_mtime))
-        for name, path in paths.items()
-        if path.is_file()
-    }
+def read_from_disk(server_directory: Path) -> Bundle:
+    """Read those bootstrap files that exist."""
+    bundle: Bundle = {}
+    for name, relative_path in FILES.items():
+        path = server_directory / relative_path
+        if path.is_file():
+            bundle[name] = BootstrapFile(path.read_bytes(), int(path.stat().st_mtime))
+
+    return bundle
 
 
-def write_to_disk(bundle: Bundle, server: Path) -> None:
-    """Write the bootstrap files below ``server`` with mode 0600 and their stored modification times."""
+def write_to_disk(bundle: Bundle, server_directory: Path) -> None:
+    """Write the bootstrap files with mode 0600 and their stored modification times."""
     for name, file in bundle.items():
-        path = server / FILES[name]
+        path = server_directory / FILES[name]
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+
         path.write_bytes(file.content)
         path.chmod(0o600)
         os.utime(path, (file.mtime, file.mtime))
 
 
 def newer_on_disk(disk: Mapping[str, BootstrapFile], stored: Mapping[str, BootstrapFile]) -> list[str]:
-    """Return the files that differ from the datastore's copy and are newer. k3s will not overwrite them."""
-    return [
-        name
-        for name, file in stored.items()
-        if name in disk and disk[name].content != file.content and disk[name].mtime - file.mtime >= CLOCK_SKEW
-    ]
+    """Return the names of the files that differ from the stored ones and are newer. k3s will not overwrite them."""
+    names = []
+    for name, stored_file in stored.items():
+        disk_file = disk.get(name)
+        if disk_file is None or disk_file.content == stored_file.content:
+            continue
+
+        if disk_file.mtime - stored_file.mtime >= CLOCK_SKEW:
+            names.append(name)
+
+    return names
 
 
 def differs(disk: Mapping[str, BootstrapFile], stored: Mapping[str, BootstrapFile]) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from . import paths, pki
 from .settings import StandInSettings
@@ -16,14 +16,14 @@ SUPERVISOR_PORT = 9345
 """Where joining nodes fetch their certificates. k3s multiplexes this on 6443; RKE2 uses this port."""
 BALANCER_PORT = 6444
 """Where an agent's components reach the API servers, on loopback, as in k3s."""
-EMBEDDED_ETCD_FILES = (
-    f"{paths.TLS}/etcd/server-ca.crt",
-    f"{paths.TLS}/etcd/client.crt",
-    f"{paths.TLS}/etcd/client.key",
-)
 
 _INSTANCE_LABELS = ("node.kubernetes.io/instance-type=k3s", "beta.kubernetes.io/instance-type=k3s")
-
+_AUTHORITY_BY_SIGNER = {
+    "kube-apiserver-client": "client-ca",
+    "kubelet-client": "client-ca",
+    "kubelet-serving": "server-ca",
+    "legacy-unknown": "server-ca",
+}
 
 _CONTAINERD = """\
 # Written by drkit's stand-in for k3s at each start.
@@ -48,6 +48,21 @@ state = "/run/containerd"
 """
 
 
+class EtcdClientFiles(NamedTuple):
+    """The paths of the files with which a client connects to etcd over TLS."""
+
+    authority: str
+    certificate: str
+    key: str
+
+
+EMBEDDED_ETCD_FILES = EtcdClientFiles(
+    authority=f"{paths.TLS}/etcd/server-ca.crt",
+    certificate=f"{paths.TLS}/etcd/client.crt",
+    key=f"{paths.TLS}/etcd/client.key",
+)
+
+
 @dataclass(frozen=True)
 class EtcdStartup:
     """The identity and initial cluster that an etcd member starts with."""
@@ -55,20 +70,29 @@ class EtcdStartup:
     name: str
     address: str
     initial_cluster: str
+    """The members as ``name=peer URL``, separated by commas."""
     _: KW_ONLY
     new_cluster: bool
 
 
 def override_args(arguments: Sequence[str], extra: Sequence[str]) -> list[str]:
     """Add the user's ``name=value`` arguments, replacing defaults with the same name."""
-    overridden = {item.removeprefix("--").partition("=")[0] for item in extra}
-    defaults = [item for item in arguments if item.removeprefix("--").partition("=")[0] not in overridden]
-    return [*defaults, *(f"--{item.removeprefix('--')}" for item in extra)]
+    overridden = {_option_name(argument) for argument in extra}
+    defaults = [argument for argument in arguments if _option_name(argument) not in overridden]
+    overrides = [f"--{argument.removeprefix('--')}" for argument in extra]
+
+    return [*defaults, *overrides]
+
+
+def _option_name(argument: str) -> str:
+    name, _, _ = argument.removeprefix("--").partition("=")
+    return name
 
 
 def etcd_args(member: EtcdStartup, extra: Sequence[str] = ()) -> list[str]:
     """Return the arguments of an etcd member with TLS on all its ports."""
     tls = paths.TLS / "etcd"
+
     return override_args(
         [
             f"--name={member.name}",
@@ -97,26 +121,29 @@ def etcd_args(member: EtcdStartup, extra: Sequence[str] = ()) -> list[str]:
     )
 
 
-def etcd_client_files(settings: StandInSettings) -> tuple[str, str, str]:
+def etcd_client_files(settings: StandInSettings) -> EtcdClientFiles:
     """Return the CA, the certificate and the key with which this server connects to etcd."""
     if settings.has_external_etcd:
-        return settings.datastore_cafile, settings.datastore_certfile, settings.datastore_keyfile
+        return EtcdClientFiles(settings.datastore_cafile, settings.datastore_certfile, settings.datastore_keyfile)
     return EMBEDDED_ETCD_FILES
 
 
 def api_server_args(settings: StandInSettings, address: str, datastore: str) -> list[str]:
     """Return the arguments of kube-apiserver; ``datastore`` is the address of etcd or kine."""
+    storage_args = [f"--etcd-servers={datastore}"]
+    if datastore.startswith("https:"):
+        authority, certificate, key = etcd_client_files(settings)
+        storage_args += [f"--etcd-cafile={authority}", f"--etcd-certfile={certificate}", f"--etcd-keyfile={key}"]
+    if settings.secrets_encryption:
+        storage_args.append(f"--encryption-provider-config={pki.ENCRYPTION_CONFIG}")
+
     tls = paths.TLS
-    files = zip(("cafile", "certfile", "keyfile"), etcd_client_files(settings), strict=True)
-    etcd_tls = [f"--etcd-{name}={path}" for name, path in files] if datastore.startswith("https:") else []
     return override_args(
         [
             f"--advertise-address={settings.advertise_address or address}",
             "--bind-address=0.0.0.0",
             f"--secure-port={API_PORT}",
-            f"--etcd-servers={datastore}",
-            *etcd_tls,
-            *([f"--encryption-provider-config={pki.ENCRYPTION_CONFIG}"] if settings.secrets_encryption else []),
+            *storage_args,
             f"--service-cluster-ip-range={settings.service_cidr}",
             "--service-node-port-range=30000-32767",
             "--allow-privileged=true",
@@ -150,19 +177,11 @@ def api_server_args(settings: StandInSettings, address: str, datastore: str) -> 
 def controller_manager_args(settings: StandInSettings, *, leader_elect: bool) -> list[str]:
     """Return the arguments of kube-controller-manager."""
     tls = paths.TLS
-    signing = [
-        argument
-        for signer, authority in (
-            ("kube-apiserver-client", "client-ca"),
-            ("kubelet-client", "client-ca"),
-            ("kubelet-serving", "server-ca"),
-            ("legacy-unknown", "server-ca"),
-        )
-        for argument in (
-            f"--cluster-signing-{signer}-cert-file={tls}/{authority}.crt",
-            f"--cluster-signing-{signer}-key-file={tls}/{authority}.key",
-        )
-    ]
+    signing_args = []
+    for signer, authority in _AUTHORITY_BY_SIGNER.items():
+        signing_args.append(f"--cluster-signing-{signer}-cert-file={tls}/{authority}.crt")
+        signing_args.append(f"--cluster-signing-{signer}-key-file={tls}/{authority}.key")
+
     return override_args(
         [
             f"--kubeconfig={paths.CRED}/controller.kubeconfig",
@@ -177,7 +196,7 @@ def controller_manager_args(settings: StandInSettings, *, leader_elect: bool) ->
             "--use-service-account-credentials=true",
             "--bind-address=127.0.0.1",
             "--profiling=false",
-            *signing,
+            *signing_args,
         ],
         settings.kube_controller_manager_arg,
     )
@@ -200,20 +219,21 @@ def scheduler_args(settings: StandInSettings, *, leader_elect: bool) -> list[str
 
 def kubelet_args(settings: StandInSettings, name: str, address: str) -> list[str]:
     """Return the kubelet's arguments. Most of its settings are in its configuration file."""
-    return override_args(
-        [
-            f"--config={paths.AGENT_ETC}/kubelet.json",
-            f"--config-dir={paths.KUBELET_DROP_INS}",
-            f"--kubeconfig={paths.AGENT}/kubelet.kubeconfig",
-            f"--hostname-override={name}",
-            f"--node-ip={address}",
-            f"--root-dir={paths.KUBELET_STATE}",
-            f"--provider-id=k3s://{name}",
-            f"--node-labels={','.join((*_INSTANCE_LABELS, *settings.node_label))}",
-            *([f"--register-with-taints={','.join(settings.node_taint)}"] if settings.node_taint else []),
-        ],
-        settings.kubelet_arg,
-    )
+    labels = (*_INSTANCE_LABELS, *settings.node_label)
+    arguments = [
+        f"--config={paths.AGENT_ETC}/kubelet.json",
+        f"--config-dir={paths.KUBELET_DROP_INS}",
+        f"--kubeconfig={paths.AGENT}/kubelet.kubeconfig",
+        f"--hostname-override={name}",
+        f"--node-ip={address}",
+        f"--root-dir={paths.KUBELET_STATE}",
+        f"--provider-id=k3s://{name}",
+        f"--node-labels={','.join(labels)}",
+    ]
+    if settings.node_taint:
+        arguments.append(f"--register-with-taints={','.join(settings.node_taint)}")
+
+    return override_args(arguments, settings.kubelet_arg)
 
 
 def kube_proxy_args(settings: StandInSettings, name: str) -> list[str]:
@@ -278,10 +298,12 @@ def pod_routes(nodes: Sequence[Mapping[str, Any]], own_name: str) -> dict[str, s
         pod_cidr = node["spec"].get("podCIDR")
         if node["metadata"]["name"] == own_name or not pod_cidr:
             continue
+
         for entry in node.get("status", {}).get("addresses", []):
             if entry["type"] == "InternalIP":
                 gateways[pod_cidr] = entry["address"]
                 break
+
     return gateways
 
 
@@ -292,12 +314,16 @@ def cgroup_driver(mounts: str) -> str:
     kubernetes.io/docs/setup/production-environment/container-runtimes). On v1, the controllers' hierarchies can be
     written directly, because systemd manages only those that it mounts.
     """
-    kinds = {path: kind for _, path, kind, *_ in (line.split() for line in mounts.splitlines())}
-    return "systemd" if kinds.get("/sys/fs/cgroup") == "cgroup2" else "cgroupfs"
+    file_systems: dict[str, str] = {}
+    for line in mounts.splitlines():
+        _device, mount_point, file_system, *_ = line.split()
+        file_systems[mount_point] = file_system
+
+    return "systemd" if file_systems.get("/sys/fs/cgroup") == "cgroup2" else "cgroupfs"
 
 
 def kubelet_configuration(settings: StandInSettings, resolv_conf: str, driver: str) -> dict[str, Any]:
-    """Return a kubelet configuration for a node that runs in a container and shares the host's kernel."""
+    """Return a kubelet configuration for a node that is a container, and so has no kernel of its own."""
     return {
         "apiVersion": "kubelet.config.k8s.io/v1beta1",
         "kind": "KubeletConfiguration",

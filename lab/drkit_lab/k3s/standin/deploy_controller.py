@@ -20,34 +20,41 @@ PACKAGED = {"rolebindings": "rolebindings.yaml", "coredns": "coredns.yaml", "loc
 
 _ADDONS = "/apis/k3s.cattle.io/v1/namespaces/kube-system/addons"
 _APPLY = ("apply", "--server-side", "--force-conflicts", "--field-manager=deploy@k3s", "--validate=false", "-f")
-"""Validation would download the OpenAPI documents, which takes longer than the rest."""
+"""The arguments of kubectl. Validation is off: downloading the OpenAPI documents takes longer than applying."""
 _SUFFIXES = (".yaml", ".yml", ".json")
 
 
 def render_manifest(text: str, settings: StandInSettings, resolvers: Iterable[str]) -> str:
     """Fill in a packaged manifest. Without a name server that pods can reach, CoreDNS forwards nothing."""
     upstreams = " ".join(resolvers)
-    forward = f"        forward . {upstreams}" if upstreams else ""
-    rendered = text.replace("@DOMAIN@", settings.cluster_domain).replace("@CLUSTER_DNS@", settings.cluster_dns)
-    rendered = rendered.replace("@VERSION@", VERSION)
-    return rendered.replace("    @FORWARD@\n", f"{forward}\n" if forward else "")
+    forward_line = f"        forward . {upstreams}\n" if upstreams else ""
+
+    return (
+        text.replace("@DOMAIN@", settings.cluster_domain)
+        .replace("@CLUSTER_DNS@", settings.cluster_dns)
+        .replace("@VERSION@", VERSION)
+        .replace("    @FORWARD@\n", forward_line)
+    )
 
 
 def write_packaged(settings: StandInSettings, resolvers: Iterable[str]) -> list[Path]:
     """Write the enabled packaged manifests to ``server/manifests``. Return the disabled ones to remove."""
     paths.MANIFESTS.mkdir(mode=0o700, parents=True, exist_ok=True)
+    nameservers = list(resolvers)
+
     disabled = []
-    names = list(resolvers)
     for name, file in PACKAGED.items():
         path = paths.MANIFESTS / file
         if name in settings.disable:
             if path.exists():
                 disabled.append(path)
             continue
-        text = render_manifest(read_packaged(file), settings, names)
+
+        text = render_manifest(read_packaged(file), settings, nameservers)
         if not path.exists() or path.read_text() != text:
             path.write_text(text)
             path.chmod(0o600)
+
     return disabled
 
 
@@ -58,9 +65,10 @@ def read_packaged(file: str) -> str:
 
 def select_manifests(files: Iterable[str]) -> list[str]:
     """Return the manifests to deploy. A ``.skip`` file applies to its base name in every directory, as in k3s."""
-    names = {path: path.rpartition("/")[2] for path in files}
-    present = set(names.values())
-    return sorted(path for path, name in names.items() if name.endswith(_SUFFIXES) and f"{name}.skip" not in present)
+    name_by_path = {path: path.rpartition("/")[2] for path in files}
+    skipped = {name.removesuffix(".skip") for name in name_by_path.values() if name.endswith(".skip")}
+
+    return sorted(path for path, name in name_by_path.items() if name.endswith(_SUFFIXES) and name not in skipped)
 
 
 class Deployer:
@@ -72,8 +80,9 @@ class Deployer:
 
     def __init__(self, kube: NodeApiClient) -> None:
         self._kube = kube
-        self._failed: dict[str, str] = {}
-        self._deployed: set[str] = set()
+        self._last_errors: dict[Path, str] = {}
+        self._deployed: set[Path] = set()
+        """The manifests that have been applied since k3s started."""
 
     def install_crd(self) -> None:
         """Install the Addon CRD, or raise ``FatalError``."""
@@ -93,40 +102,45 @@ class Deployer:
         Raises:
             NodeApiError: an API request failed.
         """
-        names = select_manifests(str(path) for path in paths.MANIFESTS.rglob("*") if path.is_file())
+        files = [str(path) for path in paths.MANIFESTS.rglob("*") if path.is_file()]
+        manifests = [Path(file) for file in select_manifests(files)]
+
         # The role bindings come first, because no node becomes Ready without them.
-        for name in sorted(names, key=lambda name: name != str(paths.MANIFESTS / PACKAGED["rolebindings"])):
-            path = paths.MANIFESTS / name
+        role_bindings = paths.MANIFESTS / PACKAGED["rolebindings"]
+        manifests.sort(key=lambda manifest: manifest != role_bindings)
+
+        for path in manifests:
             checksum = hashlib.sha256(path.read_bytes()).hexdigest()
             addon = self._kube.get(f"{_ADDONS}/{_addon_name(path)}")
-            if name in self._deployed and addon is not None and addon["spec"].get("checksum") == checksum:
-                continue
-            self._deploy(path, checksum, addon_exists=addon is not None)
+
+            is_up_to_date = path in self._deployed and addon is not None and addon["spec"].get("checksum") == checksum
+            if not is_up_to_date:
+                self._deploy(path, checksum, addon_exists=addon is not None)
 
     def _deploy(self, path: Path, checksum: str, *, addon_exists: bool) -> None:
         try:
             _kubectl([*_APPLY, str(path)])
         except FatalError as error:
             # Retry in every pass, because a missing CRD may arrive later. Log each error once.
-            if self._failed.get(str(path)) != str(error):
+            if self._last_errors.get(path) != str(error):
                 log.error(f"Failed to process config: failed to process {path}: {error}")
-                self._failed[str(path)] = str(error)
+                self._last_errors[path] = str(error)
             return
+
         log.info(f"Applied manifest {path}")
-        self._deployed.add(str(path))
+        self._deployed.add(path)
+
         spec = {"source": str(path), "checksum": checksum}
         if addon_exists:
             self._kube.patch(f"{_ADDONS}/{_addon_name(path)}", {"spec": spec})
         else:
-            self._kube.create(
-                _ADDONS,
-                {
-                    "apiVersion": "k3s.cattle.io/v1",
-                    "kind": "Addon",
-                    "metadata": {"name": _addon_name(path), "namespace": "kube-system"},
-                    "spec": spec,
-                },
-            )
+            addon = {
+                "apiVersion": "k3s.cattle.io/v1",
+                "kind": "Addon",
+                "metadata": {"name": _addon_name(path), "namespace": "kube-system"},
+                "spec": spec,
+            }
+            self._kube.create(_ADDONS, addon)
 
 
 def _addon_name(path: Path) -> str:
@@ -144,6 +158,7 @@ def node_hosts(nodes: Iterable[dict[str, Any]]) -> str:
         addresses = {entry["type"]: entry["address"] for entry in node.get("status", {}).get("addresses", [])}
         if "InternalIP" in addresses:
             lines.append(f"{addresses['InternalIP']} {node['metadata']['name']}")
+
     return "".join(f"{line}\n" for line in sorted(lines))
 
 

@@ -13,14 +13,16 @@ from typing import Any
 
 from . import bootstrap, log, paths
 from .api_clients import NodeApiClient
-from .components import EMBEDDED_ETCD_FILES, ETCD_CLIENT_PORT
+from .components import EMBEDDED_ETCD_FILES, ETCD_CLIENT_PORT, EtcdClientFiles
 from .log import FatalError
 from .processes import run
 
 _TIMEOUT_SECONDS = 20.0
 
 MEMBER_ANNOTATION = "etcd.k3s.cattle.io/node-name"
+"""Records on a Node the name of its etcd member."""
 FINALIZER = "wrangler.cattle.io/managed-etcd-controller"
+"""Keeps a deleted Node until its etcd member has been removed."""
 
 
 @dataclass(frozen=True)
@@ -28,15 +30,19 @@ class EtcdPeer:
     """A member of an etcd cluster; ``name`` is empty until it has started for the first time."""
 
     id: str
+    """Hexadecimal, as etcdctl expects it."""
     name: str
     peer: str
+    """The URL at which the other members reach this one."""
     _: KW_ONLY
     learner: bool
+    """Whether the member receives data but does not vote yet."""
 
     @property
     def node(self) -> str:
         """The node's name, which is the member's name without its random suffix."""
-        return self.name.rpartition("-")[0]
+        node, _, _suffix = self.name.rpartition("-")
+        return node
 
 
 @dataclass(frozen=True)
@@ -44,20 +50,16 @@ class EtcdctlClient:
     """A client for endpoints that are separated by commas. HTTPS uses the CA, certificate and key in ``files``."""
 
     endpoint: str
-    files: tuple[str, str, str] = EMBEDDED_ETCD_FILES
+    files: EtcdClientFiles = EMBEDDED_ETCD_FILES
 
     def _etcdctl(
         self, *arguments: str, stdin: str | None = None, seconds: float = _TIMEOUT_SECONDS, command_timeout: str = "10s"
     ) -> str:
-        files = zip(("cacert", "cert", "key"), self.files, strict=True)
-        tls_args = [f"--{name}={path}" for name, path in files] if self.endpoint.startswith("https:") else []
-        argv = [
-            paths.program("etcdctl"),
-            f"--endpoints={self.endpoint}",
-            *tls_args,
-            f"--command-timeout={command_timeout}",
-            *arguments,
-        ]
+        argv = [paths.program("etcdctl"), f"--endpoints={self.endpoint}"]
+        if self.endpoint.startswith("https:"):
+            argv += [f"--cacert={self.files.authority}", f"--cert={self.files.certificate}", f"--key={self.files.key}"]
+        argv += [f"--command-timeout={command_timeout}", *arguments]
+
         return run(argv, stdin, seconds)
 
     def is_healthy(self) -> bool:
@@ -70,10 +72,10 @@ class EtcdctlClient:
         return True
 
     def _bundles(self, command_timeout: str = "10s") -> dict[str, str]:
-        response = json.loads(
-            self._etcdctl("get", bootstrap.PREFIX, "--prefix", "--write-out=json", command_timeout=command_timeout)
-        )
-        entries = response.get("kvs", [])
+        """Return the encrypted bootstrap data of all tokens, by datastore key."""
+        output = self._etcdctl("get", bootstrap.PREFIX, "--prefix", "--write-out=json", command_timeout=command_timeout)
+
+        entries = json.loads(output).get("kvs", [])
         return {_decode_base64(entry["key"]): _decode_base64(entry.get("value", "")) for entry in entries}
 
     def load_bundle(self, password: str) -> bootstrap.Bundle | None:
@@ -84,22 +86,27 @@ class EtcdctlClient:
         """
         bundles = self._bundles()
         key = bootstrap.select_key(list(bundles), password)
-        return None if key is None else bootstrap.load(bootstrap.decrypt(password, bundles[key]))
+        if key is None:
+            return None
+
+        return bootstrap.load(bootstrap.decrypt(password, bundles[key]))
 
     def save_bundle(self, password: str, bundle: bootstrap.Bundle) -> None:
         """Store the bootstrap data, unless another server already has."""
         key = json.dumps(bootstrap.storage_key(password))
         value = json.dumps(bootstrap.encrypt(password, bootstrap.dump(bundle)))
-        # kine supports only this form of a create transaction.
+
+        # The modification revision of a missing key is 0. kine supports only this form of a create transaction.
         self._etcdctl("txn", stdin=f'mod({key}) = "0"\n\nput {key} {value}\n\n\n')
 
     def members(self) -> list[EtcdPeer]:
         response: dict[str, Any] = json.loads(self._etcdctl("member", "list", "--write-out=json"))
+
         return [
             EtcdPeer(
-                f"{entry['ID']:x}",
-                entry.get("name", ""),
-                entry["peerURLs"][0],
+                id=f"{entry['ID']:x}",
+                name=entry.get("name", ""),
+                peer=entry["peerURLs"][0],
                 learner=entry.get("isLearner", False),
             )
             for entry in response["members"]
@@ -120,7 +127,7 @@ class EtcdctlClient:
         self._etcdctl("member", "update", member_id, f"--peer-urls={peer}")
 
     def save_snapshot(self, path: str) -> None:
-        """Write a consistent copy to ``path``."""
+        """Write a consistent snapshot of the database to ``path``."""
         self._etcdctl("snapshot", "save", path, seconds=600.0)
 
 
@@ -131,8 +138,10 @@ def local_etcd() -> EtcdctlClient:
 
 def initial_cluster(members: Sequence[EtcdPeer], name: str, peer: str) -> str:
     """Return ``--initial-cluster`` for a joining member: all started members and itself."""
-    started = {member.peer: member.name for member in members if member.name}
-    return ",".join(f"{member_name}={url}" for url, member_name in {**started, peer: name}.items())
+    name_by_url = {member.peer: member.name for member in members if member.name}
+    name_by_url[peer] = name
+
+    return ",".join(f"{member_name}={url}" for url, member_name in name_by_url.items())
 
 
 def _decode_base64(encoded: str) -> str:
@@ -155,15 +164,19 @@ def reconcile_finalizer(kube: NodeApiClient, store: EtcdctlClient, metadata: dic
     """
     finalizers = metadata.get("finalizers", [])
     deleted = "deletionTimestamp" in metadata
+
     if not deleted and FINALIZER not in finalizers:
         finalizers = [*finalizers, FINALIZER]
     elif deleted and FINALIZER in finalizers:
+        member_name = metadata.get("annotations", {}).get(MEMBER_ANNOTATION)
         for member in store.members():
-            if member.name == metadata.get("annotations", {}).get(MEMBER_ANNOTATION):
+            if member.name == member_name:
                 log.info(f"Removing etcd member {member.name} from cluster")
                 store.remove(member.id)
+
         finalizers = [name for name in finalizers if name != FINALIZER]
     else:
         return
+
     patch = {"finalizers": finalizers, "resourceVersion": metadata["resourceVersion"]}
     kube.patch(f"/api/v1/nodes/{metadata['name']}", {"metadata": patch})

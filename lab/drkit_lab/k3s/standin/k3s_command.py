@@ -26,6 +26,15 @@ commands:
   etcdctl          etcdctl with this server's certificates
 """
 
+_SNAPSHOT_OPTIONS = {
+    "--name": "name",
+    "--snapshot-name": "name",
+    "-o": "output",
+    "--output": "output",
+    "--snapshot-retention": "snapshot-retention",
+}
+"""The options that only ``etcd-snapshot`` has: each spelling, and the option that it stands for."""
+
 
 def main() -> int:
     """Run the command line and return the exit status: 0, or 1 after a fatal message."""
@@ -40,17 +49,18 @@ def main() -> int:
 
 
 def _dispatch(arguments: Sequence[str]) -> int:
+    """Run a command and return its exit status. ``kubectl`` never arrives here: the launcher runs it directly."""
     if not arguments or arguments[0] in {"-h", "--help", "help"}:
         sys.stdout.write(_USAGE)
         return 0
+
     command, *rest = arguments
     if command in {"-v", "--version", "version"}:
         sys.stdout.write(version_text() + "\n")
-    elif command in {"server", "agent"}:
-        config = _with_token_file(_load_settings(rest))
-        for key in config.skipped:
-            log.warning(f"Unknown flag --{key} found in config.yaml, skipping")
-        (startup.run_server if command == "server" else startup.run_agent)(config)
+    elif command == "server":
+        startup.run_server(_load_startup_settings(rest))
+    elif command == "agent":
+        startup.run_agent(_load_startup_settings(rest))
     elif command == "etcd-snapshot":
         _run_snapshot_command(rest)
     elif command == "ctr":
@@ -61,24 +71,36 @@ def _dispatch(arguments: Sequence[str]) -> int:
         return subprocess.call([paths.program("etcdctl"), "--endpoints=https://127.0.0.1:2379", *tls_args, *rest])
     else:
         raise FatalError(f"no command {command!r} in drkit's stand-in for k3s")
+
     return 0
+
+
+def _load_startup_settings(arguments: Sequence[str]) -> settings.StandInSettings:
+    config = _with_token_file(_load_settings(arguments))
+    for key in config.skipped:
+        log.warning(f"Unknown flag --{key} found in config.yaml, skipping")
+
+    return config
 
 
 def _load_settings(arguments: Sequence[str]) -> settings.StandInSettings:
     drop_ins = sorted(path for path in paths.CONFIG_DROP_INS.glob("*") if path.suffix.lower() in {".yaml", ".yml"})
     files = [path for path in [paths.CONFIG, *drop_ins] if path.is_file()]
+
     documents: list[dict[str, Any]] = []
     for path in files:
         try:
             documents.append(yaml.safe_load(path.read_text()) or {})
         except yaml.YAMLError as error:
             raise FatalError(f"failed to read {path}: {error}") from None
+
     return settings.merge(settings.merge_files(documents), os.environ, settings.parse_arguments(arguments))
 
 
 def _with_token_file(config: settings.StandInSettings) -> settings.StandInSettings:
     if not config.token_file:
         return config
+
     try:
         return replace(config, token=Path(config.token_file).read_text(encoding="utf-8").strip())
     except OSError as error:
@@ -87,9 +109,14 @@ def _with_token_file(config: settings.StandInSettings) -> settings.StandInSettin
 
 def _run_snapshot_command(arguments: Sequence[str]) -> None:
     action, *rest = arguments or [""]
-    names = [word for word in rest if not word.startswith("-")] if action == "delete" else []
-    options, remaining = _split_snapshot_options([word for word in rest if word not in names])
-    config = _load_settings(remaining)
+    names_to_delete: list[str] = []
+    if action == "delete":
+        names_to_delete = [word for word in rest if not word.startswith("-")]
+        rest = [word for word in rest if word.startswith("-")]
+
+    options, server_arguments = _split_snapshot_options(rest)
+    config = _load_settings(server_arguments)
+
     if action == "save":
         snapshots.request_snapshot(config, options.get("name", snapshots.ON_DEMAND))
     elif action in {"ls", "list", "l"}:
@@ -97,11 +124,7 @@ def _run_snapshot_command(arguments: Sequence[str]) -> None:
         text = snapshots.format_json(existing) if options.get("output") == "json" else snapshots.format_table(existing)
         sys.stdout.write(text + "\n")
     elif action == "delete":
-        by_name = {snapshot.name: snapshot for snapshot in snapshots.list_snapshots(config)}
-        for name in names:
-            if name not in by_name:
-                raise FatalError(f"snapshot not found: {name}")
-            snapshots.remove(by_name[name])
+        _delete_snapshots(config, names_to_delete)
     elif action == "prune":
         retention = int(options.get("snapshot-retention", config.etcd_snapshot_retention))
         snapshots.prune(config, options.get("name", config.etcd_snapshot_name), retention)
@@ -109,25 +132,30 @@ def _run_snapshot_command(arguments: Sequence[str]) -> None:
         raise FatalError("usage: k3s etcd-snapshot save|ls|delete|prune")
 
 
-_SNAPSHOT_OPTIONS = {
-    "--name": "name",
-    "--snapshot-name": "name",
-    "-o": "output",
-    "--output": "output",
-    "--snapshot-retention": "snapshot-retention",
-}
+def _delete_snapshots(config: settings.StandInSettings, names: Sequence[str]) -> None:
+    by_name = {snapshot.name: snapshot for snapshot in snapshots.list_snapshots(config)}
+
+    for name in names:
+        if name not in by_name:
+            raise FatalError(f"snapshot not found: {name}")
+        snapshots.remove(by_name[name])
 
 
 def _split_snapshot_options(arguments: Sequence[str]) -> tuple[dict[str, str], list[str]]:
     """Separate the options of ``etcd-snapshot`` from those that it shares with ``server``."""
     options: dict[str, str] = {}
-    remaining: list[str] = []
+    server_arguments: list[str] = []
+
     rest = list(arguments)
     while rest:
         word = rest.pop(0)
         option, has_value, value = word.partition("=")
-        if option in _SNAPSHOT_OPTIONS:
-            options[_SNAPSHOT_OPTIONS[option]] = value if has_value else (rest.pop(0) if rest else "")
-        else:
-            remaining.append(word)
-    return options, remaining
+        if option not in _SNAPSHOT_OPTIONS:
+            server_arguments.append(word)
+            continue
+
+        if not has_value and rest:
+            value = rest.pop(0)
+        options[_SNAPSHOT_OPTIONS[option]] = value
+
+    return options, server_arguments

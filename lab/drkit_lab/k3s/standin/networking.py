@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import NamedTuple
 
 from . import components, log, paths
 from .api_clients import NodeApiClient, NodeApiError
@@ -26,10 +27,14 @@ _CHECK_SECONDS = 1.0
 _CONNECT_SECONDS = 3.0
 _TOLERATED_FAILURES = 1
 _FAILURE_WINDOW_SECONDS = 10.0
-_CHUNK = 65536
+_CHUNK_BYTES = 65536
 
 
-_Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+class _Streams(NamedTuple):
+    """The two directions of a TCP connection."""
+
+    reader: asyncio.StreamReader
+    writer: asyncio.StreamWriter
 
 
 @dataclass
@@ -62,17 +67,21 @@ class PodNetwork:
         """
         if not self.is_enabled:
             return
+
         nodes = self.kube.list("/api/v1/nodes")
         for node in nodes:
             if node["metadata"]["name"] == self.node and node["spec"].get("podCIDR"):
                 _write_cni(node["spec"]["podCIDR"])
+
         self._set_routes(components.pod_routes(nodes, self.node))
 
     def _set_routes(self, desired: dict[str, str]) -> None:
         current = self._current_routes()
+
         for pod_cidr in current.keys() - desired.keys():
             log.info(f"Removing the route to {pod_cidr}")
             run(["ip", "route", "del", pod_cidr, "proto", _PROTOCOL])
+
         for pod_cidr, gateway in desired.items():
             if current.get(pod_cidr) != gateway:
                 log.info(f"Adding a route to {pod_cidr} via {gateway}")
@@ -80,6 +89,7 @@ class PodNetwork:
 
     @staticmethod
     def _current_routes() -> dict[str, str]:
+        """Return the gateway of each route that the stand-in has added, by pod range."""
         entries = json.loads(run(["ip", "-json", "route", "show", "proto", _PROTOCOL]) or "[]")
         return {route["dst"]: route.get("gateway", "") for route in entries}
 
@@ -88,6 +98,7 @@ def _write_cni(pod_cidr: str) -> None:
     text = json.dumps(components.cni_configuration(pod_cidr), indent=1)
     if paths.CNI_CONFIG.exists() and paths.CNI_CONFIG.read_text() == text:
         return
+
     log.info(f"Using pod CIDR {pod_cidr}")
     paths.CNI_CONFIG.parent.mkdir(parents=True, exist_ok=True)
     # Write in place: containerd reloads on a write, but not on a rename.
@@ -102,22 +113,32 @@ def _allow_forwarding() -> None:
 def _masquerade(cluster_cidr: str) -> None:
     # Only traffic that leaves the pod network gets the node's address.
     rule = ["POSTROUTING", "-s", cluster_cidr, "!", "-d", cluster_cidr, "-j", "MASQUERADE"]
-    table = ["iptables", "-w", "-t", "nat"]
-    if subprocess.run([*table, "-C", *rule], check=False, capture_output=True).returncode != 0:
-        run([*table, "-A", *rule])
+    iptables = ["iptables", "-w", "-t", "nat"]
+
+    rule_exists = subprocess.run([*iptables, "-C", *rule], check=False, capture_output=True).returncode == 0
+    if not rule_exists:
+        run([*iptables, "-A", *rule])
 
 
 def start_tailscale(vpn_auth: str) -> str:
     """Log in unless Tailscale is running, and return the node's IPv4 address (k3s: ``pkg/vpn/vpn.go``).
+
+    Args:
+        vpn_auth: ``name=tailscale,joinKey=KEY[,controlServerURL=URL][,extraArgs=ARGUMENTS]``.
 
     Raises:
         FatalError: Tailscale is not installed, or the key is refused.
     """
     settings, _, extra = vpn_auth.partition(",extraArgs=")
     options = dict(option.split("=", 1) for option in settings.split(","))
-    if json.loads(run(["tailscale", "status", "--json"]))["BackendState"] != "Running":
-        server = ["--login-server", options["controlServerURL"]] if "controlServerURL" in options else []
-        run(["tailscale", "up", "--authkey", options["joinKey"], "--timeout=30s", "--reset", *server, *extra.split()])
+
+    status = json.loads(run(["tailscale", "status", "--json"]))
+    if status["BackendState"] != "Running":
+        login = ["tailscale", "up", "--authkey", options["joinKey"], "--timeout=30s", "--reset"]
+        if "controlServerURL" in options:
+            login += ["--login-server", options["controlServerURL"]]
+        run([*login, *extra.split()])
+
     return run(["tailscale", "ip", "-4"]).strip()
 
 
@@ -135,8 +156,12 @@ def remove_stale_cni() -> None:
 
 
 def is_dropped(failures: Sequence[float], now: float) -> bool:
-    """Return whether a server has failed too often recently. Times are monotonic."""
-    return sum(now - failed_at < _FAILURE_WINDOW_SECONDS for failed_at in failures) > _TOLERATED_FAILURES
+    """Return whether an API server has failed too often recently. Times are monotonic seconds."""
+    return len(_recent_failures(failures, now)) > _TOLERATED_FAILURES
+
+
+def _recent_failures(failures: Sequence[float], now: float) -> list[float]:
+    return [failed_at for failed_at in failures if now - failed_at < _FAILURE_WINDOW_SECONDS]
 
 
 class ApiServerProxy:
@@ -150,6 +175,7 @@ class ApiServerProxy:
         self._servers = list(servers)
         self._port = port
         self._current = ""
+        """The API server that got the most recent connection of a client."""
         self._failures: dict[str, list[float]] = {}
         self._connections: dict[str, set[asyncio.StreamWriter]] = defaultdict(set)
 
@@ -172,46 +198,54 @@ class ApiServerProxy:
         return True
 
     async def _serve(self, ready: threading.Event) -> None:
-        server = await asyncio.start_server(self._forward, "127.0.0.1", self._port)
+        listener = await asyncio.start_server(self._forward, "127.0.0.1", self._port)
         ready.set()
-        async with server:
+
+        async with listener:
             while True:
-                await asyncio.gather(
-                    *(self._check(address) for address in self._servers), asyncio.sleep(_CHECK_SECONDS)
-                )
+                checks = [self._check(server) for server in self._servers]
+                await asyncio.gather(*checks, asyncio.sleep(_CHECK_SECONDS))
 
     async def _check(self, server: str) -> None:
         connection = await self._connect(server)
         if connection is not None:
-            connection[1].close()
+            connection.writer.close()
 
     async def _forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        for server in sorted(self._servers, key=lambda address: (self._is_dropped(address), address != self._current)):
+        """Relay a client to the first API server that accepts: healthy ones first, and among them the current one."""
+        candidates = sorted(self._servers, key=lambda address: (self._is_dropped(address), address != self._current))
+
+        for server in candidates:
             upstream = await self._connect(server)
-            if upstream is not None:
-                self._current = server
-                self._connections[server].add(upstream[1])
-                await _relay((reader, writer), upstream)
-                self._connections[server].discard(upstream[1])
-                return
+            if upstream is None:
+                continue
+
+            self._current = server
+            self._connections[server].add(upstream.writer)
+            await _relay(_Streams(reader, writer), upstream)
+            self._connections[server].discard(upstream.writer)
+            return
+
         writer.close()
 
     async def _connect(self, server: str) -> _Streams | None:
         """Connect to a server. On failure, record it and return None."""
         host, _, port = server.rpartition(":")
         try:
-            return await asyncio.wait_for(asyncio.open_connection(host, int(port)), _CONNECT_SECONDS)
+            reader, writer = await asyncio.wait_for(asyncio.open_connection(host, int(port)), _CONNECT_SECONDS)
         except (OSError, TimeoutError):
             self._record_failure(server)
             return None
 
+        return _Streams(reader, writer)
+
     def _record_failure(self, server: str) -> None:
         was_dropped = self._is_dropped(server)
+
         now = time.monotonic()
-        recent = [
-            failed_at for failed_at in self._failures.get(server, ()) if now - failed_at < _FAILURE_WINDOW_SECONDS
-        ]
+        recent = _recent_failures(self._failures.get(server, ()), now)
         self._failures[server] = [*recent, now]
+
         if self._is_dropped(server) and not was_dropped:
             log.info(f"Server {server} is unhealthy: closing {len(self._connections[server])} connections")
             for writer in self._connections[server]:
@@ -222,17 +256,23 @@ class ApiServerProxy:
 
 
 async def _relay(client: _Streams, upstream: _Streams) -> None:
-    tasks = [asyncio.create_task(_copy(client[0], upstream[1])), asyncio.create_task(_copy(upstream[0], client[1]))]
+    """Pass data in both directions until either ends, and then close both connections."""
+    tasks = [
+        asyncio.create_task(_copy(client.reader, upstream.writer)),
+        asyncio.create_task(_copy(upstream.reader, client.writer)),
+    ]
     await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+
     for task in tasks:
         task.cancel()
-    for writer in (client[1], upstream[1]):
+
+    for writer in (client.writer, upstream.writer):
         with suppress(OSError, RuntimeError):
             writer.close()
 
 
 async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     with suppress(OSError):
-        while chunk := await reader.read(_CHUNK):
+        while chunk := await reader.read(_CHUNK_BYTES):
             writer.write(chunk)
             await writer.drain()

@@ -33,6 +33,7 @@ def local_password() -> str:
     """Return this node's password, creating it on first use."""
     if not paths.NODE_PASSWORD.exists():
         pki.write_private(paths.NODE_PASSWORD, f"{secrets.token_hex(16)}\n".encode())
+
     return paths.NODE_PASSWORD.read_text().strip()
 
 
@@ -49,10 +50,15 @@ def hash_password(password: str) -> str:
 
 def password_matches(password: str, stored_hash: str) -> bool:
     """Return whether a password matches a stored hash."""
-    parts = stored_hash.split(":")
-    if len(parts) != _HASH_FIELDS or parts[0] != "$1":
+    fields = stored_hash.split(":")
+    if len(fields) != _HASH_FIELDS:
         return False
-    return hmac.compare_digest(_derive(password, bytes.fromhex(parts[1])), parts[5])
+
+    version, salt, *_scrypt_parameters, stored_key = fields
+    if version != "$1":
+        return False
+
+    return hmac.compare_digest(_derive(password, bytes.fromhex(salt)), stored_key)
 
 
 def _derive(password: str, salt: bytes) -> str:
@@ -65,6 +71,7 @@ def _derive(password: str, salt: bytes) -> str:
         maxmem=_SCRYPT_MAX_MEMORY,
         dklen=_KEY_BYTES,
     )
+
     return base64.b64encode(key).decode().rstrip("=")
 
 
@@ -76,6 +83,7 @@ def register_or_verify_password(kube: NodeApiClient, node: str, password: str) -
     """
     collection = "/api/v1/namespaces/kube-system/secrets"
     path = f"{collection}/{password_secret_name(node)}"
+
     secret = kube.get(path)
     if secret is None:
         body = {
@@ -87,8 +95,12 @@ def register_or_verify_password(kube: NodeApiClient, node: str, password: str) -
         }
         if kube.create(collection, body):
             return True
+
+        # Another request has registered a password in the meantime.
         secret = kube.get(path) or {}
-    return password_matches(password, base64.b64decode(secret.get("data", {}).get("hash", "")).decode())
+
+    stored_hash = base64.b64decode(secret.get("data", {}).get("hash", "")).decode()
+    return password_matches(password, stored_hash)
 
 
 def read_json(path: Path, default: Any) -> Any:
@@ -102,6 +114,7 @@ def read_json(path: Path, default: Any) -> Any:
 def write_json(path: Path, value: Any) -> None:
     """Replace a JSON file atomically, because the node may lose power during the write."""
     path.parent.mkdir(parents=True, exist_ok=True)
+
     temporary = path.with_name(f"{path.name}.new")
     temporary.write_text(json.dumps(value))
     temporary.replace(path)

@@ -1,4 +1,7 @@
-"""The cluster's CAs, which are created once, and the certificates that they issue at each start."""
+"""The cluster's CAs, which are created once, and the certificates that they issue at each start.
+
+A *stem* is a path that stands for a pair of files: the certificate ``<stem>.crt`` and its private key ``<stem>.key``.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +14,7 @@ from collections.abc import Iterable
 from dataclasses import KW_ONLY, dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from typing import NamedTuple
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
@@ -22,6 +26,7 @@ from . import paths
 _YEAR = timedelta(days=365)
 _CLOCK_SKEW = timedelta(minutes=5)
 """Certificates are backdated by this much, because the nodes' clocks may differ."""
+
 SERVICE_KEY = paths.TLS / "service.key"
 SERVICE_CURRENT_KEY = paths.TLS / "service.current.key"
 PASSWD = paths.CRED / "passwd"
@@ -52,12 +57,22 @@ class CertificateSubject:
     hosts: tuple[str, ...] = ()
     _: KW_ONLY
     server: bool = False
+    """Whether a TLS server may present the certificate."""
     client: bool = True
+    """Whether a TLS client may present the certificate."""
+
+
+class JoinAccount(NamedTuple):
+    """An account with which nodes log in to the supervisor. The user is ``node`` or ``server``."""
+
+    user: str
+    password: str
 
 
 def write_private(path: Path, content: bytes) -> None:
     """Write a file with mode 0600."""
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+
     handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     with os.fdopen(handle, "wb") as file:
         file.write(content)
@@ -79,9 +94,11 @@ def ensure_authority(authority: SigningAuthority, name: str) -> None:
     """Create a self-signed CA that is valid for ten years, unless it exists."""
     if authority.certificate.exists() and authority.key.exists():
         return
+
     key = ec.generate_private_key(ec.SECP256R1())
     now = datetime.now(UTC)
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"{name}@{int(now.timestamp())}")])
+
     certificate = (
         x509.CertificateBuilder()
         .subject_name(subject)
@@ -95,6 +112,7 @@ def ensure_authority(authority: SigningAuthority, name: str) -> None:
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .sign(key, hashes.SHA256())
     )
+
     write_private(authority.key, key_pem(key))
     write_private(authority.certificate, certificate.public_bytes(serialization.Encoding.PEM))
 
@@ -115,12 +133,14 @@ def issue_certificate(authority: SigningAuthority, stem: Path, subject: Certific
 def create_csr(stem: Path, name: str) -> bytes:
     """Return a PEM signing request for ``<stem>.key``, creating the key if necessary."""
     path = stem.with_name(stem.name + ".key")
-    if path.exists():
-        loaded = serialization.load_pem_private_key(path.read_bytes(), None)
-        key = loaded if isinstance(loaded, ec.EllipticCurvePrivateKey) else ec.generate_private_key(ec.SECP256R1())
+    existing_key = serialization.load_pem_private_key(path.read_bytes(), password=None) if path.exists() else None
+
+    if isinstance(existing_key, ec.EllipticCurvePrivateKey):
+        key = existing_key
     else:
         key = ec.generate_private_key(ec.SECP256R1())
     write_private(path, key_pem(key))
+
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
     request = x509.CertificateSigningRequestBuilder().subject_name(subject).sign(key, hashes.SHA256())
     return request.public_bytes(serialization.Encoding.PEM)
@@ -136,20 +156,31 @@ def sign_csr(authority: SigningAuthority, request: bytes, subject: CertificateSu
     public = parsed.public_key()
     if not parsed.is_signature_valid or not isinstance(public, ec.EllipticCurvePublicKey):
         raise ValueError("the signing request is not valid")
+
     return _sign(authority, public, subject)
 
 
 def _sign(authority: SigningAuthority, public: ec.EllipticCurvePublicKey, subject: CertificateSubject) -> bytes:
+    """Return a PEM chain: a new certificate that is valid for a year, followed by the CA's."""
     issuer = x509.load_pem_x509_certificate(authority.certificate.read_bytes())
     signer = serialization.load_pem_private_key(authority.key.read_bytes(), None)
     if not isinstance(signer, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
         raise TypeError(f"{authority.key} holds no key that can sign certificates")
+
+    # Kubernetes reads a client's groups from the organizations, and its user from the common name.
+    attributes = [x509.NameAttribute(NameOID.ORGANIZATION_NAME, group) for group in subject.groups]
+    attributes.append(x509.NameAttribute(NameOID.COMMON_NAME, subject.name))
+
+    usages = []
+    if subject.client:
+        usages.append(ExtendedKeyUsageOID.CLIENT_AUTH)
+    if subject.server:
+        usages.append(ExtendedKeyUsageOID.SERVER_AUTH)
+
     now = datetime.now(UTC)
-    names = [x509.NameAttribute(NameOID.ORGANIZATION_NAME, group) for group in subject.groups]
-    usages = [ExtendedKeyUsageOID.CLIENT_AUTH] * subject.client + [ExtendedKeyUsageOID.SERVER_AUTH] * subject.server
     builder = (
         x509.CertificateBuilder()
-        .subject_name(x509.Name([*names, x509.NameAttribute(NameOID.COMMON_NAME, subject.name)]))
+        .subject_name(x509.Name(attributes))
         .issuer_name(issuer.subject)
         .public_key(public)
         .serial_number(x509.random_serial_number())
@@ -165,6 +196,7 @@ def _sign(authority: SigningAuthority, public: ec.EllipticCurvePublicKey, subjec
     )
     if subject.hosts:
         builder = builder.add_extension(x509.SubjectAlternativeName(_alternative_names(subject.hosts)), critical=False)
+
     certificate = builder.sign(signer, hashes.SHA256())
     pem = serialization.Encoding.PEM
     return certificate.public_bytes(pem) + issuer.public_bytes(pem)
@@ -191,6 +223,7 @@ def _alternative_names(hosts: Iterable[str]) -> list[x509.GeneralName]:
             names.append(x509.IPAddress(ipaddress.ip_address(host)))
         except ValueError:
             names.append(x509.DNSName(host))
+
     return names
 
 
@@ -232,9 +265,11 @@ def ensure_authorities() -> None:
     ensure_authority(REQUEST_HEADER_CA, "k3s-request-header-ca")
     ensure_authority(ETCD_SERVER_CA, "etcd-server-ca")
     ensure_authority(ETCD_PEER_CA, "etcd-peer-ca")
+
     ensure_service_key(SERVICE_KEY)
     if not SERVICE_CURRENT_KEY.exists():
         write_private(SERVICE_CURRENT_KEY, SERVICE_KEY.read_bytes())
+
     psk = paths.CRED / "ipsec.psk"
     if not psk.exists():
         write_private(psk, secrets.token_hex(48).encode())
@@ -246,10 +281,22 @@ def write_passwords(password: str) -> None:
         write_private(PASSWD, f"{password},node,node,k3s:agent\n{password},server,server,k3s:server\n".encode())
 
 
+def parse_passwords(text: str) -> list[JoinAccount]:
+    """Return the accounts in ``cred/passwd``, whose lines start with ``<password>,<user>``."""
+    accounts = []
+    for line in text.splitlines():
+        if "," in line:
+            password, user, *_ = line.split(",")
+            accounts.append(JoinAccount(user, password))
+
+    return accounts
+
+
 def write_encryption_config() -> None:
     """Create the key that encrypts Secrets, unless the datastore has supplied it."""
     if ENCRYPTION_CONFIG.exists():
         return
+
     key = {"name": "aescbckey", "secret": base64.b64encode(secrets.token_bytes(32)).decode()}
     config = {
         "apiVersion": "apiserver.config.k8s.io/v1",
@@ -260,36 +307,35 @@ def write_encryption_config() -> None:
 
 
 def issue_server_certificates(node: CertificateNames) -> None:
-    """Issue new certificates for this server's components."""
-    local = ("127.0.0.1", "::1", "localhost", node.address, node.name)
-    service = (
+    """Issue new certificates for this k3s server's components, and write the kubeconfigs that refer to them."""
+    node_hosts = ("127.0.0.1", "::1", "localhost", node.address, node.name)
+    service_hosts = (
         "kubernetes",
         "kubernetes.default",
         "kubernetes.default.svc",
         f"kubernetes.default.svc.{node.cluster_domain}",
     )
-    api = CertificateSubject(
-        "kube-apiserver",
-        hosts=(*local, *service, node.service_address, *node.extra_names),
-        server=True,
-        client=False,
-    )
-    issue_certificate(SERVER_CA, paths.TLS / "serving-kube-apiserver", api)
+
+    api_hosts = (*node_hosts, *service_hosts, node.service_address, *node.extra_names)
+    api_server = CertificateSubject("kube-apiserver", hosts=api_hosts, server=True, client=False)
+    issue_certificate(SERVER_CA, paths.TLS / "serving-kube-apiserver", api_server)
+
     for stem, subject in _USERS.items():
         issue_certificate(CLIENT_CA, paths.TLS / stem, subject)
     issue_certificate(REQUEST_HEADER_CA, paths.TLS / "client-auth-proxy", CertificateSubject("system:auth-proxy"))
-    etcd_server = CertificateSubject("etcd-server", hosts=local, server=True)
+
+    etcd_server = CertificateSubject("etcd-server", hosts=node_hosts, server=True)
+    etcd_peer = CertificateSubject("etcd-peer", hosts=node_hosts, server=True)
     issue_certificate(ETCD_SERVER_CA, paths.TLS / "etcd/server-client", etcd_server)
     issue_certificate(ETCD_SERVER_CA, paths.TLS / "etcd/client", CertificateSubject("etcd-client"))
-    issue_certificate(
-        ETCD_PEER_CA, paths.TLS / "etcd/peer-server-client", CertificateSubject("etcd-peer", hosts=local, server=True)
-    )
-    for stem in ("client-controller", "client-scheduler"):
+    issue_certificate(ETCD_PEER_CA, paths.TLS / "etcd/peer-server-client", etcd_peer)
+
+    for component in ("controller", "scheduler"):
         write_kubeconfig(
-            paths.CRED / f"{stem.removeprefix('client-')}.kubeconfig",
-            "https://127.0.0.1:6443",
-            SERVER_CA.certificate,
-            paths.TLS / stem,
+            paths.CRED / f"{component}.kubeconfig",
+            server="https://127.0.0.1:6443",
+            authority=SERVER_CA.certificate,
+            stem=paths.TLS / f"client-{component}",
         )
 
 
@@ -305,4 +351,5 @@ def write_kubeconfig(path: Path, server: str, authority: Path, stem: Path) -> No
         "contexts": [{"name": "default", "context": {"cluster": "local", "user": "user"}}],
         "current-context": "default",
     }
+
     write_private(path, json.dumps(config, indent=1).encode())

@@ -21,12 +21,15 @@ def main() -> None:
         run(["k3s", "ctr", "content", "prune", "references"])
     finally:
         children.stop_all()
+
     state = paths.PRELOADED / "state"
     layers = paths.PRELOADED / "layers"
     layers.mkdir(parents=True)
     run(["cp", "--archive", str(paths.CONTAINERD_STATE), str(state)], seconds=_COPY_SECONDS)
+
     for snapshot in list((state / _SNAPSHOTS).iterdir()):
-        snapshot.symlink_to(snapshot.rename(layers / snapshot.name))
+        layer = snapshot.rename(layers / snapshot.name)
+        snapshot.symlink_to(layer)
 
 
 if __name__ == "__main__":

@@ -18,7 +18,10 @@ from . import log, paths
 from .log import FatalError
 
 _GRACE_SECONDS = 1.5
-"""etcd stops in under a second. The API server would wait for its watchers, so it is killed."""
+"""The time between SIGTERM and SIGKILL. etcd needs under a second; the API server would wait for its watchers."""
+
+_POLL_SECONDS = 0.2
+_WAIT_LOG_SECONDS = 10.0
 
 
 class ComponentProcesses:
@@ -55,22 +58,24 @@ class ComponentProcesses:
         The real k3s does not shut down gracefully either, so slow components are killed.
         """
         self._stopping.set()
+
         components = list(self._running.values())
-        for group in (components[1:], components[:1]):
-            for child in group:
-                if child.poll() is None:
-                    child.terminate()
-            deadline = time.monotonic() + _GRACE_SECONDS
-            for child in group:
-                _reap(child, deadline)
+        _stop_together(components[1:])
+        _stop_together(components[:1])
 
 
-def _reap(child: subprocess.Popen[bytes], deadline: float) -> None:
-    try:
-        child.wait(max(0.0, deadline - time.monotonic()))
-    except subprocess.TimeoutExpired:
-        child.kill()
-        child.wait()
+def _stop_together(children: Sequence[subprocess.Popen[bytes]]) -> None:
+    for child in children:
+        if child.poll() is None:
+            child.terminate()
+
+    deadline = time.monotonic() + _GRACE_SECONDS
+    for child in children:
+        try:
+            child.wait(max(0.0, deadline - time.monotonic()))
+        except subprocess.TimeoutExpired:
+            child.kill()
+            child.wait()
 
 
 def wait_for(description: str, ready: Callable[[], bool], children: ComponentProcesses, seconds: float = 600.0) -> None:
@@ -80,15 +85,18 @@ def wait_for(description: str, ready: Callable[[], bool], children: ComponentPro
         FatalError: a component exited, or ``seconds`` have passed.
     """
     deadline = time.monotonic() + seconds
-    next_log_at = time.monotonic() + 10.0
+    next_log_at = time.monotonic() + _WAIT_LOG_SECONDS
+
     while not ready():
         children.check()
         if time.monotonic() > deadline:
             raise FatalError(f"timed out waiting for {description}")
+
         if time.monotonic() > next_log_at:
             log.info(f"Waiting for {description}")
-            next_log_at += 10.0
-        time.sleep(0.2)
+            next_log_at += _WAIT_LOG_SECONDS
+
+        time.sleep(_POLL_SECONDS)
 
 
 def notify_systemd(state: str) -> None:
@@ -96,8 +104,12 @@ def notify_systemd(state: str) -> None:
     address = os.environ.get("NOTIFY_SOCKET")
     if not address:
         return
+
+    if address.startswith("@"):
+        address = "\0" + address.removeprefix("@")  # a socket in the abstract namespace
+
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as channel:
-        channel.connect("\0" + address[1:] if address.startswith("@") else address)
+        channel.connect(address)
         channel.sendall(state.encode())
 
 
@@ -116,7 +128,9 @@ def run(argv: Sequence[str], stdin: str | None = None, seconds: float = 120.0) -
         result = subprocess.run(argv, input=stdin, capture_output=True, text=True, timeout=seconds, check=False)
     except subprocess.TimeoutExpired as error:
         raise FatalError(f"{Path(argv[0]).name} timed out after {seconds:.0f} s") from error
+
     if result.returncode != 0:
         lines = (result.stderr or result.stdout).strip().splitlines()
         raise FatalError(f"{Path(argv[0]).name} failed: {' '.join(lines[-3:])}")
+
     return result.stdout

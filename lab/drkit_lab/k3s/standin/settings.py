@@ -137,30 +137,36 @@ class StandInSettings:
 def parse_arguments(arguments: Sequence[str]) -> dict[str, Any]:
     """Parse a command line into the same form as a configuration file.
 
+    For example, ``--cluster-init --tls-san=a --tls-san b`` gives ``{"cluster-init": True, "tls-san": ["a", "b"]}``.
+
     Raises:
         FatalError: an option is unknown or has no value.
     """
     options: dict[str, Any] = {}
     rest = list(arguments)
+
     while rest:
         word = rest.pop(0)
         option, has_value, value = word.partition("=")
-        name = _SHORT.get(option) or (option[2:] if option.startswith("--") else "")
+        name = option.removeprefix("--") if option.startswith("--") else _SHORT.get(option, "")
+
         if name in BOOLEAN_OPTIONS | _IGNORED_SWITCHES:
             options[name] = _to_bool(value) if has_value else True
             continue
+
         if name not in LIST_OPTIONS | STRING_OPTIONS | _IGNORED_VALUES:
-            raise FatalError(
-                f"flag provided but not defined: {word.split('=')[0]} (drkit's stand-in supports only part of k3s)"
-            )
+            raise FatalError(f"flag provided but not defined: {option} (drkit's stand-in supports only part of k3s)")
+
         if not has_value:
             if not rest:
                 raise FatalError(f"flag needs an argument: --{name}")
             value = rest.pop(0)
+
         if name in LIST_OPTIONS:
             options.setdefault(name, []).append(value)
         else:
             options[name] = value
+
     return options
 
 
@@ -170,9 +176,11 @@ def merge_files(documents: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     for document in documents:
         for key, value in document.items():
             if key.endswith("+"):
-                merged[key[:-1]] = [*_to_list(merged.get(key[:-1], [])), *_to_list(value)]
+                name = key.removesuffix("+")
+                merged[name] = _to_list(merged.get(name, [])) + _to_list(value)
             else:
                 merged[key] = value
+
     return merged
 
 
@@ -182,6 +190,7 @@ def merge(files: Mapping[str, Any], environment: Mapping[str, str], arguments: M
         name: environment[variable] for variable, name in _ENVIRONMENT.items() if environment.get(variable)
     }
     merged: dict[str, Any] = {**from_environment, **files, **arguments}
+
     values: dict[str, Any] = {}
     skipped: list[str] = []
     for key, value in merged.items():
@@ -194,6 +203,7 @@ def merge(files: Mapping[str, Any], environment: Mapping[str, str], arguments: M
             values[name] = str(value)
         else:
             skipped.append(key)
+
     return StandInSettings(**values, skipped=tuple(skipped))
 
 

@@ -21,7 +21,7 @@ _COMPRESSED = ".zip"
 _REQUEST_SECONDS = 120.0
 _SAVE_LOCK = threading.Lock()
 
-_CRON_FIELD_RANGES = ((0, 59), (0, 23), (1, 31), (1, 12), (0, 7))
+_CRON_FIELD_COUNT = 5
 _CRON_SEARCH_LIMIT = timedelta(days=366 * 4 + 1)
 _DAYS_PER_WEEK = 7
 
@@ -43,16 +43,18 @@ def file_name(prefix: str, node: str, now: int, *, compressed: bool) -> str:
 
 def parse_timestamp(name: str) -> int | None:
     """Return the Unix time in a snapshot's name, or None if the name has none."""
-    stamp = name.removesuffix(_COMPRESSED).rpartition("-")[2]
+    _, _, stamp = name.removesuffix(_COMPRESSED).rpartition("-")
     return int(stamp) if stamp.isdigit() else None
 
 
 def select_expired(snapshots: Sequence[SavedSnapshot], prefix: str, retention: int) -> list[SavedSnapshot]:
-    """Return the snapshots whose name starts with ``prefix``, except the newest ``retention``."""
-    matching = sorted(
-        (snapshot for snapshot in snapshots if snapshot.name.startswith(prefix)), key=lambda snapshot: snapshot.created
-    )
-    return matching[: max(0, len(matching) - retention)] if retention > 0 else []
+    """Return the snapshots whose name starts with ``prefix``, except the newest ``retention``. 0 keeps them all."""
+    if retention <= 0:
+        return []
+
+    matching = [snapshot for snapshot in snapshots if snapshot.name.startswith(prefix)]
+    oldest_first = sorted(matching, key=lambda snapshot: snapshot.created)
+    return oldest_first[:-retention]
 
 
 def snapshot_directory(settings: StandInSettings) -> Path:
@@ -67,6 +69,7 @@ def list_snapshots(settings: StandInSettings) -> list[SavedSnapshot]:
         created = parse_timestamp(path.name)
         if created is not None and path.is_file():
             snapshots.append(SavedSnapshot(path.name, path, path.stat().st_size, created))
+
     return sorted(snapshots, key=lambda snapshot: (snapshot.created, snapshot.name))
 
 
@@ -77,24 +80,27 @@ def request_snapshot(settings: StandInSettings, prefix: str) -> None:
         FatalError: the snapshot failed. The reason is only in the server's log.
     """
     body = {"name": prefix, "dir": settings.etcd_snapshot_dir, "compress": settings.etcd_snapshot_compress}
+
     try:
-        client = api_clients.connect_supervisor(
-            "https://127.0.0.1", settings.token or paths.TOKEN.read_text(), "server"
-        )
-        name = replace(client, timeout=_REQUEST_SECONDS).request("POST", "/db/snapshot", json.dumps(body).encode())
+        token = settings.token or paths.TOKEN.read_text()
+        client = api_clients.connect_supervisor("https://127.0.0.1", token, user="server")
+        client = replace(client, timeout=_REQUEST_SECONDS)
+        name = client.request("POST", "/db/snapshot", json.dumps(body).encode())
     except (api_clients.SupervisorUnavailable, api_clients.SupervisorRejected, OSError) as error:
         raise FatalError(f"see server log for details: {error}") from error
+
     log.info(f"Snapshot {name.decode()} saved.")
 
 
 def save(settings: StandInSettings, node: str, prefix: str) -> SavedSnapshot:
-    """Take a snapshot inside the server: one at a time, scheduled ones included.
+    """Take a snapshot. Call this in the k3s server's process, where requested and scheduled snapshots share a lock.
 
     Raises:
         FatalError: another snapshot is being taken, or etcd does not answer.
     """
     if not _SAVE_LOCK.acquire(blocking=False):
         raise FatalError("snapshot save already in progress")
+
     try:
         return _save(settings, node, prefix)
     finally:
@@ -107,13 +113,16 @@ def _save(settings: StandInSettings, node: str, prefix: str) -> SavedSnapshot:
         parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     elif not parent.is_dir():
         raise FatalError(f"failed to get etcd-snapshot-dir: stat {parent}: no such file or directory")
+
     now = int(time.time())
     path = parent / file_name(prefix, node, now, compressed=False)
     log.info(f"Saving etcd snapshot to {path}")
     local_etcd().save_snapshot(str(path))
     path.chmod(0o600)
+
     if settings.etcd_snapshot_compress:
         path = _compress(path)
+
     _write_metadata(path, node, now)
     log.info(f"Snapshot {path.name} saved.")
     return SavedSnapshot(path.name, path, path.stat().st_size, now)
@@ -123,6 +132,7 @@ def _compress(path: Path) -> Path:
     archive = path.with_name(path.name + _COMPRESSED)
     with zipfile.ZipFile(archive, "w", zipfile.ZIP_DEFLATED) as file:
         file.write(path, path.name)
+
     archive.chmod(0o600)
     path.unlink()
     return archive
@@ -134,11 +144,12 @@ def _write_metadata(path: Path, node: str, now: int) -> None:
         "name": path.name,
         "location": f"file://{path}",
         "nodeName": node,
-        "createdAt": datetime.fromtimestamp(now).astimezone().isoformat(),
+        "createdAt": _format_local_time(now),
         "size": path.stat().st_size,
         # Identifies the token that decrypts the bootstrap data, without revealing it.
         "tokenHash": api_clients.ca_hash(password.encode())[:12],
     }
+
     pki.write_private(paths.SNAPSHOT_METADATA / path.name, json.dumps(metadata, indent=1).encode())
 
 
@@ -158,14 +169,17 @@ def prune(settings: StandInSettings, prefix: str, retention: int) -> None:
 def run_schedule(settings: StandInSettings, node: str) -> None:
     """Take and prune snapshots when they are due, forever."""
     schedule = parse_cron(settings.etcd_snapshot_schedule_cron)
+
     while True:
         due = next_after(schedule, datetime.now().astimezone())
         time.sleep(max(0.0, due.timestamp() - time.time()))
+
         try:
             save(settings, node, settings.etcd_snapshot_name)
             prune(settings, f"{settings.etcd_snapshot_name}-{node}", int(settings.etcd_snapshot_retention))
         except (FatalError, OSError) as error:
             log.error(f"failed to take the scheduled etcd snapshot: {error}")
+
         time.sleep(1.0)  # do not match the same minute again
 
 
@@ -173,29 +187,39 @@ def format_table(snapshots: Sequence[SavedSnapshot]) -> str:
     """Format snapshots like ``k3s etcd-snapshot ls``."""
     rows = [("Name", "Location", "Size", "Created")]
     for snapshot in snapshots:
-        created = datetime.fromtimestamp(snapshot.created).astimezone().isoformat()
+        created = _format_local_time(snapshot.created)
         rows.append((snapshot.name, f"file://{snapshot.location}", str(snapshot.size), created))
-    widths = [max(len(row[column]) for row in rows) for column in range(3)]
-    return "\n".join(
-        " ".join([*(cell.ljust(width) for cell, width in zip(row, widths, strict=False)), row[3]]) for row in rows
-    )
+
+    columns = zip(*rows, strict=True)
+    name_width, location_width, size_width, _ = [max(map(len, column)) for column in columns]
+
+    lines = []
+    for name, location, size, created in rows:
+        lines.append(f"{name:<{name_width}} {location:<{location_width}} {size:<{size_width}} {created}")
+
+    return "\n".join(lines)
 
 
 def format_json(snapshots: Sequence[SavedSnapshot]) -> str:
     """Format snapshots like ``k3s etcd-snapshot ls -o json``."""
-    items = [
-        {
-            "metadata": {"name": snapshot.name},
-            "spec": {"snapshotName": snapshot.name, "location": f"file://{snapshot.location}"},
-            "status": {
-                "size": str(snapshot.size),
-                "creationTime": datetime.fromtimestamp(snapshot.created).astimezone().isoformat(),
-                "readyToUse": True,
-            },
-        }
-        for snapshot in snapshots
-    ]
+    items = [_snapshot_file_object(snapshot) for snapshot in snapshots]
     return json.dumps({"apiVersion": "k3s.cattle.io/v1", "kind": "ETCDSnapshotFileList", "items": items}, indent=2)
+
+
+def _snapshot_file_object(snapshot: SavedSnapshot) -> dict[str, object]:
+    return {
+        "metadata": {"name": snapshot.name},
+        "spec": {"snapshotName": snapshot.name, "location": f"file://{snapshot.location}"},
+        "status": {
+            "size": str(snapshot.size),
+            "creationTime": _format_local_time(snapshot.created),
+            "readyToUse": True,
+        },
+    }
+
+
+def _format_local_time(unix_seconds: int) -> str:
+    return datetime.fromtimestamp(unix_seconds).astimezone().isoformat()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -208,13 +232,16 @@ class SnapshotSchedule:
     months: frozenset[int]
     weekdays: frozenset[int]
     any_day: bool
+    """Whether the day of the month was given as ``*``."""
     any_weekday: bool
+    """Whether the weekday was given as ``*``."""
 
     def matches_day(self, moment: datetime) -> bool:
         """Return whether a day matches. If both day fields are restricted, either suffices, as in cron(5)."""
-        weekday = moment.isoweekday() % 7
         if moment.month not in self.months:
             return False
+
+        weekday = moment.isoweekday() % _DAYS_PER_WEEK
         if self.any_day or self.any_weekday:
             return moment.day in self.days and weekday in self.weekdays
         return moment.day in self.days or weekday in self.weekdays
@@ -227,40 +254,46 @@ def parse_cron(text: str) -> SnapshotSchedule:
         FatalError: the schedule is invalid.
     """
     fields = text.split()
-    if len(fields) != len(_CRON_FIELD_RANGES):
+    if len(fields) != _CRON_FIELD_COUNT:
         raise FatalError(f"expected exactly 5 fields in the cron schedule, found {len(fields)}: {text}")
+
+    minutes, hours, days, months, weekdays = fields
     try:
-        sets = [
-            _parse_cron_field(field, low, high) for field, (low, high) in zip(fields, _CRON_FIELD_RANGES, strict=True)
-        ]
+        return SnapshotSchedule(
+            minutes=_parse_cron_field(minutes, low=0, high=59),
+            hours=_parse_cron_field(hours, low=0, high=23),
+            days=_parse_cron_field(days, low=1, high=31),
+            months=_parse_cron_field(months, low=1, high=12),
+            # Both 0 and 7 mean Sunday.
+            weekdays=frozenset(day % _DAYS_PER_WEEK for day in _parse_cron_field(weekdays, low=0, high=7)),
+            any_day=days == "*",
+            any_weekday=weekdays == "*",
+        )
     except ValueError as error:
         raise FatalError(f"failed to parse the cron schedule: {text}") from error
-    weekdays = frozenset(day % _DAYS_PER_WEEK for day in sets[4])
-    return SnapshotSchedule(
-        minutes=sets[0],
-        hours=sets[1],
-        days=sets[2],
-        months=sets[3],
-        weekdays=weekdays,
-        any_day=fields[2] == "*",
-        any_weekday=fields[4] == "*",
-    )
 
 
 def _parse_cron_field(field: str, low: int, high: int) -> frozenset[int]:
+    """Return the values that a field such as ``*/12``, ``1-5`` or ``0,30`` allows, or raise ``ValueError``."""
     values: set[int] = set()
     for part in field.split(","):
         span, _, step = part.partition("/")
         first, dash, last = span.partition("-")
+
         if span == "*":
             start = low
             end = high
+        elif dash:
+            start = int(first)
+            end = int(last)
         else:
             start = int(first)
-            end = int(last) if dash else (high if step else start)
+            end = high if step else start  # "5/10" means every tenth value from 5 on
+
         if not low <= start <= end <= high:
             raise ValueError(field)
         values.update(range(start, end + 1, int(step or 1)))
+
     return frozenset(values)
 
 
@@ -272,6 +305,7 @@ def next_after(schedule: SnapshotSchedule, moment: datetime) -> datetime:
     """
     candidate = moment.replace(second=0, microsecond=0) + timedelta(minutes=1)
     limit = candidate + _CRON_SEARCH_LIMIT
+
     while candidate < limit:
         if not schedule.matches_day(candidate):
             candidate = (candidate + timedelta(days=1)).replace(hour=0, minute=0)
@@ -281,4 +315,5 @@ def next_after(schedule: SnapshotSchedule, moment: datetime) -> datetime:
             candidate += timedelta(minutes=1)
         else:
             return candidate
+
     raise FatalError("the cron schedule is never due")

@@ -1,4 +1,8 @@
-"""The supervisor API, which serves CAs, bootstrap data and certificates to nodes that have the token."""
+"""The supervisor API, which serves CAs, bootstrap data and certificates to nodes that have the token.
+
+There are three levels of access. Public routes need no login, so that a new node can fetch the CA. The user ``node``
+gets what an agent needs. Only the user ``server`` gets the CAs' keys and reaches etcd.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ import time
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import Any
+from typing import Any, NamedTuple
 
 from . import agent, bootstrap, log, node_state, paths, pki, snapshots
 from .api_clients import NodeApiClient, NodeApiError
@@ -26,7 +30,10 @@ _MAX_REQUEST_BYTES = 65536
 
 
 class JoinActivity:
-    """Recent join attempts. Listing etcd's members costs a process, so it is done only after one."""
+    """The time of the last join attempt.
+
+    Listing etcd's members starts a process, so the k3s server looks for learners only for a while after an attempt.
+    """
 
     _WINDOW_SECONDS = 180.0
 
@@ -55,7 +62,7 @@ class SupervisorContext:
 
 @dataclass(frozen=True)
 class SupervisorRequest:
-    """A parsed request."""
+    """A parsed request. The names of its headers are in lower case."""
 
     context: SupervisorContext
     headers: dict[str, str]
@@ -70,32 +77,40 @@ class SupervisorHttpError(Exception):
         self.status = status
 
 
-def certificate_profile(
-    certificate: str, node: str, addresses: tuple[str, ...]
-) -> tuple[pki.SigningAuthority, pki.CertificateSubject] | None:
+class CertificateProfile(NamedTuple):
+    """The CA that signs one of a node's certificates, and the subject that the certificate gets."""
+
+    authority: pki.SigningAuthority
+    subject: pki.CertificateSubject
+
+
+def certificate_profile(certificate: str, node: str, addresses: tuple[str, ...]) -> CertificateProfile | None:
     """Return the CA and subject for a node's certificate file, or None if the file name is unknown."""
-    subjects = {
-        "client-kubelet.crt": (pki.CLIENT_CA, pki.CertificateSubject(f"system:node:{node}", ("system:nodes",))),
-        "client-kube-proxy.crt": (pki.CLIENT_CA, pki.CertificateSubject("system:kube-proxy")),
-        "client-k3s-controller.crt": (pki.CLIENT_CA, pki.CertificateSubject("system:k3s-controller")),
-        "serving-kubelet.crt": (
-            pki.SERVER_CA,
-            pki.CertificateSubject(node, hosts=(node, "127.0.0.1", "localhost", *addresses), server=True, client=False),
-        ),
+    hosts = (node, "127.0.0.1", "localhost", *addresses)
+    kubelet_server = pki.CertificateSubject(node, hosts=hosts, server=True, client=False)
+    kubelet_client = pki.CertificateSubject(f"system:node:{node}", groups=("system:nodes",))
+
+    profiles = {
+        "client-kubelet.crt": CertificateProfile(pki.CLIENT_CA, kubelet_client),
+        "client-kube-proxy.crt": CertificateProfile(pki.CLIENT_CA, pki.CertificateSubject("system:kube-proxy")),
+        "client-k3s-controller.crt": CertificateProfile(pki.CLIENT_CA, pki.CertificateSubject("system:k3s-controller")),
+        "serving-kubelet.crt": CertificateProfile(pki.SERVER_CA, kubelet_server),
     }
-    return subjects.get(certificate)
+    return profiles.get(certificate)
 
 
 def authenticate(header: str, passwd: str) -> str:
     """Check a ``Basic`` header against ``cred/passwd``. Return the user, or an empty string."""
     try:
-        name, _, password = base64.b64decode(header.removeprefix("Basic "), validate=True).decode().partition(":")
+        credentials = base64.b64decode(header.removeprefix("Basic "), validate=True).decode()
     except (binascii.Error, UnicodeDecodeError):
         return ""
-    for line in passwd.splitlines():
-        fields = line.split(",")
-        if len(fields) > 1 and fields[1] == name and hmac.compare_digest(fields[0], password):
-            return name
+
+    user, _, password = credentials.partition(":")
+    for account in pki.parse_passwords(passwd):
+        if account.user == user and hmac.compare_digest(account.password, password):
+            return user
+
     return ""
 
 
@@ -118,6 +133,7 @@ def _bundle(_: SupervisorRequest) -> bytes:
 def _members(request: SupervisorRequest) -> bytes:
     if request.context.store is None:
         raise SupervisorHttpError(404, "this server has no etcd")
+
     request.context.joining.record()
     return json.dumps([asdict(member) for member in request.context.store.members()]).encode()
 
@@ -125,21 +141,28 @@ def _members(request: SupervisorRequest) -> bytes:
 def _snapshot(request: SupervisorRequest) -> bytes:
     if request.context.store is None:
         raise SupervisorHttpError(400, "etcd datastore disabled")
+
     options = json.loads(request.body)
     settings = request.context.settings
     directory = options["dir"] or settings.etcd_snapshot_dir
     settings = replace(settings, etcd_snapshot_dir=directory, etcd_snapshot_compress=options["compress"])
+
     try:
-        return snapshots.save(settings, agent.detect_node(settings).name, options["name"]).name.encode()
+        node = agent.detect_node(settings)
+        snapshot = snapshots.save(settings, node.name, prefix=options["name"])
     except (FatalError, OSError) as error:
         # k3s hides the reason from the client: pkg/util/apierrors.go, SendErrorWithID.
         reference = f"etcd-snapshot error ID {secrets.randbelow(99999):05d}"
         log.error(f"{reference}: {error}")
         raise SupervisorHttpError(500, reference) from error
 
+    return snapshot.name.encode()
+
 
 def _configuration(request: SupervisorRequest) -> bytes:
+    """Return the settings that an agent takes from the k3s server instead of from its own configuration."""
     settings = request.context.settings
+
     return json.dumps(
         {
             "cluster-cidr": settings.cluster_cidr,
@@ -154,31 +177,42 @@ def _configuration(request: SupervisorRequest) -> bytes:
 
 def _api_servers(request: SupervisorRequest) -> bytes:
     endpoints = request.context.kube.get("/api/v1/namespaces/default/endpoints/kubernetes") or {}
-    addresses = [entry["ip"] for subset in endpoints.get("subsets") or [] for entry in subset.get("addresses", [])]
-    return json.dumps([f"{address}:{API_PORT}" for address in addresses]).encode()
+
+    api_servers: list[str] = []
+    for subset in endpoints.get("subsets") or []:
+        api_servers += [f"{address['ip']}:{API_PORT}" for address in subset.get("addresses", [])]
+
+    return json.dumps(api_servers).encode()
 
 
 def _certificate(request: SupervisorRequest, file: str) -> bytes:
+    """Sign the request in the body. The kubelet's certificates name the node, so they also need its password."""
     node = request.headers.get("k3s-node-name", "")
-    addresses = tuple(filter(None, request.headers.get("k3s-node-ip", "").split(",")))
+    addresses = tuple(address for address in request.headers.get("k3s-node-ip", "").split(",") if address)
+
     profile = certificate_profile(file, node, addresses)
     if not node or profile is None:
         raise SupervisorHttpError(400, "node name not set, or no such certificate")
+
     if file.endswith("kubelet.crt"):
-        try:
-            accepted = node_state.register_or_verify_password(
-                request.context.kube, node, request.headers.get("k3s-node-password", "")
-            )
-        except NodeApiError as error:
-            raise SupervisorHttpError(503, f"unable to verify password for node {node}: {error}") from error
-        if not accepted:
-            log.error(f"unable to verify password for node {node}: hash does not match")
-            raise SupervisorHttpError(403, node_state.PASSWORD_REJECTED)
-    authority, subject = profile
+        _require_node_password(request, node)
+
     try:
-        return pki.sign_csr(authority, request.body, subject)
+        return pki.sign_csr(profile.authority, request.body, profile.subject)
     except ValueError as error:
         raise SupervisorHttpError(400, str(error)) from error
+
+
+def _require_node_password(request: SupervisorRequest, node: str) -> None:
+    password = request.headers.get("k3s-node-password", "")
+    try:
+        accepted = node_state.register_or_verify_password(request.context.kube, node, password)
+    except NodeApiError as error:
+        raise SupervisorHttpError(503, f"unable to verify password for node {node}: {error}") from error
+
+    if not accepted:
+        log.error(f"unable to verify password for node {node}: hash does not match")
+        raise SupervisorHttpError(403, node_state.PASSWORD_REJECTED)
 
 
 _PUBLIC_ROUTES: dict[str, Callable[[SupervisorRequest], bytes]] = {"/cacerts": _authority, "/ping": _ping}
@@ -203,13 +237,16 @@ def respond(path: str, request: SupervisorRequest, passwd: str) -> bytes:
     """
     if path in _PUBLIC_ROUTES:
         return _PUBLIC_ROUTES[path](request)
+
     user = authenticate(request.headers.get("authorization", ""), passwd)
     if user not in {"node", "server"}:
         raise SupervisorHttpError(401, "Unauthorized")
+
     if path in _NODE_ROUTES:
         return _NODE_ROUTES[path](request)
     if path.startswith(_CERTIFICATES):
         return _certificate(request, path.removeprefix(_CERTIFICATES))
+
     if path not in _SERVER_ROUTES:
         raise SupervisorHttpError(404, "not found")
     if user != "server":
@@ -217,7 +254,7 @@ def respond(path: str, request: SupervisorRequest, passwd: str) -> bytes:
     return _SERVER_ROUTES[path](request)
 
 
-def serve(cluster: SupervisorContext) -> None:
+def serve(context: SupervisorContext) -> None:
     """Serve the supervisor API in a background thread."""
 
     class Handler(BaseHTTPRequestHandler):
@@ -230,7 +267,8 @@ def serve(cluster: SupervisorContext) -> None:
         def _respond(self) -> None:
             size = min(int(self.headers.get("Content-Length") or 0), _MAX_REQUEST_BYTES)
             headers = {name.lower(): value for name, value in self.headers.items()}
-            request = SupervisorRequest(cluster, headers, self.rfile.read(size))
+            request = SupervisorRequest(context, headers, self.rfile.read(size))
+
             try:
                 status = 200
                 content = respond(self.path, request, pki.PASSWD.read_text())
@@ -240,6 +278,7 @@ def serve(cluster: SupervisorContext) -> None:
             except Exception as error:  # noqa: BLE001 - one failed request must not stop the server
                 status = 503
                 content = str(error).encode()
+
             self.send_response(status)
             self.send_header("Content-Length", str(len(content)))
             self.end_headers()
@@ -248,9 +287,9 @@ def serve(cluster: SupervisorContext) -> None:
         def log_message(self, format: str, *args: Any) -> None:  # noqa: A002 - the name is the base class's
             """Suppress the access log, because every node polls."""
 
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     stem = paths.TLS / "serving-kube-apiserver"
-    context.load_cert_chain(f"{stem}.crt", f"{stem}.key")
+    tls.load_cert_chain(f"{stem}.crt", f"{stem}.key")
 
     class Server(ThreadingHTTPServer):
         daemon_threads = True
@@ -258,7 +297,7 @@ def serve(cluster: SupervisorContext) -> None:
         def finish_request(self, request: Any, client_address: Any) -> None:
             # Do the handshake in the request's thread, so that a silent client does not block others.
             request.settimeout(30.0)
-            super().finish_request(context.wrap_socket(request, server_side=True), client_address)
+            super().finish_request(tls.wrap_socket(request, server_side=True), client_address)
 
         def handle_error(self, request: Any, client_address: Any) -> None:
             """Ignore broken connections, because clients retry."""
