@@ -41,22 +41,22 @@ _OPENSSL_TIMEOUT_SECONDS = 60.0
 
 def build_shared_objects(spec: ClusterSpec) -> dict[str, Object]:
     """Return the objects that all instances share, by API path."""
-    core = "/api/v1"
-    namespace = f"namespaces/{spec.namespace}"
-    rbac = f"/apis/rbac.authorization.k8s.io/v1/{namespace}"
-    by_path = {
-        f"{core}/{namespace}/serviceaccounts/{spec.name}": {
-            "apiVersion": "v1",
-            "kind": "ServiceAccount",
-            "metadata": owned_metadata(spec, spec.name),
-        },
+    core = f"/api/v1/namespaces/{spec.namespace}"
+    rbac = f"/apis/rbac.authorization.k8s.io/v1/namespaces/{spec.namespace}"
+
+    return {
+        f"{core}/serviceaccounts/{spec.name}": _service_account(spec),
         f"{rbac}/roles/{spec.name}": _role(spec),
         f"{rbac}/rolebindings/{spec.name}": _binding(spec),
-        f"{core}/{namespace}/configmaps/{spec.config_map}": _settings(spec),
+        f"{core}/configmaps/{spec.config_map}": _settings(spec),
+        f"{core}/services/{spec.name}-rw": _service(spec, "rw", role=PRIMARY),
+        f"{core}/services/{spec.name}-ro": _service(spec, "ro", role=REPLICA),
+        f"{core}/services/{spec.name}-r": _service(spec, "r", role=None),
     }
-    for suffix, role in (("rw", PRIMARY), ("ro", REPLICA), ("r", None)):
-        by_path[f"{core}/{namespace}/services/{spec.name}-{suffix}"] = _service(spec, suffix, role)
-    return by_path
+
+
+def _service_account(spec: ClusterSpec) -> Object:
+    return {"apiVersion": "v1", "kind": "ServiceAccount", "metadata": owned_metadata(spec, spec.name)}
 
 
 def _role(spec: ClusterSpec) -> Object:
@@ -93,6 +93,12 @@ def _binding(spec: ClusterSpec) -> Object:
 
 
 def _settings(spec: ClusterSpec) -> Object:
+    """Return the ConfigMap with the files that Patroni and ``instance.py`` read."""
+    source = spec.clone_from or {}
+    source_options = dict(source.get("connectionParameters", {}))
+    for option in _source_secrets(spec):
+        source_options[option] = f"{CERTIFICATES}/source-{option}"
+
     initdb = spec.bootstrap
     bootstrap = {
         "database": initdb.database,
@@ -100,11 +106,9 @@ def _settings(spec: ClusterSpec) -> Object:
         "managed_roles": spec.managed_roles,
         "post_init": initdb.post_init,
         "post_init_application": initdb.post_init_application,
-        "source": {
-            **(spec.clone_from or {}).get("connectionParameters", {}),
-            **{option: f"{CERTIFICATES}/source-{option}" for option in _source_secrets(spec)},
-        },
+        "source": source_options,
     }
+
     return {
         "apiVersion": "v1",
         "kind": "ConfigMap",
@@ -117,9 +121,12 @@ def _settings(spec: ClusterSpec) -> Object:
 
 
 def _service(spec: ClusterSpec, suffix: str, role: str | None) -> Object:
-    selector = {CLUSTER_LABEL: spec.name, POD_ROLE_LABEL: "instance"}
-    if role is not None:
+    """Return a Service for the instances that have a role, or for all instances if ``role`` is None."""
+    if role is None:
+        selector = {CLUSTER_LABEL: spec.name, POD_ROLE_LABEL: "instance"}
+    else:
         selector = {CLUSTER_LABEL: spec.name, INSTANCE_ROLE_LABEL: role}
+
     return {
         "apiVersion": "v1",
         "kind": "Service",
@@ -142,8 +149,11 @@ def build_primary_lease(spec: ClusterSpec, lock: Mapping[str, str]) -> Object:
         "leaseDurationSeconds": spec.lease_seconds,
         "leaseTransitions": int(lock.get("transitions", 0)),
     }
+
     for key in lock.keys() & {"acquireTime", "renewTime"}:
-        lease[key] = f"{datetime.fromisoformat(lock[key]).astimezone(UTC):%Y-%m-%dT%H:%M:%S.%fZ}"
+        moment = datetime.fromisoformat(lock[key]).astimezone(UTC)
+        lease[key] = f"{moment:%Y-%m-%dT%H:%M:%S.%fZ}"
+
     metadata = owned_metadata(spec, spec.name)
     return {"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": metadata, "spec": lease}
 
@@ -152,6 +162,7 @@ def build_login_secret(spec: ClusterSpec, name: str, user: str, database: str, p
     """Return a user's Secret in CloudNativePG's format. The database ``*`` stands for all databases."""
     host = f"{spec.name}-rw"
     address = f"{host}.{spec.namespace}:{PORT}/{database}"
+
     return {
         "apiVersion": "v1",
         "kind": "Secret",
@@ -180,8 +191,10 @@ def build_claim(spec: ClusterSpec, number: int) -> Object:
         "metadata": owned_metadata(spec, name, {INSTANCE_LABEL: name, "cnpg.io/pvcRole": "PG_DATA"}),
         "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": spec.size}}},
     }
+
     if spec.storage_class is not None:
         body["spec"]["storageClassName"] = spec.storage_class
+
     return body
 
 
@@ -192,6 +205,7 @@ def build_pod(spec: ClusterSpec, number: int, operator_image: str) -> Object:
     """
     name = spec.instance_name(number)
     labels = {INSTANCE_LABEL: name, POD_ROLE_LABEL: "instance"}
+
     return {
         "apiVersion": "v1",
         "kind": "Pod",
@@ -218,6 +232,15 @@ def build_pod(spec: ClusterSpec, number: int, operator_image: str) -> Object:
 
 
 def _postgres_container(spec: ClusterSpec, name: str) -> Object:
+    mounts: list[Object] = [
+        {"name": "pgdata", "mountPath": _VOLUME},
+        {"name": "controller", "mountPath": "/controller"},
+        {"name": "settings", "mountPath": _SETTINGS, "readOnly": True},
+        {"name": "certificates", "mountPath": CERTIFICATES, "readOnly": True},
+    ]
+    for purpose in _password_secrets(spec):
+        mounts.append({"name": purpose, "mountPath": f"{_SECRETS}/{purpose}", "readOnly": True})
+
     return {
         "name": "postgres",
         "image": spec.image,
@@ -235,16 +258,7 @@ def _postgres_container(spec: ClusterSpec, name: str) -> Object:
             "timeoutSeconds": 5,
             "failureThreshold": 3,
         },
-        "volumeMounts": [
-            {"name": "pgdata", "mountPath": _VOLUME},
-            {"name": "controller", "mountPath": "/controller"},
-            {"name": "settings", "mountPath": _SETTINGS, "readOnly": True},
-            {"name": "certificates", "mountPath": CERTIFICATES, "readOnly": True},
-            *(
-                {"name": purpose, "mountPath": f"{_SECRETS}/{purpose}", "readOnly": True}
-                for purpose in _password_secrets(spec)
-            ),
-        ],
+        "volumeMounts": mounts,
     }
 
 
@@ -266,55 +280,82 @@ def _environment(spec: ClusterSpec, name: str) -> list[Object]:
 
 
 def _password_secrets(spec: ClusterSpec) -> Mapping[str, str]:
+    """Return the names of the Secrets whose passwords an instance applies, by purpose."""
     names = {"app": spec.app_secret}
-    return {**names, "superuser": spec.superuser_secret} if spec.superuser_access else names
+    if spec.superuser_access:
+        names["superuser"] = spec.superuser_secret
+
+    return names
 
 
 def _volumes(spec: ClusterSpec, name: str) -> list[Object]:
-    return [
+    volumes: list[Object] = [
         {"name": "pgdata", "persistentVolumeClaim": {"claimName": name}},
         {"name": "controller", "emptyDir": {}},
         {"name": "settings", "configMap": {"name": spec.config_map}},
         {"name": "certificates", "projected": _certificate_projection(spec)},
-        *({"name": purpose, "secret": {"secretName": secret}} for purpose, secret in _password_secrets(spec).items()),
     ]
+    for purpose, secret in _password_secrets(spec).items():
+        volumes.append({"name": purpose, "secret": {"secretName": secret}})
+
+    return volumes
 
 
 def _source_secrets(spec: ClusterSpec) -> dict[str, Object]:
-    """Return the references to the credentials of the cloned server, by libpq option."""
+    """Return the Secret references (``name`` and ``key``) for the PostgreSQL server to clone, by libpq option."""
     source = spec.clone_from or {}
     return {key.lower(): source[key] for key in ("sslKey", "sslCert", "sslRootCert", "password") if key in source}
 
 
 def _certificate_projection(spec: ClusterSpec) -> Object:
-    items = {spec.ca_secret: [{"key": "ca.crt", "path": "ca.crt"}]}
-    for stem, name in (("server", spec.server_secret), ("replication", spec.replication_secret)):
-        items[name] = [{"key": f"tls.{suffix}", "path": f"{stem}.{suffix}"} for suffix in ("crt", "key")]
+    """Return a projected volume with the instance's certificates, and the credentials that it needs for cloning."""
+    items_by_secret = {
+        spec.ca_secret: [{"key": "ca.crt", "path": "ca.crt"}],
+        spec.server_secret: [
+            {"key": "tls.crt", "path": "server.crt"},
+            {"key": "tls.key", "path": "server.key"},
+        ],
+        spec.replication_secret: [
+            {"key": "tls.crt", "path": "replication.crt"},
+            {"key": "tls.key", "path": "replication.key"},
+        ],
+    }
+
     for option, reference in _source_secrets(spec).items():
-        items.setdefault(reference["name"], []).append({"key": reference["key"], "path": f"source-{option}"})
-    sources = [{"secret": {"name": name, "items": keys}} for name, keys in items.items()]
+        item = {"key": reference["key"], "path": f"source-{option}"}
+        items_by_secret.setdefault(reference["name"], []).append(item)
+
+    sources = [{"secret": {"name": name, "items": items}} for name, items in items_by_secret.items()]
     return {"defaultMode": 0o640, "sources": sources}  # PostgreSQL refuses keys that all users can read
 
 
 def _placement(spec: ClusterSpec) -> Object:
-    placement: Object = {
-        key: spec.affinity[key] for key in ("tolerations", "nodeSelector") if spec.affinity.get(key) is not None
-    }
-    rules: Object = {}
+    """Translate the Cluster's ``affinity`` section into fields of a pod's spec."""
+    placement: Object = {}
+    for key in ("tolerations", "nodeSelector"):
+        if spec.affinity.get(key) is not None:
+            placement[key] = spec.affinity[key]
+
+    affinity: Object = {}
     if "nodeAffinity" in spec.affinity:
-        rules["nodeAffinity"] = spec.affinity["nodeAffinity"]
+        affinity["nodeAffinity"] = spec.affinity["nodeAffinity"]
     if spec.affinity.get("enablePodAntiAffinity", True):
-        term = {
-            "topologyKey": spec.affinity.get("topologyKey", "kubernetes.io/hostname"),
-            "labelSelector": {"matchLabels": {CLUSTER_LABEL: spec.name, POD_ROLE_LABEL: "instance"}},
-        }
-        required = spec.affinity.get("podAntiAffinityType") == "required"
-        rules["podAntiAffinity"] = (
-            {"requiredDuringSchedulingIgnoredDuringExecution": [term]}
-            if required
-            else {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "podAffinityTerm": term}]}
-        )
-    return {**placement, "affinity": rules} if rules else placement
+        affinity["podAntiAffinity"] = _pod_anti_affinity(spec)
+
+    if affinity:
+        placement["affinity"] = affinity
+    return placement
+
+
+def _pod_anti_affinity(spec: ClusterSpec) -> Object:
+    term = {
+        "topologyKey": spec.affinity.get("topologyKey", "kubernetes.io/hostname"),
+        "labelSelector": {"matchLabels": {CLUSTER_LABEL: spec.name, POD_ROLE_LABEL: "instance"}},
+    }
+
+    if spec.affinity.get("podAntiAffinityType") == "required":
+        return {"requiredDuringSchedulingIgnoredDuringExecution": [term]}
+    return {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "podAffinityTerm": term}]}
 
 
 def generate_ca_secret(spec: ClusterSpec) -> Object:
@@ -327,17 +368,31 @@ def generate_ca_secret(spec: ClusterSpec) -> Object:
 
 
 def generate_tls_secret(spec: ClusterSpec, name: str, ca: Object, common_name: str) -> Object:
-    """Return the Secret of a new certificate: the server's, or a client's whose common name is its role."""
-    extensions = ["basicConstraints=critical,CA:FALSE", "extendedKeyUsage=clientAuth"]
+    """Return the Secret of a new certificate, signed by the CA in the Secret ``ca``.
+
+    The name ``spec.server_secret`` gives the PostgreSQL servers' certificate. Any other name gives a client's, whose
+    ``common_name`` is the role that it logs in as.
+    """
+    options = ["-subj", f"/CN={common_name}", "-CA", "ca.crt", "-CAkey", "ca.key"]
+    options += ["-addext", "basicConstraints=critical,CA:FALSE"]
+
     if name == spec.server_secret:
-        domains = ("", f".{spec.namespace}", f".{spec.namespace}.svc")
-        hosts = ",".join(f"DNS:{spec.name}-{role}{domain}" for role in ("rw", "ro", "r") for domain in domains)
-        extensions[1:] = ["extendedKeyUsage=serverAuth", f"subjectAltName={hosts}"]
-    options = [word for extension in extensions for word in ("-addext", extension)]
-    data = _generate_certificate(
-        "tls", decode_secret(ca), "-subj", f"/CN={common_name}", "-CA", "ca.crt", "-CAkey", "ca.key", *options
-    )
+        alternative_names = ",".join(f"DNS:{host}" for host in _service_hosts(spec))
+        options += ["-addext", "extendedKeyUsage=serverAuth", "-addext", f"subjectAltName={alternative_names}"]
+    else:
+        options += ["-addext", "extendedKeyUsage=clientAuth"]
+
+    data = _generate_certificate("tls", decode_secret(ca), *options)
     return _certificate_secret(spec, name, "kubernetes.io/tls", data)
+
+
+def _service_hosts(spec: ClusterSpec) -> list[str]:
+    hosts: list[str] = []
+    for suffix in ("rw", "ro", "r"):
+        service = f"{spec.name}-{suffix}"
+        hosts += [service, f"{service}.{spec.namespace}", f"{service}.{spec.namespace}.svc"]
+
+    return hosts
 
 
 def decode_secret(secret: Object) -> dict[str, str]:
@@ -346,13 +401,17 @@ def decode_secret(secret: Object) -> dict[str, str]:
 
 
 def _generate_certificate(stem: str, inputs: Mapping[str, str], *options: str) -> dict[str, str]:
+    """Run openssl in a directory with the files in ``inputs``. Return ``<stem>.crt`` and ``<stem>.key`` in base64."""
     certificate = f"{stem}.crt"
     key = f"{stem}.key"
+
     with tempfile.TemporaryDirectory() as directory:
         for name, text in inputs.items():
             Path(directory, name).write_text(text, encoding="ascii")
+
         argv = ["openssl", *_OPENSSL_REQUEST, *options, "-out", certificate, "-keyout", key]
         subprocess.run(argv, cwd=directory, check=True, timeout=_OPENSSL_TIMEOUT_SECONDS)
+
         return {name: base64.b64encode(Path(directory, name).read_bytes()).decode() for name in (certificate, key)}
 
 

@@ -37,6 +37,7 @@ _TLS = {
     "ssl_key_file": f"{CERTIFICATES}/server.key",
 }
 _CLONE = {"method": "clone", "clone": {"command": "python3 /controller/instance.py clone", "no_params": True}}
+
 SOCKET_DIRECTORY = "/controller/run"
 """The same directory as in CloudNativePG."""
 
@@ -45,11 +46,12 @@ PORT = 5432
 REST_PORT = 8008
 
 LEADER_ANNOTATION = "leader"
-"""Names the lease holder on Patroni's ConfigMap ``<cluster>-leader``."""
+"""Names the holder of Patroni's lock, on the ConfigMap ``<cluster>-leader``."""
 
-LEASE_SECONDS = 20
-"""Patroni's minimum. Its lock expires by itself after this time, even if Kubernetes has not noticed a lost node."""
+LOCK_SECONDS = 20
+"""Patroni's lock expires after this time, even if Kubernetes has not noticed a lost node. Patroni allows no less."""
 PRIMARY_LEASE_SECONDS = 15
+"""The default of a Cluster's ``primaryLease.leaseDurationSeconds``."""
 
 LOOP_SECONDS = 5
 RETRY_SECONDS = 5
@@ -76,8 +78,11 @@ class InitdbSpec:
     database: str
     owner: str
     secret: str
+    """The name of the Secret with the owner's password."""
     post_init: tuple[str, ...] = ()
+    """SQL statements for the database ``postgres``."""
     post_init_application: tuple[str, ...] = ()
+    """SQL statements for the application's database."""
     encoding: str = "UTF8"
     collate: str = "C"
     ctype: str = "C"
@@ -94,22 +99,24 @@ class ClusterSpec:
     image: str
     pull_policy: str
     size: str
+    """The size of each instance's volume, such as ``1Gi``."""
     storage_class: str | None
     bootstrap: InitdbSpec
     affinity: Mapping[str, Any]
     superuser_access: bool
     synchronous: Mapping[str, Any] | None
+    """The section ``postgresql.synchronous``, or None for asynchronous replication."""
     parameters: Mapping[str, str] = field(default_factory=dict)
     resources: Mapping[str, Any] = field(default_factory=dict)
     managed_roles: Mapping[str, bool] = field(default_factory=dict)
     """The roles of ``managed.roles``, and whether each may log in. They are created once, with the cluster."""
     lease_seconds: int = PRIMARY_LEASE_SECONDS
     clone_from: Mapping[str, Any] | None = None
-    """The entry of ``externalClusters`` that ``bootstrap.pg_basebackup`` names."""
+    """The entry of ``externalClusters`` that ``bootstrap.pg_basebackup`` names, or None if the cluster starts empty."""
 
     @property
     def app_secret(self) -> str:
-        """The secret with the owner's password."""
+        """The Secret with the owner's password."""
         return self.bootstrap.secret
 
     @property
@@ -154,12 +161,9 @@ def parse_cluster(cluster: Object) -> ClusterSpec:
     metadata = cluster["metadata"]
     spec = cluster["spec"]
     name = metadata["name"]
-    clone = spec.get("bootstrap", {}).get("pg_basebackup")
-    initdb: Object = next(iter(spec.get("bootstrap", {}).values()), {})
-    external = {entry["name"]: entry for entry in spec.get("externalClusters", ())}
-    database = initdb.get("database") or "app"
     postgresql = spec.get("postgresql", {})
     roles = spec.get("managed", {}).get("roles", ())
+
     return ClusterSpec(
         namespace=metadata["namespace"],
         name=name,
@@ -169,16 +173,7 @@ def parse_cluster(cluster: Object) -> ClusterSpec:
         pull_policy=spec.get("imagePullPolicy", "IfNotPresent"),
         size=spec["storage"]["size"],
         storage_class=spec["storage"].get("storageClass"),
-        bootstrap=InitdbSpec(
-            database=database,
-            owner=initdb.get("owner") or database,
-            secret=initdb.get("secret", {}).get("name") or f"{name}-app",
-            post_init=tuple(initdb.get("postInitSQL", ())),
-            post_init_application=tuple(initdb.get("postInitApplicationSQL", ())),
-            encoding=initdb.get("encoding") or "UTF8",
-            collate=initdb.get("localeCollate") or "C",
-            ctype=initdb.get("localeCType") or "C",
-        ),
+        bootstrap=_parse_initdb(spec.get("bootstrap", {}), name),
         affinity=spec.get("affinity", {}),
         superuser_access=bool(spec.get("enableSuperuserAccess", False)),
         synchronous=postgresql.get("synchronous"),
@@ -186,8 +181,34 @@ def parse_cluster(cluster: Object) -> ClusterSpec:
         resources=dict(spec.get("resources", {})),
         managed_roles={role["name"]: bool(role.get("login")) for role in roles if role.get("ensure") != "absent"},
         lease_seconds=spec.get("primaryLease", {}).get("leaseDurationSeconds", PRIMARY_LEASE_SECONDS),
-        clone_from=external.get(clone.get("source"), {}) if clone else None,
+        clone_from=_find_clone_source(spec),
     )
+
+
+def _parse_initdb(bootstrap: Object, cluster_name: str) -> InitdbSpec:
+    # The method is initdb or pg_basebackup. Both name the database, its owner and the Secret in the same way.
+    method: Object = next(iter(bootstrap.values()), {})
+    database = method.get("database") or "app"
+
+    return InitdbSpec(
+        database=database,
+        owner=method.get("owner") or database,
+        secret=method.get("secret", {}).get("name") or f"{cluster_name}-app",
+        post_init=tuple(method.get("postInitSQL", ())),
+        post_init_application=tuple(method.get("postInitApplicationSQL", ())),
+        encoding=method.get("encoding") or "UTF8",
+        collate=method.get("localeCollate") or "C",
+        ctype=method.get("localeCType") or "C",
+    )
+
+
+def _find_clone_source(spec: Object) -> Object | None:
+    basebackup = spec.get("bootstrap", {}).get("pg_basebackup")
+    if not basebackup:
+        return None
+
+    external_clusters: dict[str, Object] = {entry["name"]: entry for entry in spec.get("externalClusters", ())}
+    return external_clusters.get(basebackup.get("source"), {})
 
 
 def owned_metadata(spec: ClusterSpec, name: str, labels: Mapping[str, str] | None = None) -> Object:
@@ -217,8 +238,6 @@ def patroni_config(spec: ClusterSpec) -> dict[str, Any]:
 
     Per-instance settings are passed in the environment.
     """
-    synchronous = spec.synchronous or {}
-    strict = synchronous.get("dataDurability", "required") == "required"
     return {
         "scope": spec.name,
         "kubernetes": {
@@ -232,33 +251,7 @@ def patroni_config(spec: ClusterSpec) -> dict[str, Any]:
             "use_endpoints": False,
         },
         "restapi": {"listen": f"0.0.0.0:{REST_PORT}"},
-        "bootstrap": {
-            "dcs": {
-                "ttl": LEASE_SECONDS,
-                "loop_wait": LOOP_SECONDS,
-                "retry_timeout": RETRY_SECONDS,
-                # As in CloudNativePG, the primary survives an API server outage if it can reach its replicas.
-                "failsafe_mode": True,
-                # CloudNativePG keeps a user's slots. Patroni can keep only all, so their size must be limited.
-                "ignore_slots": [{"type": "physical"}] if "max_slot_wal_keep_size" in spec.parameters else [],
-                "synchronous_mode": bool(synchronous),
-                "synchronous_mode_strict": bool(synchronous) and strict,
-                "synchronous_node_count": int(synchronous.get("number", 1)),
-                "postgresql": {
-                    "use_pg_rewind": True,
-                    "use_slots": True,
-                    "parameters": {**PARAMETERS, **spec.parameters},
-                },
-            },
-            "initdb": [
-                {"encoding": spec.bootstrap.encoding},
-                {"locale": "C"},
-                {"lc-collate": spec.bootstrap.collate},
-                {"lc-ctype": spec.bootstrap.ctype},
-            ],
-            **({} if spec.clone_from is None else _CLONE),
-            "post_init": "python3 /controller/instance.py bootstrap",
-        },
+        "bootstrap": _patroni_bootstrap(spec),
         "postgresql": {
             "listen": f"0.0.0.0:{PORT}",
             "data_dir": DATA,
@@ -283,5 +276,51 @@ def patroni_config(spec: ClusterSpec) -> dict[str, Any]:
                 "replication": _REPLICATION_LOGIN,
                 "rewind": _REPLICATION_LOGIN,
             },
+        },
+    }
+
+
+def _patroni_bootstrap(spec: ClusterSpec) -> Object:
+    """Return the section that Patroni applies only once, when it creates the cluster."""
+    bootstrap: Object = {
+        "dcs": _patroni_dynamic_config(spec),
+        "initdb": [
+            {"encoding": spec.bootstrap.encoding},
+            {"locale": "C"},
+            {"lc-collate": spec.bootstrap.collate},
+            {"lc-ctype": spec.bootstrap.ctype},
+        ],
+    }
+    if spec.clone_from is not None:
+        bootstrap.update(_CLONE)
+
+    bootstrap["post_init"] = "python3 /controller/instance.py bootstrap"
+    return bootstrap
+
+
+def _patroni_dynamic_config(spec: ClusterSpec) -> Object:
+    synchronous = spec.synchronous or {}
+    requires_durability = synchronous.get("dataDurability", "required") == "required"
+
+    # CloudNativePG keeps the replication slots that a user creates. Patroni can do so only by keeping all physical
+    # slots, so that is enabled only if the WAL that a slot retains is limited.
+    ignored_slots: list[Object] = []
+    if "max_slot_wal_keep_size" in spec.parameters:
+        ignored_slots.append({"type": "physical"})
+
+    return {
+        "ttl": LOCK_SECONDS,
+        "loop_wait": LOOP_SECONDS,
+        "retry_timeout": RETRY_SECONDS,
+        # As in CloudNativePG, the primary survives an API server outage if it can reach its replicas.
+        "failsafe_mode": True,
+        "ignore_slots": ignored_slots,
+        "synchronous_mode": bool(synchronous),
+        "synchronous_mode_strict": bool(synchronous) and requires_durability,
+        "synchronous_node_count": int(synchronous.get("number", 1)),
+        "postgresql": {
+            "use_pg_rewind": True,
+            "use_slots": True,
+            "parameters": {**PARAMETERS, **spec.parameters},
         },
     }

@@ -1,6 +1,9 @@
 """The instance manager: runs Patroni, bootstraps a new cluster and syncs passwords from Secrets.
 
 This file is copied into the instance's pod on its own, so it must not import the rest of the package.
+
+It has four commands. The container starts with ``run``, which starts Patroni and ``sync``. When Patroni creates the
+cluster, it calls ``clone`` if there is a PostgreSQL server to clone, and then ``bootstrap``.
 """
 
 from __future__ import annotations
@@ -18,15 +21,20 @@ import sys
 import time
 from contextlib import closing
 from pathlib import Path
+from typing import Any, NamedTuple
 from urllib.parse import quote, urlencode
 
 SETTINGS = Path("/etc/cnpg-stand-in")
 SECRETS = Path("/etc/cnpg-stand-in-secrets")
 SOCKETS = Path("/controller/run")
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
+
 CHECK_SECONDS = 3.0
 _SMART_SHUTDOWN_SECONDS = 3
-"""CloudNativePG first waits for its clients. A killed pod has two seconds, so it never releases the Lease."""
+"""The delay before Patroni gets a SIGTERM, because CloudNativePG first waits for its clients to disconnect.
+
+A pod that is killed has only two seconds, so it never releases the Lease.
+"""
 _PSQL_SECONDS = 600.0
 
 POOLER_LOGIN = """
@@ -42,6 +50,18 @@ end $$;
 select to_regproc('public.user_search') is not null;
 """
 """How CloudNativePG 1.30 lets PgBouncer look up its clients' passwords (``reconcilePgbouncerAuthUser``)."""
+
+
+class Credentials(NamedTuple):
+    """The content of a mounted Secret."""
+
+    user: str
+    password: str
+
+
+class _Statement(NamedTuple):
+    sql: str
+    database: str = "postgres"
 
 
 def log(text: str) -> None:
@@ -63,11 +83,15 @@ def verifier_matches(verifier: str, password: str) -> bool:
     """Return whether a stored SCRAM verifier matches ``password`` (RFC 5803, RFC 7677)."""
     if not verifier.startswith("SCRAM-SHA-256$"):
         return False
+
+    # The format is SCRAM-SHA-256$<iterations>:<salt>$<stored key>:<server key>.
     _, parameters, keys = verifier.split("$")
     iterations, salt = parameters.split(":")
-    salted = hashlib.pbkdf2_hmac("sha256", password.encode(), base64.b64decode(salt), int(iterations))
-    stored = hashlib.sha256(hmac.digest(salted, b"Client Key", "sha256")).digest()
-    return hmac.compare_digest(stored, base64.b64decode(keys.split(":")[0]))
+    stored_key, _, _server_key = keys.partition(":")
+
+    salted_password = hashlib.pbkdf2_hmac("sha256", password.encode(), base64.b64decode(salt), int(iterations))
+    client_key = hmac.digest(salted_password, b"Client Key", "sha256")
+    return hmac.compare_digest(hashlib.sha256(client_key).digest(), base64.b64decode(stored_key))
 
 
 def psql(script: str, database: str = "postgres") -> str | None:
@@ -79,30 +103,43 @@ def psql(script: str, database: str = "postgres") -> str | None:
         )
     except subprocess.TimeoutExpired:
         return None
+
     return result.stdout.strip() if result.returncode == 0 else None
 
 
-def read_credentials(purpose: str) -> tuple[str, str] | None:
-    """Return the user and password of a Secret, or None if it is not mounted."""
+def _has_socket() -> bool:
+    return any(SOCKETS.glob(".s.PGSQL.*"))
+
+
+def read_credentials(purpose: str) -> Credentials | None:
+    """Return the Secret for ``app`` or ``superuser``, or None if it is not mounted."""
     directory = SECRETS / purpose
     try:
-        return (directory / "username").read_text(), (directory / "password").read_text()
+        return Credentials(user=(directory / "username").read_text(), password=(directory / "password").read_text())
     except OSError:
         return None
 
 
 def sync_passwords(applied: dict[str, str]) -> None:
     """Set the passwords that differ from the Secrets, on the primary only. Record them in ``applied``."""
-    logins = [pair for purpose in ("app", "superuser") if (pair := read_credentials(purpose))]
+    logins = []
+    for purpose in ("app", "superuser"):
+        if credentials := read_credentials(purpose):
+            logins.append(credentials)
+
     if all(applied.get(user) == password for user, password in logins):
         return
-    if not any(SOCKETS.glob(".s.PGSQL.*")) or psql("select pg_is_in_recovery()") != "f":
+
+    is_primary = _has_socket() and psql("select pg_is_in_recovery()") == "f"
+    if not is_primary:
         return
+
     for user, password in logins:
         query = f"select rolpassword from pg_authid where rolname = {quote_literal(user)}"  # noqa: S608 - quoted
         verifier = psql(query)
         if verifier is None:
             return
+
         # Unchanged passwords keep their salt: PgBouncer's clients then need not log in again.
         if not verifier_matches(verifier, password):
             psql(f"alter role {quote_identifier(user)} password {quote_literal(password)};")
@@ -114,11 +151,15 @@ def has_integrated_pooler() -> bool:
     host = os.environ["KUBERNETES_SERVICE_HOST"]
     port = int(os.environ["KUBERNETES_SERVICE_PORT"])
     path = f"/apis/postgresql.cnpg.io/v1/namespaces/{os.environ['NAMESPACE']}/clusters/{os.environ['CLUSTER_NAME']}"
+
     try:
         context = ssl.create_default_context(cafile=ACCOUNT / "ca.crt")
+        token = (ACCOUNT / "token").read_text().strip()
         with closing(http.client.HTTPSConnection(host, port, timeout=CHECK_SECONDS, context=context)) as api:
-            api.request("GET", path, headers={"Authorization": f"Bearer {(ACCOUNT / 'token').read_text().strip()}"})
-            return bool(json.load(api.getresponse())["status"]["poolerIntegrations"]["pgBouncerIntegration"]["secrets"])
+            api.request("GET", path, headers={"Authorization": f"Bearer {token}"})
+            cluster = json.load(api.getresponse())
+
+        return bool(cluster["status"]["poolerIntegrations"]["pgBouncerIntegration"]["secrets"])
     except (OSError, http.client.HTTPException, ValueError, KeyError, TypeError):
         return False
 
@@ -127,10 +168,12 @@ def sync_forever() -> int:
     """Sync passwords in a loop, and set up the pooler's login once the operator requests it."""
     applied: dict[str, str] = {}
     integrated = False
+
     while True:
         sync_passwords(applied)
-        if not integrated and any(SOCKETS.glob(".s.PGSQL.*")) and has_integrated_pooler():
+        if not integrated and _has_socket() and has_integrated_pooler():
             integrated = psql(POOLER_LOGIN) == "t"
+
         time.sleep(CHECK_SECONDS)
 
 
@@ -140,17 +183,22 @@ def run_patroni() -> int:
     Patroni considers a dead postmaster to be running until it has been reaped.
     """
     log("starting Patroni for drkit's stand-in for CloudNativePG")
+
     SOCKETS.mkdir(exist_ok=True)
-    for old in SOCKETS.glob(".s.PGSQL.*"):
-        old.unlink()  # left by a killed container; the PID in the lock file may have been reused
+    for stale_file in SOCKETS.glob(".s.PGSQL.*"):
+        stale_file.unlink()  # left by a killed container; the PID in the lock file may have been reused
+
     data = Path(os.environ["PGDATA"])
     if data.exists():
         # The kubelet makes the volume group-writable at each start, which PostgreSQL rejects.
         data.chmod(0o700)
+
     patroni = subprocess.Popen(["patroni", str(SETTINGS / "patroni.yml")])
     subprocess.Popen([sys.executable, __file__, "sync"])
+
     signal.signal(signal.SIGALRM, lambda *_: os.kill(patroni.pid, signal.SIGTERM))
     signal.signal(signal.SIGTERM, lambda *_: signal.alarm(_SMART_SHUTDOWN_SECONDS))
+
     while True:
         pid, status = os.wait()
         if pid == patroni.pid:
@@ -161,15 +209,24 @@ def clone() -> int:
     """Apply ``bootstrap.pg_basebackup``. As in CloudNativePG, the source's configuration is replaced."""
     source = json.loads((SETTINGS / "bootstrap.json").read_text())["source"]
     data = Path(os.environ["PGDATA"])
-    password = {"PGPASSWORD": Path(source.pop("password")).read_text()} if "password" in source else {}
-    argv = ["pg_basebackup", "-D", str(data), "-v", "-w", "-d", f"postgresql://?{urlencode(source, quote_via=quote)}"]
-    status = subprocess.run(argv, env={**os.environ, **password}, check=False).returncode
-    if status == 0:
-        data.chmod(0o700)
-        (data / "patroni.dynamic.json").unlink(missing_ok=True)
-        for name in ("postgresql.conf", "postgresql.base.conf", "postgresql.auto.conf"):
-            (data / name).write_text("")
-    return status
+
+    environment = dict(os.environ)
+    if "password" in source:
+        password_file = Path(source.pop("password"))
+        environment["PGPASSWORD"] = password_file.read_text()
+
+    source_url = f"postgresql://?{urlencode(source, quote_via=quote)}"
+    argv = ["pg_basebackup", "-D", str(data), "-v", "-w", "-d", source_url]
+    status = subprocess.run(argv, env=environment, check=False).returncode
+    if status != 0:
+        return status
+
+    data.chmod(0o700)
+    (data / "patroni.dynamic.json").unlink(missing_ok=True)
+    for name in ("postgresql.conf", "postgresql.base.conf", "postgresql.auto.conf"):
+        (data / name).write_text("")
+
+    return 0
 
 
 def bootstrap() -> int:
@@ -179,26 +236,56 @@ def bootstrap() -> int:
     if app is None:
         log("the cluster's secrets are not mounted")
         return 1
+
+    statements = _application_statements(initdb, app.password)
+    for name, may_log_in in initdb["managed_roles"].items():
+        statements.append(_managed_role_statement(name, may_log_in=may_log_in))
+
+    # CloudNativePG bootstraps in a Job, which shuts PostgreSQL down and so ends with a checkpoint.
+    statements.append(_Statement("checkpoint;"))
+
+    for statement in statements:
+        if psql(statement.sql, statement.database) is None:
+            return 1
+
+    return 0
+
+
+def _application_statements(initdb: dict[str, Any], password: str) -> list[_Statement]:
+    """Return the statements that create the application's role and database. A clone gets only what it is missing."""
     owner = quote_identifier(initdb["owner"])
     database = quote_identifier(initdb["database"])
-    steps = [
-        (f"create role {owner} login password {quote_literal(app[1])};", "postgres"),
-        *((statement, "postgres") for statement in initdb["post_init"]),
-        (f"create database {database} owner {owner};", "postgres"),
-        *((statement, initdb["database"]) for statement in initdb["post_init_application"]),
-    ]
-    if initdb.get("source"):  # a clone gets only what it is missing
-        role = quote_literal(initdb["owner"])
-        name = quote_literal(initdb["database"])
-        lookups = (f"pg_roles where rolname = {role}", f"pg_database where datname = {name}")
-        steps = [step for step, lookup in zip(steps, lookups, strict=True) if not psql(f"select 1 from {lookup}")]  # noqa: S608 - quoted
-    for name, login in initdb["managed_roles"].items():
-        create = f"create role {quote_identifier(name)} {'login' if login else 'nologin'}"
-        block = f"begin {create}; exception when duplicate_object then null; end"
-        steps.append((f"do {quote_literal(block)};", "postgres"))
-    steps.append(("checkpoint;", "postgres"))  # CloudNativePG bootstraps in a Job, which shuts the server down
-    return 0 if all(psql(statement, target) is not None for statement, target in steps) else 1
+
+    statements = [_Statement(f"create role {owner} login password {quote_literal(password)};")]
+    statements += [_Statement(sql) for sql in initdb["post_init"]]
+    statements.append(_Statement(f"create database {database} owner {owner};"))
+    statements += [_Statement(sql, initdb["database"]) for sql in initdb["post_init_application"]]
+
+    is_clone = bool(initdb.get("source"))
+    if not is_clone:
+        return statements
+
+    create_role, create_database = statements  # the method pg_basebackup has no post-init statements
+    role_name = quote_literal(initdb["owner"])
+    database_name = quote_literal(initdb["database"])
+
+    missing = []
+    if not psql(f"select 1 from pg_roles where rolname = {role_name}"):  # noqa: S608 - quoted
+        missing.append(create_role)
+    if not psql(f"select 1 from pg_database where datname = {database_name}"):  # noqa: S608 - quoted
+        missing.append(create_database)
+
+    return missing
+
+
+def _managed_role_statement(name: str, *, may_log_in: bool) -> _Statement:
+    """Return a statement that creates a role unless it exists."""
+    create = f"create role {quote_identifier(name)} {'login' if may_log_in else 'nologin'}"
+    block = f"begin {create}; exception when duplicate_object then null; end"
+    return _Statement(f"do {quote_literal(block)};")
 
 
 if __name__ == "__main__":
-    sys.exit({"run": run_patroni, "sync": sync_forever, "bootstrap": bootstrap, "clone": clone}[sys.argv[1]]())
+    commands = {"run": run_patroni, "sync": sync_forever, "bootstrap": bootstrap, "clone": clone}
+    command = commands[sys.argv[1]]
+    sys.exit(command())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from .cluster_spec import INSTANCE_ROLE_LABEL, PRIMARY, ClusterSpec, Object
 
@@ -17,7 +18,10 @@ UNRECOVERABLE = "Cluster is unrecoverable and needs manual intervention"
 
 
 _PATRONI_QUERY_SECONDS = 2.0
-"""Patroni waits this long for a primary on a lost node before it takes a free lock. That is part of the wait."""
+"""Before Patroni takes a free lock, it waits this long for an answer from a primary on a lost node.
+
+The lock is removed that much earlier, so that the whole wait lasts as long as the Lease.
+"""
 
 
 @dataclass(frozen=True)
@@ -27,6 +31,7 @@ class ObservedInstances:
     pods: Mapping[str, Object] = field(default_factory=dict)
     claims: Mapping[str, Object] = field(default_factory=dict)
     leader: str | None = None
+    """The instance that holds Patroni's lock. Its pod may be dead, missing or not yet promoted."""
     last_number: int = 0
     """The highest instance number ever used."""
 
@@ -38,9 +43,13 @@ class ReconcileActions:
     new_claims: tuple[int, ...] = ()
     new_pods: tuple[int, ...] = ()
     failed_pods: tuple[str, ...] = ()
+    """Pods that have exited. They are deleted, and a later pass recreates them."""
     to_remove: tuple[str, ...] = ()
+    """Surplus instances, which lose both their pod and their claim."""
     to_relabel: tuple[str, ...] = ()
+    """Pods that are still labeled as the primary although another instance has taken over."""
     to_replace: tuple[str, ...] = ()
+    """Pods with outdated images. They are deleted, and a later pass recreates them."""
 
 
 def is_terminating(resource: Object) -> bool:
@@ -50,17 +59,29 @@ def is_terminating(resource: Object) -> bool:
 
 def is_ready(pod: Object) -> bool:
     """Return whether a pod is Ready and not terminating."""
+    if is_terminating(pod):
+        return False
+
     conditions = pod.get("status", {}).get("conditions", [])
-    return not is_terminating(pod) and any(
-        condition["type"] == "Ready" and condition["status"] == "True" for condition in conditions
-    )
+    return any(condition["type"] == "Ready" and condition["status"] == "True" for condition in conditions)
+
+
+def _has_exited(pod: Object) -> bool:
+    return pod.get("status", {}).get("phase") in {"Failed", "Succeeded"}
+
+
+def _has_primary_label(pod: Object) -> bool:
+    labels: dict[str, str] = pod["metadata"].get("labels", {})
+    return labels.get(INSTANCE_ROLE_LABEL) == PRIMARY
 
 
 def find_primary(state: ObservedInstances) -> str | None:
-    """Return the holder of Patroni's lease, if its pod is also labeled as the primary."""
+    """Return the holder of Patroni's lock, if its pod is also labeled as the primary."""
     pod = state.pods.get(state.leader or "")
-    has_label = pod is not None and pod["metadata"].get("labels", {}).get(INSTANCE_ROLE_LABEL) == PRIMARY
-    return state.leader if has_label else None
+    if pod is None or not _has_primary_label(pod):
+        return None
+
+    return state.leader
 
 
 def plan_actions(spec: ClusterSpec, state: ObservedInstances, operator_image: str) -> ReconcileActions:
@@ -73,24 +94,24 @@ def plan_actions(spec: ClusterSpec, state: ObservedInstances, operator_image: st
     - A cluster that has lost all its claims is left alone, because an empty instance would hide the data loss.
     """
     claims = {name: claim for name, claim in state.claims.items() if not is_terminating(claim)}
-    exited = tuple(
-        name
-        for name, pod in state.pods.items()
-        if pod.get("status", {}).get("phase") in {"Failed", "Succeeded"} and not is_terminating(pod)
-    )
-    without_pod = tuple(
-        spec.instance_number(name)
-        for name in sorted(claims)
-        if name not in state.pods and not _is_failover_pending(state, name)
-    )
-    new: tuple[int, ...] = ()
-    if (not state.claims and not _has_lost_all_data(state)) or (
-        len(claims) < spec.instances and _can_add_replica(state, claims)
-    ):
-        new = (state.last_number + 1,)
+    exited = tuple(name for name, pod in state.pods.items() if _has_exited(pod) and not is_terminating(pod))
+
+    new_pods = []
+    for name in sorted(claims):
+        if name not in state.pods and not _is_failover_pending(state, name):
+            new_pods.append(spec.instance_number(name))
+
+    new_claims = []
+    is_new_cluster = not state.claims and not _has_lost_all_data(state)
+    needs_replica = len(claims) < spec.instances
+    if is_new_cluster or (needs_replica and _can_add_replica(state, claims)):
+        number = state.last_number + 1
+        new_claims.append(number)
+        new_pods.append(number)
+
     return ReconcileActions(
-        new_claims=new,
-        new_pods=(*without_pod, *new),
+        new_claims=tuple(new_claims),
+        new_pods=tuple(new_pods),
         failed_pods=exited,
         to_remove=_surplus_instances(spec, state, claims),
         to_relabel=_mislabeled_pods(state),
@@ -103,29 +124,45 @@ def _has_lost_all_data(state: ObservedInstances) -> bool:
 
 
 def _is_failover_pending(state: ObservedInstances, name: str) -> bool:
-    """Return whether a replica is about to take over. A pod recreated now would reclaim the lease."""
+    """Return whether a replica is about to take over from an instance. A pod recreated now would reclaim the lock."""
     return name == state.leader and any(is_ready(pod) for pod in state.pods.values())
 
 
 def _can_add_replica(state: ObservedInstances, claims: Mapping[str, Object]) -> bool:
-    leader = find_primary(state)
-    return leader is not None and all(name in state.pods and is_ready(state.pods[name]) for name in claims)
+    if find_primary(state) is None:
+        return False
+
+    return all(name in state.pods and is_ready(state.pods[name]) for name in claims)
 
 
 def _surplus_instances(spec: ClusterSpec, state: ObservedInstances, claims: Mapping[str, Object]) -> tuple[str, ...]:
+    """Return the next instance to remove from a cluster that has too many: the newest replica."""
     if len(claims) <= spec.instances or find_primary(state) is None:
         return ()
-    newest = sorted((name for name in claims if name != state.leader), key=spec.instance_number)
-    return tuple(newest[-1:])
+
+    replicas = [name for name in claims if name != state.leader]
+    if not replicas:
+        return ()
+
+    return (max(replicas, key=spec.instance_number),)
 
 
 def _next_outdated_pod(spec: ClusterSpec, state: ObservedInstances, operator_image: str) -> tuple[str, ...]:
     """Return the next pod to recreate after an image change: one at a time, the primary last."""
-    leader = find_primary(state)
-    if leader is None or len(state.pods) < spec.instances or not all(is_ready(pod) for pod in state.pods.values()):
+    primary = find_primary(state)
+    if primary is None or len(state.pods) < spec.instances:
         return ()
-    old = [name for name, pod in state.pods.items() if _images(pod) != (operator_image, spec.image)]
-    return tuple(sorted(old, key=lambda name: (name == leader, spec.instance_number(name)))[:1])
+    if not all(is_ready(pod) for pod in state.pods.values()):
+        return ()
+
+    outdated = [name for name, pod in state.pods.items() if _images(pod) != (operator_image, spec.image)]
+    if not outdated:
+        return ()
+
+    outdated_replicas = [name for name in outdated if name != primary]
+    if outdated_replicas:
+        return (min(outdated_replicas, key=spec.instance_number),)
+    return (primary,)
 
 
 def _images(pod: Object) -> tuple[str, ...]:
@@ -135,21 +172,20 @@ def _images(pod: Object) -> tuple[str, ...]:
 
 def _mislabeled_pods(state: ObservedInstances) -> tuple[str, ...]:
     """Return the pods with a stale primary label. A pod on a failed node cannot relabel itself."""
-    leader = find_primary(state)
-    return tuple(
-        name
-        for name, pod in state.pods.items()
-        if leader not in {None, name} and pod["metadata"].get("labels", {}).get(INSTANCE_ROLE_LABEL) == PRIMARY
-    )
+    primary = find_primary(state)
+    if primary is None:
+        return ()
+
+    return tuple(name for name, pod in state.pods.items() if name != primary and _has_primary_label(pod))
 
 
 def build_status(spec: ClusterSpec, state: ObservedInstances, previous: Object) -> Object:
     """Return the Cluster's status. During a failover it keeps the primary of the ``previous`` status."""
-    leader = find_primary(state)
+    primary = find_primary(state)
     ready = sorted(name for name, pod in state.pods.items() if is_ready(pod))
-    current = leader or previous.get("currentPrimary")
-    healthy = leader in ready and len(ready) == spec.instances == len(state.claims)
-    fields: Object = {
+    healthy = primary in ready and len(ready) == spec.instances == len(state.claims)
+
+    status: Object = {
         "instances": len(state.claims),
         "readyInstances": len(ready),
         "instanceNames": sorted(state.claims),
@@ -157,20 +193,32 @@ def build_status(spec: ClusterSpec, state: ObservedInstances, previous: Object) 
         "image": spec.image,
         "writeService": f"{spec.name}-rw",
         "readService": f"{spec.name}-r",
-        "phase": _phase(spec, state, leader, previous, healthy=healthy),
+        "phase": _phase(spec, state, primary, previous, healthy=healthy),
         "phaseReason": "drkit's stand-in for CloudNativePG",
     }
-    return {**fields, "currentPrimary": current, "targetPrimary": leader or "pending"} if current else fields
+
+    if current_primary := primary or previous.get("currentPrimary"):
+        status["currentPrimary"] = current_primary
+        status["targetPrimary"] = primary or "pending"
+
+    return status
 
 
-def _phase(spec: ClusterSpec, state: ObservedInstances, leader: str | None, previous: Object, *, healthy: bool) -> str:
+def _phase(spec: ClusterSpec, state: ObservedInstances, primary: str | None, previous: Object, *, healthy: bool) -> str:
     if _has_lost_all_data(state):
         return UNRECOVERABLE
     if healthy:
         return HEALTHY
-    if leader is None:
+
+    if primary is None:
         return FAILING_OVER if previous.get("currentPrimary") else SETTING_UP
     return JOINING if len(state.claims) < spec.instances else WAITING
+
+
+class _Wait(NamedTuple):
+    renewed: str
+    """The lock's ``renewTime`` when the wait started."""
+    started_at: float
 
 
 class LeaseWaits:
@@ -180,15 +228,30 @@ class LeaseWaits:
     """
 
     def __init__(self) -> None:
-        self._observed: dict[str, tuple[str, float]] = {}
+        self._waits: dict[str, _Wait] = {}
+        """The running waits, by the Cluster's uid."""
 
     def remaining(self, spec: ClusterSpec, state: ObservedInstances, renewed: str, now: float) -> float | None:
-        """Return the seconds until the lock is to be removed, or None if no failover is due."""
+        """Return the seconds until Patroni's lock is to be removed, or None if no failover is due.
+
+        A failover is due if the lock's holder is not ready and another instance is. The result can be negative.
+
+        Args:
+            renewed: the lock's ``renewTime``. Only a change of this text matters.
+            now: monotonic seconds.
+        """
         ready = [name for name, pod in state.pods.items() if is_ready(pod)]
         if not state.leader or not ready or state.leader in ready:
-            self._observed.pop(spec.uid, None)
+            self._waits.pop(spec.uid, None)
             return None
-        if spec.uid not in self._observed or self._observed[spec.uid][0] != renewed:
-            self._observed[spec.uid] = renewed, now
-        lead = _PATRONI_QUERY_SECONDS if state.leader in state.pods else 0.0
-        return self._observed[spec.uid][1] + spec.lease_seconds - lead - now
+
+        wait = self._waits.get(spec.uid)
+        if wait is None or wait.renewed != renewed:
+            wait = _Wait(renewed, started_at=now)
+            self._waits[spec.uid] = wait
+
+        remove_at = wait.started_at + spec.lease_seconds
+        if state.leader in state.pods:
+            remove_at -= _PATRONI_QUERY_SECONDS
+
+        return remove_at - now

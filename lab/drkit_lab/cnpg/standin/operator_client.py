@@ -22,8 +22,11 @@ FIELD_MANAGER = "cnpg-stand-in"
 Object = dict[str, Any]
 
 LEASE_SECONDS = 15
+"""How long the operator's Lease must stay unchanged before another pod takes it."""
 RENEW_SECONDS = 10.0
+"""How long after its last renewal a leader keeps working while its requests fail."""
 RETRY_SECONDS = 2.0
+"""The shortest interval between two renewals."""
 LEASE_NAME = "cnpg-stand-in"
 
 
@@ -93,17 +96,18 @@ class OperatorClient:
                 raise
 
     def _send(self, method: str, path: str, body: Object | None = None, content_type: str = _JSON) -> Object:
-        headers = {
-            "Authorization": f"Bearer {(_SERVICE_ACCOUNT / 'token').read_text().strip()}",
-            "Content-Type": content_type,
-        }
+        """Send a request on the shared connection. If that breaks, the next request opens a new one."""
+        token = (_SERVICE_ACCOUNT / "token").read_text().strip()
+        headers = {"Authorization": f"Bearer {token}", "Content-Type": content_type, "Accept": _JSON}
         data = None if body is None else json.dumps(body)
+
         try:
             if self._connection is None:
                 self._connection = http.client.HTTPSConnection(
                     self._host, self._port, timeout=_TIMEOUT_SECONDS, context=self._context
                 )
-            self._connection.request(method, path, data, {**headers, "Accept": _JSON})
+
+            self._connection.request(method, path, data, headers)
             response = self._connection.getresponse()
             content = response.read()
         except (OSError, http.client.HTTPException) as error:
@@ -111,10 +115,11 @@ class OperatorClient:
                 self._connection.close()
             self._connection = None
             raise OperatorApiError(f"the API server at {self._host}:{self._port} is unreachable: {error!r}") from error
+
         if response.status >= http.client.BAD_REQUEST:
-            raise OperatorApiError(
-                f"{method} {path}: {response.status} {content.decode(errors='replace')[:400]}", response.status
-            )
+            reason = content.decode(errors="replace")[:400]
+            raise OperatorApiError(f"{method} {path}: {response.status} {reason}", response.status)
+
         document: Object = json.loads(content)
         return document
 
@@ -127,25 +132,35 @@ class LeaderElection:
     """
 
     def __init__(self, kube: OperatorClient, namespace: str, identity: str, arguments: Sequence[str] = ()) -> None:
-        flags = dict(argument.partition("=")[::2] for argument in arguments)
+        flags: dict[str, str] = {}
+        for argument in arguments:
+            name, _, value = argument.partition("=")
+            flags[name] = value
+
         self._lease_seconds = int(flags.get("--leader-lease-duration", LEASE_SECONDS))
         self._renew_seconds = float(flags.get("--leader-renew-deadline", RENEW_SECONDS))
         self._kube = kube
         self._leases = f"/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases"
         self._identity = identity
+
         self._renewed_at: float | None = None
+        """When this pod last renewed the lease (monotonic), or None if it is not the leader."""
         self._last_renew_time = ""
+        """The lease's ``renewTime`` as this pod last read it."""
         self._last_change_at = 0.0
+        """When this pod first read that value (monotonic)."""
 
     def acquire_or_renew(self) -> bool:
         """Acquire or renew the lease if that is due, and return whether this pod is the leader."""
         now = time.monotonic()
         if self._renewed_at is not None and now - self._renewed_at < RETRY_SECONDS:
             return True
+
         try:
             acquired = self._try_acquire(now)
         except OperatorApiError:
             return self._renewed_at is not None and now - self._renewed_at < self._renew_seconds
+
         self._renewed_at = now if acquired else None
         return acquired
 
@@ -153,15 +168,21 @@ class LeaderElection:
         lease = self._kube.get(f"{self._leases}/{LEASE_NAME}")
         if lease is None:
             return self._kube.create(self._leases, self._lease({}))
+
         spec = lease.get("spec", {})
         holder = spec.get("holderIdentity") or ""
         renewed = spec.get("renewTime") or ""
+
         # Measure expiry on this pod's clock, because the holder's clock may differ.
         if renewed != self._last_renew_time:
             self._last_renew_time = renewed
             self._last_change_at = now
-        if holder and holder != self._identity and now - self._last_change_at < self._lease_seconds:
+
+        is_held_by_another = holder not in {"", self._identity}
+        has_expired = now - self._last_change_at >= self._lease_seconds
+        if is_held_by_another and not has_expired:
             return False
+
         return self._kube.replace(f"{self._leases}/{LEASE_NAME}", self._lease(lease["metadata"]))
 
     def _lease(self, metadata: dict[str, Any]) -> dict[str, Any]:

@@ -6,6 +6,7 @@ import hashlib
 import json
 from typing import Any
 
+from .cluster_objects import POSTGRES_ID
 from .cluster_spec import API_VERSION, CLUSTER_LABEL, POD_ROLE_LABEL, POOLER_USER, PORT, Object
 
 POOLER_LABEL = "cnpg.io/poolerName"
@@ -25,8 +26,12 @@ def is_integrated(cluster: str, poolers: list[Object], secret: Object | None) ->
     """
     if not any(pooler["spec"]["cluster"]["name"] == cluster for pooler in poolers):
         return False
-    expected = {"apiVersion": API_VERSION, "kind": "Cluster", "name": cluster, "controller": True}.items()
-    return secret is None or any(expected <= owner.items() for owner in secret["metadata"].get("ownerReferences", []))
+    if secret is None:
+        return True
+
+    cluster_reference = {"apiVersion": API_VERSION, "kind": "Cluster", "name": cluster, "controller": True}
+    owners = secret["metadata"].get("ownerReferences", [])
+    return any(cluster_reference.items() <= owner.items() for owner in owners)
 
 
 def render_pgbouncer_config(pooler: Object) -> str:
@@ -49,9 +54,17 @@ def render_pgbouncer_config(pooler: Object) -> str:
         **_PARAMETERS,
         **bouncer.get("parameters", {}),
     }
+
     host = f"{spec['cluster']['name']}-{spec.get('type', 'rw')}"
-    lines = ["; drkit lab: written by the stand-in for CloudNativePG", "[databases]", f"* = host={host} port={PORT}"]
-    return "\n".join([*lines, "[pgbouncer]", *(f"{key} = {value}" for key, value in settings.items()), ""])
+    lines = [
+        "; drkit lab: written by the stand-in for CloudNativePG",
+        "[databases]",
+        f"* = host={host} port={PORT}",
+        "[pgbouncer]",
+    ]
+    lines += [f"{key} = {value}" for key, value in settings.items()]
+
+    return "\n".join(lines) + "\n"
 
 
 def build_pooler_objects(pooler: Object, image: str, certificates: dict[str, str]) -> dict[str, Object]:
@@ -63,13 +76,15 @@ def build_pooler_objects(pooler: Object, image: str, certificates: dict[str, str
     """
     name = pooler["metadata"]["name"]
     namespace = pooler["metadata"]["namespace"]
+
     files = {"pgbouncer.ini": render_pgbouncer_config(pooler), **certificates}
-    settings = {
+    secret = {
         "apiVersion": "v1",
         "kind": "Secret",
         "metadata": _metadata(pooler, f"{name}-stand-in"),
         "stringData": files,
     }
+
     service = {
         "apiVersion": "v1",
         "kind": "Service",
@@ -80,11 +95,13 @@ def build_pooler_objects(pooler: Object, image: str, certificates: dict[str, str
             "ports": [{"name": "pgbouncer", "port": PORT, "targetPort": PORT, "protocol": "TCP"}],
         },
     }
-    core = f"/api/v1/namespaces/{namespace}"
-    # The digest rolls the pods when the settings change.
+
+    # The digest is part of the pod template, so the Deployment replaces its pods when the files change.
     digest = hashlib.sha256(json.dumps(files).encode()).hexdigest()[:16]
+
+    core = f"/api/v1/namespaces/{namespace}"
     return {
-        f"{core}/secrets/{name}-stand-in": settings,
+        f"{core}/secrets/{name}-stand-in": secret,
         f"{core}/services/{name}": service,
         f"/apis/apps/v1/namespaces/{namespace}/deployments/{name}": _deployment(pooler, image, digest),
     }
@@ -93,6 +110,7 @@ def build_pooler_objects(pooler: Object, image: str, certificates: dict[str, str
 def _metadata(pooler: Object, name: str) -> Object:
     owner = pooler["metadata"]
     reference = {"apiVersion": API_VERSION, "kind": "Pooler", "name": owner["name"], "uid": owner["uid"]}
+
     return {
         "name": name,
         "namespace": owner["namespace"],
@@ -112,9 +130,12 @@ def _labels(pooler: Object) -> dict[str, str]:
 def _deployment(pooler: Object, image: str, digest: str) -> Object:
     name = pooler["metadata"]["name"]
     spec = pooler["spec"]
+
     template = spec.get("template", {})
-    labels = {**template.get("metadata", {}).get("labels", {}), **_labels(pooler)}
-    annotations = {**template.get("metadata", {}).get("annotations", {}), "cnpg.io/stand-in-settings": digest}
+    pod_metadata = template.get("metadata", {})
+    labels = {**pod_metadata.get("labels", {}), **_labels(pooler)}
+    annotations = {**pod_metadata.get("annotations", {}), "cnpg.io/stand-in-settings": digest}
+
     deployment: Object = {
         "replicas": spec.get("instances", 1),
         "selector": {"matchLabels": {POOLER_LABEL: name}},
@@ -125,11 +146,15 @@ def _deployment(pooler: Object, image: str, digest: str) -> Object:
     }
     if "deploymentStrategy" in spec:
         deployment["strategy"] = spec["deploymentStrategy"]
+
     return {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": _metadata(pooler, name), "spec": deployment}
 
 
-def _pod_spec(template: dict[str, Any], settings: str, image: str) -> Object:
+def _pod_spec(template: dict[str, Any], secret_name: str, image: str) -> Object:
+    """Merge the user's pod template with the defaults. The template wins, except for PgBouncer's volume mounts."""
     containers = {container["name"]: container for container in template.get("containers", [])}
+    bouncer_overrides = containers.pop("pgbouncer", {})
+
     bouncer: Object = {
         "name": "pgbouncer",
         "image": image,
@@ -137,13 +162,14 @@ def _pod_spec(template: dict[str, Any], settings: str, image: str) -> Object:
         "command": ["pgbouncer", f"{_CONFIG}/pgbouncer.ini"],
         "ports": [{"name": "pgbouncer", "containerPort": PORT}],
         "readinessProbe": {"tcpSocket": {"port": PORT}, "periodSeconds": 5, "timeoutSeconds": 5},
-        **containers.pop("pgbouncer", {}),
+        **bouncer_overrides,
         "volumeMounts": [{"name": "settings", "mountPath": _CONFIG, "readOnly": True}],
     }
+
     return {
         "terminationGracePeriodSeconds": 10,
-        "securityContext": {"runAsUser": 26, "runAsGroup": 26},
+        "securityContext": {"runAsUser": POSTGRES_ID, "runAsGroup": POSTGRES_ID},
         **template,
         "containers": [bouncer, *containers.values()],
-        "volumes": [*template.get("volumes", []), {"name": "settings", "secret": {"secretName": settings}}],
+        "volumes": [*template.get("volumes", []), {"name": "settings", "secret": {"secretName": secret_name}}],
     }
