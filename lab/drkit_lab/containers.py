@@ -1,4 +1,8 @@
-"""Creation, inspection and removal of a lab's containers, network and volumes."""
+"""Creation, inspection and removal of a lab's containers, network and volumes.
+
+Docker is the record of which labs exist. Each resource has a label with its lab's name, and the labels of the network
+also hold the lab's spec and directory. So a lab exists as long as its network does, even without containers.
+"""
 
 from __future__ import annotations
 
@@ -43,11 +47,16 @@ if TYPE_CHECKING:
 
 SPEC_LABEL = f"{LABEL}.spec"
 DIRECTORY_LABEL = f"{LABEL}.directory"
+
 HOST_KEY = "/var/lib/lab/ssh_host_ed25519_key.pub"
+"""The public SSH host key in the container of a node or of the Storage Box."""
 RUNNING = "running"
 """Docker's state of a running container."""
 
 _ROUTES = Path("/proc/net/route")
+_DESTINATION_COLUMN = 1
+_MASK_COLUMN = 7
+
 _POLL_SECONDS = 0.1
 _CHUNK_BYTES = 1024 * 1024
 _REMOVAL_SECONDS = 120.0
@@ -66,44 +75,55 @@ _PROC = Path("/proc")
 _INOTIFY_PER_SERVER = 32
 _INOTIFY_PER_AGENT = 16
 _INOTIFY_FOR_SERVICES = 4
-"""An idle server uses 21 inotify instances and an idle agent 11. The remainder is for pods."""
+"""An idle k3s server uses 21 inotify instances and an idle agent 11. The remainder is for pods."""
 
 
 def list_labs(engine: DockerClient, label: str = LABEL) -> list[str]:
-    """Return the names of all labs that have a container, network or volume on this host."""
-    label_sets = [
-        item.labels for item in engine.containers.list(all=True, filters={"label": label}, ignore_removed=True)
-    ]
-    label_sets += [item.attrs["Labels"] for item in engine.networks.list(filters={"label": label})]
-    label_sets += [item.attrs["Labels"] for item in engine.volumes.list(filters={"label": label})]
-    return sorted({labels[label] for labels in label_sets})
+    """Return the sorted names of all labs that have a container, network or volume on this machine.
+
+    With another ``label``, return the values of that label.
+    """
+    containers = engine.containers.list(all=True, filters={"label": label}, ignore_removed=True)
+    networks = engine.networks.list(filters={"label": label})
+    volumes = engine.volumes.list(filters={"label": label})
+
+    names = {container.labels[label] for container in containers}
+    names.update(network.attrs["Labels"][label] for network in networks)
+    names.update(volume.attrs["Labels"][label] for volume in volumes)
+    return sorted(names)
 
 
 def find_lab(engine: DockerClient, lab: str) -> LabTopology | None:
-    """Return the topology recorded on a lab's network, or None. Its containers may be missing."""
+    """Return the topology recorded on a lab's network, or None if there is no such lab. Containers may be missing."""
     network = find_network(engine, lab)
     if network is None:
         return None
+
     recorded = json.loads(network.attrs["Labels"][SPEC_LABEL])
     spec = LabSpec(
-        lab,
-        recorded["servers"],
-        recorded["agents"],
-        LabDatastore(recorded["datastore"]),
-        recorded.get("k3s", ""),
-        recorded.get("disk", 0),
+        name=lab,
+        servers=recorded["servers"],
+        agents=recorded["agents"],
+        datastore=LabDatastore(recorded["datastore"]),
+        k3s=recorded.get("k3s", ""),
+        disk=recorded.get("disk", 0),
     )
-    return plan_topology(spec, IPv4Network(network.attrs["IPAM"]["Config"][0]["Subnet"]))
+
+    subnet = IPv4Network(network.attrs["IPAM"]["Config"][0]["Subnet"])
+    return plan_topology(spec, subnet)
 
 
 def find_network(engine: DockerClient, lab: str) -> Network | None:
-    """Return a lab's Docker network, or None."""
-    networks = engine.networks.list(names=[docker_name(lab)], filters={"label": f"{LABEL}={lab}"})
-    return next((network for network in networks if network.name == docker_name(lab)), None)
+    """Return a lab's Docker network, or None if there is no such lab."""
+    name = docker_name(lab)
+
+    # Docker's filter also matches a part of a name.
+    candidates = engine.networks.list(names=[name], filters={"label": f"{LABEL}={lab}"})
+    return next((network for network in candidates if network.name == name), None)
 
 
 def find_lab_directory(engine: DockerClient, lab: str) -> Path | None:
-    """Return the state directory recorded on a lab's network, or None."""
+    """Return the directory in which a lab's keys were created, or None if there is no such lab."""
     network = find_network(engine, lab)
     return None if network is None else Path(network.attrs["Labels"][DIRECTORY_LABEL])
 
@@ -118,21 +138,25 @@ def create_lab_network(engine: DockerClient, spec: LabSpec, directory: Path) -> 
         "disk": spec.disk,
     }
     labels = {LABEL: spec.name, SPEC_LABEL: json.dumps(recorded), DIRECTORY_LABEL: str(directory)}
-    return plan_topology(spec, create_network(engine, docker_name(spec.name), labels))
+
+    subnet = create_network(engine, docker_name(spec.name), labels)
+    return plan_topology(spec, subnet)
 
 
 def create_network(engine: DockerClient, name: str, labels: Mapping[str, str]) -> IPv4Network:
-    """Create a network in an unused address range, and return the range."""
+    """Create a bridge network in an unused /24 subnet, and return the subnet. Its first address is the gateway.
+
+    Raises:
+        PreflightFailed: every subnet of ``SUBNET_POOL`` is in use.
+    """
     conflicts: list[IPv4Network] = []
+
     while True:
         subnet = choose_subnet([*_subnets_in_use(engine), *conflicts])
+        pool = IPAMPool(subnet=str(subnet), gateway=str(subnet[1]))
+
         try:
-            engine.networks.create(
-                name,
-                driver="bridge",
-                ipam=IPAMConfig(pool_configs=[IPAMPool(subnet=str(subnet), gateway=str(subnet[1]))]),
-                labels=dict(labels),
-            )
+            engine.networks.create(name, driver="bridge", ipam=IPAMConfig(pool_configs=[pool]), labels=dict(labels))
         except APIError as error:
             if "overlaps" not in str(error):
                 raise
@@ -141,23 +165,48 @@ def create_network(engine: DockerClient, name: str, labels: Mapping[str, str]) -
             return subnet
 
 
+def choose_subnet(taken: Iterable[IPv4Network]) -> IPv4Network:
+    """Return the first subnet of the pool that overlaps none of ``taken``.
+
+    Raises:
+        PreflightFailed: the pool is exhausted.
+    """
+    used = list(taken)
+    for candidate in SUBNET_POOL.subnets(new_prefix=_SUBNET_PREFIX_LENGTH):
+        if isinstance(candidate, IPv4Network) and not any(candidate.overlaps(network) for network in used):
+            return candidate
+
+    raise PreflightFailed(
+        f"every network in {SUBNET_POOL} is in use on this machine", "remove unused labs: drkit lab down"
+    )
+
+
 def _subnets_in_use(engine: DockerClient) -> list[IPv4Network]:
-    pools = [pool for network in engine.networks.list() for pool in (network.attrs["IPAM"]["Config"] or [])]
-    docker_subnets = [IPv4Network(pool["Subnet"]) for pool in pools if ":" not in pool.get("Subnet", ":")]
+    """Return the subnets of Docker's networks, and those to which this machine has a route."""
+    docker_subnets = []
+    for network in engine.networks.list():
+        for pool in network.attrs["IPAM"]["Config"] or []:
+            is_ipv4 = "Subnet" in pool and ":" not in pool["Subnet"]
+            if is_ipv4:
+                docker_subnets.append(IPv4Network(pool["Subnet"]))
+
     return [*docker_subnets, *parse_routes(_ROUTES.read_text())]
 
 
 def parse_routes(table: str) -> list[IPv4Network]:
     """Return the networks in ``/proc/net/route``, except the default route.
 
-    The file has hexadecimal numbers in host byte order, which is assumed to be little-endian.
+    The file has hexadecimal numbers in the machine's byte order, which is assumed to be little-endian. For example,
+    ``000011AC`` is 172.17.0.0.
     """
     networks = []
     for line in table.splitlines()[1:]:
-        fields = line.split()
-        destination, mask = (int.from_bytes(bytes.fromhex(fields[index]), "little") for index in (1, 7))
+        columns = line.split()
+        destination = int.from_bytes(bytes.fromhex(columns[_DESTINATION_COLUMN]), "little")
+        mask = int.from_bytes(bytes.fromhex(columns[_MASK_COLUMN]), "little")
         if mask:
             networks.append(IPv4Network((destination, mask.bit_count())))
+
     return networks
 
 
@@ -167,8 +216,11 @@ def create_container(
     """Create a container and its volumes without starting it."""
     for name in spec.volumes:
         engine.volumes.create(name, labels=dict(spec.labels))
+
     dns = lab.first(ContainerRole.DNS)
+    is_dns_server = spec == dns
     endpoint = engine.api.create_endpoint_config(ipv4_address=spec.address, aliases=[spec.member])
+
     return engine.containers.create(
         image,
         name=spec.name,
@@ -176,23 +228,22 @@ def create_container(
         labels=dict(spec.labels),
         network=lab.network,
         networking_config={lab.network: endpoint},
-        # The DNS server itself uses the host's resolver.
-        dns=None if spec == dns else [dns.address],
-        dns_search=None if spec == dns else [lab.zone],
+        # The DNS server itself uses this machine's resolver.
+        dns=None if is_dns_server else [dns.address],
+        dns_search=None if is_dns_server else [lab.zone],
         volumes={name: {"bind": path, "mode": "rw"} for name, path in spec.volumes.items()},
         tmpfs=dict(spec.tmpfs),
         cap_add=[*spec.capabilities, *extra_capabilities],
         security_opt=list(spec.security_options),
-        # Like a real server, a node sees only its own cgroups.
+        # Like a real machine, a node sees only its own cgroups.
         cgroupns="private" if spec.role.is_node else None,
         environment={DISK_VARIABLE: str(spec.disk)} if spec.disk else None,
         device_cgroup_rules=list(spec.devices),
-        # Equal limits disable swap.
     )
 
 
 def find_container(engine: DockerClient, name: str) -> Container | None:
-    """Return a container by name, or None."""
+    """Return the running or stopped container with this Docker name, or None."""
     try:
         return engine.containers.get(name)
     except NotFound:
@@ -210,7 +261,7 @@ def container_states(engine: DockerClient, lab: str) -> dict[str, str]:
 
 
 def write_files(container: Container, files: Iterable[ContainerFile]) -> None:
-    """Write files into a running or stopped container."""
+    """Write files into a running or stopped container. They belong to root."""
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w") as archive:
         for file in files:
@@ -220,25 +271,29 @@ def write_files(container: Container, files: Iterable[ContainerFile]) -> None:
             entry.mode = file.mode
             entry.mtime = int(time.time())
             archive.addfile(entry, io.BytesIO(content))
+
     container.put_archive("/", buffer.getvalue())
 
 
 def upload_file(container: Container, path: str, source: Path) -> None:
-    """Stream a large file into a running or stopped container."""
+    """Stream a large file to ``path`` in a running or stopped container, where only root can read it."""
+    container.put_archive("/", _stream_as_tar(path, source))
 
-    def blocks() -> Iterator[bytes]:
-        entry = tarfile.TarInfo(path.lstrip("/"))
-        entry.size = source.stat().st_size
-        entry.mode = 0o600
-        entry.mtime = int(time.time())
-        yield entry.tobuf()
-        with source.open("rb") as file:
-            while block := file.read(_CHUNK_BYTES):
-                yield block
-        # Pad the last block. Two empty blocks end the archive.
-        yield bytes(-entry.size % tarfile.BLOCKSIZE + 2 * tarfile.BLOCKSIZE)
 
-    container.put_archive("/", blocks())
+def _stream_as_tar(path: str, source: Path) -> Iterator[bytes]:
+    entry = tarfile.TarInfo(path.lstrip("/"))
+    entry.size = source.stat().st_size
+    entry.mode = 0o600
+    entry.mtime = int(time.time())
+    yield entry.tobuf()
+
+    with source.open("rb") as file:
+        while chunk := file.read(_CHUNK_BYTES):
+            yield chunk
+
+    # A file fills its last block with zeros, and two empty blocks end the archive.
+    padding = -entry.size % tarfile.BLOCKSIZE
+    yield bytes(padding + 2 * tarfile.BLOCKSIZE)
 
 
 def read_file(container: Container, path: str) -> str:
@@ -251,13 +306,20 @@ def read_file(container: Container, path: str) -> str:
         chunks, _ = container.get_archive(path)
     except NotFound as error:
         raise DrkitError(f"{container.name} has no file {path}") from error
+
     with tarfile.open(fileobj=io.BytesIO(b"".join(chunks))) as archive:
         file = archive.extractfile(archive.getmembers()[0])
         return "" if file is None else file.read().decode()
 
 
+def read_host_key(container: Container) -> str:
+    """Return the public SSH host key of a container that has booted, as ``ssh-ed25519 AAAA…``."""
+    key_type, key, *_comment = read_file(container, HOST_KEY).split()
+    return f"{key_type} {key}"
+
+
 def is_listening(address: str, port: int, greeting: bytes = b"") -> bool:
-    """Return whether a TCP port accepts a connection and sends ``greeting``."""
+    """Return whether a TCP port accepts a connection and sends ``greeting``, each within a second."""
     try:
         with socket.create_connection((address, port), timeout=1) as connection:
             return not greeting or connection.recv(len(greeting)) == greeting
@@ -281,6 +343,7 @@ def wait_until(
     def check() -> bool:
         if condition():
             return True
+
         process.check_interrupt()
         return False
 
@@ -289,46 +352,40 @@ def wait_until(
 
 
 def remove_all(engine: DockerClient, lab: str, label: str = LABEL) -> int:
-    """Remove a lab's containers, networks and volumes, and return their number."""
-    filters: dict[str, str | list[str] | bool] = {"label": f"{label}={lab}"}
+    """Remove the containers, networks and volumes whose ``label`` has the value ``lab``, and return their number.
+
+    Raises:
+        DrkitError: the containers were not removed in time.
+    """
     containers = list_members(engine, lab, label)
     _remove_concurrently(partial(container.remove, force=True, v=True) for container in containers)
     wait_until("cannot remove the lab's containers", lambda: not list_members(engine, lab, label), _REMOVAL_SECONDS)
+
+    filters: dict[str, str | list[str] | bool] = {"label": f"{label}={lab}"}
     networks = engine.networks.list(filters=filters)
     _remove_concurrently(network.remove for network in networks)
+
     volumes = engine.volumes.list(filters=filters)
     _remove_concurrently(partial(volume.remove, force=True) for volume in volumes)
+
     return len(containers) + len(networks) + len(volumes)
 
 
 def _remove_concurrently(removals: Iterable[Callable[[], object]]) -> None:
     with ThreadPoolExecutor() as pool:
         futures = [pool.submit(removal) for removal in removals]
+
     for future in futures:
         try:
             future.result()
         except APIError as error:
-            if error.status_code not in {HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT}:  # another process removes it
+            is_removed_by_another_process = error.status_code in {HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT}
+            if not is_removed_by_another_process:
                 raise
 
 
-def choose_subnet(taken: Iterable[IPv4Network]) -> IPv4Network:
-    """Return the first subnet of the pool that overlaps none of ``taken``.
-
-    Raises:
-        PreflightFailed: the pool is exhausted.
-    """
-    used = list(taken)
-    for candidate in SUBNET_POOL.subnets(new_prefix=_SUBNET_PREFIX_LENGTH):
-        if isinstance(candidate, IPv4Network) and not any(candidate.overlaps(network) for network in used):
-            return candidate
-    raise PreflightFailed(
-        f"every network in {SUBNET_POOL} is in use on this machine", "remove unused labs: drkit lab down"
-    )
-
-
 def check_inotify(spec: LabSpec) -> None:
-    """Check that the host has enough inotify instances for a lab.
+    """Check that this machine has enough inotify instances for a lab.
 
     Linux allows 128 per user by default. When they run out, systemd exits silently and kubelets fail.
 
@@ -337,12 +394,14 @@ def check_inotify(spec: LabSpec) -> None:
     """
     limit = int(INOTIFY_LIMIT_FILE.read_text())
     used = inotify_in_use()
-    if used + inotify_needed(spec) > limit:
+    needed = inotify_needed(spec)
+
+    if used + needed > limit:
+        suggested_limit = max(RECOMMENDED_INOTIFY_LIMIT, 2 * limit)
         raise PreflightFailed(
             f"too few inotify instances: the limit is {limit}, root uses {used}, and this lab needs about"
-            f" {inotify_needed(spec)} more",
-            "raise it until the next boot: sudo sysctl "
-            f"fs.inotify.max_user_instances={max(RECOMMENDED_INOTIFY_LIMIT, 2 * limit)}",
+            f" {needed} more",
+            f"raise it until the next boot: sudo sysctl fs.inotify.max_user_instances={suggested_limit}",
         )
 
 

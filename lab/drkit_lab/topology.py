@@ -1,4 +1,9 @@
-"""A lab's specification, and the containers, addresses and volumes derived from it. No I/O."""
+"""A lab's specification, and the containers, addresses and volumes derived from it. No I/O.
+
+A *member* is a container of a lab. It has a name within the lab, such as ``agent-1``, and a Docker name, such as
+``drkit-lab-demo-agent-1`` in the lab ``demo``. Its address follows from its role and number, so the spec and the subnet
+are enough to derive the whole topology again.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from ipaddress import IPv4Network
+from typing import NamedTuple
 
 from drkit.common.errors import UsageError
 from drkit_lab.docker_engine import LABEL
@@ -17,19 +23,39 @@ MAX_AGENTS = 50
 MAX_GIB = 4096
 
 ROLE_LABEL = f"{LABEL}.role"
-LAB_VARIABLE = "DRKIT_LAB"
-"""The name of the lab in which ``drkit lab shell`` runs."""
 MEMBER_LABEL = f"{LABEL}.member"
 
+LAB_VARIABLE = "DRKIT_LAB"
+"""The name of the lab in which ``drkit lab shell`` runs."""
+
 CAPABILITIES = (
-    *("AUDIT_CONTROL", "AUDIT_READ", "BLOCK_SUSPEND", "DAC_READ_SEARCH", "IPC_LOCK", "IPC_OWNER", "LEASE"),
-    *("LINUX_IMMUTABLE", "MAC_ADMIN", "MAC_OVERRIDE", "NET_ADMIN", "NET_BROADCAST", "SYSLOG", "SYS_ADMIN", "SYS_BOOT"),
-    *("SYS_MODULE", "SYS_NICE", "SYS_PACCT", "SYS_PTRACE", "SYS_RAWIO", "SYS_TTY_CONFIG", "WAKE_ALARM"),
+    "AUDIT_CONTROL",
+    "AUDIT_READ",
+    "BLOCK_SUSPEND",
+    "DAC_READ_SEARCH",
+    "IPC_LOCK",
+    "IPC_OWNER",
+    "LEASE",
+    "LINUX_IMMUTABLE",
+    "MAC_ADMIN",
+    "MAC_OVERRIDE",
+    "NET_ADMIN",
+    "NET_BROADCAST",
+    "SYSLOG",
+    "SYS_ADMIN",
+    "SYS_BOOT",
+    "SYS_MODULE",
+    "SYS_NICE",
+    "SYS_PACCT",
+    "SYS_PTRACE",
+    "SYS_RAWIO",
+    "SYS_TTY_CONFIG",
+    "WAKE_ALARM",
 )
 """The capabilities that a node needs in addition to Docker's defaults.
 
 ``--privileged`` fails if root itself is missing a capability (SYS_RESOURCE in many virtual machines). Docker 20.10
-rejects BPF, PERFMON and CHECKPOINT_RESTORE, and SYS_TIME would allow setting the host's clock.
+rejects BPF, PERFMON and CHECKPOINT_RESTORE, and SYS_TIME would allow setting this machine's clock.
 """
 
 UNCONFINED = ("seccomp=unconfined", "apparmor=unconfined")
@@ -47,7 +73,7 @@ DATABASE_PORT = 5432
 NODE_IMAGE = "node"
 
 SPARE_OCTETS = range(200, 255)
-"""Reserved for containers that are added to a running lab."""
+"""The last octets of the addresses for containers that are added to a running lab."""
 
 
 class LabDatastore(StrEnum):
@@ -63,6 +89,7 @@ class LabSpec:
     """The name, size and components of a lab.
 
     Attributes:
+        servers: the number of k3s servers.
         k3s: the digest of a user-supplied binary, the name of a pulled image, or empty for the stand-in.
         disk: the size of each node's k3s data directory in GiB, or 0 for no limit.
 
@@ -83,16 +110,19 @@ class LabSpec:
                 f"invalid lab name {self.name!r}",
                 "use up to 32 lower-case letters, digits and hyphens, beginning with a letter",
             )
+
         if not 1 <= self.servers <= MAX_SERVERS or not 0 <= self.agents <= MAX_AGENTS:
             raise UsageError(
                 f"cannot create a lab with {self.servers} servers and {self.agents} agents",
                 f"use 1 to {MAX_SERVERS} servers and 0 to {MAX_AGENTS} agents",
             )
+
         if self.datastore is LabDatastore.SQLITE and self.servers > 1:
             raise UsageError(
                 "the SQLite datastore supports only one server",
                 "use --servers 1 or --datastore etcd",
             )
+
         if not 0 <= self.disk <= MAX_GIB:
             raise UsageError(
                 f"cannot create nodes with a disk of {self.disk} GiB",
@@ -100,15 +130,27 @@ class LabSpec:
             )
 
     def __str__(self) -> str:
-        k3s = f"the custom k3s {self.k3s}" if self.k3s else "the stand-in for k3s"
-        if self.k3s_image:
+        if self.uses_k3s_stand_in:
+            k3s = "the stand-in for k3s"
+        elif self.k3s_image is not None:
             k3s = self.k3s_image
-        per_node = f", each node with a disk of {self.disk} GiB" if self.disk else ""
-        return f"{self.servers} servers, {self.agents} agents, {self.datastore}, and {k3s}{per_node}"
+        else:
+            k3s = f"the custom k3s {self.k3s}"
+
+        description = f"{self.servers} servers, {self.agents} agents, {self.datastore}, and {k3s}"
+        if self.disk:
+            description += f", each node with a disk of {self.disk} GiB"
+
+        return description
+
+    @property
+    def uses_k3s_stand_in(self) -> bool:
+        """Whether the spec names neither a binary nor an image of k3s."""
+        return not self.k3s
 
     @property
     def k3s_image(self) -> str | None:
-        """The image that the nodes' k3s comes from, if it was pulled."""
+        """The image that the nodes' k3s comes from, if it was pulled. Its name has a slash, unlike a digest."""
         return self.k3s if "/" in self.k3s else None
 
     @property
@@ -152,10 +194,11 @@ _LAST_OCTET = {
     ContainerRole.SERVER: 10,
     ContainerRole.AGENT: 100,
 }
-"""A node's number is added to its role's value."""
+"""The last octet of each role's address. A node adds its number, so agent-2 has 102."""
 
 _VOLUMES = {
-    # Persistent state. containerd's overlay mounts also cannot be nested in the container's own overlay.
+    # Volumes hold the persistent state. A node also needs /var as a volume because containerd's overlay mounts cannot
+    # be nested in the container's own overlay.
     ContainerRole.SERVER: {"var": "/var", "rancher": "/etc/rancher"},
     ContainerRole.AGENT: {"var": "/var", "rancher": "/etc/rancher"},
     ContainerRole.BOX: {"home": "/home", "host": "/var/lib/lab"},
@@ -211,20 +254,21 @@ class LabTopology:
         return docker_name(self.spec.name)
 
     def by_role(self, *roles: ContainerRole) -> tuple[LabContainer, ...]:
+        """Return the containers with any of these roles. Those that were added to the running lab are not known."""
         return tuple(container for container in self.containers if container.role in roles)
 
     def first(self, role: ContainerRole) -> LabContainer:
-        """Return the first container with a role."""
+        """Return the first container with a role. Only agents and the database can be missing (IndexError)."""
         return self.by_role(role)[0]
 
     @property
     def nodes(self) -> tuple[LabContainer, ...]:
-        """The cluster's nodes, servers first."""
+        """The cluster's nodes, k3s servers first."""
         return self.by_role(ContainerRole.SERVER, ContainerRole.AGENT)
 
     @property
     def ingress(self) -> tuple[LabContainer, ...]:
-        """The load balancer's targets: the agents, or the servers if there are no agents."""
+        """The load balancer's targets: the agents, or the k3s servers if there are no agents."""
         return self.by_role(ContainerRole.AGENT) or self.by_role(ContainerRole.SERVER)
 
     @property
@@ -240,12 +284,13 @@ def docker_name(lab: str, *parts: str) -> str:
 
 def plan_topology(spec: LabSpec, subnet: IPv4Network) -> LabTopology:
     """Return the topology for a spec in a /24 subnet."""
-    return LabTopology(spec, subnet, tuple(_container(spec, subnet, *member) for member in _members(spec)))
+    containers = tuple(_plan_container(spec, subnet, member) for member in _members(spec))
+    return LabTopology(spec, subnet, containers)
 
 
 def required_recipes(spec: LabSpec) -> list[str]:
     """Return the names of the image recipes that a lab needs."""
-    return sorted({role.image for role, _, _ in _members(spec)})
+    return sorted({member.role.image for member in _members(spec)})
 
 
 def extra_container(
@@ -257,35 +302,60 @@ def extra_container(
         address: an unused address in ``SPARE_OCTETS``.
         volume_id: distinguishes the volumes from those of an earlier container with the same name.
     """
-    name = lab.spec.name
+    lab_name = lab.spec.name
+
     return LabContainer(
-        name=docker_name(name, member),
+        name=docker_name(lab_name, member),
         member=member,
         role=role,
         address=address,
-        volumes={docker_name(name, member, volume_id, part): path for part, path in _VOLUMES.get(role, {}).items()},
-        labels={**labels, LABEL: name, ROLE_LABEL: str(role), MEMBER_LABEL: member},
+        volumes=_volumes(role, prefix=docker_name(lab_name, member, volume_id)),
+        labels={**labels, LABEL: lab_name, ROLE_LABEL: str(role), MEMBER_LABEL: member},
         disk=lab.spec.disk if role.is_node else 0,
     )
 
 
-def _members(spec: LabSpec) -> list[tuple[ContainerRole, str, int]]:
-    members = [(ContainerRole.DNS, "dns", 0), (ContainerRole.BOX, "box", 0), (ContainerRole.BALANCER, "balancer", 0)]
+class _Member(NamedTuple):
+    """``number`` counts the nodes of a role from 1. Each other role has a single member, with the number 0."""
+
+    role: ContainerRole
+    name: str
+    number: int = 0
+
+
+def _members(spec: LabSpec) -> list[_Member]:
+    members = [
+        _Member(ContainerRole.DNS, "dns"),
+        _Member(ContainerRole.BOX, "box"),
+        _Member(ContainerRole.BALANCER, "balancer"),
+    ]
     if spec.datastore is LabDatastore.POSTGRES:
-        members.append((ContainerRole.DATABASE, "database", 0))
-    members += [(ContainerRole.SERVER, name, number) for number, name in enumerate(spec.server_names(), 1)]
-    members += [(ContainerRole.AGENT, name, number) for number, name in enumerate(spec.agent_names(), 1)]
+        members.append(_Member(ContainerRole.DATABASE, "database"))
+
+    for number, name in enumerate(spec.server_names(), start=1):
+        members.append(_Member(ContainerRole.SERVER, name, number))
+    for number, name in enumerate(spec.agent_names(), start=1):
+        members.append(_Member(ContainerRole.AGENT, name, number))
+
     return members
 
 
-def _container(spec: LabSpec, subnet: IPv4Network, role: ContainerRole, member: str, number: int) -> LabContainer:
-    lab = spec.name
+def _plan_container(spec: LabSpec, subnet: IPv4Network, member: _Member) -> LabContainer:
+    name = docker_name(spec.name, member.name)
+    last_octet = _LAST_OCTET[member.role] + member.number
+
     return LabContainer(
-        name=docker_name(lab, member),
-        member=member,
-        role=role,
-        address=str(subnet[_LAST_OCTET[role] + number]),
-        volumes={docker_name(lab, member, part): path for part, path in _VOLUMES.get(role, {}).items()},
-        labels={LABEL: lab, ROLE_LABEL: str(role), MEMBER_LABEL: member},
-        disk=spec.disk if role.is_node else 0,
+        name=name,
+        member=member.name,
+        role=member.role,
+        address=str(subnet[last_octet]),
+        volumes=_volumes(member.role, prefix=name),
+        labels={LABEL: spec.name, ROLE_LABEL: str(member.role), MEMBER_LABEL: member.name},
+        disk=spec.disk if member.role.is_node else 0,
     )
+
+
+def _volumes(role: ContainerRole, prefix: str) -> dict[str, str]:
+    """Return the mount point of each of a container's volumes, by the volume's Docker name."""
+    mount_points = _VOLUMES.get(role, {})
+    return {f"{prefix}-{suffix}": path for suffix, path in mount_points.items()}
