@@ -2,6 +2,9 @@
 
 The base image is pulled if a registry is reachable, and built from Debian's packages otherwise. The node image adds
 k3s: a pulled release, a binary that the user supplies, or the stand-in.
+
+Several threads and processes may need the same image at once. So each build holds a lock, and checks again under that
+lock whether the image is still missing.
 """
 
 from __future__ import annotations
@@ -69,39 +72,54 @@ def ensure_image(engine: DockerClient, recipe: ImageRecipe, reporter: Reporter) 
     """
     if image_exists(engine, recipe.tag):
         return recipe.tag
+
     with lock_image(recipe.name, reporter):
-        if not image_exists(engine, recipe.tag):
-            if recipe.parent is not None:
-                ensure_image(engine, recipe.parent, reporter)
-            elif recipe.base == BASE_IMAGE:
-                ensure_base(engine, reporter)
-            with reporter.task(f"building the image {recipe.name}"):
-                _build(engine, recipe.name, recipe.tag, recipe.base, io.BytesIO(recipe.context()))
+        if image_exists(engine, recipe.tag):
+            return recipe.tag
+
+        if recipe.parent is not None:
+            ensure_image(engine, recipe.parent, reporter)
+        elif recipe.base == BASE_IMAGE:
+            ensure_base(engine, reporter)
+
+        with reporter.task(f"building the image {recipe.name}"):
+            _build(engine, recipe, io.BytesIO(recipe.context()))
+
     return recipe.tag
 
 
 def ensure_layer(engine: DockerClient, layer: ImageLayer, reporter: Reporter) -> str:
-    """Build a layer's image if it is missing, and return its tag. Errors are as for ``ensure_image``."""
+    """Build a layer's image if it is missing, and return its tag. Its base image must exist.
+
+    Errors are as for ``ensure_image``.
+    """
     if image_exists(engine, layer.tag):
         return layer.tag
+
     with lock_image(layer.name, reporter), workspace(cache_dir() / "lab") as directory:
-        if not image_exists(engine, layer.tag):
-            root = directory / "root"
-            root.mkdir(mode=0o755)
-            layer.write_files(root)
-            with reporter.task(f"building the image {layer.name}"), (directory / "context.tar").open("w+b") as file:
-                _write_layer_context(root, file)
-                _build(engine, layer.name, layer.tag, layer.base, file)
+        if image_exists(engine, layer.tag):
+            return layer.tag
+
+        root = directory / "root"
+        root.mkdir(mode=0o755)
+        layer.write_files(root)
+
+        with reporter.task(f"building the image {layer.name}"), (directory / "context.tar").open("w+b") as context:
+            _write_layer_context(root, context)
+            _build(engine, layer, context)
+
     return layer.tag
 
 
 def _write_layer_context(root: Path, file: BinaryIO) -> None:
+    """Write a build context that copies ``root`` over the base image, and rewind the file."""
     dockerfile = b"ARG BASE\nFROM ${BASE}\nCOPY root/ /\n"
     with tarfile.open(fileobj=file, mode="w") as archive:
         entry = tarfile.TarInfo("Dockerfile")
         entry.size = len(dockerfile)
         archive.addfile(entry, io.BytesIO(dockerfile))
         archive.add(root, "root")
+
     file.seek(0)
 
 
@@ -109,11 +127,12 @@ def ensure_base(engine: DockerClient, reporter: Reporter) -> str:
     """Pull or build the base image of all others if it is missing, and return its tag.
 
     Raises:
-        PreflightFailed: the image can neither be pulled nor built on this host.
+        PreflightFailed: the image can neither be pulled nor built on this machine.
     """
     with lock_image("base", reporter):
         if image_exists(engine, BASE_IMAGE):
             return BASE_IMAGE
+
         reporter.note("building the lab's images; with all compiling, this takes 5 to 10 minutes on two cores, once")
         try:
             engine.images.pull(_UPSTREAM_BASE).tag(BASE_IMAGE)
@@ -121,6 +140,7 @@ def ensure_base(engine: DockerClient, reporter: Reporter) -> str:
             _log.info("pulling %s: %s", _UPSTREAM_BASE, error)
             reporter.note(f"cannot pull {_UPSTREAM_BASE}: building it from Debian's packages")
             _debootstrap(engine, reporter)
+
     return BASE_IMAGE
 
 
@@ -137,91 +157,106 @@ def lock_image(name: str, reporter: Reporter) -> AbstractContextManager[None]:
     """Lock an image's build against other threads and processes."""
 
     def report_wait(holder: str) -> None:
-        if holder.startswith("process ") and not holder.startswith(f"process {os.getpid()} "):
+        is_another_process = holder.startswith("process ") and not holder.startswith(f"process {os.getpid()} ")
+        if is_another_process:
             reporter.note(f"the image {name} is being built by {holder}: waiting for it")
 
     return exclusive_lock(
         f"lab-image-{name}",
-        f"building the lab's image {name}",
-        _BUILD_SECONDS,
-        lambda holder: DrkitError(f"the lab's image {name} is still being built by {holder}"),
-        report_wait,
-        cache_dir(),
+        activity=f"building the lab's image {name}",
+        wait=_BUILD_SECONDS,
+        make_error=lambda holder: DrkitError(f"the lab's image {name} is still being built by {holder}"),
+        on_wait=report_wait,
+        shared=cache_dir(),
     )
 
 
-def _build(engine: DockerClient, name: str, tag: str, base: str, context: BinaryIO) -> None:
+def _build(engine: DockerClient, image: ImageRecipe | ImageLayer, context: BinaryIO) -> None:
     # Every engine has the classic builder, whereas BuildKit's client is a separate package.
-    lines: list[str] = []
     events = engine.api.build(
         fileobj=context,
         custom_context=True,
-        tag=tag,
-        buildargs={"BASE": base},
-        labels={f"{REPOSITORY}.image": name},
+        tag=image.tag,
+        buildargs={"BASE": image.base},
+        labels={f"{REPOSITORY}.image": image.name},
         rm=True,
         forcerm=True,
         decode=True,
         use_config_proxy=True,
     )
+
+    lines: list[str] = []
     try:
-        for message in events:
-            text = str(message.get("stream", "")).strip()
+        for event in events:
+            text = str(event.get("stream", "")).strip()
             lines.append(text)
             if text.startswith("Step "):
-                _log.info("image %s: %s", name, text)
-            if "error" in message:
-                output = process.tail("\n".join([*lines, message["error"]]))
+                _log.info("image %s: %s", image.name, text)
+
+            if "error" in event:
+                output = process.tail("\n".join([*lines, event["error"]]))
                 raise DrkitError(
-                    f"the image {name} could not be built\n{output}",
+                    f"the image {image.name} could not be built\n{output}",
                     "Debian's package mirror must be reachable from containers",
                 )
     except APIError as error:
-        raise DrkitError(f"the image {name} could not be built: {error}") from error
+        raise DrkitError(f"the image {image.name} could not be built: {error}") from error
 
 
 def _debootstrap(engine: DockerClient, reporter: Reporter) -> None:
-    missing = [program for program in ("debootstrap", "tar") if shutil.which(program) is None]
-    if missing or os.geteuid() != 0:
-        requirements = " and ".join([*missing, *(["root privileges"] if os.geteuid() != 0 else [])])
-        raise PreflightFailed(
-            f"cannot pull {_UPSTREAM_BASE}, and building it from Debian's packages requires {requirements}",
-            "make a registry reachable (docker pull debian:trixie-slim), or, as root: apt-get install debootstrap",
-        )
+    """Build the base image from Debian's packages."""
+    _check_debootstrap_requirements()
+
     with workspace(cache_dir() / "lab") as directory, reporter.task(f"debootstrap of Debian {DEBIAN_SUITE}"):
         root = directory / "root"
+
         # In a private mount namespace, mounts vanish even after a kill, so cleanup cannot descend into them.
-        argv = [
-            "unshare",
-            "--mount",
-            "debootstrap",
-            "--variant=minbase",
-            DEBIAN_SUITE,
-            str(root),
-            *filter(None, [packages.debian_mirror()]),
-        ]
+        argv = ["unshare", "--mount", "debootstrap", "--variant=minbase", DEBIAN_SUITE, str(root)]
+        if mirror := packages.debian_mirror():
+            argv.append(mirror)
+
         result = process.run(argv, deadline=_BUILD_SECONDS, env=process.clean_environment())
         if result.status != 0:
             output = result.stdout.decode(errors="replace") + result.stderr
             raise DrkitError(f"debootstrap failed\n{process.tail(output)}", "Debian's package mirror must be reachable")
+
         for package in (root / "var/cache/apt/archives").glob("*.deb"):
             package.unlink()
         for path, text in _SLIM_SETTINGS.items():
             (root / path).write_text(text, encoding="utf-8")
+
         _import_root_filesystem(engine, root)
 
 
+def _check_debootstrap_requirements() -> None:
+    missing = [program for program in ("debootstrap", "tar") if shutil.which(program) is None]
+    if os.geteuid() != 0:
+        missing.append("root privileges")
+
+    if missing:
+        requirements = " and ".join(missing)
+        raise PreflightFailed(
+            f"cannot pull {_UPSTREAM_BASE}, and building it from Debian's packages requires {requirements}",
+            "make a registry reachable (docker pull debian:trixie-slim), or, as root: apt-get install debootstrap",
+        )
+
+
 def _import_root_filesystem(engine: DockerClient, root: Path) -> None:
+    """Import a directory as the base image. The image gets its real tag only after tar has succeeded."""
+    staging_repository = f"{REPOSITORY}/importing"
+    staging_image = f"{staging_repository}:{DEBIAN_SUITE}"
+
     tar = process.spawn(["tar", "--numeric-owner", "-C", str(root), "-c", "."])
     try:
-        engine.api.import_image(src=tar.stdout, stream_src=True, repository=f"{REPOSITORY}/importing", tag=DEBIAN_SUITE)
+        engine.api.import_image(src=tar.stdout, stream_src=True, repository=staging_repository, tag=DEBIAN_SUITE)
         if tar.wait() != 0:
             raise DrkitError("tar failed to archive the Debian root filesystem", "check the free disk space")
-        engine.images.get(f"{REPOSITORY}/importing:{DEBIAN_SUITE}").tag(BASE_IMAGE)
+
+        engine.images.get(staging_image).tag(BASE_IMAGE)
     finally:
         process.stop(tar)
-        if image_exists(engine, f"{REPOSITORY}/importing:{DEBIAN_SUITE}"):
-            engine.images.remove(f"{REPOSITORY}/importing:{DEBIAN_SUITE}")
+        if image_exists(engine, staging_image):
+            engine.images.remove(staging_image)
 
 
 def ensure_lab_node(engine: DockerClient, spec: LabSpec, k3s: CustomK3s | None, reporter: Reporter) -> str:
@@ -231,17 +266,25 @@ def ensure_lab_node(engine: DockerClient, spec: LabSpec, k3s: CustomK3s | None, 
     return ensure_node(engine, k3s, reporter, kine=spec.needs_kine)
 
 
-def _ensure_released(engine: DockerClient, image: str, reporter: Reporter) -> str:
-    machine = ensure_image(engine, read_recipe("node"), reporter)
-    write = partial(released.write_support_files, standin_build.UNITS)
-    base = ensure_layer(
-        engine, ImageLayer("k3s-support", machine, released.files_digest(None, standin_build.UNITS), write), reporter
+def _ensure_released(engine: DockerClient, k3s_image: str, reporter: Reporter) -> str:
+    """Build a node image that takes k3s from a pulled image."""
+    machine_tag = ensure_image(engine, read_recipe("node"), reporter)
+
+    support_layer = ImageLayer(
+        name="k3s-support",
+        base=machine_tag,
+        digest=released.files_digest(None, standin_build.UNITS),
+        write_files=partial(released.write_support_files, standin_build.UNITS),
     )
+    base = ensure_layer(engine, support_layer, reporter)
+
     template = read_recipe("released-k3s-node", base)
-    files = tuple(
-        ContextFile(file.name, file.content.replace(b"@K3S_IMAGE@", image.encode())) for file in template.files
-    )
-    return ensure_image(engine, ImageRecipe(template.name, base, files), reporter)
+    files = []
+    for file in template.files:
+        content = file.content.replace(b"@K3S_IMAGE@", k3s_image.encode())
+        files.append(ContextFile(file.name, content))
+
+    return ensure_image(engine, ImageRecipe(template.name, base, tuple(files)), reporter)
 
 
 def ensure_node(engine: DockerClient, k3s: CustomK3s | None, reporter: Reporter, *, kine: bool = False) -> str:
@@ -252,50 +295,73 @@ def ensure_node(engine: DockerClient, k3s: CustomK3s | None, reporter: Reporter,
         kine: whether the stand-in must support the SQLite and PostgreSQL datastores.
 
     Raises:
-        PreflightFailed: the binary is not a k3s for this host, or the base image is unavailable.
+        PreflightFailed: the binary is not a k3s for this machine, or the base image is unavailable.
         DrkitError: the build failed.
     """
     if k3s is None:
         check_stand_in_allowed("k3s", "the lab was created without a release")
         return _ensure_stand_in(engine, reporter, kine=kine)
-    machine = ensure_image(engine, read_recipe("node"), reporter)
-    tag = ensure_layer(engine, _custom_k3s_layer(machine, k3s), reporter)
+
+    machine_tag = ensure_image(engine, read_recipe("node"), reporter)
+    tag = ensure_layer(engine, _custom_k3s_layer(machine_tag, k3s), reporter)
     _check_custom_k3s(engine, tag, k3s)
     return tag
 
 
 def _ensure_stand_in(engine: DockerClient, reporter: Reporter, *, kine: bool) -> str:
-    """Build in layers, so that a change to the stand-in's code does not copy Kubernetes again."""
+    """Build a node image with the stand-in for k3s.
 
-    def compile_programs(module: standin_build.GoModule) -> dict[str, Path]:
-        return standin_build.compile_module(module, reporter.note, partial(ensure_base, engine, reporter))
+    The stand-in's own code is the last layer, so that a change to it does not copy Kubernetes again.
+    """
+    tag = _ensure_kubernetes_with_addons(engine, reporter)
+    if kine:
+        tag = _ensure_kine(engine, tag, reporter)
 
-    def write_addons(root: Path) -> None:
-        standin_build.write_addons(compile_programs(standin_build.ADDONS_MODULE), root)
+    layer = ImageLayer(
+        name="k3s-node", base=tag, digest=standin_build.files_digest(), write_files=standin_build.write_node_files
+    )
+    return ensure_layer(engine, layer, reporter)
 
-    def write_kine(root: Path) -> None:
-        standin_build.write_programs(compile_programs(standin_build.KINE_MODULE), root)
+
+def _ensure_kubernetes_with_addons(engine: DockerClient, reporter: Reporter) -> str:
+    compile_addons = partial(_compile, engine, standin_build.ADDONS_MODULE, reporter)
+
+    machine = read_recipe("node")
+    kubernetes = ImageLayer(
+        name="kubernetes",
+        base=machine.tag,
+        digest=packages.KUBERNETES_VERSION,
+        write_files=standin_build.write_kubernetes,
+    )
+    addons = ImageLayer(
+        name="addons",
+        base=kubernetes.tag,
+        digest=f"{standin_build.module_digest(standin_build.ADDONS_MODULE)} {standin_build.IMAGE_PREFIX}",
+        write_files=lambda root: standin_build.write_addons(compile_addons(), root),
+    )
 
     def ensure_kubernetes() -> None:
         ensure_image(engine, machine, reporter)
         ensure_layer(engine, kubernetes, reporter)
 
-    machine = read_recipe("node")
-    kubernetes = ImageLayer("kubernetes", machine.tag, packages.KUBERNETES_VERSION, standin_build.write_kubernetes)
-    digest = f"{standin_build.module_digest(standin_build.ADDONS_MODULE)} {standin_build.IMAGE_PREFIX}"
-    addons = ImageLayer("addons", kubernetes.tag, digest, write_addons)
+    # The add-ons compile while the images below them are built. Their layer then finds the programs in the cache.
     if not image_exists(engine, addons.tag):
-        concurrently(ensure_kubernetes, partial(compile_programs, standin_build.ADDONS_MODULE))
-    tag = ensure_layer(engine, addons, reporter)
-    if kine:
-        tag = ensure_layer(
-            engine,
-            ImageLayer("kine", tag, standin_build.module_digest(standin_build.KINE_MODULE), write_kine),
-            reporter,
-        )
-    return ensure_layer(
-        engine, ImageLayer("k3s-node", tag, standin_build.files_digest(), standin_build.write_node_files), reporter
-    )
+        concurrently(ensure_kubernetes, compile_addons)
+
+    return ensure_layer(engine, addons, reporter)
+
+
+def _ensure_kine(engine: DockerClient, base: str, reporter: Reporter) -> str:
+    def write_files(root: Path) -> None:
+        programs = _compile(engine, standin_build.KINE_MODULE, reporter)
+        standin_build.write_programs(programs, root)
+
+    digest = standin_build.module_digest(standin_build.KINE_MODULE)
+    return ensure_layer(engine, ImageLayer("kine", base, digest, write_files), reporter)
+
+
+def _compile(engine: DockerClient, module: standin_build.GoModule, reporter: Reporter) -> dict[str, Path]:
+    return standin_build.compile_module(module, reporter.note, partial(ensure_base, engine, reporter))
 
 
 def _custom_k3s_layer(base: str, k3s: CustomK3s) -> ImageLayer:
@@ -306,7 +372,7 @@ def _custom_k3s_layer(base: str, k3s: CustomK3s) -> ImageLayer:
 
 
 def _check_custom_k3s(engine: DockerClient, tag: str, k3s: CustomK3s) -> None:
-    """Run ``k3s --version`` in the node image, without network access."""
+    """Run ``k3s --version`` in the node image, without network access. Remove the image if that is not k3s."""
     try:
         stdout = engine.containers.run(
             tag, [f"/{released.BINARY}", "--version"], network_mode="none", remove=True, labels={f"{LABEL}.check": tag}
@@ -314,12 +380,14 @@ def _check_custom_k3s(engine: DockerClient, tag: str, k3s: CustomK3s) -> None:
         output = stdout.decode(errors="replace")
     except (APIError, ContainerError) as error:
         output = str(error)
+
     if released.parse_version_line(output) is None:
         engine.images.remove(tag, force=True)
         raise PreflightFailed(
             f"{k3s.binary} is not k3s, or is for another architecture; --version printed:\n{process.tail(output)}",
             "download k3s or k3s-arm64 from github.com/k3s-io/k3s/releases",
         )
+
     if released.is_stand_in(output):
         check_stand_in_allowed("k3s", f"{k3s.binary} is the stand-in")
 
@@ -328,14 +396,20 @@ def k3s_capabilities(k3s: CustomK3s | str | None) -> tuple[str, ...]:
     """Return the additional capabilities that the real k3s needs to set OOM scores.
 
     The stand-in disables this in containerd. k3s releases before March 2026 have no such setting.
+
+    Args:
+        k3s: a user-supplied binary, the name of a pulled image, or None for the stand-in.
     """
-    return ("SYS_RESOURCE",) if k3s is not None and may_grant_sys_resource(_INIT_STATUS.read_text()) else ()
+    if k3s is not None and may_grant_sys_resource(_INIT_STATUS.read_text()):
+        return ("SYS_RESOURCE",)
+    return ()
 
 
 def may_grant_sys_resource(status: str) -> bool:
-    """Return whether SYS_RESOURCE is in the bounding set shown by ``/proc/1/status``."""
-    bounding = next(line.split()[1] for line in status.splitlines() if line.startswith("CapBnd:"))
-    return bool(int(bounding, 16) >> _SYS_RESOURCE_BIT & 1)
+    """Return whether SYS_RESOURCE is in the bounding set shown by ``/proc/1/status``: ``CapBnd: 000001ffffffffff``."""
+    bounding_line = next(line for line in status.splitlines() if line.startswith("CapBnd:"))
+    mask = int(bounding_line.removeprefix("CapBnd:"), 16)
+    return bool(mask & (1 << _SYS_RESOURCE_BIT))
 
 
 def concurrently(*steps: Callable[[], T]) -> list[T]:
@@ -347,8 +421,10 @@ def concurrently(*steps: Callable[[], T]) -> list[T]:
     futures: list[Future[T]] = [Future() for _ in steps]
     for step, future in zip(steps, futures, strict=True):
         threading.Thread(target=_run_step, args=(step, future), daemon=True).start()
+
     for future in as_completed(futures):
-        future.result()
+        future.result()  # raises the error of a failed step
+
     return [future.result() for future in futures]
 
 

@@ -55,8 +55,10 @@ class ImageRecipe:
         digest = hashlib.sha256(self.base.encode())
         for file in sorted(self.files, key=lambda file: file.name):
             for part in (file.name.encode(), file.content):
+                # The length keeps the boundary between two parts unambiguous.
                 digest.update(len(part).to_bytes(8, "big"))
                 digest.update(part)
+
         return f"{REPOSITORY}/{self.name}:{digest.hexdigest()[:_HASH_DIGITS]}"
 
     def context(self) -> bytes:
@@ -64,7 +66,8 @@ class ImageRecipe:
         buffer = io.BytesIO()
         with tarfile.open(fileobj=buffer, mode="w") as archive:
             for file in sorted(self.files, key=lambda file: file.name):
-                _add_file(archive, file.name, file.content, 0o644)
+                _add_file(archive, file.name, file.content, mode=0o644)
+
         return buffer.getvalue()
 
 
@@ -84,19 +87,22 @@ class ImageLayer:
 
     @property
     def tag(self) -> str:
+        """The image's tag, which is known before any file is written."""
         digest = hashlib.sha256(f"{self.base} {self.digest}".encode()).hexdigest()
         return f"{REPOSITORY}/{self.name}:{digest[:_HASH_DIGITS]}"
 
 
 def read_recipe(name: str, base: str = BASE_IMAGE) -> ImageRecipe:
-    """Read the recipe in ``images/<name>``."""
+    """Read the recipe in ``images/<name>``. If it builds on another recipe, ``base`` is the base of that one."""
     directory = RECIPES_DIRECTORY / name
-    files = (path for path in sorted(directory.rglob("*")) if path.is_file() and path.suffix != ".pyc")
-    context = tuple(ContextFile(str(path.relative_to(directory)), path.read_bytes()) for path in files)
+    paths = (path for path in sorted(directory.rglob("*")) if path.is_file() and path.suffix != ".pyc")
+    files = tuple(ContextFile(str(path.relative_to(directory)), path.read_bytes()) for path in paths)
+
     if name in _PARENTS:
         parent = read_recipe(_PARENTS[name], base)
-        return ImageRecipe(name, parent.tag, context, parent)
-    return ImageRecipe(name, base, context)
+        return ImageRecipe(name, parent.tag, files, parent)
+
+    return ImageRecipe(name, base, files)
 
 
 @dataclass(frozen=True)
@@ -109,47 +115,62 @@ class StaticImage:
 
 
 def oci_architecture(machine: str) -> str:
-    """Translate the output of ``uname -m`` to an OCI architecture name."""
+    """Translate the output of ``uname -m`` to an OCI architecture name: ``aarch64`` becomes ``arm64``."""
     return _ARCHITECTURES.get(machine, machine)
 
 
 def write_image_archive(image: StaticImage, path: Path, machine: str) -> None:
-    """Write a reproducible archive for ``ctr images import`` and ``docker load``."""
+    """Write a reproducible archive for ``ctr images import`` and ``docker load``. It appears only when complete.
+
+    Args:
+        machine: the architecture of the programs, as ``uname -m`` prints it.
+    """
     layer = _layer_archive(image.programs)
-    digest = hashlib.sha256(layer).hexdigest()
-    configuration = json.dumps(
-        {
-            "architecture": oci_architecture(machine),
-            "os": "linux",
-            "created": _EPOCH,
-            "config": {
-                "Entrypoint": list(image.entrypoint),
-                "Env": ["PATH=/"],
-                "Labels": {"drkit.lab": "an image of drkit's lab, built from published sources"},
-            },
-            "rootfs": {"type": "layers", "diff_ids": [f"sha256:{digest}"]},
-            "history": [{"created": _EPOCH, "created_by": "drkit lab"}],
-        }
-    ).encode()
-    name = f"{hashlib.sha256(configuration).hexdigest()}.json"
-    manifest = json.dumps([{"Config": name, "RepoTags": [image.name], "Layers": [f"{digest}/layer.tar"]}]).encode()
+    layer_digest = hashlib.sha256(layer).hexdigest()
+    layer_name = f"{layer_digest}/layer.tar"
+
+    configuration = _image_configuration(image, layer_digest, machine)
+    configuration_name = f"{hashlib.sha256(configuration).hexdigest()}.json"
+
+    manifest = [{"Config": configuration_name, "RepoTags": [image.name], "Layers": [layer_name]}]
+
     temporary = path.with_suffix(".new")
     with tarfile.open(temporary, "w") as archive:
-        _add_file(archive, name, configuration, 0o644)
-        _add_file(archive, f"{digest}/layer.tar", layer, 0o644)
-        _add_file(archive, "manifest.json", manifest, 0o644)
+        _add_file(archive, configuration_name, configuration, mode=0o644)
+        _add_file(archive, layer_name, layer, mode=0o644)
+        _add_file(archive, "manifest.json", json.dumps(manifest).encode(), mode=0o644)
     temporary.replace(path)
 
 
+def _image_configuration(image: StaticImage, layer_digest: str, machine: str) -> bytes:
+    configuration = {
+        "architecture": oci_architecture(machine),
+        "os": "linux",
+        "created": _EPOCH,
+        "config": {
+            "Entrypoint": list(image.entrypoint),
+            "Env": ["PATH=/"],
+            "Labels": {"drkit.lab": "an image of drkit's lab, built from published sources"},
+        },
+        "rootfs": {"type": "layers", "diff_ids": [f"sha256:{layer_digest}"]},
+        "history": [{"created": _EPOCH, "created_by": "drkit lab"}],
+    }
+
+    return json.dumps(configuration).encode()
+
+
 def _layer_archive(programs: Sequence[tuple[str, Path]]) -> bytes:
+    """Return a tar archive with the programs and an empty ``/tmp``."""
     content = io.BytesIO()
     with tarfile.open(fileobj=content, mode="w") as archive:
         tmp = tarfile.TarInfo("tmp")
         tmp.type = tarfile.DIRTYPE
         tmp.mode = 0o1777
         archive.addfile(tmp)
+
         for name, path in programs:
-            _add_file(archive, name.lstrip("/"), path.read_bytes(), 0o755)
+            _add_file(archive, name.lstrip("/"), path.read_bytes(), mode=0o755)
+
     return content.getvalue()
 
 

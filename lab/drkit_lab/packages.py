@@ -1,4 +1,13 @@
-"""Prebuilt Kubernetes from conda-forge and etcd from Debian, unpacked into drkit's cache. Neither needs root."""
+"""Prebuilt programs from conda-forge, Debian and PyPI, unpacked into drkit's cache. None of them needs root.
+
+The cache has two kinds of entries, and an interrupted download leaves neither kind broken:
+
+- Self-contained programs are unpacked in a scratch directory, and then moved into the cache (``_download_once``).
+- A *prefix* is a tree of installed files that may not be movable. It is unpacked in its final place, and counts only
+  after a marker file has appeared beside it (``_install_once``).
+
+Whatever is not cached and cannot be downloaded raises ``PreflightFailed``.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +38,7 @@ ETCD_PROGRAMS = ("etcd", "etcdctl", "etcdutl")
 _DOWNLOAD_SECONDS = 1800.0
 _DEBIAN_KEYRING = "/usr/share/keyrings/debian-archive-keyring.gpg"
 _SYSTEM_CACHE = Path("/var/cache/drkit-lab")
+_COMPLETE_MARKER = "complete"
 
 KUBERNETES_VERSION = "1.34.3"
 HELM_VERSION = "4.2.0"
@@ -48,12 +58,18 @@ def ensure_kubernetes() -> dict[str, Path]:
 
 
 def ensure_helm(version: str = HELM_VERSION) -> Path:
-    """Return Helm, which needs no other file."""
-    return ensure_conda_programs(f"helm-{version}", [f"kubernetes-helm =={version}"], ["helm"])["helm"]
+    """Return the path of Helm, which needs no other file."""
+    programs = ensure_conda_programs(f"helm-{version}", specs=[f"kubernetes-helm =={version}"], programs=["helm"])
+    return programs["helm"]
 
 
 def ensure_conda_programs(name: str, specs: Sequence[str], programs: Sequence[str]) -> dict[str, Path]:
-    """Return self-contained programs from conda-forge packages, cached as ``name``."""
+    """Return the paths of self-contained programs from conda-forge, by their names.
+
+    Args:
+        name: the entry in the cache. Include the version, because other ``specs`` alone cause no new download.
+        specs: the packages in conda's syntax, such as ``kubernetes-helm ==4.2.0``.
+    """
     return _download_once(name, programs, lambda scratch: _download_conda(name, specs, scratch, scratch / "prefix"))
 
 
@@ -81,22 +97,14 @@ def ensure_python_environment(name: str, python_version: str, requirements: Path
 
 
 def ensure_debian_files(name: str, packages: Sequence[str], suite: str) -> Path:
-    """Return a directory with the files of Debian packages, without their dependencies."""
+    """Return a directory with the files of Debian packages, without their dependencies.
+
+    Args:
+        name: the entry in the cache.
+        packages: in apt's syntax, such as ``busybox-static`` or ``etcd-server=3.5.16-*``.
+        suite: Debian's release, such as ``trixie``.
+    """
     return _install_once(name, partial(_unpack_debian, packages, suite))
-
-
-def _install_once(name: str, unpack: Callable[[Path, Path], object], cache: Path | None = None) -> Path:
-    prefix = (cache or cache_dir()) / "packages" / name / "prefix"
-
-    def install(scratch: Path) -> Path:
-        shutil.rmtree(prefix, ignore_errors=True)  # left over from an interrupted run
-        prefix.parent.mkdir(exist_ok=True)
-        unpack(scratch, prefix)
-        (scratch / "complete").touch()
-        return scratch
-
-    _download_once(name, ["complete"], install, cache)
-    return prefix
 
 
 def install_postgresql(major: int = POSTGRESQL_MAJOR) -> Path:
@@ -110,7 +118,7 @@ def install_postgresql(major: int = POSTGRESQL_MAJOR) -> Path:
 
 
 def _cache_for_servers() -> Path:
-    """Return a cache that servers can read. Root runs them as another user, who cannot enter root's home."""
+    """Return a cache for PostgreSQL servers. Root runs them as another user, who cannot enter root's home."""
     if os.geteuid() != 0:
         return cache_dir()
 
@@ -144,13 +152,35 @@ def debian_mirror() -> str | None:
         result = process.run(argv, deadline=30)
     except FileNotFoundError:
         return None
-    return next((line for line in result.stdout.decode().splitlines() if "security" not in line), None)
+
+    mirrors = result.stdout.decode().splitlines()
+    return next((mirror for mirror in mirrors if "security" not in mirror), None)
+
+
+def _install_once(name: str, unpack: Callable[[Path, Path], object], cache: Path | None = None) -> Path:
+    """Return a cached prefix. If it is missing or incomplete, ``unpack(scratch, prefix)`` creates it."""
+    prefix = (cache or cache_dir()) / "packages" / name / "prefix"
+
+    def install(scratch: Path) -> Path:
+        shutil.rmtree(prefix, ignore_errors=True)  # left over from an interrupted run
+        prefix.parent.mkdir(exist_ok=True)
+        unpack(scratch, prefix)
+
+        (scratch / _COMPLETE_MARKER).touch()
+        return scratch
+
+    # The marker takes the place of a program: it is the only file that is looked for, and moved into the cache.
+    _download_once(name, [_COMPLETE_MARKER], install, cache)
+    return prefix
 
 
 def _download_once(
     name: str, programs: Sequence[str], download: Callable[[Path], Path], cache: Path | None = None
 ) -> dict[str, Path]:
-    """Download once. Only complete programs are moved into the cache, so an interrupted run leaves no broken one."""
+    """Return the paths of cached programs, by their names.
+
+    If one is missing, ``download(scratch)`` fetches all of them, and returns the directory that they are in.
+    """
     cache = cache or cache_dir()
     directory = cache / "packages" / name
     paths = {program: directory / program for program in programs}
@@ -158,18 +188,30 @@ def _download_once(
     def busy(holder: str) -> PreflightFailed:
         return PreflightFailed(f"{name} is still being downloaded by {holder}", "wait for that process, or stop it")
 
-    with exclusive_lock(f"lab-{name}", f"downloading {name}", _DOWNLOAD_SECONDS, busy, lambda _: None, cache):
-        if not all(path.exists() for path in paths.values()):
-            with workspace(directory.parent) as scratch:
-                unpacked = download(scratch)
-                directory.mkdir(exist_ok=True)
-                for program, path in paths.items():
-                    (unpacked / program).chmod(0o755)
-                    (unpacked / program).replace(path)
+    with exclusive_lock(
+        f"lab-{name}",
+        activity=f"downloading {name}",
+        wait=_DOWNLOAD_SECONDS,
+        make_error=busy,
+        on_wait=lambda _: None,
+        shared=cache,
+    ):
+        if all(path.exists() for path in paths.values()):
+            return paths
+
+        with workspace(directory.parent) as scratch:
+            unpacked = download(scratch)
+
+            directory.mkdir(exist_ok=True)
+            for program, path in paths.items():
+                (unpacked / program).chmod(0o755)
+                (unpacked / program).replace(path)
+
     return paths
 
 
 def _download_conda(name: str, specs: Sequence[str], scratch: Path, prefix: Path) -> Path:
+    """Install packages and their dependencies into ``prefix``, and return its ``bin`` directory."""
     try:
         import rattler  # noqa: PLC0415 - needed only once
     except ModuleNotFoundError as error:
@@ -195,6 +237,7 @@ def _download_conda(name: str, specs: Sequence[str], scratch: Path, prefix: Path
             f"cannot download {name} from conda-forge: {error}",
             "check that conda-forge is reachable, or use a k3s release: drkit lab up --k3s PATH",
         ) from error
+
     return prefix / "bin"
 
 
@@ -209,6 +252,7 @@ def _unpack_debian(packages: Sequence[str], suite: str, scratch: Path, root: Pat
     sources = scratch / "sources.list"
     sources.write_text(f"deb [signed-by={_DEBIAN_KEYRING}] {debian_mirror()} {suite} main\n", encoding="utf-8")
     (scratch / "lists/partial").mkdir(parents=True)
+
     options = {
         "Dir::Etc::SourceList": sources,
         "Dir::Etc::SourceParts": os.devnull,
@@ -216,19 +260,23 @@ def _unpack_debian(packages: Sequence[str], suite: str, scratch: Path, root: Pat
         "Dir::Cache": scratch,
         "Acquire::Languages": "none",
     }
-    apt = ["env", f"--chdir={scratch}", "apt-get", *(f"--option={name}={value}" for name, value in options.items())]
-    label = f"{', '.join(packages)} from Debian {suite}"
-    _run_for_download([*apt, "update", "--error-on=any"], label)
-    _run_for_download([*apt, "download", *packages], label)
+    apt = ["env", f"--chdir={scratch}", "apt-get"]
+    apt += [f"--option={name}={value}" for name, value in options.items()]
+
+    description = f"{', '.join(packages)} from Debian {suite}"
+    _run_for_download([*apt, "update", "--error-on=any"], description)
+    _run_for_download([*apt, "download", *packages], description)
+
     for package in scratch.glob("*.deb"):
-        _run_for_download(["dpkg-deb", "--extract", str(package), str(root)], label)
+        _run_for_download(["dpkg-deb", "--extract", str(package), str(root)], description)
 
 
-def _run_for_download(argv: list[str], label: str) -> None:
+def _run_for_download(argv: list[str], description: str) -> None:
     proxies = {name: value for name, value in os.environ.items() if name.endswith("_proxy")}
     result = process.run(argv, deadline=_DOWNLOAD_SECONDS, env={**process.clean_environment(), **proxies})
+
     if result.status != 0:
         raise PreflightFailed(
-            f"cannot download {label}: {process.tail(result.stderr)}",
+            f"cannot download {description}: {process.tail(result.stderr)}",
             "check that apt-get update works and that debian-archive-keyring is up to date",
         )

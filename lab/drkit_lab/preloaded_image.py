@@ -1,4 +1,4 @@
-"""A node image in which the pods' images are already unpacked, so that all nodes share one copy of them."""
+"""A node image in which the pods' images are already unpacked, so that all nodes share their files."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import hashlib
 from pathlib import Path
 
 from docker import DockerClient
+from docker.models.containers import Container
 from docker.types import Mount
 
 from drkit.common import process
@@ -23,21 +24,31 @@ AIRGAP_ARCHIVE = "/var/lib/rancher/k3s/agent/images/workload.tar"
 _BUILD_SECONDS = 1800.0
 
 
-def preloaded_tag(node: str, archive: Path) -> str:
+def preloaded_tag(node_image: str, archive: Path) -> str:
     """Return the tag of a node image plus an archive, whose name must identify its content."""
-    digest = hashlib.sha256(f"{node} {archive.name}".encode()).hexdigest()
+    digest = hashlib.sha256(f"{node_image} {archive.name}".encode()).hexdigest()
     return f"{REPOSITORY}/preloaded-node:{digest[:12]}"
 
 
-def ensure_preloaded(engine: DockerClient, node: str, archive: Path, reporter: Reporter) -> str:
-    """Return the stand-in's node image with an archive's images unpacked. A Dockerfile may not mount, so commit it."""
-    tag = preloaded_tag(node, archive)
+def ensure_preloaded(engine: DockerClient, node_image: str, archive: Path, reporter: Reporter) -> str:
+    """Return the tag of the stand-in's node image with an archive's images unpacked. Build it if it is missing.
+
+    Unpacking needs mounts, which a Dockerfile may not make. So it runs in a container, which is then committed.
+
+    Raises:
+        DrkitError: the images could not be unpacked.
+    """
+    tag = preloaded_tag(node_image, archive)
+
     with lock_image("preloaded-node", reporter):
         if image_exists(engine, tag):
             return tag
-        command = engine.images.get(node).attrs["Config"]["Cmd"]
+
+        # The new image must boot a node, and not repeat the command of the container that it comes from.
+        boot_command = engine.images.get(node_image).attrs["Config"]["Cmd"]
+
         container = engine.containers.create(
-            node,
+            node_image,
             list(standin_build.PRELOAD_ARGV),
             network_mode="none",
             cap_add=list(CAPABILITIES),
@@ -47,12 +58,19 @@ def ensure_preloaded(engine: DockerClient, node: str, archive: Path, reporter: R
         )
         try:
             with reporter.task("building the image preloaded-node"):
-                containers.upload_file(container, AIRGAP_ARCHIVE, archive)
-                container.start()
-                if container.wait(timeout=_BUILD_SECONDS)["StatusCode"] != 0:
-                    output = process.tail(container.logs().decode(errors="replace"))
-                    raise DrkitError(f"cannot unpack the workload's images\n{output}", "check the free disk space")
-                container.commit(tag, conf={"Cmd": command})
+                _unpack(container, archive)
+                container.commit(tag, conf={"Cmd": boot_command})
         finally:
             container.remove(force=True, v=True)
+
     return tag
+
+
+def _unpack(container: Container, archive: Path) -> None:
+    containers.upload_file(container, AIRGAP_ARCHIVE, archive)
+    container.start()
+
+    status = container.wait(timeout=_BUILD_SECONDS)["StatusCode"]
+    if status != 0:
+        output = process.tail(container.logs().decode(errors="replace"))
+        raise DrkitError(f"cannot unpack the workload's images\n{output}", "check the free disk space")
