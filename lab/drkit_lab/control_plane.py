@@ -15,7 +15,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from http import HTTPStatus
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
@@ -30,14 +30,19 @@ from drkit.common.waiting import NotReady, wait_for
 from drkit_lab import packages
 from drkit_lab.ports import free_port
 
-_API: Final = "kube-apiserver"
+SERVICE_CIDR: Final = "10.43.0.0/16"
+
+_ETCD: Final = "etcd"
+_API_SERVER: Final = "kube-apiserver"
+_CONTROLLER_MANAGER: Final = "kube-controller-manager"
+
 _CERTIFICATE: Final = "tls/apiserver.crt"
 """The API server generates this certificate at startup."""
-SERVICE_CIDR: Final = "10.43.0.0/16"
-_START_SECONDS: Final = 120.0
-_POLL_SECONDS: Final = 0.05
 _ADMINISTRATORS: Final = "system:masters"
 _ISSUER: Final = "https://kubernetes.default.svc.cluster.local"
+
+_START_SECONDS: Final = 120.0
+_POLL_SECONDS: Final = 0.05
 
 
 @dataclass(frozen=True)
@@ -57,20 +62,75 @@ class ControlPlane:
 
     @property
     def pids(self) -> dict[str, int]:
-        """The process ID of each component."""
+        """The process ID of each component, by the name of its program."""
         return self._processes.pids()
 
     def stop_api(self) -> None:
         """Kill the API server to simulate a crash."""
-        self._processes.kill(_API)
+        self._processes.kill(_API_SERVER)
 
     def start_api(self) -> None:
         """Restart the API server and wait until it is ready."""
-        self._processes.start(_API)
+        self._processes.start(_API_SERVER)
         _wait_for_api(self)
 
 
+@contextmanager
+def control_plane(directory: Path) -> Iterator[ControlPlane]:
+    """Run a temporary control plane. Startup takes about three seconds once the programs are cached.
+
+    Args:
+        directory: an existing directory for its data and private keys. The caller removes it.
+
+    Raises:
+        PreflightFailed: the programs cannot be downloaded.
+        DrkitError: a component did not start.
+    """
+    programs = {**packages.ensure_kubernetes(), **packages.ensure_etcd()}
+
+    directory.chmod(0o700)
+    (directory / "programs").mkdir()
+    for name, program in programs.items():
+        (directory / "programs" / name).symlink_to(program)
+
+    ports = _Ports(etcd_client=free_port(), etcd_peer=free_port(), api_server=free_port())
+    token = _write_credentials(directory)
+    processes = _Processes(directory, _component_arguments(directory, ports))
+
+    with ExitStack() as stack:
+        stack.callback(processes.stop)
+        processes.start(_ETCD)
+        processes.start(_API_SERVER)
+
+        certificate = directory / _CERTIFICATE
+        _wait_until(certificate.exists, processes)
+        access = ApiAccess(
+            server=f"https://127.0.0.1:{ports.api_server}",
+            authority=certificate.read_bytes(),
+            server_name="",
+            credentials=KubeCredentials(token=token),
+        )
+        _write_kubeconfig(directory, access.server, access.authority, token)
+
+        plane = ControlPlane(directory / "kubeconfig", access, directory / "programs", processes)
+        _wait_for_api(plane)
+
+        # The controller manager creates the default service account, so that account shows that it is working.
+        processes.start(_CONTROLLER_MANAGER)
+        _wait_for_api(plane, "/api/v1/namespaces/default/serviceaccounts/default")
+
+        yield plane
+
+
+class _Ports(NamedTuple):
+    etcd_client: int
+    etcd_peer: int
+    api_server: int
+
+
 class _Processes:
+    """The components as child processes, by the names of their programs. Each one logs to ``<name>.log``."""
+
     def __init__(self, directory: Path, arguments: dict[str, list[str]]) -> None:
         self._directory = directory
         self._arguments = arguments
@@ -99,6 +159,7 @@ class _Processes:
             if child.poll() is not None:
                 log = (self._directory / f"{name}.log").read_text(encoding="utf-8", errors="replace")
                 return f"{name} exited\n{process.tail(log)}"
+
         return ""
 
     def stop(self) -> None:
@@ -106,48 +167,15 @@ class _Processes:
             process.stop(child)
 
 
-@contextmanager
-def control_plane(directory: Path) -> Iterator[ControlPlane]:
-    """Run a temporary control plane. Startup takes about three seconds once the programs are cached.
-
-    Args:
-        directory: an existing directory for its data and private keys. The caller removes it.
-
-    Raises:
-        PreflightFailed: the programs cannot be downloaded.
-        DrkitError: a component did not start.
-    """
-    programs = {**packages.ensure_kubernetes(), **packages.ensure_etcd()}
-    directory.chmod(0o700)
-    (directory / "programs").mkdir()
-    for name, program in programs.items():
-        (directory / "programs" / name).symlink_to(program)
-    ports = free_port(), free_port(), free_port()
-    token = _write_credentials(directory)
-    processes = _Processes(directory, _arguments(directory, *ports))
-    with ExitStack() as stack:
-        stack.callback(processes.stop)
-        processes.start("etcd")
-        processes.start(_API)
-        _wait_until((directory / _CERTIFICATE).exists, processes)
-        authority = (directory / _CERTIFICATE).read_bytes()
-        access = ApiAccess(f"https://127.0.0.1:{ports[2]}", authority, "", KubeCredentials(token=token))
-        _write_kubeconfig(directory, access.server, authority, token)
-        plane = ControlPlane(directory / "kubeconfig", access, directory / "programs", processes)
-        _wait_for_api(plane)
-        processes.start("kube-controller-manager")
-        _wait_for_api(plane, "/api/v1/namespaces/default/serviceaccounts/default")
-        yield plane
-
-
 def _write_credentials(directory: Path) -> str:
     """Write the token file and the service account key, and return the administrator's token."""
     token = secrets.token_urlsafe(24)
     write_durably(directory / "tokens.csv", f'{token},admin,admin,"{_ADMINISTRATORS}"\n')
-    key = rsa.generate_private_key(65537, 2048)
-    pem = serialization.Encoding.PEM
-    private = serialization.PrivateFormat.PKCS8
-    write_durably(directory / "accounts.key", key.private_bytes(pem, private, serialization.NoEncryption()).decode())
+
+    key = rsa.generate_private_key(public_exponent=65537, key_size=2048)
+    pem = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    write_durably(directory / "accounts.key", pem.decode())
+
     return token
 
 
@@ -162,41 +190,45 @@ def _write_kubeconfig(directory: Path, server: str, authority: bytes, token: str
         "contexts": [{"name": "lab", "context": {"cluster": "lab", "user": "lab"}}],
         "current-context": "lab",
     }
+
     write_durably(directory / "kubeconfig", json.dumps(kubeconfig))
 
 
-def _arguments(directory: Path, client: int, peer: int, api: int) -> dict[str, list[str]]:
-    key = directory / "accounts.key"
+def _component_arguments(directory: Path, ports: _Ports) -> dict[str, list[str]]:
+    client_url = f"http://127.0.0.1:{ports.etcd_client}"
+    peer_url = f"http://127.0.0.1:{ports.etcd_peer}"
+    service_account_key = directory / "accounts.key"
+
     return {
-        "etcd": [
+        _ETCD: [
             f"--data-dir={directory}/etcd",
-            f"--listen-client-urls=http://127.0.0.1:{client}",
-            f"--advertise-client-urls=http://127.0.0.1:{client}",
-            f"--listen-peer-urls=http://127.0.0.1:{peer}",
-            f"--initial-advertise-peer-urls=http://127.0.0.1:{peer}",
-            f"--initial-cluster=default=http://127.0.0.1:{peer}",
-            "--unsafe-no-fsync",  # it never outlives its directory
+            f"--listen-client-urls={client_url}",
+            f"--advertise-client-urls={client_url}",
+            f"--listen-peer-urls={peer_url}",
+            f"--initial-advertise-peer-urls={peer_url}",
+            f"--initial-cluster=default={peer_url}",
+            "--unsafe-no-fsync",  # the data is temporary
             "--log-level=error",
         ],
-        _API: [
-            f"--etcd-servers=http://127.0.0.1:{client}",
+        _API_SERVER: [
+            f"--etcd-servers={client_url}",
             "--bind-address=127.0.0.1",
-            f"--secure-port={api}",
+            f"--secure-port={ports.api_server}",
             f"--cert-dir={directory}/tls",
             f"--token-auth-file={directory}/tokens.csv",
             "--authorization-mode=RBAC",
             f"--service-cluster-ip-range={SERVICE_CIDR}",
             f"--service-account-issuer={_ISSUER}",
-            f"--service-account-key-file={key}",
-            f"--service-account-signing-key-file={key}",
+            f"--service-account-key-file={service_account_key}",
+            f"--service-account-signing-key-file={service_account_key}",
             # The endpoints of the kubernetes Service may not be loopback addresses.
             "--endpoint-reconciler-type=none",
             "--allow-privileged=true",
             "--profiling=false",
         ],
-        "kube-controller-manager": [
+        _CONTROLLER_MANAGER: [
             f"--kubeconfig={directory}/kubeconfig",
-            f"--service-account-private-key-file={key}",
+            f"--service-account-private-key-file={service_account_key}",
             f"--root-ca-file={directory}/{_CERTIFICATE}",
             "--leader-elect=false",
             "--secure-port=0",
@@ -219,9 +251,12 @@ def _responds_ok(transport: HttpTransport, path: str) -> bool:
 
 
 def _wait_until(is_ready: Callable[[], bool], processes: _Processes) -> None:
+    """Wait for a condition, but fail at once if a component exits."""
+
     def attempt() -> None:
         if is_ready():
             return
+
         if failure := processes.describe_exit():
             raise DrkitError(f"the lab's control plane did not start: {failure}")
         raise NotReady

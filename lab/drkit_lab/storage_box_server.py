@@ -12,7 +12,7 @@ import shlex
 import socket
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -26,12 +26,13 @@ from drkit_lab.image_recipes import RECIPES_DIRECTORY
 from drkit_lab.ports import free_port
 
 BANNER = "drkit lab: a stand-in for a Storage Box"
-_SCRIPT = (sys.executable, "-IS", str(RECIPES_DIRECTORY / "box/forced_commands.py"))
+_FORCED_COMMANDS = (sys.executable, "-IS", str(RECIPES_DIRECTORY / "box/forced_commands.py"))
+"""The program that imitates the Storage Box's services, here and in the lab's image."""
 _START_SECONDS = 15.0
 _PAM = Path("/etc/pam.d/sshd")
 _SSHD = "/usr/sbin/sshd"
 _PRIVILEGE_SEPARATION = Path("/run/sshd")
-"""Required by sshd when it runs as root, and missing on hosts where the service has never run."""
+"""Required by sshd when it runs as root, and missing on machines where the service has never run."""
 
 BORG = "borg-1.4"
 """The Borg 1.4 command on a Storage Box. A forced command overrides the client's ``--remote-path``."""
@@ -57,7 +58,7 @@ class BorgServer:
 
     @property
     def full_key(self) -> Path:
-        """A private key with full access, for servers on which ``key`` is append-only."""
+        """A private key with full access, for a Borg server on which ``key`` is append-only."""
         return self.directory / "full_key"
 
     @property
@@ -73,27 +74,33 @@ class BorgServer:
         """Change the host key but not known_hosts, to simulate a man-in-the-middle attack."""
         for file in self.directory.glob("host_key*"):
             file.unlink()
+
         generate_ssh_key(self.directory / "host_key")
         self.restart()
 
     def stop(self) -> None:
+        """Stop sshd if it is running. The repositories and keys stay."""
         if self._sshd is not None:
             process.stop(self._sshd)
             self._sshd = None
 
     def restart(self) -> None:
-        """Start or restart sshd."""
+        """Start or restart sshd, and wait until it answers."""
         self.stop()
+
         if os.geteuid() == 0:
             _PRIVILEGE_SEPARATION.mkdir(mode=0o755, exist_ok=True)
-        with (self.directory / "sshd.log").open("ab") as log:
+
+        log_file = self.directory / "sshd.log"
+        with log_file.open("ab") as log:
             self._sshd = process.spawn(
                 [_SSHD, "-D", "-e", "-f", str(self.directory / "sshd_config")],
                 env=process.clean_environment(),
                 stdout=log,
                 stderr=log,
             )
-        _wait_for_sshd(self.port, self._sshd, self.directory / "sshd.log")
+
+        _wait_for_sshd(self.port, self._sshd, log_file)
 
 
 @contextmanager
@@ -104,21 +111,28 @@ def run_borg_server(directory: Path, *, quota: str = "", append_only: bool = Fal
         directory: an existing directory; the caller removes it.
         quota: the limit for each repository (``borg serve --storage-quota``), or empty for no limit.
         append_only: whether to make ``key`` append-only and add ``full_key``.
+
+    Raises:
+        PreflightFailed: sshd is not installed.
+        DrkitError: sshd did not start.
     """
     server = BorgServer(free_port(), directory / "box")
     _prepare(server)
+
     serve = [find_borg(), "serve", "--restrict-to-path", str(server.storage)]
-    serve += ["--storage-quota", quota] if quota else []
-    allowed = [(server.key, [*serve, "--append-only"] if append_only else serve)]
+    if quota:
+        serve += ["--storage-quota", quota]
+
     if append_only:
         generate_ssh_key(server.full_key)
-        allowed += [(server.full_key, serve)]
-    lines = [
-        f'restrict,command="{shlex.join(command)}" {key.with_suffix(".pub").read_text().strip()}\n'
-        for key, command in allowed
-    ]
-    (server.directory / "authorized_keys").write_text("".join(lines))
+        authorized_keys = _forced_command_line(_read_public_key(server.key), [*serve, "--append-only"])
+        authorized_keys += _forced_command_line(_read_public_key(server.full_key), serve)
+    else:
+        authorized_keys = _forced_command_line(_read_public_key(server.key), serve)
+
+    (server.directory / "authorized_keys").write_text(authorized_keys)
     (server.directory / "sshd_config").write_text(_sshd_config(server))
+
     try:
         server.restart()
         yield server
@@ -139,9 +153,10 @@ class LoopbackStorageBox(BorgServer):
 
     def snapshot(self, name: str) -> Path:
         """Take a read-only snapshot and return its directory."""
-        result = process.run([*_SCRIPT, "snapshot", str(self.storage), name], deadline=60)
+        result = process.run([*_FORCED_COMMANDS, "snapshot", str(self.storage), name], deadline=60)
         if result.status != 0:
             raise DrkitError(f"cannot take snapshot {name}: {process.tail(result.stderr)}")
+
         return self.storage / ".zfs/snapshot" / name
 
 
@@ -150,23 +165,12 @@ def run_storage_box(directory: Path) -> Iterator[LoopbackStorageBox]:
     """Run a new account with its files in ``directory``. ``key`` exists, but is not installed yet."""
     account = LoopbackStorageBox(free_port(), directory / "box", sftp_port=free_port())
     _prepare(account)
+
     generate_ssh_key(account.full_key)
     account.authorized_keys.parent.mkdir()
-    account.authorized_keys.write_text(account.full_key.with_suffix(".pub").read_text())
-    # sshd runs only programs that root owns.
-    keys = shlex.join(["/usr/bin/env", *_SCRIPT, "keys", str(account.storage)])
-    connections = shlex.quote(str(account.directory / "connections"))
-    lines = [
-        f"Port {account.sftp_port}",
-        f"SetEnv HOME={account.directory} BORG_SELFTEST=disabled PATH={Path(find_borg()).parent}:{os.defpath}",
-        _sshd_config(account),
-        "Subsystem sftp /usr/lib/openssh/sftp-server",
-        f"AuthorizedKeysCommandUser {pwd.getpwuid(os.geteuid()).pw_name}",
-        f"AuthorizedKeysCommand {keys} shell {connections}",
-        f"Match LocalPort {account.sftp_port}",
-        f"AuthorizedKeysCommand {keys} sftp {connections}",
-    ]
-    (account.directory / "sshd_config").write_text("\n".join([*lines, ""]))
+    account.authorized_keys.write_text(_read_public_key(account.full_key))
+    (account.directory / "sshd_config").write_text(_storage_box_sshd_config(account))
+
     try:
         account.restart()
         yield account
@@ -175,44 +179,77 @@ def run_storage_box(directory: Path) -> Iterator[LoopbackStorageBox]:
 
 
 def _prepare(server: BorgServer) -> None:
+    """Create the storage, the host key, and the client's key and known_hosts."""
     if not Path(_SSHD).exists():
         raise PreflightFailed("sshd not found", "install it (Debian: openssh-server), or run: make setup")
+
     server.storage.mkdir(parents=True)
     generate_ssh_key(server.directory / "host_key")
     generate_ssh_key(server.key)
-    host = (server.directory / "host_key.pub").read_text().split()
-    server.known_hosts.write_text(f"[127.0.0.1]:{server.port} {host[0]} {host[1]}\n")
+
+    key_type, host_key, *_comment = _read_public_key(server.directory / "host_key").split()
+    server.known_hosts.write_text(f"[127.0.0.1]:{server.port} {key_type} {host_key}\n")
+
+
+def _read_public_key(private_key: Path) -> str:
+    return private_key.with_suffix(".pub").read_text()
+
+
+def _forced_command_line(public_key: str, command: Sequence[str]) -> str:
+    """Return a line of authorized_keys that lets a key run only this command."""
+    return f'restrict,command="{shlex.join(command)}" {public_key.strip()}\n'
+
+
+def _storage_box_sshd_config(account: LoopbackStorageBox) -> str:
+    # The command starts with env, because sshd runs only programs that root owns.
+    keys_command = shlex.join(["/usr/bin/env", *_FORCED_COMMANDS, "keys", str(account.storage)])
+    connections = shlex.quote(str(account.directory / "connections"))
+
+    lines = [
+        f"Port {account.sftp_port}",
+        # sshd uses the first SetEnv that it reads, so this one must precede the common settings.
+        f"SetEnv HOME={account.directory} BORG_SELFTEST=disabled PATH={Path(find_borg()).parent}:{os.defpath}",
+        _sshd_config(account),
+        "Subsystem sftp /usr/lib/openssh/sftp-server",
+        f"AuthorizedKeysCommandUser {pwd.getpwuid(os.geteuid()).pw_name}",
+        f"AuthorizedKeysCommand {keys_command} shell {connections}",
+        f"Match LocalPort {account.sftp_port}",
+        f"AuthorizedKeysCommand {keys_command} sftp {connections}",
+    ]
+
+    return "\n".join([*lines, ""])
 
 
 def _sshd_config(server: BorgServer) -> str:
-    return "\n".join(
-        [
-            f"# {BANNER}",
-            f"Port {server.port}",
-            "ListenAddress 127.0.0.1",
-            f"HostKey {server.directory / 'host_key'}",
-            f"AuthorizedKeysFile {server.directory / 'authorized_keys'}",
-            f"PidFile {server.directory / 'sshd.pid'}",
-            "PubkeyAuthentication yes",
-            "PasswordAuthentication no",
-            "KbdInteractiveAuthentication no",
-            "PermitRootLogin prohibit-password",
-            # Without PAM, sshd treats an account without a password ("!" in shadow) as locked.
-            f"UsePAM {'yes' if os.geteuid() == 0 and _PAM.exists() else 'no'}",
-            # The directory may be below a world-writable one, such as /tmp.
-            "StrictModes no",
-            "PrintMotd no",
-            # Skip the user's shell startup files, which can be slow. A Storage Box has none.
-            # Borg's self-test would add half to the time that each `borg serve` takes to start.
-            f"SetEnv HOME={server.directory} BORG_SELFTEST=disabled",
-            "MaxStartups 50",
-            "",
-        ]
-    )
+    # Without PAM, sshd treats an account without a password ("!" in shadow) as locked.
+    use_pam = os.geteuid() == 0 and _PAM.exists()
+
+    lines = [
+        f"# {BANNER}",
+        f"Port {server.port}",
+        "ListenAddress 127.0.0.1",
+        f"HostKey {server.directory / 'host_key'}",
+        f"AuthorizedKeysFile {server.directory / 'authorized_keys'}",
+        f"PidFile {server.directory / 'sshd.pid'}",
+        "PubkeyAuthentication yes",
+        "PasswordAuthentication no",
+        "KbdInteractiveAuthentication no",
+        "PermitRootLogin prohibit-password",
+        f"UsePAM {'yes' if use_pam else 'no'}",
+        # The directory may be below a world-writable one, such as /tmp.
+        "StrictModes no",
+        "PrintMotd no",
+        # Skip the user's shell startup files, which can be slow. A Storage Box has none.
+        # Borg's self-test would add half to the time that each `borg serve` takes to start.
+        f"SetEnv HOME={server.directory} BORG_SELFTEST=disabled",
+        "MaxStartups 50",
+    ]
+
+    return "\n".join([*lines, ""])
 
 
 def generate_ssh_key(key: Path, comment: str = "drkit-lab") -> None:
-    """Write a new Ed25519 key pair without a passphrase."""
+    """Write a new Ed25519 key pair without a passphrase to ``key`` and ``<key>.pub``."""
     argv = ["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", comment, "-f", str(key)]
     result = process.run(argv, deadline=30, env=process.clean_environment())
     if result.status != 0:
@@ -225,7 +262,11 @@ def _wait_for_sshd(port: int, sshd: subprocess.Popen[bytes], log: Path) -> None:
             return connection.recv(4) == b"SSH-"
         return False
 
-    if not poll(answers, until=lambda up: up or sshd.poll() is not None, seconds=_START_SECONDS, interval=0.02):
+    def has_exited() -> bool:
+        return sshd.poll() is not None
+
+    is_up = poll(answers, until=lambda answered: answered or has_exited(), seconds=_START_SECONDS, interval=0.02)
+    if not is_up:
         raise DrkitError(f"the lab's sshd did not start\n{process.tail(log.read_text())}")
 
 
@@ -242,6 +283,7 @@ class LabSubAccount:
         return f"/home/{self.user}"
 
     def url(self, address: str, port: int, repository: str) -> str:
+        """Return the URL of a repository in the account's home directory."""
         return f"ssh://{self.user}@{address}:{port}/./{repository}"
 
     def authorized_keys(self, append_only: str, full: str) -> str:
@@ -254,7 +296,7 @@ class LabSubAccount:
 
     def _line(self, public_key: str, *options: str, path: str = "/home") -> str:
         serve = [BORG, "serve", *options, "--restrict-to-path", path, "--storage-quota", self.quota]
-        return f'restrict,command="{shlex.join(serve)}" {public_key.strip()}\n'
+        return _forced_command_line(public_key, serve)
 
 
 BACKUP_ACCOUNT = LabSubAccount("u1-sub1", "20G")
