@@ -17,9 +17,10 @@ def read_lab_health_checks(name: str) -> tuple[BalancerCheck, ...]:
         PreflightFailed: the lab or its Docker engine is unavailable.
     """
     try:
-        client = docker_engine.connect()
-        container = running.require_lab(client, name).first(ContainerRole.BALANCER)
-        return to_health_checks(running.read_balancer(client.containers.get(container.name)), container.member)
+        engine = docker_engine.connect()
+        balancer = running.require_lab(engine, name).first(ContainerRole.BALANCER)
+        state = running.read_balancer(engine.containers.get(balancer.name))
+        return to_health_checks(state, balancer.member)
     except DockerException as error:
         raise PreflightFailed(f"cannot query the lab {name}: {error}", "drkit lab status") from error
 

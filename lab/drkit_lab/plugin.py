@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import platform
 from collections.abc import Iterable
+from pathlib import Path
 
 from drkit.cluster.views.workloads import WorkloadView
 from drkit.common.progress import Reporter
@@ -20,7 +21,7 @@ _CAVEAT = "these windows neither prove nor refute what is claimed of the referen
 
 
 class LabPlugin(ProviderPlugin):
-    """Servers are containers of the lab that has the cluster's name, or else of the one whose shell this is."""
+    """A provider whose machines are containers in a lab."""
 
     disposable = True
     default_machine = ("node", "node", "lab")
@@ -30,22 +31,29 @@ class LabPlugin(ProviderPlugin):
         from drkit_lab.practice import find_workload_archive  # noqa: PLC0415 - slow to import
 
         engine = docker_engine.connect()
-        lab = _find_lab(cluster)
-        images = find_workload_archive(engine, lab, reporter) if containers.find_lab(engine, lab) else None
+        lab = _choose_lab(cluster)
+
+        images: Path | None = None
+        if containers.find_lab(engine, lab) is not None:
+            images = find_workload_archive(engine, lab, reporter)
+
         return LabProvider(engine, lab, reporter, images)
 
-    def machine_architecture(self, server_type: str) -> str:  # noqa: ARG002 - all servers are containers on this machine
+    def machine_architecture(self, server_type: str) -> str:  # noqa: ARG002 - all containers run on this machine
         return platform.machine()
 
     def create_power_control(self, cluster: str) -> PowerControl:
-        return LabPower(docker_engine.connect(), _find_lab(cluster))
+        return LabPower(docker_engine.connect(), _choose_lab(cluster))
 
     def balancer_checks(self, cluster: str) -> tuple[BalancerCheck, ...]:
-        return read_lab_health_checks(_find_lab(cluster))
+        return read_lab_health_checks(_choose_lab(cluster))
 
     def drill_caveats(self, workloads: Iterable[WorkloadView]) -> tuple[str, ...]:
         names = find_stand_ins(workloads)
-        return (f"stand-ins: {', '.join(names)}: {_CAVEAT}",) if names else ()
+        if not names:
+            return ()
+
+        return (f"stand-ins: {', '.join(names)}: {_CAVEAT}",)
 
     def rehearsal_arguments(self, mode: str) -> tuple[str, ...]:
         return ("lab", "rehearse", "--mode", mode)
@@ -54,9 +62,13 @@ class LabPlugin(ProviderPlugin):
 PROVIDER = LabPlugin()
 
 
-def _find_lab(cluster: str) -> str:
-    shell = os.environ.get(LAB_VARIABLE)
-    return shell if shell and containers.find_lab(docker_engine.connect(), cluster) is None else cluster
+def _choose_lab(cluster: str) -> str:
+    """Return the lab that has the cluster's name. If there is none, return the lab of this ``drkit lab shell``."""
+    shell_lab = os.environ.get(LAB_VARIABLE)
+    if shell_lab and containers.find_lab(docker_engine.connect(), cluster) is None:
+        return shell_lab
+
+    return cluster
 
 
 def find_stand_ins(workloads: Iterable[WorkloadView]) -> tuple[str, ...]:

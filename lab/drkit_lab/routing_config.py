@@ -3,6 +3,9 @@
 HAProxy checks its targets the way a Hetzner load balancer does. Hetzner's API requires an ``interval`` of at least 3 s
 and a ``timeout`` between 1 s and the interval. A target is removed after ``retries`` consecutive failed checks and
 restored after as many successful ones.
+
+A file that changes while the lab runs also holds its own state, as JSON in a comment. To change such a file, read that
+state, and render the whole file again.
 """
 
 from __future__ import annotations
@@ -28,6 +31,7 @@ _STATE_PREFIX = "# drkit: "
 STATS_HEADER = "# pxname,"
 """The start of HAProxy's response to ``show stat``."""
 
+# Hetzner's limits for a health check, in seconds.
 MIN_INTERVAL = 3
 MIN_TIMEOUT = 1
 
@@ -42,9 +46,13 @@ TTL_SECONDS = 10
 """Short, so that a rehearsed move to another load balancer is seen within seconds."""
 
 _QUERY_TIMEOUT_SECONDS = 5.0
+_QUERY_ID = 1
+_RECURSION_DESIRED = 0x0100
 _TYPE_A = 1
 _CLASS_IN = 1
 _MAX_RESPONSE_BYTES = 512
+_ANSWER_COUNT_OFFSET = 6
+_IPV4_BYTES = 4
 
 
 @dataclass(frozen=True)
@@ -83,7 +91,7 @@ class HaproxyService:
     check_port: int = 0
 
 
-INGRESS_SERVICES = (HaproxyService(80, 80), HaproxyService(443, 443))
+INGRESS_SERVICES = (HaproxyService(listen=80, destination=80), HaproxyService(listen=443, destination=443))
 
 
 @dataclass(frozen=True)
@@ -105,7 +113,7 @@ def render_haproxy_config(
     targets: Mapping[str, str],
     before: Mapping[str, Mapping[str, str]] | None = None,
 ) -> str:
-    """Return HAProxy's configuration file, which ``parse_haproxy_config`` can read back."""
+    """Return HAProxy's configuration file for the fields of a ``HaproxyState``."""
     state = asdict(HaproxyState(tuple(services), dict(targets), dict(before or {})))
     lines = [
         "# drkit lab: a stand-in for a Hetzner load balancer",
@@ -123,22 +131,36 @@ def render_haproxy_config(
         "    timeout client 5m",
         "    timeout server 5m",
     ]
+
     for service in services:
-        check = service.check
-        options = f" port {service.check_port}" if service.check_port else ""
-        options += " send-proxy-v2" if service.proxy else ""
-        lines += [
-            f"listen port-{service.listen}",
-            f"    bind :{service.listen}",
-            "    balance roundrobin",
-            # A TCP check fails if it cannot connect within this time.
-            f"    timeout connect {check.timeout}s",
-            f"    timeout check {check.timeout}s",
-            # "fastinter" and "downinter" default to "inter": Hetzner does not check a failing target more often.
-            f"    default-server check inter {check.interval}s fall {check.retries} rise {check.retries}{options}",
-        ]
-        lines += [f"    server {name} {address}:{service.destination}" for name, address in sorted(targets.items())]
+        lines += _service_lines(service, targets)
+
     return "\n".join([*lines, ""])
+
+
+def _service_lines(service: HaproxyService, targets: Mapping[str, str]) -> list[str]:
+    check = service.check
+
+    # "fastinter" and "downinter" default to "inter": Hetzner does not check a failing target more often.
+    target_options = f"check inter {check.interval}s fall {check.retries} rise {check.retries}"
+    if service.check_port:
+        target_options += f" port {service.check_port}"
+    if service.proxy:
+        target_options += " send-proxy-v2"
+
+    lines = [
+        f"listen port-{service.listen}",
+        f"    bind :{service.listen}",
+        "    balance roundrobin",
+        # A TCP check fails if it cannot connect within this time.
+        f"    timeout connect {check.timeout}s",
+        f"    timeout check {check.timeout}s",
+        f"    default-server {target_options}",
+    ]
+    for name, address in sorted(targets.items()):
+        lines.append(f"    server {name} {address}:{service.destination}")
+
+    return lines
 
 
 def parse_haproxy_config(text: str) -> HaproxyState:
@@ -147,14 +169,25 @@ def parse_haproxy_config(text: str) -> HaproxyState:
     Raises:
         DrkitError: the file was not written by ``render_haproxy_config``.
     """
-    comment = next((line for line in text.splitlines() if line.startswith(_STATE_PREFIX)), None)
-    if comment is None:
+    state = _find_stored_state(text)
+    if state is None:
         raise DrkitError("the lab's load balancer was set up by another version of drkit", "drkit lab down, then up")
-    state = json.loads(comment.removeprefix(_STATE_PREFIX))
-    services = (
-        HaproxyService(**{**service, "check": HaproxyCheck(**service["check"])}) for service in state["services"]
-    )
+
+    services = []
+    for service in state["services"]:
+        check = HaproxyCheck(**service.pop("check"))
+        services.append(HaproxyService(check=check, **service))
+
     return HaproxyState(tuple(services), state["targets"], state["before"])
+
+
+def _find_stored_state(text: str) -> dict[str, Any] | None:
+    for line in text.splitlines():
+        if line.startswith(_STATE_PREFIX):
+            state: dict[str, Any] = json.loads(line.removeprefix(_STATE_PREFIX))
+            return state
+
+    return None
 
 
 def parse_health(statistics: str) -> dict[tuple[str, int], bool]:
@@ -167,9 +200,13 @@ def parse_health(statistics: str) -> dict[tuple[str, int], bool]:
     for row in csv.DictReader(statistics.removeprefix("# ").splitlines()):
         section = row["pxname"]
         name = row["svname"]
-        status = row["status"]
-        if section.startswith("port-") and name not in {"FRONTEND", "BACKEND"} and row["check_status"] != "INI":
-            healthy[name, int(section.removeprefix("port-"))] = status.startswith("UP")
+
+        # Each section also has two rows of totals. "INI" means that a target's first check is still to come.
+        is_target = section.startswith("port-") and name not in {"FRONTEND", "BACKEND"}
+        if is_target and row["check_status"] != "INI":
+            port = int(section.removeprefix("port-"))
+            healthy[name, port] = row["status"].startswith("UP")
+
     return healthy
 
 
@@ -182,16 +219,17 @@ def render_dnsmasq_config(topology: LabTopology) -> str:
         f"hostsdir={HOSTS_DIRECTORY}",
         f"local=/{topology.zone}/",
         f"local-ttl={TTL_SECONDS}",
-        # Docker's resolver forwards to the host's.
+        # This is Docker's resolver, which forwards to that of this machine.
         "server=127.0.0.11",
     ]
+
     return "\n".join([*lines, ""])
 
 
 def render_member_hosts(topology: LabTopology) -> str:
     """Return the hosts file of the lab's containers, with names such as ``server-1.<lab>.test``."""
-    members = {container.member: container.address for container in topology.containers}
-    return render_hosts({f"{member}.{topology.zone}": address for member, address in members.items()})
+    addresses = {f"{container.member}.{topology.zone}": container.address for container in topology.containers}
+    return render_hosts(addresses)
 
 
 def render_hosts(addresses: Mapping[str, str]) -> str:
@@ -205,8 +243,9 @@ class LabDnsState:
 
     Attributes:
         records: the addresses of each name.
-        ttls: the requested TTL of each name, in seconds. The server always uses ``TTL_SECONDS``.
-        before: by restore ID, the previous ``[addresses, ttl]`` of each name that the restore changed.
+        ttls: the requested TTL of each name, in seconds. The DNS server always uses ``TTL_SECONDS``.
+        before: by restore ID, the previous ``[addresses, ttl]`` of each name that the restore changed, or None for
+            a name that it added.
     """
 
     records: Mapping[str, Sequence[str]] = field(default_factory=dict)
@@ -223,29 +262,44 @@ def render_records(state: LabDnsState) -> str:
     lines = [_STATE_PREFIX + json.dumps(asdict(state), sort_keys=True)]
     for name, addresses in state.records.items():
         lines += [f"{ipaddress.ip_address(address)} {name}" for address in addresses]
+
     return "\n".join([*lines, ""])
 
 
 def parse_records(text: str) -> LabDnsState:
     """Return the state stored in a hosts file, or an empty state."""
-    comment = next((line for line in text.splitlines() if line.startswith(_STATE_PREFIX)), None)
-    return LabDnsState() if comment is None else LabDnsState(**json.loads(comment.removeprefix(_STATE_PREFIX)))
+    state = _find_stored_state(text)
+    return LabDnsState() if state is None else LabDnsState(**state)
 
 
 def resolve_ipv4(name: str, server: str) -> str:
-    """Query ``server`` for a name's IPv4 address (RFC 1035, 4.1). Return an empty string if it has none.
+    """Query the DNS server at ``server`` for a name's IPv4 address. Return an empty string if the name has none.
 
-    This bypasses the host's resolver, which does not know the lab's zone.
+    This bypasses this machine's resolver, which does not know the lab's zone. Source of the format: RFC 1035, 4.1.
 
     Raises:
-        OSError: the server does not respond.
+        OSError: the DNS server does not respond.
     """
-    question = b"".join(bytes([len(label)]) + label.encode() for label in name.split("."))
-    # One question, recursion desired.
-    query = struct.pack(">6H", 1, 0x0100, 1, 0, 0, 0) + question + b"\0" + struct.pack(">2H", _TYPE_A, _CLASS_IN)
+    query = _encode_query(name)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         sock.settimeout(_QUERY_TIMEOUT_SECONDS)
         sock.sendto(query, (server, DNS_PORT))
         response = sock.recv(_MAX_RESPONSE_BYTES)
-    (answer_count,) = struct.unpack(">H", response[6:8])
-    return socket.inet_ntoa(response[-4:]) if answer_count else ""
+
+    (answer_count,) = struct.unpack_from(">H", response, _ANSWER_COUNT_OFFSET)
+    if answer_count == 0:
+        return ""
+
+    # This assumes that the response ends with an answer, whose last field is the address.
+    return socket.inet_ntoa(response[-_IPV4_BYTES:])
+
+
+def _encode_query(name: str) -> bytes:
+    # The header ends with four counts: one question, and no records in the other three sections.
+    header = struct.pack(">6H", _QUERY_ID, _RECURSION_DESIRED, 1, 0, 0, 0)
+
+    # Each label of the name follows its length, and an empty label ends the name.
+    labels = b"".join(bytes([len(label)]) + label.encode() for label in name.split("."))
+    question = labels + b"\0" + struct.pack(">2H", _TYPE_A, _CLASS_IN)
+
+    return header + question

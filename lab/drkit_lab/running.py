@@ -46,6 +46,7 @@ _STAGED_CONFIG = f"{routing_config.HAPROXY_CONFIG}.next"
 _HAPROXY_RELOAD = "SIGUSR2"
 """Reloads the configuration and keeps open connections (HAProxy management guide, chapter 4)."""
 _DNSMASQ_RELOAD = "SIGHUP"
+_SHOW_STATISTICS = f"echo 'show stat' | socat -t 5 stdio {routing_config.HAPROXY_SOCKET}"
 
 
 @dataclass(frozen=True)
@@ -85,80 +86,105 @@ def require_lab(engine: DockerClient, name: str) -> LabTopology:
 
 
 def find_member(engine: DockerClient, lab: LabTopology, member: str) -> Container | None:
-    """Return a container by its name within the lab, or None."""
+    """Return a container by its name within the lab, such as ``agent-1``, or None."""
     return containers.find_container(engine, docker_name(lab.spec.name, member))
 
 
 def list_restored_nodes(engine: DockerClient, lab: LabTopology) -> dict[str, Container]:
-    """Return the nodes that were added to a lab, by their current name."""
+    """Return the nodes that were added to a lab, by their current name within the lab."""
     prefix = docker_name(lab.spec.name, "")
-    original = {node.address for node in lab.nodes}
-    return {
-        str(container.name).removeprefix(prefix): container
-        for container in containers.list_members(engine, lab.spec.name)
-        if container.labels.get(ROLE_LABEL) == ContainerRole.SERVER
-        and container_address(container, lab) not in original
-    }
+    original_addresses = {node.address for node in lab.nodes}
+
+    restored = {}
+    for container in containers.list_members(engine, lab.spec.name):
+        # Every added node has this role, even one that runs a k3s agent.
+        has_server_role = container.labels.get(ROLE_LABEL) == ContainerRole.SERVER
+        if has_server_role and container_address(container, lab) not in original_addresses:
+            name = str(container.name).removeprefix(prefix)
+            restored[name] = container
+
+    return restored
 
 
 def create_node(engine: DockerClient, lab: LabTopology, node: ExtraNode, reporter: Reporter) -> Container:
     """Create a node without starting it.
 
     Raises:
-        PreflightFailed: the host has too few inotify instances, or the node image cannot be determined.
+        PreflightFailed: this machine has too few inotify instances, or the node image cannot be determined.
         DrkitError: the lab has no free address.
     """
     check_inotify(LabSpec(lab.spec.name, servers=1, agents=0))
     image, capabilities = _node_image_and_capabilities(engine, lab, reporter)
+
+    # A preloaded image has the content of the archive already, which saves the upload.
     archive = node.images
     if archive is not None and image_exists(engine, preloaded_tag(image, archive)):
         image = preloaded_tag(image, archive)
         archive = None
+
     # Keep other threads and processes from choosing the same address.
     with _thread_lock, _lock_addresses(lab):
         address = node.address or find_free_address(engine, lab)
         spec = extra_container(lab, ContainerRole.SERVER, node.member, address, node.volume_id, node.labels)
         container = containers.create_container(engine, lab, spec, image, capabilities)
+
     provision_node(container, lab, node)
     if archive is not None:
         containers.upload_file(container, AIRGAP_ARCHIVE, archive)
+
     return container
 
 
 def provision_node(container: Container, lab: LabTopology, node: ExtraNode) -> None:
     """Write a node's SSH keys and resolver configuration before its first start."""
+    authorized_keys = "".join(f"{key}\n" for key in node.authorized_keys)
     files = [
-        ContainerFile(generated_files.AUTHORIZED_KEYS, "".join(f"{key}\n" for key in node.authorized_keys), 0o600),
+        ContainerFile(generated_files.AUTHORIZED_KEYS, authorized_keys, mode=0o600),
         ContainerFile(generated_files.RESOLV_CONF, generated_files.render_resolv_conf(lab)),
     ]
+
     if node.host_key is not None:
-        private, public = node.host_key
-        files += [ContainerFile(HOST_KEY.removesuffix(".pub"), private, 0o600), ContainerFile(HOST_KEY, f"{public}\n")]
+        private_key, public_key = node.host_key
+        files.append(ContainerFile(HOST_KEY.removesuffix(".pub"), private_key, mode=0o600))
+        files.append(ContainerFile(HOST_KEY, f"{public_key}\n"))
+
     containers.write_files(container, files)
 
 
 def _lock_addresses(lab: LabTopology) -> AbstractContextManager[None]:
     return exclusive_lock(
         f"lab-{lab.spec.name}-addresses",
-        "creating a node",
-        _ADDRESS_LOCK_SECONDS,
-        lambda holder: DrkitError(f"the lab {lab.spec.name} is still locked by {holder}"),
-        lambda _: None,
+        activity="creating a node",
+        wait=_ADDRESS_LOCK_SECONDS,
+        make_error=lambda holder: DrkitError(f"the lab {lab.spec.name} is still locked by {holder}"),
+        on_wait=lambda _: None,
     )
 
 
 def _node_image_and_capabilities(engine: DockerClient, lab: LabTopology, reporter: Reporter) -> tuple[str, list[str]]:
+    """Return the image for a new node, and the capabilities that it needs beyond those of every node.
+
+    Both come from a remaining node, if there is one. A user-supplied k3s cannot be found in any other way, because the
+    spec records only its digest.
+    """
     for node in lab.nodes:
         container = containers.find_container(engine, node.name)
-        if container is not None:
-            added = {capability.removeprefix("CAP_") for capability in container.attrs["HostConfig"]["CapAdd"] or ()}
-            return container.attrs["Config"]["Image"], sorted(added - set(node.capabilities))
-    if lab.spec.k3s and lab.spec.k3s_image is None:
+        if container is None:
+            continue
+
+        granted = container.attrs["HostConfig"]["CapAdd"] or ()
+        capabilities = {capability.removeprefix("CAP_") for capability in granted}
+        return container.attrs["Config"]["Image"], sorted(capabilities - set(node.capabilities))
+
+    has_custom_k3s = not lab.spec.uses_k3s_stand_in and lab.spec.k3s_image is None
+    if has_custom_k3s:
         raise PreflightFailed(
             f"cannot find the custom k3s binary of lab {lab.spec.name}: all of its nodes were removed",
             "keep at least one node; it may be powered off",
         )
-    return ensure_lab_node(engine, lab.spec, None, reporter), list(k3s_capabilities(lab.spec.k3s_image))
+
+    image = ensure_lab_node(engine, lab.spec, k3s=None, reporter=reporter)
+    return image, list(k3s_capabilities(lab.spec.k3s_image))
 
 
 def find_free_address(engine: DockerClient, lab: LabTopology, *reserved: str) -> str:
@@ -169,16 +195,20 @@ def find_free_address(engine: DockerClient, lab: LabTopology, *reserved: str) ->
     """
     members = containers.list_members(engine, lab.spec.name)
     used = {container_address(container, lab) for container in members} | set(reserved)
-    for number in SPARE_OCTETS:
-        if str(lab.subnet[number]) not in used:
-            return str(lab.subnet[number])
+
+    for last_octet in SPARE_OCTETS:
+        address = str(lab.subnet[last_octet])
+        if address not in used:
+            return address
+
     raise DrkitError(f"the lab {lab.spec.name} has no address left", "remove unused nodes")
 
 
 def container_address(container: Container, lab: LabTopology) -> str:
-    """Return a container's assigned address, even if it is stopped."""
+    """Return a container's assigned address, even if it is stopped. Return an empty string if it has none."""
     network = container.attrs["NetworkSettings"]["Networks"].get(lab.network) or {}
-    return str((network.get("IPAMConfig") or {}).get("IPv4Address") or "")
+    assignment = network.get("IPAMConfig") or {}
+    return str(assignment.get("IPv4Address") or "")
 
 
 def power_on(container: Container) -> None:
@@ -196,7 +226,7 @@ def cut_power(container: Container) -> None:
 
 
 def wait_for_ssh(container: Container, address: str) -> str:
-    """Wait until a node accepts SSH connections, and return its host key.
+    """Wait until a node accepts SSH connections, and return its host key as ``ssh-ed25519 AAAA…``.
 
     Raises:
         DrkitError: the node did not boot in time.
@@ -204,10 +234,10 @@ def wait_for_ssh(container: Container, address: str) -> str:
     containers.wait_until(
         f"{container.name} did not come up",
         lambda: containers.is_listening(address, SSH_PORT, b"SSH-"),
-        _BOOT_SECONDS,
+        timeout=_BOOT_SECONDS,
     )
-    kind, key = containers.read_file(container, HOST_KEY).split()[:2]
-    return f"{kind} {key}"
+
+    return containers.read_host_key(container)
 
 
 def lock_routing(lab: str) -> AbstractContextManager[None]:
@@ -218,29 +248,32 @@ def lock_routing(lab: str) -> AbstractContextManager[None]:
     """
     return exclusive_lock(
         f"lab-{lab}-traffic",
-        "changing the lab's traffic routing",
-        _ROUTING_LOCK_SECONDS,
-        lambda holder: DrkitError(f"the lab {lab} is still locked by {holder}"),
-        lambda _: None,
+        activity="changing the lab's traffic routing",
+        wait=_ROUTING_LOCK_SECONDS,
+        make_error=lambda holder: DrkitError(f"the lab {lab} is still locked by {holder}"),
+        on_wait=lambda _: None,
     )
 
 
 def read_balancer(container: Container) -> HaproxyState:
     """Return a load balancer's current services and targets."""
-    return routing_config.parse_haproxy_config(containers.read_file(container, routing_config.HAPROXY_CONFIG))
+    text = containers.read_file(container, routing_config.HAPROXY_CONFIG)
+    return routing_config.parse_haproxy_config(text)
 
 
 def update_balancer(container: Container, state: HaproxyState) -> None:
-    """Validate and load a new load balancer configuration.
+    """Validate and load a new load balancer configuration. This does not take ``lock_routing``.
 
     Raises:
         DrkitError: HAProxy rejected the configuration. The old one stays active.
     """
     text = routing_config.render_haproxy_config(state.services, state.targets, state.before)
+
     containers.write_files(container, [ContainerFile(_STAGED_CONFIG, text)])
     status, output = docker_engine.exec_in(container, "haproxy", "-c", "-f", _STAGED_CONFIG)
     if status != 0:
         raise DrkitError(f"{container.name}: HAProxy rejected the configuration\n{tail(output)}")
+
     containers.write_files(container, [ContainerFile(routing_config.HAPROXY_CONFIG, text)])
     container.kill(signal=_HAPROXY_RELOAD)
 
@@ -248,17 +281,17 @@ def update_balancer(container: Container, state: HaproxyState) -> None:
 def set_health_check(container: Container, check: HaproxyCheck) -> None:
     """Set the health check of all services. Errors are as for ``update_balancer``."""
     current = read_balancer(container)
-    update_balancer(
-        container, replace(current, services=tuple(replace(service, check=check) for service in current.services))
-    )
+    services = tuple(replace(service, check=check) for service in current.services)
+    update_balancer(container, replace(current, services=services))
 
 
 def read_health(container: Container) -> dict[tuple[str, int], bool]:
     """Return the health of each target by name and listening port. Unchecked targets are omitted."""
-    command = f"echo 'show stat' | socat -t 5 stdio {routing_config.HAPROXY_SOCKET}"
-    status, output = docker_engine.exec_in(container, "sh", "-c", command)
-    # The socket is unavailable while HAProxy starts or reloads.
-    return routing_config.parse_health(output) if status == 0 else {}
+    status, output = docker_engine.exec_in(container, "sh", "-c", _SHOW_STATISTICS)
+    if status != 0:
+        return {}  # the socket is unavailable while HAProxy starts or reloads
+
+    return routing_config.parse_health(output)
 
 
 def read_balancer_and_health(
@@ -269,10 +302,9 @@ def read_balancer_and_health(
     Raises:
         DrkitError: the configuration was not written by drkit.
     """
-    command = (
-        f"cat {routing_config.HAPROXY_CONFIG}; echo 'show stat' | socat -t 5 stdio {routing_config.HAPROXY_SOCKET}"
-    )
-    _, output = docker_engine.exec_in(container, "sh", "-c", command)
+    command = f"cat {routing_config.HAPROXY_CONFIG}; {_SHOW_STATISTICS}"
+    output = docker_engine.exec_in(container, "sh", "-c", command).output
+
     config, header, statistics = output.partition(routing_config.STATS_HEADER)
     return routing_config.parse_haproxy_config(config), routing_config.parse_health(header + statistics)
 
@@ -280,11 +312,14 @@ def read_balancer_and_health(
 def read_dns(container: Container) -> LabDnsState:
     """Return the DNS records, except the containers' own names."""
     status, output = docker_engine.exec_in(container, "cat", routing_config.RECORDS_FILE)
-    return routing_config.parse_records(output if status == 0 else "")
+    if status != 0:
+        return LabDnsState()  # the file is missing until the first update
+
+    return routing_config.parse_records(output)
 
 
 def update_dns(container: Container, state: LabDnsState) -> None:
-    """Replace the DNS records.
+    """Replace the DNS records. This does not take ``lock_routing``.
 
     Raises:
         DrkitError: a record's value is not an IP address.
@@ -293,6 +328,7 @@ def update_dns(container: Container, state: LabDnsState) -> None:
         text = routing_config.render_records(state)
     except ValueError as error:
         raise DrkitError(f"the lab's DNS supports only address records: {error}") from error
+
     containers.write_files(container, [ContainerFile(routing_config.RECORDS_FILE, text)])
     # dnsmasq watches the file, but can miss changes in quick succession.
     container.kill(signal=_DNSMASQ_RELOAD)
