@@ -1,11 +1,15 @@
-"""``drkit lab``: up, status, down, balancer, shell, lose, rehearse."""
+"""``drkit lab``: up, status, down, balancer, shell, lose, rehearse.
+
+Each command connects to the Docker engine before it imports the modules that do its work. Those modules import the
+package docker, and ``docker_engine.connect`` explains what to do if that package is missing.
+"""
 
 from __future__ import annotations
 
 import shlex
 from enum import StrEnum
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -23,13 +27,19 @@ from drkit.common.errors import DrkitError, PreflightFailed, UsageError
 from drkit_lab.k3s.released import BINARY_VARIABLE, IMAGES_VARIABLE, load_custom_k3s
 from drkit_lab.topology import LAB_VARIABLE, MAX_AGENTS, MAX_SERVERS, LabDatastore, LabSpec
 
+if TYPE_CHECKING:
+    from drkit_lab.rehearse import LabRehearsalReport
+
+_DATA_LOST_EXIT_CODE = 21
+
 NameOption = Annotated[str, typer.Option("--name", help="Name of the lab. Several labs can run at the same time.")]
 
 
 def add_to(app: typer.Typer) -> None:
-    """Register the commands."""
+    """Register ``drkit lab``. drkit finds this function through an entry point in ``lab/pyproject.toml``."""
     group = typer.Typer(rich_markup_mode=None, epilog=exit_codes_help(14, 16), no_args_is_help=True)
     group.callback()(lab)
+
     group.command("up", epilog=exit_codes_help(14, 16))(up)
     group.command("status", epilog=exit_codes_help(16))(status)
     group.command("down", epilog=exit_codes_help(16))(down)
@@ -37,6 +47,7 @@ def add_to(app: typer.Typer) -> None:
     group.command("shell", epilog=exit_codes_help(16))(shell)
     group.command("lose", epilog=exit_codes_help(16))(lose)
     group.command("rehearse", epilog=exit_codes_help(3, 13, 14, 16, 21))(run_rehearsal)
+
     app.add_typer(group, name="lab", rich_help_panel="Rehearse")
 
 
@@ -82,22 +93,24 @@ def up(
     With DRKIT_LAB_REAL=1, the command fails instead of using a stand-in.
     """
     release = load_custom_k3s(k3s, k3s_images)
-    spec = LabSpec(name, servers, agents, datastore, "" if release is None else release.digest, disk)
+    k3s_digest = "" if release is None else release.digest
+    spec = LabSpec(name, servers=servers, agents=agents, datastore=datastore, k3s=k3s_digest, disk=disk)
 
     from drkit_lab import docker_engine
 
-    client = docker_engine.connect()
+    engine = docker_engine.connect()
 
     from drkit_lab import lifecycle
     from drkit_lab.status import collect_status
 
     try:
         with reporter() as progress:
-            lifecycle.up(client, spec, progress, k3s=release, workload=workload)
+            lifecycle.up(engine, spec, progress, k3s=release, workload=workload)
     except DrkitError as error:
         error.hint = error.hint or f"run the same command again to resume; to start over: drkit lab down --name {name}"
         raise
-    _print_status(collect_status(client, name), as_json=as_json)
+
+    _print_status(collect_status(engine, name), as_json=as_json)
 
 
 @handle_errors
@@ -107,11 +120,11 @@ def status(name: NameOption = "lab", as_json: JsonOption = False) -> None:
 
     from drkit_lab import docker_engine
 
-    client = docker_engine.connect()
+    engine = docker_engine.connect()
 
     from drkit_lab.status import collect_status
 
-    _print_status(collect_status(client, spec.name), as_json=as_json)
+    _print_status(collect_status(engine, spec.name), as_json=as_json)
 
 
 @handle_errors
@@ -124,18 +137,21 @@ def down(name: NameOption = "lab", as_json: JsonOption = False) -> None:
 
     from drkit_lab import docker_engine
 
-    client = docker_engine.connect()
+    engine = docker_engine.connect()
 
     from drkit_lab import containers, lifecycle
 
     with reporter() as progress:
-        removed = lifecycle.down(client, spec.name, progress)
+        removed = lifecycle.down(engine, spec.name, progress)
+
     if as_json:
         show_json({"name": spec.name, "removed": removed})
+    elif removed:
+        print_line(f"lab {spec.name}: removed")
     else:
-        print_line(f"lab {spec.name}: {'removed' if removed else 'nothing to remove'}")
-        if not removed and (others := containers.list_labs(client)):
-            print_lines([f"existing labs: {', '.join(others)}", f"to remove one: drkit lab down --name {others[0]}"])
+        print_line(f"lab {spec.name}: nothing to remove")
+        if labs := containers.list_labs(engine):
+            print_lines([f"existing labs: {', '.join(labs)}", f"to remove one: drkit lab down --name {labs[0]}"])
 
 
 @handle_errors
@@ -159,16 +175,20 @@ def balancer(
 
     from drkit_lab import docker_engine
 
-    client = docker_engine.connect()
+    engine = docker_engine.connect()
 
     from drkit_lab import containers, running
     from drkit_lab.topology import ContainerRole
 
-    layout = containers.find_lab(client, name)
-    container = None if layout is None else containers.find_container(client, layout.first(ContainerRole.BALANCER).name)
+    topology = containers.find_lab(engine, name)
+    container = None
+    if topology is not None:
+        container = containers.find_container(engine, topology.first(ContainerRole.BALANCER).name)
     if container is None:
         raise PreflightFailed(f"there is no lab {name}", f"create it: drkit lab up --name {name}")
+
     running.set_health_check(container, check)
+
     if as_json:
         show_json({"name": name, "interval": interval, "timeout": timeout, "retries": retries})
     else:
@@ -184,14 +204,15 @@ def shell(name: NameOption = "lab", as_json: JsonOption = False) -> None:
     from drkit.common.progress import PlainReporter
     from drkit_lab import docker_engine
 
-    client = docker_engine.connect()
+    engine = docker_engine.connect()
 
     from drkit_lab import practice
 
-    code = practice.run_shell(client, LabSpec(name).name, PlainReporter())
+    exit_code = practice.run_shell(engine, LabSpec(name).name, PlainReporter())
+
     if as_json:
-        show_json({"name": name, "exit_code": code})
-    raise typer.Exit(code)
+        show_json({"name": name, "exit_code": exit_code})
+    raise typer.Exit(exit_code)
 
 
 @handle_errors
@@ -205,12 +226,13 @@ def lose(
     """
     from drkit_lab import docker_engine
 
-    client = docker_engine.connect()
+    engine = docker_engine.connect()
 
     from drkit_lab import practice
 
     with reporter() as progress:
-        deleted = practice.lose_servers(client, LabSpec(name).name, progress)
+        deleted = practice.lose_servers(engine, LabSpec(name).name, progress)
+
     if as_json:
         show_json({"name": name, "deleted": deleted})
     else:
@@ -251,46 +273,55 @@ def run_rehearsal(
 
     from drkit_lab import docker_engine
 
-    client = docker_engine.connect()
+    engine = docker_engine.connect()
 
     from drkit_lab.rehearse import rehearse
 
     with reporter() as progress:
-        document = rehearse(client, spec, mode.value, progress, keep=keep, under_load=drill is not None)
+        report = rehearse(engine, spec, mode.value, progress, keep=keep, under_load=drill is not None)
+
     if as_json:
-        show_json(document)
+        show_json(report)
     else:
-        _print_rehearsal(document)
-    if drill and not document["writes"]["rpo_met"]:
-        raise typer.Exit(21)
+        _print_rehearsal(report)
+
+    if drill is not None and not report["writes"]["rpo_met"]:
+        raise typer.Exit(_DATA_LOST_EXIT_CODE)
 
 
-def _print_rehearsal(document: dict[str, Any]) -> None:
+def _print_rehearsal(report: LabRehearsalReport) -> None:
     from drkit.restore.report_output import describe_match
 
-    verdict = describe_match(document["compared"])
-    if differing := document["differing_objects"]:
+    if differing := report["differing_objects"]:
         verdict = f"Kubernetes objects that differ from the backup: {differing}, see the report"
-    print_line(f"restored {document['point']} in {document['rto_seconds']:.0f} s, mode {document['mode']}; {verdict}")
-    for host, site in document["sites"].items():
+    else:
+        verdict = describe_match(report["compared"])
+    print_line(f"restored {report['point']} in {report['rto_seconds']:.0f} s, mode {report['mode']}; {verdict}")
+
+    for host, site in report["sites"].items():
         print_line(f"http://{host}/health answers {site['health']}, {site['present']} of {site['documents']} documents")
-    if writes := document.get("writes"):
-        print_line(
-            "writes         " + ", ".join(f"{name.replace('_', ' ')}: {value}" for name, value in writes.items())
-        )
-    print_line(f"report         {document['report']}")
+
+    if "writes" in report:
+        counts = [f"{name.replace('_', ' ')}: {value}" for name, value in report["writes"].items()]
+        print_line(f"writes         {', '.join(counts)}")
+
+    print_line(f"report         {report['report']}")
 
 
 def _print_status(document: dict[str, Any], *, as_json: bool) -> None:
+    """Print the result of ``status.collect_status``."""
     if as_json:
         show_json(document)
         return
+
     print_line(f"lab {document['name']}: {document['state']}, network {document['network']}")
-    rows = [
-        [node["name"], node["role"], node["address"], "Ready" if node["ready"] else f"{node['state']}, not Ready"]
-        for node in document["nodes"]
-    ]
+
+    rows = []
+    for node in document["nodes"]:
+        state = "Ready" if node["ready"] else f"{node['state']}, not Ready"
+        rows.append([node["name"], node["role"], node["address"], state])
     print_table(["NODE", "ROLE", "ADDRESS", "STATE"], rows)
+
     lines = [
         f"k3s            {document['k3s']['version'] or 'does not answer'}",
         f"kubeconfig     {document['kubeconfig'] or 'none yet'}",
@@ -299,9 +330,13 @@ def _print_status(document: dict[str, Any], *, as_json: bool) -> None:
         f"DNS server     {document['dns']['address']} for {document['dns']['zone']}",
         f"configuration  {document['config']}",
     ]
-    if (workload := document["workload"]) is not None:
+
+    workload = document["workload"]
+    if workload is not None:
         lines.append(f"workload       {'healthy' if workload['healthy'] else 'not healthy'}")
-        lines += [f"               {detail}" for detail in (*workload["sites"].values(), *workload["problems"])]
+        details = [*workload["sites"].values(), *workload["problems"]]
+        lines += [f"               {detail}" for detail in details]
+
     print_lines([*lines, "", *_next_steps(document)])
 
 
@@ -312,12 +347,16 @@ def _next_steps(document: dict[str, Any]) -> list[str]:
             f"  drkit lab up --name {document['name']}",
             f"  drkit lab down --name {document['name']}",
         ]
+
     directory = Path(document["config"]).parent
-    key, known_hosts = (Path(document["ssh"][name]).relative_to(directory) for name in ("key", "known_hosts"))
+    key = Path(document["ssh"]["key"]).relative_to(directory)
+    known_hosts = Path(document["ssh"]["known_hosts"]).relative_to(directory)
+    first_node = document["nodes"][0]
+
     return [
         "next: take a backup",
         f"  cd {shlex.quote(str(directory))}",
         "  drkit backup",
         "to log in to a node from that directory:",
-        f"  ssh -i {key} -o UserKnownHostsFile={known_hosts} root@{document['nodes'][0]['address']}",
+        f"  ssh -i {key} -o UserKnownHostsFile={known_hosts} root@{first_node['address']}",
     ]

@@ -1,4 +1,8 @@
-"""The files generated for a lab: keys, secrets and ``drkit.yaml`` on the host, and each container's configuration."""
+"""The files generated for a lab.
+
+The lab's directory on this machine (``LabFiles``) holds its keys, its secrets and a ``drkit.yaml``. Each container gets
+its configuration (``initial_files``) before it starts.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,7 @@ from typing import Any
 from drkit.common.state import state_dir, write_durably
 from drkit_lab import routing_config
 from drkit_lab.image_recipes import POSTGRES, read_recipe
-from drkit_lab.storage_box_server import ACCOUNTS, BACKUP_ACCOUNT, BORG, generate_ssh_key
+from drkit_lab.storage_box_server import ACCOUNTS, BACKUP_ACCOUNT, BORG, LabSubAccount, generate_ssh_key
 from drkit_lab.topology import BOX_PORT, DATABASE_PORT, ContainerRole, LabContainer, LabDatastore, LabTopology
 from drkit_lab.workload.artifacts import SITES
 
@@ -23,28 +27,33 @@ TOKEN = "token"  # noqa: S105 - the name of a file
 DATABASE_PASSWORD = "database-password"  # noqa: S105 - the name of a file
 HCLOUD_TOKEN = "hcloud-token"  # noqa: S105 - the name of a file
 _SECRETS = (PASSPHRASE, TOKEN, DATABASE_PASSWORD, HCLOUD_TOKEN)
+
 NODE_KEY = "node-key"
 APPEND_KEY = "box-append-only"
 FULL_KEY = "box-full-access"
 VOLUME_KEY = "box-volumes"
 _KEYS = (NODE_KEY, APPEND_KEY, FULL_KEY, VOLUME_KEY)
+
 _CLUSTER_REPOSITORY = "k3s-cluster"
 NEXT_K3S = "k3s-next"
 """The second release of the stand-in for k3s, which a drill upgrades nodes to."""
 TARGET = "new-cluster"
 """The restore target in the lab's configuration."""
+
+# What the stand-in for Hetzner's API reports for the nodes. The type has their CPU architecture, as a restore requires.
 SERVER_TYPE = "cax11" if platform.machine() == "aarch64" else "cx23"
 IMAGE = "debian-13"
 LOCATION = "nbg1"
-"""What the Hetzner API stand-in reports for the nodes. The type has their CPU architecture, as a restore requires."""
 
-
+# Paths on a node.
 AUTHORIZED_KEYS = "/var/lib/lab/authorized_keys"
 K3S_CONFIG = "/etc/rancher/k3s/config.yaml"
 RESOLV_CONF = "/etc/rancher/k3s/resolv.conf"
 KUBECONFIG = "/etc/rancher/k3s/k3s.yaml"
+
 API_PORT = 6443
 DATABASE = "k3s"
+"""The name of the database in a lab whose datastore is PostgreSQL."""
 
 
 @dataclass(frozen=True)
@@ -78,21 +87,25 @@ class LabFiles:
         return self.kubeconfig.exists() or self.config.exists()
 
     def key(self, name: str) -> Path:
-        """Return the path of a private SSH key."""
+        """Return the path of a private SSH key, such as ``NODE_KEY``."""
         return self.directory / name
 
     def public_key(self, name: str) -> str:
+        """Read a public SSH key, as ``ssh-ed25519 AAAA… comment``."""
         return (self.directory / f"{name}.pub").read_text().strip()
 
     def secret(self, name: str) -> str:
+        """Read the value of a secret, such as ``PASSPHRASE``."""
         return (self.directory / name).read_text().strip()
 
     def create_missing(self) -> None:
         """Create the keys and secrets that do not exist yet. Existing ones are never changed."""
         self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+
         for name in _SECRETS:
             if not (self.directory / name).exists():
                 write_durably(self.directory / name, secrets.token_hex(16) + "\n")
+
         for name in _KEYS:
             if not self.key(name).with_name(f"{name}.pub").exists():
                 # ssh-keygen writes the public key last, so a lone private key is left over from an interrupted run.
@@ -110,60 +123,59 @@ def locate_lab_files(lab: str) -> LabFiles:
 
 def render_drkit_yaml(topology: LabTopology) -> str:
     """Return a lab's ``drkit.yaml``. Its paths are relative to the lab's directory."""
-    box = topology.first(ContainerRole.BOX).address
-
-    def vault(repository: str, schedule: str) -> str:
-        volume_key = f"volume_key: {VOLUME_KEY}, " if repository == _CLUSTER_REPOSITORY else ""
-        ssh = f"ssh: {{key: {APPEND_KEY}, prune_key: {FULL_KEY}, {volume_key}known_hosts: known_hosts}}"
-        url = json.dumps(BACKUP_ACCOUNT.url(box, BOX_PORT, repository))
-        return f'{{url: {url}, passphrase: {{file: {PASSPHRASE}}}, {ssh}, remote_path: {BORG}, schedule: "{schedule}"}}'
-
     lines = [
         f"# The lab {topology.spec.name}, created by `drkit lab up`; `drkit lab down` removes it.",
+        *_cluster_lines(topology),
+        "vaults:",
+        f"  cluster: {_render_vault(topology, _CLUSTER_REPOSITORY, schedule='0 3 * * *')}",
+        f"  databases: {_render_vault(topology, 'k3s-db', schedule='0 */6 * * *')}",
+        "signing_key: {file: signing.key}",
+        "# The scratch server image for `drkit verify --deep`. `drkit lab up --workload` builds it.",
+        f"postgresql: {{scratch_image: {json.dumps(read_recipe(POSTGRES).tag)}}}",
+        *_restore_target_lines(topology),
+        *_drill_lines(topology),
+    ]
+
+    return "\n".join([*lines, ""])
+
+
+def _cluster_lines(topology: LabTopology) -> list[str]:
+    lines = [
         "cluster:",
         f"  name: {topology.spec.name}",
         "  kubeconfig: kubeconfig",
         f"  ssh: {{user: root, key: {NODE_KEY}, known_hosts: known_hosts}}",
         "  servers:",
-        *(
-            f"    - {{name: {server.member}, address: {server.address}}}"
-            for server in topology.by_role(ContainerRole.SERVER)
-        ),
-        "vaults:",
-        f"  cluster: {vault(_CLUSTER_REPOSITORY, '0 3 * * *')}",
-        f"  databases: {vault('k3s-db', '0 */6 * * *')}",
-        "signing_key: {file: signing.key}",
-        "# The scratch server image for `drkit verify --deep`. `drkit lab up --workload` builds it.",
-        f"postgresql: {{scratch_image: {json.dumps(read_recipe(POSTGRES).tag)}}}",
-        *_restore_target_lines(topology),
-        "# The lab allows every drill. Its names do not resolve on the host, so probes use the load balancer.",
-        "drills:",
-        "  provider: lab",
-        "  watchdog: local",
-        f"  address: {topology.first(ContainerRole.BALANCER).address}",
-        *([] if topology.spec.k3s else [f"  k3s_binary: {NEXT_K3S}"]),
     ]
-    return "\n".join([*lines, ""])
+    for server in topology.by_role(ContainerRole.SERVER):
+        lines.append(f"    - {{name: {server.member}, address: {server.address}}}")
+
+    return lines
 
 
-def write_separate_config(lab_config: Path, name: str) -> Path:
-    """Write a copy of a lab's ``drkit.yaml`` beside it, with repositories and a signing key of its own."""
-    text = lab_config.read_text(encoding="utf-8").replace("/./k3s-", f"/./{name}-").replace(APPEND_KEY, FULL_KEY)
-    text = text.replace(VOLUME_KEY, APPEND_KEY)  # the volume key reaches only the volumes of the lab's own vault
-    config = lab_config.with_name(f"{name}.yaml")
-    config.write_text(text.replace("signing.key", f"{name}.key"), encoding="utf-8")
-    return config
+def _render_vault(topology: LabTopology, repository: str, schedule: str) -> str:
+    """Return the settings of a vault on the lab's Storage Box, as a YAML mapping on one line."""
+    address = topology.first(ContainerRole.BOX).address
+    url = json.dumps(BACKUP_ACCOUNT.url(address, BOX_PORT, repository))
+
+    keys = f"key: {APPEND_KEY}, prune_key: {FULL_KEY}"
+    if repository == _CLUSTER_REPOSITORY:
+        keys += f", volume_key: {VOLUME_KEY}"
+    ssh = f"ssh: {{{keys}, known_hosts: known_hosts}}"
+
+    return f'{{url: {url}, passphrase: {{file: {PASSPHRASE}}}, {ssh}, remote_path: {BORG}, schedule: "{schedule}"}}'
 
 
 def _restore_target_lines(topology: LabTopology) -> list[str]:
     hosts = [site.host(topology.zone) for site in SITES]
-    servers, agents = (
-        [node.member for node in topology.by_role(role)] for role in (ContainerRole.SERVER, ContainerRole.AGENT)
-    )
+    health_urls = [f"http://{host}/health" for host in hosts]
+    servers = [node.member for node in topology.by_role(ContainerRole.SERVER)]
+    agents = [node.member for node in topology.by_role(ContainerRole.AGENT)]
+
     return [
         "# Restore to this target in `drkit lab shell`, where a stand-in for Hetzner's API creates containers.",
         "health:",
-        *(f"  - {{url: {json.dumps(f'http://{host}/health')}}}" for host in hosts),
+        *(f"  - {{url: {json.dumps(url)}}}" for url in health_urls),
         "targets:",
         f"  {TARGET}:",
         "    provider: hetzner",
@@ -178,6 +190,33 @@ def _restore_target_lines(topology: LabTopology) -> list[str]:
         f"    dns: {json.dumps(hosts)}",
         f"    ssh: {{user: root, key: {NODE_KEY}}}",
     ]
+
+
+def _drill_lines(topology: LabTopology) -> list[str]:
+    lines = [
+        "# The lab allows every drill. Its names do not resolve on the host, so probes use the load balancer.",
+        "drills:",
+        "  provider: lab",
+        "  watchdog: local",
+        f"  address: {topology.first(ContainerRole.BALANCER).address}",
+    ]
+    if topology.spec.uses_k3s_stand_in:
+        lines.append(f"  k3s_binary: {NEXT_K3S}")
+
+    return lines
+
+
+def write_separate_config(lab_config: Path, name: str) -> Path:
+    """Write ``<name>.yaml`` beside a lab's ``drkit.yaml``, with repositories and a signing key of its own."""
+    text = lab_config.read_text(encoding="utf-8")
+    text = text.replace("/./k3s-", f"/./{name}-")
+    text = text.replace(APPEND_KEY, FULL_KEY)
+    text = text.replace(VOLUME_KEY, APPEND_KEY)  # the volume key reaches only the volumes of the lab's own vault
+    text = text.replace("signing.key", f"{name}.key")
+
+    config = lab_config.with_name(f"{name}.yaml")
+    config.write_text(text, encoding="utf-8")
+    return config
 
 
 @dataclass(frozen=True)
@@ -209,32 +248,35 @@ def initial_files(
         case ContainerRole.SERVER | ContainerRole.AGENT:
             k3s_config = k3s_settings(topology, container, credentials.token, credentials.database_password)
             return (
-                ContainerFile(AUTHORIZED_KEYS, credentials.node_key + "\n", 0o600),
-                ContainerFile(K3S_CONFIG, render_k3s_config(k3s_config), 0o600),
+                ContainerFile(AUTHORIZED_KEYS, credentials.node_key + "\n", mode=0o600),
+                ContainerFile(K3S_CONFIG, render_k3s_config(k3s_config), mode=0o600),
                 ContainerFile(RESOLV_CONF, render_resolv_conf(topology)),
             )
+
         case ContainerRole.BOX:
-            return tuple(
-                ContainerFile(
-                    f"/etc/lab/accounts/{account.user}",
-                    account.authorized_keys(credentials.append_only_key, credentials.full_key)
-                    + account.volume_key_line(credentials.volume_key, _CLUSTER_REPOSITORY),
-                )
-                for account in ACCOUNTS
-            )
+            return tuple(_account_file(account, credentials) for account in ACCOUNTS)
+
         case ContainerRole.BALANCER:
             targets = {node.member: node.address for node in topology.ingress}
             config = routing_config.render_haproxy_config(routing_config.INGRESS_SERVICES, targets)
             return (ContainerFile(routing_config.HAPROXY_CONFIG, config),)
+
         case ContainerRole.DNS:
+            members_file = f"{routing_config.HOSTS_DIRECTORY}/members"
             return (
                 ContainerFile("/etc/lab/dnsmasq.conf", routing_config.render_dnsmasq_config(topology)),
-                ContainerFile(
-                    f"{routing_config.HOSTS_DIRECTORY}/members", routing_config.render_member_hosts(topology)
-                ),
+                ContainerFile(members_file, routing_config.render_member_hosts(topology)),
             )
+
         case ContainerRole.DATABASE:
             return (ContainerFile("/etc/lab/password", credentials.database_password + "\n"),)
+
+
+def _account_file(account: LabSubAccount, credentials: LabCredentials) -> ContainerFile:
+    """Return the authorized keys of one account of the Storage Box."""
+    vault_keys = account.authorized_keys(credentials.append_only_key, credentials.full_key)
+    volume_key = account.volume_key_line(credentials.volume_key, _CLUSTER_REPOSITORY)
+    return ContainerFile(f"/etc/lab/accounts/{account.user}", vault_keys + volume_key)
 
 
 def k3s_unit(node: LabContainer) -> str:
@@ -250,14 +292,16 @@ def k3s_settings(topology: LabTopology, node: LabContainer, token: str, database
         "node-name": node.member,
         "node-ip": node.address,
         "resolv-conf": RESOLV_CONF,
-        # Makes the kubelet tolerate host-wide sysctls that it cannot set in a container.
+        # Makes the kubelet tolerate machine-wide sysctls that it cannot set in a container.
         "kubelet-arg": ["feature-gates=KubeletInUserNamespace=true"],
     }
     if node.role is ContainerRole.AGENT:
         return {"server": _api_url(first_server), **config}
+
     # These would occupy the ports that the sample workload's own ingress needs.
     config["disable"] = ["traefik", "servicelb"]
     config["tls-san"] = [server.address for server in topology.by_role(ContainerRole.SERVER)]
+
     match topology.spec.datastore:
         case LabDatastore.POSTGRES:
             address = topology.first(ContainerRole.DATABASE).address
@@ -268,6 +312,7 @@ def k3s_settings(topology: LabTopology, node: LabContainer, token: str, database
             config["cluster-init"] = True
         case LabDatastore.ETCD:
             config["server"] = _api_url(first_server)
+
     return config
 
 
@@ -282,7 +327,7 @@ def render_resolv_conf(topology: LabTopology) -> str:
 
 
 def external_kubeconfig(kubeconfig: str, topology: LabTopology) -> str:
-    """Replace the loopback address in a server's kubeconfig with the first server's address."""
+    """Replace the loopback address in the kubeconfig that k3s wrote with the first k3s server's address."""
     api = _api_url(topology.first(ContainerRole.SERVER))
     return kubeconfig.replace(f"https://127.0.0.1:{API_PORT}", api)
 

@@ -1,4 +1,8 @@
-"""``drkit lab up`` and ``drkit lab down``. Both can be interrupted and run again."""
+"""``drkit lab up`` and ``drkit lab down``. Both can be interrupted and run again.
+
+``up`` builds the images, creates the network and the keys, boots the containers, starts k3s and writes ``drkit.yaml``.
+Each step keeps what exists already. So the same code creates a lab, continues one, and restarts one after a reboot.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,8 @@ from drkit.common.state import exclusive_lock, write_durably
 from drkit.config.loader import load_config
 from drkit.vault.borg_command import vault_identity
 from drkit_lab import containers, docker_engine, generated_files, releases, routing_config
-from drkit_lab.containers import HOST_KEY, RUNNING, check_inotify
+from drkit_lab.containers import RUNNING, check_inotify
+from drkit_lab.docker_engine import ExecResult
 from drkit_lab.generated_files import (
     APPEND_KEY,
     DATABASE_PASSWORD,
@@ -62,6 +67,8 @@ from drkit_lab.workload.deploy import deploy_workload
 LOCK_TIMEOUT_SECONDS = 1800.0
 
 NEXT_RELEASE = "2"
+"""The second release of the stand-in for k3s, which a drill upgrades nodes to."""
+
 _BOOT_SECONDS = 120.0
 _READY_SECONDS = 300.0
 _DNS_SECONDS = 180.0
@@ -76,13 +83,18 @@ def lock_lab(lab: str, purpose: str, reporter: Reporter) -> Iterator[None]:
     Raises:
         DrkitError: the lock timed out, or a Docker request failed inside the context.
     """
+
+    def still_locked(holder: str) -> DrkitError:
+        return DrkitError(f"the lab {lab} is still locked by {holder}", "wait for that process, or stop it")
+
     lock = exclusive_lock(
         f"lab-{lab}",
-        purpose,
-        LOCK_TIMEOUT_SECONDS,
-        lambda holder: DrkitError(f"the lab {lab} is still locked by {holder}", "wait for that process, or stop it"),
-        lambda holder: reporter.note(f"the lab {lab} is locked by {holder}: waiting for it"),
+        activity=purpose,
+        wait=LOCK_TIMEOUT_SECONDS,
+        make_error=still_locked,
+        on_wait=lambda holder: reporter.note(f"the lab {lab} is locked by {holder}: waiting for it"),
     )
+
     try:
         with lock:
             yield
@@ -109,7 +121,10 @@ def up(
         existing = _find_existing_spec(engine, spec)
         if existing is None:
             check_inotify(spec)
-            spec = replace(spec, k3s=spec.k3s or releases.pull(engine, releases.K3S, reporter) or "")
+            if not spec.k3s:
+                pulled_image = releases.pull(engine, releases.K3S, reporter)
+                spec = replace(spec, k3s=pulled_image or "")
+
         try:
             lab = _start_cluster(engine, existing or spec, k3s, reporter, workload=workload)
             if workload:
@@ -122,26 +137,8 @@ def up(
                 with shutdown.reverting():
                     _remove(engine, spec.name)
             raise
+
         return lab
-
-
-def _start_cluster(
-    engine: DockerClient, spec: LabSpec, k3s: CustomK3s | None, reporter: Reporter, *, workload: bool
-) -> LabTopology:
-    """Start the cluster. If a pulled k3s has never become ready, start over with the stand-in."""
-    images = _ensure_images(engine, spec, k3s, reporter, workload=workload)
-    try:
-        return _converge(engine, spec, images, k3s_capabilities(k3s or spec.k3s_image), reporter)
-    except (DrkitError, DockerException) as error:
-        if spec.k3s_image is None or locate_lab_files(spec.name).was_ready:
-            raise
-        check_stand_in_allowed("k3s", f"{spec.k3s_image} did not become ready: {error}")
-        reporter.warn(
-            f"{spec.k3s_image} did not become ready: {error}\n"
-            f"continuing with the stand-in for k3s; {releases.REGISTRY_VARIABLE}=none skips this attempt"
-        )
-    _remove(engine, spec.name)
-    return _start_cluster(engine, replace(spec, k3s=""), None, reporter, workload=workload)
 
 
 def down(engine: DockerClient, lab: str, reporter: Reporter) -> int:
@@ -152,8 +149,11 @@ def down(engine: DockerClient, lab: str, reporter: Reporter) -> int:
 
 def _remove(engine: DockerClient, lab: str) -> int:
     removed = containers.remove_all(engine, lab)
-    _forget_vaults(locate_lab_files(lab))
-    locate_lab_files(lab).remove()
+
+    lab_files = locate_lab_files(lab)
+    _forget_vaults(lab_files)
+    lab_files.remove()
+
     return removed
 
 
@@ -171,13 +171,43 @@ def _find_existing_spec(engine: DockerClient, spec: LabSpec) -> LabSpec | None:
         # Containers and keys are useless without their network.
         _remove(engine, spec.name)
         return None
+
+    # The user does not name a pulled image, so a request without a binary matches the image that the lab has.
+    requested = spec
+    if not spec.k3s and existing.spec.k3s_image is not None:
+        requested = replace(spec, k3s=existing.spec.k3s_image)
+
     hint = f"run drkit lab down --name {spec.name}, or choose another --name"
-    if existing.spec != replace(spec, k3s=spec.k3s or existing.spec.k3s_image or ""):
+    if existing.spec != requested:
         raise TargetNotEmpty(f"the lab {spec.name} already exists with {existing.spec}", hint)
+
     directory = containers.find_lab_directory(engine, spec.name)
     if directory != locate_lab_files(spec.name).directory:
         raise TargetNotEmpty(f"the lab {spec.name} belongs to another user: its keys are in {directory}", hint)
+
     return existing.spec
+
+
+def _start_cluster(
+    engine: DockerClient, spec: LabSpec, k3s: CustomK3s | None, reporter: Reporter, *, workload: bool
+) -> LabTopology:
+    """Start the cluster. If a pulled k3s has never become ready, start over with the stand-in."""
+    images = _ensure_images(engine, spec, k3s, reporter, workload=workload)
+
+    try:
+        return _converge(engine, spec, images, k3s_capabilities(k3s or spec.k3s_image), reporter)
+    except (DrkitError, DockerException) as error:
+        if spec.k3s_image is None or locate_lab_files(spec.name).was_ready:
+            raise
+
+        check_stand_in_allowed("k3s", f"{spec.k3s_image} did not become ready: {error}")
+        reporter.warn(
+            f"{spec.k3s_image} did not become ready: {error}\n"
+            f"continuing with the stand-in for k3s; {releases.REGISTRY_VARIABLE}=none skips this attempt"
+        )
+
+    _remove(engine, spec.name)
+    return _start_cluster(engine, replace(spec, k3s=""), None, reporter, workload=workload)
 
 
 def _ensure_images(
@@ -185,26 +215,32 @@ def _ensure_images(
 ) -> dict[str, str]:
     """Build all missing images at the same time, and return the containers' image tags by recipe name."""
     tags: dict[str, str] = {}
-    preload = workload and not spec.k3s and containers.find_lab(engine, spec.name) is None
 
-    def ensure_one(name: str) -> None:
+    # The nodes of a new lab with the stand-in start from an image in which the workload's images are unpacked.
+    preload = workload and spec.uses_k3s_stand_in and containers.find_lab(engine, spec.name) is None
+
+    def ensure_recipe(name: str) -> None:
         if name == NODE_IMAGE:
             tags[name] = ensure_lab_node(engine, spec, k3s, reporter)
         else:
             tags[name] = ensure_image(engine, read_recipe(name), reporter)
 
     def save_workload() -> Path:
-        return artifacts.save_archive(sorted(artifacts.ensure_images(engine, reporter).values()))
+        workload_images = artifacts.ensure_images(engine, reporter)
+        return artifacts.save_archive(sorted(workload_images.values()))
 
     def ensure_workload() -> None:
         if preload:
-            save_workload()  # early, while the node image is built
+            save_workload()  # fills the cache while the node image is built
         elif workload:
             artifacts.ensure_images(engine, reporter)
 
-    concurrently(ensure_workload, *(partial(ensure_one, name) for name in required_recipes(spec)))
+    recipe_builds = [partial(ensure_recipe, name) for name in required_recipes(spec)]
+    concurrently(ensure_workload, *recipe_builds)
+
     if preload:
         tags[NODE_IMAGE] = ensure_preloaded(engine, tags[NODE_IMAGE], save_workload(), reporter)
+
     return tags
 
 
@@ -215,6 +251,7 @@ def _converge(
     node_capabilities: Iterable[str],
     reporter: Reporter,
 ) -> LabTopology:
+    """Create and start whatever is missing of a lab, and write the files with which the user reaches it."""
     lab_files = locate_lab_files(spec.name)
     lab = containers.find_lab(engine, spec.name) or containers.create_lab_network(engine, spec, lab_files.directory)
     lab_files.create_missing()
@@ -229,11 +266,14 @@ def _converge(
         # The pool waits for its threads after Ctrl-C, so that no container appears after the lab was removed.
         with ThreadPoolExecutor() as pool:
             list(pool.map(start, lab.containers))
+
         # The containers boot concurrently, so waiting in sequence costs no extra time.
-        keys = [_wait_for_boot(engine, container) for container in lab.containers]
-    write_durably(lab_files.known_hosts, "".join(keys))
+        known_hosts_lines = [_wait_for_boot(engine, container) for container in lab.containers]
+    write_durably(lab_files.known_hosts, "".join(known_hosts_lines))
+
     start_k3s(engine, lab, lab_files, reporter)
-    if not spec.k3s:
+
+    if spec.uses_k3s_stand_in:
         write_durably(lab_files.next_k3s, standin_build.render_launcher(NEXT_RELEASE))
     write_durably(lab_files.config, render_drkit_yaml(lab))
     return lab
@@ -259,30 +299,31 @@ def _start_container(engine: DockerClient, lab: LabTopology, spec: LabContainer,
 
 
 def _wait_for_boot(engine: DockerClient, spec: LabContainer) -> str:
-    """Wait until a container is healthy, and return its known_hosts line, if any."""
+    """Wait until a container is healthy, and return its known_hosts line. That is empty if it has no sshd."""
     container = engine.containers.get(spec.name)
     containers.wait_until(
         f"{spec.member} did not come up",
         lambda: _is_healthy(container, spec),
-        _BOOT_SECONDS,
-        lambda: _container_log_tail(container),
+        timeout=_BOOT_SECONDS,
+        explain=lambda: _container_log_tail(container),
     )
-    if not (spec.role.is_node or spec.role is ContainerRole.BOX):
-        return ""
-    key = containers.read_file(container, HOST_KEY).split()
-    port = BOX_PORT if spec.role is ContainerRole.BOX else SSH_PORT
-    host = spec.address if port == SSH_PORT else f"[{spec.address}]:{port}"
-    return f"{host} {key[0]} {key[1]}\n"
+
+    if spec.role.is_node:
+        return f"{spec.address} {containers.read_host_key(container)}\n"
+    if spec.role is ContainerRole.BOX:
+        return f"[{spec.address}]:{BOX_PORT} {containers.read_host_key(container)}\n"
+    return ""
 
 
 def _is_healthy(container: Container, spec: LabContainer) -> bool:
     container.reload()
     if container.status != RUNNING:
         raise DrkitError(f"{spec.member} has exited\n{_container_log_tail(container)}")
+
     match spec.role:
         case ContainerRole.SERVER | ContainerRole.AGENT:
             # These states mean that systemd has reached basic.target. k3s may take longer.
-            state = docker_engine.exec_in(container, "systemctl", "is-system-running")[1].strip()
+            state = docker_engine.exec_in(container, "systemctl", "is-system-running").output.strip()
             booted = state in {"starting", "running", "degraded"}
             return booted and containers.is_listening(spec.address, SSH_PORT, b"SSH-")
         case ContainerRole.BOX:
@@ -300,104 +341,127 @@ def _container_log_tail(container: Container) -> str:
 
 
 def start_k3s(engine: DockerClient, lab: LabTopology, files: LabFiles, reporter: Reporter) -> None:
-    """Enable and start k3s on all nodes, and wait until they are Ready.
+    """Enable and start k3s on all nodes, wait until they are Ready, and write the kubeconfig.
 
     Raises:
         DrkitError: a node did not become Ready. The message includes the node list and logs.
     """
-    first = engine.containers.get(lab.first(ContainerRole.SERVER).name)
-    untested_release = lab.spec.k3s_image is not None and not files.was_ready
+    first_server = engine.containers.get(lab.first(ContainerRole.SERVER).name)
+    agents = lab.by_role(ContainerRole.AGENT)
+
+    # A pulled k3s may not work on this machine. Its first start is checked closely, so that the stand-in can take over.
+    is_untested_release = lab.spec.k3s_image is not None and not files.was_ready
+
     with reporter.task("starting the cluster"):
-        for agent in () if untested_release else lab.by_role(ContainerRole.AGENT):
-            _enable_k3s(engine, agent)  # it waits for the server by itself
-        # Start servers one at a time, because etcd allows only one learner.
-        for nodes in (*([server] for server in lab.by_role(ContainerRole.SERVER)), lab.by_role(ContainerRole.AGENT)):
-            _start_nodes(engine, first, nodes, fail_fast=untested_release)
-        if untested_release:
-            _wait_for_dns(first)
-    write_durably(
-        files.kubeconfig,
-        generated_files.external_kubeconfig(containers.read_file(first, generated_files.KUBECONFIG), lab),
-    )
+        if not is_untested_release:
+            # An agent can start early, because it waits for the k3s server by itself.
+            for agent in agents:
+                _enable_k3s(engine, agent)
+
+        # The k3s servers start one at a time, because etcd allows only one learner.
+        for server in lab.by_role(ContainerRole.SERVER):
+            _start_nodes(engine, first_server, [server], fail_fast=is_untested_release)
+        _start_nodes(engine, first_server, agents, fail_fast=is_untested_release)
+
+        if is_untested_release:
+            _wait_for_dns(first_server)
+
+    kubeconfig = containers.read_file(first_server, generated_files.KUBECONFIG)
+    write_durably(files.kubeconfig, generated_files.external_kubeconfig(kubeconfig, lab))
 
 
 def _start_nodes(engine: DockerClient, server: Container, nodes: Sequence[LabContainer], *, fail_fast: bool) -> None:
+    """Start k3s on nodes, and wait until the k3s server in ``server`` reports them as Ready.
+
+    Args:
+        fail_fast: whether to give up before the timeout if k3s keeps exiting.
+    """
     names = {node.member for node in nodes}
 
     def are_ready() -> bool:
         if fail_fast:
             for node in nodes:
                 _check_restarts(engine, node)
+
         # Each kubectl call takes processor time from the starting nodes; a connection attempt does not.
         if not all(containers.is_listening(node.address, _KUBELET_PORT) for node in nodes):
             return False
+
         return names <= set(_ready_nodes(engine, server, nodes))
 
     def explain() -> str:
-        node_table = process.tail(_kubectl(server, "get", "nodes", "-o", "wide")[1])
+        node_table = process.tail(_kubectl(server, "get", "nodes", "-o", "wide").output)
         return "\n".join([node_table, *(_k3s_log_tail(engine, node) for node in nodes)])
 
     for node in nodes:
         _enable_k3s(engine, node)
+
     containers.wait_until(
         f"{', '.join(sorted(names))} did not become Ready",
         are_ready,
-        _READY_SECONDS,
-        explain,
-        containers.CLUSTER_POLL_SECONDS,
+        timeout=_READY_SECONDS,
+        explain=explain,
+        interval=containers.CLUSTER_POLL_SECONDS,
     )
 
 
 def _check_restarts(engine: DockerClient, node: LabContainer) -> None:
-    show = ("systemctl", "show", "--property=NRestarts", "--value", generated_files.k3s_unit(node))
-    status, restarts = docker_engine.exec_in(engine.containers.get(node.name), *show)
+    argv = ("systemctl", "show", "--property=NRestarts", "--value", generated_files.k3s_unit(node))
+    status, restarts = docker_engine.exec_in(engine.containers.get(node.name), *argv)
     if status == 0 and int(restarts) > _MAX_RESTARTS:
         raise DrkitError(f"k3s keeps exiting on {node.member}\n{_k3s_log_tail(engine, node)}")
 
 
 def _k3s_log_tail(engine: DockerClient, node: LabContainer) -> str:
     argv = ("journalctl", f"--unit={generated_files.k3s_unit(node)}", f"--lines={process.TAIL_LINES}", "--no-pager")
-    return process.tail(docker_engine.exec_in(engine.containers.get(node.name), *argv)[1])
+    return process.tail(docker_engine.exec_in(engine.containers.get(node.name), *argv).output)
 
 
 def _wait_for_dns(server: Container) -> None:
     """Verify that pods run: nodes also become Ready if they cannot pull images or create containers."""
-    available = ("wait", "-n", "kube-system", "deployment/coredns", "--for=condition=Available", "--timeout=5s")
+    arguments = ("wait", "-n", "kube-system", "deployment/coredns", "--for=condition=Available", "--timeout=5s")
+
     containers.wait_until(
         "CoreDNS did not start",
-        lambda: _kubectl(server, *available)[0] == 0,
-        _DNS_SECONDS,
-        lambda: process.tail(_kubectl(server, "events", "-n", "kube-system", "--types=Warning")[1]),
-        containers.CLUSTER_POLL_SECONDS,
+        lambda: _kubectl(server, *arguments).status == 0,
+        timeout=_DNS_SECONDS,
+        explain=lambda: process.tail(_kubectl(server, "events", "-n", "kube-system", "--types=Warning").output),
+        interval=containers.CLUSTER_POLL_SECONDS,
     )
 
 
 def _enable_k3s(engine: DockerClient, node: LabContainer) -> None:
-    # Do not block: a server may need the other servers to become ready.
-    docker_engine.exec_in(
-        engine.containers.get(node.name), "systemctl", "enable", "--now", "--no-block", generated_files.k3s_unit(node)
-    )
+    # Do not block: a k3s server may need the other k3s servers to become ready.
+    argv = ("systemctl", "enable", "--now", "--no-block", generated_files.k3s_unit(node))
+    docker_engine.exec_in(engine.containers.get(node.name), *argv)
 
 
-def _kubectl(server: Container, *arguments: str) -> tuple[int | None, str]:
+def _kubectl(server: Container, *arguments: str) -> ExecResult:
     return docker_engine.exec_in(server, "k3s", "kubectl", *arguments)
 
 
 def list_ready_nodes(engine: DockerClient, lab: LabTopology) -> list[str]:
-    """Return the names of the Ready nodes, or an empty list if no server responds."""
+    """Return the names of the Ready nodes, or an empty list if no k3s server responds."""
     for server in lab.by_role(ContainerRole.SERVER):
         container = containers.find_container(engine, server.name)
-        if container is not None and container.status == RUNNING:
-            names = _ready_nodes(engine, container, lab.nodes)
-            if names:
-                return names
+        if container is None or container.status != RUNNING:
+            continue
+
+        if names := _ready_nodes(engine, container, lab.nodes):
+            return names
+
     return []
 
 
 def _ready_nodes(engine: DockerClient, server: Container, nodes: Iterable[LabContainer]) -> list[str]:
+    """Return the names of the nodes that have reported Ready since their k3s started.
+
+    A stopped node stays Ready until its grace period ends, so an earlier heartbeat does not count.
+    """
     status, output = _kubectl(server, "get", "nodes", "-o", "json", "--request-timeout=5s")
     if status != 0:
         return []
+
     heartbeats = parse_heartbeats(output)
     return [
         node.member
@@ -407,30 +471,35 @@ def _ready_nodes(engine: DockerClient, server: Container, nodes: Iterable[LabCon
 
 
 def _k3s_start_time(engine: DockerClient, node: LabContainer) -> float:
+    """Return when k3s started on a node in Unix seconds, or infinity if it is not running."""
     container = containers.find_container(engine, node.name)
     if container is None or container.status != RUNNING:
         return math.inf
+
     unit = generated_files.k3s_unit(node)
-    show = ("systemctl", "show", "--property=MainPID,ExecMainStartTimestamp", "--timestamp=unix", unit)
-    return parse_start_time(docker_engine.exec_in(container, *show)[1])
+    argv = ("systemctl", "show", "--property=MainPID,ExecMainStartTimestamp", "--timestamp=unix", unit)
+    return parse_start_time(docker_engine.exec_in(container, *argv).output)
 
 
 def parse_start_time(output: str) -> float:
     """Return a unit's start in Unix seconds from ``systemctl show``, or infinity if it is not running."""
     properties = dict(line.split("=", 1) for line in output.splitlines() if "=" in line)
+    is_running = properties.get("MainPID", "0") != "0"
     started = properties.get("ExecMainStartTimestamp", "").removeprefix("@")
-    return float(started) if properties.get("MainPID", "0") != "0" and started else math.inf
+
+    return float(started) if is_running and started else math.inf
 
 
 def parse_heartbeats(output: str) -> dict[str, float]:
     """Return each Ready node's last heartbeat in Unix seconds, from ``kubectl get nodes -o json``.
 
-    A stopped node stays Ready until its grace period ends, so only a heartbeat after its start counts. A kubelet
-    reports at startup, on changes, and every five minutes.
+    A kubelet reports at startup, on changes, and every five minutes.
     """
-    return {
-        node["metadata"]["name"]: datetime.fromisoformat(condition["lastHeartbeatTime"]).timestamp()
-        for node in json.loads(output)["items"]
-        for condition in node["status"]["conditions"]
-        if condition["type"] == "Ready" and condition["status"] == "True"
-    }
+    heartbeats = {}
+    for node in json.loads(output)["items"]:
+        for condition in node["status"]["conditions"]:
+            if condition["type"] == "Ready" and condition["status"] == "True":
+                name = node["metadata"]["name"]
+                heartbeats[name] = datetime.fromisoformat(condition["lastHeartbeatTime"]).timestamp()
+
+    return heartbeats

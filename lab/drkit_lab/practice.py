@@ -26,48 +26,84 @@ _ENDPOINT_VARIABLE = "DRKIT_LAB_ENDPOINT"
 
 
 def run_shell(engine: DockerClient, name: str, reporter: Reporter) -> int:
-    """Run the user's shell in the lab's directory, with the lab as its Hetzner project. Return its exit code."""
-    with _serving(engine, name, reporter, find_workload_archive(engine, name, reporter)) as variables:
+    """Run the user's shell in the lab's directory, with the lab as its Hetzner project. Return its exit code.
+
+    Raises:
+        PreflightFailed: the lab does not exist, or has a shell elsewhere.
+    """
+    images = find_workload_archive(engine, name, reporter)
+
+    with _ensure_hetzner_api(engine, name, reporter, images=images) as variables:
         reporter.note(f"in this shell, Hetzner's API is the lab {name}; cause a disaster with: drkit lab lose")
+
         shell = os.environ.get("SHELL") or "sh"
         directory = _find_files(engine, name).directory
-        return subprocess.run([shell], cwd=directory, env={**os.environ, **variables}, check=False).returncode
+        result = subprocess.run([shell], cwd=directory, env={**os.environ, **variables}, check=False)
+        return result.returncode
 
 
 def lose_servers(engine: DockerClient, name: str, reporter: Reporter) -> list[str]:
-    """Delete every server of a lab with its disks, including restored ones, and return their names."""
-    with _serving(engine, name, reporter, None) as variables:
+    """Delete every node of a lab with its disks, including restored nodes, and return their sorted names.
+
+    Raises:
+        PreflightFailed: the lab does not exist, or has a shell elsewhere.
+    """
+    with _ensure_hetzner_api(engine, name, reporter, images=None) as variables:
         token = _find_files(engine, name).secret(HCLOUD_TOKEN)
-        servers = hcloud.Client(token, variables[_ENDPOINT_VARIABLE], poll_interval=0.2).servers.get_all()
-        for deletion in [server.delete() for server in servers]:
+        client = hcloud.Client(token, variables[_ENDPOINT_VARIABLE], poll_interval=0.2)
+        hetzner_servers = client.servers.get_all()
+
+        deletions = [server.delete() for server in hetzner_servers]
+        for deletion in deletions:
             deletion.wait_until_finished()
+
     # The API does not know the nodes that the provider "lab" has created since the shell started.
-    others = running.list_restored_nodes(engine, running.require_lab(engine, name))
-    for container in others.values():
+    remaining_nodes = running.list_restored_nodes(engine, running.require_lab(engine, name))
+    for container in remaining_nodes.values():
         container.remove(force=True, v=True)
-    return sorted({*(str(server.name) for server in servers), *others})
+
+    deleted = {str(server.name) for server in hetzner_servers}
+    deleted.update(remaining_nodes)
+    return sorted(deleted)
 
 
 def find_workload_archive(engine: DockerClient, name: str, reporter: Reporter) -> Path | None:
-    """Return the images for new nodes if the sample workload was deployed. Its DNS records outlive the nodes."""
+    """Return the archive of the sample workload's images for new nodes, or None if the workload was never deployed."""
     lab = running.require_lab(engine, name)
-    records = running.read_dns(engine.containers.get(lab.first(ContainerRole.DNS).name)).records
-    if not any(site.host(lab.zone) in records for site in artifacts.SITES):
+    dns_server = engine.containers.get(lab.first(ContainerRole.DNS).name)
+
+    # The cluster may be lost by now, but the workload's DNS records outlive the nodes.
+    records = running.read_dns(dns_server).records
+    was_deployed = any(site.host(lab.zone) in records for site in artifacts.SITES)
+    if not was_deployed:
         return None
-    return artifacts.save_archive(sorted(prepare_images(engine, _find_files(engine, name), reporter)))
+
+    images = prepare_images(engine, _find_files(engine, name), reporter)
+    return artifacts.save_archive(sorted(images))
 
 
 def _find_files(engine: DockerClient, name: str) -> LabFiles:
-    """Ask the engine, because the user may be playing a blank machine with another home directory."""
+    """Return a lab's files in the directory that Docker has recorded.
+
+    The default directory can be wrong: the user may have set another home directory to imitate a blank machine.
+    """
     directory = containers.find_lab_directory(engine, name)
     return LabFiles(directory) if directory else locate_lab_files(name)
 
 
 @contextmanager
-def _serving(engine: DockerClient, name: str, reporter: Reporter, images: Path | None) -> Iterator[Mapping[str, str]]:
-    """Yield the variables that lead to the lab's API. There is only one, because it keeps its state in memory."""
+def _ensure_hetzner_api(
+    engine: DockerClient, name: str, reporter: Reporter, *, images: Path | None
+) -> Iterator[Mapping[str, str]]:
+    """Yield the environment variables that lead to the lab's stand-in for Hetzner's API.
+
+    A lab can have only one such API at a time, because the API keeps its state in memory. A command in the lab's shell
+    uses the API of that shell. Any other command starts the API for the duration of the context.
+    """
     running.require_lab(engine, name)
-    if os.environ.get(LAB_VARIABLE) == name and _ENDPOINT_VARIABLE in os.environ:
+
+    is_in_lab_shell = os.environ.get(LAB_VARIABLE) == name and _ENDPOINT_VARIABLE in os.environ
+    if is_in_lab_shell:
         yield os.environ
         return
 
@@ -76,9 +112,16 @@ def _serving(engine: DockerClient, name: str, reporter: Reporter, images: Path |
 
     files = _find_files(engine, name)
     token = files.secret(HCLOUD_TOKEN)
-    with (
-        state.exclusive_lock("api", "drkit lab shell", 0, in_use, lambda _: None, files.directory),
-        serve_lab_api(engine, name, token, reporter, images, with_restored=True) as api,
-    ):
-        endpoints = dict.fromkeys((_ENDPOINT_VARIABLE, "HCLOUD_ENDPOINT", "HETZNER_ENDPOINT"), api.endpoint)
-        yield {**endpoints, LAB_VARIABLE: name, "HCLOUD_TOKEN": token, "DRKIT_INSTALL_SERVICE": "0"}
+    lock = state.exclusive_lock(
+        "api", activity="drkit lab shell", wait=0, make_error=in_use, on_wait=lambda _: None, shared=files.directory
+    )
+
+    with lock, serve_lab_api(engine, name, token, reporter, images, with_restored=True) as api:
+        yield {
+            _ENDPOINT_VARIABLE: api.endpoint,
+            "HCLOUD_ENDPOINT": api.endpoint,
+            "HETZNER_ENDPOINT": api.endpoint,
+            LAB_VARIABLE: name,
+            "HCLOUD_TOKEN": token,
+            "DRKIT_INSTALL_SERVICE": "0",
+        }

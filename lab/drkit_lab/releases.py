@@ -15,6 +15,7 @@ import urllib.request
 from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from docker import DockerClient
 from docker.errors import APIError
@@ -34,7 +35,9 @@ NO_REGISTRY = "none"
 _log = logging.getLogger(__name__)
 
 _MIRROR = re.compile(r"[\w.-]+(:\d+)?(/[\w.-]+)*")
+"""A host with an optional port and path, such as ``registry.example.com:5000/mirror``."""
 
+# Together, these name a release of CloudNativePG that the user supplies.
 MANIFEST_VARIABLE = "DRKIT_LAB_CNPG_MANIFEST"
 IMAGE_VARIABLE = "DRKIT_LAB_CNPG_IMAGE"
 
@@ -60,7 +63,9 @@ class PublishedImage:
 
     def reference(self, mirror: str = "") -> str:
         """Return the image's name in the mirror, or in its own registry."""
-        return "/".join(filter(None, (mirror or self.registry, f"{self.repository}:{self.tag}")))
+        image = f"{self.repository}:{self.tag}"
+        registry = mirror or self.registry
+        return f"{registry}/{image}" if registry else image
 
 
 K3S = PublishedImage(
@@ -86,11 +91,13 @@ def pull(engine: DockerClient, release: PublishedImage, reporter: Reporter) -> s
     if mirror == NO_REGISTRY:
         check_stand_in_allowed(release.name, f"{REGISTRY_VARIABLE} is {NO_REGISTRY}")
         return None
+
     if mirror and not _MIRROR.fullmatch(mirror):
         raise UsageError(
             f"{REGISTRY_VARIABLE} is not the name of a registry",
             f"set it to HOST[:PORT][/PATH] without a scheme, or to {NO_REGISTRY} for the stand-ins",
         )
+
     reference = release.reference(mirror)
     try:
         events = engine.api.pull(reference, stream=True, decode=True)
@@ -99,13 +106,15 @@ def pull(engine: DockerClient, release: PublishedImage, reporter: Reporter) -> s
         errors = [event["error"] for event in events if "error" in event]
     except APIError as error:
         errors = [error.explanation]
-    if errors:
-        _log.info("pulling %s: %s", reference, errors[-1])
-        cause = str(errors[-1]).rpartition(": ")[2]  # Go puts the root cause last
-        check_stand_in_allowed(release.name, f"cannot pull {reference}: {cause}")
-        reporter.note(f"using the stand-in for {release.name}: cannot pull {reference}: {cause}")
-        return None
-    return reference
+
+    if not errors:
+        return reference
+
+    _log.info("pulling %s: %s", reference, errors[-1])
+    _, _, cause = str(errors[-1]).rpartition(": ")  # the engine is written in Go, whose errors end with the root cause
+    check_stand_in_allowed(release.name, f"cannot pull {reference}: {cause}")
+    reporter.note(f"using the stand-in for {release.name}: cannot pull {reference}: {cause}")
+    return None
 
 
 @dataclass(frozen=True)
@@ -126,15 +135,18 @@ def operator_from_environment() -> RealOperator | None:
     image = os.environ.get(IMAGE_VARIABLE)
     if not manifest and not image:
         return None
+
     if not manifest or not image:
         raise PreflightFailed(
             f"only one of {MANIFEST_VARIABLE} and {IMAGE_VARIABLE} is set",
             "set both: the manifest's path and the image name",
         )
+
     try:
         text = Path(manifest).read_text(encoding="utf-8")
     except OSError as error:
         raise PreflightFailed(f"{MANIFEST_VARIABLE}: {error}") from error
+
     return RealOperator(patch_operator_manifest(text, image), image)
 
 
@@ -148,27 +160,39 @@ def patch_operator_manifest(manifest: str, image: str, pull_policy: str = "Never
         PreflightFailed: the manifest does not have exactly one Deployment, or it runs a different image.
     """
     documents = _SEPARATOR.split(manifest)
-    indexes = [number for number, document in enumerate(documents) if _DEPLOYMENT.search(document)]
+    indexes = [index for index, document in enumerate(documents) if _DEPLOYMENT.search(document)]
     if len(indexes) != 1:
         raise PreflightFailed(
             f"the manifest has {len(indexes)} Deployments, but a CloudNativePG release has exactly one",
             "use the release's unmodified cnpg-<version>.yaml",
         )
-    deployment = YAML(typ="safe", pure=True).load(documents[indexes[0]])
-    pods = deployment["spec"]["template"]
-    containers = pods["spec"]["containers"]
-    if [container["image"] for container in containers] != [image]:
-        actual = ", ".join(container["image"] for container in containers)
+
+    (deployment_index,) = indexes
+    deployment = YAML(typ="safe", pure=True).load(documents[deployment_index])
+    _patch_deployment(deployment, image, pull_policy)
+
+    documents[deployment_index] = json.dumps(deployment)  # JSON is valid YAML
+    return "\n---\n".join(documents)
+
+
+def _patch_deployment(deployment: dict[str, Any], image: str, pull_policy: str) -> None:
+    pod_spec = deployment["spec"]["template"]["spec"]
+    images = [container["image"] for container in pod_spec["containers"]]
+    if images != [image]:
         raise PreflightFailed(
-            f"the manifest's operator is {actual}, not {image}", "use the manifest and image of the same release"
+            f"the manifest's operator is {', '.join(images)}, not {image}",
+            "use the manifest and image of the same release",
         )
-    containers[0]["imagePullPolicy"] = pull_policy
+
+    (operator_container,) = pod_spec["containers"]
+    operator_container["imagePullPolicy"] = pull_policy
+
     deployment["spec"]["replicas"] = 2
-    pods["spec"]["tolerations"] = [
+    pod_spec["tolerations"] = [
         {"key": f"node.kubernetes.io/{taint}", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 10}
         for taint in ("not-ready", "unreachable")
     ]
-    pods["spec"]["topologySpreadConstraints"] = [
+    pod_spec["topologySpreadConstraints"] = [
         {
             "maxSkew": 1,
             "topologyKey": "kubernetes.io/hostname",
@@ -176,8 +200,6 @@ def patch_operator_manifest(manifest: str, image: str, pull_policy: str = "Never
             "labelSelector": deployment["spec"]["selector"],
         }
     ]
-    documents[indexes[0]] = json.dumps(deployment)
-    return "\n---\n".join(documents)
 
 
 def check_operator_unchanged(deployments: Collection[str], operator: RealOperator | None) -> None:
@@ -190,10 +212,15 @@ def check_operator_unchanged(deployments: Collection[str], operator: RealOperato
     Raises:
         PreflightFailed: the other kind of operator is installed.
     """
-    if deployments and (STAND_IN_DEPLOYMENT in deployments) is not (operator is None):
-        installed, requested = (
-            ("the stand-in", "the real operator") if operator else ("the real operator", "the stand-in")
-        )
+    if not deployments:
+        return
+
+    has_stand_in = STAND_IN_DEPLOYMENT in deployments
+    wants_stand_in = operator is None
+
+    if has_stand_in != wants_stand_in:
+        installed = "the stand-in" if has_stand_in else "the real operator"
+        requested = "the stand-in" if wants_stand_in else "the real operator"
         raise PreflightFailed(
             f"the lab has {installed} for CloudNativePG, but {requested} was requested",
             f"set {MANIFEST_VARIABLE} and {IMAGE_VARIABLE} as in the first run, or create another lab",
@@ -214,19 +241,24 @@ def choose_components(engine: DockerClient, files: LabFiles, reporter: Reporter)
     Raises:
         PreflightFailed: the user's operator is incomplete or unreadable, or a stand-in is not allowed.
     """
-    custom = operator_from_environment()
+    custom_operator = operator_from_environment()
     recorded = _components_file(files).read()
+
     if recorded is None:
-        operator = custom or _pull_operator(engine, reporter)
+        operator = custom_operator or _pull_operator(engine, reporter)
         return WorkloadComponents(operator=operator, traefik=pull(engine, TRAEFIK, reporter))
-    for release, chosen in ((CNPG, custom or recorded.operator), (TRAEFIK, recorded.traefik)):
-        if chosen is None:
-            check_stand_in_allowed(release.name, "the lab was created with it")
-    return WorkloadComponents(operator=custom or recorded.operator, traefik=recorded.traefik)
+
+    operator = custom_operator or recorded.operator
+    if operator is None:
+        check_stand_in_allowed(CNPG.name, "the lab was created with it")
+    if recorded.traefik is None:
+        check_stand_in_allowed(TRAEFIK.name, "the lab was created with it")
+
+    return WorkloadComponents(operator=operator, traefik=recorded.traefik)
 
 
 def record_components(files: LabFiles, components: WorkloadComponents) -> None:
-    """Record the choice; call this before anything is deployed."""
+    """Record the result of ``choose_components`` for later runs. Call this before anything is deployed."""
     _components_file(files).write(components)
 
 
@@ -235,14 +267,17 @@ def _components_file(files: LabFiles) -> StateFile[WorkloadComponents | None]:
 
 
 def _pull_operator(engine: DockerClient, reporter: Reporter) -> RealOperator | None:
+    """Pull CloudNativePG and download its manifest. Return None if the stand-in must run."""
     image = pull(engine, CNPG, reporter)
     if image is None:
         return None
+
     url = MANIFEST_URL.format(tag=CNPG.tag)
     try:
         with urllib.request.urlopen(url, timeout=_DOWNLOAD_SECONDS) as response:  # noqa: S310 - a constant https URL
             manifest = response.read().decode(errors="replace")
-        # The image is also named in OPERATOR_IMAGE_NAME, for the init container of every instance.
+
+        # Replace every mention: OPERATOR_IMAGE_NAME also names the image, for the init container of each instance.
         manifest = manifest.replace(CNPG.reference(), image)
         return RealOperator(patch_operator_manifest(manifest, image), image)
     except (OSError, http.client.HTTPException, PreflightFailed) as error:
