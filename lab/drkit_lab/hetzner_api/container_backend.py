@@ -1,4 +1,4 @@
-"""A running lab presented as a Hetzner Cloud project, with containers as its servers."""
+"""A running lab presented as a Hetzner Cloud project, with containers as its Hetzner servers."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, replace
 from pathlib import Path
+from typing import NamedTuple
 
 from docker import DockerClient
 from docker.errors import DockerException, NotFound
@@ -24,7 +25,7 @@ from drkit_lab.docker_engine import LABEL
 from drkit_lab.generated_files import IMAGE, LOCATION, NODE_KEY, SERVER_TYPE, ContainerFile, LabFiles
 from drkit_lab.hetzner_api import server_handlers
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
-from drkit_lab.hetzner_api.project_state import BackendServerSpec, ReservedAddresses, SimulatedProject
+from drkit_lab.hetzner_api.project_state import BackendServerSpec, Document, ReservedAddresses, SimulatedProject
 from drkit_lab.hetzner_api.resource_handlers import (
     add_zone,
     create_balancer,
@@ -47,183 +48,11 @@ BALANCER_TYPE = "lb11"
 _IMPORT_SECONDS = 60.0
 
 
-class ContainerBackend:
-    """A ``CloudBackend`` that runs servers as containers of a lab.
+class HostKeyPair(NamedTuple):
+    """The two halves of an Ed25519 host key."""
 
-    An existing container with the requested name is adopted unless it is already in use. A server has one address,
-    which is both its public and its private address.
-
-    Args:
-        images: an image archive to copy to each new server, in place of a registry.
-    """
-
-    def __init__(self, engine: DockerClient, lab: LabTopology, reporter: Reporter, images: Path | None = None) -> None:
-        self._engine = engine
-        self._lab = lab
-        self._reporter = reporter
-        self._images = images
-        self._backend_id = secrets.token_hex(4)
-        self._names: dict[int, str] = {}
-        """The container name of each server and load balancer, by resource ID."""
-        self._target_ids: dict[int, dict[str, int]] = {}
-        """For each load balancer, the server behind each of HAProxy's names."""
-        self._reserved: set[str] = set()
-        self._lock = threading.Lock()
-
-    def reserve(self, name: str) -> ReservedAddresses:
-        with self._lock, _translate_docker_errors():
-            container = running.find_member(self._engine, self._lab, name)
-            if container is not None and container.name not in self._names.values():
-                address = running.container_address(container, self._lab)
-            else:
-                address = running.find_free_address(self._engine, self._lab, *self._reserved)
-                self._reserved.add(address)
-        return ReservedAddresses(address, address)
-
-    def create(self, spec: BackendServerSpec) -> None:
-        with _translate_docker_errors():
-            container = running.find_member(self._engine, self._lab, spec.name)
-            if container is None or running.container_address(container, self._lab) != spec.addresses.public:
-                container = running.create_node(self._engine, self._lab, self._extra_node(spec), self._reporter)
-            self._names[spec.id] = str(container.name)
-
-    def start(self, server_id: int) -> None:
-        with _translate_docker_errors():
-            running.power_on(self._container(server_id))
-
-    def stop(self, server_id: int) -> None:
-        with _translate_docker_errors():
-            running.cut_power(self._container(server_id))
-
-    def rename(self, server_id: int, name: str) -> None:
-        with _translate_docker_errors():
-            container = self._container(server_id)
-            renamed = docker_name(self._lab.spec.name, name)
-            container.rename(renamed)
-            self._names[server_id] = renamed
-
-    def remove(self, server_id: int) -> None:
-        with _translate_docker_errors():
-            if server_id not in self._names:
-                return
-            container = self._container(server_id)
-            self._reserved.discard(running.container_address(container, self._lab))
-            volumes = [mount["Name"] for mount in container.attrs["Mounts"] if mount["Type"] == "volume"]
-            container.remove(force=True, v=True)
-            for name in volumes:
-                self._engine.volumes.get(name).remove(force=True)
-            del self._names[server_id]
-
-    def configure_balancer(
-        self, balancer_id: int, address: str, services: Sequence[HaproxyService], targets: Mapping[int, str]
-    ) -> None:
-        with _translate_docker_errors():
-            container = self._ensure_balancer(balancer_id, address)
-            current = running.read_balancer(container)
-            ids = self._target_ids[balancer_id] = {self._target_name(target): target for target in targets}
-            by_name = {name: targets[target] for name, target in ids.items()}
-            desired = replace(current, services=tuple(services), targets=by_name)
-            if desired != current:
-                running.update_balancer(container, desired)
-
-    def remove_balancer(self, balancer_id: int) -> None:
-        """Remove a load balancer. The lab's own load balancer only loses its targets."""
-        with _translate_docker_errors():
-            container = self._container(balancer_id)
-            if container.name == self._lab.first(ContainerRole.BALANCER).name:
-                running.update_balancer(container, replace(running.read_balancer(container), targets={}))
-            else:
-                container.remove(force=True, v=True)
-            del self._names[balancer_id]
-
-    def health(self, balancer_id: int) -> Mapping[tuple[int, int], bool]:
-        if balancer_id not in self._names:
-            return {}
-        with _translate_docker_errors():
-            by_target = running.read_health(self._container(balancer_id))
-        ids = self._target_ids.get(balancer_id, {})
-        return {(ids[name], port): healthy for (name, port), healthy in by_target.items() if name in ids}
-
-    def set_dns_records(self, records: Mapping[str, Sequence[str]]) -> None:
-        with _translate_docker_errors():
-            dns = self._engine.containers.get(self._lab.first(ContainerRole.DNS).name)
-            running.update_dns(dns, LabDnsState({name: list(values) for name, values in records.items()}))
-
-    def _container(self, resource_id: int) -> Container:
-        return self._engine.containers.get(self._names[resource_id])
-
-    def _extra_node(self, spec: BackendServerSpec) -> running.ExtraNode:
-        return running.ExtraNode(
-            member=spec.name,
-            volume_id=f"{self._backend_id}-{spec.id}",
-            authorized_keys=spec.authorized_keys,
-            address=spec.addresses.public,
-            labels={RESOURCE_ID_LABEL: f"{self._lab.spec.name}/{self._backend_id}/{spec.id}"},
-            host_key=parse_host_key(spec.user_data),
-            images=self._images,
-        )
-
-    def _target_name(self, server_id: int) -> str:
-        """Return the node's name, by which drills look for the target."""
-        return self._names.get(server_id, str(server_id)).removeprefix(docker_name(self._lab.spec.name, ""))
-
-    def _ensure_balancer(self, balancer_id: int, address: str) -> Container:
-        default = self._lab.first(ContainerRole.BALANCER)
-        if balancer_id not in self._names:
-            self._names[balancer_id] = (
-                default.name if address == default.address else self._create_balancer(balancer_id, address)
-            )
-        return self._container(balancer_id)
-
-    def _create_balancer(self, balancer_id: int, address: str) -> str:
-        member = f"balancer-{self._backend_id}-{balancer_id}"
-        labels = {RESOURCE_ID_LABEL: f"{self._lab.spec.name}/{self._backend_id}/{balancer_id}"}
-        spec = extra_container(self._lab, ContainerRole.BALANCER, member, address, str(balancer_id), labels)
-        image = ensure_image(self._engine, read_recipe(ContainerRole.BALANCER.image), self._reporter)
-        container = containers.create_container(self._engine, self._lab, spec, image)
-        # Start with listeners but no targets, so that readiness can be checked.
-        containers.write_files(
-            container,
-            [
-                ContainerFile(
-                    routing_config.HAPROXY_CONFIG,
-                    routing_config.render_haproxy_config(routing_config.INGRESS_SERVICES, {}),
-                )
-            ],
-        )
-        container.start()
-        port = routing_config.INGRESS_SERVICES[0].listen
-        containers.wait_until(
-            f"{member} did not come up", lambda: containers.is_listening(address, port), _START_SECONDS
-        )
-        return spec.name
-
-
-def parse_host_key(user_data: str) -> tuple[str, str] | None:
-    """Return the private and public host key in cloud-init user data. All other settings are ignored.
-
-    Raises:
-        DrkitError: the user data is not valid cloud-config.
-    """
-    if not user_data.startswith(_CLOUD_CONFIG):
-        return None
-    try:
-        keys = (YAML(typ="safe").load(user_data) or {}).get("ssh_keys") or {}
-        private = keys.get("ed25519_private")
-        public = keys.get("ed25519_public")
-    except (YAMLError, AttributeError) as error:
-        raise DrkitError(f"the user data is not valid cloud-config: {type(error).__name__}") from None
-    return (str(private), str(public)) if private and public else None
-
-
-@contextmanager
-def _translate_docker_errors() -> Iterator[None]:
-    try:
-        yield
-    except NotFound as error:
-        raise DrkitError(f"Docker resource not found: {error}") from error
-    except DockerException as error:
-        raise DrkitError(f"Docker request failed: {error}", "see the Docker daemon's log") from error
+    private: str
+    public: str
 
 
 @contextmanager
@@ -236,10 +65,10 @@ def serve_lab_api(
     *,
     with_restored: bool = False,
 ) -> Iterator[HetznerStandIn]:
-    """Serve the API for a running lab. Containers created through the API outlive the context.
+    """Serve the API for the running lab ``name``. Containers created through the API outlive the context.
 
     Args:
-        images: an archive of the workload's images to copy to each new server.
+        images: an archive of the workload's images to copy to each new machine.
         with_restored: also import the nodes that earlier restores have added.
 
     Raises:
@@ -247,9 +76,220 @@ def serve_lab_api(
         DrkitError: the lab's containers cannot be imported.
     """
     lab = running.require_lab(engine, name)
-    with serve_api(ContainerBackend(engine, lab, reporter, images), token) as api:
-        import_lab(api.project, engine, lab, running.list_restored_nodes(engine, lab) if with_restored else {})
+    backend = ContainerBackend(engine, lab, reporter, images)
+
+    with serve_api(backend, token) as api:
+        restored = running.list_restored_nodes(engine, lab) if with_restored else {}
+        import_lab(api.project, engine, lab, restored)
         yield api
+
+
+class ContainerBackend:
+    """A ``CloudBackend`` that runs Hetzner servers and load balancers as containers of a lab.
+
+    An existing container with the requested name is adopted, unless it already belongs to another resource.
+    A container has one address, which is both its public and its private address.
+
+    Args:
+        images: an image archive to copy to each new machine, in place of a registry.
+    """
+
+    def __init__(self, engine: DockerClient, lab: LabTopology, reporter: Reporter, images: Path | None = None) -> None:
+        self._engine = engine
+        self._lab = lab
+        self._reporter = reporter
+        self._images = images
+
+        self._backend_id = secrets.token_hex(4)
+        """Keeps the names of volumes and containers unique, because all projects count IDs from the same number."""
+        self._container_names: dict[int, str] = {}
+        """The container of each Hetzner server and load balancer, by resource ID."""
+        self._target_ids: dict[int, dict[str, int]] = {}
+        """For each load balancer, the ID of the Hetzner server behind each of HAProxy's target names."""
+        self._reserved_addresses: set[str] = set()
+        self._lock = threading.Lock()
+
+    def reserve(self, name: str) -> ReservedAddresses:
+        """Return the address of the container that will be adopted, or else reserve a free address."""
+        with self._lock, _translate_docker_errors():
+            container = running.find_member(self._engine, self._lab, name)
+            if container is not None and container.name not in self._container_names.values():
+                address = running.container_address(container, self._lab)
+            else:
+                address = running.find_free_address(self._engine, self._lab, *self._reserved_addresses)
+                self._reserved_addresses.add(address)
+
+        return ReservedAddresses(public=address, private=address)
+
+    def create(self, spec: BackendServerSpec) -> None:
+        """Adopt the container that has the requested name and address, or else create one."""
+        with _translate_docker_errors():
+            container = running.find_member(self._engine, self._lab, spec.name)
+            if container is None or running.container_address(container, self._lab) != spec.addresses.public:
+                container = running.create_node(self._engine, self._lab, self._extra_node(spec), self._reporter)
+
+            self._container_names[spec.id] = str(container.name)
+
+    def start(self, server_id: int) -> None:
+        with _translate_docker_errors():
+            running.power_on(self._container(server_id))
+
+    def stop(self, server_id: int) -> None:
+        with _translate_docker_errors():
+            running.cut_power(self._container(server_id))
+
+    def rename(self, server_id: int, name: str) -> None:
+        with _translate_docker_errors():
+            container_name = docker_name(self._lab.spec.name, name)
+            self._container(server_id).rename(container_name)
+            self._container_names[server_id] = container_name
+
+    def remove(self, server_id: int) -> None:
+        with _translate_docker_errors():
+            if server_id not in self._container_names:
+                return
+
+            container = self._container(server_id)
+            self._reserved_addresses.discard(running.container_address(container, self._lab))
+
+            # Docker removes only anonymous volumes together with their container.
+            volumes = [mount["Name"] for mount in container.attrs["Mounts"] if mount["Type"] == "volume"]
+            container.remove(force=True, v=True)
+            for name in volumes:
+                self._engine.volumes.get(name).remove(force=True)
+
+            del self._container_names[server_id]
+
+    def configure_balancer(
+        self, balancer_id: int, address: str, services: Sequence[HaproxyService], targets: Mapping[int, str]
+    ) -> None:
+        with _translate_docker_errors():
+            container = self._ensure_balancer(balancer_id, address)
+            current = running.read_balancer(container)
+
+            ids_by_name = {self._target_name(server_id): server_id for server_id in targets}
+            self._target_ids[balancer_id] = ids_by_name
+
+            addresses_by_name = {name: targets[server_id] for name, server_id in ids_by_name.items()}
+            desired = replace(current, services=tuple(services), targets=addresses_by_name)
+            if desired != current:
+                running.update_balancer(container, desired)
+
+    def remove_balancer(self, balancer_id: int) -> None:
+        """Remove a load balancer. The lab's own load balancer only loses its targets."""
+        with _translate_docker_errors():
+            container = self._container(balancer_id)
+            if container.name == self._lab.first(ContainerRole.BALANCER).name:
+                without_targets = replace(running.read_balancer(container), targets={})
+                running.update_balancer(container, without_targets)
+            else:
+                container.remove(force=True, v=True)
+
+            del self._container_names[balancer_id]
+
+    def health(self, balancer_id: int) -> Mapping[tuple[int, int], bool]:
+        if balancer_id not in self._container_names:
+            return {}
+
+        with _translate_docker_errors():
+            health = running.read_health(self._container(balancer_id))
+
+        ids_by_name = self._target_ids.get(balancer_id, {})
+        return {(ids_by_name[name], port): healthy for (name, port), healthy in health.items() if name in ids_by_name}
+
+    def set_dns_records(self, records: Mapping[str, Sequence[str]]) -> None:
+        with _translate_docker_errors():
+            dns = self._engine.containers.get(self._lab.first(ContainerRole.DNS).name)
+            state = LabDnsState({name: list(addresses) for name, addresses in records.items()})
+            running.update_dns(dns, state)
+
+    def _container(self, resource_id: int) -> Container:
+        return self._engine.containers.get(self._container_names[resource_id])
+
+    def _labels(self, resource_id: int) -> dict[str, str]:
+        return {RESOURCE_ID_LABEL: f"{self._lab.spec.name}/{self._backend_id}/{resource_id}"}
+
+    def _extra_node(self, spec: BackendServerSpec) -> running.ExtraNode:
+        return running.ExtraNode(
+            member=spec.name,
+            volume_id=f"{self._backend_id}-{spec.id}",
+            authorized_keys=spec.authorized_keys,
+            address=spec.addresses.public,
+            labels=self._labels(spec.id),
+            host_key=parse_host_key(spec.user_data),
+            images=self._images,
+        )
+
+    def _target_name(self, server_id: int) -> str:
+        """Return the node's name, by which drills look for the target. A machine without a container gets its ID."""
+        container_name = self._container_names.get(server_id, str(server_id))
+        lab_prefix = docker_name(self._lab.spec.name, "")
+        return container_name.removeprefix(lab_prefix)
+
+    def _ensure_balancer(self, balancer_id: int, address: str) -> Container:
+        """Return a load balancer's container. On first use, adopt the lab's if the address matches, or create one."""
+        lab_balancer = self._lab.first(ContainerRole.BALANCER)
+
+        if balancer_id not in self._container_names:
+            if address == lab_balancer.address:
+                self._container_names[balancer_id] = lab_balancer.name
+            else:
+                self._container_names[balancer_id] = self._create_balancer(balancer_id, address)
+
+        return self._container(balancer_id)
+
+    def _create_balancer(self, balancer_id: int, address: str) -> str:
+        """Start HAProxy in a new container, wait until it listens, and return the container's name."""
+        member = f"balancer-{self._backend_id}-{balancer_id}"
+        labels = self._labels(balancer_id)
+        spec = extra_container(self._lab, ContainerRole.BALANCER, member, address, str(balancer_id), labels)
+        image = ensure_image(self._engine, read_recipe(ContainerRole.BALANCER.image), self._reporter)
+        container = containers.create_container(self._engine, self._lab, spec, image)
+
+        # Start with listeners but no targets, so that readiness can be checked.
+        config = routing_config.render_haproxy_config(routing_config.INGRESS_SERVICES, {})
+        containers.write_files(container, [ContainerFile(routing_config.HAPROXY_CONFIG, config)])
+        container.start()
+
+        port = routing_config.INGRESS_SERVICES[0].listen
+        containers.wait_until(
+            f"{member} did not come up", lambda: containers.is_listening(address, port), _START_SECONDS
+        )
+
+        return spec.name
+
+
+def parse_host_key(user_data: str) -> HostKeyPair | None:
+    """Return the host key in cloud-init user data, or None if it has none. All other settings are ignored.
+
+    Raises:
+        DrkitError: the user data starts with ``#cloud-config``, but is not valid cloud-config.
+    """
+    if not user_data.startswith(_CLOUD_CONFIG):
+        return None
+
+    try:
+        config = YAML(typ="safe").load(user_data) or {}
+        keys = config.get("ssh_keys") or {}
+        private = keys.get("ed25519_private")
+        public = keys.get("ed25519_public")
+    except (YAMLError, AttributeError) as error:
+        # The parser's message could quote the private key.
+        raise DrkitError(f"the user data is not valid cloud-config: {type(error).__name__}") from None
+
+    if not private or not public:
+        return None
+    return HostKeyPair(private=str(private), public=str(public))
+
+
+@contextmanager
+def _translate_docker_errors() -> Iterator[None]:
+    try:
+        yield
+    except NotFound as error:
+        raise DrkitError(f"Docker resource not found: {error}") from error
+    except DockerException as error:
+        raise DrkitError(f"Docker request failed: {error}", "see the Docker daemon's log") from error
 
 
 def import_lab(
@@ -257,101 +297,148 @@ def import_lab(
 ) -> None:
     """Add a lab's network, SSH key, nodes, load balancer and DNS zone to a project.
 
+    The import calls the API's ordinary handlers. The project's backend then adopts the existing containers.
+
+    Args:
+        restored: the nodes that earlier restores have added, by name. They are imported too.
+
     Raises:
         DrkitError: the lab's containers cannot be imported.
     """
     directory = containers.find_lab_directory(engine, lab.spec.name)
     if directory is None:
         raise DrkitError(f"the lab {lab.spec.name} has no network", "recreate it: drkit lab down, then up")
+
     with project.lock:
         # Syncing a partial project would drop traffic and erase the DNS records before they are read.
         project.sync_paused = True
+
         subnet = {"type": "cloud", "ip_range": str(lab.subnet), "network_zone": NETWORK_ZONE}
         network = create_network(project, {"name": lab.network, "ip_range": str(lab.subnet), "subnets": [subnet]})
-        public = LabFiles(directory).public_key(NODE_KEY)
-        key = create_ssh_key(project, {"name": lab.network, "public_key": public})
-        server_ids = {}
-        roles = {node.member: node.role for node in lab.nodes}
-        for member in dict.fromkeys((*roles, *restored)):
-            container = running.find_member(engine, lab, member)
-            if container is None:
-                continue
-            body = {
-                "name": member,
-                "server_type": SERVER_TYPE,
-                "image": IMAGE,
-                "location": LOCATION,
-                "networks": [network["id"]],
-                "ssh_keys": [key["id"]],
-                "labels": {"cluster": lab.spec.name, "role": str(roles.get(original_name(member), "server"))},
-                "start_after_create": container.status == RUNNING,
-            }
-            server_ids[member] = server_handlers.create_server(project, body)["server"]["id"]
-        targets = [server_ids[member] for member in _ingress_members(engine, lab, restored) if member in server_ids]
-        _import_balancer(project, engine, lab, network["id"], targets)
+
+        public_key = LabFiles(directory).public_key(NODE_KEY)
+        key = create_ssh_key(project, {"name": lab.network, "public_key": public_key})
+        server_ids = _import_nodes(project, engine, lab, restored, network_id=network["id"], key_id=key["id"])
+
+        ingress_members = _ingress_members(engine, lab, restored)
+        target_ids = [server_ids[member] for member in ingress_members if member in server_ids]
+        _import_balancer(project, engine, lab, network_id=network["id"], target_ids=target_ids)
         _import_zone(project, engine, lab)
+
         project.sync_paused = False
+
     _wait_for_actions(project)
 
 
+def _import_nodes(
+    project: SimulatedProject,
+    engine: DockerClient,
+    lab: LabTopology,
+    restored: Mapping[str, Container],
+    *,
+    network_id: int,
+    key_id: int,
+) -> dict[str, int]:
+    """Add a Hetzner server for each node that still has a container, and return their IDs by name."""
+    roles = {node.member: node.role for node in lab.nodes}
+    distinct_members = dict.fromkeys((*roles, *restored))
+
+    server_ids: dict[str, int] = {}
+    for member in distinct_members:
+        container = running.find_member(engine, lab, member)
+        if container is None:
+            continue
+
+        role = str(roles.get(original_name(member), "server"))
+        body = {
+            "name": member,
+            "server_type": SERVER_TYPE,
+            "image": IMAGE,
+            "location": LOCATION,
+            "networks": [network_id],
+            "ssh_keys": [key_id],
+            "labels": {"cluster": lab.spec.name, "role": role},
+            "start_after_create": container.status == RUNNING,
+        }
+        response = server_handlers.create_server(project, body)
+        server_ids[member] = response["server"]["id"]
+
+    return server_ids
+
+
 def _ingress_members(engine: DockerClient, lab: LabTopology, restored: Mapping[str, Container]) -> list[str]:
-    """Return the restored nodes that have the traffic, or else the lab's own."""
-    addresses = running.read_balancer(engine.containers.get(lab.first(ContainerRole.BALANCER).name)).targets.values()
-    serving = [name for name, node in restored.items() if running.container_address(node, lab) in addresses]
+    """Return the restored nodes that the load balancer sends traffic to, or else the lab's original ingress nodes."""
+    balancer = engine.containers.get(lab.first(ContainerRole.BALANCER).name)
+    target_addresses = running.read_balancer(balancer).targets.values()
+
+    serving = [name for name, node in restored.items() if running.container_address(node, lab) in target_addresses]
     return serving or [node.member for node in lab.ingress]
 
 
 def _import_balancer(
-    project: SimulatedProject, engine: DockerClient, lab: LabTopology, network: int, targets: list[int]
+    project: SimulatedProject, engine: DockerClient, lab: LabTopology, *, network_id: int, target_ids: list[int]
 ) -> None:
     spec = lab.first(ContainerRole.BALANCER)
-    services = [
-        {
-            "protocol": "tcp",
-            "listen_port": service.listen,
-            "destination_port": service.destination,
-            "proxyprotocol": service.proxy,
-            "health_check": {
-                "protocol": "tcp",
-                "port": service.check_port or service.destination,
-                **asdict(service.check),
-            },
-        }
-        for service in running.read_balancer(engine.containers.get(spec.name)).services
-    ]
+    services = running.read_balancer(engine.containers.get(spec.name)).services
+    targets = [{"type": "server", "server": {"id": server_id}, "use_private_ip": True} for server_id in target_ids]
+
     body = {
         "name": spec.member,
         "load_balancer_type": BALANCER_TYPE,
         "location": LOCATION,
-        "services": services,
-        "network": network,
+        "services": [_service_document(service) for service in services],
+        "network": network_id,
         # Set the targets at creation, so that traffic is not interrupted.
-        "targets": [{"type": "server", "server": {"id": server_id}, "use_private_ip": True} for server_id in targets],
+        "targets": targets,
     }
     create_balancer(project, body)
+
+
+def _service_document(service: HaproxyService) -> Document:
+    return {
+        "protocol": "tcp",
+        "listen_port": service.listen,
+        "destination_port": service.destination,
+        "proxyprotocol": service.proxy,
+        "health_check": {
+            "protocol": "tcp",
+            "port": service.check_port or service.destination,
+            **asdict(service.check),
+        },
+    }
 
 
 def _import_zone(project: SimulatedProject, engine: DockerClient, lab: LabTopology) -> None:
     zone = add_zone(project, lab.zone)
     add_zone(project, "secondary.example", mode="secondary")
-    state = running.read_dns(engine.containers.get(lab.first(ContainerRole.DNS).name))
-    for name, values in state.records.items():
-        if name.endswith(f".{lab.zone}"):
-            label = name.removesuffix(f".{lab.zone}")
-            for kind, is_ipv6 in (("A", False), ("AAAA", True)):
-                if records := [{"value": value} for value in values if (":" in value) == is_ipv6]:
-                    create_rrset(project, zone, {"name": label, "type": kind, "records": records})
-                    project.advance()
+
+    dns = engine.containers.get(lab.first(ContainerRole.DNS).name)
+    for name, addresses in running.read_dns(dns).records.items():
+        if not name.endswith(f".{lab.zone}"):
+            continue
+
+        relative_name = name.removesuffix(f".{lab.zone}")
+        records_by_type = {
+            "A": [{"value": address} for address in addresses if ":" not in address],
+            "AAAA": [{"value": address} for address in addresses if ":" in address],
+        }
+
+        for record_type, records in records_by_type.items():
+            if records:
+                create_rrset(project, zone, {"name": relative_name, "type": record_type, "records": records})
+                project.advance()
 
 
 def _wait_for_actions(project: SimulatedProject) -> None:
+    """Wait until all actions have ended, and raise ``DrkitError`` for the first that failed."""
 
-    def done() -> bool:
+    def all_have_ended() -> bool:
         with project.lock:
             project.advance()
             return all(action.status != "running" for action in project.actions.values())
 
-    containers.wait_until("cannot import the lab into the API stand-in", done, _IMPORT_SECONDS)
-    failed = [action for action in project.actions.values() if action.status == "error"]
-    if failed:
-        raise DrkitError(f"cannot import the lab into the API stand-in: {failed[0].command}: {failed[0].error}")
+    containers.wait_until("cannot import the lab into the API stand-in", all_have_ended, _IMPORT_SECONDS)
+
+    for action in project.actions.values():
+        if action.status == "error":
+            raise DrkitError(f"cannot import the lab into the API stand-in: {action.command}: {action.error}")

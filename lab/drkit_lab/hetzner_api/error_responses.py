@@ -10,7 +10,7 @@ from typing import Any
 
 
 class ErrorResponse(Exception):
-    """An API error with its HTTP status and Hetzner's error code."""
+    """An API error with its HTTP status and Hetzner's error code. With an empty code, the response has no body."""
 
     def __init__(self, status: int, code: str, message: str, details: Any = None) -> None:
         super().__init__(message)
@@ -31,8 +31,8 @@ def not_found(resource: str) -> ErrorResponse:
 
 def invalid_input(field: str, reason: str) -> ErrorResponse:
     """Return the error for an invalid request field."""
-    fields = {"fields": [{"name": field, "messages": [reason]}]}
-    return ErrorResponse(422, "invalid_input", f"invalid input in field '{field}': {reason}", fields)
+    details = {"fields": [{"name": field, "messages": [reason]}]}
+    return ErrorResponse(422, "invalid_input", f"invalid input in field '{field}': {reason}", details)
 
 
 def not_unique(field: str, description: str) -> ErrorResponse:
@@ -57,12 +57,13 @@ class RequestFault:
         path: a regular expression for the full path below ``/v1``.
         method: the HTTP method, or empty for any.
         times: the remaining number of requests to affect.
-        status: the HTTP status to respond with.
+        status: the HTTP status to respond with, or 0 for no error response.
         code: Hetzner's error code, or empty to imitate a proxy's response.
         after: whether to execute the request before failing.
         disconnect: whether to close the connection without a response.
         delay: seconds to wait first.
         skip: the number of matching requests to let through first.
+        message: the text of the error, or empty for a generic one.
     """
 
     path: str
@@ -79,11 +80,17 @@ class RequestFault:
 
     def consume(self, method: str, path: str) -> bool:
         """Count a request, and return whether the fault applies to it."""
-        if self.times <= 0 or (self.method and self.method != method) or not re.fullmatch(self.path, path):
+        if self.times <= 0:
             return False
+
+        method_matches = not self.method or self.method == method
+        if not method_matches or not re.fullmatch(self.path, path):
+            return False
+
         if self.skip > 0:
             self.skip -= 1
             return False
+
         self.times -= 1
         return True
 
@@ -91,8 +98,10 @@ class RequestFault:
         """Raise the configured ``DropConnection`` or ``ErrorResponse``, if any."""
         if self.disconnect:
             raise DropConnection
+
         if self.status:
-            raise ErrorResponse(self.status, self.code, self.message or f"injected error: {self.code or self.status}")
+            default_message = f"injected error: {self.code or self.status}"
+            raise ErrorResponse(self.status, self.code, self.message or default_message)
 
 
 @dataclass
@@ -106,13 +115,20 @@ class FailedAction:
 
 @dataclass
 class RateLimit:
-    """A project's budget of requests. The defaults are Hetzner's (docs.hetzner.cloud, "Rate Limiting"). Thread-safe."""
+    """A project's budget of requests. The defaults are Hetzner's (docs.hetzner.cloud, "Rate Limiting"). Thread-safe.
+
+    The budget is kept as the time at which it will be full again. Each request postpones that time by
+    ``refill_seconds``. A request is refused if the refill would then take longer than that of an empty budget.
+    """
 
     size: int = 3600
+    """The number of requests in a full budget."""
     refill_seconds: float = 1.0
     """The time in which the budget grows by one request."""
     refused: int = 0
+    """The number of requests that were refused so far."""
     _full_at: float = 0.0
+    """In monotonic seconds."""
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
     def spend(self) -> None:
@@ -120,9 +136,12 @@ class RateLimit:
         with self._lock:
             now = time.monotonic()
             full_at = max(self._full_at, now) + self.refill_seconds
-            if full_at > now + self.size * self.refill_seconds:
+            full_at_if_empty = now + self.size * self.refill_seconds
+
+            if full_at > full_at_if_empty:
                 self.refused += 1
                 raise ErrorResponse(429, "rate_limit_exceeded", f"limit of {self.size} requests per hour reached")
+
             self._full_at = full_at
 
 
@@ -132,10 +151,14 @@ class InjectedErrors:
 
     Attributes:
         seconds: the minimum duration of each action.
-        sold_out: unavailable pairs of server type and location.
-        limits: the maximum number of resources in each collection.
+        sold_out: unavailable pairs of server type and location, such as ``("cax11", "nbg1")``.
+        limits: the maximum number of resources in each collection, such as ``{"servers": 5}``.
+        faults: errors of requests.
+        failing: errors of the asynchronous actions that requests start.
         removals: when a type or image becomes unavailable (RFC 3339), by name.
-        date: the API changes that Hetzner has announced up to this day are in force.
+        date: the simulated day, as ``YYYY-MM-DD``. The API changes that Hetzner has announced for this day or an
+            earlier one are in force.
+        rate_limit: None for any number of requests.
     """
 
     seconds: float = 0.0
@@ -148,21 +171,34 @@ class InjectedErrors:
     rate_limit: RateLimit | None = None
 
     def before_request(self, method: str, path: str) -> RequestFault | None:
-        """Trigger the faults for a request. Return a fault that the caller must trigger after executing it."""
+        """Apply the rate limit and the faults to a request.
+
+        Returns:
+            A fault that the caller must trigger after it has executed the request, or None.
+
+        Raises:
+            ErrorResponse: the request must fail without being executed.
+            DropConnection: the same, but without a response.
+        """
         if self.rate_limit is not None:
             self.rate_limit.spend()
+
         for fault in self.faults:
-            if fault.consume(method, path):
-                time.sleep(fault.delay)
-                if fault.after:
-                    return fault
-                fault.trigger()
+            if not fault.consume(method, path):
+                continue
+
+            time.sleep(fault.delay)
+            if fault.after:
+                return fault
+            fault.trigger()
+
         return None
 
     def action_error(self, command: str) -> str:
-        """Return the error code that an action must fail with, or an empty string."""
+        """Count a new action, and return the error code that it must fail with, or an empty string."""
         for failure in self.failing:
             if failure.command == command and failure.times > 0:
                 failure.times -= 1
                 return failure.code
+
         return ""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import secrets
 import threading
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -14,7 +14,17 @@ from urllib.parse import parse_qs, urlsplit
 
 from drkit_lab.hetzner_api import product_catalog, server_handlers
 from drkit_lab.hetzner_api.error_responses import DropConnection, ErrorResponse, invalid_input, not_found
-from drkit_lab.hetzner_api.project_state import COLLECTIONS, CloudBackend, SimulatedProject, paginate, validate_labels
+from drkit_lab.hetzner_api.project_state import (
+    COLLECTIONS,
+    DEFAULT_PAGE_SIZE,
+    CloudBackend,
+    Document,
+    Query,
+    SimulatedProject,
+    list_response,
+    query_value,
+    validate_labels,
+)
 from drkit_lab.hetzner_api.resource_handlers import (
     CREATE_HANDLERS,
     add_zone,
@@ -35,20 +45,21 @@ from drkit_lab.hetzner_api.resource_handlers import (
 from drkit_lab.hetzner_api.storage_box_handlers import handle_storage_box_request
 
 BANNER = "drkit-lab-stand-in-for-hetzner-cloud"
+"""The value of the ``Server`` header."""
 HEADER = "X-Drkit-Stand-In"
-_VERSION = "/v1"
-_DEFAULT_PAGE_SIZE = 25
-_MAX_BODY_BYTES = 1024 * 1024
-
-Document = dict[str, Any]
-Response = tuple[int, Document | None]
-
-_CATALOG_COLLECTIONS = ("locations", "server_types", "images", "load_balancer_types")
 WELCOME = "a stand-in for the Hetzner Cloud API, run by drkit lab and not affiliated with Hetzner"
+
+_VERSION = "/v1"
+_MAX_BODY_BYTES = 1024 * 1024
+_SHUTDOWN_POLL_SECONDS = 0.05
+_CATALOG_COLLECTIONS = ("locations", "server_types", "images", "load_balancer_types")
+
+Response = tuple[int, Document | None]
+"""The HTTP status and the body, if there is one."""
 
 
 class HetznerStandIn(ThreadingHTTPServer):
-    """An HTTP server for one project.
+    """An HTTP server for one project, on a free port.
 
     Args:
         token: the API token with read and write access.
@@ -59,11 +70,12 @@ class HetznerStandIn(ThreadingHTTPServer):
 
     def __init__(self, backend: CloudBackend, token: str, address: str = "127.0.0.1") -> None:
         super().__init__((address, 0), _Handler)
+
         self.token = token
         self.read_only_token = secrets.token_hex(32)
         self.project = SimulatedProject(backend)
         self.requests: list[tuple[str, str]] = []
-        """All requests so far: method and path."""
+        """All authorized requests so far, such as ``("POST", "/servers")``."""
 
     @property
     def endpoint(self) -> str:
@@ -74,22 +86,24 @@ class HetznerStandIn(ThreadingHTTPServer):
 
 @contextmanager
 def serve_api(backend: CloudBackend, token: str, address: str = "127.0.0.1") -> Iterator[HetznerStandIn]:
-    """Run the stand-in in a background thread for the duration of the context."""
-    with HetznerStandIn(backend, token, address) as server:
-        thread = threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True)
+    """Serve an empty project from a background thread for the duration of the context."""
+    with HetznerStandIn(backend, token, address) as stand_in:
+        thread = threading.Thread(target=stand_in.serve_forever, args=(_SHUTDOWN_POLL_SECONDS,), daemon=True)
         thread.start()
+
         try:
-            yield server
+            yield stand_in
         finally:
-            server.shutdown()
+            stand_in.shutdown()
             thread.join()
-            server.project.close()
+            stand_in.project.close()
 
 
 class _Handler(BaseHTTPRequestHandler):
     server: HetznerStandIn
     protocol_version = "HTTP/1.1"
     timeout = 60
+    # With a buffer, the headers and the body leave in one write.
     wbufsize = -1
     # A response that exceeds the buffer takes two writes, and the second would wait 40 ms for a delayed ACK.
     disable_nagle_algorithm = True
@@ -101,114 +115,147 @@ class _Handler(BaseHTTPRequestHandler):
         try:
             status, document = self._dispatch()
         except ErrorResponse as error:
-            # An error without a code imitates a proxy, which sends no JSON body.
             status = error.status
+            # An error without a code imitates a proxy, which sends no JSON body.
             document = error.document() if error.code else None
         except DropConnection:
             self.close_connection = True
             return
+
         body = b"" if document is None else json.dumps(document).encode()
+
         self.send_response(status)
         self.send_header(HEADER, "true")
         if status != HTTPStatus.NO_CONTENT:
             self.send_header("Content-Type", "application/json")
             self.send_header("Content-Length", str(len(body)))
         self.end_headers()
+
         self.wfile.write(body)
 
     do_GET = do_POST = do_PUT = do_DELETE = _serve  # noqa: N815 - http.server's names
 
     def _dispatch(self) -> Response:
-        document = self._body()
-        parts = urlsplit(self.path)
-        if self.headers["Authorization"] == f"Bearer {self.server.read_only_token}":
+        """Read, authorize, record and execute the request, with the faults that are injected before and after it."""
+        body = self._body()
+        url = urlsplit(self.path)
+        self._authorize()
+
+        path = url.path.removeprefix(_VERSION)
+        self.server.requests.append((self.command, path))
+
+        project = self.server.project
+        deferred_fault = project.injected.before_request(self.command, path)
+
+        with project.lock:
+            status, document = handle_request(project, self.command, path, parse_qs(url.query), body)
+            if document is not None:
+                # Copy under the lock, because other threads may change the resource.
+                document = json.loads(json.dumps(document))
+
+        if deferred_fault is not None:
+            deferred_fault.trigger()
+
+        return status, document
+
+    def _authorize(self) -> None:
+        authorization = self.headers["Authorization"]
+
+        if authorization == f"Bearer {self.server.read_only_token}":
             if self.command != "GET":
                 raise ErrorResponse(403, "forbidden", "insufficient permissions for this request")
-        elif self.headers["Authorization"] != f"Bearer {self.server.token}":
+        elif authorization != f"Bearer {self.server.token}":
             raise ErrorResponse(401, "unauthorized", "unable to authenticate")
-        project = self.server.project
-        path = parts.path.removeprefix(_VERSION)
-        self.server.requests.append((self.command, path))
-        fault = project.injected.before_request(self.command, path)
-        with project.lock:
-            response = handle_request(project, self.command, path, parse_qs(parts.query), document)
-            # Copy under the lock, because other threads may change the resource.
-            copied = None if response[1] is None else json.loads(json.dumps(response[1]))
-        if fault is not None:
-            fault.trigger()
-        return response[0], copied
 
-    def _body(self) -> dict[str, Any]:
+    def _body(self) -> Document:
+        """Read the request's JSON object. A request without a body gives an empty object."""
         length = int(self.headers["Content-Length"] or 0)
         if length > _MAX_BODY_BYTES:
             self.close_connection = True
             raise ErrorResponse(413, "invalid_input", "the request is too large")
+
         text = self.rfile.read(length)
         try:
             document = json.loads(text) if text else {}
         except ValueError:
             document = None
+
         if not isinstance(document, dict):
             raise ErrorResponse(400, "json_error", "invalid JSON")
         return document
 
     def log_message(self, format: str, *args: Any) -> None:  # noqa: A002 - the base class's signature
-        """Suppress the access log. The server records requests instead."""
+        """Suppress the access log. ``HetznerStandIn.requests`` records the requests instead."""
 
 
-def handle_request(
-    project: SimulatedProject, method: str, path: str, query: Mapping[str, list[str]], body: Document
-) -> Response:
+def handle_request(project: SimulatedProject, method: str, path: str, query: Query, body: Document) -> Response:
     """Execute a request for a path below ``/v1``. The caller must hold the project's lock.
 
     Raises:
         ErrorResponse: the request is invalid or cannot be executed.
     """
     project.advance()
-    parts = [part for part in path.split("/") if part]
+
+    segments = [segment for segment in path.split("/") if segment]
     try:
-        response = _route(project, method, parts, query, body)
+        response = _route(project, method, segments, query, body)
     except (KeyError, TypeError, ValueError, AttributeError) as error:
+        # The handlers read the body without checking its shape first.
         raise invalid_input("body", f"is malformed: {error!r}") from error
+
     project.advance()
     return response
 
 
 def _route(  # noqa: PLR0911 - a table of routes
-    project: SimulatedProject, method: str, parts: list[str], query: Mapping[str, list[str]], body: Document
+    project: SimulatedProject, method: str, segments: list[str], query: Query, body: Document
 ) -> Response:
-    match (method, *parts):
+    match (method, *segments):
         case ("GET",):
             return 200, {"stand_in": WELCOME}
-        case ("GET", "actions", *rest):
-            return 200, _get_actions(project, rest, query)
-        case ("GET", collection, *rest) if collection in _CATALOG_COLLECTIONS:
-            items = _catalog_items(project, collection)
-            if collection == "images" and not rest and query.get("include_deprecated", [""])[0].lower() != "true":
-                items = [image for image in items if not image["deprecation"]]
-            return 200, _get_by_id(collection, rest[0], items) if rest else _list(collection, items, query)
-        case (_, "storage_boxes", *rest):
-            return handle_storage_box_request(project, method, rest, query, body)
-        case (_, "zones", zone, "rrsets", *rest):
-            return _route_rrsets(project, method, get_zone(project, zone), rest, query, body)
-        case ("GET", "zones", zone):
-            return 200, {"zone": get_zone(project, zone)}
-        case (_, collection, *rest) if collection in COLLECTIONS:
-            return _route_collection(project, method, collection, rest, query, body)
+        case ("GET", "actions", *subpath):
+            return 200, _get_actions(project, subpath, query)
+        case ("GET", collection, *subpath) if collection in _CATALOG_COLLECTIONS:
+            return 200, _get_from_catalog(project, collection, subpath, query)
+
+        case (_, "storage_boxes", *subpath):
+            return handle_storage_box_request(project, method, subpath, query, body)
+
+        # Unlike other resources, a zone can also be addressed by its name.
+        case (_, "zones", id_or_name, "rrsets", *subpath):
+            return _route_rrsets(project, method, get_zone(project, id_or_name), subpath, query, body)
+        case ("GET", "zones", id_or_name):
+            return 200, {"zone": get_zone(project, id_or_name)}
+
+        case (_, collection, *subpath) if collection in COLLECTIONS:
+            return _route_collection(project, method, collection, subpath, query, body)
         case _:
-            raise not_found("/".join(parts))
+            raise not_found("/".join(segments))
 
 
-def _list(key: str, items: Iterable[Document], query: Mapping[str, list[str]]) -> Document:
-    page, meta = paginate(items, query)
-    return {key: page, "meta": meta}
+def _get_actions(project: SimulatedProject, subpath: list[str], query: Query) -> Document:
+    """Handle ``GET /actions/{id}`` and ``GET /actions?id=…``."""
+    if subpath:
+        return _get_by_id("actions", subpath[0], (action.document() for action in project.actions.values()))
+
+    requested_ids = map(int, query["id"])
+    actions = [project.actions[action_id].document() for action_id in requested_ids if action_id in project.actions]
+
+    # The answer is limited to one page, and this request has no parameters for further pages.
+    return {"actions": actions[:DEFAULT_PAGE_SIZE]}
 
 
-def _get_by_id(collection: str, resource_id: str, items: Iterable[Document]) -> Document:
-    for item in items:
-        if str(item["id"]) == resource_id:
-            return {collection.removesuffix("s"): item}
-    raise not_found(f"{collection} {resource_id}")
+def _get_from_catalog(project: SimulatedProject, collection: str, subpath: list[str], query: Query) -> Document:
+    """Return one product by its ID, or a page of products."""
+    items = _catalog_items(project, collection)
+    if subpath:
+        return _get_by_id(collection, subpath[0], items)
+
+    include_deprecated = query_value(query, "include_deprecated").lower() == "true"
+    if collection == "images" and not include_deprecated:
+        items = [image for image in items if not image["deprecation"]]
+
+    return list_response(collection, items, query)
 
 
 def _catalog_items(project: SimulatedProject, collection: str) -> list[Document]:
@@ -223,30 +270,28 @@ def _catalog_items(project: SimulatedProject, collection: str) -> list[Document]
             return product_catalog.balancer_types(project.injected)
 
 
-def _get_actions(project: SimulatedProject, rest: list[str], query: Mapping[str, list[str]]) -> Document:
-    """Return one action, or one page of those with the given ids: the request has no parameters for further pages."""
-    if rest:
-        return _get_by_id("actions", rest[0], (action.document() for action in project.actions.values()))
-    found = [project.actions[int(key)].document() for key in query["id"] if int(key) in project.actions]
-    return {"actions": found[:_DEFAULT_PAGE_SIZE]}
+def _get_by_id(collection: str, resource_id: str, items: Iterable[Document]) -> Document:
+    for item in items:
+        if str(item["id"]) == resource_id:
+            return {collection.removesuffix("s"): item}
+
+    raise not_found(f"{collection} {resource_id}")
 
 
 def _route_collection(
-    project: SimulatedProject,
-    method: str,
-    collection: str,
-    rest: list[str],
-    query: Mapping[str, list[str]],
-    body: Document,
+    project: SimulatedProject, method: str, collection: str, subpath: list[str], query: Query, body: Document
 ) -> Response:
-    if rest:
-        return _route_resource(
-            project, method, collection, project.get_resource(collection, int(rest[0])), rest[1:], query, body
-        )
+    """Handle ``/<collection>`` and the paths below it."""
+    if subpath:
+        resource_id, *below_resource = subpath
+        resource = project.get_resource(collection, int(resource_id))
+        return _route_resource(project, method, collection, resource, below_resource, query, body)
+
     if method != "GET":
         return 201, _create(project, collection, body)
+
     documents = [_document(project, collection, resource) for resource in project.resources[collection].values()]
-    return 200, _list(collection, documents, query)
+    return 200, list_response(collection, documents, query)
 
 
 def _route_resource(
@@ -254,82 +299,87 @@ def _route_resource(
     method: str,
     collection: str,
     resource: Document,
-    rest: list[str],
-    query: Mapping[str, list[str]],
+    subpath: list[str],
+    query: Query,
     body: Document,
 ) -> Response:
-    key = COLLECTIONS[collection]
-    match (method, *rest):
+    """Handle ``/<collection>/{id}`` and the paths below it."""
+    kind = COLLECTIONS[collection]
+
+    match (method, *subpath):
         case ("GET",):
-            return 200, {key: _document(project, collection, resource)}
-        case ("GET", "actions"):
-            actions = [
-                action.document() for action in project.actions.values() if (key, resource["id"]) in action.resources
-            ]
-            states = query.get("status") or ()
-            return 200, _list(
-                "actions", [action for action in actions if not states or action["status"] in states], query
-            )
+            return 200, {kind: _document(project, collection, resource)}
         case ("PUT",):
-            return 200, {key: _document(project, collection, _update(project, collection, resource, body))}
+            _update_name_and_labels(project, collection, resource, body)
+            return 200, {kind: _document(project, collection, resource)}
         case ("DELETE",):
             return _delete(project, collection, resource)
+
+        case ("GET", "actions"):
+            reference = (kind, resource["id"])
+            actions = [action.document() for action in project.actions.values() if reference in action.resources]
+            return 200, list_response("actions", actions, query)
         case ("POST", "actions", command):
             return 201, _start_action(project, collection, resource, command, body)
+
         case _:
             raise ErrorResponse(405, "method_not_allowed", f"{method} is not allowed")
 
 
 def _document(project: SimulatedProject, collection: str, resource: Document) -> Document:
+    """Return a resource as the API shows it. Most resources are stored in that form."""
     if collection == "volumes":
         return volume_document(project, resource)
-    return balancer_document(project, resource) if collection == "load_balancers" else resource
-
-
-def _create(project: SimulatedProject, collection: str, body: Document) -> Document:
-    match collection:
-        case "servers":
-            return server_handlers.create_server(project, body)
-        case "load_balancers":
-            return create_balancer(project, body)
-        case "zones":
-            return {
-                "zone": add_zone(project, str(body["name"]), mode=body["mode"]),
-                "action": project.start_action("create_zone").document(),
-            }
-        case _ if collection in CREATE_HANDLERS:
-            resource = CREATE_HANDLERS[collection](project, body)
-            response: Document = {COLLECTIONS[collection]: resource}
-            if collection == "firewalls":
-                response["actions"] = [
-                    project.start_action("set_firewall_rules", ("firewall", resource["id"])).document()
-                ]
-            elif collection in {"placement_groups", "floating_ips"}:
-                response["action"] = None
-            return response
-        case _:
-            raise ErrorResponse(404, "not_found", f"this stand-in cannot create {collection}")
-
-
-def _update(project: SimulatedProject, collection: str, resource: Document, body: Document) -> Document:
-    labels = validate_labels(body["labels"]) if body.get("labels") is not None else resource["labels"]
-    name = str(body.get("name") or resource["name"])
-    if name != resource["name"]:
-        project.check_name(collection, name, resource["id"])
-        if collection == "servers":
-            project.backend.rename(resource["id"], name)
-    resource.update(name=name, labels=labels)
+    if collection == "load_balancers":
+        return balancer_document(project, resource)
     return resource
 
 
+def _create(project: SimulatedProject, collection: str, body: Document) -> Document:
+    if collection == "servers":
+        return server_handlers.create_server(project, body)
+    if collection == "load_balancers":
+        return create_balancer(project, body)
+    if collection == "zones":
+        zone = add_zone(project, str(body["name"]), mode=body["mode"])
+        return {"zone": zone, "action": project.start_action("create_zone").document()}
+
+    if collection not in CREATE_HANDLERS:
+        raise ErrorResponse(404, "not_found", f"this stand-in cannot create {collection}")
+
+    resource = CREATE_HANDLERS[collection](project, body)
+    response: Document = {COLLECTIONS[collection]: resource}
+
+    if collection == "firewalls":
+        action = project.start_action("set_firewall_rules", ("firewall", resource["id"]))
+        response["actions"] = [action.document()]
+    elif collection in {"placement_groups", "floating_ips"}:
+        response["action"] = None
+
+    return response
+
+
+def _update_name_and_labels(project: SimulatedProject, collection: str, resource: Document, body: Document) -> None:
+    labels = resource["labels"]
+    if body.get("labels") is not None:
+        labels = validate_labels(body["labels"])
+
+    name = str(body.get("name") or resource["name"])
+    if name != resource["name"]:
+        project.check_name(collection, name, own_id=resource["id"])
+        if collection == "servers":
+            project.backend.rename(resource["id"], name)
+
+    resource.update(name=name, labels=labels)
+
+
 def _delete(project: SimulatedProject, collection: str, resource: Document) -> Response:
-    match collection:
-        case "servers":
-            return 200, server_handlers.delete_server(project, resource)
-        case "load_balancers":
-            return 201, delete_balancer(project, resource)
-        case _:
-            delete_resource(project, collection, resource)
+    if collection == "servers":
+        return 200, server_handlers.delete_server(project, resource)
+    if collection == "load_balancers":
+        return 201, delete_balancer(project, resource)
+
+    delete_resource(project, collection, resource)
     return 204, None
 
 
@@ -354,21 +404,21 @@ def _start_action(
 
 
 def _route_rrsets(
-    project: SimulatedProject,
-    method: str,
-    zone: Document,
-    rest: list[str],
-    query: Mapping[str, list[str]],
-    body: Document,
+    project: SimulatedProject, method: str, zone: Document, subpath: list[str], query: Query, body: Document
 ) -> Response:
+    """Handle ``/zones/{id}/rrsets``. The ``subpath`` is empty, or starts with the name and type of a record set."""
     if zone["mode"] != "primary":
         raise ErrorResponse(422, "incorrect_zone_mode", "the zone is not in primary mode")
-    if not rest:
+
+    if not subpath:
         if method == "GET":
-            return 200, _list("rrsets", project.rrsets[zone["id"]].values(), query)
+            return 200, list_response("rrsets", project.rrsets[zone["id"]].values(), query)
         return 201, create_rrset(project, zone, body)
-    rrset = get_rrset(project, zone, rest[0], rest[1])
-    match (method, *rest[2:]):
+
+    rrset = get_rrset(project, zone, name=subpath[0], record_type=subpath[1])
+    below_rrset = subpath[2:]
+
+    match (method, *below_rrset):
         case ("GET",):
             return 200, {"rrset": rrset}
         case ("PUT",):

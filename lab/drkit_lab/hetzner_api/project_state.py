@@ -1,8 +1,16 @@
-"""A simulated project: its resources, its running actions, and the protocol of the backend behind them."""
+"""A simulated project: its resources, its running actions, and the protocol of the backend behind them.
+
+A *resource* is stored as a JSON document. Most requests do not change it at once, but start an *action*, which the
+client polls. While an action runs, its resources are locked against other actions.
+
+No timer drives the project. Each request calls ``advance``, which finishes the actions that are due, and *syncs* the
+backend: it passes on the load balancers and DNS records that have changed.
+"""
 
 from __future__ import annotations
 
 import itertools
+import math
 import re
 import threading
 import time
@@ -16,7 +24,6 @@ from typing import Any, Protocol
 from drkit.common.clock import format_timestamp
 from drkit.common.errors import DrkitError
 from drkit.providers.hetzner.project import selector_matches
-from drkit_lab import routing_config
 from drkit_lab.hetzner_api.error_responses import (
     ErrorResponse,
     InjectedErrors,
@@ -25,11 +32,13 @@ from drkit_lab.hetzner_api.error_responses import (
     not_found,
     not_unique,
 )
-from drkit_lab.routing_config import HaproxyService
+from drkit_lab.routing_config import HaproxyCheck, HaproxyService
 
 Document = dict[str, Any]
+Query = Mapping[str, list[str]]
+"""The parameters of a URL, such as ``{"id": ["1001", "1002"]}``."""
 ResourceRef = tuple[str, int]
-"""The type and ID of a resource that an action affects."""
+"""The type and ID of a resource that an action affects, such as ``("server", 1001)``."""
 
 COLLECTIONS = {
     "servers": "server",
@@ -47,15 +56,54 @@ COLLECTIONS = {
 }
 """The singular name of each collection."""
 
+DEFAULT_PAGE_SIZE = 25
+_MAX_PAGE_SIZE = 50
+_FILTER_FIELDS = ("name", "status", "type", "architecture", "mode", "username")
+
+_FIRST_ID = 1001
 _MAX_WORKERS = 8
+
 _NAME = r"[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?"
+"""Up to 63 characters that start and end with a letter or digit."""
 _LABEL_KEY = re.compile(rf"([a-z0-9.-]{{1,253}}/)?{_NAME}")
+"""A name with an optional domain, such as ``example.com/role``."""
 _LABEL_VALUE = re.compile(rf"({_NAME})?")
+
+
+@dataclass(frozen=True)
+class ReservedAddresses:
+    """The IPv4 addresses of a Hetzner server or load balancer, and its IPv6 network if it has one."""
+
+    public: str
+    private: str
+    ipv6_network: str | None = None
+
+
+@dataclass(frozen=True)
+class BackendServerSpec:
+    """A Hetzner server for the backend to create. ``user_data`` is its input for cloud-init, or empty."""
+
+    id: int
+    name: str
+    addresses: ReservedAddresses
+    authorized_keys: tuple[str, ...]
+    user_data: str
+    labels: Mapping[str, str]
 
 
 @dataclass
 class SimulatedAction:
-    """An asynchronous action. ``work`` runs in a thread; on success, ``effect`` updates the project."""
+    """An asynchronous action.
+
+    Attributes:
+        ready_at: the earliest time at which the action can succeed, in monotonic seconds.
+        work: calls the backend. It runs in a thread, without the project's lock.
+        effect: updates the project once the work has succeeded. It runs under the lock.
+        after: an action that must succeed before this one starts.
+        injected_error: an error code to fail with, in place of the work and the effect. Empty for none.
+        future: the result of ``work``, once that has been submitted.
+        status: ``running``, ``success`` or ``error``.
+    """
 
     id: int
     command: str
@@ -71,47 +119,54 @@ class SimulatedAction:
     started: str = field(default_factory=lambda: format_timestamp(datetime.now(UTC)))
 
     def document(self) -> Document:
+        """Return the action as the API shows it."""
+        is_running = self.status == "running"
+
         return {
             "id": self.id,
             "command": self.command,
             "status": self.status,
-            "progress": 100 if self.status != "running" else 0,
+            "progress": 0 if is_running else 100,
             "started": self.started,
-            "finished": None if self.status == "running" else self.started,
+            "finished": None if is_running else self.started,
             "resources": [{"type": kind, "id": resource_id} for kind, resource_id in self.resources],
             "error": self.error,
         }
+
+    def fail(self, code: str, message: str) -> None:
+        self.status = "error"
+        self.error = {"code": code, "message": message}
 
 
 class CloudBackend(Protocol):
     """The infrastructure of one project.
 
-    Calls for different servers may be concurrent; calls for one server are sequential. Methods raise ``DrkitError`` on
-    failure, which fails the API action.
+    Calls for different Hetzner servers may be concurrent, and calls for the same one are sequential. Methods raise
+    ``DrkitError`` on failure, which fails the API action.
     """
 
     def reserve(self, name: str) -> ReservedAddresses:
-        """Reserve unused addresses for a server or load balancer."""
+        """Reserve unused addresses for a Hetzner server or load balancer."""
         ...
 
     def create(self, spec: BackendServerSpec) -> None:
-        """Create a server without starting it."""
+        """Create a Hetzner server without starting it."""
         ...
 
     def start(self, server_id: int) -> None:
-        """Power a server on."""
+        """Power a Hetzner server on."""
         ...
 
     def stop(self, server_id: int) -> None:
-        """Cut a server's power."""
+        """Cut a Hetzner server's power."""
         ...
 
     def rename(self, server_id: int, name: str) -> None:
-        """Rename a server without changing its hostname."""
+        """Rename a Hetzner server without changing its hostname."""
         ...
 
     def remove(self, server_id: int) -> None:
-        """Delete a server and its disks."""
+        """Delete a Hetzner server and its disks."""
         ...
 
     def configure_balancer(
@@ -140,51 +195,61 @@ class SimulatedProject:
         self.backend = backend
         self.injected = InjectedErrors()
         self.lock = threading.RLock()
+
         self.resources: dict[str, dict[int, Document]] = {collection: {} for collection in COLLECTIONS}
+        """The resources of each collection, by ID."""
         self.rrsets: dict[int, dict[str, Document]] = defaultdict(dict)
         """The record sets of each zone, by ``name/type``."""
         self.snapshots: dict[int, dict[int, Document]] = defaultdict(dict)
-        """The snapshots of each Storage Box."""
+        """The snapshots of each Storage Box, by ID."""
         self.subaccounts: dict[int, dict[int, Document]] = defaultdict(dict)
-        self.actions: dict[int, SimulatedAction] = {}
+        """The sub-accounts of each Storage Box, by ID."""
         self.reserved_addresses: dict[int, ReservedAddresses] = {}
         """The addresses of each load balancer, including unused ones."""
+        self._ids = itertools.count(_FIRST_ID)
+
+        self.actions: dict[int, SimulatedAction] = {}
+        self._action_pool = ThreadPoolExecutor(max_workers=_MAX_WORKERS, thread_name_prefix="stand-in")
+
         self.sync_paused = False
         """Whether to withhold load balancer and DNS changes from the backend."""
         self.sync_errors: list[str] = []
-        self._ids = itertools.count(1001)
-        self._pool = ThreadPoolExecutor(_MAX_WORKERS, "stand-in")
+        self._synced_arguments: dict[int | str, Any] = {}
+        """What the backend was last given: for each load balancer by its ID, and for DNS under ``names``."""
         # A single worker ensures that the newest configuration is applied last.
-        self._sync_pool = ThreadPoolExecutor(1, "stand-in-traffic")
-        self._synced: dict[int | str, Any] = {}
+        self._sync_pool = ThreadPoolExecutor(max_workers=1, thread_name_prefix="stand-in-traffic")
 
     def close(self) -> None:
         """Cancel queued actions, then wait for running actions and for all load balancer and DNS updates."""
-        self._pool.shutdown(cancel_futures=True)
+        self._action_pool.shutdown(cancel_futures=True)
         self._sync_pool.shutdown()
 
     def next_id(self) -> int:
+        """Return an ID that is unique among all resources and actions of the project."""
         return next(self._ids)
 
     def get_resource(self, collection: str, resource_id: int) -> Document:
-        """Return a resource, or respond with 404."""
+        """Return a resource, or raise ``ErrorResponse`` with status 404."""
         try:
             return self.resources[collection][resource_id]
         except KeyError:
             raise not_found(f"{COLLECTIONS[collection]} with ID {resource_id}") from None
 
     def add(self, collection: str, body: Mapping[str, Any], **fields: Any) -> Document:
-        """Add a resource with the name and labels in ``body`` and any additional fields.
+        """Add a resource with the name and labels in ``body`` and any additional fields. Return the stored document.
 
         Raises:
-            ErrorResponse: the name is taken, a label is malformed, or the limit is reached.
+            ErrorResponse: the name is invalid or taken, a label is malformed, or the limit is reached.
         """
         limit = self.injected.limits.get(collection)
         if limit is not None and len(self.resources[collection]) >= limit:
-            limits = {"limits": [{"name": f"{COLLECTIONS[collection]}_limit"}]}
-            raise ErrorResponse(403, "resource_limit_exceeded", f"{COLLECTIONS[collection]} limit exceeded", limits)
+            kind = COLLECTIONS[collection]
+            details = {"limits": [{"name": f"{kind}_limit"}]}
+            raise ErrorResponse(403, "resource_limit_exceeded", f"{kind} limit exceeded", details)
+
         name = str(body.get("name") or "")
         self.check_name(collection, name)
+
         resource = {
             "id": self.next_id(),
             "name": name,
@@ -197,14 +262,14 @@ class SimulatedProject:
         return resource
 
     def check_name(self, collection: str, name: str, own_id: int = 0) -> None:
-        """Raise ``ErrorResponse`` if a name is invalid or belongs to another resource."""
-        if not name or (collection == "servers" and not re.fullmatch(_NAME, name)):
+        """Raise ``ErrorResponse`` if a name is invalid, or belongs to a resource other than ``own_id``."""
+        is_invalid_hostname = collection == "servers" and not re.fullmatch(_NAME, name)
+        if not name or is_invalid_hostname:
             raise invalid_input("name", "is not a valid name")
-        if any(
-            resource["name"] == name and resource_id != own_id
-            for resource_id, resource in self.resources[collection].items()
-        ):
-            raise not_unique("name", "name")
+
+        for resource_id, resource in self.resources[collection].items():
+            if resource["name"] == name and resource_id != own_id:
+                raise not_unique("name", "name")
 
     def start_action(
         self,
@@ -214,77 +279,108 @@ class SimulatedProject:
         work: Callable[[], None] | None = None,
         after: SimulatedAction | None = None,
     ) -> SimulatedAction:
-        """Start an action now, or once the action ``after`` has succeeded.
+        """Start an action now, or once the action ``after`` has succeeded. ``SimulatedAction`` explains the arguments.
 
         Raises:
-            ErrorResponse: another action is running on one of the resources.
+            ErrorResponse: the action is to start now, but another action is running on one of the resources.
         """
-        for resource in resources if after is None else ():
-            if self.is_busy(resource):
-                raise locked(f"{resource[0]} {resource[1]}")
-        ready_at = time.monotonic() + self.injected.seconds * (2 if after else 1)
-        action = SimulatedAction(self.next_id(), command, resources, ready_at, work, effect, after)
-        action.injected_error = self.injected.action_error(command)
+        if after is None:
+            self.require_unlocked(*resources)
+            seconds = self.injected.seconds
+        else:
+            # The time counts from now, so it includes the duration of the preceding action.
+            seconds = 2 * self.injected.seconds
+
+        action = SimulatedAction(
+            id=self.next_id(),
+            command=command,
+            resources=resources,
+            ready_at=time.monotonic() + seconds,
+            work=work,
+            effect=effect,
+            after=after,
+            injected_error=self.injected.action_error(command),
+        )
         self.actions[action.id] = action
+
         self.advance()
         return action
 
-    def is_busy(self, resource: ResourceRef) -> bool:
-        """Return whether an action is running on a resource."""
-        return any(action.status == "running" and resource in action.resources for action in self.actions.values())
+    def require_unlocked(self, *resources: ResourceRef) -> None:
+        """Raise ``ErrorResponse`` if an action is running on one of the resources."""
+        for resource in resources:
+            if any(action.status == "running" and resource in action.resources for action in self.actions.values()):
+                kind, resource_id = resource
+                raise locked(f"{kind} {resource_id}")
 
     def advance(self) -> None:
         """Start and finish the actions that are due, then sync the backend."""
         for action in list(self.actions.values()):
             if action.status == "running":
                 self._advance_action(action)
+
         self._sync_backend()
 
     def _advance_action(self, action: SimulatedAction) -> None:
+        """Take a running action as far as it can go without waiting."""
         if action.after is not None and action.after.status != "success":
             if action.after.status == "error":
-                self._fail(action, "action_failed", "the preceding action failed")
+                action.fail("action_failed", "the preceding action failed")
             return
+
         if action.injected_error:
             if time.monotonic() >= action.ready_at:
-                self._fail(action, action.injected_error, f"injected error: {action.injected_error}")
+                action.fail(action.injected_error, f"injected error: {action.injected_error}")
             return
+
         if action.work is not None and action.future is None:
-            action.future = self._pool.submit(action.work)
-        if time.monotonic() < action.ready_at or (action.future is not None and not action.future.done()):
+            action.future = self._action_pool.submit(action.work)
+
+        is_working = action.future is not None and not action.future.done()
+        if is_working or time.monotonic() < action.ready_at:
             return
+
         error = None if action.future is None else action.future.exception()
         if error is not None:
             message = error.message if isinstance(error, DrkitError) else repr(error)
-            self._fail(action, "action_failed", message)
+            action.fail("action_failed", message)
             return
+
         action.effect()
         action.status = "success"
-
-    @staticmethod
-    def _fail(action: SimulatedAction, code: str, message: str) -> None:
-        action.status = "error"
-        action.error = {"code": code, "message": message}
 
     def _sync_backend(self) -> None:
         if self.sync_paused:
             return
+
         for balancer in self.resources["load_balancers"].values():
             services = [_haproxy_service(service) for service in balancer["services"]]
             targets = dict(self.target_addresses(balancer))
-            arguments = (balancer["id"], self.reserved_addresses[balancer["id"]].public, services, targets)
-            self._sync_if_changed(balancer["id"], arguments, self.backend.configure_balancer)
-        names: dict[str, list[str]] = {}
+            address = self.reserved_addresses[balancer["id"]].public
+
+            arguments = (balancer["id"], address, services, targets)
+            self._sync_if_changed(balancer["id"], self.backend.configure_balancer, arguments)
+
+        self._sync_if_changed("names", self.backend.set_dns_records, arguments=(self._dns_addresses(),))
+
+    def _dns_addresses(self) -> dict[str, list[str]]:
+        """Return the A and AAAA records of all zones, such as ``{"www.shop.example": ["192.0.2.1"]}``."""
+        addresses: dict[str, list[str]] = {}
         for zone in self.resources["zones"].values():
             for rrset in self.rrsets[zone["id"]].values():
-                if rrset["type"] in {"A", "AAAA"}:
-                    name = zone["name"] if rrset["name"] == "@" else f"{rrset['name']}.{zone['name']}"
-                    names.setdefault(name, []).extend(record["value"] for record in rrset["records"])
-        self._sync_if_changed("names", (names,), self.backend.set_dns_records)
+                if rrset["type"] not in {"A", "AAAA"}:
+                    continue
 
-    def _sync_if_changed(self, key: int | str, arguments: Any, update: Callable[..., None]) -> None:
-        if self._synced.get(key) != arguments:
-            self._synced[key] = arguments
+                is_apex = rrset["name"] == "@"
+                name = zone["name"] if is_apex else f"{rrset['name']}.{zone['name']}"
+                addresses.setdefault(name, []).extend(record["value"] for record in rrset["records"])
+
+        return addresses
+
+    def _sync_if_changed(self, key: int | str, update: Callable[..., None], arguments: Any) -> None:
+        """Queue ``update(*arguments)``, unless the last call for ``key`` had the same arguments."""
+        if self._synced_arguments.get(key) != arguments:
+            self._synced_arguments[key] = arguments
             self._sync_pool.submit(self._run_sync, key, update, arguments)
 
     def _run_sync(self, key: int | str, update: Callable[..., None], arguments: Any) -> None:
@@ -292,101 +388,106 @@ class SimulatedProject:
             update(*arguments)
         except Exception as error:  # noqa: BLE001 - recorded, and retried with the next request
             with self.lock:
-                self._synced.pop(key, None)
+                self._synced_arguments.pop(key, None)
                 self.sync_errors.append(f"{key}: {error}")
 
     def target_addresses(self, balancer: Document) -> Iterator[tuple[int, str]]:
-        """Yield the ID and address of each server that a load balancer can send traffic to."""
+        """Yield the ID and address of each Hetzner server that a load balancer can send traffic to."""
         for target, server in itertools.product(balancer["targets"], self.resources["servers"].values()):
             if not is_target(target, server):
                 continue
-            if target.get("use_private_ip"):
-                yield from ((server["id"], attachment["ip"]) for attachment in server["private_net"][:1])
-            elif address := target.get("server", {}).get("ip") or (server["public_net"]["ipv4"] or {}).get("ip"):
+
+            if address := _target_address(target, server):
                 yield server["id"], address
 
 
-def _haproxy_service(service: Mapping[str, Any]) -> routing_config.HaproxyService:
-    health_check = service["health_check"]
-    check = routing_config.HaproxyCheck(health_check["interval"], health_check["timeout"], health_check["retries"])
-    return routing_config.HaproxyService(
-        service["listen_port"],
-        service["destination_port"],
-        check,
+def _target_address(target: Document, server: Document) -> str | None:
+    """Return the address at which a target reaches a Hetzner server, or None if it has no such address."""
+    if target.get("use_private_ip"):
+        attachments = server["private_net"]
+        return str(attachments[0]["ip"]) if attachments else None
+
+    if explicit_address := target.get("server", {}).get("ip"):
+        return str(explicit_address)
+
+    ipv4: Document = server["public_net"]["ipv4"] or {}
+    return ipv4.get("ip")
+
+
+def _haproxy_service(service: Mapping[str, Any]) -> HaproxyService:
+    check = service["health_check"]
+
+    return HaproxyService(
+        listen=service["listen_port"],
+        destination=service["destination_port"],
+        check=HaproxyCheck(interval=check["interval"], timeout=check["timeout"], retries=check["retries"]),
         proxy=bool(service["proxyprotocol"]),
-        check_port=int(health_check.get("port") or 0),
+        check_port=int(check.get("port") or 0),
     )
 
 
 def is_target(target: Mapping[str, Any], server: Document) -> bool:
-    """Return whether a load balancer target selects a server."""
+    """Return whether a load balancer target selects a Hetzner server."""
     if target["type"] == "server":
         return bool(target["server"]["id"] == server["id"])
-    return target["type"] == "label_selector" and selector_matches(
-        target["label_selector"]["selector"], server["labels"]
-    )
+    if target["type"] == "label_selector":
+        return selector_matches(target["label_selector"]["selector"], server["labels"])
+    return False
 
 
 def validate_labels(labels: Any) -> dict[str, str]:
-    """Return a copy of the labels, or raise ``ErrorResponse`` if they are malformed."""
+    """Return the labels in a new dictionary, or raise ``ErrorResponse`` if they are malformed."""
     if not isinstance(labels, dict):
         raise invalid_input("labels", "is not an object")
+
     for key, value in labels.items():
-        if not _LABEL_KEY.fullmatch(key) or not isinstance(value, str) or not _LABEL_VALUE.fullmatch(value):
+        value_is_valid = isinstance(value, str) and _LABEL_VALUE.fullmatch(value) is not None
+        if not _LABEL_KEY.fullmatch(key) or not value_is_valid:
             raise invalid_input("labels", f"{key}: {value} is not a valid label")
+
     return dict(labels)
 
 
-def paginate(resources: Iterable[Document], query: Mapping[str, list[str]]) -> tuple[list[Document], Document]:
-    """Return the requested page of the resources that match a query, and the response's ``meta``.
+def list_response(collection: str, resources: Iterable[Document], query: Query) -> Document:
+    """Return the requested page of the resources that match a query, such as ``{"servers": […], "meta": …}``.
 
     Raises:
         ErrorResponse: ``page`` or ``per_page`` is invalid.
     """
-    selected = [resource for resource in resources if matches_query(resource, query)]
+    matching = [resource for resource in resources if matches_query(resource, query)]
+
     try:
-        page, size = (int(query.get(name, [default])[0]) for name, default in (("page", "1"), ("per_page", "25")))
+        page = int(query_value(query, "page", default="1"))
+        page_size = int(query_value(query, "per_page", default=str(DEFAULT_PAGE_SIZE)))
     except ValueError as error:
         raise invalid_input("page", "is not a number") from error
-    if page < 1 or not 1 <= size <= 50:  # noqa: PLR2004 - the API's maximum
-        raise invalid_input("per_page", "must be between 1 and 50")
-    last = max(1, -(-len(selected) // size))
-    meta = {
+
+    if page < 1 or not 1 <= page_size <= _MAX_PAGE_SIZE:
+        raise invalid_input("per_page", f"must be between 1 and {_MAX_PAGE_SIZE}")
+
+    last_page = max(1, math.ceil(len(matching) / page_size))
+    pagination = {
         "page": page,
-        "per_page": size,
+        "per_page": page_size,
         "previous_page": page - 1 if page > 1 else None,
-        "next_page": page + 1 if page < last else None,
-        "last_page": last,
-        "total_entries": len(selected),
+        "next_page": page + 1 if page < last_page else None,
+        "last_page": last_page,
+        "total_entries": len(matching),
     }
-    return selected[(page - 1) * size : page * size], {"pagination": meta}
+
+    start = (page - 1) * page_size
+    return {collection: matching[start : start + page_size], "meta": {"pagination": pagination}}
 
 
-def matches_query(resource: Document, query: Mapping[str, list[str]]) -> bool:
+def matches_query(resource: Document, query: Query) -> bool:
     """Return whether the filters of a query select a resource."""
-    for name in ("name", "status", "type", "architecture", "mode", "username"):
+    for name in _FILTER_FIELDS:
         if name in query and resource.get(name) not in query[name]:
             return False
-    selector = query.get("label_selector", [""])[0]
-    return selector_matches(selector, resource.get("labels") or {})
+
+    return selector_matches(query_value(query, "label_selector"), resource.get("labels") or {})
 
 
-@dataclass(frozen=True)
-class ReservedAddresses:
-    """The addresses of a server or load balancer."""
-
-    public: str
-    private: str
-    ipv6_network: str | None = None
-
-
-@dataclass(frozen=True)
-class BackendServerSpec:
-    """A server for the backend to create."""
-
-    id: int
-    name: str
-    addresses: ReservedAddresses
-    authorized_keys: tuple[str, ...]
-    user_data: str
-    labels: Mapping[str, str]
+def query_value(query: Query, name: str, default: str = "") -> str:
+    """Return the first value of a parameter."""
+    return query[name][0] if name in query else default
