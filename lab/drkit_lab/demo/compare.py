@@ -28,6 +28,7 @@ _RELATIONS_WITH_ROWS = f"""
      where c.relkind in ('r', 'm') order by 1
 """
 
+# Each query returns one row for each object: its name, and a text that changes whenever the object does.
 _QUERIES = {
     "sequences": """
         select format('%I.%I', schemaname, sequencename), to_jsonb(q)::text from pg_catalog.pg_sequences q
@@ -110,6 +111,7 @@ _QUERIES = {
                          from aclexplode(acl)) as privilege (line)), '')
           from securable
     """,
+    # PostgreSQL's built-in roles have OIDs below 16384.
     "roles and settings": """
         select 'role ' || rolname, (to_jsonb(a) - 'oid')::text from pg_catalog.pg_authid a where rolname !~ '^pg_'
          union all
@@ -137,28 +139,38 @@ class Comparison:
 
 
 def take_snapshot(database: Connection) -> DatabaseSnapshot:
-    """Return a snapshot of a database's data, schema, privileges and roles."""
+    """Return a snapshot of a database's data, schema, privileges and roles. This changes the session's settings."""
     database.execute(_SETTINGS)
-    names = [str(name) for (name,) in database.execute(_RELATIONS_WITH_ROWS)]
-    snapshot = {TABLES: {name: _digest(database, name) for name in names}}
+
+    tables = [str(name) for (name,) in database.execute(_RELATIONS_WITH_ROWS)]
+    snapshot = {TABLES: {table: _digest(database, table) for table in tables}}
+
     for kind, query in _QUERIES.items():
         snapshot[kind] = {str(name): str(value) for name, value in database.execute(query)}
+
     return snapshot
 
 
 def _digest(database: Connection, table: str) -> str:
-    """Return the row count and the MD5 of the sorted rows as text."""
+    """Return the row count and the MD5 of the sorted rows, such as ``120 9e107d9d…``."""
     row = database.execute(
         f"""select count(*), md5(string_agg(line, E'\\n' order by line collate "C"))
               from (select this.*::text as line from only {table} as this) as lines"""
     ).fetchone()
     assert row is not None  # noqa: S101 - an aggregate has one row
-    return f"{row[0]} {row[1]}"
+
+    row_count, md5 = row
+    return f"{row_count} {md5}"
 
 
 def count_rows(snapshot: DatabaseSnapshot) -> int:
-    """Return the total number of rows in a snapshot."""
-    return sum(int(value.partition(" ")[0]) for value in snapshot[TABLES].values())
+    """Return the total number of rows in a snapshot's tables and materialized views."""
+    total = 0
+    for digest in snapshot[TABLES].values():
+        row_count, _md5 = digest.split()
+        total += int(row_count)
+
+    return total
 
 
 def compare(before: DatabaseSnapshot, after: DatabaseSnapshot) -> list[Comparison]:
@@ -166,6 +178,8 @@ def compare(before: DatabaseSnapshot, after: DatabaseSnapshot) -> list[Compariso
     comparisons = []
     for kind, old in before.items():
         new = after[kind]
-        different = sorted(name for name in old.keys() | new.keys() if old.get(name) != new.get(name))
-        comparisons.append(Comparison(kind, len(old), tuple(different)))
+        all_names = old.keys() | new.keys()
+        different = sorted(name for name in all_names if old.get(name) != new.get(name))
+        comparisons.append(Comparison(kind=kind, count=len(old), different=tuple(different)))
+
     return comparisons

@@ -9,7 +9,8 @@ from drkit_lab.demo import cluster
 from drkit_lab.demo.cluster import ClusterDemo
 from drkit_lab.demo.runner import StepFailed
 
-_EXCEEDED = 20
+_WINDOW_EXCEEDED = 20
+"""The exit code of a drill whose outage was too long. That depends on the speed of this machine."""
 _SCENARIO = "primary-pod-killed"
 
 
@@ -23,19 +24,22 @@ def plan(demo: ClusterDemo) -> None:
 def run(demo: ClusterDemo) -> None:
     """Run the drill and check its verdict."""
     with demo.step("Kill the PostgreSQL primary and measure the outage") as step:
-        demo.drkit("drill", "run", _SCENARIO, tolerated={_EXCEEDED})
-        verdict = demo.site.drkit_json("drill", "list", "--last", tolerated={_EXCEEDED})
-        promoted = [event for event in verdict["recoveries"] if event["kind"] == "promoted"]
+        demo.drkit("drill", "run", _SCENARIO, tolerated={_WINDOW_EXCEEDED})
+        verdict = demo.site.drkit_json("drill", "list", "--last", tolerated={_WINDOW_EXCEEDED})
+
+        promotions = [event for event in verdict["recoveries"] if event["kind"] == "promoted"]
+        # The ledger counts the writes that PostgreSQL acknowledged during the drill, and those that it lost.
         (ledger,) = verdict["ledgers"]
-        if not promoted or ledger["lost"] or not ledger["acknowledged"]:
-            raise StepFailed(f"expected a promotion and acknowledged writes without loss: {promoted}, {ledger}")
-        longest = max(series["longest"] for series in verdict["series"])
-        written = ledger["acknowledged"]
-        first = promoted[0]
+        if not promotions or ledger["lost"] or not ledger["acknowledged"]:
+            raise StepFailed(f"expected a promotion and acknowledged writes without loss: {promotions}, {ledger}")
+
+        promotion = promotions[0]
+        longest_outage = max(series["longest"] for series in verdict["series"])
         step.result = (
-            f"{first['subject']} promoted after {first['after']:.1f} s, longest outage {longest:.1f} s, "
-            f"none of {written} acknowledged writes lost"
+            f"{promotion['subject']} promoted after {promotion['after']:.1f} s, longest outage {longest_outage:.1f} s, "
+            f"none of {ledger['acknowledged']} acknowledged writes lost"
         )
+
         demo.save_report(Path(verdict["files"]["page"]), "drill.html")
 
 

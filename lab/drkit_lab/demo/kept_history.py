@@ -12,10 +12,11 @@ from drkit_lab.demo.runner import REPORT_DIRECTORY
 DIRECTORY = REPORT_DIRECTORY / "demo"
 HINT = "To see this run in the web console: make console"
 _RECORDS = ("audits", "drills", "history", "reports", "restores", "verify")
-"""Not the records about vaults, because the copies have other addresses."""
+"""The parts of drkit's state to keep. Records about vaults are left out, because the vaults get other addresses."""
 
 
 def keep_history(
+    *,
     cluster: str,
     state: Path,
     passphrase: Path,
@@ -23,7 +24,9 @@ def keep_history(
     vaults: Sequence[str],
     copy_vault: Callable[[str, Path], object],
 ) -> None:
-    """Write a setup that has copies of the vaults and no sources, so it can reach none of the demo's removed servers.
+    """Replace ``DIRECTORY`` with the demo's records, keys and vaults, and a ``drkit.yaml`` for them.
+
+    That configuration has no sources, so the console never connects to anything that the cleanup has removed.
 
     Args:
         state: the demo's ``XDG_STATE_HOME``.
@@ -31,12 +34,17 @@ def keep_history(
     """
     shutil.rmtree(DIRECTORY, ignore_errors=True)
     DIRECTORY.mkdir(mode=0o700, parents=True)
-    for name in (name for name in _RECORDS if (state / "drkit" / name).exists()):
-        shutil.copytree(state / "drkit" / name, DIRECTORY / "state" / "drkit" / name)
+
+    for name in _RECORDS:
+        records = state / "drkit" / name
+        if records.exists():
+            shutil.copytree(records, DIRECTORY / "state" / "drkit" / name)
+
     shutil.copy(passphrase, DIRECTORY / "passphrase")
     shutil.copy(signing_key, DIRECTORY / "signing.key")
     for vault in vaults:
         copy_vault(vault, DIRECTORY / vault)
+
     config = {
         "cluster": {"name": cluster},
         "vaults": {vault: {"url": vault, "passphrase": {"file": "passphrase"}} for vault in vaults},

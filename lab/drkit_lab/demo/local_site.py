@@ -5,10 +5,11 @@ from __future__ import annotations
 import os
 import secrets
 import shutil
+import stat
 import sys
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -17,6 +18,8 @@ from drkit_lab import postgres as lab_postgres
 from drkit_lab.demo import data, processes
 from drkit_lab.postgres import LabPostgres
 from drkit_lab.storage_box_server import BorgServer, run_borg_server
+
+DRKIT_PROGRAM = str(Path(sys.executable).with_name("drkit"))
 
 _STOP_TIMEOUT_SECONDS = 60.0
 """How long an interrupted drkit may take to clean up."""
@@ -62,7 +65,7 @@ targets:
 
 @dataclass(frozen=True)
 class LocalSite:
-    """The directory and servers of the database demo."""
+    """The directory, the PostgreSQL server and the Storage Box stand-in of the database demo."""
 
     directory: Path
     postgres: LabPostgres
@@ -86,12 +89,13 @@ class LocalSite:
 def run_drkit(arguments: Sequence[str], directory: Path, env: Mapping[str, str]) -> int:
     """Run drkit in ``directory`` and return the exit code."""
     child = process.spawn(
-        [str(Path(sys.executable).with_name("drkit")), *arguments],
+        [DRKIT_PROGRAM, *arguments],
         env=env,
         stdout=sys.stdout.fileno(),
         stderr=sys.stdout.fileno(),
         cwd=str(directory),
     )
+
     try:
         return child.wait()
     finally:
@@ -99,9 +103,11 @@ def run_drkit(arguments: Sequence[str], directory: Path, env: Mapping[str, str])
 
 
 def environment(directory: Path) -> dict[str, str]:
-    """Return an environment that isolates drkit from the user's state, servers and SSH agent."""
+    """Return an environment that isolates drkit from the user's state, connection settings and SSH agent."""
+    inherited = {name: os.environ[name] for name in _INHERITED_VARIABLES if name in os.environ}
+
     return {
-        **{name: os.environ[name] for name in _INHERITED_VARIABLES if name in os.environ},
+        **inherited,
         "PYTHONUNBUFFERED": "1",
         "TMPDIR": str(directory / "tmp"),
         "XDG_STATE_HOME": str(directory / "state"),
@@ -115,30 +121,38 @@ class Leftovers:
     """The processes, containers and files that remain after the cleanup."""
 
     directory: Path
+    """The demo's temporary directory, which the cleanup must remove."""
     pids: tuple[int, ...] = ()
+    """The processes that the demo started before its first step, which the cleanup must stop."""
     survivors: tuple[str, ...] = ()
-    """Processes that had to be killed, and containers that still exist."""
+    """Processes that had to be killed, and Docker resources that still exist."""
     success_message: str = ""
     """Replaces the default message for a successful cleanup."""
 
     @property
     def is_clean(self) -> bool:
         """Whether nothing remains and no process had to be killed."""
-        return not self.survivors and not self.directory.exists() and not any(map(processes.is_alive, self.pids))
+        if self.survivors or self.directory.exists():
+            return False
+
+        return not any(processes.is_alive(pid) for pid in self.pids)
 
 
 @contextmanager
 def temporary_site(leftovers: Leftovers) -> Iterator[LocalSite]:
-    """Start the servers and write the secrets. Always remove everything on exit."""
+    """Start PostgreSQL and the Storage Box stand-in, and write the secrets. Always remove everything on exit."""
     directory = leftovers.directory
+
     try:
-        with ExitStack() as stack:
-            postgres = stack.enter_context(lab_postgres.server(directory))
-            vault = stack.enter_context(run_borg_server(directory))
-            site = LocalSite(directory, postgres, vault)
+        with lab_postgres.server(directory) as postgres, run_borg_server(directory) as storage_box:
+            site = LocalSite(directory, postgres, storage_box)
             _write_secrets(site)
+            (directory / "tmp").mkdir(mode=_TRAVERSABLE)
             leftovers.pids = processes.descendants()
+
             yield site
+
+            # The cleanup starts here, because leaving the block stops both programs.
             processes.ignore_signals()
     finally:
         processes.ignore_signals()
@@ -147,17 +161,18 @@ def temporary_site(leftovers: Leftovers) -> Iterator[LocalSite]:
 
 
 def _write_secrets(site: LocalSite) -> None:
-    folder = site.directory / "secrets"
-    folder.mkdir(mode=0o700)
-    (site.directory / "tmp").mkdir(mode=_TRAVERSABLE)
+    directory = site.directory / "secrets"
+    directory.mkdir(mode=0o700)
+
     contents = {
         "passphrase": secrets.token_urlsafe(24),
         "shop.dsn": site.postgres.address(data.SHOP),
         "shop_staging.dsn": site.postgres.address(data.STAGING),
         "spare.dsn": site.postgres.address(data.SHOP),
     }
+
     for name, content in contents.items():
-        file = folder / name
+        file = directory / name
         file.touch(mode=0o600)
         file.write_text(content + "\n", encoding="utf-8")
 
@@ -165,8 +180,14 @@ def _write_secrets(site: LocalSite) -> None:
 def new_directory() -> Path:
     """Create a temporary directory that an unprivileged PostgreSQL server can reach."""
     parent = Path(tempfile.gettempdir()).resolve()
-    if os.geteuid() == 0 and not all(path.stat().st_mode & 0o001 for path in (parent, *parent.parents)):
+    is_root = os.geteuid() == 0
+    if is_root and not _other_users_can_reach(parent):
         parent = Path("/var/tmp")  # noqa: S108 - mkdtemp creates a private subdirectory
+
     directory = Path(tempfile.mkdtemp(prefix="drkit-demo-", dir=parent))
     directory.chmod(_TRAVERSABLE)
     return directory
+
+
+def _other_users_can_reach(directory: Path) -> bool:
+    return all(path.stat().st_mode & stat.S_IXOTH for path in (directory, *directory.parents))

@@ -40,14 +40,14 @@ class DemoSite(Protocol):
         ...
 
 
-S = TypeVar("S", bound=DemoSite)
+SiteT = TypeVar("SiteT", bound=DemoSite)
 
 
 @dataclass
-class Demo(Generic[S]):
+class Demo(Generic[SiteT]):
     """A running demo and the steps that it has started."""
 
-    site: S
+    site: SiteT
     terminal: Terminal
     steps: list[Step]
 
@@ -57,6 +57,7 @@ class Demo(Generic[S]):
         step = Step(title)
         self.steps.append(step)
         self.terminal.heading(title)
+
         started = time.monotonic()
         try:
             yield step
@@ -85,11 +86,14 @@ class Demo(Generic[S]):
         """
         command = shlex.join(["drkit", *arguments])
         self.terminal.command(command)
+
         started = time.monotonic()
-        status = self.site.drkit(*arguments)
+        exit_code = self.site.drkit(*arguments)
         seconds = time.monotonic() - started
-        if status != expected and status not in tolerated:
-            raise StepFailed(f"`{command}` exited with code {status}, expected {expected}")
-        if expected:
-            self.terminal.line(f"exit code {status}, as expected", "bold")
+
+        if exit_code != expected and exit_code not in tolerated:
+            raise StepFailed(f"`{command}` exited with code {exit_code}, expected {expected}")
+        if expected != 0:
+            self.terminal.line(f"exit code {exit_code}, as expected", "bold")
+
         return seconds

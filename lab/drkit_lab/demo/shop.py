@@ -15,7 +15,7 @@ from drkit_lab.demo.kept_history import keep_history
 from drkit_lab.demo.local_site import LocalSite
 from drkit_lab.demo.runner import Demo, StepFailed
 
-_TARGET_ALIVE = 14
+_TARGET_NOT_EMPTY = 14
 _VERIFICATION_FAILED = 13
 _RESTORE = ("restore", "--to", "spare", "--only", "database/shop")
 _MAX_DIFFERENCES_SHOWN = 3
@@ -26,25 +26,34 @@ class ShopDemo(Demo[LocalSite]):
     """State shared by the steps of the database demo."""
 
     shop: Shop | None = None
+    """Set by the first step."""
     snapshots: dict[str, DatabaseSnapshot] = field(default_factory=dict)
+    """The shop at the first backup (``yesterday``) and at the second (``today``)."""
 
 
 def set_up(demo: ShopDemo) -> None:
     """Create the databases and the configuration."""
     site = demo.site
     terminal = demo.terminal
+
     with demo.step("Set up a shop database and a vault over SSH") as step:
         demo.shop = data.build(site.postgres)
+        amount = f"{demo.shop.rows:,} rows, {_format_size(demo.shop.size)}"
         extensions = ", ".join(demo.shop.extensions) or "none (contrib is not installed here)"
+
         terminal.line(
             f"PostgreSQL {site.postgres.major} on 127.0.0.1:{site.postgres.port}, started for this demonstration"
         )
-        terminal.line(f"  databases shop and shop_staging: {demo.shop.rows:,} rows, {demo.shop.size / 1e6:.0f} MB")
+        terminal.line(f"  databases shop and shop_staging: {amount}")
         terminal.line(f"  partitions, large objects, policies, odd names; extensions: {extensions}")
         terminal.line(f"sshd on 127.0.0.1:{site.box.port}: one key, a forced `borg serve`, no shell")
+
         terminal.line("drkit.yaml:")
-        terminal.listing(site.configure(site.box.url(site.repository.name)))
-        step.result = f"{demo.shop.rows:,} rows, {demo.shop.size / 1e6:.0f} MB in two databases"
+        vault_url = site.box.url(site.repository.name)
+        configuration = site.configure(vault_url)
+        terminal.listing(configuration)
+
+        step.result = f"{amount} in two databases"
 
 
 def check(demo: ShopDemo) -> None:
@@ -65,8 +74,10 @@ def second_backup(demo: ShopDemo) -> None:
     """Change the data and create a second recovery point."""
     with demo.step("Change the data and back up again") as step:
         demo.snapshots["yesterday"] = _snapshot_shop(demo)
+
         data.change(demo.site.postgres)
         demo.terminal.line("orders came in, prices rose, old payments were deleted, a table for gift cards was added")
+
         demo.drkit("backup")
         demo.snapshots["today"] = _snapshot_shop(demo)
         step.result = "second recovery point created"
@@ -90,9 +101,9 @@ def verify(demo: ShopDemo) -> None:
 def refuse_overwrite(demo: ShopDemo) -> None:
     """Show that drkit refuses to overwrite a live database."""
     with demo.step("Try to restore over a live database") as step:
-        demo.drkit(*_RESTORE, expected=_TARGET_ALIVE)
+        demo.drkit(*_RESTORE, expected=_TARGET_NOT_EMPTY)
         _require_equal(demo, "today")
-        step.result = f"refused with exit code {_TARGET_ALIVE}, nothing changed"
+        step.result = f"refused with exit code {_TARGET_NOT_EMPTY}, nothing changed"
 
 
 def destroy(demo: ShopDemo) -> None:
@@ -100,12 +111,15 @@ def destroy(demo: ShopDemo) -> None:
     with demo.step("Destroy the database") as step:
         data.destroy(demo.site.postgres)
         demo.terminal.line("dropped database shop and all its roles", "red")
+
         try:
             data.connect(demo.site.postgres, data.SHOP).close()
         except psycopg.OperationalError as error:
-            demo.terminal.line(f"PostgreSQL reports: {str(error).rpartition('FATAL:')[2].strip()}")
+            _, _, reason = str(error).rpartition("FATAL:")
+            demo.terminal.line(f"PostgreSQL reports: {reason.strip()}")
         else:
             raise StepFailed("the database still exists")
+
         step.result = "database and roles dropped"
 
 
@@ -121,51 +135,56 @@ def compare_with_original(demo: ShopDemo) -> None:
     """Compare the restored database with the original, and check that the comparison detects changes."""
     with demo.step("Compare with the original, without drkit") as step:
         comparisons = _require_equal(demo, "today")
-        rows = [["", "COMPARED", "COUNT"]]
-        rows += [["ok", comparison.kind, f"{comparison.count:,}"] for comparison in comparisons]
-        demo.terminal.table(rows, right_aligned=(2,))
-        assert demo.shop is not None  # noqa: S101 - set by the first step
-        address = demo.site.postgres.address(data.SHOP, user=data.APPLICATION, password=demo.shop.password)
-        with psycopg.connect(address) as application:
-            application.execute("select from public.orders limit 1")
-        demo.terminal.line(f"{data.APPLICATION} logs in with its original password and reads its orders")
-        undetected = not any(
-            comparison.different for comparison in compare.compare(demo.snapshots["yesterday"], demo.snapshots["today"])
-        )
-        if undetected:
+        header = ["", "COMPARED", "COUNT"]
+        rows = [["ok", comparison.kind, f"{comparison.count:,}"] for comparison in comparisons]
+        demo.terminal.table([header, *rows], right_aligned=[header.index("COUNT")])
+
+        _log_in_as_application(demo)
+
+        # Equality proves something only if the comparison can also fail.
+        today = demo.snapshots["today"]
+        since_yesterday = compare.compare(demo.snapshots["yesterday"], today)
+        if not any(comparison.different for comparison in since_yesterday):
             raise StepFailed("the comparison did not detect the changes between the two backups")
-        count = compare.count_rows(demo.snapshots["today"])
-        step.result = f"{count:,} rows, {comparisons[0].count} tables, large objects, grants: identical"
+
+        row_count = compare.count_rows(today)
+        table_count = len(today[compare.TABLES])
+        step.result = f"{row_count:,} rows, {table_count} tables, large objects, grants: identical"
 
 
 def keep_for_console(demo: ShopDemo) -> None:
-    """Keep the history, before the next step damages the vault."""
+    """Keep the history, before the next step adds a failed verification to it."""
     site = demo.site
-    keys = (site.directory / "secrets/passphrase", site.directory / "secrets/signing.key")
+
     keep_history(
-        "corner-shop",
-        site.directory / "state",
-        *keys,
-        ["databases"],
-        lambda _, to: shutil.copytree(site.repository, to),
+        cluster="corner-shop",
+        state=site.directory / "state",
+        passphrase=site.directory / "secrets/passphrase",
+        signing_key=site.directory / "secrets/signing.key",
+        vaults=["databases"],
+        copy_vault=lambda _vault, destination: shutil.copytree(site.repository, destination),
     )
 
 
 def corrupt(demo: ShopDemo) -> None:
-    """Corrupt one byte in a copy of the vault and show that verification fails."""
+    """Copy the vault, corrupt one byte there, and show that verification fails."""
     with demo.step("Detect a corrupted backup") as step:
-        copy = demo.site.directory / "copy"
-        shutil.copytree(demo.site.repository, copy)
-        demo.site.configure(str(copy))  # a second file could not use the same name
+        scratch_vault = demo.site.directory / "copy"
+        shutil.copytree(demo.site.repository, scratch_vault)
+
+        # This overwrites drkit.yaml, because a second file could not use the same cluster name.
+        demo.site.configure(str(scratch_vault))
         demo.terminal.line("with drkit.yaml pointing to an intact copy of the vault:")
         demo.drkit("verify")
-        file, position = _flip_byte(copy)
+
+        file, position = _flip_byte(scratch_vault)
+        location = f"{file.relative_to(scratch_vault)}, byte {position:,} of {file.stat().st_size:,}"
         demo.terminal.line()
-        demo.terminal.line(
-            f"and with one byte changed: {file.relative_to(copy)}, byte {position:,} of {file.stat().st_size:,}", "red"
-        )
+        demo.terminal.line(f"and with one byte changed: {location}", "red")
         demo.drkit("verify", expected=_VERIFICATION_FAILED)
-        step.result = f"one byte of {_size(copy) / 1e6:.0f} MB changed: detected, exit code {_VERIFICATION_FAILED}"
+
+        vault_size = sum(path.stat().st_size for path in scratch_vault.rglob("*") if path.is_file())
+        step.result = f"one byte of {_format_size(vault_size)} changed: detected, exit code {_VERIFICATION_FAILED}"
 
 
 STEPS = (
@@ -184,37 +203,53 @@ STEPS = (
 )
 
 
-def _snapshot_shop(demo: ShopDemo) -> compare.DatabaseSnapshot:
+def _snapshot_shop(demo: ShopDemo) -> DatabaseSnapshot:
     with data.connect(demo.site.postgres, data.SHOP) as database:
         return compare.take_snapshot(database)
 
 
 def _require_equal(demo: ShopDemo, day: str) -> list[compare.Comparison]:
-    """Compare the shop with an earlier snapshot. Raise ``StepFailed`` if anything differs."""
+    """Compare the shop with an earlier snapshot. Print the differences and raise ``StepFailed`` if there are any."""
     comparisons = compare.compare(demo.snapshots[day], _snapshot_shop(demo))
     mismatches = [comparison for comparison in comparisons if comparison.different]
-    for comparison in mismatches:
-        hidden = len(comparison.different) - _MAX_DIFFERENCES_SHOWN
-        more = f" and {hidden} more" if hidden > 0 else ""
-        names = ", ".join(comparison.different[:_MAX_DIFFERENCES_SHOWN])
-        demo.terminal.line(f"{comparison.kind} differ: {names}{more}", "red")
-    if mismatches:
-        raise StepFailed(f"the database has changed: {', '.join(comparison.kind for comparison in mismatches)}")
-    return comparisons
+    if not mismatches:
+        return comparisons
+
+    for mismatch in mismatches:
+        names = ", ".join(mismatch.different[:_MAX_DIFFERENCES_SHOWN])
+        hidden_count = len(mismatch.different) - _MAX_DIFFERENCES_SHOWN
+        if hidden_count > 0:
+            names += f" and {hidden_count} more"
+        demo.terminal.line(f"{mismatch.kind} differ: {names}", "red")
+
+    kinds = ", ".join(mismatch.kind for mismatch in mismatches)
+    raise StepFailed(f"the database has changed: {kinds}")
+
+
+def _log_in_as_application(demo: ShopDemo) -> None:
+    assert demo.shop is not None  # noqa: S101 - set by the first step
+    address = demo.site.postgres.address(data.SHOP, user=data.APPLICATION, password=demo.shop.password)
+
+    with psycopg.connect(address) as application:
+        application.execute("select from public.orders limit 1")
+
+    demo.terminal.line(f"{data.APPLICATION} logs in with its original password and reads its orders")
 
 
 def _flip_byte(repository: Path) -> tuple[Path, int]:
-    """Invert one byte in the middle of the largest segment, and return the file and the position."""
+    """Invert one byte in the middle of Borg's largest segment file, and return the file and the position."""
     segments = [path for path in (repository / "data").rglob("*") if path.is_file()]
     largest = max(segments, key=lambda path: path.stat().st_size)
+
     position = largest.stat().st_size // 2
     with largest.open("r+b") as file:
         file.seek(position)
         original = file.read(1)[0]
         file.seek(position)
         file.write(bytes([original ^ 0xFF]))
+
     return largest, position
 
 
-def _size(directory: Path) -> int:
-    return sum(path.stat().st_size for path in directory.rglob("*") if path.is_file())
+def _format_size(size_bytes: int) -> str:
+    return f"{size_bytes / 1e6:.0f} MB"
