@@ -1,4 +1,4 @@
-"""Building the reference cluster on new servers, with no tool but SSH."""
+"""Building the reference cluster on new machines, with no tool but SSH."""
 
 from __future__ import annotations
 
@@ -29,8 +29,14 @@ from drkit_lab.workload.artifacts import coredns_patch
 
 K3S_VERSION = f"v{KUBERNETES_VERSION}+k3s1"
 DOCUMENTS = 10_000
+"""The number of rows that the site's table is filled with."""
+
 _READY_SECONDS = 600.0
-_FILL = f"""
+_POLL_SECONDS = 3
+_KUBECTL_SECONDS = 300
+
+_DATABASE_CLUSTER = "clusters.postgresql.cnpg.io/main-db"
+_FILL_SQL = f"""
 create table if not exists document as
     select id, md5(random()::text) as body from generate_series(1, {DOCUMENTS}) as id;
 alter table document owner to docfast;
@@ -39,32 +45,118 @@ alter table document owner to docfast;
 
 @dataclass(frozen=True)
 class BuiltCluster:
-    """The public addresses of the control plane and of the load balancer."""
+    """The machine of the k3s server, and the public address of the load balancer."""
 
-    server: ProvisionedMachine
-    balancer: str
+    k3s_server: ProvisionedMachine
+    balancer_address: str
 
 
-def build_cluster(provider: Provider, desired: DesiredResources, ssh: SshConfig, parts: Components) -> BuiltCluster:
-    """Create the servers, install k3s, deploy the workload and fill its database.
+def build_cluster(
+    provider: Provider, desired: DesiredResources, ssh: SshConfig, components: Components
+) -> BuiltCluster:
+    """Create the machines, install k3s, deploy the workload, fill its database, and add the load balancer.
+
+    The first machine of ``desired`` becomes the k3s server, and the others become agents.
 
     Raises:
         DrkitError: the provider refuses a request, or a part does not become ready in ten minutes.
     """
     provider.check(desired)
     provider.ensure_shared_resources(desired)
-    # Not in threads: one that waits for a sold-out type would outlast Ctrl-C, and order its server after the removal.
-    servers = [provider.ensure_machine(desired, spec.name) for spec in desired.servers]
+
+    # The machines are ordered one after the other. A thread that waits for a sold-out type would outlast Ctrl-C,
+    # and could order its machine after the cleanup.
+    machines = [provider.ensure_machine(desired, spec.name) for spec in desired.servers]
+
     assert ssh.known_hosts is not None  # noqa: S101 - the run's own file
-    write_known_hosts(ssh.known_hosts, {server.address: server.host_keys for server in servers}, SSH_PORT, others=[])
-    shared = {"token": register_secret(secrets.token_hex(16)), **parts.k3s_settings}
+    host_keys = {machine.address: machine.host_keys for machine in machines}
+    write_known_hosts(ssh.known_hosts, host_keys, SSH_PORT, others=[])
+
+    _install(machines, ssh, components)
+    balancer_address = _create_balancer(provider, desired)
+
+    return BuiltCluster(k3s_server=machines[0], balancer_address=balancer_address)
+
+
+def _install(machines: list[ProvisionedMachine], ssh: SshConfig, components: Components) -> None:
+    """Start k3s on each machine, and deploy the workload through the first one."""
+    k3s_server = machines[0]
+    shared_settings = {"token": register_secret(secrets.token_hex(16)), **components.k3s_settings}
+
     with ExitStack() as stack:
-        nodes = [stack.enter_context(closing(SshNode(server.name, server.address, ssh))) for server in servers]
-        for node, server in zip(nodes, servers, strict=True):
+        nodes = [stack.enter_context(closing(SshNode(machine.name, machine.address, ssh))) for machine in machines]
+
+        for node, machine in zip(nodes, machines, strict=True):
             wait_for_ssh(node)
-            machine = wait_for_addresses(node, "server" if server is servers[0] else "agent", server)
-            _start_k3s(node, machine, servers[0].private[0], shared)
-        _deploy(nodes[0], [server.name for server in servers], parts)
+            new_node = wait_for_addresses(node, "server" if machine is k3s_server else "agent", machine)
+            _start_k3s(node, new_node, api_address=k3s_server.private[0], shared_settings=shared_settings)
+
+        node_names = [machine.name for machine in machines]
+        _deploy(k3s_server=nodes[0], node_names=node_names, components=components)
+
+
+def _start_k3s(node: Node, new_node: NewNode, api_address: str, shared_settings: Mapping[str, Any]) -> None:
+    settings = {
+        **shared_settings,
+        "node-name": new_node.name,
+        "node-ip": new_node.internal[0],
+        "node-external-ip": new_node.external[0],
+        "flannel-iface": new_node.interface,
+    }
+
+    if new_node.role == SERVER:
+        settings |= {
+            "cluster-init": True,
+            "advertise-address": api_address,
+            "disable": ["traefik", "servicelb"],
+            "node-taint": ["node-role.kubernetes.io/control-plane=true:NoSchedule"],
+        }
+    else:
+        settings["server"] = f"https://{api_address}:{k3s.API_PORT}"
+
+    install_k3s.ensure_k3s(node, new_node.role, K3S_VERSION, K3sInstallation())
+    install_k3s.write_private_files(node, {k3s.CONFIG: render_k3s_config(settings)})
+    install_k3s.enable_k3s(node, new_node.role)
+
+
+def _deploy(k3s_server: Node, node_names: list[str], components: Components) -> None:
+    kubectl = partial(_kubectl_until_done, k3s_server)
+
+    kubectl("wait", "--for=condition=Ready", *(f"node/{name}" for name in node_names))
+    kubectl("patch", "-n", "kube-system", "deployment/coredns", "--patch", coredns_patch())
+
+    apply = ("apply", "--server-side", "--force-conflicts", "--validate=false", "--filename", "-")
+    kubectl(*apply, stdin=components.operator)
+    kubectl(*apply, stdin=components.render_workload())
+
+    kubectl("wait", "-n", "postgres", _DATABASE_CLUSTER, "--for=jsonpath={.status.readyInstances}=2")
+    primary = kubectl("get", "-n", "postgres", _DATABASE_CLUSTER, "-o=jsonpath={..currentPrimary}").strip()
+    psql = ("psql", "-U", "postgres", "-d", "docfast", "-v", "ON_ERROR_STOP=1", "-c", _FILL_SQL)
+    kubectl("exec", "-n", "postgres", primary, "-c", "postgres", "--", *psql)
+
+    kubectl("wait", "--all-namespaces", "--all", "deployments", "--for=condition=Available")
+
+
+def _kubectl_until_done(k3s_server: Node, *arguments: str, stdin: str = "") -> str:
+    """Repeat kubectl until it succeeds, and return its output.
+
+    The API server, a resource definition or a webhook may still be starting.
+    """
+
+    def attempt() -> str:
+        try:
+            return install_k3s.run_script(
+                k3s_server, 'k3s kubectl "$@"', *arguments, stdin=stdin.encode(), deadline=_KUBECTL_SECONDS
+            )
+        except RestoreFailed as error:
+            raise NotReady(error.message) from error
+
+    short_command = f"kubectl {' '.join(arguments[:4])}"
+    return wait_for(short_command, attempt, seconds=_READY_SECONDS, interval=_POLL_SECONDS)
+
+
+def _create_balancer(provider: Provider, desired: DesiredResources) -> str:
+    """Create the load balancer, wait until its targets are healthy, and return its public address."""
     balancer = provider.ensure_load_balancer(desired)
     assert balancer is not None  # noqa: S101 - it is part of the plan
 
@@ -72,55 +164,5 @@ def build_cluster(provider: Provider, desired: DesiredResources, ssh: SshConfig,
         if problems := unhealthy_targets(provider.target_health(desired), balancer.targets):
             raise NotReady(", ".join(problems))
 
-    wait_for("the load balancer", require_healthy, seconds=_READY_SECONDS, interval=3)
-    return BuiltCluster(servers[0], balancer.addresses[0])
-
-
-def _start_k3s(node: Node, machine: NewNode, first: str, shared: Mapping[str, Any]) -> None:
-    settings = {
-        **shared,
-        "node-name": machine.name,
-        "node-ip": machine.internal[0],
-        "node-external-ip": machine.external[0],
-        "flannel-iface": machine.interface,
-    }
-    if machine.role == SERVER:
-        settings |= {
-            "cluster-init": True,
-            "advertise-address": first,
-            "disable": ["traefik", "servicelb"],
-            "node-taint": ["node-role.kubernetes.io/control-plane=true:NoSchedule"],
-        }
-    else:
-        settings["server"] = f"https://{first}:{k3s.API_PORT}"
-    install_k3s.ensure_k3s(node, machine.role, K3S_VERSION, K3sInstallation())
-    install_k3s.write_private_files(node, {k3s.CONFIG: render_k3s_config(settings)})
-    install_k3s.enable_k3s(node, machine.role)
-
-
-def _deploy(server: Node, nodes: list[str], parts: Components) -> None:
-    kubectl = partial(_kubectl_until_done, server)
-    apply = ("apply", "--server-side", "--force-conflicts", "--validate=false", "--filename", "-")
-    kubectl("wait", "--for=condition=Ready", *(f"node/{name}" for name in nodes))
-    kubectl("patch", "-n", "kube-system", "deployment/coredns", "--patch", coredns_patch())
-    kubectl(*apply, stdin=parts.operator)
-    kubectl(*apply, stdin=parts.render_workload())
-    kubectl(
-        "wait", "-n", "postgres", "clusters.postgresql.cnpg.io/main-db", "--for=jsonpath={.status.readyInstances}=2"
-    )
-    primary = kubectl("get", "-n", "postgres", "clusters.postgresql.cnpg.io/main-db", "-o=jsonpath={..currentPrimary}")
-    psql = ("psql", "-U", "postgres", "-d", "docfast", "-v", "ON_ERROR_STOP=1", "-c", _FILL)
-    kubectl("exec", "-n", "postgres", primary.strip(), "-c", "postgres", "--", *psql)
-    kubectl("wait", "--all-namespaces", "--all", "deployments", "--for=condition=Available")
-
-
-def _kubectl_until_done(server: Node, *arguments: str, stdin: str = "") -> str:
-    """Repeat a command while the API, a resource definition or a webhook is still starting."""
-
-    def attempt() -> str:
-        try:
-            return install_k3s.run_script(server, 'k3s kubectl "$@"', *arguments, stdin=stdin.encode(), deadline=300)
-        except RestoreFailed as error:
-            raise NotReady(error.message) from error
-
-    return wait_for(f"kubectl {' '.join(arguments[:4])}", attempt, seconds=_READY_SECONDS, interval=3)
+    wait_for("the load balancer", require_healthy, seconds=_READY_SECONDS, interval=_POLL_SECONDS)
+    return balancer.addresses[0]

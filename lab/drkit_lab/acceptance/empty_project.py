@@ -27,7 +27,8 @@ from drkit.providers.hetzner.provider import HetznerProvider
 RUN = "acceptance"
 """The value of drkit's label on what the run builds."""
 _SERVER_LABEL = "drkit.acceptance"
-"""Marks the run's servers. Their replacements inherit it, because it does not start with ``drkit-``."""
+"""Marks the run's Hetzner servers. Their replacements inherit it, because it does not start with ``drkit-``."""
+
 NODES = {"k3s-mgr": SERVER, "k3s-w1": AGENT, "k3s-w2": AGENT}
 _BALANCER_TYPE = "lb11"
 _IMAGE = "debian-13"
@@ -37,7 +38,7 @@ _BILLED_HOURS = 2
 
 @dataclass(frozen=True, kw_only=True)
 class ServerOrder:
-    """The type and location of the three servers."""
+    """The type and location of the three Hetzner servers."""
 
     server_type: str
     location: str
@@ -51,13 +52,18 @@ class AcceptanceProject:
         self.provider = HetznerProvider(token, endpoint, reporter)
 
     def contents(self) -> list[str]:
-        """Return everything in the project but the user's SSH keys, which cost nothing and stay untouched."""
-        return [
-            f"{collection}/{resource['name']}"
-            for collection in COLLECTIONS
-            for resource in self._api.list_raw(collection)
-            if collection != "ssh_keys" or naming.CREATED_BY in resource["labels"]
-        ]
+        """Return everything in the project, in the form ``servers/k3s-w1``.
+
+        The user's SSH keys are left out: they cost nothing, and stay untouched.
+        """
+        contents = []
+        for collection in COLLECTIONS:
+            for resource in self._api.list_raw(collection):
+                is_users_key = collection == "ssh_keys" and naming.CREATED_BY not in resource["labels"]
+                if not is_users_key:
+                    contents.append(f"{collection}/{resource['name']}")
+
+        return contents
 
     def require_empty(self) -> None:
         """Raise ``PreflightFailed`` unless the project is empty."""
@@ -69,10 +75,18 @@ class AcceptanceProject:
             )
 
     def describe_cost(self, order: ServerOrder) -> str:
-        """Return what the run creates and its price, from the API. Raise ``PreflightFailed`` if it has no price."""
-        server = self._hourly_price("server_types", order.server_type, order.location)
-        balancer = self._hourly_price("load_balancer_types", _BALANCER_TYPE, order.location)
-        total = _BILLED_HOURS * (2 * len(NODES) * server + balancer)
+        """Return a paragraph on what the run creates and what that costs, with the API's prices.
+
+        Raises:
+            PreflightFailed: the API has no price for a type in this location.
+        """
+        machine_price = self._hourly_price("server_types", order.server_type, order.location)
+        balancer_price = self._hourly_price("load_balancer_types", _BALANCER_TYPE, order.location)
+
+        # Each node gets one machine when the cluster is built, and another when it is restored.
+        machine_count = 2 * len(NODES)
+        total = _BILLED_HOURS * (machine_count * machine_price + balancer_price)
+
         return (
             f"This creates {len(NODES)} servers of type {order.server_type} in {order.location} twice, and one load"
             f" balancer. If each is billed for {_BILLED_HOURS} hours, they cost {total:.2f} in your account's currency,"
@@ -81,54 +95,84 @@ class AcceptanceProject:
 
     def plan(self, order: ServerOrder, public_key: str) -> DesiredResources:
         """Return the reference cluster's resources, with a firewall that admits only SSH."""
-        zone = server_types.fetch_catalog(self._api).zones[order.location]
+        network_zone = server_types.fetch_catalog(self._api).zones[order.location]
+        subnet = NetworkSubnet("10.0.0.0/24", "cloud", network_zone)
         firewall = firewall_rules.own_firewall(RUN, ["22/tcp"])
-        labels = {_SERVER_LABEL: "true"}
-        servers = tuple(
-            DesiredMachine(name, name, role, order.server_type, _IMAGE, order.location, labels, (firewall.name,))
-            for name, role in NODES.items()
+
+        machines = []
+        for name, role in NODES.items():
+            machine = DesiredMachine(
+                name=name,
+                node_name=name,
+                role=role,
+                server_type=order.server_type,
+                image=_IMAGE,
+                location=order.location,
+                labels={_SERVER_LABEL: "true"},
+                firewalls=(firewall.name,),
+            )
+            machines.append(machine)
+
+        balancer = DesiredLoadBalancer(
+            name="k3s-lb",
+            kind=_BALANCER_TYPE,
+            location=order.location,
+            services=(_tcp_service(80), _tcp_service(443)),
+            targets=tuple(name for name, role in NODES.items() if role == AGENT),
+            private=True,
         )
+
+        key_without_comment = " ".join(public_key.split()[:2])
         return DesiredResources(
             RUN,
-            servers,
-            keys=(SshKey(RUN, " ".join(public_key.split()[:2])),),
-            network=DesiredNetwork("k3s-net", "10.0.0.0/16", (NetworkSubnet("10.0.0.0/24", "cloud", zone),)),
+            tuple(machines),
+            keys=(SshKey(RUN, key_without_comment),),
+            network=DesiredNetwork(name="k3s-net", ip_range="10.0.0.0/16", subnets=(subnet,)),
             firewalls=(firewall,),
-            balancer=DesiredLoadBalancer(
-                "k3s-lb",
-                _BALANCER_TYPE,
-                order.location,
-                services=(_service(80), _service(443)),
-                targets=tuple(name for name, role in NODES.items() if role == AGENT),
-                private=True,
-            ),
+            balancer=balancer,
         )
 
     def delete_servers(self) -> None:
-        """Delete the servers that the run has built or restored, with their disks."""
+        """Delete the Hetzner servers that the run has built or restored, with their disks."""
         for server in self._api.client.servers.get_all(label_selector=_SERVER_LABEL):
             self._api.delete(server)
 
     def clean(self) -> list[str]:
         """Remove what runs have created, found by its labels alone, and return what is still in the project."""
+        # The labels of the Hetzner servers say which restores belong to a run, so read them before the deletion.
         servers = self._api.list_raw("servers", label_selector=_SERVER_LABEL)
-        restores = {server["labels"].get(naming.CREATED_BY, RUN) for server in servers}
-        # A teardown would revert the load balancer first, and delete nothing if that failed.
+        creators = {server["labels"].get(naming.CREATED_BY, RUN) for server in servers}
+        restore_ids = sorted(creators - {RUN})
+
+        # Delete what costs money first. The provider's teardown starts by reverting the load balancer, and would
+        # delete nothing if that failed.
         self.delete_servers()
         for balancer in self._api.client.load_balancers.get_all(label_selector=f"{naming.CREATED_BY}=={RUN}"):
             self._api.delete(balancer)
-        for restore_id in (*sorted(restores - {RUN}), RUN):
+
+        for restore_id in restore_ids:
             self.provider.destroy(restore_id)
+        self.provider.destroy(RUN)
+
         return self.contents()
 
     def _hourly_price(self, collection: str, name: str, location: str) -> float:
-        offers = (offer for offer in self._api.list_raw(collection) if offer["name"] == name)
-        for price in (price for offer in offers for price in offer["prices"] if price["location"] == location):
-            return float(price["price_hourly"]["gross"])
+        for offer in self._api.list_raw(collection):
+            if offer["name"] != name:
+                continue
+
+            for price in offer["prices"]:
+                if price["location"] == location:
+                    return float(price["price_hourly"]["gross"])
+
         raise PreflightFailed(f"Hetzner has no price for {name} in {location}", "set --server-type or --location")
 
 
-def _service(port: int) -> dict[str, Any]:
-    check = {"protocol": "tcp", "port": port, "interval": 15, "timeout": 10, "retries": 3}
-    ports = {"listen_port": port, "destination_port": port}
-    return {"protocol": "tcp", **ports, "proxyprotocol": False, "health_check": check}
+def _tcp_service(port: int) -> dict[str, Any]:
+    return {
+        "protocol": "tcp",
+        "listen_port": port,
+        "destination_port": port,
+        "proxyprotocol": False,
+        "health_check": {"protocol": "tcp", "port": port, "interval": 15, "timeout": 10, "retries": 3},
+    }

@@ -36,12 +36,15 @@ _WINDOW_EXCEEDED = 20
 """The drill's exit code with Hetzner's default health check. It is a measurement, not a failure of drkit."""
 _SITE_SECONDS = 300.0
 _LOG_LINES = 200
+
+# The parts of the restore report, and of each probe's results in the drill, that go into the record.
 _RESTORE_KEYS = ("verified", "rto_seconds", "critical_path", "warnings", "notes", "steps")
+_SERIES_KEYS = ("probe", "session", "sent", "failed", "longest", "window")
 
 
 @dataclass(kw_only=True)
 class Stage:
-    """One part of the run. ``log`` has the last lines of its last drkit command if it failed."""
+    """One part of the run. If it failed, ``log`` has the last lines that its drkit commands printed."""
 
     name: str
     passed: bool = False
@@ -54,51 +57,70 @@ class Stage:
 class AcceptanceRun:
     """One run in an empty project. ``directory`` gets its keys and vaults."""
 
-    def __init__(self, parts: Components, order: ServerOrder, directory: Path, reporter: Reporter) -> None:
-        self.stages: list[Stage] = []
-        self._parts = parts
+    def __init__(self, components: Components, order: ServerOrder, directory: Path, reporter: Reporter) -> None:
+        self._components = components
         self._order = order
         self._directory = directory
         self._reporter = reporter
-        self._project = AcceptanceProject(register_secret(parts.token), parts.endpoint, reporter)
+
+        self._project = AcceptanceProject(register_secret(components.token), components.endpoint, reporter)
         self._ssh = SshConfig(user="root", key=directory / "key", known_hosts=directory / "known_hosts")
-        self._log: deque[str] = deque(maxlen=_LOG_LINES)
+
+        self.stages: list[Stage] = []
+        self._stage_log: deque[str] = deque(maxlen=_LOG_LINES)
 
     def execute(self) -> None:
-        """Run the stages until one fails, and then empty the project, also after Ctrl-C. Signals cannot stop that."""
+        """Run the stages until one fails. Then empty the project, even after Ctrl-C, and with signals ignored."""
         try:
-            self._test()
+            self._run_stages()
         finally:
             ignore_signals()
-            with self._stage("remove everything") as stage:
-                stage.details["left"] = left = self._project.clean()
-                if left:
-                    raise DrkitError(f"still in the project: {', '.join(left)}", "delete them in Hetzner's console")
+            self._remove_everything()
 
-    def _test(self) -> None:
+    def _run_stages(self) -> None:
         with self._stage("build the reference cluster"):
             generate_ssh_key(self._directory / "key", RUN)
-            desired = self._project.plan(self._order, (self._directory / "key.pub").read_text())
-            cluster = build_cluster(self._project.provider, desired, self._ssh, self._parts)
-            before = _read_documents(cluster.balancer)
+            public_key = (self._directory / "key.pub").read_text()
+
+            desired = self._project.plan(self._order, public_key)
+            cluster = build_cluster(self._project.provider, desired, self._ssh, self._components)
+
+            documents_before = _read_documents(cluster.balancer_address)
             self._write_config(cluster)
+
         with self._stage("back up and verify") as stage:
-            stage.details["sources"] = [source["name"] for source in self._drkit("backup")["point"]["sources"]]
+            backup = self._drkit("backup")
+            stage.details["sources"] = [source["name"] for source in backup["point"]["sources"]]
             self._drkit("verify")
+
         with self._stage(f"drill {_SCENARIO}") as stage:
-            # A drill wants a dump that was restored in a test. That would need PostgreSQL 17 on this machine.
-            suite = self._drkit("drill", "run", _SCENARIO, "--force", "backup-age", accepted=_WINDOW_EXCEEDED)
+            # The check backup-age requires a dump that was restored in a test. It is overridden, because that test
+            # would need PostgreSQL 17 on this machine.
+            suite = self._drkit("drill", "run", _SCENARIO, "--force", "backup-age", tolerated_status=_WINDOW_EXCEEDED)
             (verdict,) = suite["verdicts"]
             stage.details |= _summarize_drill(verdict)
+
         with self._stage("delete the servers"):
             self._project.delete_servers()
+
         with self._stage("restore") as stage:
             report = self._drkit("restore", "--to", NEW_CLUSTER, "--no-adopt")
-            stage.details |= {key: report[key] for key in _RESTORE_KEYS}
+            stage.details |= _select(report, _RESTORE_KEYS)
+
         with self._stage("compare the site's data") as stage:
-            stage.details |= {"before": before, "after": _read_documents(cluster.balancer)}
-            if stage.details["after"] != before or not report["verified"]:
+            documents_after = _read_documents(cluster.balancer_address)
+            stage.details |= {"before": documents_before, "after": documents_after}
+
+            if documents_after != documents_before or not report["verified"]:
                 raise VerificationFailed("the restored data differs from the data before the backup")
+
+    def _remove_everything(self) -> None:
+        with self._stage("remove everything") as stage:
+            remaining = self._project.clean()
+            stage.details["left"] = remaining
+
+            if remaining:
+                raise DrkitError(f"still in the project: {', '.join(remaining)}", "delete them in Hetzner's console")
 
     def record(self) -> dict[str, Any]:
         """Return what to attach to a bug report. Every secret of the run is masked."""
@@ -106,31 +128,36 @@ class AcceptanceRun:
             "passed": bool(self.stages) and all(stage.passed for stage in self.stages),
             "drkit": __version__,
             "machine": f"{platform.system()} {platform.machine()}, Python {platform.python_version()}",
-            "ran_on": self._parts.description,
+            "ran_on": self._components.description,
             "k3s": K3S_VERSION,
             **asdict(self._order),
             "stages": [asdict(stage) for stage in self.stages],
         }
+
         return dict(mask_document(document))
 
     @contextmanager
     def _stage(self, name: str) -> Iterator[Stage]:
-        self.stages.append(stage := Stage(name=name))
+        """Announce a stage, and record the duration and the outcome of the block."""
+        stage = Stage(name=name)
+        self.stages.append(stage)
         self._reporter.note(f"== {name}")
-        self._log.clear()
+        self._stage_log.clear()
+
         started = time.monotonic()
         try:
             yield stage
             stage.passed = True
         except BaseException as error:
             stage.error = error.message_with_hint if isinstance(error, DrkitError) else repr(error)
-            stage.log = list(self._log)
+            stage.log = list(self._stage_log)
             raise
         finally:
             stage.seconds = round(time.monotonic() - started, 1)
 
     def _write_config(self, cluster: BuiltCluster) -> None:
         state.write_durably(self._directory / "passphrase", register_secret(token_hex(16)))
+
         token = {"env": "HCLOUD_TOKEN"}
         passphrase = {"file": "passphrase"}
         config = {
@@ -138,37 +165,61 @@ class AcceptanceRun:
                 "name": RUN,
                 "kubeconfig": "ssh",
                 "ssh": self._ssh.model_dump(mode="json", exclude_none=True),
-                "servers": [{"name": cluster.server.name, "address": cluster.server.address}],
+                "servers": [{"name": cluster.k3s_server.name, "address": cluster.k3s_server.address}],
                 "token": token,
             },
-            "vaults": {name: {"url": f"vault-{name}", "passphrase": passphrase} for name in ("cluster", "databases")},
+            "vaults": {
+                "cluster": {"url": "vault-cluster", "passphrase": passphrase},
+                "databases": {"url": "vault-databases", "passphrase": passphrase},
+            },
             "signing_key": {"file": "signing.key"},
-            "health": [{"url": f"http://{cluster.balancer}/health"}],
+            "health": [{"url": f"http://{cluster.balancer_address}/health"}],
             "drills": {"allow": [_SCENARIO], "provider": "hetzner", "token": token, "watchdog": "local"},
             "targets": {NEW_CLUSTER: {"provider": "hetzner", "token": token}},
         }
+
         state.write_durably(self._directory / "drkit.yaml", json.dumps(config, indent=2))
 
-    def _drkit(self, *arguments: str, accepted: int = 0) -> Any:
-        """Run a command, pass its progress on, and return its JSON output."""
-        homes = {f"XDG_{kind}_HOME": str(self._directory / kind.lower()) for kind in ("STATE", "CACHE", "CONFIG")}
-        env = {**os.environ, **homes, "HCLOUD_TOKEN": self._parts.token, "HCLOUD_ENDPOINT": self._parts.endpoint}
+    def _drkit(self, *arguments: str, tolerated_status: int = 0) -> Any:
+        """Run a command, pass its progress on, and return its JSON output.
+
+        Raises:
+            DrkitError: the exit status is neither 0 nor ``tolerated_status``.
+        """
         argv = [*process.DRKIT_ARGV, *arguments, "--json", "--config", str(self._directory / "drkit.yaml")]
+
+        # The output goes to a file, because a second pipe could fill up while stderr is being read.
         with (self._directory / "output.json").open("w+b") as output:
-            child = process.spawn(argv, env=env, stdout=output.fileno(), stderr=subprocess.PIPE)
+            child = process.spawn(argv, env=self._environment(), stdout=output.fileno(), stderr=subprocess.PIPE)
             try:
-                for line in child.stderr or ():
-                    self._log.append(line.decode(errors="replace").rstrip())
-                    sys.stderr.write(f"{self._log[-1]}\n")
+                for raw_line in child.stderr or ():
+                    line = raw_line.decode(errors="replace").rstrip()
+                    self._stage_log.append(line)
+                    sys.stderr.write(f"{line}\n")
+
                 status = child.wait()
             finally:
                 process.stop(child)
+
             output.seek(0)
             text = output.read().decode(errors="replace")
-        if status not in {0, accepted}:
-            self._log.extend(text.splitlines()[: _LOG_LINES // 2])
+
+        if status not in {0, tolerated_status}:
+            # Leave half of the log for the end of stderr.
+            self._stage_log.extend(text.splitlines()[: _LOG_LINES // 2])
             raise DrkitError(f"drkit {' '.join(arguments)} exited with status {status}")
+
         return json.loads(text)
+
+    def _environment(self) -> dict[str, str]:
+        return {
+            **os.environ,
+            "XDG_STATE_HOME": str(self._directory / "state"),
+            "XDG_CACHE_HOME": str(self._directory / "cache"),
+            "XDG_CONFIG_HOME": str(self._directory / "config"),
+            "HCLOUD_TOKEN": self._components.token,
+            "HCLOUD_ENDPOINT": self._components.endpoint,
+        }
 
 
 def ignore_signals() -> None:
@@ -178,21 +229,25 @@ def ignore_signals() -> None:
 
 
 def _summarize_drill(verdict: dict[str, Any]) -> dict[str, Any]:
-    keys = ("probe", "session", "sent", "failed", "longest", "window")
-    series = [{key: entry[key] for key in keys} for entry in verdict["series"]]
+    series = [_select(entry, _SERIES_KEYS) for entry in verdict["series"]]
     return {"outcome": verdict["outcome"], "reasons": verdict["reasons"], "series": series}
 
 
-def _read_documents(balancer: str) -> str:
-    """Return the number of documents and their digest, as the site reports them through the load balancer."""
+def _select(document: dict[str, Any], keys: tuple[str, ...]) -> dict[str, Any]:
+    return {key: document[key] for key in keys}
+
+
+def _read_documents(balancer_address: str) -> str:
+    """Wait until the site reports all documents, and return their number and digest, such as ``10000|9e107d9d…``."""
 
     def attempt() -> str:
-        with closing(http.client.HTTPConnection(balancer, timeout=10)) as connection:
+        with closing(http.client.HTTPConnection(balancer_address, timeout=10)) as connection:
             try:
                 connection.request("GET", "/documents")
                 answer = connection.getresponse().read().decode(errors="replace").strip()
             except (OSError, http.client.HTTPException) as error:
                 raise NotReady(repr(error)) from error
+
         if not answer.startswith(f"{DOCUMENTS}|"):
             raise NotReady(f"it answers {answer[:80]!r}")
         return answer

@@ -18,7 +18,7 @@ from drkit.providers.hetzner.cloud_api import HetznerApi
 from drkit_lab.acceptance import __main__ as command
 from drkit_lab.acceptance import empty_project
 from drkit_lab.acceptance import run as acceptance_run
-from drkit_lab.acceptance.cluster_software import Components
+from drkit_lab.acceptance.cluster_software import Components, IngressController
 from drkit_lab.acceptance.empty_project import AcceptanceProject, ServerOrder
 from drkit_lab.hetzner_api import product_catalog
 from drkit_lab.hetzner_api.error_responses import RequestFault
@@ -42,7 +42,7 @@ def _account(api: HetznerStandIn, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HCLOUD_TOKEN", api.token)
     monkeypatch.setattr(empty_project, "HetznerProvider", lambda *_: hetzner(api))
     monkeypatch.setattr(empty_project, "HetznerApi", partial(HetznerApi, pause=0.005))
-    ingress = ("traefik", "20-traefik.yaml", "traefik")
+    ingress = IngressController("traefik", "20-traefik.yaml", "traefik")
     parts = Components(
         description="", endpoint=api.endpoint, token=api.token, operator="", postgresql="", ingress=ingress
     )
