@@ -11,7 +11,7 @@ from contextlib import closing
 from dataclasses import replace
 from datetime import UTC, datetime
 from importlib import resources
-from typing import Any
+from typing import Any, NamedTuple
 
 from docker import DockerClient
 from docker.models.containers import Container
@@ -38,7 +38,9 @@ _HEALTHY_SECONDS = 300.0
 _WEB_SECONDS = 60.0
 _WEBHOOK_SECONDS = 60.0
 _API_RESTART_SECONDS = 120.0
-_API_DOWN = (
+_HTTP_TIMEOUT_SECONDS = 8.0
+
+_API_DOWN_SYMPTOMS = (
     "connection refused",
     "was refused",
     "apiserver not ready",
@@ -46,11 +48,14 @@ _API_DOWN = (
     "request timed out",
     "unable to handle the request",
 )
-_HTTP_TIMEOUT_SECONDS = 8.0
-_UPLOAD_DIRECTORY = "/var/lib/lab/workload"
-_TAINT = "node-role.kubernetes.io/control-plane=true:NoSchedule"
-_DATA = {"docfast": "data.sql", "docfast_staging": "staging.sql"}
+"""What kubectl prints while the API server is down or starting."""
 
+_UPLOAD_DIRECTORY = "/var/lib/lab/workload"
+_CONTROL_PLANE_TAINT = "node-role.kubernetes.io/control-plane=true:NoSchedule"
+_DATA_FILES = {"docfast": "data.sql", "docfast_staging": "staging.sql"}
+"""The script that fills each database."""
+
+# The kinds of objects that decide the workload's health: as kubectl names them, and as paths of the API.
 KINDS = "deployments.apps,daemonsets.apps,clusters.postgresql.cnpg.io"
 KIND_PATHS = {
     "Deployment": "/apis/apps/v1/deployments",
@@ -58,14 +63,28 @@ KIND_PATHS = {
     "Cluster": "/apis/postgresql.cnpg.io/v1/clusters",
 }
 
-DEPLOYMENTS = (*((site.name, site.name) for site in SITES), ("postgres", "main-db-pooler"), ("kube-system", "coredns"))
+
+class _ObjectKey(NamedTuple):
+    kind: str
+    namespace: str
+    name: str
+
+
 OPERATOR_NAMESPACE = "cnpg-system"
-STAND_IN_INGRESS = ("DaemonSet", "kube-system", "ingress-stand-in")
-TRAEFIK_INGRESS = ("DaemonSet", "kube-system", "traefik")
+_DEPLOYMENTS = (
+    *(_ObjectKey("Deployment", site.name, site.name) for site in SITES),
+    _ObjectKey("Deployment", "postgres", "main-db-pooler"),
+    _ObjectKey("Deployment", "kube-system", "coredns"),
+)
+_STAND_IN_INGRESS = _ObjectKey("DaemonSet", "kube-system", "ingress-stand-in")
+_TRAEFIK_INGRESS = _ObjectKey("DaemonSet", "kube-system", "traefik")
+_DATABASE_CLUSTER = _ObjectKey("Cluster", "postgres", "main-db")
 
 
 def deploy_workload(engine: DockerClient, lab: LabTopology, files: LabFiles, reporter: Reporter) -> None:
     """Deploy or update the workload, and wait until it is healthy.
+
+    The PostgreSQL operator is the lab's stand-in, unless the real CloudNativePG was chosen.
 
     Raises:
         PreflightFailed: the lab is too small, or the real operator is only partly configured.
@@ -75,173 +94,223 @@ def deploy_workload(engine: DockerClient, lab: LabTopology, files: LabFiles, rep
         raise PreflightFailed(
             f"the workload needs two nodes, but the lab {lab.spec.name} has one node", "use --agents 2 or --servers 3"
         )
-    selection = releases.choose_components(engine, files, reporter)
-    real_operator = selection.operator
-    server = _ServerShell(engine.containers.get(lab.first(ContainerRole.SERVER).name))
-    deployments = server.kubectl("get", "deployments", "-n", OPERATOR_NAMESPACE, "-o", "name")
-    releases.check_operator_unchanged([line.rpartition("/")[2] for line in deployments.split()], real_operator)
-    built = artifacts.ensure_images(engine, reporter)
-    required = _required_images(engine, built, selection)
-    releases.record_components(files, selection)
+
+    components = releases.choose_components(engine, files, reporter)
+    real_operator = components.operator
+
+    k3s_server = lab.first(ContainerRole.SERVER)
+    shell = _K3sServerShell(engine.containers.get(k3s_server.name))
+    releases.check_operator_unchanged(_list_operator_deployments(shell), real_operator)
+
+    built_images = artifacts.ensure_images(engine, reporter)
+    required_images = _required_images(engine, built_images, components)
+    releases.record_components(files, components)
+
     with ThreadPoolExecutor(max_workers=1) as pool:
-        preparation = pool.submit(_prepare, server, lab, real_operator)
-        artifacts.copy_to_nodes(engine, [node.name for node in artifacts.worker_nodes(lab)], required, reporter)
-        operator = built[CNPG] if real_operator is None else real_operator.image  # hardening moves it to the server
-        artifacts.copy_to_nodes(engine, [lab.first(ContainerRole.SERVER).name], [operator], reporter)
+        preparation = pool.submit(_prepare_cluster, shell, lab, real_operator)
+
+        workers = [node.name for node in artifacts.worker_nodes(lab)]
+        artifacts.copy_to_nodes(engine, workers, required_images.values(), reporter)
+        # Hardening moves the operator to the k3s server, which therefore needs its image too.
+        artifacts.copy_to_nodes(engine, [k3s_server.name], [required_images[CNPG]], reporter)
+
         preparation.result()
+
     with reporter.task("deploying the sample workload"):
-        server.apply("operator", artifacts.render_operator(built) if real_operator is None else real_operator.manifest)
-        _apply_objects(
-            server,
-            lab,
-            artifacts.render_objects(lab, built, files.secret(TOKEN), traefik=selection.traefik),
-            real_operator,
-        )
+        operator = artifacts.render_operator(built_images) if real_operator is None else real_operator.manifest
+        shell.apply("operator", operator)
+
+        manifests = artifacts.render_objects(lab, built_images, files.secret(TOKEN), traefik=components.traefik)
+        _apply_objects(shell, manifests, real_operator)
+        _ensure_certificates(shell, lab)
         _wait_until_healthy(files)
+
     with reporter.task("loading the sample databases"):
-        _load_databases(server)
+        _load_databases(shell)
+
     _expose_sites(engine, lab)
 
 
-def _wait_until_healthy(files: LabFiles) -> None:
-    """Poll over one connection: starting kubectl twice a second would take processor time from the starting pods."""
-    transport = HttpTransport(kubeconfig.load_kubeconfig(files.kubeconfig), SystemClock())
-    api = HttpApi(transport)
-
-    def current_problems() -> list[str]:
-        try:
-            items = [{**item, "kind": kind} for kind, path in KIND_PATHS.items() for item in api.get(path)["items"]]
-        except DrkitError as error:
-            return [error.message]
-        return object_problems(items, datetime.now(UTC))
-
-    with closing(transport):
-        containers.wait_until(
-            "the sample workload did not become healthy",
-            lambda: not current_problems(),
-            _HEALTHY_SECONDS,
-            lambda: "\n".join(current_problems()),
-            containers.CLUSTER_POLL_SECONDS,
-        )
-
-
 def prepare_images(engine: DockerClient, files: LabFiles, reporter: Reporter) -> list[str]:
-    """Build or pull all images that the workload's pods run, and return their names."""
-    return _required_images(
-        engine, artifacts.ensure_images(engine, reporter), releases.choose_components(engine, files, reporter)
-    )
+    """Build or pull all images that the workload's pods run, and return their names.
+
+    Raises:
+        PreflightFailed: a chosen image is not in the Docker engine.
+        DrkitError: an image build failed.
+    """
+    built_images = artifacts.ensure_images(engine, reporter)
+    components = releases.choose_components(engine, files, reporter)
+    return list(_required_images(engine, built_images, components).values())
 
 
 def _required_images(
-    engine: DockerClient, built: Mapping[str, str], selection: releases.WorkloadComponents
-) -> list[str]:
-    required = dict(built)
-    if selection.operator is not None:
-        required[CNPG] = selection.operator.image
-    if selection.traefik is not None:
-        required[INGRESS] = selection.traefik
-    for image in required.values():
+    engine: DockerClient, built_images: Mapping[str, str], components: releases.WorkloadComponents
+) -> dict[str, str]:
+    """Return the images by recipe, with the chosen real components in place of their stand-ins."""
+    images = dict(built_images)
+    if components.operator is not None:
+        images[CNPG] = components.operator.image
+    if components.traefik is not None:
+        images[INGRESS] = components.traefik
+
+    for image in images.values():
         if not image_exists(engine, image):
             raise PreflightFailed(
                 f"the image {image} is not in the Docker engine", f"docker pull {image}, or docker load"
             )
-    return list(required.values())
+
+    return images
 
 
-class _ServerShell:
-    """Commands that run on a server node. They return their output or raise ``DrkitError``."""
+class _K3sServerShell:
+    """Commands that run in the container of a k3s server. They raise ``DrkitError`` if they fail."""
 
     def __init__(self, container: Container) -> None:
         self.container = container
 
     def kubectl(self, *arguments: str) -> str:
-        # On a busy host, the handshake times out. Nothing was sent by then, so every command can be repeated.
+        """Run kubectl, and return its output."""
+        # On a busy machine, the TLS handshake can time out. Nothing was sent by then, so every command can be repeated.
         status, output = poll(
             lambda: docker_engine.exec_in(self.container, "k3s", "kubectl", *arguments),
-            until=lambda result: result[0] == 0 or "TLS handshake timeout" not in result[1],
+            until=lambda result: not _is_handshake_timeout(*result),
             seconds=_API_RESTART_SECONDS,
         )
+
         if status != 0:
             raise DrkitError(f"kubectl {' '.join(arguments[:3])} failed\n{process.tail(output)}")
         return output
 
-    def apply(self, name: str, text: str) -> None:
-        path = f"{_UPLOAD_DIRECTORY}/{name}.yaml"
-        containers.write_files(self.container, [ContainerFile(path, text, 0o600)])
+    def apply(self, name: str, manifests: str) -> None:
+        """Upload manifests as the file ``<name>.yaml``, and apply them.
+
+        This tries again while the API server is down: k3s restarts if a busy machine makes it lose its leader election.
+        """
+        path = self._upload(f"{name}.yaml", manifests)
+
         # Validation would download the OpenAPI documents. Server-side apply rejects unknown fields anyway.
         options = ("--server-side", "--force-conflicts", "--field-manager=drkit-lab", "--validate=false")
-        failure = ""
+        last_failure = ""
 
-        def is_applied() -> bool:
-            nonlocal failure
+        def try_apply() -> bool:
+            nonlocal last_failure
             try:
                 self.kubectl("apply", *options, "-f", path)
             except DrkitError as error:
-                failure = error.message
-                if "webhook" in failure or not any(symptom in failure for symptom in _API_DOWN):
-                    raise
-                return False  # k3s restarts if a busy host makes it lose its leader election
+                last_failure = error.message
+                if _is_api_down(last_failure):
+                    return False
+                raise
+
             return True
 
         containers.wait_until(
             "the API server did not answer",
-            is_applied,
-            _API_RESTART_SECONDS,
-            lambda: failure,
-            containers.CLUSTER_POLL_SECONDS,
+            try_apply,
+            timeout=_API_RESTART_SECONDS,
+            explain=lambda: last_failure,
+            interval=containers.CLUSTER_POLL_SECONDS,
         )
 
-    def psql(self, instance: str, database: str, *arguments: str, script: str = "") -> str:
-        call = ["psql", "-XqtA", "-v", "ON_ERROR_STOP=1", "-U", "postgres", "-d", database, *arguments]
-        argv = ["exec", "-n", "postgres", instance, "-c", "postgres"]
-        if not script:
-            return self.kubectl(*argv, "--", *call)
-        path = f"{_UPLOAD_DIRECTORY}/{database}.sql"
-        containers.write_files(self.container, [ContainerFile(path, script, 0o600)])
-        feed = f'k3s kubectl exec -i "$@" <{path}'
-        status, output = docker_engine.exec_in(self.container, "sh", "-c", feed, "sh", *argv[1:], "--", *call, "-1")
+    def query(self, pod: str, database: str, statement: str) -> str:
+        """Run a statement in a PostgreSQL pod, and return its rows without a header."""
+        return self.kubectl("exec", *_psql_in_pod(pod, database), "-c", statement).strip()
+
+    def load(self, pod: str, database: str, script: str) -> None:
+        """Run an SQL script in a PostgreSQL pod, in one transaction."""
+        path = self._upload(f"{database}.sql", script)
+
+        exec_with_input = f'k3s kubectl exec -i "$@" <{path}'
+        arguments = [*_psql_in_pod(pod, database), "-c", "set client_encoding = 'UTF8'", "-f", "-", "-1"]
+
+        status, output = docker_engine.exec_in(self.container, "sh", "-c", exec_with_input, "sh", *arguments)
         if status != 0:
             raise DrkitError(f"loading {database} failed\n{process.tail(output)}")
-        return output
+
+    def _upload(self, file_name: str, text: str) -> str:
+        """Write a private file into the container, and return its path."""
+        path = f"{_UPLOAD_DIRECTORY}/{file_name}"
+        containers.write_files(self.container, [ContainerFile(path, text, 0o600)])
+        return path
 
 
-def _application_crds() -> str:
-    return (resources.files(__package__) / "manifests/30-definitions.yaml").read_text(encoding="utf-8")
+def _is_handshake_timeout(status: int | None, kubectl_output: str) -> bool:
+    return status != 0 and "TLS handshake timeout" in kubectl_output
 
 
-def _prepare(server: _ServerShell, lab: LabTopology, real_operator: releases.RealOperator | None) -> None:
+def _is_api_down(kubectl_output: str) -> bool:
+    # An unreachable webhook has the same symptoms, although the API server has answered.
+    if "webhook" in kubectl_output:
+        return False
+
+    return any(symptom in kubectl_output for symptom in _API_DOWN_SYMPTOMS)
+
+
+def _psql_in_pod(pod: str, database: str) -> list[str]:
+    """Return the arguments of ``kubectl exec`` that start psql as the superuser."""
+    psql = ["psql", "-XqtA", "-v", "ON_ERROR_STOP=1", "-U", "postgres", "-d", database]
+    return ["-n", "postgres", pod, "-c", "postgres", "--", *psql]
+
+
+def _list_operator_deployments(shell: _K3sServerShell) -> list[str]:
+    output = shell.kubectl("get", "deployments", "-n", OPERATOR_NAMESPACE, "-o", "name")
+
+    names = []
+    for reference in output.split():
+        _kind, _, name = reference.rpartition("/")
+        names.append(name)
+
+    return names
+
+
+def _prepare_cluster(shell: _K3sServerShell, lab: LabTopology, real_operator: releases.RealOperator | None) -> None:
     """Apply what needs none of the workload's images: the taint, CoreDNS's patch and the resource definitions."""
     workers = {node.member for node in artifacts.worker_nodes(lab)}
     for node in lab.by_role(ContainerRole.SERVER):
         if node.member not in workers:
-            server.kubectl("taint", "node", node.member, _TAINT, "--overwrite")
-    server.kubectl("patch", "deployment", "coredns", "-n", "kube-system", "-p", artifacts.coredns_patch())
-    server.apply("definitions", artifacts.read_crds() if real_operator is None else _application_crds())
+            shell.kubectl("taint", "node", node.member, _CONTROL_PLANE_TAINT, "--overwrite")
+
+    shell.kubectl("patch", "deployment", "coredns", "-n", "kube-system", "-p", artifacts.coredns_patch())
+
+    if real_operator is None:
+        shell.apply("definitions", artifacts.read_crds())
+    else:
+        # The real operator's manifest has its own definitions, so only the application's are needed.
+        shell.apply("definitions", _read_package_file("manifests/30-definitions.yaml"))
 
 
-def _try_apply(server: _ServerShell, text: str) -> bool:
-    """Apply manifests. Return False if a webhook is unreachable: its pod is Ready before it is routable."""
-    try:
-        server.apply("objects", text)
-    except DrkitError as error:
-        if "failed calling webhook" in str(error):
-            return False
-        raise
-    return True
+def _read_package_file(path: str) -> str:
+    return resources.files(__package__).joinpath(path).read_text(encoding="utf-8")
 
 
-def _apply_objects(
-    server: _ServerShell, lab: LabTopology, text: str, real_operator: releases.RealOperator | None
-) -> None:
+def _apply_objects(shell: _K3sServerShell, manifests: str, real_operator: releases.RealOperator | None) -> None:
     definitions = ("clusters.postgresql.cnpg.io", "poolers.postgresql.cnpg.io", "templates.docfast.dev")
-    server.kubectl("wait", "--for=condition=Established", "--timeout=60s", "crd", *definitions)
+    shell.kubectl("wait", "--for=condition=Established", "--timeout=60s", "crd", *definitions)
+
     if real_operator is not None:
         # The operator's webhooks reject all requests until it is running.
-        server.kubectl("rollout", "status", "-n", OPERATOR_NAMESPACE, "deployment", "--timeout=120s")
-    containers.wait_until("the operator's webhooks did not answer", lambda: _try_apply(server, text), _WEBHOOK_SECONDS)
+        shell.kubectl("rollout", "status", "-n", OPERATOR_NAMESPACE, "deployment", "--timeout=120s")
+
+    def try_apply() -> bool:
+        try:
+            shell.apply("objects", manifests)
+        except DrkitError as error:
+            # A webhook's pod is Ready before the API server can reach it.
+            if "failed calling webhook" in str(error):
+                return False
+            raise
+
+        return True
+
+    containers.wait_until("the operator's webhooks did not answer", try_apply, timeout=_WEBHOOK_SECONDS)
+
+
+def _ensure_certificates(shell: _K3sServerShell, lab: LabTopology) -> None:
     for site in SITES:
-        if server.kubectl("get", "secret", "certificate", "-n", site.name, "--ignore-not-found").strip():
+        existing = shell.kubectl("get", "secret", "certificate", "-n", site.name, "--ignore-not-found")
+        if existing.strip():
             continue
+
         certificate, key = generate_certificate([site.host(lab.zone)])
         secret = {
             "apiVersion": "v1",
@@ -250,104 +319,161 @@ def _apply_objects(
             "metadata": {"name": "certificate", "namespace": site.name},
             "data": {"tls.crt": _to_base64(certificate), "tls.key": _to_base64(key)},
         }
-        server.apply(f"certificate-{site.name}", json.dumps(secret))
+        shell.apply(f"certificate-{site.name}", json.dumps(secret))
 
 
 def _to_base64(text: str) -> str:
     return base64.b64encode(text.encode()).decode()
 
 
-def _load_databases(server: _ServerShell) -> None:
-    """Load the sample data into each empty database, in one transaction per database."""
+def _wait_until_healthy(files: LabFiles) -> None:
+    # Poll over one connection. Starting kubectl twice a second would take processor time from the starting pods.
+    transport = HttpTransport(kubeconfig.load_kubeconfig(files.kubeconfig), SystemClock())
+    api = HttpApi(transport)
+
+    def current_problems() -> list[str]:
+        items: list[Object] = []
+        try:
+            for kind, path in KIND_PATHS.items():
+                # The API server leaves out the kind in a list of built-in objects.
+                items.extend({**item, "kind": kind} for item in api.get(path)["items"])
+        except DrkitError as error:
+            return [error.message]
+
+        return object_problems(items, datetime.now(UTC))
+
+    with closing(transport):
+        containers.wait_until(
+            "the sample workload did not become healthy",
+            lambda: not current_problems(),
+            timeout=_HEALTHY_SECONDS,
+            explain=lambda: "\n".join(current_problems()),
+            interval=containers.CLUSTER_POLL_SECONDS,
+        )
+
+
+def _load_databases(shell: _K3sServerShell) -> None:
+    """Load the sample data into each empty database. Each script marks its database with the view ``loaded``."""
     get_cluster = ("get", "cluster.postgresql.cnpg.io", "main-db", "-n", "postgres")
-    primary = server.kubectl(*get_cluster, "-o", "jsonpath={.status.currentPrimary}").strip()
-    for database, file in _DATA.items():
-        if server.psql(primary, database, "-c", "select to_regclass('loaded') is null").strip() == "t":
-            text = resources.files(__package__).joinpath(file).read_text(encoding="utf-8")
-            server.psql(primary, database, "-c", "set client_encoding = 'UTF8'", "-f", "-", script=text)
+    primary = shell.kubectl(*get_cluster, "-o", "jsonpath={.status.currentPrimary}").strip()
+
+    for database, file in _DATA_FILES.items():
+        is_empty = shell.query(primary, database, "select to_regclass('loaded') is null") == "t"
+        if is_empty:
+            shell.load(primary, database, _read_package_file(file))
 
 
 def _expose_sites(engine: DockerClient, lab: LabTopology) -> None:
-    """Create the sites' DNS records, and wait until they respond through the load balancer."""
+    """Create the sites' DNS records, and wait until the sites respond through the load balancer."""
     load_balancer = lab.first(ContainerRole.BALANCER)
-    records = {site.host(lab.zone): [load_balancer.address] for site in SITES}
+    site_records = {site.host(lab.zone): [load_balancer.address] for site in SITES}
+
     dns = engine.containers.get(lab.first(ContainerRole.DNS).name)
     current = running.read_dns(dns)
-    running.update_dns(dns, replace(current, records={**current.records, **records}))
+    running.update_dns(dns, replace(current, records={**current.records, **site_records}))
+
+    # The targets were down while they had no ingress controller. Mark them up, instead of waiting for three checks.
     haproxy = engine.containers.get(load_balancer.name)
     for service in routing_config.INGRESS_SERVICES:
         for node in lab.ingress:
-            # The targets were down without an ingress. Mark them up instead of waiting for three checks.
             command = f"set server port-{service.listen}/{node.member} health up"
             docker_engine.exec_in(haproxy, "sh", "-c", f"echo '{command}' | socat - {routing_config.HAPROXY_SOCKET}")
+
     containers.wait_until(
         "the sites do not answer through the load balancer",
         lambda: not web_problems(lab),
-        _WEB_SECONDS,
-        lambda: "\n".join(web_problems(lab)),
+        timeout=_WEB_SECONDS,
+        explain=lambda: "\n".join(web_problems(lab)),
     )
 
 
-def cluster_problems(server: Container) -> list[str]:
-    """Query the cluster, and return the problems of the workload's objects."""
-    status, output = docker_engine.exec_in(server, "k3s", "kubectl", "get", KINDS, "-A", "-o", "json")
-    return object_problems(json.loads(output)["items"], datetime.now(UTC)) if status == 0 else [process.tail(output)]
+def workload_status(engine: DockerClient, lab: LabTopology) -> dict[str, Any] | None:
+    """Return the workload section of ``drkit lab status``, from the first k3s server that answers.
+
+    Returns:
+        A document such as ``{"healthy": True, "problems": [], "sites": {"docfast": "http://…/"}}``.
+        None if the workload is not deployed, or if no k3s server answers.
+    """
+    get_namespace = ("get", "namespace", SITES[0].name, "-o", "name", "--ignore-not-found", "--request-timeout=5s")
+
+    for node in lab.by_role(ContainerRole.SERVER):
+        k3s_server = containers.find_container(engine, node.name)
+        if k3s_server is None or k3s_server.status != containers.RUNNING:
+            continue
+
+        status, namespace = docker_engine.exec_in(k3s_server, "k3s", "kubectl", *get_namespace)
+        if status != 0:
+            continue
+        if not namespace.strip():
+            return None
+
+        problems = [*cluster_problems(k3s_server), *web_problems(lab)]
+        sites = {site.name: f"http://{site.host(lab.zone)}/" for site in SITES}
+        return {"healthy": not problems, "problems": problems, "sites": sites}
+
+    return None
+
+
+def cluster_problems(k3s_server: Container) -> list[str]:
+    """Query the cluster, and return the problems of the workload's objects. A failed query is a problem too."""
+    status, output = docker_engine.exec_in(k3s_server, "k3s", "kubectl", "get", KINDS, "-A", "-o", "json")
+    if status != 0:
+        return [process.tail(output)]
+
+    return object_problems(json.loads(output)["items"], datetime.now(UTC))
 
 
 def web_problems(lab: LabTopology) -> list[str]:
     """Return a message for each site whose health check fails through the load balancer."""
     address = lab.first(ContainerRole.BALANCER).address
-    failures = []
+    http_port = routing_config.INGRESS_SERVICES[0].listen
+
+    problems = []
     for site in SITES:
         host = site.host(lab.zone)
-        connection = http.client.HTTPConnection(
-            address, routing_config.INGRESS_SERVICES[0].listen, timeout=_HTTP_TIMEOUT_SECONDS
-        )
+        connection = http.client.HTTPConnection(address, http_port, timeout=_HTTP_TIMEOUT_SECONDS)
+
         try:
             connection.request("GET", "/health", headers={"Host": host})
             response = connection.getresponse()
             if response.status != http.client.OK:
-                failures.append(f"http://{host}/health returned {response.status}")
+                problems.append(f"http://{host}/health returned {response.status}")
         except (OSError, http.client.HTTPException) as error:
-            failures.append(f"http://{host}/health: {error!r}")
+            problems.append(f"http://{host}/health: {error!r}")
         finally:
             connection.close()
-    return failures
 
-
-def workload_status(engine: DockerClient, lab: LabTopology) -> dict[str, Any] | None:
-    """Return the workload section of ``drkit lab status``, or None if no workload is found."""
-    for node in lab.by_role(ContainerRole.SERVER):
-        server = containers.find_container(engine, node.name)
-        if server is None or server.status != containers.RUNNING:
-            continue
-        arguments = ("get", "namespace", SITES[0].name, "-o", "name", "--ignore-not-found", "--request-timeout=5s")
-        code, output = docker_engine.exec_in(server, "k3s", "kubectl", *arguments)
-        if code != 0:
-            continue
-        if not output.strip():
-            return None
-        failures = [*cluster_problems(server), *web_problems(lab)]
-        sites = {site.name: f"http://{site.host(lab.zone)}/" for site in SITES}
-        return {"healthy": not failures, "problems": failures, "sites": sites}
-    return None
+    return problems
 
 
 def object_problems(items: Iterable[Object], now: datetime) -> list[str]:
     """Return what is missing or unhealthy, given all objects of ``KINDS``. Drills use the same criteria."""
-    by_key = {(fields.text(item, "kind"), fields.namespace(item), fields.name(item)): item for item in items}
-    operators = [key for key in by_key if key[:2] == ("Deployment", OPERATOR_NAMESPACE)]
-    ingress = TRAEFIK_INGRESS if TRAEFIK_INGRESS in by_key else STAND_IN_INGRESS
-    expected = [
-        *(("Deployment", *names) for names in DEPLOYMENTS),
-        *operators,
-        ingress,
-        ("Cluster", "postgres", "main-db"),
-    ]
-    messages = [] if operators else ["the PostgreSQL operator is missing"]
-    messages += [f"{key[0]} {key[1]}/{key[2]} is missing" for key in expected if key not in by_key]
-    if ingress in by_key and not fields.integer(by_key[ingress], "status", "desiredNumberScheduled"):
-        messages.append("the ingress is not scheduled on any node yet")
-    views = {view.resource.kind: view for view in cluster_health.HEALTH_VIEWS}
-    present = ClusterView().with_objects(views[key[0]].of(by_key[key]) for key in expected if key in by_key)
-    return [*messages, *(problem.message for problem in cluster_health.find_problems(present, now))]
+    objects = {_object_key(item): item for item in items}
+
+    # The real operator and its stand-in have different names, so any Deployment in their namespace counts.
+    operators = [key for key in objects if key.kind == "Deployment" and key.namespace == OPERATOR_NAMESPACE]
+    ingress = _TRAEFIK_INGRESS if _TRAEFIK_INGRESS in objects else _STAND_IN_INGRESS
+    expected = [*_DEPLOYMENTS, *operators, ingress, _DATABASE_CLUSTER]
+
+    problems = []
+    if not operators:
+        problems.append("the PostgreSQL operator is missing")
+
+    for key in expected:
+        if key not in objects:
+            problems.append(f"{key.kind} {key.namespace}/{key.name} is missing")
+
+    # A DaemonSet that is scheduled nowhere has all its desired pods, and would count as healthy.
+    if ingress in objects and not fields.integer(objects[ingress], "status", "desiredNumberScheduled"):
+        problems.append("the ingress is not scheduled on any node yet")
+
+    view_by_kind = {view.resource.kind: view for view in cluster_health.HEALTH_VIEWS}
+    views = [view_by_kind[key.kind].of(objects[key]) for key in expected if key in objects]
+    cluster = ClusterView().with_objects(views)
+    problems.extend(problem.message for problem in cluster_health.find_problems(cluster, now))
+
+    return problems
+
+
+def _object_key(item: Object) -> _ObjectKey:
+    return _ObjectKey(kind=fields.text(item, "kind"), namespace=fields.namespace(item), name=fields.name(item))
