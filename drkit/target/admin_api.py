@@ -1,4 +1,8 @@
-"""Admin access to the target's API. The credentials are read over SSH and stay in memory."""
+"""Admin access to the target's API. The credentials are read over SSH and stay in memory.
+
+The steps of a restore call ``admin_api``. If the target is a running cluster, the first call also acquires its *lease*:
+a Kubernetes Lease that keeps drills and other restores away until this attempt ends.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +68,7 @@ class _ApiRoute(NamedTuple):
 
 
 def admin_api(call: StepCall) -> HttpApi:
-    """Return the client for the target's API; see ``AdminApi.api``."""
+    """Return the shared client for the target's API. The first call may wait for the lease; see ``AdminApi.api``."""
     return call.context.shared(AdminApi).api(call)
 
 
@@ -172,7 +176,8 @@ class AdminApi:
 def uses_kubeconfig(target: Target) -> bool:
     """Return whether only ``cluster.kubeconfig`` reaches a target.
 
-    That kubeconfig is the last resort, because it may be read-only.
+    That is the case for the target ``here``, the cluster that is backed up, if no k3s server is configured. Otherwise
+    the admin kubeconfig of a k3s server is preferred, because ``cluster.kubeconfig`` may be read-only.
     """
     return isinstance(target, LiveTarget) and target.has_cluster and not target.servers
 

@@ -1,4 +1,7 @@
-"""SSH access to a node of the target by its name in Kubernetes, whether this restore has built the cluster or not."""
+"""SSH access to a node of the target by its name in Kubernetes, whether this restore has built the cluster or not.
+
+The steps that restore volumes and images use this to work on the node that gets the data.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ def connect_target_node(node_name: str, call: StepCall, stack: ExitStack) -> Nod
     from the configuration, or from the API server.
     """
     machines = call.context.shared(TargetMachines)
-    if machines.planned:
+    if machines.planned:  # only a rebuild plans machines
         for machine_name, name_in_cluster in machines.node_names().items():
             if name_in_cluster == node_name:
                 return machines.node(machine_name)
@@ -35,7 +38,7 @@ def connect_target_node(node_name: str, call: StepCall, stack: ExitStack) -> Nod
         return None
 
     node = connect_node(node_name, addresses[node_name], machines.ssh)
-    if isinstance(node, SshNode):
+    if isinstance(node, SshNode):  # otherwise the node is this machine, and there is nothing to close
         stack.callback(node.close)
     return node
 

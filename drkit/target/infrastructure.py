@@ -1,4 +1,9 @@
-"""The provider of a restore's target, and the resources that should exist there."""
+"""The provider of a restore's target, and the resources that should exist there.
+
+A *provider* supplies the machines of a rebuild: ``hetzner`` creates them, and ``ssh`` uses existing ones. The *desired
+resources* are the machines and what surrounds them, such as networks and firewalls. They are modeled on the *topology*,
+the backup's record of the old cluster.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +44,7 @@ class Infrastructure:
         self.provider = factory.create_provider(context.config, context.plan.target, context.reporter)
 
     def ensure_machine(self, machine: str) -> ProvisionedMachine:
-        """Create or adopt the machine that has this name in the plan."""
+        """Return the machine that has this name in the plan. The provider creates it unless it exists."""
         name_at_provider = next(server.name for server in self.desired.servers if server.node_name == machine)
         return self.provider.ensure_machine(self.desired, name_at_provider)
 
@@ -99,7 +104,8 @@ def resources_for_plan(
         replaced_nodes={machine.name: machine.old_node for machine in plan.all_machines},
     )
 
-    # A backup without access to the API has no list of PersistentVolumes, and its datastore may use any volume.
+    # So far, desired.volumes are all old volumes at the provider. Keep only those that the plan attaches again. But a
+    # backup without access to the API has no list of PersistentVolumes, and its datastore may use any of them.
     may_use_any_volume = plan.mode is RestoreMode.ETCD and "volumes" not in topology
     if not may_use_any_volume:
         desired = replace(desired, volumes=tuple(plan.pending.reattached_volumes))

@@ -1,4 +1,8 @@
-"""Looking at the objects of a running cluster, where a namespace may be in the middle of its deletion."""
+"""Looking at the objects of a running cluster, where a namespace may be in the middle of its deletion.
+
+The user may run ``drkit undo`` right after ``kubectl delete namespace``, while some of the objects still exist. So
+``LiveObjects`` treats them as missing when the undo lists its changes, and steps call ``wait_for_deletions`` first.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,8 @@ class AlsoDeleted(PreflightFailed):
     """A source cannot be restored, because an object that it needs was deleted too.
 
     Attributes:
-        selector: selects that object. An undo adds it to what the user has named.
+        selector: the argument of ``drkit undo`` for that object. An undo of one complete source catches the error,
+            and plans again with that object added.
     """
 
     def __init__(self, what: str, selector: str, source: str) -> None:

@@ -3,6 +3,9 @@
 A machine can have two names. The plan identifies it by its configured name, such as ``k3s-w1``. If that name is still
 taken, the provider gives it another one, such as ``k3s-w1-r3fa9c2``, which is also its node name in the new cluster.
 The result of the machine's ``server`` step holds that name, its addresses and its host keys.
+
+Every machine has such a step, which provisions it, even if it becomes an agent. A *lazy* connection logs in only when
+it is first used.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The namespaces of a rehearsal inside a live cluster, which are deleted when it ends."""
+"""The namespaces of a rehearsal inside a live cluster, which are deleted when it ends.
+
+A rehearsal restores a namespace under a new name, beside the original. Two labels record its owner and its expiry in
+the cluster itself, so any drkit process can delete it later. Nothing here deletes a namespace without the owner label.
+"""
 
 from __future__ import annotations
 

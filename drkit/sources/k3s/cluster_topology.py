@@ -1,6 +1,6 @@
 """Source ``topology``: the nodes and the infrastructure around them, as one JSON document.
 
-A restore models the new machines on it. ``drkit.cluster.topology`` declares the format.
+A backup collects it, and a restore models the new machines on it. ``drkit.cluster.topology`` declares the format.
 """
 
 from __future__ import annotations
@@ -51,6 +51,8 @@ class TopologySource:
     """The topology as reported by the cluster's API, its machines and the Hetzner Cloud API, where available.
 
     Attributes:
+        kube: None if the backup has no access to the API server. The topology then lists no nodes.
+        machines: the nodes and the members of an external etcd. A script on each reports facts such as its interfaces.
         project: reads the cluster's Hetzner project. None without a token.
         etcd_addresses: the addresses of an external etcd's members. They identify the Hetzner server of a member that
             is down, which has no Node object to take an address from.
@@ -115,7 +117,10 @@ class TopologySource:
         return [cast("RecordedVolume", asdict(volume)) for volume in find_network_volumes(volumes, claims)]
 
     def _autoscaler(self) -> RecordedAutoscaler:
-        """Return an empty record if the cluster has no autoscaled pools."""
+        """Return the autoscaled pools, and the nodes that have volumes. Empty if the cluster has no such pools.
+
+        A restore leaves the nodes of these pools to the autoscaler, except those that have volumes.
+        """
         if self.kube is None:
             return {}
 
@@ -173,7 +178,11 @@ def topology_details(topology: ClusterTopology) -> TopologyDetails:
 
 
 def count_stored_resources(vault: Vault, source: SourceEntry) -> dict[str, int]:
-    """Read a topology, and return its resources by type. Raise ``VerificationFailed`` if it is damaged."""
+    """Read a stored topology, and return counts such as ``{"nodes": 3, "hosts": 3, "hetzner servers": 3}``.
+
+    Raises:
+        VerificationFailed: the archive is damaged.
+    """
     blocks: list[bytes] = []
     stream_archive(vault, source, blocks.append)
 

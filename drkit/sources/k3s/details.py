@@ -1,4 +1,8 @@
-"""What a recovery point records about k3s: its datastore, the files of its nodes, and its topology."""
+"""What a recovery point records about k3s: its datastore, the files of its nodes, and its topology.
+
+A backup stores these *details* in the point's descriptor, so that plans and listings need not open the archive.
+Verification compares the archive with them. ``shown`` lists the fields that may leave the vault unencrypted.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +14,7 @@ from drkit.interfaces.source import Details
 from drkit.sources.postgres.details import DumpDetails
 
 ETCD_HOST = "etcd-host"
+"""The kind of the sources that have ``EtcdMachineDetails``."""
 
 
 class DatastoreDetails(DumpDetails):
@@ -23,13 +28,18 @@ class DatastoreDetails(DumpDetails):
     k3s: str = ""
     """The version of k3s on ``server``."""
 
-    # The fingerprint, explained in EtcdFingerprint and SqliteFingerprint. Each type of datastore sets only some fields.
+    # The fingerprint. A field that the type of datastore does not set keeps its default.
     bootstrap: list[str] = []
+    """The keys under which k3s stores its CAs, each named after a hash of the token that decrypts it."""
     revision: int = 0
     keys: int = 0
+    """etcd only: the number of keys at ``revision``."""
     rows: int = 0
+    """SQLite only: the number of rows, each of which is one revision of a key."""
     hash: str = ""
+    """etcd only: the hash that ``etcdutl snapshot status`` prints."""
     size: int = 0
+    """etcd only: the bytes of the database, without the ``sha256`` that follows it in a snapshot."""
     sha256: str = ""
 
 
@@ -70,4 +80,4 @@ class TopologyDetails(Details):
     shown = ("counts",)
 
     counts: dict[str, int] = {}
-    """The number of resources by type."""
+    """The number of resources by type, such as ``{"nodes": 3, "hosts": 3, "hetzner servers": 3}``."""

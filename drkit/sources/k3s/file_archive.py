@@ -8,6 +8,8 @@ bytes in every backup. The fingerprint is a *listing* of the archive, by path wi
         "etc/rancher/k3s/config.yaml": {"mode": "0600", "sha256": "9f86d081…"},
         "etc/rancher/k3s/current": {"link": "config.yaml"},
     }
+
+A backup calls ``archive_command`` and ``repack``, a verification ``list_archive``, and a restore ``read_node_files``.
 """
 
 from __future__ import annotations
@@ -84,7 +86,8 @@ def repack(
 ) -> dict[str, Any]:
     """Rewrite an archive with only names, modes, owners and contents.
 
-    ``extra_files`` are added unless the archive has them. They replace symbolic links on their paths.
+    ``extra_files`` are added unless the archive has them. They replace symbolic links on their paths: for the extra
+    file ``etc/certs/ca.crt``, a link at that path or at ``etc/certs`` is left out.
 
     Returns:
         The listing of the new archive.
@@ -181,7 +184,7 @@ class NodeFile:
 def read_node_files(archive: TarInput) -> dict[str, NodeFile]:
     """Read a ``server-files`` archive to its end and return the regular files by absolute path.
 
-    Large files other than manifests are skipped.
+    Files over ``MAX_FILE_BYTES`` (4 MiB) are skipped, except for the manifests that k3s deploys.
 
     Raises:
         VerificationFailed: the archive is corrupt, or a manifest exceeds 64 MiB.

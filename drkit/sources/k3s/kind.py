@@ -1,4 +1,8 @@
-"""The kinds ``datastore``, ``server-files``, ``etcd-host`` and ``topology``: what is needed to rebuild k3s."""
+"""The kinds ``datastore``, ``server-files``, ``etcd-host`` and ``topology``: what is needed to rebuild k3s.
+
+Backup, verification and restore reach these sources through the methods of ``SourceKind``. Every command imports this
+module, so the methods import the working code only when they are called.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,8 @@ if TYPE_CHECKING:
 class Datastore(SourceKind[DatastoreDetails]):
     """A snapshot of etcd or SQLite, or a dump of PostgreSQL.
 
-    A dump has the same details as that of any other database, so ``Databases`` verifies and describes it.
+    ``DatastoreDetails`` extends the details of a dump, so ``Databases`` describes and compares every datastore. It also
+    verifies one in PostgreSQL.
     """
 
     name = "datastore"
@@ -44,6 +49,7 @@ class Datastore(SourceKind[DatastoreDetails]):
 
         from drkit.sources.k3s.datastore.source import DatastoreSource
 
+        # The label only names temporary files on the k3s server. It need not be the id of this backup's point.
         label = archive_names.new_point_id(SystemClock().now())
         source = DatastoreSource(
             call.servers,
@@ -117,6 +123,7 @@ class ServerFiles(_MachineFiles):
     """The configuration, tokens and certificates of k3s on each node."""
 
     name = "server-files"
+    # Nodes may leave without a warning. But if the source "manifests" failed, the backup could not list the nodes.
     traits = SourceTraits(removable=True, comes_and_goes=True, listed_through=("manifests",))
     read_in_parallel = True
 
@@ -134,7 +141,7 @@ class ServerFiles(_MachineFiles):
         for node in call.nodes:
             if node in call.servers:
                 sources.append(ServerFilesSource(node, extra, vaults=vaults))
-            else:  # a worker may leave the cluster during the backup
+            else:  # an agent may leave the cluster during the backup, and is then no failure
                 sources.append(ServerFilesSource(node, vaults=vaults, departures=departures))
 
         return sources
@@ -151,6 +158,7 @@ class EtcdMachines(_MachineFiles):
 
     name = ETCD_HOST
     details = EtcdMachineDetails
+    # A backup that has the datastore has also looked for the members, so one that it does not list was removed.
     traits = SourceTraits(removable=True, comes_and_goes=True, listed_with=("datastore",))
 
     def discover(self, call: DiscoveryCall) -> Sequence[Source]:

@@ -1,8 +1,10 @@
 """Find the files that the settings of k3s, its components, containerd and its systemd unit refer to.
 
-Backup and restore share these rules. Any absolute path in a k3s setting counts, which also covers settings that drkit
-does not know. Configuration files are searched for further paths. Only configuration directories are read, because
-other directories hold data.
+For example, ``kube-apiserver-arg: audit-policy-file=/etc/audit.yaml`` needs that file. A backup asks which files to
+fetch from a node, and a restore asks which to write to the new one. Nothing here reads a disk.
+
+Any absolute path in a k3s setting counts, which also covers settings that drkit does not know. Configuration files are
+searched for further paths. Only configuration directories are read, because other directories hold data.
 """
 
 from __future__ import annotations
@@ -112,6 +114,10 @@ class ReferencedFiles:
 def find_referenced_files(files: Mapping[str, bytes], unit: str) -> ReferencedFiles:
     """Return what the settings of a service refer to, following references through the given files.
 
+    Args:
+        files: the content of the node's files that are known so far, by absolute path.
+        unit: ``k3s`` or ``k3s-agent``.
+
     Raises:
         SourceFailed: a unit or a k3s configuration file is invalid.
     """
@@ -194,6 +200,7 @@ def _default_references(settings: k3s.K3sSettings) -> list[FileReference]:
         ("seccomp", "/var/lib/kubelet/seccomp/*/*"),
     )
 
+    # Each name chooses the rules for its path: "config-dir" is read as a directory, and searched for further paths.
     return [FileReference(setting=setting, path=path) for setting, path in defaults]
 
 

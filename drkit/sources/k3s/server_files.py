@@ -33,6 +33,7 @@ from drkit.vault.points.archive_reader import open_checked
 from drkit.vault.points.descriptor import SourceEntry
 
 _UNITS = (k3s.SERVER_UNIT, k3s.AGENT_UNIT)
+"""Both are looked for on every node, whatever its role."""
 _TIMEOUT_SECONDS = 60.0
 _MAX_REFERENCE_DEPTH = 10
 _PERMISSION_BITS = 0o777
@@ -62,7 +63,7 @@ class NodeDepartures:
         return node_pools.autoscaled_pools(node_pools.find_autoscalers(self._api))
 
     def describe(self, name: str) -> str:
-        """Return why an agent that cannot be read is not needed; empty if it is, or if the API does not tell."""
+        """Return why the backup can do without an agent. Empty if it needs the agent, or if the API request fails."""
         try:
             if node_pools.is_autoscaled(name, self._pools):
                 return "the autoscaler replaces the node"
@@ -83,6 +84,7 @@ class ServerFilesSource:
     vaults: Sequence[str] = ("cluster",)
     file_name: str = "server-files.tar"
     departures: NodeDepartures | None = None
+    """None for a k3s server, or without access to the API. A failure to read the node then always counts."""
 
     @property
     def name(self) -> str:
@@ -113,6 +115,7 @@ class ServerFilesSource:
 
             return details.document()
 
+        # repack runs in a thread, between the node's tar and the stream. What it returns becomes the source's details.
         with filter_output(self.node.open(command), lambda _: repack) as stream:
             yield stream
 
@@ -120,7 +123,7 @@ class ServerFilesSource:
         config = _K3sConfigFiles(self.node)
         try:
             config.read()
-        except NodeUnreachable:
+        except NodeUnreachable:  # a subclass of SourceFailed, which must keep its class and its hint
             raise
         except (DeadlineExceeded, SourceFailed) as error:
             raise SourceFailed(f"{self.node.name}: cannot read the configuration of k3s: {error}") from error
@@ -220,7 +223,7 @@ class _K3sConfigFiles:
 
 
 def read_stored_token(vault: Vault, entry: SourceEntry) -> str:
-    """Return the cluster's token from the backup of a node, or an empty string."""
+    """Return the cluster's token from the backup of a node, for the escrow bundle. Empty if the node had none."""
     with open_checked(vault, entry) as reader:
         files = {path: file.content for path, file in file_archive.read_node_files(reader).items()}
 

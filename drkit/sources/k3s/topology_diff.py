@@ -1,4 +1,9 @@
-"""The differences between two topologies, by resource and field."""
+"""The differences between two topologies, by resource and field.
+
+A topology is the JSON document in which a backup records the nodes and Hetzner's resources. This code runs when the
+user compares two recovery points. A *resource* is an entry of an outermost list, such as ``nodes[k3s-w1]``. One that
+was added or removed is a single difference, and any other has one difference for each changed field.
+"""
 
 from __future__ import annotations
 
@@ -35,6 +40,7 @@ def diff_topology(old: SourceEntry, new: SourceEntry, vaults: Mapping[str, Vault
 
 def _hide_annotation(change: PointDifference) -> PointDifference:
     """Hide the one free-form part of a topology. k3s copies its arguments and environment into annotations."""
+    # An item is a resource and a field, such as "nodes[k3s-w1] annotations.k3s.io/node-args".
     if " annotations." not in change.item:
         return change
 

@@ -1,5 +1,8 @@
 """A streaming reader for bbolt databases that keeps only a few pages in memory.
 
+``etcd_snapshot`` uses it to check a snapshot on its way into or out of the vault. etcd's own tools would need the
+snapshot as an unencrypted file.
+
 bbolt is the storage engine of etcd. Its file is a sequence of pages of equal size:
 
 - The first two are *meta* pages. The newer valid one names the root page and the number of pages.
@@ -155,7 +158,7 @@ class BboltReader:
         self._root = 0
 
         # Indexed by page number, in arrays to save memory. Checksum, size and element count are set for leaves only.
-        self._kinds = bytearray()
+        self._kinds = bytearray()  # _BRANCH, _LEAF, or 0 for any other page
         self._checksums = array("I")
         self._sizes = array("Q")
         self._counts = array("I")
@@ -286,7 +289,10 @@ class BboltReader:
         return leaf
 
     def _record_inline_bucket(self, page: bytes) -> int:
-        """Record a bucket that is embedded in its parent's value, and return its synthetic page number."""
+        """Record a bucket that is embedded in its parent's value, and return its synthetic page number.
+
+        An invalid bucket gets a number but no record. That is an error only if ``buckets`` reaches it.
+        """
         self._last_inline_number -= 1
         number = self._last_inline_number
 

@@ -5,6 +5,13 @@ the header is one line with the size in bytes. For SQLite, the results of ``SQLI
 
 A script that is killed leaves its snapshot behind. So each one holds a shared lock on the database directory while it
 runs. A script that can get the lock exclusively knows that no other is running, and removes what they have left.
+
+Each ``snapshot_*`` function has two stages. ``prepare`` reads the header before the stream is handed out, so after a
+failure there the caller can still try another k3s server. ``transfer`` then runs in a thread, and returns the
+fingerprint for the recovery point.
+
+k3s keeps its CAs in the datastore as *bootstrap* data, encrypted with the cluster's token, under a key that is named
+after the token's hash. A snapshot without the key for the k3s server's token could not be restored, and is refused.
 """
 
 from __future__ import annotations
@@ -104,6 +111,7 @@ cat -- "$file"
 
 _MAX_HEADER_LINE_BYTES = 64 * 1024
 
+# After "set", $5 is the free space in KiB, and size / 512 is twice the size of the file in KiB.
 REQUIRE_SPACE = """
 require_space() {
     if ! [ -f "$1" ]; then return; fi
@@ -130,7 +138,10 @@ SQLITE_QUERIES = (
         " (select name, max(id), deleted from kine where name glob '/bootstrap/*' group by name) where deleted = 0"
     ),
 )
-"""The fingerprint queries, one output line each. Each row is a revision (github.com/k3s-io/kine, pkg/drivers)."""
+"""The fingerprint queries, one output line each.
+
+k3s uses SQLite through kine, which emulates etcd with one row for each revision (github.com/k3s-io/kine, pkg/drivers).
+"""
 
 _SQLITE_BACKUP_PROGRAM = """
 import sqlite3, sys
@@ -181,7 +192,8 @@ cat -- "$copy"
 def is_busy(message: str) -> bool:
     """Return whether a snapshot may have failed only because k3s was taking another one.
 
-    k3s answers with an error ID and logs the reason (pkg/util/apierrors.go). An ID whose reason is unknown counts.
+    k3s answers only "etcd-snapshot error ID 123", and logs "error ID 123: REASON" (pkg/util/apierrors.go). The script
+    adds that line to the message if it finds it. Without the line the reason is unknown, so k3s may have been busy.
     """
     if BUSY in message:
         return True

@@ -1,5 +1,7 @@
 """The fingerprint of an etcd snapshot, computed in one pass.
 
+A backup records it while the snapshot streams to the vault, and a verification computes it again to compare.
+
 A snapshot is a bbolt database followed by its SHA-256. Revision, key count and hash equal those of ``etcdutl snapshot
 status`` in etcd 3.6 (etcdutl/snapshot/v3_snapshot.go, Status).
 

@@ -4,6 +4,11 @@ Both use the client certificate of k3s, whose key stays in memory. The etcd snap
 (``etcdserverpb.Maintenance/Snapshot``; Documentation/dev-guide/api_grpc_gateway.md), so the node needs no tools.
 
 k3s uses PostgreSQL through kine, which emulates etcd with one table, ``kine``. That database is dumped like any other.
+
+A *bootstrap key* is the entry with the cluster's CAs, named after a hash of the token that decrypts it. A backup fails
+without the one for the k3s server's token, because it could not be restored.
+
+A restore reaches the new datastore through the same tunnels: ``require_healthy_etcd`` and ``tunnel_to_postgresql``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Source ``datastore``: a snapshot of the k3s datastore, from the first k3s server that can provide it."""
+"""Source ``datastore``: a snapshot of the k3s datastore, from the first k3s server that can provide it.
+
+The datastore holds all Kubernetes objects. A backup detects its type on the k3s server: embedded etcd, SQLite, an
+external etcd or PostgreSQL. The next server is tried only if the snapshot does not start, not if it fails midway.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +57,7 @@ class K3sServerFailures:
 
     @property
     def retry_seconds(self) -> float:
-        """How long to keep retrying: leader elections and concurrent snapshots are transient."""
+        """How long after the first try to keep retrying: 0 unless k3s is busy or etcd may be electing a leader."""
         if any(is_busy(message) for message in self.messages):
             return SNAPSHOT_SECONDS
         if any(NOT_HEALTHY in message for message in self.messages):
@@ -103,6 +107,7 @@ class DatastoreSource:
                 lambda: self._try_servers(stack), until=should_stop, seconds=SNAPSHOT_SECONDS, interval=_RETRY_SECONDS
             )
             if isinstance(result, K3sServerFailures):
+                # A final error is not retried. After the wait above, a retry would only repeat that wait.
                 has_waited = result.retry_seconds > 0
                 raise SourceFailed(
                     "\n".join(result.messages),
@@ -121,7 +126,7 @@ class DatastoreSource:
         for server in self.servers:
             try:
                 return stack.enter_context(self._open_on(server))
-            except (SourceFailed, DeadlineExceeded) as error:
+            except (SourceFailed, DeadlineExceeded) as error:  # SourceFailed includes an unreachable node
                 messages.append(_format_failure(server.name, error))
                 if isinstance(error, SourceFailed) and not error.final:
                     retryable.append(error)
@@ -180,6 +185,7 @@ def fingerprint_datastore(datastore: DatastoreType, reader: DatabaseInput) -> di
     else:
         fingerprint = asdict(fingerprint_snapshot(reader))
 
+    # The vault's reader verifies the archive's checksum only at its end.
     while reader.read(_BLOCK_BYTES):
         pass
 

@@ -1,4 +1,8 @@
-"""The CA of a restored etcd, and the certificates of its members and clients."""
+"""The CA of a restored etcd, and the certificates of its members and clients.
+
+A restore that sets up an external etcd on new machines issues these. The old certificates are not backed up: they name
+the old addresses, and the key of their CA is rarely on the machine.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +64,10 @@ class EtcdAuthority:
         return _key_pem(key) + certificate.public_bytes(_PEM)
 
     def issue(self, name: str, addresses: Iterable[str] = ()) -> KeyPair:
-        """Return the certificate of a client or, with IP addresses, of a member. A member is a client of its peers."""
+        """Return a new key and its certificate: for a client or, with IP addresses, for a member.
+
+        A member's certificate is valid for both sides of a connection, because members connect to each other.
+        """
         key = ec.generate_private_key(ec.SECP256R1())
         builder = _builder(subject=_subject(name), issuer=self._certificate.subject, key=key)
 

@@ -1,5 +1,7 @@
 """The files of a restored etcd and of its clients.
 
+A restore needs them if the old cluster's datastore was an external etcd. The clients are the k3s servers.
+
 The restored etcd gets a new CA. Its members and clients must all present a certificate from that CA.
 """
 
@@ -93,7 +95,7 @@ class RestoredEtcd:
         }
 
     def identity(self, member: str) -> dict[str, str]:
-        """Return the options that etcd and the restore of its snapshot must agree on."""
+        """Return the options that must be the same for ``etcdutl snapshot restore`` and for etcd itself."""
         peers = {name: _url(address, _PEER_PORT) for name, address in self.addresses.items()}
         return {
             "name": member,
@@ -103,7 +105,11 @@ class RestoredEtcd:
         }
 
     def member_files(self, member: str, tuning: Mapping[str, str]) -> dict[str, NodeFile]:
-        """Return the unit, the options and the certificates of a member."""
+        """Return the unit, the options and the certificates of a member by path. Each call issues a new key.
+
+        Args:
+            tuning: options from the old member, such as ``{"election-timeout": "2500"}``.
+        """
         key_pair = self.authority.issue("etcd", (self.addresses[member], _LOOPBACK))
 
         options = {**tuning, **self.identity(member), **self._connection_options(member)}

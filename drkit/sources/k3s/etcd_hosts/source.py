@@ -1,6 +1,7 @@
 """Source ``etcd-host``: the programs, tuning and WireGuard configuration of one member of an external etcd.
 
-Its certificates are left out. They name the old addresses, and the key of their CA is rarely on the machine.
+With these, a restore sets up the same etcd on a new machine without a download. etcd's data is the source
+``datastore``. Certificates are left out: they name the old addresses, and the key of their CA is rarely on the machine.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ _TUNING = (
     "metrics",
     "log-level",
 )
-"""The options that suit any machine. See etcd.io/docs/v3.5/op-guide/configuration."""
+"""The options that a restore keeps, as they name no address or path. See etcd.io/docs/v3.5/op-guide/configuration."""
 _CLIENT_URLS = "advertise-client-urls"
 _COMMAND_SECONDS = 60.0
 
@@ -81,6 +82,7 @@ class EtcdMachineSource:
         def repack(incoming: PipeReader, write: Write) -> dict[str, Any]:
             return details.replace(files=file_archive.repack(incoming, write)).document()
 
+        # details.server and details.tool are the paths of the programs etcd and etcdutl.
         command = file_archive.archive_command([k3s.WIREGUARD_PATTERN], [details.server, details.tool])
         with filter_output(self.node.open(command), lambda _: repack) as stream:
             yield stream
@@ -127,6 +129,9 @@ def _decode_proc_file(encoded: str) -> list[str]:
 
 def parse_etcd_options(argv: Sequence[str], environment: Mapping[str, str], config: str | None) -> dict[str, str]:
     """Return the tuning and the client URLs. With a configuration file, etcd ignores its flags and variables.
+
+    Args:
+        config: the text of that file, or None if etcd runs without one.
 
     Raises:
         SourceFailed: the file is not YAML.

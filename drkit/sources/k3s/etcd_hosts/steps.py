@@ -1,6 +1,7 @@
 """Restoring an external etcd: choose its machines, install it, and restore the snapshot on every member.
 
-See etcd.io/docs/v3.5/op-guide/recovery. A member may share its machine with k3s.
+These steps run in a rebuild from the datastore, before k3s starts: ``InstallEtcd`` on each member, and then one
+``RestoreExternalEtcd``. A member may share its machine with k3s. See etcd.io/docs/v3.5/op-guide/recovery.
 
 A *stamp* file on each member lets an interrupted restore resume. If it exists, the etcd data on that machine is drkit's
 own and may be replaced. It is empty until the snapshot is restored there, and then identifies restore and snapshot.
@@ -76,6 +77,7 @@ def choose_etcd_members(draft: PlanDraft) -> list[PlannedMachine]:
 
     Raises:
         ConfigurationError: the target has no such machines, and its provider cannot create them.
+        PreflightFailed: the provider creates the machines, and the backup has no etcd to install on them.
     """
     old_members = [source.name.removeprefix(f"{ETCD_HOST}/") for source in draft.of_kind(ETCD_HOST)]
     names = _choose_member_names(draft, old_members)
@@ -104,7 +106,10 @@ def choose_etcd_members(draft: PlanDraft) -> list[PlannedMachine]:
 
 
 def _choose_member_names(draft: PlanDraft, old_members: Sequence[str]) -> list[str]:
-    """Return no names if the target lists none, and some old member would be left without a machine."""
+    """Return the members that the target lists, or else one machine for each old member.
+
+    The result is empty if an old member has no successor among the nodes, and the provider cannot create one.
+    """
     if draft.target.etcd:
         return [member.name if isinstance(member, Server) else member for member in draft.target.etcd]
 
@@ -126,7 +131,10 @@ def choose_etcd_source(draft: PlanDraft, member: PlannedMachine) -> str:
 
 
 class InstallEtcd(MachineStep):
-    """Installs the backed-up programs of an old member, so that no download is needed and the version is the same."""
+    """Installs the backed-up programs of an old member, so that no download is needed and the version is the same.
+
+    ``source`` is empty if no member was backed up. The machine must then have etcd already.
+    """
 
     action = "etcd"
     title = "install etcd without starting it; fails if the machine has the data of another one"
@@ -254,6 +262,7 @@ def _archive(call: StepCall) -> DatastoreArchive:
 
 
 def _restore_member(call: StepCall, member: InstallEtcd) -> None:
+    """Replace a member's data with the snapshot, and write its configuration. Leave etcd stopped."""
     context = call.context
     node = member.node(call)
     archive = _archive(call)

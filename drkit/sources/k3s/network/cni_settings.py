@@ -1,6 +1,8 @@
 """The old nodes' interface names and addresses in the configuration of Canal, flannel, Calico and Cilium.
 
-Examples are ``canal_iface``, flannel's ``--iface``, ``IP_AUTODETECTION_METHOD`` and ``k8sServiceHost``. They may be in
+When a restore rebuilds the cluster on new machines, it replaces these values with those of the new nodes.
+
+They are in settings such as ``canal_iface``, ``--iface``, ``IP_AUTODETECTION_METHOD`` and ``k8sServiceHost``: in
 an object, in the values of a chart, or in a file in ``server/manifests`` that k3s applies again.
 """
 
@@ -23,6 +25,7 @@ _LIST_PATHS = {
     "HelmChartConfig": "/apis/helm.cattle.io/v1/namespaces/{}/helmchartconfigs",
 }
 _INSTALLATIONS = "/apis/operator.tigera.io/v1/installations"
+"""The resources that configure Calico's operator, Tigera."""
 _REWRITTEN_BY = "drkit.dev/network-restore"
 """The annotation with the id of the restore that has rewritten an object.
 
@@ -58,7 +61,7 @@ def is_cni_object(obj: Object) -> bool:
 
 
 def cni_patch(obj: Object, replace: Replace, restore_id: str) -> Object:
-    """Return the keys of a network plugin's object that have to change; empty if none."""
+    """Return the merge patch for a network plugin's object. Empty if nothing changes, or this restore has done it."""
     if fields.text(obj, "metadata", "annotations", _REWRITTEN_BY) == restore_id:
         return {}
 
@@ -71,7 +74,7 @@ def cni_patch(obj: Object, replace: Replace, restore_id: str) -> Object:
 
 
 def with_cni_patch(obj: Object, replace: Replace, restore_id: str) -> Object:
-    """Return a network plugin's object for the new nodes."""
+    """Return a backed-up object with ``cni_patch`` merged in, before it is applied. ``obj`` is not changed."""
     patch = cni_patch(obj, replace, restore_id)
     if not patch:
         return obj

@@ -1,5 +1,8 @@
 """The Tailscale login of k3s (``vpn-auth``; pkg/vpn/vpn.go), and whether its key can still work.
 
+A backup records whether a node has a login. A restore logs the new machines in with it, and first asks Tailscale about
+the key, so that it can refuse before it creates any machine.
+
 The setting looks like ``name=tailscale,joinKey=KEY,extraArgs=--advertise-tags=tag:k3s``. The key is either an auth key
 (``tskey-auth-…``), which expires, or the secret of an OAuth client (``tskey-client-…``), which does not.
 
@@ -52,6 +55,7 @@ class TailscaleLogin:
 
     key: str = field(repr=False)
     control_server: str = ""
+    """Empty for Tailscale's own service."""
     extra_arguments: tuple[str, ...] = ()
 
     @property
@@ -69,7 +73,7 @@ class TailscaleLogin:
 def find_login(files: Mapping[str, NodeFile]) -> TailscaleLogin | None:
     """Return the login of a k3s server or agent. None if it has none, or if its configuration is invalid."""
     for unit in (k3s.SERVER_UNIT, k3s.AGENT_UNIT):
-        with suppress(SourceFailed):
+        with suppress(SourceFailed):  # the configuration cannot be parsed
             if login := _parse_login(_read_vpn_auth(files, unit)):
                 return login
 
@@ -103,7 +107,10 @@ def _parse_login(vpn_auth: str) -> TailscaleLogin | None:
 
 
 def agent_files(login: TailscaleLogin) -> dict[str, NodeFile]:
-    """Return a configuration with another node's key. Its name, routes and other arguments stay with that node."""
+    """Return the ``config.yaml`` for a new agent that has no backed-up files, and borrows another node's login.
+
+    It takes the key, the control server and the tags. The name, routes and other arguments stay with the other node.
+    """
     options = {"name": "tailscale", "joinKey": login.key, "controlServerURL": login.control_server}
     if login.tags:
         options["extraArgs"] = f"--advertise-tags={login.tags}"
@@ -113,7 +120,10 @@ def agent_files(login: TailscaleLogin) -> dict[str, NodeFile]:
 
 
 def with_key(vpn_auth: str, key: str) -> str:
-    """Return the value of ``vpn-auth`` with another key. k3s cannot parse the options after an OAuth secret."""
+    """Return the value of ``vpn-auth`` with another key.
+
+    Options after an OAuth secret, such as ``?ephemeral=false``, are dropped, because k3s cannot parse them.
+    """
     return _JOIN_KEY.sub(lambda _: _without_options(key), vpn_auth)
 
 

@@ -1,6 +1,7 @@
 """A mesh that wg-quick(8) has set up between the cluster's machines, rewritten for the machines that replace them.
 
-Keys and the addresses inside the tunnel stay the same. Only the peers' ``Endpoint`` lines change.
+A restore that rebuilds the cluster computes the new files here, and its step ``StartWireguard`` installs them. Keys and
+the addresses inside the tunnel stay the same. Only the peers' ``Endpoint`` lines change.
 
 A new machine connects only to other new machines. WireGuard answers a key at the address from which it last heard it,
 and a new machine has the key of the old one. So a peer outside the restore would switch to the new machine and drop
@@ -34,7 +35,7 @@ class MeshInterface:
     addresses: tuple[str, ...]
     config: str = field(repr=False)
     undialed: tuple[str, ...] = ()
-    """The endpoints of the peers that are not part of the restore."""
+    """The endpoints that were removed from ``config``, because their peers are not part of the restore."""
 
 
 def rewrite_mesh(
@@ -134,7 +135,10 @@ def _rewrite(interface: str, config: str, peers_by_key: Mapping[str, NewNode]) -
 
 
 def _new_endpoint(endpoint: str, peer: NewNode) -> str:
-    """Return the peer's address of the same scope and family. A host name counts as public."""
+    """Return ``ADDRESS:PORT`` with the old port and one of the peer's new addresses.
+
+    It prefers the old IP family, and a private address if the old one was private. A host name counts as public.
+    """
     host, _, port = endpoint.rpartition(":")
     host = host.strip("[]")
     family = ip_family(host)

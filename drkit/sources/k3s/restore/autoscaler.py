@@ -1,4 +1,4 @@
-"""Hetzner's cluster autoscaler in a rebuild: it creates its own nodes again, and has to tell them where to join.
+"""Hetzner's cluster autoscaler in a rebuild: which nodes are left to it, and how these join the new cluster.
 
 The autoscaler gives each new machine a cloud-init with the address of a k3s server and the cluster's token. Both may
 have changed, so the restore rewrites them in the autoscaler's variables, ConfigMaps and Secrets. Those texts are
@@ -41,7 +41,7 @@ _GZIP_MAGIC = b"\x1f\x8b"
 _GZIP_WBITS = zlib.MAX_WBITS | 16
 """Makes zlib expect a gzip header."""
 _TRUSTED_NAMESPACE = "kube-system"
-"""The owner of any other namespace can create a Deployment that looks like the autoscaler."""
+"""Only an autoscaler here gets the new token. The owner of any other namespace can create one that looks the same."""
 _MAX_DEPTH = 16
 _MAX_GROWTH = 30.0
 """How much larger a text may get through all its levels of compression together."""
@@ -50,8 +50,9 @@ _MAX_GROWTH = 30.0
 def without_autoscaled(draft: PlanDraft, agents: Sequence[str]) -> list[str]:
     """Return the agents that the restore creates itself.
 
-    The autoscaler stays suspended until the data is loaded. So its nodes are created if they had volumes, and one of
-    them if there would be no agent. In a rehearsal it never runs.
+    Autoscaled nodes are left to the autoscaler, and the plan gets a note on that. But the autoscaler stays suspended
+    until the data is loaded. So the restore creates those that had volumes, and one if there would be no agent at all.
+    In a rehearsal (``isolates_workloads``), or at another provider, it creates all agents.
     """
     if draft.target.provider != HETZNER or draft.policies.isolates_workloads:
         return list(agents)
@@ -76,7 +77,7 @@ def plan_autoscaler(draft: PlanDraft) -> None:
 
 
 class ReaddressAutoscaler(Step):
-    """Runs while the autoscaler is suspended. Otherwise its nodes would take the cluster's token to an old address."""
+    """Rewrites the cloud-init before the autoscaler resumes, or new nodes would send the token to an old address."""
 
     action = "autoscaler"
     title = "give the autoscaler's cloud-init the new server's address"
@@ -95,7 +96,7 @@ class ReaddressAutoscaler(Step):
 def _readdress_and_report(call: StepCall, deployment: DeploymentView) -> None:
     setups = call.context.shared(NodeSetups)
     is_trusted = deployment.namespace == _TRUSTED_NAMESPACE
-    tokens = setups.replaced_tokens()
+    tokens = setups.replaced_tokens()  # empty if the cluster keeps its token
     rewrite = join_rewriter(setups.join_addresses(), tokens if is_trusted else {})
 
     if readdress(admin_api(call), deployment, rewrite, call.context.restore_id):
@@ -163,6 +164,7 @@ def _rewriting_patch(obj: Object, rewrite: Rewrite) -> Object:
             return {}
         return {"spec": {"template": {"spec": {"containers": updated}}}}
 
+    # The values of a Secret are in base64, which rewrite_nested decodes and encodes again.
     changes = {}
     for key, text in fields.strings(obj, "data").items():
         new_text = rewrite_nested(text, rewrite)

@@ -7,6 +7,9 @@ A workload waits for its data in one of two states, which an annotation on the w
   can start it: ``release_workloads`` strikes the restored sources off, and resumes it when none remains.
 
 The ReplicaSet of a Deployment inherits the annotation. drkit only removes it there, and the Deployment does the rest.
+
+A source is *given up* if the restore goes on without it, as after a failed load. Its users are then withheld. An
+``ObjectIdentity`` is a tuple such as ``("Deployment", "shop", "web")``.
 """
 
 from __future__ import annotations
@@ -82,7 +85,7 @@ class ResumeOutcome(NamedTuple):
 
 
 def read_restore_id(api: KubeApi) -> str:
-    """Return the id of the restore that created the cluster, or an empty string."""
+    """Return the id of the restore that created the cluster; empty if no restore has."""
     return fields.text(get_if_exists(api, stale_objects.RESTORE_RECORD_PATH), "data", "restore")
 
 
@@ -136,7 +139,11 @@ def remove_stale_objects(api: KubeApi, request: CleanupRequest) -> CleanupPlan:
 
 
 def _perform_cleanup(api: KubeApi, operations: Iterable[Operation], refused: dict[str, str]) -> None:
-    """Send the operations. If one is refused for a claim, add the reason to ``refused``, and skip the claim's rest."""
+    """Send the operations.
+
+    If one about a claim is refused, add the reason to ``refused``. All operations on a claim have the same description,
+    such as ``PersistentVolumeClaim shop/data``, so the later ones are skipped.
+    """
     for operation in operations:
         if operation.description in refused:
             continue
@@ -170,7 +177,7 @@ def find_withheld(api: KubeApi) -> set[ObjectIdentity]:
 
 
 def find_waiting_for_loads(api: KubeApi, loading: Iterable[DataLocation]) -> set[ObjectIdentity]:
-    """Return the workloads that use the claims of these locations, and those that could start them."""
+    """Return the workloads that use the claims of these locations, and controllers that could start those."""
     claims = {claim for location in loading for claim in location.claims}
     namespaces = {claim.namespace for claim in claims}
     managers = read_manager_accounts(api, namespaces) if namespaces else set()

@@ -1,9 +1,12 @@
 """Editing a node's k3s settings while preserving the rest of its configuration files.
 
+A restore uses this to adapt the backed-up files of an old node to the machine that replaces it.
+
 In order of precedence, k3s reads its command line, its configuration files from last to first, and its environment. A
 list on the command line replaces the one in the files, and ``key+`` in a file appends to a list
 (docs.k3s.io/installation/configuration). drkit moves the command-line flags into a final drop-in file, where they keep
-their precedence. The files then hold all settings, for a cluster reset as well as for a normal start.
+their precedence. The files then hold all settings, for a normal start as well as for the ``cluster-reset`` that
+restores etcd. A *drop-in* is a file in ``config.yaml.d``, and the final one is normally ``zzz-drkit.yaml``.
 """
 
 from __future__ import annotations

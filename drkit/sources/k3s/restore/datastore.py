@@ -1,5 +1,8 @@
 """Restoring the k3s datastore (etcd, SQLite or PostgreSQL) and starting the first k3s server on it.
 
+A rebuild calls one of the ``restore_*`` functions, then ``start_api_only`` to remove the old nodes' objects, and then
+``start_all_components``. Before anything is wiped, ``require_marker`` checks that this restore has claimed the machine.
+
 A restore can be interrupted at any time, so the machine itself records whether its datastore is complete. The record is
 a *stamp*: a file that names the restore and the archive, and is written last. A resumed restore that finds the stamp
 leaves the datastore alone.
@@ -230,7 +233,10 @@ def _reset_files(settings: K3sSettings, token: str) -> dict[str, str]:
 
 
 def restore_sqlite(node: Node, settings: K3sSettings, archive: DatastoreArchive, restore_id: str) -> None:
-    """Upload the SQLite database to the k3s server, unless an earlier attempt has done so."""
+    """Replace the k3s server's datastore with the SQLite database, unless an earlier attempt has done so.
+
+    This stops k3s, and deletes its directories ``tls`` and ``cred``, which k3s restores from the datastore.
+    """
     install_k3s.require_marker(node, restore_id)
     stamp = archive.stamp(restore_id)
     if _is_restored(node, stamp):
@@ -323,6 +329,7 @@ def start_api_only(node: Node, settings: K3sSettings) -> None:
     drop_in = temporary_config_path(settings, "first-start")
     if node.read(drop_in) != _API_ONLY_CONFIG.encode():
         install_k3s.write_private_files(node, {drop_in: _API_ONLY_CONFIG})
+        # A k3s that is already running would not read the new file.
         install_k3s.run_script(node, "systemctl stop k3s")
 
     try:

@@ -1,4 +1,12 @@
-"""Resuming workloads while volumes are still loading. ``workloads_waiting_for_loads`` says which have to wait."""
+"""Resuming workloads while volumes are still loading.
+
+A rebuild suspends the workloads that need restored data. Volumes can take hours, so they load in the background.
+``ResumeReadyWorkloads`` runs once when all other data is restored, and again after each volume. The users of a volume
+that is still loading stay suspended, and so do the controllers that could start them.
+
+A source is *given up* if the restore goes on without it, as after a failed load. Its users stay suspended until a later
+restore loads it.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +19,7 @@ from drkit.target.admin_api import admin_api
 
 
 def plan_early_resume(draft: PlanDraft, claim: Ref, loaded: str) -> None:
-    """Resume the workloads of a claim once it is loaded, and all other workloads without waiting for that.
+    """Add the steps that resume a claim's workloads once it is loaded, and all others without waiting for that.
 
     Args:
         loaded: the id of the step that loads the claim.
@@ -31,7 +39,7 @@ class ResumeReadyWorkloads(Step):
     limit = ConcurrencyLimit("resume", 1)
 
     claim: Ref | None = None
-    """The claim whose load precedes the step."""
+    """The claim whose load precedes the step; None for the step that waits for no volume. It only names the step."""
 
     @property
     def subject(self) -> str:
@@ -46,7 +54,8 @@ class ResumeReadyWorkloads(Step):
         api = admin_api(call)
         context = call.context
 
-        # A load may be given up between these two lines. In this order it then counts as both, and never as neither.
+        # Another thread may give up a load between these two lines. In this order the load is then in both results.
+        # In the other order it would be in neither, and its workloads would start without their data.
         loading = context.loading()
         given_up = context.given_up
 

@@ -5,6 +5,9 @@ A public machine that would inherit no Hetzner firewall is created with *drkit's
 The installer hetzner-k3s can set up a *local firewall* instead: a script on every node, which asks an *IP query server*
 for the addresses to admit. If the old cluster had it, it takes over from drkit's own once it runs on every node. The
 machines of an external etcd keep drkit's.
+
+The order is ``QueryAddresses``, ``StartLocalFirewall`` on each node, and ``UpdateFirewalls``. Without a local firewall,
+only the last runs. If the IP query server fails, the restore goes on without the local firewall, and ends as partial.
 """
 
 from __future__ import annotations
@@ -57,7 +60,8 @@ def plan_firewalls(draft: PlanDraft, file_source: str, marked: Mapping[PlannedMa
     """Add the steps, and return the ids that the configuration of k3s waits for. Only Hetzner has such steps.
 
     Args:
-        file_source: has the first k3s server's files. An agent's files are not trusted with the firewall of others.
+        file_source: the source with the first k3s server's files; empty if there is none. All nodes get the local
+            firewall from there, because an agent's files are not trusted with the firewall of others.
         marked: for each machine, the step after which the restore owns it.
     """
     paths = []
@@ -131,7 +135,7 @@ def _preview_own_firewall(draft: PlanDraft) -> OwnFirewallPlan:
     try:
         return plan_own_firewall(draft.topology, machine_target(draft.target, draft.all_machines), replaced_nodes)
     except ConfigurationError:
-        # The step that creates the machines reports it.
+        # The step that creates the machines reports this error. Until then there is no firewall to warn of.
         return OwnFirewallPlan(nodes=[], ports=[])
 
 
@@ -325,7 +329,10 @@ def _local_firewall_works(call: StepCall) -> bool:
 
 
 class UpdateFirewalls(Step):
-    """Lets the nodes reach each other over their public addresses."""
+    """Lets the nodes reach each other over their public addresses.
+
+    It also takes drkit's own firewall off the nodes if the local firewall runs on them.
+    """
 
     action = "firewalls"
     title = "give firewall rules the addresses of the new servers"

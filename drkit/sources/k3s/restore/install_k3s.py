@@ -2,6 +2,9 @@
 
 Every function is idempotent, and progress is recorded on the machine in ``/etc/drkit``. k3s is only ever started
 through systemd, so it keeps running if drkit is killed.
+
+A restore claims a machine by writing its id into a *marker* file. It cannot claim one on which k3s has run, and steps
+that wipe data require the marker. So a wrong address in the configuration cannot destroy a live node.
 """
 
 from __future__ import annotations
@@ -33,7 +36,7 @@ from drkit.steps.plan_contents import Role
 MARKER_PATH = "/etc/drkit/restore.json"
 """Records which restore owns the machine: ``{"restore": "<id>"}``."""
 NEW_TOKEN_PATH = "/etc/drkit/restore-token"  # noqa: S105 - not a secret
-"""Holds the token of a cluster with a fresh identity."""
+"""Holds the generated token of a cluster that is rebuilt from manifests, and so does not keep the old one."""
 UNITS: Mapping[Role, str] = {"server": k3s.SERVER_UNIT, "agent": k3s.AGENT_UNIT}
 
 _COMMAND_SECONDS = 60.0

@@ -2,6 +2,14 @@
 
 A *writer* is a workload that uses data which the restore replaces. It is suspended with a note of the sources that it
 awaits (see ``cluster_api``), so a repeated command can start it even after drkit was killed.
+
+``drkit undo`` uses ``SuspendDataUsers`` in three ways, in this order:
+
+1. ``list_changes`` shows the user which workloads will stop.
+2. ``stop_writers`` stops them around the save of the live data and the restore, and restarts them whatever happens.
+3. ``run`` is the step in the plan. It also stops the clients of CloudNativePG clusters that have to be recreated.
+
+``ReleaseWorkloads`` runs after the data is loaded, also in a restore that is no undo.
 """
 
 from __future__ import annotations
@@ -50,6 +58,7 @@ class SuspendDataUsers(Step):
 
     @contextmanager
     def stop_writers(self, call: StepCall, sources: Collection[str], *, saved: bool) -> Iterator[None]:
+        """Stop the writers of ``sources`` during the block. ``saved`` is false while the save is still to come."""
         api = admin_api(call)
         unusable = _unusable_data(call.context, missing_clusters=())
         locations = {source: location for source, location in unusable.items() if source in sources}
@@ -75,6 +84,7 @@ class SuspendDataUsers(Step):
         locations = _unusable_data(call.context, missing_clusters=missing)
         _stop(call, _find_writers(api, call.context, locations))
 
+        # Any pod may still mount a volume whose files are replaced, such as one without a workload to suspend.
         claims_with_files: list[Ref] = []
         for source, location in locations.items():
             if source not in pending.dumps:
@@ -93,7 +103,10 @@ class ReleaseWorkloads(Step):
     category = StepCategory.OBJECTS
 
     namespaces: tuple[str, ...] = ()
-    """Limits the step to these namespaces, if any. A restore beside the original gives its workloads no data."""
+    """Limits the step to these namespaces; empty for all.
+
+    Restoring ``shop`` as ``shop-old`` must not start the workloads in ``shop``, which have received no data.
+    """
 
     def run(self, call: StepCall) -> ResumedWorkloads:
         plan = call.context.plan
@@ -135,7 +148,8 @@ def _find_writers(
 ) -> dict[ObjectIdentity, set[str]]:
     """Return the workloads to stop, each with the sources that it has to await.
 
-    A workload that gets a dump has to run until its live data is ``saved``. Then it stops only for its other data.
+    A workload that *gets a dump* has its data dumped and loaded by commands in its own pod, as MySQL does. So it
+    has to run until its live data is ``saved``. After that it awaits only its other sources, never the dump.
     """
     pending = context.plan.pending
     users = cluster_api.find_data_users(api, locations, incomplete=bool(context.plan.namespaces))
@@ -174,10 +188,11 @@ def _stop(call: StepCall, writers: Mapping[ObjectIdentity, set[str]]) -> None:
 
 
 def _restart(call: StepCall, sources: set[str], already_withheld: Collection[ObjectIdentity]) -> None:
-    """Start what ran before, even after an interruption or a failure.
+    """Start the workloads that ``stop_writers`` has stopped, even after an interruption or a failure.
 
     The data is complete in any case, because a source is replaced entirely or not at all.
     """
+    # After a signal, drkit refuses new processes and requests, and exits soon. This cleanup is exempt, and gets time.
     process.allow_spawning()
     try:
         with shutdown.reverting(), process.cleaning_up():

@@ -6,7 +6,10 @@
 3. The other k3s servers join, and then the agents.
 
 ``draft.add`` returns the id of the added step, and takes the ids of the steps that it waits for. Variables such as
-``marked``, ``prepared`` and ``started`` hold these ids.
+``marked``, ``prepared`` and ``started`` hold these ids. A ``datastore`` of None stands for mode ``manifests``.
+
+The planner calls one ``Restorer`` for each kind of source. ``NodeRestorer``, that of ``server-files``, adds all steps.
+The policy ``isolates_workloads`` is that of a rehearsal, and ``swaps_live_data`` is that of an undo.
 """
 
 from __future__ import annotations
@@ -93,7 +96,7 @@ class TopologyRestorer(Restorer):
 
 
 class MachineRestorer(Restorer):
-    """The files of a machine, which only ``NodeRestorer`` plans steps for."""
+    """Extracts the files of a node or of an etcd member. It plans nothing: ``NodeRestorer`` does that for both."""
 
     describes_cluster = True
     needs_rebuild = True
@@ -142,7 +145,8 @@ class NodeRestorer(MachineRestorer):
         loads_into_cluster = bool(loading_phases - {RestorePhase.EXTERNAL_DATA})
         is_beside_original = bool(request.namespaces or request.policies.isolates_workloads or request.new_name)
 
-        # A waiting workload gets its data neither from a restore beside the original, nor from one of single files.
+        # Restored objects (draft.namespaces) may include workloads that wait for the loads. If only data is restored,
+        # existing workloads may be waiting for it. Data under another name, or single files, must not start those.
         if loading_phases and draft.namespaces:
             only_namespaces = tuple(draft.namespaces) if is_beside_original else ()
             draft.add(RestorePhase.RESUME, ReleaseWorkloads(namespaces=only_namespaces))
@@ -208,7 +212,7 @@ def _old_node_names(draft: PlanDraft) -> _OldNodeNames:
 
 
 def _choose_file_source(draft: PlanDraft, machine: PlannedMachine) -> str:
-    """Return the source with the files of the old node, else that of a template, else an empty string."""
+    """Return the source with the files of the old node, or else of a similar node. Empty if there is neither."""
     source = draft.sources.get(f"server-files/{machine.old_node}")
     if not source:
         return _choose_template_source(draft, machine)

@@ -1,4 +1,9 @@
-"""Old nodes, the new nodes that replace them, and the files that a new node inherits."""
+"""Old nodes, the new nodes that replace them, and the files that a new node inherits.
+
+This is the part of a rebuild that decides about the files around the configuration of k3s: tokens, manifests, and the
+files that a setting refers to. ``rewrite_config`` edits the configuration itself, and then calls ``inherited_files``.
+Everything here works on backed-up files in memory, and touches no machine.
+"""
 
 from __future__ import annotations
 
@@ -54,6 +59,7 @@ _PROTECTS_KERNEL = re.compile(rb"""(?m)^[^#\n]*protectKernelDefaults["']?: *true
 """Finds ``protectKernelDefaults: true`` outside comments, in YAML or JSON."""
 
 _K3S_MANAGED_PATHS = ("/server/", "/agent/", "/etc/rancher/", "/systemd/system/")
+"""A file whose path contains one of these belongs to k3s, and is not reported if the restore leaves it out."""
 
 
 @dataclass(frozen=True)
@@ -84,7 +90,7 @@ class RebuildSettings:
         pairs: each old node and its replacement.
         etcd: whether the datastore is embedded etcd.
         endpoint: the new endpoint of an external datastore; empty if unchanged or not applicable.
-        fresh: the cluster gets a fresh identity, so the old tokens and datastore settings are dropped.
+        fresh: the cluster is rebuilt from manifests, so the old tokens and datastore settings are dropped.
         external_etcd: the etcd that replaces the old one, with its endpoint and certificates.
         tailscale_key: replaces the key in ``vpn-auth``; empty to keep it.
         without_vpn: the nodes stay out of the tailnet, where they would compete for the routes of the live cluster.
@@ -224,6 +230,7 @@ def inherited_files(
     standard = _files_at_standard_paths(old, machine, rebuild, settings)
     tokens = _token_files(old, machine, rebuild.token, settings, editor)
 
+    # Of the available files, only those that a setting refers to are restored. Later entries replace earlier ones.
     available = {**old.files, **editor.files(), **tokens}
     if rebuild.external_etcd and is_server:
         available |= rebuild.external_etcd.client_files()
@@ -414,7 +421,8 @@ def find_cluster_token(servers: Iterable[OldNode], bootstrap_keys: Iterable[str]
     """Return the old k3s servers' token that decrypts the datastore's bootstrap data.
 
     Args:
-        bootstrap_keys: the keys of the bootstrap data in the datastore, from the descriptor.
+        bootstrap_keys: the keys under which k3s has stored its CAs in the datastore, as the backup recorded them. Each
+            is named after a hash of its token, so a token can be tested without decrypting anything.
 
     Raises:
         WrongKey: no token matches.

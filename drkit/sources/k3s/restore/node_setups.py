@@ -3,6 +3,10 @@
 A machine whose old node has no files in the backup, or that replaces no node, may use the files of another node: its
 *template*. ``node_plan`` chooses the files, this module collects what all nodes have to agree on, such as addresses and
 the token, and ``rewrite_config`` edits the files.
+
+Two earlier steps of each machine matter here: ``server`` provisions it and records its addresses, and ``mark`` claims
+it for this restore. A cluster with a *fresh* identity is rebuilt from manifests, and gets a new token. The *mesh* is
+the WireGuard network between the machines, if the old cluster had one.
 """
 
 from __future__ import annotations
@@ -173,7 +177,7 @@ class NodeSetups:
         return warnings
 
     def for_node(self, name: str) -> NodeSetup:
-        """Return a machine's configuration. The ``server`` and ``mark`` steps of all machines must be done.
+        """Return a machine's configuration. This calls ``rebuild_settings``, and has its preconditions and effects.
 
         Raises:
             SourceFailed: the old node's files cannot be parsed.
@@ -191,7 +195,10 @@ class NodeSetups:
         return map_addresses(pair_nodes(self._planned, self.old_nodes(), new_nodes))
 
     def join_addresses(self) -> dict[str, str]:
-        """Return ``addresses``, and map those of the k3s servers that are not rebuilt to the first k3s server."""
+        """Return the new address for each old one through which a node may have joined.
+
+        This extends ``addresses``: an old k3s server that no machine replaces maps to the first k3s server.
+        """
         first_server = self._machines.machine(self._machines.first)
         topology = self._context.topology
         old_servers = [
@@ -272,7 +279,11 @@ class NodeSetups:
         return etcd
 
     def rebuild_settings(self) -> RebuildSettings:
-        """Return what all nodes share. The steps that ``for_node`` needs must be done."""
+        """Return what all nodes share. The ``server`` and ``mark`` steps of all machines must be done.
+
+        The result is cached, so a plan's ``JoinTailnet`` must be done too. The first call may write to a machine: a
+        fresh cluster's token to the first k3s server, or the CA of an external etcd to its first member.
+        """
         with self._lock:
             if self._rebuild is None:
                 created = self._machines.created
@@ -450,6 +461,7 @@ def pair_nodes(
     planned: Mapping[str, PlannedMachine], old_nodes: Mapping[str, OldNode], new_nodes: Mapping[str, NewNode]
 ) -> tuple[tuple[OldNode, NewNode], ...]:
     """Pair each old node with its replacement. All three arguments are keyed by machine name."""
-    # Additional machines come first, so that their template's addresses end up mapped to its real replacement.
+    # A machine that replaces no node has the old addresses of its template. map_addresses lets the last pair win, so
+    # such machines come first, and the addresses end up mapped to the template's real replacement.
     additional_first = sorted(planned, key=lambda name: bool(planned[name].old_node))
     return tuple((old_nodes[name], new_nodes[name]) for name in additional_first)

@@ -1,6 +1,10 @@
 """The steps that turn machines into nodes: install k3s, restore the datastore, start and join.
 
 They stand here in the order in which they run. ``node_plan`` decides which of them a restore needs.
+
+The *first k3s server* gets the restored datastore, and all other nodes join it. A rebuild in mode ``manifests`` has no
+datastore, so it skips ``RestoreDatastore``, ``StartApi`` and ``RemoveStaleObjects``. ``ResumeWorkloads`` runs much
+later than the others, once the data is loaded. ``check`` and ``preflight`` run before any step, and change nothing.
 """
 
 from __future__ import annotations
@@ -64,7 +68,7 @@ class MarkMachine(MachineStep):
 
 
 class InstallK3s(MachineStep):
-    """Leaves a compatible installation as it is."""
+    """Installs the old cluster's version of k3s, unless the machine has a compatible one."""
 
     action = "k3s"
 
@@ -121,6 +125,7 @@ class RestoreDatastore(MachineStep):
                 bin_dirs = tuple(context.config.postgresql.bin_dirs)
                 restore_postgresql(node, settings, archive, context.restore_id, bin_dirs)
 
+        # Restoring etcd or SQLite has emptied server/tls and server/cred, where the user may have kept files.
         install_k3s.write_user_credentials(node, self.setup(call))
 
 
@@ -175,7 +180,7 @@ def _cleanup_request(api: KubeApi, context: RestoreContext) -> CleanupRequest:
     cnpg_claims = (cnpg_recreate.find_cluster_claims(cluster, claims) for cluster in pending.clusters)
 
     backup_time = context.sources[DATASTORE].ended
-    assert backup_time is not None  # noqa: S101 - only a summary omits it
+    assert backup_time is not None  # noqa: S101 - a full descriptor has it, and only its summary omits it
 
     return CleanupRequest(
         restore=context.restore_id,
@@ -213,7 +218,7 @@ def _rewrite_cni(api: KubeApi, call: StepCall) -> None:
 
 
 class StartK3sServer(MachineStep):
-    """Starts the first k3s server for good."""
+    """Enables k3s on the first k3s server, and starts it with its scheduler, controllers and kubelet."""
 
     action = "start"
     title = "restart k3s with all components"
@@ -268,6 +273,7 @@ class LabelNodes(Step):
 
 
 def _wait_for_nodes(call: StepCall, nodes: Iterable[str]) -> None:
+    # If the network plugin is only applied later, with the exported objects, no node can become Ready yet.
     has_pod_network = not call.context.shared(NodeSetups).cni_comes_from_manifests()
     cluster_api.wait_for_nodes(admin_api(call), nodes, cluster_api.NODE_READY_SECONDS, network=has_pod_network)
 
@@ -299,6 +305,7 @@ class ResumeWorkloads(Step):
         api = admin_api(call)
         context = call.context
 
+        # The users of a source that the restore goes on without stay suspended.
         withheld = {}
         if context.given_up:
             withheld = cluster_api.withhold_workloads(api, context.data_locations(), context.given_up)
@@ -309,7 +316,8 @@ class ResumeWorkloads(Step):
         for workload in refused:
             call.partial(workload.name, reason=f"still suspended: {workload.reason}", retry=workload.command)
 
-        # The user's manifest files may contain objects that a rehearsal excludes. The rest is already applied.
+        # WriteNodeFiles has disabled the user's files in server/manifests with .skip files. A rehearsal keeps those,
+        # because the manifests may contain objects that it excludes. Their other objects are already applied.
         if not self.rehearsal_expires:
             for step in context.plan.steps_of(WriteNodeFiles):
                 if step.machine.role == "server":

@@ -1,5 +1,9 @@
 """Rewriting an old node's k3s configuration for the machine that replaces it.
 
+A rebuild does this in memory for each machine, before it writes the files. ``machine.join`` is the address of the first
+k3s server, and is empty for that server itself. ``rebuild.fresh`` means that the cluster is rebuilt from manifests,
+with a new token and an empty datastore. ``rebuild.etcd`` means that the new datastore is embedded etcd.
+
 The ``tls`` and ``cred`` directories are not copied: k3s restores them from the datastore, and refuses to start if it
 finds newer files that differ. Sources: docs.k3s.io (cli/server, cli/agent, cli/token, installation/configuration,
 datastore/backup-restore).

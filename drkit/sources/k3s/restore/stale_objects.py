@@ -109,7 +109,8 @@ class CleanupRequest:
         restore: the id of the restore.
         backup_time: when the snapshot of the datastore was taken. Newer objects belong to the new cluster.
         ignored_claims: claims that another step handles, mainly those of CloudNativePG.
-        hosts: the host names of external databases that are also being restored.
+        hosts: the external database hosts and the Services (``NAMESPACE/NAME``) whose data will be restored. Their
+            clients are suspended until then.
         nodes: the names of the new nodes, if known.
         restored_claims: claims whose files will be restored. Workloads that mount them are suspended until then.
         replaced_volumes: PersistentVolumes that count as lost, although they are not on a node's disk.
@@ -186,7 +187,10 @@ def build_restore_record(restore_id: str, name: str = RESTORE_RECORD, **data: st
 
 
 def without_volumes(obj: Object, names: Collection[str]) -> Object | None:
-    """Return None for one of the named PersistentVolumes, its claim unbound, and any other object as it is."""
+    """Return None for one of the named PersistentVolumes, its claim unbound, and any other object as it is.
+
+    A restore passes exported objects through this, so that the claims of these volumes get new ones.
+    """
     if obj.get("kind") == VOLUMES.kind and obj["metadata"]["name"] in names:
         return None
     if obj.get("kind") == CLAIMS.kind and obj["spec"].get("volumeName") in names:
@@ -215,6 +219,7 @@ def move_static_volume(obj: Object, successors: Mapping[str, str]) -> Object:
 def _lost_volumes(objects: ObjectsByKind, request: CleanupRequest) -> list[UncoveredVolume]:
     """Return the claims to recreate, each with the workloads that use it."""
     claims = [claim for claim in _claims_on_old_disks(objects, request) if not _is_terminating(claim)]
+    # With nothing covered, this only describes each bound claim and finds its users.
     volumes = find_uncovered_volumes(
         volumes=(), claims=claims, pods=objects[PODS], stateful_sets=objects[_STATEFUL_SETS], covered=()
     )
@@ -272,7 +277,10 @@ def _record_name(obj: Object) -> str:
 
 
 def _read_records(objects: ObjectsByKind, request: CleanupRequest) -> dict[str, str]:
-    """Return the packed object in each ConfigMap of this restore, by name. That of ``RESTORE_RECORD`` is empty."""
+    """Return the packed object in each record of this restore, by the name of its ConfigMap.
+
+    The ConfigMap ``RESTORE_RECORD`` only says which restore created the cluster, so its value is empty.
+    """
     return {
         fields.name(record): fields.text(record, "data", "object")
         for record in objects[CONFIG_MAPS]

@@ -1,4 +1,7 @@
-"""Unpacking a node's files on this machine."""
+"""Unpacking a node's backed-up files into a directory on this machine, for ``drkit extract``.
+
+The archive comes from a node, so its paths and links are untrusted.
+"""
 
 from __future__ import annotations
 

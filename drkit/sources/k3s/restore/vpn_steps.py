@@ -1,4 +1,8 @@
-"""The steps that connect the new machines through WireGuard or Tailscale, before k3s is configured on them."""
+"""The steps that connect the new machines through WireGuard or Tailscale, before k3s is configured on them.
+
+A rebuild has such a step only if the old nodes' files show that VPN. A rehearsal stays out of the *tailnet*, the user's
+Tailscale network, where its nodes would compete for the routes of the live cluster.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +55,7 @@ fi
 systemctl enable --quiet --now tailscaled
 """
 
-# The key comes from stdin. k3s would pass it as an argument, but leaves a client alone that is already logged in.
+# The key comes from stdin. k3s would expose it as an argument, but skips its own login if the client is logged in.
 # The arguments are further options of `tailscale up`.
 _LOGIN_SCRIPT = """
 if ! tailscale status --json | grep -q '"BackendState": "Running"'; then
@@ -81,6 +85,8 @@ class StartWireguard(Step):
         with process.thread_pool(_PARALLEL_MACHINES, "wireguard") as pool:
             list(pool.map(start, mesh))
 
+        # Peers outside the restore have lost their Endpoint: they would drop the old machine, which has the same key.
+        # The report lists them among the settings that the user has to update.
         for name, interfaces in mesh.items():
             for interface in interfaces:
                 if interface.undialed:
@@ -172,6 +178,7 @@ class JoinTailnet(Step):
 
 
 def _has_joined(context: RestoreContext) -> bool:
+    """Return whether an earlier attempt has logged the machines in. The keys then no longer need to work."""
     return bool(context.results_of(JoinedTailnet))
 
 
