@@ -1,1 +1,1 @@
-"""The container images of the pods: their digests, and a copy of those that only the user has."""
+"""The container images of the pods: the digests of all, and by default the content of those in private registries."""

@@ -1,5 +1,7 @@
 """The images in a node's containerd, read blob by blob with ``k3s ctr``.
 
+A backup copies the blobs into its archive. A restore only lists the images, to see which ones a node is missing.
+
 An image is a tree of *blobs*, each named by its SHA-256 digest. An index lists a manifest for each platform, and a
 manifest lists a configuration and the layers. Indexes and manifests are small JSON *documents*.
 
@@ -81,7 +83,10 @@ class NodeImages:
         return set(DIGEST.findall(listing))
 
     def find_content(self, name: str) -> ImageContent:
-        """Return the blobs of an image. Of an index, a node has only the manifests for its own platform."""
+        """Return the blobs that the node has of an image, such as ``docker.io/library/nginx:latest``.
+
+        An index may list many platforms, but a node has only the manifests and layers of its own.
+        """
         if name not in self.images:
             raise SourceFailed(f"{self.node.name} no longer has it")
 
@@ -174,6 +179,7 @@ class NodeImages:
 
 
 def _parse(document: bytes) -> Any:
+    """Return None for invalid JSON. ``fields`` then finds no blobs in the document."""
     try:
         return json.loads(document)
     except (ValueError, RecursionError):

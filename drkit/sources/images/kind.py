@@ -1,4 +1,7 @@
-"""The kind ``images``: which container images the pods run, and the selected images themselves."""
+"""The kind ``images``: which container images the pods run, and the selected images themselves.
+
+Every command imports all kinds of source, so the methods import the working code only when they need it.
+"""
 
 from __future__ import annotations
 
@@ -49,6 +52,7 @@ class Images(SourceKind[ImageDetails]):
             yield f"{name} {digests}{remark}"
 
     def diff(self, old: SourceEntry, new: SourceEntry) -> Iterable[PointDifference]:
+        """Return the image names that were added or removed, or whose digests have changed."""
         return diff_mappings(new.name, "", self._digests(old), self._digests(new))
 
     def _digests(self, entry: SourceEntry) -> dict[str, str]:

@@ -1,5 +1,8 @@
 """The archive of the saved images: an OCI image layout (github.com/opencontainers/image-spec) with each blob once.
 
+A backup writes it with ``ImageArchiveWriter``, a verification reads it with ``list_archived_images``, and a restore
+sends it to each node through ``select_images``.
+
 It is a tar with these entries, in this order::
 
     oci-layout          the version of the layout
@@ -40,7 +43,7 @@ class ImageArchiveWriter:
         self._tar.add(TarEntry(_LAYOUT), b'{"imageLayoutVersion":"1.0.0"}')
 
     def add(self, name: str, architecture: str, content: ImageContent, node: NodeImages) -> None:
-        """Add an image under its name, and under the name with a digest that a pull has given it on the node.
+        """Add an image as ``REPOSITORY:TAG``, and also as ``REPOSITORY@DIGEST`` if the node lists it under that name.
 
         Raises:
             SourceFailed: a blob could not be read. The archive cannot be continued.
@@ -128,6 +131,8 @@ def _image_name(manifest: dict[str, Any]) -> str:
 def select_images(archive: TarInput, architecture: str, *, without: Collection[str] = ()) -> Iterator[bytes]:
     """Yield an archive of the same size whose index has only the images that a node needs.
 
+    All blobs stay, and the index is padded with spaces. So the receiver can check the size that the backup recorded.
+
     Args:
         architecture: the node's. containerd would refuse an archive with an image that it cannot unpack.
         without: the names that the node has already. A tag there may be newer than the backup.
@@ -154,7 +159,8 @@ def select_images(archive: TarInput, architecture: str, *, without: Collection[s
     ]
     padded_index = _format_index(needed).ljust(len(index))
 
-    # The index is sent only now that the archive's checksum has been verified. Without it, containerd imports nothing.
+    # Without the index, containerd imports nothing. So it is sent only after all input has been read: the reader that
+    # a restore passes as `archive` verifies the checksum at the end.
     writer.add(TarEntry(_INDEX), padded_index)
     writer.close()
     yield from blocks

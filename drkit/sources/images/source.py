@@ -1,5 +1,8 @@
 """Source ``images``: the digest of each image that a pod runs, and the selected images themselves.
 
+A backup saves the *selected* images: those that are not from a well-known public registry, as adjusted by
+``images.save`` and ``images.skip``. A restore can then start their pods even if the registry is gone.
+
 Images are read from the nodes' containerd, not from a registry. Each is saved once for each CPU architecture.
 """
 
@@ -55,7 +58,10 @@ class ImageUse:
 
     digests: set[str] = field(default_factory=set)
     started: dict[str, str] = field(default_factory=dict)
-    """By node, when the newest pod with this image was created. The times are in RFC 3339, so they sort as text."""
+    """By node, when the newest pod with this image was created.
+
+    The times are in RFC 3339, so they sort as text. An empty string ranks as the oldest.
+    """
     is_running: bool = False
     """Whether a pod has started it, and has not ended."""
     is_needed: bool = False
@@ -91,13 +97,16 @@ def _record_uses(uses: defaultdict[str, ImageUse], obj: Object, pod_spec: Object
 
 
 def _creation_time(pod: Object) -> str:
-    """Rank a static pod as the oldest: a node can create one for any image at any time."""
+    """Return the creation time, or an empty string for a static pod.
+
+    A node can create a static pod for any image at any time. That must not make it the preferred source of the image.
+    """
     is_static = "kubernetes.io/config.mirror" in fields.mapping(pod, "metadata", "annotations")
     return "" if is_static else fields.text(pod, "metadata", "creationTimestamp")
 
 
 def _list_containers(obj: Object, spec: Object) -> Iterator[tuple[Object, str]]:
-    """Yield each container and, if it has started, the digest of its image."""
+    """Yield each container with the digest of its image, which is empty unless the container has started."""
     for containers_key, statuses_key in _STATUSES_BY_CONTAINER_LIST.items():
         statuses = fields.items(obj, "status", statuses_key)
         image_ids = {fields.text(status, "name"): status.get("imageID") for status in statuses}
@@ -197,9 +206,11 @@ class _ImageCollector:
                 self._save(name, ImageUse(started={node: ""}))
 
     def _save(self, name: str, use: ImageUse) -> None:
-        """Take the image from one node of each architecture. A tag is most recent where the newest pod is.
+        """Save an image, if it is selected, from one node of each architecture.
 
-        Only containerd says what a name refers to: the owner of a pod can change the name in its spec at any time.
+        A tag such as ``latest`` may be a different image on each node. The node with the newest pod is tried first.
+
+        The digest comes from containerd, not from the pod, whose owner can change the name in its spec at any time.
         """
         if not is_saved_image(self._config, name):
             return
@@ -231,6 +242,7 @@ class _ImageCollector:
             except SourceFailed as error:
                 failures[architecture] = error.message
             else:
+                # An error here fails the entire source, because the archive cannot continue after a partial blob.
                 self._archive.add(name, architecture, content, self._nodes[node])
                 self._saved.setdefault(name, []).append(architecture)
                 failures.pop(architecture, None)

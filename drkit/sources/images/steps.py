@@ -3,6 +3,9 @@
 A new node gets them as a file that k3s imports before it starts the kubelet (docs.k3s.io/installation/airgap), so even
 the network plugin finds its image. This is called *staging*. The file is removed afterwards, because k3s would
 import it at every start and so move tags back to the backed-up images.
+
+A rebuild therefore runs ``StageImages``, starts the nodes, and then runs ``RemoveStagedImages`` and ``ImportImages``.
+A restore into a running cluster runs only ``ImportImages``.
 """
 
 from __future__ import annotations
@@ -62,6 +65,7 @@ class ImageRestorer(Restorer):
 
             if draft.mode.is_rebuild:
                 _stage_before_pods(draft)
+                # The last argument of `add` is the id of the step to wait for.
                 removed = draft.add(RestorePhase.NODES, RemoveStagedImages(), LabelNodes().id)
                 draft.add(RestorePhase.NODES, ImportImages(), removed)
             elif source.name in draft.selected:
@@ -112,7 +116,7 @@ class StageImages(Step):
 
 
 class RemoveStagedImages(Step):
-    """Removes the staged archive. It has no source, so that it also runs if the restore has given up the images."""
+    """Removes the staged archive. The step names no ``source``, so that ``--give-up images`` does not skip it."""
 
     action = "unstage-images"
     title = "remove the file with the container images from every machine"

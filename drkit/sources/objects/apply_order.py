@@ -30,11 +30,15 @@ class ApplyPhase(IntEnum):
     VOLUMES = 5
     SERVICES = 6
     PODS = 7
-    """Pods without a controller. They precede the workloads, so that lifting Pod Security admits no other pod."""
+    """Pods without a controller.
+
+    If Pod Security refuses one, a rebuild lifts the level of its namespace for a moment. These pods precede the
+    workloads, so that no controller can use that moment to start other pods.
+    """
     NETWORK = 8
     """DaemonSets on the host network, which may provide the pod network, as Canal does."""
     OPERATORS = 9
-    """Workloads that serve webhooks or manage custom resources. The restore waits until they are ready."""
+    """Workloads that serve webhooks or manage custom resources. The next phase does not wait until they are ready."""
     WORKLOADS = 10
     """Includes custom resources."""
     ROUTING = 11
@@ -42,10 +46,10 @@ class ApplyPhase(IntEnum):
     INGRESS_CLASSES = 12
     """A default class would otherwise be assigned to Ingresses that had none."""
     LIMITS = 13
-    """Quotas and limit ranges, which may be younger than the objects that exceed them."""
+    """Quotas and limit ranges. They come late, because they may have been added after objects that exceed them."""
     ADMISSION = 14
     POLICIES = 15
-    """The bindings that enforce admission policies, which may be younger than the objects that violate them."""
+    """The bindings that enforce admission policies. They come last, because older objects may violate the policies."""
 
     @property
     def is_limit(self) -> bool:
@@ -125,7 +129,7 @@ class OperatorMatcher:
 
 
 def can_be_operator(kind: Resource) -> bool:
-    """Return whether objects of this kind can be operators. For other kinds, the kind determines the phase."""
+    """Return whether the kind is Deployment, StatefulSet or DaemonSet. Only their phase depends on the object."""
     return (kind.group, kind.plural) in _WORKLOADS
 
 

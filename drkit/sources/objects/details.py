@@ -1,4 +1,8 @@
-"""What a recovery point records about an export of the cluster's objects."""
+"""What a recovery point records about an export of the cluster's objects.
+
+An export is a tar archive. For each kind, it has one *raw file* with all objects as the API returned them, and a YAML
+file for each *restorable* object, which excludes Events, Nodes and the like. A reader checks it against these details.
+"""
 
 from __future__ import annotations
 
@@ -45,12 +49,13 @@ class ExportDetails(Details):
     """The details of an export. The archive repeats them in its index."""
 
     shown = ("format", "versions", "kinds")
+    """The fields that may leave the vault unencrypted."""
 
     format: int = 0
-    """The version of the archive's layout; see ``export.FORMAT``."""
+    """The version of the archive's layout; see ``export.FORMAT``. It is 0 if the export failed without details."""
     versions: dict[str, str] = {}
     """For example ``{"kubernetes": "v1.34.4+k3s1"}``."""
     kinds: dict[str, ExportedKind] = {}
     """By directory, such as ``apps/deployments``."""
     earlier: list[EarlierExport] = []
-    """What a restore adds to a partial export. No vault stores this."""
+    """The older exports that supply the kinds which this one could not read. A restore sets it; no vault stores it."""

@@ -1,4 +1,7 @@
-"""Check with a server-side dry run whether an API server would accept the objects of an export."""
+"""Check with a server-side dry run whether an API server would accept the objects of an export.
+
+This is ``drkit verify --deep --api KUBECONFIG``. It changes nothing in that cluster.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,10 @@ _BATCH_SIZE: Final = 64
 _UNTESTABLE: Final = re.compile("because it is being terminated|port is already allocated")
 """The API server's messages for refusals that are caused by the state of the live cluster, not by the object."""
 _DRY_RUN_MANAGER: Final = "drkit-verify"
-"""Under the field manager of an earlier restore, the dry run would try to remove the bindings of claims."""
+"""Differs from the field manager of a restore, because an apply removes what its manager has set before and now omits.
+
+In a restored cluster, the dry run would otherwise try to remove the bindings of claims.
+"""
 
 
 @dataclass(frozen=True)
@@ -42,7 +48,7 @@ class DryRunResult:
     accepted: int
     refused: tuple[RejectedObject, ...]
     skipped: tuple[RejectedObject, ...]
-    """Objects whose namespace or kind is missing, or that a restore creates in another way than by apply."""
+    """Objects whose rejection does not show that a restore would fail, such as those whose namespace is missing."""
 
 
 class _Rejection(NamedTuple):

@@ -8,8 +8,11 @@ The archive has these files, in this order::
 
 The YAML files rarely change, so separating them from the raw objects lets the vault deduplicate them.
 
-Several threads list the kinds into a spool. Another thread writes each complete listing to a pipe, from which the
-backup reads. So a kind is either in the archive with all its objects, or recorded as unreadable.
+An object is *restorable* unless a restore skips it, as it does Events, Nodes and the pods of a Deployment.
+
+Several threads list the kinds into a *spool*, an encrypted temporary store. Another thread writes each complete listing
+to a pipe, from which the backup reads. So a kind is either in the archive with all its objects, or recorded as
+unreadable. An export with unreadable kinds is stored as partial.
 """
 
 from __future__ import annotations
@@ -247,6 +250,7 @@ class ManifestExport:
                 reason = error.message
                 self._wait_for_api_server()
             except SourceFailed as error:
+                # Any other error of the API, such as KubeRefused. KubeUnreachable is a SourceFailed too.
                 return _FailedKind(kind, error.message)
 
         return _FailedKind(kind, reason)
@@ -265,6 +269,7 @@ class ManifestExport:
             )
 
     def _probe_api_server(self) -> SourceFailed | None:
+        """Return None if the API server answers, and otherwise the error."""
         self._check_canceled()
 
         try:
@@ -348,7 +353,7 @@ class KindListing:
         """Add one page of the list.
 
         Raises:
-            KubeExpired: the page is inconsistent with earlier pages.
+            KubeExpired: the page is inconsistent with earlier pages. ``list_kind`` then starts the list again.
             KubeRefused: an item is invalid.
         """
         version = str(page["metadata"].get("resourceVersion") or "")
@@ -384,6 +389,7 @@ class KindListing:
             name = metadata.get("name")
             namespace = metadata.get("namespace", "")
             if not isinstance(name, str) or not name or not isinstance(namespace, str):
+                # The status is 0, because the request itself has succeeded.
                 raise KubeRefused(0, f"the list {self.kind.path} contains an object without a name")
 
             key = f"{namespace}/{name}"

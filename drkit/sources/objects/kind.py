@@ -1,4 +1,8 @@
-"""The kind ``manifests``: the objects of the cluster's API."""
+"""The kind ``manifests``: the objects of the cluster's API.
+
+``Manifests`` is what backup, verification, browsing and restore call for this kind of source. Every command imports all
+kinds, so the methods import the working code only when they need it.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +33,7 @@ class Manifests(SourceKind[ExportDetails], BrowsableKind):
     details = ExportDetails
     reads_to_list = True
     traits = SourceTraits(usable_if_partial=True)
+    """An export that could not read every kind of object can still be restored. Older exports supply the rest."""
 
     def discover(self, call: DiscoveryCall) -> Sequence[Source]:
         if call.api is None:
@@ -42,6 +47,7 @@ class Manifests(SourceKind[ExportDetails], BrowsableKind):
         return [self.name] if config.cluster.kubeconfig else []
 
     def measure(self, entry: SourceEntry) -> Counts:
+        """Return counts such as ``{"objects": {"apps/deployments": 12}}``. A backup warns if they shrink."""
         kinds = self.details.of(entry).kinds
         return {"objects": {name: kind.objects for name, kind in kinds.items() if name not in _TRANSIENT_OBJECTS}}
 
@@ -62,6 +68,7 @@ class Manifests(SourceKind[ExportDetails], BrowsableKind):
         return format_object(entry, vault, name, public=public)
 
     def diff(self, old: SourceEntry, new: SourceEntry) -> Iterable[PointDifference]:
+        """Compare only the versions of Kubernetes. ``diff_archives`` reads both exports, and compares the objects."""
         before = self.details.of(old).versions.get("kubernetes")
         after = self.details.of(new).versions.get("kubernetes")
         return diff_value(new.name, "Kubernetes", before, after)

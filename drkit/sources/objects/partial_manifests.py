@@ -1,6 +1,7 @@
 """Completing a partial manifest export: each kind comes from the newest export that could read it.
 
-A kind may stay unreadable for weeks, and that must not make the other objects any older.
+An export is *partial* if the backup could not list some kinds of object. A kind may stay unreadable for weeks, so going
+back to the last complete export would make all other objects weeks old too.
 
 While a restore is planned, ``select_earlier`` finds older exports, and ``with_earlier`` records which kinds each one
 supplies. ``earlier_objects`` or ``earlier_files`` reads them later.
@@ -32,6 +33,7 @@ def select_earlier(
     """Yield the older exports that may have what a partial one is missing, down to the first complete one.
 
     Args:
+        choice: the partial export, and its recovery point.
         points: all recovery points, newest first.
         vaults: the names of the vaults that can be read.
     """

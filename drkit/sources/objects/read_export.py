@@ -1,5 +1,8 @@
 """Read a manifest export from an untrusted stream, or extract it into a directory.
 
+An export is a tar archive with a YAML file for each restorable object under ``objects/``, the *raw* objects of each
+kind as JSON Lines under ``raw/``, and ``index.json``. ``details`` is what the recovery point records about it.
+
 The content is verified against the signed descriptor only at the end of the stream. Callers must be able to undo
 anything they do before that.
 """

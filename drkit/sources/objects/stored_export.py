@@ -1,4 +1,8 @@
-"""Verifying, comparing and searching the exports in a vault."""
+"""Verifying, comparing and searching the exports in a vault.
+
+An export is the archive with all Kubernetes objects of one backup. These functions do the work for ``drkit verify``,
+``drkit points diff`` and ``drkit find``. They change neither the vault nor a cluster.
+"""
 
 from __future__ import annotations
 
@@ -92,10 +96,11 @@ def list_export(entry: SourceEntry, vault: Vault) -> dict[str, ItemState]:
     items = {}
     with closing(read_stored_objects(vault, entry)) as objects:
         for kind, obj in restorable_objects(objects):
+            # If two API groups have a kind Cluster, for example, the selector says clusters.postgresql.cnpg.io.
             is_ambiguous = "." in kind.group and groups_per_kind[kind.kind] > 1
             kind_name = f"{kind.plural}.{kind.group}" if is_ambiguous else kind.kind
             selector = ObjectSelector(fields.namespace(obj) or NO_NAMESPACE, kind_name, fields.name(obj))
-            items[str(selector)] = ItemState("", object_digest(obj))
+            items[str(selector)] = ItemState("", object_digest(obj))  # an object has no summary for the user
 
     return items
 

@@ -1,5 +1,8 @@
 """What an upgrade does to objects: edits that k3s reverts, API versions that are no longer served, and other changes.
 
+``drkit rehearse --k3s`` and ``--apply`` restore a backup into a rehearsal cluster, and upgrade that. An *edit* is what
+the user has changed in an object that k3s deploys, such as the replicas of CoreDNS.
+
 ``metadata.managedFields`` tells which client has set which field, and through which API version (Kubernetes,
 "Server-Side Apply"). These entries are read from the backup, because the rehearsal cluster has only some of them.
 """
@@ -109,6 +112,7 @@ class UpgradeEffects:
         failures = []
         for number, edit in enumerate(self._find_edits(api)):
             try:
+                # Each edit has its own field manager. Otherwise it would remove an earlier edit of the same object.
                 api.apply(edit.path, edit.part_of(edit.original), dry_run=False, manager=f"rehearsed-edit-{number}")
             except KubeRefused as error:
                 message = f"not tested, because the edit could not be repeated: {error.message}"

@@ -112,7 +112,7 @@ def apply(
         transform: returns the object to apply, or ``None`` to exclude it.
         stall_seconds: how long to retry transient errors without any progress.
         progress: called with the finished and total number of objects.
-        in_use: the cluster is in use, so its schemas and Pod Security levels are never lifted.
+        in_use: the cluster is in use, so no exemptions are made.
         defer_limits: leave quotas, limits and policies to a later call, because more objects and pods will follow.
         exact: also remove the fields that were added since the backup.
 
@@ -170,6 +170,7 @@ class _ApplyRun:
     def attach_owners(self) -> None:
         """Restore owner references before webhooks can block that.
 
+        This is one attempt without waiting. A later step repeats it, and reports the references that are still missing.
         The dependents of CloudNativePG's Clusters are left out, because they have to wait for the databases.
         """
         dependents = [dependent for dependent in self._objects.dependents() if not dependent.has_owner(CLUSTERS)]
@@ -251,6 +252,8 @@ class _ApplyRun:
         return groups
 
     def _retry_refused(self, entries: Sequence[ObjectEntry]) -> None:
+        """Repeat single rounds until the API server has noticed the exemption, or the time is up."""
+
         def apply_again() -> list[ObjectEntry]:
             batch = apply_with_retries(self._failed_among(entries), self._apply_entry, stall_seconds=0)
             for entry, result in batch.done.items():
@@ -316,7 +319,8 @@ class _ApplyRun:
 
 def _has_priority(entry: ObjectEntry) -> bool:
     """Return whether an object goes before the others of its phase."""
-    # A claim that is created before its volume is bound only at the controller's next resync.
+    # A Service with a fixed address or node port must get it before another Service is assigned it at random.
+    # Volumes precede claims: a claim that is created first is bound only at the controller's next resync.
     return entry.has_chosen_address or entry.kind.kind == "PersistentVolume"
 
 

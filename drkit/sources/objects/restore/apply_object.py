@@ -53,7 +53,9 @@ class ApplyAction(Enum):
     UNCHANGED = "unchanged"
     APPLIED = "applied"
     SKIPPED = "skipped"
+    """k3s or the API server manages the object, so the backup must not overwrite it."""
     REPLACED = "replaced"
+    """The live object was deleted and created again."""
 
 
 @dataclass(frozen=True)
@@ -63,7 +65,7 @@ class ApplyResult:
     action: ApplyAction
     reason: str = ""
     taken_over: str = ""
-    """The fields that drkit took from other field managers."""
+    """The fields that drkit took from other field managers, if any, such as ``kubectl-patch: .spec.replicas``."""
 
 
 class ApplyRejected(Exception):
@@ -228,6 +230,7 @@ class ObjectApplier:
         except KubeRefused as error:
             if not api_errors.is_apply_limitation(error):
                 raise
+            # Server-side apply cannot handle some valid objects, such as those with duplicate keys in a list.
             written = self._create_or_patch(path, desired)
 
         status = desired.get("status")
@@ -414,7 +417,7 @@ def _resource_version(obj: Object) -> str:
 
 
 def object_digest(obj: Object) -> Digest:
-    """Return a digest that is independent of key order."""
+    """Return the SHA-256 of an object, independent of the order of its keys."""
     text = json.dumps(obj, sort_keys=True, separators=(",", ":"))
     return hashlib.sha256(text.encode()).digest()
 

@@ -1,4 +1,8 @@
-"""The objects that a restore applies: those of the backup, selected, renamed and adapted to the target."""
+"""The objects that a restore applies: those of the backup, selected, renamed and adapted to the target.
+
+The steps get them from ``BackedUpObjects``, which follows ``--only`` and ``--namespace OLD=NEW``. They pass each object
+through ``admission_filter`` before they apply or compare it. That filter is unrelated to admission in Kubernetes.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +49,7 @@ _log = logging.getLogger(__name__)
 
 
 def object_selectors(request: RestoreRequest) -> list[str]:
-    """Return the values of ``--only`` that select individual objects: ``manifests/NAMESPACE/KIND/NAME``."""
+    """Return the values of ``--only`` that select a subset of the objects: ``manifests/NAMESPACE[/KIND[/NAME]]``."""
     return [selector for selector in request.only if selector.startswith(f"{MANIFESTS_SOURCE}/")]
 
 
@@ -78,7 +82,7 @@ def read_objects(
 class BackedUpObjects:
     """The backed-up Kubernetes objects, read from the vault on first use. Thread-safe.
 
-    All steps of an attempt use one instance: ``context.shared(BackedUpObjects)``.
+    All steps of an *attempt*, which is a restore or one ``--resume`` of it, use ``context.shared(BackedUpObjects)``.
     """
 
     def __init__(self, context: RestoreContext) -> None:
@@ -136,7 +140,12 @@ class BackedUpObjects:
         )
 
     def workloads_to_suspend(self, hosts: Sequence[str], claims: Collection[Ref]) -> frozenset[ObjectIdentity]:
-        """Return the backed-up workloads that must not start yet. The function of this name explains the arguments."""
+        """Return the backed-up workloads that must not start before the data is restored, with their ReplicaSets.
+
+        Args:
+            hosts: the names and addresses of external databases, and other Services as ``NAMESPACE/NAME``.
+            claims: the claims that get restored files, a dump, or their old volume.
+        """
         kinds = (
             *stale_objects.SUSPENDABLE_KINDS,
             stale_objects.CLUSTERS,
@@ -151,7 +160,8 @@ class BackedUpObjects:
     def rehearsal_filter(self, provider_labels: Mapping[str, str]) -> RehearsalFilter:
         """Return the filter for a rehearsal. ``provider_labels`` must be the same on every call.
 
-        The entire archive is scanned, because the selection may include drkit's Secrets without the jobs that use them.
+        The filter drops the Secrets that drkit's own jobs use. It looks for these jobs in the entire archive, because
+        the selection may include the Secrets without them.
         """
         with self._lock:
             if self._rehearsal_filter is None:
@@ -210,7 +220,7 @@ def admission_filter(context: RestoreContext) -> Transform:
     It moves the pod network's settings and static volumes to the new nodes. A rehearsal then isolates the object from
     the live cluster, whereas a real restore leaves out the volumes that it replaces.
     """
-    successors = context.shared(TargetMachines).successors()
+    successors = context.shared(TargetMachines).successors()  # the name of each new node, by the old one
 
     def move_to_new_nodes(obj: Object) -> Object:
         if successors and is_cni_object(obj):

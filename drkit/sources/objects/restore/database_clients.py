@@ -1,4 +1,8 @@
-"""Find the workloads that connect to a database, by the Secrets that they read and the hosts that they mention."""
+"""Find the workloads that connect to a database, by the Secrets that they read and the hosts that they mention.
+
+A restore keeps these workloads suspended until the database is loaded. Only the objects are examined, not actual
+connections, so a client that has the address only in its image is not found.
+"""
 
 from __future__ import annotations
 
@@ -119,7 +123,10 @@ def find_database_clients(
 def find_workloads_that_name(
     databases: Iterable[str], workloads: Iterable[Object], config_maps: Iterable[Object], secrets: Iterable[Object]
 ) -> set[ObjectIdentity]:
-    """Return the workloads whose settings have the name of one of the databases, other than in a host name."""
+    """Return the workloads whose settings have the name of one of the databases, other than in a host name.
+
+    This distinguishes the clients of databases that share one PostgreSQL server.
+    """
     alternatives = "|".join(map(re.escape, databases))
     if not alternatives:
         return set()

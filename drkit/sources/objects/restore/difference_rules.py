@@ -1,5 +1,8 @@
 """The rules that explain why a restored object may differ from the backup, and the losses that no field shows.
 
+After a restore, ``verification`` calls ``explain_difference`` for each field that differs, and reports those that stay
+unexplained. A new ``metadata.uid`` is expected, for example. A *loss* is something like a claim that gets no volume.
+
 The rules (docs/guides/objects.md) are deliberately not derived from the code that strips fields, so that a field that
 is stripped by mistake is reported.
 """
@@ -94,7 +97,10 @@ def _metadata_keys(pattern: str) -> str:
 
 
 def _was_assigned(key: str) -> Callable[[ObjectPair], bool]:
-    """Return the condition that Kubernetes chose a field of the spec. It never chooses the cluster IP ``None``."""
+    """Return the condition that Kubernetes, and no client, chose a field of the spec.
+
+    The text ``None`` is the cluster IP of a headless Service, which is always the choice of a client.
+    """
     return lambda pair: not was_set_by_client(pair.old, key) and fields.at(pair.old, "spec", key) != "None"
 
 
@@ -118,6 +124,7 @@ def _needs_new_volume(pair: ObjectPair) -> bool:
 
 
 def _names_old_snapshot(pair: ObjectPair) -> bool:
+    """Return whether the restored object refers to the snapshot that the original had taken."""
     recorded = [fields.at(pair.old, "status", key) for key in ("boundVolumeSnapshotContentName", "snapshotHandle")]
     return any(value in recorded for value in fields.strings(pair.new, "spec", "source").values())
 

@@ -70,7 +70,9 @@ def patch_keeping_managers(api: KubeApi, path: str, obj: Object, patch: Object) 
         KubeRefused: the API server refuses the patch, or permanently refuses the change of managers.
     """
     api.patch(path, patch)
-    if _is_written_by_drkit(obj):  # a rebuild is under way, and ends with return_fields
+
+    # If drkit was a manager even before the patch, a rebuild is under way, and will end with return_fields.
+    if _is_written_by_drkit(obj):
         return
 
     def try_return() -> bool:
@@ -92,6 +94,8 @@ def _restore_managers(api: KubeApi, path: str, original: Object) -> None:
 
     # An empty list would leave the managers as they are. One empty entry clears them.
     managers = restored_managers(original, live) or [{}]
+
+    # With the version, the API server refuses the patch if another client has written to the object meanwhile.
     version = live["metadata"]["resourceVersion"]
     api.patch(path, {"metadata": {"managedFields": managers, "resourceVersion": version}})
 

@@ -1,4 +1,8 @@
-"""The last steps for Kubernetes objects: after them, the user can deploy, and the cluster can lose a node."""
+"""The last steps of a restore of Kubernetes objects. Traffic does not wait for them.
+
+``ReturnFields`` prepares for the next deployment: server-side apply would conflict with each field that drkit still
+manages. ``AwaitWorkloadReplicas`` checks after a rebuild that the workloads are as redundant as before.
+"""
 
 from __future__ import annotations
 

@@ -1,11 +1,14 @@
 """Isolate the objects of a rehearsal from the live cluster.
 
+A rehearsal restores a backup while the original cluster runs, either onto new machines or into new namespaces of that
+cluster. Each object passes through ``RehearsalFilter`` before it is applied.
+
 A rehearsal must not run scheduled jobs, request certificates, write to backups or take traffic. Therefore:
 
-- CronJobs stay suspended.
+- CronJobs are suspended.
 - ACME issuers and certificate resolvers are dropped, because ACME rate limits apply per domain.
 - The Secrets of drkit's own jobs, which unlock the vault, and CloudNativePG's backup settings are dropped.
-- Controllers that change DNS or servers, and GitOps controllers, are dropped.
+- Controllers that change DNS or machines, and GitOps controllers, are dropped.
 - Hetzner's cloud controller runs with load balancers and routes disabled.
 - Custom resources get no status, because it may identify external resources of the live cluster.
 - Volumes are dropped unless they are node-local, because claiming one would attach it to the rehearsal.
@@ -136,6 +139,7 @@ class RehearsalFilter:
         return False
 
     def _restrict(self, group: str, kind: Any, obj: Object) -> Object | None:
+        """Return the object without its unsafe settings, or None for a chart whose values cannot be parsed."""
         spec = _spec(obj)
 
         if group == "batch" and kind == "CronJob":

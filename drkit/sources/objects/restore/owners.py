@@ -32,7 +32,8 @@ class Dependent:
     """An object and the owner references that it had.
 
     Attributes:
-        renamed: whether its namespace has a new name. A cluster-scoped owner generated only the original object.
+        renamed: whether it is restored into another namespace. It then gets no references to cluster-scoped owners,
+            because those generated only the original object.
     """
 
     kind: Resource
@@ -56,7 +57,7 @@ class _Problem:
 
 
 def find_annotated(kind: Resource, objects: Iterable[Object]) -> list[Dependent]:
-    """Return the objects that carry ``FORMER_OWNERS``."""
+    """Return the live objects that carry ``FORMER_OWNERS``, each with the references in that annotation."""
     dependents = []
     for obj in objects:
         annotation = fields.text(obj, "metadata", "annotations", FORMER_OWNERS)
@@ -114,6 +115,7 @@ def _try_restore(api: KubeApi, kinds: _ServedKinds, dependent: Dependent) -> _Pr
 
 
 def _restore_one(api: KubeApi, kinds: _ServedKinds, dependent: Dependent) -> _Problem | None:
+    """Add the references whose owners exist. Return None if nothing is left to do for this object."""
     path = dependent.kind.object_path(dependent.namespace, dependent.name)
     live = get_if_exists(api, path)
     if live is None:

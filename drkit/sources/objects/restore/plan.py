@@ -1,4 +1,14 @@
-"""Planning the restore of Kubernetes objects, and extracting them."""
+"""Planning the restore of Kubernetes objects, and extracting them.
+
+The steps depend on the mode of the restore:
+
+- ``manifests`` rebuilds a cluster by applying all exported objects.
+- ``etcd`` rebuilds it from a snapshot of the datastore, which has the objects already. The export is optional there.
+- ``partial`` applies the objects that ``--only`` selects to a running cluster.
+
+Steps run in the order of their phases, not in the order in which they are added here: ``OBJECTS``, the phases that load
+data, ``OWNERS``, ``FINAL_STATE``, ``HANDOVER``.
+"""
 
 from __future__ import annotations
 
@@ -52,6 +62,7 @@ class ObjectRestorer(Restorer):
             _plan_end_of_rebuild(draft)
 
     def source_selector(self, selector: str) -> str:
+        """Return ``manifests`` for a selector such as ``manifests/shop/Service/web``."""
         source, _, _objects = selector.partition("/")
         return source
 
@@ -83,6 +94,7 @@ class ObjectRestorer(Restorer):
         return {str(selector): names for selector, names in contents.items()}
 
     def complete(self, entry: SourceEntry, choice: SelectedSource, backups: DescriptorReader) -> SourceEntry:
+        """Return the entry of a partial export, with the older exports that supply the kinds it could not read."""
         earlier = []
         for older in partial_manifests.select_earlier(choice, backups.catalog.points, backups.vaults):
             try:
@@ -98,6 +110,7 @@ class ObjectRestorer(Restorer):
         return partial_manifests.with_earlier(entry, earlier)
 
     def extract(self, extraction: ExtractCall) -> None:
+        """Write the selected objects as YAML files to this machine or, without a selection, the entire export."""
         if extraction.items:
             _extract_selected(extraction)
             return

@@ -1,4 +1,8 @@
-"""Wait for the prerequisites of each restore phase: served CRDs, namespaces and ready operators."""
+"""Check and await what restored objects depend on: served CRDs, namespaces, controllers and operators.
+
+``apply`` calls these functions between its phases. Operators are awaited only at the end of a rebuild. No wait raises
+an error when its time is up: the caller decides what to do with the objects that are not ready.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,10 @@ def read_k3s_components(api: KubeApi) -> K3sComponents:
 
 
 def wait_for_definitions(api: KubeApi, entries: Sequence[ObjectEntry], stall_seconds: float) -> dict[ObjectEntry, str]:
-    """Wait until the CRDs are established and discoverable. Return the reason for each one that is not."""
+    """Wait until the CRDs are established and discoverable. Return the reason for each one that is not.
+
+    The wait ends when the number of pending CRDs has not changed for ``stall_seconds``.
+    """
     if not entries:
         return {}
 
@@ -161,7 +168,10 @@ def unready_reason(obj: Object) -> str:
 
 
 def wait_for_controllers(api: KubeApi, namespaces: Collection[str]) -> None:
-    """Wait until pods are created and claims are bound, which a quota or limit could forbid. A timeout is no error."""
+    """Wait until pods are created and claims are bound. A timeout is no error.
+
+    This precedes the quotas and limit ranges of the namespaces, which could forbid both.
+    """
     poll_with_backoff(lambda: [name for name in namespaces if _has_missing_pods(api, name)], seconds=_POD_SECONDS)
     poll_with_backoff(lambda: [name for name in namespaces if _awaits_binding(api, name)], seconds=_BINDING_SECONDS)
 

@@ -1,4 +1,8 @@
-"""The objects that the API server refused."""
+"""The objects that the API server refused.
+
+A refused object does not stop a restore. The step records it in its result, where later steps look it up: to try it
+again, or to explain why they cannot load its data.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,8 @@ def refusal_lookup(context: RestoreContext) -> Callable[[str], str]:
         if not reasons:
             return ""
 
-        # The results may come from the journal, which masks secrets even inside names.
+        # After --resume, the results come from the journal, which masks secrets. If an object's name contains the text
+        # of a secret, its selector is stored in the masked form.
         return reasons.get(selector) or reasons.get(mask(selector), "")
 
     return find_reason

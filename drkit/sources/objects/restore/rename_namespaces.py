@@ -46,7 +46,8 @@ _FREE_TEXT_FIELDS: Final = {"ConfigMap": ("data", "binaryData"), "Secret": ("dat
 def rename_in_objects(objects: Iterable[TypedObject], names: NamespaceMap) -> Iterator[TypedObject]:
     """Yield all objects with their namespaces renamed.
 
-    A moved object never gets the original's volume, volume snapshot or status.
+    The originals may still be in use. So their volumes and volume snapshots are left out, a moved claim gets a new
+    volume, and a status is dropped unless a controller is known to rebuild it.
     """
     for kind, obj in objects:
         if kind.kind == "PersistentVolume" and fields.text(obj, "spec", "claimRef", "namespace") in names:

@@ -1,4 +1,8 @@
-"""Add the results of applying and comparing objects to the report of a restore."""
+"""Add the results of applying and comparing objects to the report of a restore.
+
+``call.note`` and ``call.warn`` only add text, and ``call.reissue`` names a credential that the user has to update.
+``call.partial`` names something that was not restored: later steps still run, but the restore exits with 3.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +44,7 @@ def report_applied(call: StepCall, objects: SpooledObjects, summary: ApplySummar
 
 
 def report_unreadable(call: StepCall, source: SourceEntry) -> None:
-    """Report the kinds whose current objects are in no backup."""
+    """Report the kinds that this backup could not read. At best, their objects come from an older backup."""
     for kind, error in unreadable_kinds(source).items():
         reason = f"the backup could not read them: {error}"
         call.partial(f"the newest state of {kind}", reason=reason, retry="apply these objects from your own manifests")
@@ -76,6 +80,7 @@ def _report_difference(call: StepCall, kind: str, change: ObjectChange) -> None:
     # The values are left out, because they may be secret in any kind of object.
     paths = join_truncated([f"{field.path} {field.change}" for field in change.fields], _MAX_LISTED_FIELDS)
 
+    # A lost address or volume makes the restore partial only in a rebuild from manifests that renames no namespace.
     is_rebuilt = call.context.plan.mode is RestoreMode.MANIFESTS and not call.context.request.namespaces
     is_essential = any(_ESSENTIAL_FIELD.fullmatch(field.path) for field in change.fields)
 

@@ -1,4 +1,11 @@
-"""What differs when objects go into a running cluster: some exist, and the others may have to wait for their data."""
+"""What differs when objects go into a running cluster: some exist, and the others may have to wait for their data.
+
+This serves ``drkit restore --only manifests/…`` and ``drkit undo``. ``list_object_changes`` gives the preview that an
+undo shows before it asks, and ``waiting_for_data`` adapts the objects while they are applied.
+
+A *withheld* workload is suspended, with an annotation that names the sources (databases, volumes) that it awaits.
+``PendingData`` lists the claims and CloudNativePG Clusters that later steps of this restore will fill.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +35,10 @@ def waiting_for_data(api: KubeApi, context: RestoreContext, admit: Transform) ->
     """Return a transform after which nothing starts without its data. A workload that runs keeps running.
 
     It suspends workloads until ``ReleaseWorkloads``, and leaves a missing CloudNativePG Cluster to a later step.
+    The same goes for the objects that would change a database before it is loaded.
+
+    Args:
+        admit: adapts an object to the target. Like the result, it returns None for an object that is not applied.
     """
     pending = context.plan.pending
     awaited = _find_awaited(api, context)

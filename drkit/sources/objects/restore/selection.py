@@ -1,6 +1,7 @@
 """Select the objects to restore, and spool them for random access.
 
-The spool is encrypted, so no secret reaches the disk in plaintext. Nothing is applied until the entire archive is
+The *spool* is an encrypted temporary store, so no secret reaches the disk in plaintext. An ``ObjectEntry`` stands for
+one object in it, and its *phase* says when that object is applied. Nothing is applied until the entire archive is
 verified. ``--only`` accepts these selectors::
 
     manifests                          everything
@@ -69,7 +70,7 @@ class ObjectEntry:
     phase: ApplyPhase
     record: SpooledItem
     skipped_by: str
-    """The ``SkipRule`` that leaves the object out, if any."""
+    """The ``SkipRule`` that leaves the object out, such as ``owner-generated``. Empty if the object is restored."""
     owned: bool
     """Whether the object had owner references."""
     edited: bool
@@ -77,7 +78,7 @@ class ObjectEntry:
     has_chosen_address: bool
     """Whether a client chose this Service's address or ports. It goes first, before they are assigned at random."""
     unbound: bool = False
-    """Whether the object is a claim whose volume is not restored."""
+    """Whether the object is a claim whose volume is not restored. ``load`` removes the binding, to get a new volume."""
 
     @property
     def selector(self) -> str:
@@ -238,6 +239,7 @@ class _Relations:
 
     def resolve(self, entry: ObjectEntry) -> ObjectEntry:
         """Return the entry with its final ``skipped_by`` and ``unbound``."""
+        # A Namespace that was being deleted is skipped, and so is everything in it.
         if ("Namespace", "", entry.namespace) in self._skipped:
             return replace(entry, skipped_by=entry.skipped_by or SkipRule.BEING_DELETED)
 

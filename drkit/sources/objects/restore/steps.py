@@ -5,6 +5,11 @@ limits, policies and CloudNativePG's objects. ``VerifyObjects`` applies what is 
 
 A restore into a running cluster uses ``ApplySelectedObjects`` and ``ApplyDatabaseObjects``, which each compare what
 they have applied.
+
+A rebuild in mode ``etcd`` gets its objects from the datastore snapshot, so ``VerifyObjects`` only compares them.
+
+A *transform* takes a backed-up object, and returns the object to apply, or None to leave it out. ``admit`` is the basic
+one, from ``admission_filter``: it adapts an object to the target, and isolates a rehearsal. Other transforms wrap it.
 """
 
 from __future__ import annotations
@@ -86,7 +91,7 @@ class _ApplyStep(Step):
             call.warn(message)
 
         is_new_cluster = call.context.plan.mode.is_rebuild
-        swaps_live_data = call.context.policies.swaps_live_data
+        swaps_live_data = call.context.policies.swaps_live_data  # true in an undo
         summary, refused = try_apply(
             admin_api(call),
             backup.load(),
@@ -196,7 +201,7 @@ class ApplyDatabaseObjects(Step):
 
 
 class RestoreOwners(Step):
-    """Gives CloudNativePG's Clusters their Secrets back, now that the databases are loaded.
+    """Restores owner references once the databases are loaded, above all from Secrets to CloudNativePG's Clusters.
 
     As soon as it owns the pooler's Secret, an operator before 1.28 creates ``public.user_search`` in every
     database. Any earlier, that would collide with the same function in the dumps.
@@ -210,7 +215,7 @@ class RestoreOwners(Step):
         api = admin_api(call)
 
         match call.context.plan.mode:
-            case RestoreMode.ETCD:
+            case RestoreMode.ETCD:  # the step that recreates a Cluster has saved the references in an annotation
                 secrets = list_items(api, stale_objects.SECRETS.path)
                 dependents = owners.find_annotated(stale_objects.SECRETS, secrets)
             case RestoreMode.MANIFESTS:  # VerifyObjects restores the other references
@@ -345,7 +350,7 @@ def _apply_remaining(api: KubeApi, context: RestoreContext, objects: SpooledObje
 
 
 def _would_start_empty(api: KubeApi, entry: ObjectEntry, pending: PendingData) -> bool:
-    """Return whether a refused claim or workload has missed the step that loads its data."""
+    """Return whether a refused claim or workload is still missing, although an earlier step had to load its data."""
     name = Ref(entry.namespace, entry.name)
     is_claim = entry.kind.kind == "PersistentVolumeClaim" and name in pending.claims
     is_workload = can_be_operator(entry.kind) and name in pending.workloads

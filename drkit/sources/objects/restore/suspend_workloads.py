@@ -1,10 +1,12 @@
 """How each kind of workload is suspended and resumed. ``workloads_to_suspend`` decides which ones are.
 
+A restore suspends workloads so that they do not start on missing data. No function here contacts a cluster.
+
 Jobs and CronJobs are suspended, DaemonSets get a node selector that matches no node, and other workloads are scaled to
 zero. Each change is available as a merge patch (RFC 7386) for live objects, and as a new object for those yet to be
 applied.
 
-Resuming gives back exactly the original object. What that takes is the *saved state*, which is an annotation on the
+Resuming gives back exactly the original object. The values that it needs are the *saved state*, an annotation on the
 object, so that it survives a crash of drkit::
 
     {"annotations": "absent", "awaits": ["SOURCE"], "replicas": 3}

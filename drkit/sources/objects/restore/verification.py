@@ -1,5 +1,9 @@
 """Compare a cluster with the raw export, kind by kind.
 
+A restore does this after it has applied the objects, or restored the datastore. Its *transform* is the function that
+adapts each object to the target. An object is *excluded* if the transform returns None, and *skipped* if a ``SkipRule``
+leaves it out of the restore, as for the pods of a Deployment.
+
 Every object and field that differs is either explained by a named rule (``difference_rules``) or reported.
 Extra objects are not errors, since a new cluster creates objects of its own.
 
@@ -293,6 +297,7 @@ class ObjectComparison:
         tally.omitted += find_losses(pair, self._list_events)
 
         changes = _changed_fields(entry.kind, pair.old, live)
+        # An empty name means that no rule explains the field.
         rule_by_path = {change.path: explain_difference(pair, change.path) for change in changes}
         if not all(rule_by_path.values()):
             for path in self._find_requested_changes(entry, requested, live):

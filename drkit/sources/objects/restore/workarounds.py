@@ -2,6 +2,10 @@
 
 Kubernetes checks an object only when it is written. So a cluster can hold objects that it would not accept again,
 because a rule has become stricter or something that they refer to is gone. docs/guides/objects.md lists the cases.
+
+A restore has three remedies. It applies the object without the refused fields. It makes an *exemption*, which lifts a
+CRD's schema or a namespace's Pod Security level while the object is tried again. And it creates each LimitRange with
+only its defaults until the pods exist. This module builds the objects and patches, and its callers write them.
 """
 
 from __future__ import annotations
@@ -44,7 +48,7 @@ class ExemptionPatches(NamedTuple):
 def without_refused_fields(desired: Object, error: KubeRefused) -> Object:
     """Return a new object without those refused fields that it can work without.
 
-    The comparison after the restore reports the missing fields.
+    The result equals ``desired`` if there are none. The comparison after the restore reports the missing fields.
     """
     reduced = copy.deepcopy(desired)
     spec = fields.mapping(reduced, "spec")

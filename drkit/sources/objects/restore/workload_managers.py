@@ -1,4 +1,8 @@
-"""Find the workloads that can start others, such as operators, by the permissions of their service accounts."""
+"""Find the workloads that can start others, such as operators, by the permissions of their service accounts.
+
+A rebuild resumes some workloads while volumes are still loading. These *managers* must not be among them, because they
+could start a workload whose volume is incomplete. They are unrelated to the field managers of server-side apply.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,15 @@
-"""Why a rebuild suspends a workload. Both modes of restore ask ``workloads_to_suspend``.
+"""Which workloads a restore suspends, and why. These functions only decide, and change nothing.
 
 An application that starts on an empty volume or database initializes it, and its writes would mix with the restored
 data. So it waits until the databases and its own volumes are verified, and the old cluster is fenced. Each kind of
 source lists the claims and Services that it fills in the plan's ``PendingData``.
+
+- ``workloads_to_suspend``: which ones wait at the start of a rebuild, whether from etcd or from manifests.
+- ``workloads_waiting_for_loads``: which ones keep waiting when the others resume while volumes still load.
+- ``workloads_without_data``: which ones need a source that is not loaded, for example after ``--give-up``.
+
+A *deferred controller* waits although it needs no data, because it would interfere with the restore. Argo CD, for
+example, would resume the suspended workloads, and external-dns would move traffic too early.
 """
 
 from __future__ import annotations
@@ -126,7 +133,7 @@ def workloads_without_data(
     *,
     incomplete: bool = False,
 ) -> dict[ObjectIdentity, set[str]]:
-    """Return the workloads that stay suspended at the end of a restore, each with the sources that it awaits.
+    """Return the workloads that must be suspended for missing data, each with the sources that it awaits.
 
     Args:
         objects: as for ``workloads_to_suspend``.
