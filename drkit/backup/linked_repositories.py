@@ -142,7 +142,7 @@ def unsealed_transfers(site: Site) -> AbstractContextManager[None]:
 
 def _require_no_transfers(site: Site) -> None:
     """Raise ``VaultLocked`` at once if a backup on this machine is inside ``unsealed_transfers``."""
-    with state.exclusive_lock(f"transfers-{site.slug}", "drkit prune", 0, VaultLocked, lambda _: None):
+    with state.exclusive_lock(f"transfers-{site.slug}", "drkit prune", wait=0, make_error=VaultLocked):
         pass
 
 

@@ -130,7 +130,7 @@ def exclusive_lock(
     activity: str,
     wait: float,
     make_error: Callable[[str], Exception],
-    on_wait: Callable[[str], None],
+    on_wait: Callable[[str], None] = lambda _: None,
     shared: Path | None = None,
 ) -> Iterator[None]:
     """Hold the machine-wide lock ``name``. The kernel releases it if the process dies.

@@ -87,7 +87,6 @@ def reserve_run_name(scenario: str, clock: Clock) -> str:
         activity=f"drill {scenario}",
         wait=_LOCK_WAIT_SECONDS,
         make_error=busy_error,
-        on_wait=lambda _: None,
     ):
         _prune_records(scenario)
 

@@ -79,7 +79,6 @@ def lock_drills(cluster: str, operation: str) -> AbstractContextManager[None]:
         activity=operation,
         wait=0.0,
         make_error=busy_error,
-        on_wait=lambda _: None,
     )
 
 

@@ -118,5 +118,4 @@ def _lock_directory(directory: Path) -> AbstractContextManager[None]:
         make_error=lambda holder: TargetNotEmpty(
             f"{directory} is being written to by {holder}", "choose another directory"
         ),
-        on_wait=lambda _: None,
     )

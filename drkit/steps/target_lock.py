@@ -20,7 +20,7 @@ def lock_target(target: str) -> AbstractContextManager[None]:
     def refuse(holder: str) -> TargetNotEmpty:
         return TargetNotEmpty(f"target {target} is being restored by {holder}", "wait for it to finish")
 
-    return state.exclusive_lock(_lock_name(target), "drkit restore", wait=0, make_error=refuse, on_wait=lambda _: None)
+    return state.exclusive_lock(_lock_name(target), "drkit restore", wait=0, make_error=refuse)
 
 
 def running_restores(targets: Iterable[str]) -> list[str]:

@@ -66,7 +66,6 @@ def run_console(config_file: Path | None, port: int | None, announce: Callable[[
             activity="drkit web",
             wait=0,
             make_error=SchedulerLocked,
-            on_wait=lambda _: None,
         ):
             _serve(config, file, directory, port, announce, log)
     except SchedulerLocked as error:

@@ -15,9 +15,9 @@ import os
 import shutil
 import tarfile
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, as_completed
-from contextlib import AbstractContextManager
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import BinaryIO, TypeVar
@@ -57,6 +57,9 @@ _BUILD_SECONDS = 3600.0
 _INIT_STATUS = Path("/proc/1/status")
 _SYS_RESOURCE_BIT = 24
 """The bit in a capability mask (capabilities(7), linux/capability.h)."""
+
+_thread_locks: dict[str, threading.Lock] = {}
+"""By the name of the image."""
 
 _log = logging.getLogger(__name__)
 
@@ -153,15 +156,15 @@ def image_exists(engine: DockerClient, tag: str) -> bool:
     return True
 
 
-def lock_image(name: str, reporter: Reporter) -> AbstractContextManager[None]:
-    """Lock an image's build against other threads and processes."""
+@contextmanager
+def lock_image(name: str, reporter: Reporter) -> Iterator[None]:
+    """Lock an image's build against other threads and processes. Only a wait for another process is reported."""
 
     def report_wait(holder: str) -> None:
-        is_another_process = holder.startswith("process ") and not holder.startswith(f"process {os.getpid()} ")
-        if is_another_process:
-            reporter.note(f"the image {name} is being built by {holder}: waiting for it")
+        reporter.note(f"the image {name} is being built by {holder}: waiting for it")
 
-    return exclusive_lock(
+    thread_lock = _thread_locks.setdefault(name, threading.Lock())
+    process_lock = exclusive_lock(
         f"lab-image-{name}",
         activity=f"building the lab's image {name}",
         wait=_BUILD_SECONDS,
@@ -169,6 +172,9 @@ def lock_image(name: str, reporter: Reporter) -> AbstractContextManager[None]:
         on_wait=report_wait,
         shared=cache_dir(),
     )
+
+    with thread_lock, process_lock:
+        yield
 
 
 def _build(engine: DockerClient, image: ImageRecipe | ImageLayer, context: BinaryIO) -> None:

@@ -193,7 +193,6 @@ def _download_once(
         activity=f"downloading {name}",
         wait=_DOWNLOAD_SECONDS,
         make_error=busy,
-        on_wait=lambda _: None,
         shared=cache,
     ):
         if all(path.exists() for path in paths.values()):

@@ -112,9 +112,7 @@ def _ensure_hetzner_api(
 
     files = _find_files(engine, name)
     token = files.secret(HCLOUD_TOKEN)
-    lock = state.exclusive_lock(
-        "api", activity="drkit lab shell", wait=0, make_error=in_use, on_wait=lambda _: None, shared=files.directory
-    )
+    lock = state.exclusive_lock("api", activity="drkit lab shell", wait=0, make_error=in_use, shared=files.directory)
 
     with lock, serve_lab_api(engine, name, token, reporter, images, with_restored=True) as api:
         yield {

@@ -157,7 +157,6 @@ def _lock_addresses(lab: LabTopology) -> AbstractContextManager[None]:
         activity="creating a node",
         wait=_ADDRESS_LOCK_SECONDS,
         make_error=lambda holder: DrkitError(f"the lab {lab.spec.name} is still locked by {holder}"),
-        on_wait=lambda _: None,
     )
 
 
@@ -251,7 +250,6 @@ def lock_routing(lab: str) -> AbstractContextManager[None]:
         activity="changing the lab's traffic routing",
         wait=_ROUTING_LOCK_SECONDS,
         make_error=lambda holder: DrkitError(f"the lab {lab} is still locked by {holder}"),
-        on_wait=lambda _: None,
     )
 
 

@@ -234,7 +234,7 @@ class Notifier:
             return DeliveryFailed(message, "the next run retries")
 
         lock_name = f"notify-{slug(self._cluster)}"
-        with state.exclusive_lock(lock_name, "drkit notify", _LOCK_WAIT_SECONDS, give_up_waiting, lambda _: None):
+        with state.exclusive_lock(lock_name, "drkit notify", wait=_LOCK_WAIT_SECONDS, make_error=give_up_waiting):
             sent = self._state_file.read()
             return self._send_and_record(sent, observe(sent), now, queue_on_failure=queue_on_failure)
 

@@ -56,7 +56,6 @@ class Daemon:
             activity="drkit schedule run",
             wait=_LOCK_SECONDS,
             make_error=_already_running_error,
-            on_wait=lambda _: None,
         ):
             for runner in self._runners:
                 runner.recover()

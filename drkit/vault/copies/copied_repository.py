@@ -55,7 +55,7 @@ def download_repository(
 
     with (
         _one_at_a_time,
-        state.exclusive_lock(name, "downloading a volume", wait=0, make_error=_busy, on_wait=lambda _: None),
+        state.exclusive_lock(name, "downloading a volume", wait=0, make_error=_busy),
     ):
         if name in _downloaded:
             return _downloaded[name]

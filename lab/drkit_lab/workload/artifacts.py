@@ -143,7 +143,6 @@ def save_archive(names: Sequence[str]) -> Path:
         activity="saving the workload's images",
         wait=_TRANSFER_SECONDS,
         make_error=_lock_timeout_error,
-        on_wait=lambda _: None,
         shared=cache_dir(),
     ):
         if not archive.exists():

@@ -587,9 +587,7 @@ def back_up_stream(archive: WalArchive, stream: WalStream) -> tuple[WalMark, Arc
     """
     directory = WalSpool(archive, stream.name).directory
 
-    with state.exclusive_lock(
-        "base", "a base backup", wait=math.inf, make_error=ClusterBusy, on_wait=lambda _: None, shared=directory
-    ):
+    with state.exclusive_lock("base", "a base backup", wait=math.inf, make_error=ClusterBusy, shared=directory):
         with archive.reporter.task(f"archiving the WAL of {stream.name}"):
             chain, start = archive_now(archive, stream)
 

@@ -438,9 +438,7 @@ def _without_timeline(segment_name: str) -> str:
 
 
 def _lock_spool(stream_directory: Path, wait: float) -> AbstractContextManager[None]:
-    return state.exclusive_lock(
-        "spool", "WAL archiving", wait, make_error=ClusterBusy, on_wait=lambda _: None, shared=stream_directory
-    )
+    return state.exclusive_lock("spool", "WAL archiving", wait, make_error=ClusterBusy, shared=stream_directory)
 
 
 def _attempt_file(stream_directory: Path) -> StateFile[BatchAttempt]:
