@@ -102,7 +102,8 @@ def accept_losses(site: Site, names: Sequence[str], confirm: Confirm, reporter: 
 def only_reads_vaults(names: Sequence[str]) -> bool:
     """Return whether accepting these losses writes to no vault.
 
-    Only then may the prune key be used. A write with it would make earlier deletions in a vault final.
+    Only then may ``ssh.prune_key`` be used, the key with full access to a vault that is otherwise append-only. A write
+    with it would make earlier deletions in the vault final.
     """
     return bool(names) and all(name.startswith(f"{MISSING}/") for name in names)
 
@@ -181,6 +182,8 @@ def _rollbacks(site: Site, reporter: Reporter, *, only: str = "") -> Iterator[_L
 
 
 def _replacement(site: Site, vault: Vault, reporter: Reporter) -> _Loss:
+    """Return the loss of a replaced vault. The user's word is enough, so the vault itself is not read."""
+
     def forget_vault() -> None:
         with site.lock_vaults([vault.name], "drkit accept", reporter):
             remove_vault_records(vault.identity)

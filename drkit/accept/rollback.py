@@ -1,10 +1,13 @@
-"""Accept a vault that was reset to an earlier state, such as a snapshot of the Storage Box.
+"""``drkit accept rollback``: accept a vault that was reset to an earlier state, such as a Storage Box snapshot.
 
 Borg refuses a repository that is older than it has seen it, because that may be a replay attack. So this module opens
 the vault through a *view*, which has a temporary directory for Borg's state and therefore remembers nothing.
 
 One write through the view covers all machines. It stores a signed record of the rollback, moves the repository's nonce
 past those of the lost backups, and makes the repository newer than any state that Borg has recorded.
+
+The nonce is the counter of Borg's encryption. The rollback has reset it too, and using a value twice would expose data.
+``adopt_state`` finally makes the view's state this machine's own, after which Borg opens the vault as usual.
 """
 
 from __future__ import annotations
@@ -101,7 +104,10 @@ def _remaining_and_lost(site: Site, view: BorgVault) -> SealedPoints:
 
 
 def _cutoff(now: datetime, lost: Collection[str]) -> datetime:
-    """Return a time after all lost points: the clock that dated them may have been a little ahead."""
+    """Return the time of the rollback record, which explains only the loss of points that are dated before it.
+
+    That is now, or just after the newest lost point, because the clock that dated it may have been a little ahead.
+    """
     cutoff = now
     for point in lost:
         if created := archive_names.point_time(point):
@@ -112,8 +118,9 @@ def _cutoff(now: datetime, lost: Collection[str]) -> datetime:
 
 def _store_record(config: Config, vault: BorgVault, record: Rollback) -> str:
     """Sign and store the record, and return its signed text."""
+    # A key with another issuer is a delegated one, valid only for databases. Readers would ignore its record.
     signer = signing.existing_signer(config)
-    if signer is None or signer.public != signer.issuer:  # a delegated key's record would be ignored
+    if signer is None or signer.public != signer.issuer:
         raise WrongKey(
             "cannot sign the acceptance: main signing key not found", "get it from the escrow: drkit keys open"
         )

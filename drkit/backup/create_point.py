@@ -6,7 +6,8 @@ archives that no restore uses.
 Vaults are written in parallel. A source with several vaults is read once per vault, so a stalled or lost vault cannot
 delay or corrupt the others, and each vault's archive has its own fingerprint.
 
-Linked sources, such as volumes, are transferred first, which can take days. Meanwhile, the other sources are stored in
+A *linked* source, such as a volume, is transferred by its node to a Borg repository of its own, and the vault gets only
+a small record of it. These transfers come first, and can take days. Meanwhile, the other sources are stored in
 *interim* points, in which each running transfer counts as a failed source.
 """
 
@@ -110,11 +111,12 @@ def create_point(
 
     with ExitStack() as stack:
         if any(isinstance(source, LinkedSource) for source in sources):
+            # This lock keeps a prune on this machine from deleting transferred archives before a point names them.
             stack.enter_context(unsealed_transfers(site))
 
         with start_transfers(site, sources, clock, reporter) as transfers:
             if before_undo:
-                transfers.wait(None)
+                transfers.wait(None)  # without a time limit
             else:
                 _wait_with_interim_points(transfers, seal_point, reporter)
 
@@ -141,7 +143,7 @@ def _wait_with_interim_points(
         reporter.note("sealing a recovery point without the transfers that are still running")
         try:
             seal_point(transfers)
-        except Interrupted:
+        except Interrupted:  # also a DrkitError, but it must end the transfers
             process.stop_all()
             raise
         except DrkitError as error:
@@ -172,7 +174,7 @@ def _store_and_seal(
 
         ready, failed = prepare_all_vaults(config, vaults, site.vaults, clock, reporter)
         if config.staging is not None and config.staging.exists():
-            remove_orphans(config.staging)
+            remove_orphans(config.staging)  # the unencrypted temporary dumps of crashed runs
 
         signer = signing.load_or_create_signer(config, may_create=_may_create_key(config, ready.values()))
         point.date_after(ready.values())
@@ -223,7 +225,7 @@ class _NewPoint:
         self._begin(clock.now().replace(microsecond=0))
 
     def _begin(self, created: datetime) -> None:
-        """Choose the point id and start preparing the first archives while the vaults are opened."""
+        """Choose the point id, and already start Borg for each vault's first archive, because that takes time."""
         self._created = created
         self._id = archive_names.new_point_id(created)
 
@@ -297,7 +299,7 @@ class _NewPoint:
 
     def _remove_own_archives(self) -> None:
         """Remove this run's archives. If that fails, the next run finds the marker file and removes them."""
-        process.allow_spawning()
+        process.allow_spawning()  # a shutdown forbids new child processes, but deleting needs Borg
 
         for writer in self._writers.values():
             if writer.archives:

@@ -1,7 +1,8 @@
 """Each source's share of the descriptor. A source that exceeds it fails alone, and the point stays readable.
 
-A reader refuses a descriptor, or a summary of it, above a fixed size. But sources supply much of their content, such as
-the names of tables. Two checks keep one namespace from costing the others their backup:
+The descriptor lists the sources of a recovery point with their *details*, such as the names and row counts of tables.
+Its *summary* lists them without details, and is stored as the comment of a Borg archive. A reader refuses either one
+above a fixed size. During a backup, two checks keep one namespace from costing the others their backup:
 
 - ``require_valid_details`` limits each source when it has been read.
 - ``make_room`` gives up sources if all of them together are still too large.
@@ -37,7 +38,7 @@ _HINT = "look for a very long comment or setting in the source, or for very many
 
 def require_valid_details(source: Source, details: dict[str, Any]) -> None:
     """Raise ``SourceFailed`` unless the details fit their budget, and every later command can read them."""
-    entry = SourceEntry(name=source.name, kind=source.kind, vault="", status=OK)
+    entry = SourceEntry(name=source.name, kind=source.kind, vault="", status=OK)  # only for this test, so in no vault
     try:
         text = canonical_json(to_document(entry.replace(details=details)))
         if len(text) <= MAX_DETAILS_BYTES:
@@ -91,6 +92,7 @@ def make_room(draft: Descriptor, error: DescriptorTooLarge) -> tuple[Descriptor,
         name=name, kind=largest.kind, traits=largest.traits, vault=largest.vault, status=FAILED, error=reason
     )
 
+    # If an earlier call has left exactly this entry, the draft is no smaller, and the caller would loop forever.
     is_already_given_up = largest == failed
     if is_already_given_up or not any(entry.stored for entry in kept):
         raise BackupFailed(f"nothing was sealed: {error.message}", error.hint) from error

@@ -4,6 +4,9 @@ A linked repository is a Borg repository for a single source that another machin
 A recovery point only names an archive in it, and several points may name the same one.
 
 The storage cannot list these repositories, so they are known from the recovery points and from this machine's record.
+
+Reading all volumes takes long, so each ``drkit verify`` reads only a *share*: a fraction of each repository's chunks.
+Locks are taken here with a wait of 0 seconds, so a repository that is in use raises ``VaultLocked`` at once.
 """
 
 from __future__ import annotations
@@ -32,7 +35,7 @@ from drkit.vault.site import Site
 
 _DAY = 86400.0
 _MIN_SHARE_BYTES = 64 * 1024**2
-"""Reading less would take no less time."""
+"""The smallest share. Reading a smaller one would save no time."""
 _MAX_SHOWN = 20
 
 _log = logging.getLogger(__name__)
@@ -80,7 +83,7 @@ class LostBackup(NamedTuple):
 
 
 def is_accepted_loss(archive: LinkedArchive | None, accepted: Mapping[str, str]) -> bool:
-    """Return whether the user has given up an archive. ``accepted`` is that of ``RecordedArchives``."""
+    """Return whether the user has given up an archive. ``accepted`` has archive ids by ``REPOSITORY::ARCHIVE``."""
     return archive is not None and accepted.get(_full_name(archive)) == archive.archive_id
 
 
@@ -109,6 +112,7 @@ def find_missing_linked(site: Site, name: str, points: Iterable[Point], reporter
             if is_present or is_accepted_loss(linked, accepted):
                 continue
 
+            # The point stays empty, because several points may name this archive.
             missing = MissingArchive(
                 vault=name, point="", archive=_full_name(linked), problem=MISSING, archive_id=linked.archive_id
             )
@@ -276,7 +280,7 @@ def last_shares(cluster: str) -> StateFile[dict[str, datetime]]:
 
 
 def suspect_repository(cluster: str, repository: str) -> None:
-    """Make all of a repository due, so that its damage is found again until it is repaired."""
+    """Make the next verification read all of a repository, so that its damage is found again until it is repaired."""
     long_ago = datetime.fromtimestamp(0, UTC)
     record = last_shares(cluster)
     record.write({**record.read(), repository: long_ago})

@@ -1,4 +1,4 @@
-"""Open the sources of one vault, in order.
+"""Open the sources of one vault in order, while a backup stores them. ``store_sources.py`` is the caller.
 
 A source's size is not known in advance, so opening it includes reading its beginning, the *head*. If the source ends
 there, it is *small*: it is closed at once and later shares an archive with others. Otherwise it is *large* and stays
@@ -50,7 +50,7 @@ _BLOCK_BYTES = 256 * 1024
 _POLL_MILLISECONDS = 200
 _BYTES_PER_GB = 1e9
 _MAX_CREDITED_BYTES = 10**9
-"""A source gets more time to finish the larger it is, up to this size. Otherwise junk could buy it the whole night."""
+"""Larger sources get more time in ``finish``, up to this size. Without a cap, junk could delay a backup for hours."""
 
 T = TypeVar("T")
 _log = logging.getLogger(__name__)
@@ -59,7 +59,8 @@ _log = logging.getLogger(__name__)
 class SourceReader:
     """The only caller of a source during a backup. Each call has a deadline, and fails with ``SourceFailed``.
 
-    Call ``read_head`` first. From then on, the reader is an ``ArchiveInput`` for the rest of the source.
+    Call ``read_head`` first. From then on, the reader is an ``ArchiveInput``: the vault reads the rest of the source
+    from ``fileno``, and calls ``finish`` before it commits the archive.
     """
 
     def __init__(self, source: Source, config: Config) -> None:
@@ -138,7 +139,8 @@ class SourceReader:
             raise
         except DrkitError as error:
             # The caller would take any other class of error for a failure of the vault.
-            is_final = error.final or not error.transient  # such as a missing program
+            # A final error, such as a missing program, is not retried.
+            is_final = error.final or not error.transient
             raise SourceFailed(error.message, error.hint, transient=error.transient, final=is_final) from error
 
 

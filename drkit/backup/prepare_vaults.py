@@ -4,7 +4,8 @@ A run writes a local marker before it stores anything and removes the marker whe
 while the vault's lock is held therefore belongs to a crashed run. The markers of other machines cannot be seen, so
 their unsealed archives are removed only when they are old.
 
-In this module, ``cluster`` is the cluster's slug.
+In this module, ``cluster`` is the cluster's slug: its name as it appears in the names of archives. A point is
+*sealed* once its descriptor is stored, which is the last step of a backup. No restore uses unsealed archives.
 """
 
 from __future__ import annotations
@@ -247,7 +248,7 @@ def remove_run_marker(vault: Vault, point: str) -> None:
 
 def crashed_runs(vault: Vault) -> list[str]:
     """Return the point ids of this machine's crashed runs. The caller must hold the vault's lock."""
-    markers = _marker_directory(vault).iterdir()
+    markers = _marker_directory(vault).iterdir()  # names with a leading dot are temporary files of write_durably
     return sorted(marker.name for marker in markers if not marker.name.startswith("."))
 
 
@@ -263,7 +264,7 @@ def last_sealed_time(vault: Vault, cluster: str) -> StateFile[datetime | None]:
 
 
 def last_source_names(vault: Vault, cluster: str) -> StateFile[list[str] | None]:
-    """Return the record of the databases that this machine last backed up to the vault."""
+    """Return the record of the databases that this machine last backed up to the vault; None at first."""
     return StateFile(record_path(vault, cluster, "sources"), list[str], default=None)
 
 

@@ -1,5 +1,9 @@
 """Compare a new point with earlier ones before it is sealed, to detect shrunken data and a clock that went back.
 
+A source is *watched* if its kind counts its content (rows, files, objects or bytes), and ``shrinkage.ignore`` does not
+match it. Its loss of half of that content, or its disappearance, goes into the descriptor as ``shrinkage``. Earlier
+points that are dated after the new one go into ``follows``, so that readers can still tell the true order.
+
 The comparison normally needs no Borg call, because the summaries and counts of earlier points are in local state files.
 The vault is read only if those are missing or may be stale.
 """
@@ -106,7 +110,7 @@ class _VaultHistory:
         self._watched = [source for source in self._stored_here(new.sources) if self._is_watched(source)]
 
     def points(self) -> Sequence[Point]:
-        """Return the earlier points that retention keeps, newest first."""
+        """Return the earlier points that retention keeps, newest first. A stale local record is rewritten first."""
         points = self._recorded_points()
         if not self._is_up_to_date(points):
             _log.info("listing vault %s: this machine has no recent backup of every source", self._vault.name)

@@ -1,4 +1,11 @@
-"""``drkit backup``: discover the sources, create a recovery point, and bring the continuous archives up to date."""
+"""``drkit backup``: discover the sources, create a recovery point, and bring the continuous archives up to date.
+
+A continuous archive holds what is stored between recovery points: PostgreSQL's WAL and its base backups. A *stream* is
+the part of it that belongs to one database server.
+
+A *final* backup is the last one before the databases move elsewhere. It leaves them read-only, so that no later write
+is left behind. If it fails, they become writable again.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +54,7 @@ class BackupRequest:
     """What to back up."""
 
     scope: str = ""
-    """A group or a kind of source; empty for everything."""
+    """The group ``cluster`` or ``databases``, or a kind of source such as ``volumes``; empty for everything."""
     final: bool = False
     """Whether to make the sources read-only first, and leave them so."""
 
@@ -99,7 +106,7 @@ def backup(site: Site, request: BackupRequest, confirm: Confirm, reporter: Repor
 
     Raises:
         ConfigurationError: the scope has no configured sources, or a source's vault or secret is missing.
-        BackupFailed: a final backup is incomplete.
+        BackupFailed: nothing was sealed, or a final backup is incomplete.
         DrkitError: see ``create_point``.
     """
     if request.final:

@@ -1,4 +1,8 @@
-"""The end of a backup: sign the descriptor, and store it in each vault. From then on, the recovery point exists."""
+"""The end of a backup: sign the descriptor, and store it in each vault. From then on, the recovery point exists.
+
+The descriptor lists the point's sources and their archives, and is itself stored as a Borg archive. A short *summary*
+of it is that archive's comment, so that points can be listed without reading each descriptor.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +48,7 @@ def sign_descriptor(descriptor: Descriptor, signer: Signer) -> Seal:
 
 
 def store_seal(vault: Vault, seal: Seal) -> Archive:
-    """Store a signed descriptor, record it locally and return its archive."""
+    """Store a signed descriptor and return its archive. This machine also caches it, and records the point's date."""
     stored = store_record(vault, str(seal.name), seal.full_text, file_name=DESCRIPTOR_FILE, comment=seal.comment)
 
     last_sealed_time(vault, seal.name.cluster).write(seal.created)

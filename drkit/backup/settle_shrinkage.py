@@ -1,6 +1,10 @@
 """End the shrinkage alarm after an undo has restored the lost data.
 
-A backup alone never ends it: a table that has grown again may have other rows than those that it lost.
+A backup raises that alarm if a source has lost half of its content, and it normally lasts until ``drkit accept``. At
+the end of ``drkit undo``, this module takes another backup. If the data is back in it, the module accepts the shrinkage
+for the user: it stores a signed record in the vaults, and retention stops protecting the points around the loss.
+
+A backup alone never ends the alarm: a table that has grown again may have other rows than those that it lost.
 """
 
 from __future__ import annotations
@@ -34,6 +38,7 @@ def settle_shrinkage(site: Site, points: Collection[Point], reporter: Reporter) 
     if not groups:
         return
 
+    # A group is "cluster" or "databases". A request without a scope backs up both.
     request = BackupRequest(scope=groups.pop()) if len(groups) == 1 else BackupRequest()
     reporter.note("the newest backup contains the mistake: taking another one")
 
@@ -48,6 +53,7 @@ def settle_shrinkage(site: Site, points: Collection[Point], reporter: Reporter) 
 
 
 def _settled_points(site: Site, points: Collection[Point], new_id: str | None) -> list[Point]:
+    """Return the points whose lost data is all in the new point. ``new_id`` is None if there was nothing to back up."""
     catalog = site.read_catalog()
     if not new_id:
         return []

@@ -1,4 +1,4 @@
-"""What happened to each source on each of the last days.
+"""What happened to each source on each of the last days, for ``drkit status``.
 
 The recovery points alone cannot show this: retention prunes them, and a backup that fails entirely leaves none. So each
 backup and verification also adds an event to a journal on this machine, which has one file for each day.

@@ -2,6 +2,10 @@
 
 No list can name all faults that go away, so an unknown failure is retried too. What drkit knows about a failure only
 decides for how long.
+
+The order of the tests matters, because ``SourceInterrupted`` and ``KubeRefused`` are subclasses of ``SourceFailed``.
+An error is ``final`` if the code that raised it knows that a retry is useless, as after a stall. ``outage(seconds)``
+retries with growing pauses until that time has passed, or until its ``attempts`` are used up.
 """
 
 from __future__ import annotations

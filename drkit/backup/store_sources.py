@@ -54,7 +54,11 @@ SHARED_ARCHIVE_BYTES = 16 * 1024**2
 _MAX_SHOWN = 3
 _MAX_WARNINGS = 50
 _SOURCE_ERRORS = (SourceFailed, PreflightFailed, VaultConnectionLost, VaultFull)
-"""Failures that concern one source. After any other error, the vault is not tried again in this run."""
+"""Failures that concern one source. After any other ``DrkitError``, the vault is not tried again in this run.
+
+A lost connection can be opened again, and a smaller source may still fit into a full vault. But if a shared archive
+cannot be stored, the vault is given up whatever the error.
+"""
 
 _log = logging.getLogger(__name__)
 
@@ -133,7 +137,7 @@ class VaultWriter:
         self.vault.drop_prepared()
 
     def store_all(self) -> list[SourceEntry]:
-        """Store all sources and return an entry for each that still exists, whether stored or failed."""
+        """Store all sources and return an entry for each, stored or failed, unless ``_reason_to_omit`` applies."""
         self.attempted = True
 
         with closing(self), closing(self._opener):
@@ -232,7 +236,7 @@ class VaultWriter:
         with closing(large.resources):
             try:
                 stored = stream.watchdog.run_here(store)
-            except VaultUnreachable:
+            except VaultUnreachable:  # includes VaultConnectionLost
                 self._maybe_committed.add(name)
                 raise
             self.archives.append(name)
@@ -333,6 +337,7 @@ class VaultWriter:
             added=added,
         )
 
+        # Of a volume, only a small record was stored here. Its entry gets the size and the times of the transfer.
         if isinstance(source, TransferredSource):
             return source.complete(entry)
         return entry

@@ -30,7 +30,7 @@ from drkit.vault.local_state import acquire_vault_lock, missing_repository_error
 from drkit.vault.site import Site
 
 _TRANSFERS_PER_MACHINE = 2
-"""The second one keeps small sources from waiting for a large one."""
+"""How many transfers one node runs at once. With two, small sources need not wait for a large one."""
 _STABLE_SECONDS = 600.0
 """An attempt that lasts this long counts as progress, so the retries after its interruption start from the first."""
 
@@ -196,7 +196,7 @@ class Transfers:
             yield
 
     def _create_repository(self, vault_name: str, repository: str) -> None:
-        """Create a linked repository, but only beside an existing vault. Otherwise its disk may not be mounted."""
+        """Create a linked repository, but only beside an existing vault. A missing one may mean an unmounted disk."""
         vault = self._site.vaults[vault_name]
         try:
             vault.archives()

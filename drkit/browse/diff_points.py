@@ -52,7 +52,7 @@ def diff_points(site: Site, old: str, new: str, reporter: Reporter) -> PointDiff
         older = catalog.points[catalog.points.index(newest) + 1 :]
         points = [newest, *regular_points(older)]
 
-    # A source that is configured now need not have existed at an earlier point.
+    # A configured source never counts as absent from a point. But it may not have existed then, so no name is passed.
     expected = replace(expected_sources(site.config), names=frozenset())
     compared = pair_backups(points, expected)
     if not compared:
@@ -78,6 +78,7 @@ def pair_backups(points: Sequence[Point], expected: ExpectedSources) -> tuple[Co
 
     pairs: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
     for name, source in sorted(sources.items()):
+        # is_removed holds if that backup has looked for the source, and has not found it.
         covering = [point.id for point in points if name in names_in[point.id] or is_removed(source, [point], expected)]
         if len(covering) <= 1:
             continue
@@ -104,10 +105,12 @@ def _diff_pair(
     before = read(old)
     after = read(new)
 
+    # A source has one entry for each of its vaults. The descriptors are compared by the best one alone.
     best_before = renamed(old.with_best_entries(before))
     best_after = renamed(new.with_best_entries(after))
     yield from diff_descriptors(best_before, best_after)
 
+    # Reading the contents may have to fall back to another vault, so all equally good entries stay.
     usable_before = before.replace(sources=tuple(old.usable(before.sources)))
     usable_after = after.replace(sources=tuple(new.usable(after.sources)))
     yield from diff_archives(usable_before, usable_after, site.vaults, reporter.warn)

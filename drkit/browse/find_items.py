@@ -1,7 +1,8 @@
 """``drkit find``: when a source, an object, a table or a file last existed, and when it changed.
 
 The search lists the matching items in each backup of a source. Consecutive backups in which an item has the same state
-form one *version* of it.
+form one *version* of it. The name of an item starts with that of its source, as ``database/shop:public.orders`` and
+``volumes/wiki/pages:uploads/logo.png`` do.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from drkit.vault.points.selection import ExpectedSources, SelectedSource, is_rem
 from drkit.vault.site import Site
 
 _MAX_UNASKED_BYTES: Final = 2 * 10**9
-"""The backups of a source are read beyond this size only if the pattern names the source."""
+"""The backups of a source are read beyond this size only if the pattern points into it, as ``SOURCE:ITEM`` does."""
 
 _log = logging.getLogger(__name__)
 
@@ -147,7 +148,7 @@ def _trace_item(name: str, listings: Sequence[_Listing]) -> FoundItem:
             versions.append(
                 ItemVersion(first_seen=oldest.created, last_seen=newest.created, point=newest.id, summary=state.summary)
             )
-        elif not versions:
+        elif not versions:  # the item is absent in this period, and no newer backup has it
             missing_since = oldest.created
 
     return FoundItem(name=name, versions=tuple(versions), missing_since=missing_since)

@@ -59,7 +59,11 @@ class ListedPoint(PointCondition):
 
 
 class PointList(Value):
-    """The trusted points, newest first, and why others or entire vaults could not be read."""
+    """The trusted points, newest first, and why others or entire vaults could not be read.
+
+    ``continuous`` describes the WAL archives. ``wrong_key`` is set if a problem comes from a wrong passphrase or key,
+    which determines the exit code of an empty list.
+    """
 
     points: list[ListedPoint]
     problems: list[str]
@@ -81,7 +85,7 @@ def list_points(site: Site, reporter: Reporter, from_vault: str = "") -> PointLi
         from_vault: the name of a vault or of a locked copy; empty for all of them.
     """
     catalog, vaults, _ = site.list_backups(from_vault)
-    report_to(vaults, reporter)
+    report_to(vaults, reporter)  # for the messages of vaults that fall back to a locked copy
 
     for problem in catalog.problems:
         reporter.warn(problem.message_with_hint)

@@ -48,7 +48,7 @@ def list_files(site: Site, point: str, source: str, path: str, reporter: Reporte
     Raises:
         UsageError: the source is not a volume.
     """
-    paths = parse_paths([path])
+    paths = parse_paths([path])  # refuses an invalid path before any vault is read
 
     catalog = site.read_catalog()
     selector = resolve_selector(source, known_sources(catalog.points))
@@ -79,6 +79,7 @@ def format_item(site: Site, point: str, name: str, reporter: Reporter, *, public
     selector = resolve_selector(name, known_sources(catalog.points))
     item = name if selector.item else selector.name
 
+    # All objects are in the source "manifests". source_selector reduces "manifests/shop/…" to that name.
     kind = find_kind(selector.name)
     backup = find_backup(catalog, point, kind.restorer.source_selector(selector.name))
     if not isinstance(kind, Manifests):

@@ -1,4 +1,8 @@
-"""Sources that a restore has renamed, such as the files of a node. Their history continues under the new name."""
+"""Sources that a restore has renamed, such as the files of a node. Their history continues under the new name.
+
+A restore gives a new node a name such as ``k3s-w1-r3fa9c2``, whose ``original_name`` is ``k3s-w1``. The source with the
+node's files is named after the node. ``drkit status``, ``find`` and ``points diff`` treat both names as one source.
+"""
 
 from __future__ import annotations
 

@@ -3,8 +3,8 @@
 Each *subject* (one recovery point, some WAL, or the bundle) is an upload of its own. Its files are stored first, and
 then a signed *index* that names them. Readers start from the indexes, so an interrupted upload is invisible to them.
 
-A subject stays locked for the time in the setting ``keep``. One that is still needed is uploaded again, under a new
-lock: a point or the bundle after 12 hours, and WAL when its lock is half over.
+S3 Object Lock keeps a subject from being deleted for the time in the setting ``keep``. One that is still needed is
+uploaded again, under a new lock: a point or the bundle after 12 hours, and WAL when its lock is half over.
 """
 
 from __future__ import annotations
@@ -64,7 +64,10 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, kw_only=True)
 class CopyRequest:
-    """Where to copy to. Without ``names``, that is every entry of ``copies``."""
+    """Where to copy to. Without ``names``, that is every entry of ``copies``.
+
+    ``only_wal`` is for the scheduled job ``copy-wal``, which copies only WAL and base backups.
+    """
 
     names: Sequence[str] = ()
     only_wal: bool = False
@@ -201,6 +204,7 @@ class _CopyRun:
         return CopyResult(items=self._items, problems=problems, errors=self._errors)
 
     def _prepare(self) -> None:
+        """Test that the bucket enforces locks, create the encryption key if it is missing, and read the indexes."""
         if self._copy.settings.ignore_after:
             raise ConfigurationError(
                 f"copies.{self._copy.name}.ignore_after would hide a new copy",
@@ -313,7 +317,8 @@ class _CopyRun:
             archives: list[CopiedArchive] = []
             errors: list[DrkitError] = []
 
-            # The archiver may merge batches after they were listed. If one is missing, a new listing has its successor.
+            # The WAL archiver may merge small archives into one after they were listed. Reading such an archive raises
+            # NoSuchPoint, and the next listing has the merged one.
             for _ in range(_WAL_LISTINGS):
                 parts = archived_parts(self._site, self._reporter)
                 due = [part for part in parts if part.entry.archive not in copied]

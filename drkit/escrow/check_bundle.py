@@ -1,4 +1,9 @@
-"""``drkit keys check``: whether the last export is up to date, and whether a bundle opens the vaults."""
+"""``drkit keys check``: whether the last export is up to date, and whether a bundle opens the vaults.
+
+An escrow bundle is an encrypted file with the configuration and all keys. Without its private key, the *identity*,
+``check_last_export`` compares the current keys with the hashes that the export has recorded. With the identity,
+``verify_bundle`` decrypts the bundle in memory and uses it as a new machine would.
+"""
 
 from __future__ import annotations
 
@@ -161,7 +166,7 @@ def _verify_newest_descriptor(vault: BorgVault, cluster: str, verifier: Verifier
 
 def _require_not_rolled_back(check: BundleCheck, escrow: Bundle) -> None:
     point_at_export = escrow.newest_points.get(check.vault, "")
-    if check.point < point_at_export:  # the ids of points sort by time
+    if check.point < point_at_export:  # the ids of points sort by time, and "" (no point) comes before all
         raise VerificationFailed(
             f"vault {check.vault} had recovery point {point_at_export} when the bundle was exported;"
             f" its newest one is now {check.point or 'none'}",

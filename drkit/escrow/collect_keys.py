@@ -1,4 +1,12 @@
-"""In-memory collection of the secrets and files that go into an escrow bundle."""
+"""In-memory collection of the secrets and files that go into an escrow bundle.
+
+The bundle lets a new machine restore the backups if this one is lost. ``drkit keys export`` collects the items to
+encrypt them. ``drkit keys check`` collects them again to see whether the last export is outdated, and ``drkit status``
+does so with the local items alone.
+
+A *derived* vault is the one that drkit adds for the WAL. It takes its settings from a parent vault, and has no section
+in ``drkit.yaml``.
+"""
 
 from __future__ import annotations
 
@@ -103,7 +111,11 @@ def collect_local_key_material(config: Config, config_text: str) -> KeyMaterial:
 
 @dataclass(frozen=True)
 class _CollectedItem:
-    """An ``EscrowItem`` that has no file name yet."""
+    """An ``EscrowItem`` that has no file name yet.
+
+    An ``essential`` item is included even in a shortened printed bundle. With ``track_changes``, a change of the
+    content makes the bundle outdated.
+    """
 
     name: str
     description: str

@@ -1,6 +1,10 @@
 """Export of escrow bundles as a file or on paper, and the local record of the last export.
 
-Secrets are encrypted before anything is written to disk. The record contains only fingerprints.
+A bundle has the configuration and all keys, so that another machine can restore the backups. ``drkit keys export``
+encrypts it to the public keys in ``escrow.recipients`` before anything of it is written to disk.
+
+The record has no secrets, only their *fingerprints*: salted hashes, by which ``drkit status`` and ``drkit keys check``
+notice that a key has changed since the export.
 """
 
 from __future__ import annotations
@@ -83,6 +87,8 @@ def export_escrow(
     config: Config, config_file: Path, bundle_file: Path | None, printable: Path | None, now: datetime
 ) -> EscrowExport:
     """Atomically write an escrow bundle, a printable page or both, and record their fingerprints.
+
+    With locked copies, this also creates their missing keys, and keeps the bundle for ``drkit copy`` to upload.
 
     Raises:
         ConfigurationError: there is no recipient, a passphrase is missing, or a file cannot be written.

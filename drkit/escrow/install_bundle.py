@@ -1,4 +1,9 @@
-"""Make an escrow bundle the configuration of this machine."""
+"""Make an escrow bundle the configuration of this machine.
+
+After a disaster, a new machine has only the bundle: an encrypted file with ``drkit.yaml`` and all keys. Two commands
+write these to the user's configuration directory, unencrypted. ``drkit restore --escrow`` calls ``install_bundle``.
+``drkit adopt`` calls ``keep_opened_bundle``, because the user may have opened the bundle where a reboot deletes it.
+"""
 
 from __future__ import annotations
 
@@ -62,8 +67,10 @@ def install_bundle(escrow: Bundle, file: Path, confirm: Confirm, *, scratch: Pat
 
     Args:
         file: the encrypted file that ``escrow`` came from.
-        confirm: is called before anything is written, if the bundle's configuration runs commands.
-        scratch: a temporary directory to extract into instead. Nothing is recorded then.
+        confirm: is called before anything is written, if the bundle's configuration runs commands. It raises if the
+            user declines.
+        scratch: a temporary directory to extract into instead. Otherwise, the bundle is also recorded as this
+            machine's last export, unless it has one.
     """
     directory = _lasting_directory(escrow.manifest.cluster, {MANIFEST: escrow.files[MANIFEST]})
     if (directory / CONFIG).exists():

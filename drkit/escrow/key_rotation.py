@@ -1,4 +1,4 @@
-"""Crash-safe rotation of vault passphrases and of the signing key.
+"""``drkit keys rotate``: crash-safe rotation of vault passphrases and of the signing key.
 
 The new secret is first written next to the old one, and replaces it last. An interrupted rotation continues with the
 same new secret when it is run again.
@@ -136,7 +136,7 @@ def _read_progress(config: Config, names: list[str], old: str, new: str) -> dict
     is_changed_by_vault = {}
     for name in names:
         try:
-            _open_vault(config, name, old).info()
+            _open_vault(config, name, old).info()  # the first access to the repository tests the passphrase
         except NoRepository:
             _log.info("skipping vault %s: it has no repository yet", name)
         except WrongKey:

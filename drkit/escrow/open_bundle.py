@@ -1,4 +1,10 @@
-"""Decryption of an escrow bundle into memory or a directory."""
+"""Decryption of an escrow bundle into memory or a directory.
+
+A bundle has ``drkit.yaml`` and all keys, and its private key is called the *identity*. ``drkit keys check`` decrypts it
+into memory. ``drkit keys open`` and ``drkit restore --escrow`` write it to a directory.
+
+A bundle is encrypted to a public key, but not signed. So an attacker can forge one whose configuration runs commands.
+"""
 
 from __future__ import annotations
 

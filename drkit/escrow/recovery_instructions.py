@@ -1,4 +1,8 @@
-"""The instructions that come with an escrow bundle."""
+"""The instructions that come with an escrow bundle.
+
+The bundle is an encrypted file with the configuration and all keys, for the day when drkit's machine is lost. An export
+writes the steps into its ``READ-ME-FIRST.txt``, and onto the printable page. No command here is run by drkit.
+"""
 
 from __future__ import annotations
 

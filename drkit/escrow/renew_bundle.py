@@ -1,4 +1,4 @@
-"""Export an escrow bundle and test it, for the commands that set up a machine."""
+"""Export an escrow bundle and test it, for ``drkit init`` and ``drkit adopt``."""
 
 from __future__ import annotations
 
@@ -12,11 +12,12 @@ from drkit.escrow.export_bundle import EscrowExport, export_escrow
 
 
 def renew_bundle(config: Config, file: Path, to: Path, identity: Identity | None) -> EscrowExport:
-    """Write a bundle. With an identity, also verify that it opens the vaults.
+    """Write the configuration and all keys to an encrypted bundle, and record it as the last export.
 
     Args:
         file: the ``drkit.yaml`` that ``config`` was read from.
         to: the file of the new bundle.
+        identity: a private key of the bundle, to verify that the bundle opens the vaults. None skips that.
 
     Raises:
         DrkitError: as ``export_escrow`` and ``verify_bundle`` do. A bundle that fails the verification is kept.

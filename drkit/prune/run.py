@@ -2,6 +2,10 @@
 
 Nothing is written until all sealed archives are accounted for. An append-only repository still has the archives that an
 attacker deleted, but the first write with full access removes them permanently.
+
+``drkit prune`` also deletes expired WAL from the *continuous archives*, and then the archives of volumes that no
+remaining point names. Those are in *linked repositories* beside the vaults. ``drkit points drop`` removes a single
+point with the same precautions.
 """
 
 from __future__ import annotations
@@ -130,7 +134,10 @@ def drop_point(site: Site, name: str, confirm: Confirm, clock: Clock, reporter: 
 
 
 def _decide(site: Site, clock: Clock, reporter: Reporter, *, update_state: bool) -> _Decision:
-    """Check that no archive is missing, and choose what to delete. This writes to no vault."""
+    """Check that no archive is missing, and choose what to delete. This writes to no vault.
+
+    With ``update_state``, this machine records how far the WAL reaches, so that it notices a later deletion.
+    """
     survey = survey_vaults(site, reporter)
     survey.require_intact()
 
@@ -203,6 +210,7 @@ def _require_safe_to_drop(site: Site, point: Point, points: Sequence[Point], now
     if point.id in points_in_use(now - RESUME_PERIOD):
         raise PreflightFailed(f"cannot drop {point.id}: {_NEEDED_BY_RESTORE}", "drkit status shows how to finish it")
 
+    # A point that only saved what an undo was about to overwrite does not count as a backup.
     if not point.summary.before_undo:
         _require_dispensable(point, regular_points(points), expected_sources(site.config))
 
@@ -254,6 +262,7 @@ def _prune_vaults(site: Site, decision: _Decision, reporter: Reporter) -> None:
 
 
 def _snapshot_storage_boxes(site: Site, survey: VaultSurvey, now: datetime, reporter: Reporter) -> None:
+    """Snapshot each Storage Box that has a ``prune_token``. This also deletes older snapshots that drkit took."""
     used_vaults = [name for name, listing in survey.listings.items() if listing.archives]
     storage_box.snapshot_before_pruning(site.config, used_vaults, now, reporter)
 
@@ -267,7 +276,11 @@ def _remove_points(
     now: datetime,
     reporter: Reporter,
 ) -> None:
-    """Delete points and the archives of abandoned backups from the vault ``name``, and compact it."""
+    """Delete points and the archives of abandoned backups from the vault ``name``, and compact it.
+
+    ``listed_elsewhere`` are the ids of the points that another vault may still list. This machine must keep their
+    removal on record, or their archives in this vault could later look lost.
+    """
     vault = site.vaults[name]
     archives = survey.listings[name].archives
     if not archives:

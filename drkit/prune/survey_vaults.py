@@ -1,4 +1,9 @@
-"""Account for every sealed archive: compare the vaults with their descriptors and with this machine's records."""
+"""Account for every sealed archive: compare the vaults with their descriptors and with this machine's records.
+
+``drkit prune`` does this before it deletes anything, and ``drkit accept`` to list what is missing. An archive is
+*sealed* if the signed descriptor of a recovery point lists it. The records reveal a point that was deleted together
+with its descriptor.
+"""
 
 from __future__ import annotations
 
@@ -81,6 +86,7 @@ def survey_vaults(site: Site, reporter: Reporter) -> VaultSurvey:
     catalog = build_catalog(site.slug, listings, site.verifier)
     if catalog.problems:
         problem = catalog.problems[0]
+        # The error keeps its class, and so its exit code, but gets a hint if it had none.
         raise type(problem)(problem.message, problem.hint or MISSING_ARCHIVES_HINT)
 
     with reporter.task("reading new descriptors"):

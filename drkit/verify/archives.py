@@ -11,6 +11,10 @@ is a *tolerated* problem: it is reported like any other, but does not put other 
 archive whose source has a duplicate in another vault, and a readable dump that does not load.
 
 A vault that cannot be reached says nothing about its backups. That is an *access error*, not a problem.
+
+Damage does not end the run. ``FindingLog.collect`` catches ``VerificationFailed``, ``RestoreFailed``, ``NoSuchPoint``
+and ``WrongKey``, records them as problems, and continues after its block. So do ``_collect_or_skip`` and
+``_track_read``, which build on it. ``run.py: verify`` shows the order of the steps.
 """
 
 from __future__ import annotations
@@ -75,7 +79,7 @@ from drkit.vault.site import Site
 from drkit.verify import read_log
 
 _PARALLEL_READS = 3
-"""Starting Borg takes longer than reading most archives."""
+"""Several archives are read at once, because starting Borg takes longer than reading most of them."""
 
 _log = logging.getLogger(__name__)
 
@@ -83,7 +87,8 @@ _log = logging.getLogger(__name__)
 class VerifyRun:
     """One verification over the configured vaults, or over ``from_vault`` alone.
 
-    Create it before reading the catalog. Otherwise a backup that ends in between would be recorded but not listed.
+    Create it before reading the catalog. It loads this machine's records of the archives, and in the other order a
+    backup that ends in between would be recorded but not listed, and so look missing.
 
     Attributes:
         access_errors: the errors of vaults that could not be checked while others could.
@@ -321,6 +326,7 @@ class VerifyRun:
 
     def _read_due_in(self, vault: str, points: Sequence[Point], now: datetime) -> read_log.ReadCoverage:
         period = self._config.vaults[vault].read_every
+        # Both are in seconds. Archives become due before the period ends, so that one failed run leaves none overdue.
         cycle = period - read_log.lead_time(self._config.schedule)
 
         reads_before = read_log.last_reads(points, vault, read_log.load_read_log(self._cluster), now)
@@ -368,7 +374,7 @@ class VerifyRun:
             self._store_verification(point, READ, point.entries_in(vault), sealed_in)
 
     def _read_share(self, repository: str, entries: Sequence[SourceEntry], cycle: float) -> None:
-        """Read the share of a linked repository that is due. ``entries`` are its backups, newest first."""
+        """Read the fraction of a volume's own repository that is due. ``entries`` are its backups, newest first."""
         newest, *older = entries
         kind = kind_of(newest)
         if not isinstance(kind, LinkedKind):
@@ -510,7 +516,7 @@ class VerifyRun:
         try:
             yield findings
         except DrkitError as error:
-            if error.unreadable:
+            if error.unreadable:  # reading the archive has failed, and not the test of its contents
                 self._mark_unreadable(point, source, error)
                 collector = self._collect_or_skip(label, sources=[source.name])
             else:

@@ -2,6 +2,10 @@
 
 A copy consists of *pieces*, each a version of an object in the bucket, and of signed *indexes* that name them. It can
 be verified in three depths: list the pieces, download them, or restore the sources from them.
+
+``drkit verify`` lists them, and with ``--deep`` also downloads the newest. If ``--from-vault`` names the copy, it
+downloads them, or with ``--deep`` restores them. Errors of the classes in ``DAMAGE`` become findings, also inside
+``FindingLog.collect``, and the verification continues.
 """
 
 from __future__ import annotations
@@ -46,7 +50,7 @@ class CopyVerification:
         """Check that each version that should still be locked exists, and return the intact indexes, oldest first."""
         copy = self.copy
 
-        # With ignore_after, indexes that this machine has stored may be hidden on purpose.
+        # After a break-in, the user sets ignore_after to hide later uploads. This machine's own would look missing.
         recorded = {} if copy.settings.ignore_after else sealed_indexes(copy).read()
         with self.reporter.task(f"listing copy {copy.name}"):
             listing = copy.read_indexes(self.site.verifier, use_cache=False)
@@ -78,6 +82,7 @@ class CopyVerification:
         return damage
 
     def _describe_missing_pieces(self, index: CopyIndex, present: Container[ObjectVersion]) -> str:
+        """Return what is wrong with an index, or an empty string if the bucket has all its pieces."""
         try:
             missing = [piece.key for piece in self._pieces(index) if piece.location not in present]
         except DAMAGE as error:

@@ -1,4 +1,11 @@
-"""The problems that verifications on this machine have found. Each stays on record until its subject passes."""
+"""The problems that verifications on this machine have found. Each stays on record until its subject passes.
+
+``drkit verify`` writes these records when it ends, and ``drkit status`` reports them. A *subject* is what was checked,
+such as ``vault cluster`` or ``database/shop``.
+
+A second record has the *failed trials*: sources that ``verify --deep`` could read but not restore, for a reason that
+says nothing about the backup, such as a missing program or a full disk.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
 """The read log: when each archive was last read, and what to read next.
 
-``borg check`` compares only CRCs, which the owner of the storage can correct; reading authenticates every chunk.
+``borg check`` compares only CRCs, which the owner of the storage can compute again after changing the data. Only
+reading authenticates every chunk. So each ``drkit verify`` reads some archives, and thereby all of them within the
+*period* that the vault has in its setting ``read_every``.
 
 A read is recorded twice: signed in the vault, where other machines and pods see it, and on this machine, so that
 verification also advances with a read-only vault or without the signing key. Damage is recorded on this machine only.

@@ -1,4 +1,8 @@
-"""Recoverability of a cluster: the age and last verified restore of each source's backup, and the age limits."""
+"""Recoverability of a cluster: the age and last verified restore of each source's backup, and the age limits.
+
+``drkit status`` and the audit use it to judge what a restore would get now. It is computed from the catalog, whose
+points are newest first, and reads no archive. The age limits follow from the cron schedules of the jobs.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,7 @@ from drkit.vault.points.model import Point
 from drkit.vault.points.selection import ExpectedSources
 
 _CLOCK_TOLERANCE = timedelta(days=1)
-"""Real time catches up with a smaller clock error before it matters."""
+"""A point that is dated further ahead is reported. Real time catches up with a smaller error before it matters."""
 
 UNSEALED = "unsealed"
 """The code of a problem: a vault has archives of backups that did not finish."""
@@ -43,7 +47,7 @@ _SLACK_RATIO = 0.1
 _MIN_SAMPLE_RUNS = 13
 _MIN_SAMPLE_PERIOD = timedelta(days=8)
 _SAMPLE_START = datetime(2026, 1, 1, tzinfo=UTC)
-"""A fixed start makes the result independent of the current time."""
+"""Where ``longest_interval`` starts to sample a schedule. A fixed start makes it independent of the current time."""
 
 
 class SourceStatus(Value):
@@ -99,7 +103,8 @@ def assess_recoverability(
 ) -> Recoverability:
     """Return the status of each source that is configured, was ever complete or is in the newest point.
 
-    ``descriptor`` is that of ``Catalog.newest_cluster_point``, if it can be read.
+    ``descriptor`` is that of ``Catalog.newest_cluster_point``, and supplies the volumes that no source backs up. With
+    None, no such volume is listed.
     """
     points = catalog.points
     configured = expected_sources(config)
@@ -215,7 +220,7 @@ def _first_named(name: str, entries: Iterable[SourceEntry]) -> SourceEntry | Non
 
 
 def _time_of_data(point: Point, entry: SourceEntry) -> datetime:
-    # A linked source is read before its point is created, which may be days later.
+    # A linked source, such as a volume, is read before its point is created, which may be days later.
     if entry.linked and entry.started:
         return min(point.created, entry.started)
     return point.created

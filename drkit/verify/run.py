@@ -43,7 +43,7 @@ class VerifyRequest:
     from_vault: str = ""
     """The only vault or locked copy to verify; empty for all."""
     api: KubeApi | None = None
-    """A cluster for dry runs."""
+    """The cluster in which a deep verification applies the saved objects as a dry run; None to skip that."""
 
 
 class CheckedSubject(Value):
@@ -76,6 +76,7 @@ class VerifyReport(Value, arbitrary_types_allowed=True):
             return self.access_errors[0]
 
         for finding in self.findings:
+            # The exit code is 0 if no restore could be expected, as for a source in verify.skip_restore.
             if is_unrestored(finding) and finding.exit_code:
                 return PreflightFailed(f"{finding.subject} was {READ_NOT_RESTORED}: {finding.message}", finding.hint)
 
@@ -142,6 +143,7 @@ def verify(site: Site, request: VerifyRequest, reporter: Reporter) -> VerifyRepo
         reporter.warn(warning)
 
     clock = SystemClock()
+    # The run loads this machine's records first. Otherwise a backup that ends after the listing would look missing.
     run = VerifyRun(site, clock, reporter, from_vault=request.from_vault)
     catalog = site.read_catalog(from_vault=request.from_vault)
     point = find_point(catalog, request)

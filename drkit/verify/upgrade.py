@@ -1,6 +1,7 @@
 """``drkit verify --deep --postgres N``: load the backups into another major version, and name what does not survive.
 
-That says nothing about the backups themselves, so nothing is recorded, and ``drkit status`` does not change.
+The user runs this before upgrading PostgreSQL. Databases and roles (``globals``) are loaded into a temporary *scratch
+server*. The result says nothing about the backups, so nothing is recorded, and ``drkit status`` does not change.
 """
 
 from __future__ import annotations
@@ -79,4 +80,5 @@ def _try_source(site: Site, choice: SelectedSource, major: int, reporter: Report
             reporter=reporter,
             task=task,
         )
+        # A fault of this machine, such as a missing program, is not raised. It becomes a "skipped" finding.
         return try_restore(partial(check, call, major), site.config.stall_seconds(entry.size))
