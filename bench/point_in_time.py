@@ -26,9 +26,10 @@ from drkit.common.errors import DrkitError
 from drkit.common.progress import PlainReporter
 from drkit.config.loader import load_config
 from drkit.config.sections import WAL
-from drkit.sources.postgres.wal import archiver as wal_archiver
+from drkit.sources.postgres.wal import base_backups
 from drkit.sources.postgres.wal.archive import WalArchive
-from drkit.sources.postgres.wal.archiver import BATCH_SECONDS, IDLE_BATCHES, WalArchiver, back_up_stream
+from drkit.sources.postgres.wal.archiver import BATCH_SECONDS, IDLE_BATCHES, WalArchiver
+from drkit.sources.postgres.wal.base_backups import back_up_stream
 from drkit.sources.postgres.wal.recovery import recover
 from drkit.sources.postgres.wal.spool import MERGE_BATCHES, WalSpool
 from drkit.sources.postgres.wal.streams import configured_streams
@@ -187,7 +188,7 @@ def measure_idle(testbed: Testbed, results: Results, *, quick: bool) -> None:
             record = ArchiveRecord(name=archive.new_name(WAL), stream="other", chain="", created=datetime.now(UTC))
             archive.store(record)
         before = stored_bytes()
-        with patch.object(wal_archiver, "BASE_INTERVAL", timedelta()):
+        with patch.object(base_backups, "BASE_INTERVAL", timedelta()):
             back_up_stream(archive, stream)
         base_backup = stored_bytes() - before
         with source.postgres.dsn(_NAME).connect() as session:

@@ -14,7 +14,8 @@ from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit.sources.postgres.restore import load_and_verify
 from drkit.sources.postgres.restore import roles as restore_roles
 from drkit.sources.postgres.role_script import MAX_SCRIPT_BYTES
-from drkit.sources.postgres.wal.archiver import archive_now, back_up_stream
+from drkit.sources.postgres.wal.archiver import archive_now
+from drkit.sources.postgres.wal.base_backups import back_up_stream
 from drkit.sources.postgres.wal.verification import verify_time
 from drkit.sources.postgres.wal.windows import recovery_windows
 from tests.support.postgres.archived_server import Shop, shop

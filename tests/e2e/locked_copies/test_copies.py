@@ -21,7 +21,7 @@ from drkit.copy.run import CopyRequest, copy_backups
 from drkit.interfaces.source import Source
 from drkit.service.status.run import read_status
 from drkit.sources.kinds import KINDS
-from drkit.sources.postgres.wal.archiver import back_up_stream
+from drkit.sources.postgres.wal.base_backups import back_up_stream
 from drkit.vault.copies.index import PIECE_BYTES
 from drkit.vault.site import open_site
 from drkit.verify.run import VerifyRequest, verify

@@ -16,7 +16,7 @@ from drkit.common.progress import PlainReporter
 from drkit.copy.run import CopyRequest, copy_backups
 from drkit.interfaces.source import Source
 from drkit.sources.kinds import KINDS
-from drkit.sources.postgres.wal import archiver
+from drkit.sources.postgres.wal import base_backups
 from drkit.vault.points.archive_names import slug
 from drkit.vault.site import Site, open_site
 from drkit.verify.run import VerifyRequest, verify
@@ -88,8 +88,8 @@ def test_an_expired_base_backup_is_no_damage_if_a_newer_one_is_complete(
     add_copy(shop.site, bucket, wal=True)
     shop.site.run("backup")
     site = open_site(shop.site.config)
-    monkeypatch.setattr(archiver, "BASE_INTERVAL", timedelta())
-    archiver.back_up_stream(replace(shop.archive, vaults=site.vaults), shop.stream)
+    monkeypatch.setattr(base_backups, "BASE_INTERVAL", timedelta())
+    base_backups.back_up_stream(replace(shop.archive, vaults=site.vaults), shop.stream)
     copy_for_seconds(site)
     old, new = sorted({item["Key"].partition(".000")[0] for item in bucket.versions(".base-")})
 

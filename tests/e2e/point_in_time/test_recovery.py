@@ -22,11 +22,11 @@ from drkit.interfaces.source_discovery import start_discovery
 from drkit.sources.kinds import discover_sources
 from drkit.sources.postgres import final_backup
 from drkit.sources.postgres.client import programs
-from drkit.sources.postgres.wal import archiver as wal_archiver
-from drkit.sources.postgres.wal import maintenance
+from drkit.sources.postgres.wal import base_backups, maintenance
 from drkit.sources.postgres.wal import spool as wal_spool
 from drkit.sources.postgres.wal.archive import WalArchive
-from drkit.sources.postgres.wal.archiver import WalArchiver, archive_now, back_up_stream
+from drkit.sources.postgres.wal.archiver import WalArchiver, archive_now
+from drkit.sources.postgres.wal.base_backups import back_up_stream
 from drkit.sources.postgres.wal.recovery import recover
 from drkit.sources.postgres.wal.spool import WalSpool
 from drkit.sources.postgres.wal.windows import (
@@ -264,7 +264,7 @@ def test_recovery_follows_a_failover_to_a_standby_that_was_behind(shop: Shop) ->
 
 @pytest.mark.hours
 def test_merging_and_pruning_keep_the_retained_times(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(wal_archiver, "BASE_INTERVAL", timedelta())
+    monkeypatch.setattr(base_backups, "BASE_INTERVAL", timedelta())
     monkeypatch.setattr(wal_spool, "MERGE_BATCHES", 3)
     monkeypatch.setattr(WalArchive, "days", 1)
     old, new = (back_up_stream(shop.archive, shop.stream)[1] for _ in range(2))
@@ -377,7 +377,7 @@ def test_recovery_in_a_container(shop: Shop, scratch_image: str, monkeypatch: py
 
 @pytest.mark.hours
 def test_an_incremental_backup_is_small_and_recovers(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(wal_archiver, "BASE_INTERVAL", timedelta())
+    monkeypatch.setattr(base_backups, "BASE_INTERVAL", timedelta())
     shop.configure("summarize_wal", "on")
     full = back_up_stream(shop.archive, shop.stream)[1]
     shop.write("between")

@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
 
 from drkit.common.errors import BackupFailed, NoSuchPoint, PreflightFailed
-from drkit.sources.postgres.wal import archiver, spool
+from drkit.sources.postgres.wal import base_backups, spool
 from drkit.sources.postgres.wal.marks import UNLISTED
 from drkit.sources.postgres.wal.spool import audit_with_spools
 from tests.support.postgres.server_history import OLD_PRIMARY, offered_times, open_history, shop_files
@@ -294,7 +294,7 @@ class RecoveryModel(RuleBasedStateMachine):
 def test_a_restore_has_the_rows_of_its_time_or_refuses(
     histories: int, lab_directory: Path, shop_files: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(archiver, "BASE_INTERVAL", timedelta())
+    monkeypatch.setattr(base_backups, "BASE_INTERVAL", timedelta())
     monkeypatch.setattr(spool, "MERGE_BATCHES", 2)
     # Shrinking would take hours, and a history is short enough to read.
     options = settings(

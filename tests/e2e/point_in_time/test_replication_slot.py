@@ -15,7 +15,8 @@ from drkit.common.errors import NoSuchPoint, PreflightFailed
 from drkit.common.progress import PlainReporter
 from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit.sources.postgres.wal import archiver, maintenance, replication
-from drkit.sources.postgres.wal.archiver import WalArchiver, archive_now, back_up_stream
+from drkit.sources.postgres.wal.archiver import WalArchiver, archive_now
+from drkit.sources.postgres.wal.base_backups import back_up_stream
 from drkit.sources.postgres.wal.drop_slots import drop_slots
 from drkit.sources.postgres.wal.replication import SlotDropped, WalPrimary
 from drkit.sources.postgres.wal.streams import WalStream, free_wal_bytes

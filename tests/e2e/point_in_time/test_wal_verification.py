@@ -15,7 +15,8 @@ from drkit.sources.postgres.client.database_access import PsycopgSession
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.scratch.server import unpack_base_backup
 from drkit.sources.postgres.wal import recovery
-from drkit.sources.postgres.wal.archiver import archive_now, back_up_stream
+from drkit.sources.postgres.wal.archiver import archive_now
+from drkit.sources.postgres.wal.base_backups import back_up_stream
 from drkit.sources.postgres.wal.recovery import recover
 from drkit.sources.postgres.wal.verification import choose_time, compare_with_dump, verify_time
 from drkit.sources.postgres.wal.windows import (

@@ -1,4 +1,4 @@
-"""The archiving service: batches of WAL and base backups of each stream.
+"""Receiving the WAL of a stream, and storing it in batches.
 
 A *stream* is one PostgreSQL server with its standbys. ``pg_receivewal`` writes its WAL to the *spool* on this machine
 all the time. For each *batch*, the archiver takes a *mark*, which ties the server's time to a position in the WAL. It
@@ -8,7 +8,7 @@ A *position*, or LSN, is a byte offset in the WAL, and a *segment* is one of its
 the server's position, to show until when nothing was committed. A recovery starts from a base backup, whose *window* is
 the period that the stored WAL lets it reach. ``docs/design/wal.md`` has the design.
 
-The service runs ``archiver_loops``. ``WalArchiver`` stores the batches, and ``back_up_stream`` the base backups.
+``loops.py`` runs a ``WalArchiver`` for each stream, and ``base_backups.py`` takes the base backups.
 
 Invariants:
 
@@ -18,42 +18,32 @@ Invariants:
   program, stores what it has received, and connects again.
 - A connection continues the newest chain only if the server continues its history and still has the WAL from its end.
   Otherwise a new chain starts, and the old one stays as it is.
-- A base backup gets its record last: after its data, and after the WAL up to its end on the same chain and timeline.
 """
 
 from __future__ import annotations
 
 import logging
-import math
 import re
 import shutil
 import subprocess
 import time
-from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field, replace
-from datetime import UTC, datetime, timedelta
-from functools import partial
-from pathlib import Path
-from typing import Any, NamedTuple, NoReturn
+from datetime import UTC, datetime
+from typing import NamedTuple
 
-from drkit.common import process, state
-from drkit.common.errors import ClusterBusy, DrkitError, PreflightFailed, SourceFailed, SourceInterrupted, WrongKey
-from drkit.common.streams import PipeReader, TeeReader, background_stream
-from drkit.common.tar import read_tar
+from drkit.common import process
+from drkit.common.errors import ClusterBusy, DrkitError, PreflightFailed, SourceFailed, SourceInterrupted
 from drkit.common.waiting import poll
-from drkit.common.watchdog import Watchdog
 from drkit.config.sections import WAL
-from drkit.sources.postgres.client.database_access import LocalDumpProcess
 from drkit.sources.postgres.wal.archive import WalArchive
 from drkit.sources.postgres.wal.format import PARTIAL_SUFFIX
 from drkit.sources.postgres.wal.history import find_divergence, is_own_restore
 from drkit.sources.postgres.wal.marks import WalMark, thin_marks
 from drkit.sources.postgres.wal.replication import COMMITS_PER_MARK, Connection, Heartbeat, SlotDropped, WalPrimary
 from drkit.sources.postgres.wal.spool import BatchAttempt, ChainSpool, WalDiverged, WalSpool
-from drkit.sources.postgres.wal.streams import WalStream, configured_streams
-from drkit.sources.postgres.wal.windows import ArchiveRecord, BaseBackup, RecoveryWindow, StoredSegments, marks_of
-from drkit.vault.base import StoredArchive
+from drkit.sources.postgres.wal.streams import WalStream
+from drkit.sources.postgres.wal.windows import ArchiveRecord, StoredSegments, marks_of
 from drkit.vault.points import archive_names
 
 BATCH_SECONDS = 45.0
@@ -77,84 +67,7 @@ _SEGMENT_REMOVED = re.compile(r"(?<![/\"0-9A-F])[0-9A-F]{24}(?![.\"0-9A-F])")
 """Matches "requested WAL segment 000000010000000000000003 has already been removed" in any language.
 It looks for the bare name of a segment, because other messages quote file names."""
 
-BASE_INTERVAL = timedelta(hours=23)
-"""Less than a day, so that the same scheduled run takes the base backup each day."""
-_FULL_INTERVAL = timedelta(days=7)
-"""How long incremental base backups may build on the same full one."""
-_BASE_POLL_SECONDS = 1.0
-_BASE_RETRY_SECONDS = 120.0
-_MAX_MANIFEST_BYTES = 256 * 1024**2
-_SUMMARIZE_WAL_QUERY = "select from pg_settings where name = 'summarize_wal' and setting = 'on'"
-"""Returns a row if the server writes the WAL summaries that an incremental base backup needs."""
-
 _log = logging.getLogger(__name__)
-
-
-def archiver_loops(archive: WalArchive) -> list[Callable[[], NoReturn]]:
-    """Return two loops for each stream, each for a thread of its own. They end only if a key has changed."""
-    loops: list[Callable[[], NoReturn]] = []
-    for stream in configured_streams(archive.config):
-        loops.append(partial(_batch_loop, archive, stream))
-        loops.append(partial(_base_backup_loop, archive, stream))
-    return loops
-
-
-def _batch_loop(archive: WalArchive, stream: WalStream) -> NoReturn:
-    """Own the spool, and store each batch that is due or requested. A failure that lasts is reported once."""
-    last_failure = ""
-    requested = False
-
-    with closing(WalArchiver(archive, stream)) as archiver, archiver.spool.lock(wait=math.inf):
-        while True:
-            started = time.monotonic()
-            failure = ""
-
-            try:
-                is_done = archiver.store_batch(even_if_idle=requested or bool(last_failure))
-                if not is_done:
-                    continue
-            except WrongKey:
-                raise  # a new process reads the rotated passphrase
-            except Exception as error:  # noqa: BLE001 - see as_stream_error
-                failure = as_stream_error(stream, error).message_with_hint
-
-            if failure and failure != last_failure:
-                archive.reporter.warn(f"WAL archiving failed: {failure}")
-            elif last_failure and not failure:
-                archive.reporter.note(f"{stream.name}: WAL archiving has resumed")
-            last_failure = failure
-
-            requested = archiver.wait(started, failed=bool(failure))
-
-
-def _base_backup_loop(archive: WalArchive, stream: WalStream) -> NoReturn:
-    """Take a base backup as soon as a gap, a failover or a lost slot has left the new WAL without one."""
-    spool = WalSpool(archive, stream.name)
-
-    # The chain, the timeline and the count of lost slots that are known to have a base backup.
-    covered_state: tuple[str, int, int] | None = None
-
-    while True:
-        attempt = spool.last_attempt.read()
-
-        if attempt.mark:
-            current_state = (attempt.chain, attempt.mark.timeline, attempt.mark.lost_slots)
-            try:
-                if current_state != covered_state:
-                    back_up_stream(archive, stream)
-                    covered_state = current_state
-            except Exception as error:  # noqa: BLE001 - see as_stream_error
-                archive.reporter.warn(f"the base backup failed: {as_stream_error(stream, error).message}")
-                process.pause(_BASE_RETRY_SECONDS)
-
-        process.pause(_BASE_POLL_SECONDS)
-
-
-def as_stream_error(stream: WalStream, error: Exception) -> DrkitError:
-    """Turn any error into one of this stream, because one PostgreSQL server must not be able to stop the others."""
-    if isinstance(error, DrkitError):
-        return error
-    return SourceFailed(f"{stream.name}: unexpected: {error!r:.300}")
 
 
 class _PendingMark(NamedTuple):
@@ -579,138 +492,8 @@ def _store_as_owner(archive: WalArchive, stream: WalStream) -> None:
             process.check_interrupt()
 
 
-def back_up_stream(archive: WalArchive, stream: WalStream) -> tuple[WalMark, ArchiveRecord | None]:
-    """Store the WAL up to now, and a base backup unless a recent one can be recovered that far.
-
-    Returns:
-        The newest mark that can be recovered, and the record of the new base backup if one was taken.
-    """
-    directory = WalSpool(archive, stream.name).directory
-
-    with state.exclusive_lock("base", "a base backup", wait=math.inf, make_error=ClusterBusy, shared=directory):
-        with archive.reporter.task(f"archiving the WAL of {stream.name}"):
-            chain, start = archive_now(archive, stream)
-
-        now = datetime.now(UTC)
-        windows = [window for window in archive.audit(now).windows if _leads_to(window, chain, start)]
-        ages = [now - window.record.created for window in windows]
-        if any(timedelta(0) <= age < BASE_INTERVAL for age in ages):
-            _log.info("skipping the base backup of %s: a recent one reaches its newest WAL", stream.name)
-            return start, None
-
-        _log.info("taking a base backup of %s: no recent one reaches its newest WAL", stream.name)
-        name = archive.new_name(WAL)
-        stored, parent = _store_incremental_or_full(archive, stream, start, windows, record_name=name)
-
-        # The backup is consistent only with the WAL that was written while it ran.
-        end_chain, end = archive_now(archive, stream)
-        if end_chain != chain or end.timeline != start.timeline:
-            raise SourceFailed(f"{stream.name}: a failover or a gap interrupted the base backup", transient=True)
-
-        record = ArchiveRecord(
-            name=name,
-            stream=stream.name,
-            chain=chain,
-            created=now,
-            size=stored.size,
-            sha256=stored.sha256,
-            base=BaseBackup(vault=stream.base_vault, archive=stored.archive.name, start=start, end=end, parent=parent),
-        )
-        archive.store(record)
-        return end, record
-
-
-def _leads_to(window: RecoveryWindow, chain: str, mark: WalMark) -> bool:
-    """Return whether a window's base backup can be relied on for a recovery to a mark of a chain."""
-    is_same_timeline = window.record.chain == chain and window.timeline == mark.timeline
-    if not is_same_timeline or window.marks[-1].lsn < mark.lsn:
-        return False
-
-    slot_was_lost_since = window.base.start.lost_slots != mark.lost_slots
-    if slot_was_lost_since:
-        return False
-
-    # If a failover has discarded stored WAL, the WAL before it could not be compared with the new primary's.
-    ended_timelines = range(window.base.end.timeline, mark.timeline)
-    stored_marks = (stored for record in window.records for stored in record.marks)
-    return all(mark.includes(stored) for stored in stored_marks if stored.timeline in ended_timelines)
-
-
-def _store_incremental_or_full(
-    archive: WalArchive, stream: WalStream, start: WalMark, windows: list[RecoveryWindow], *, record_name: str
-) -> tuple[StoredArchive, str]:
-    """Return the stored base backup, and the name of its parent's record. That name is empty for a full backup."""
-    # This directory has the manifest of the last full backup, under the name of its record.
-    manifests = WalSpool(archive, stream.name).directory / "manifests"
-
-    if parent := _find_parent(archive, stream, windows, manifests):
-        _log.info("making the base backup of %s incremental: it can build on %s", stream.name, parent)
-        try:
-            return _store_base(archive, stream, start, manifests / parent, incremental=True), parent
-        except SourceFailed as error:
-            archive.reporter.warn(f"taking a full base backup, because the incremental one failed: {error.message}")
-
-    return _store_base(archive, stream, start, manifests / record_name, incremental=False), ""
-
-
-def _find_parent(archive: WalArchive, stream: WalStream, windows: list[RecoveryWindow], manifests: Path) -> str:
-    """Return the record name of the full backup on which an incremental one can build, or an empty string."""
-    max_age = min(_FULL_INTERVAL, timedelta(days=archive.days))
-
-    for window in windows:
-        has_manifest = (manifests / window.record.name).exists()
-        if has_manifest and datetime.now(UTC) - window.record.created < max_age:
-            with stream.connect() as primary, primary.session() as session:
-                summarizes_wal = bool(session.execute(_SUMMARIZE_WAL_QUERY).rowcount)
-            return window.record.name if summarizes_wal else ""
-
-    return ""
-
-
-def _store_base(
-    archive: WalArchive, stream: WalStream, start: WalMark, manifest: Path, *, incremental: bool
-) -> StoredArchive:
-    """Stream ``pg_basebackup`` to the vault. A full backup writes ``manifest``, and an incremental one reads it."""
-    options = ["--pgdata=-", "--format=tar", "--wal-method=none", "--checkpoint=fast", "--label=drkit"]
-    if incremental:
-        options.append(f"--incremental={manifest}")
-
-    with (
-        archive.lock(stream.base_vault),
-        stream.connect() as primary,
-        archive.reporter.task(f"base backup {stream.name}") as task,
-    ):
-        with primary.session() as session:
-            if primary.identify(session) != start.identity:
-                raise SourceFailed(f"{stream.name}: a failover interrupted the base backup", transient=True)
-            child = primary.start(session, "pg_basebackup", *options)
-
-        try:
-            program = LocalDumpProcess(child, stream.name, "pg_basebackup")
-            forward = partial(_forward_tar, program, save_manifest_to=None if incremental else manifest)
-
-            with background_stream(forward, stop=program.abort, finish=program.finish) as output:
-                name = archive.new_name("base")
-                vault = archive.vaults[stream.base_vault]
-
-                # A stalled backup must end, because all dumps wait for the lock of this vault.
-                watchdog = Watchdog(archive.config.stall_timeout)
-                return watchdog.run_here(lambda: vault.store(name, output, file_name="base.tar", progress=task.update))
-        finally:
-            process.stop(child)
-
-
-def _forward_tar(
-    program: LocalDumpProcess, write: Callable[[bytes], None], *, save_manifest_to: Path | None
-) -> dict[str, Any]:
-    """Pass the output of ``pg_basebackup`` to ``write``. A saved manifest replaces all others in its directory."""
-    try:
-        for entry, content in read_tar(TeeReader(PipeReader(program.fileno()), write)):
-            if entry.name == "backup_manifest" and save_manifest_to is not None:
-                shutil.rmtree(save_manifest_to.parent, ignore_errors=True)
-                state.write_durably(save_manifest_to, content.read_all(_MAX_MANIFEST_BYTES).decode())
-    except Exception:
-        program.abort()  # it would block on its output
-        raise
-
-    return {}  # background_stream expects the stream's metadata, and there is none
+def as_stream_error(stream: WalStream, error: Exception) -> DrkitError:
+    """Turn any error into one of this stream, because one PostgreSQL server must not be able to stop the others."""
+    if isinstance(error, DrkitError):
+        return error
+    return SourceFailed(f"{stream.name}: unexpected: {error!r:.300}")

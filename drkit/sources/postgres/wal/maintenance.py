@@ -22,7 +22,8 @@ from drkit.config.sections import DATABASES, WAL, Database, source_names
 from drkit.interfaces.continuous_archive import ArchivedPart, ChangedHistory, ContinuousStatus, StreamBackup
 from drkit.interfaces.finding_log import FindingLog
 from drkit.sources.postgres.wal.archive import WalArchive, WalListing
-from drkit.sources.postgres.wal.archiver import archiver_loops, as_stream_error, back_up_stream
+from drkit.sources.postgres.wal.archiver import as_stream_error
+from drkit.sources.postgres.wal.base_backups import back_up_stream
 from drkit.sources.postgres.wal.history import (
     MAX_LAG_SECONDS,
     SourceHistory,
@@ -31,6 +32,7 @@ from drkit.sources.postgres.wal.history import (
     read_history,
     recoverable_periods,
 )
+from drkit.sources.postgres.wal.loops import archiver_loops
 from drkit.sources.postgres.wal.spool import WalSpool
 from drkit.sources.postgres.wal.streams import configured_streams, source_of
 from drkit.sources.postgres.wal.verification import verify_archive
