@@ -1,1 +1,1 @@
-"""What a kind of source implements, and all that the engines know about it."""
+"""What a kind of source implements, and all that backup, verify, prune, copy and restore know about it."""

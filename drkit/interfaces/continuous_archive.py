@@ -48,7 +48,7 @@ class ContinuousStatus(Value):
 
     Attributes:
         periods: the first and the last time of each period within which it can be recovered.
-        lag_seconds: the time since the last period ended.
+        lag_seconds: the time since the last period ended, or None if that is unknown.
         problem: what is wrong with its archiving; empty if nothing is.
     """
 
@@ -63,6 +63,8 @@ class ChangedHistory(NamedTuple):
     """A database server that does not continue the history that was archived for it.
 
     Attributes:
+        name: the name of the database server.
+        message: what has happened, such as that the server was replaced or went back in time.
         accept: records in the vault that the user intended the change.
     """
 
@@ -72,7 +74,13 @@ class ChangedHistory(NamedTuple):
 
 
 class StreamBackup(Value):
-    """How far a server can be recovered after a backup, or why archiving failed."""
+    """How far a *stream*, one database server with its standbys, can be recovered after a backup.
+
+    Attributes:
+        until: the newest time that can be recovered; None if archiving failed.
+        base_backup: whether the backup has also stored a new base backup.
+        error: why archiving failed; empty if it did not.
+    """
 
     until: Timestamp | None = None
     base_backup: bool = False
@@ -95,7 +103,7 @@ class ContinuousArchive(Protocol):
         ...
 
     def back_up(self) -> Mapping[str, StreamBackup]:
-        """Archive everything up to now, and return the outcome by server."""
+        """Archive everything up to now, and return the outcome by database server, also for one that has failed."""
         ...
 
     def loops(self) -> Sequence[Callable[[], NoReturn]]:
@@ -115,7 +123,14 @@ class ContinuousArchive(Protocol):
         ...
 
     def expired(self, now: datetime, *, update_state: bool) -> Mapping[str, Sequence[str]]:
-        """Return the archives to delete, in order, by vault. Raise ``VerificationFailed`` if there is damage."""
+        """Return the archives to delete, in order, by vault.
+
+        Args:
+            update_state: record on this machine how far the archives reach, so that a later deletion is noticed.
+
+        Raises:
+            VerificationFailed: there is ``damage``.
+        """
         ...
 
     def damage(self, now: datetime) -> Mapping[str, str]:

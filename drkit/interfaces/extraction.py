@@ -1,4 +1,4 @@
-"""Writing one source to this machine. The result appears atomically, and only the user can read it."""
+"""How ``drkit extract`` writes a source to this machine: atomically, and so that only the user can read it."""
 
 from __future__ import annotations
 

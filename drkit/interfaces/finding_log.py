@@ -10,12 +10,12 @@ from drkit.interfaces.trial_restore import DAMAGE, try_restore
 
 
 class FindingLog:
-    """At least one finding for each subject that was checked."""
+    """At least one finding for each *subject* that was checked, such as an archive or a descriptor."""
 
     def __init__(self) -> None:
         self.items: list[Finding] = []
         self.damaged_sources: set[str] = set()
-        """The sources whose own backups have a failure. One of a vault, a descriptor or the WAL adds no source."""
+        """The sources whose own backups have failed a check. A failure of a vault, descriptor or the WAL adds none."""
 
     @property
     def problems(self) -> list[str]:

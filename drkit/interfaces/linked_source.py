@@ -66,7 +66,7 @@ class Transfer:
 
 
 class LinkedSource(ABC):
-    """A ``Source`` with a linked repository beside each of its vaults. A backup transfers it before it locks those."""
+    """A ``Source`` with a linked repository beside each of its vaults. It is transferred before those are locked."""
 
     file_name = RECORD_FILE
 
@@ -113,6 +113,7 @@ class TransferredSource:
 class RepositoryShare(NamedTuple):
     """A part of the chunks in a linked repository, each of which has a fixed position between 0 and 1.
 
+    Verifying one share at a time spreads the reading of a large repository over several runs.
     The range wraps around: ``start=0.9, share=0.2`` covers the positions from 0.9 to 1 and from 0 to 0.1.
     """
 

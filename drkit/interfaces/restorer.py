@@ -1,4 +1,7 @@
-"""``Restorer``: what a restore asks a kind of source. Most kinds implement only ``plan``."""
+"""``Restorer``: what a restore asks a kind of source. Most kinds implement only ``plan``.
+
+A *rebuild* creates a new cluster from the backups. A *partial* restore puts selected items into a running cluster.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ from drkit.vault.points.selection import SelectedSource
 # ruff: noqa: ARG002 - a default answer ignores its arguments
 
 Contents = Mapping[str, set[str]]
-"""The names of the objects or files in each selected namespace or directory."""
+"""The objects or files in each selected namespace or directory, such as ``{"uploads": {"uploads/logo.png"}}``."""
 
 
 class DescriptorReader(Protocol):
@@ -33,6 +36,7 @@ class DescriptorReader(Protocol):
     catalog: Catalog
     vaults: Mapping[str, Vault]
     warnings: list[str]
+    """Append to this list to warn the user."""
 
     def descriptor(self, point: Point) -> Descriptor: ...
 
@@ -57,7 +61,7 @@ class Restorer:
     """The part of a ``SourceKind`` that restores. It is a class of its own so that a backup need not import it."""
 
     rebuilds: ClassVar[RestoreMode | None] = None
-    """The mode that rebuilds a cluster from this kind."""
+    """The mode that rebuilds a cluster from this kind; None if no cluster can be rebuilt from it."""
     describes_cluster: ClassVar[bool] = False
     """A rebuild takes this kind from the recovery point that it rebuilds from, because they must agree."""
     needs_rebuild: ClassVar[bool] = False
@@ -67,7 +71,7 @@ class Restorer:
     unpacks: ClassVar[bool] = False
     """``extract`` always writes a directory."""
     restores_beside: ClassVar[bool] = False
-    """The steps of this kind follow ``RestoreRequest.new_name``."""
+    """``drkit undo --as`` can restore this kind beside the live data: its steps follow ``RestoreRequest.new_name``."""
 
     def plan(self, draft: PlanDraft) -> None:
         """Add the steps for this kind. A rebuild asks every kind, and any other restore the requested ones."""
@@ -90,12 +94,12 @@ class Restorer:
     def node_of(self, source: SourceEntry) -> str:
         """Return the name of the node that a source is the backup of, or an empty string.
 
-        A machine that is being backed up is in production.
+        A teardown asks this: if a restored machine has been backed up since, it is in production.
         """
         return ""
 
     def complete(self, entry: SourceEntry, choice: SelectedSource, backups: DescriptorReader) -> SourceEntry:
-        """Return the entry of a partial source, extended by what older recovery points can add to it."""
+        """Return the entry of a source that was only partly backed up, with what older recovery points can add."""
         return entry
 
     def read_topology(self, vaults: Mapping[str, Vault], source: SourceEntry) -> ClusterTopology:

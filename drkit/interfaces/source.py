@@ -122,7 +122,7 @@ class Source(Protocol):
 
 @runtime_checkable
 class DispensableSource(Source, Protocol):
-    """A source that may cease to exist during a backup."""
+    """A source that may cease to exist during a backup, such as the files of a node that leaves the cluster."""
 
     def reason_to_omit(self) -> str:
         """After a failure, return why a point is complete without this source; empty if it is not."""

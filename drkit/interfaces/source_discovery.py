@@ -19,6 +19,7 @@ class DiscoveryCall:
 
     config: Config
     api: KubeClient | None = None
+    """None if no kubeconfig is configured."""
     nodes: tuple[Node, ...] = ()
     servers: tuple[Node, ...] = ()
     """The nodes of the control plane."""
@@ -45,8 +46,8 @@ def start_discovery(config: Config, *, wait_for_api: bool = False) -> DiscoveryC
     from drkit.cluster.nodes import inventory  # noqa: PLC0415 - slow to import
 
     api = connect_cluster(cluster)
-    if api is not None and wait_for_api and outage(RESTART_SECONDS).seconds:
-        with suppress(SourceFailed):  # each source that needs the API reports that
+    if api is not None and wait_for_api and outage(RESTART_SECONDS).seconds:  # 0 with DRKIT_RETRY_SECONDS=0
+        with suppress(SourceFailed):  # such as KubeUnreachable, which each source that needs the API reports later
             retry(partial(api.get, "/version"), while_unreachable(RESTART_SECONDS))
 
     machines = inventory.cluster_machines(cluster, api)

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 D = TypeVar("D", bound=Details)
 Counts = dict[str, dict[str, int]]
-"""The content of a source by unit and item: ``{"rows": {"public.orders": 900}}``. The item ``""`` is the source."""
+"""The content of a source by unit and item: ``{"rows": {"public.orders": 900}}``. The item ``""`` means all of it."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -106,7 +106,7 @@ class SourceKind(Generic[D]):
         return ()
 
     def original_name(self, source: str) -> str:
-        """Return the name that a source had before a restore renamed it."""
+        """Return the name that a source had before a restore renamed it, as when a new node gets another name."""
         return source
 
     def configured_names(self, config: Config) -> Iterable[str]:

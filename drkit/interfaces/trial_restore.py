@@ -16,6 +16,7 @@ from drkit.common.watchdog import Watchdog
 
 READ_NOT_RESTORED = "read, not restored"
 DAMAGE = (errors.VerificationFailed, errors.RestoreFailed, errors.NoSuchPoint, errors.WrongKey)
+"""The errors that blame the backup. ``RestoreFailed`` is one, because it means that the backup did not load."""
 _VAULT_ERRORS = (errors.VaultUnreachable, errors.VaultLocked)
 _CHECK_HINT = "drkit check"
 
@@ -25,13 +26,16 @@ def try_restore(restore: Callable[[], Iterable[Finding]], stall_seconds: float) 
 
     If the trial fails for a reason that says nothing about the backup, the result is one finding from ``not_restored``.
 
+    Args:
+        stall_seconds: how long the trial may make no progress before it is canceled.
+
     Raises:
         DrkitError: the backup is damaged (one of ``DAMAGE``), or its vault cannot be read.
     """
     try:
         findings = Watchdog(stall_seconds).run(lambda: list(restore()))
     except DrkitError as error:
-        if error.unreadable or isinstance(error, _VAULT_ERRORS):
+        if error.unreadable or isinstance(error, _VAULT_ERRORS):  # the source was not even read
             raise
 
         local_fault = _fault_of_this_machine(error.message)

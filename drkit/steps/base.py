@@ -1,5 +1,9 @@
 """``Step``, the plan that is a graph of steps, and what a running step can use.
 
+A restore first makes a plan, and ``executor`` then runs it. An *attempt* is one run of the plan, and ``--resume``
+starts another one. The *journal* records on disk which steps are done. A source is *given up* if the restore goes on
+without it. A *background load*, such as that of a large volume, holds back only the steps that use its data.
+
 To add a step, derive a class from ``Step`` next to its subject, and add it to a phase in that subject's ``Restorer``.
 """
 
@@ -54,7 +58,7 @@ S = TypeVar("S", bound="Step")
 R = TypeVar("R", bound=StepResult)
 
 PARALLEL_LOADS = 2
-"""Each load needs one core on this machine and one on the server."""
+"""Each load needs one core on this machine and one on the machine that receives the data."""
 
 
 class StepCategory(StrEnum):
@@ -80,6 +84,7 @@ class Step(Value):
     """One step of a restore. Its fields are its arguments; they appear in plans, so they must not contain secrets."""
 
     action: ClassVar[str]
+    """The first word of the step's id, as in ``load shop``. The rest is its ``subject``."""
     title: ClassVar[str]
     """What the step does, for the user. It may refer to a field as ``{name}``; override ``describe`` for more."""
     category: ClassVar[StepCategory] = StepCategory.DATA
@@ -89,11 +94,11 @@ class Step(Value):
     previews_preflight: ClassVar[bool] = False
     """``--plan`` runs ``preflight`` too."""
     is_essential: ClassVar[bool] = True
-    """Without this step, ``source`` is not restored."""
+    """Without this step, ``source`` is not restored. False for a step such as collecting statistics."""
     prepares_retry: ClassVar[bool] = False
     """A later restore of the step's sources needs what it creates, so it gets one try even with ``--give-up``."""
     retry_options: ClassVar[str] = ""
-    """What a later restore of ``source`` needs, to replace what this step has left half done."""
+    """The options with which a later restore replaces what this step has left half done: ``" --volumes backup"``."""
     loads_source: ClassVar[bool] = False
     """After this step, the target has ``source`` as one particular vault has stored it."""
     starts_pods: ClassVar[bool] = False
@@ -102,7 +107,7 @@ class Step(Value):
     needs: tuple[str, ...] = ()
     """The ids of the steps that must finish first."""
     awaits: tuple[str, ...] = ()
-    """Further such steps. While background loads are unfinished, ``reason_to_wait`` decides whether they matter."""
+    """Like ``needs``, but while background loads are unfinished, the step starts if it has no ``reason_to_wait``."""
     source: str = ""
     """The source that the step reads, if any."""
 
@@ -144,7 +149,7 @@ class Step(Value):
         return "it needs all data"
 
     def data_location(self, context: RestoreContext) -> DataLocation | None:  # noqa: ARG002 - for subclasses
-        """Return where workloads find what this step loads."""
+        """Return where workloads find what this step loads, or None if it loads nothing for them."""
         return None
 
     def list_changes(self, context: RestoreContext) -> Iterable[PlannedChange]:  # noqa: ARG002 - for subclasses
@@ -224,17 +229,17 @@ class RestorePlan(Value):
     steps: tuple[Annotated[Step, PlainValidator(load_with_class), PlainSerializer(_dump_step)], ...] = ()
     """``needs`` and ``awaits`` determine when a step runs. Among steps that share a limit, this order does."""
     background: tuple[str, ...] = ()
-    """The ids of the steps that hold back only what uses their data."""
+    """The ids of the background loads: the steps that hold back only what uses their data."""
     sources: tuple[PlannedSource, ...] = ()
     machines: tuple[PlannedMachine, ...] = ()
     """The nodes. All others join the first one."""
     etcd_members: tuple[PlannedMachine, ...] = ()
-    """The hosts of an external etcd. Some may be nodes."""
+    """The machines of an external etcd. Some may be nodes."""
     namespaces: tuple[str, ...] = ()
     """The namespaces of a running cluster that get objects."""
     pending: PendingData = PendingData()
     is_provisional: bool = False
-    """The plan's recovery steps have not run yet. Nothing else runs until then."""
+    """The plan's ``RecoveryStep`` has yet to run. The other steps are a forecast, and are planned again after it."""
     overwrites: tuple[str, ...] = ()
     """The sources that replace data which may be newer than the backup."""
     skipped: tuple[str, ...] = ()
@@ -292,7 +297,8 @@ class RestorePlan(Value):
     def accepts_further_loss(self) -> bool:
         """Whether a step may accept a loss that the plan could not foresee.
 
-        If the plan itself needs ``--allow-data-loss``, the user gave the option for that, and has to give it again.
+        If the plan itself needs ``--allow-data-loss``, the user gave the option for those losses. A further loss then
+        needs the option again, with ``--resume``.
         """
         return self.request.accept_failures or (self.request.allow_data_loss and not self.losses)
 
@@ -309,7 +315,7 @@ class RestorePlan(Value):
         return [step for step in self.steps if isinstance(step, step_class)]
 
     def after(self, first: Sequence[Step]) -> RestorePlan:
-        """Return the plan with steps in front of all others."""
+        """Return the plan with the steps ``first`` added. Each step that needed no other now needs all of them."""
         first_ids = tuple(step.id for step in first)
         later = [step.replace(needs=step.needs or first_ids) for step in self.steps]
         return self.replace(steps=(*first, *later))
@@ -338,7 +344,7 @@ class RestoreContext:
     stack: ExitStack
     """Closes connections and temporary files at the end of the attempt."""
     restore_id: str = ""
-    """It labels the created resources, and is the same in each attempt."""
+    """It labels the created resources, and is the same in each attempt. Without a journal: empty, or ``plan``."""
     started: frozenset[str] = frozenset()
     """The ids of the steps that earlier attempts started."""
     stopped: frozenset[str] = frozenset()
@@ -366,7 +372,10 @@ class RestoreContext:
         return {source for result in self.results_of(GivenUp) for source in result.sources}
 
     def shared(self, create: Callable[[RestoreContext], T]) -> T:
-        """Return the attempt's one instance of something that several steps use, such as a connection."""
+        """Return the attempt's one instance of something that several steps use, such as a connection.
+
+        ``create`` is called on first use, and is also the key: pass a class or a named function, not a new lambda.
+        """
         with self._lock:
             if create not in self._shared:
                 self._shared[create] = create(self)

@@ -65,7 +65,9 @@ class EarlyStarts:
         """Return whether ``awaits`` lets a step start, and ask the step if its last answer is out of date.
 
         Args:
-            is_busy: other steps are running. Otherwise time alone repeats no question, so that the attempt ends.
+            done: the ids of the completed steps. A further one makes every reason to wait out of date.
+            is_busy: other steps are running, so a reason to wait also expires after ``ASK_AGAIN_SECONDS``. Otherwise
+                it does not expire, so that the attempt can end.
         """
         if done.issuperset(step.awaits):
             return True

@@ -6,7 +6,7 @@ A step is done only once the journal says so. Its result reaches other steps aft
 Each step runs inside these layers, from the outside in:
 
 1. The journal records its start and its end.
-2. ``give_up`` may decide to go on without it.
+2. ``give_up`` may decide that the restore goes on without it. That is possible for steps that load or verify data.
 3. A transient error repeats it after a pause.
 4. An unreadable archive repeats it with the source's archive in another vault.
 5. A deadline cancels it if it can be given up and makes no progress.
@@ -40,7 +40,7 @@ MAX_PARALLEL_STEPS = 16
 STEP_BACKOFF = Backoff(attempts=7, first_pause=2.0, longest_pause=64.0)
 """The pauses add up to more than the boot time of a machine."""
 _POLL_SECONDS = 1.0
-"""The interval of checks for a signal whose exception was lost."""
+"""How often the scheduler looks for a signal, in case its ``KeyboardInterrupt`` was swallowed."""
 
 
 def ready_steps(steps: Iterable[Step], done: Collection[str], running: Collection[Step]) -> list[Step]:
@@ -116,7 +116,8 @@ class PlanExecutor:
     def run(self, steps: Sequence[Step]) -> None:
         """Run the steps that are not done yet, retrying transient errors.
 
-        After a failure, running steps may finish but no new ones start, unless the step can be given up.
+        A failed step that can be given up blocks only the steps that need it. After any other failure, running steps
+        may finish, but no new ones start. Each result is added to the context's ``results``.
 
         Raises:
             DrkitError: one or more steps failed; see ``combine_errors``.
@@ -198,7 +199,7 @@ class PlanExecutor:
                 self._failed.set()
 
             status = RunStatus.INTERRUPTED if process.is_stopping() else RunStatus.FAILED
-            stalled = isinstance(error.__cause__, Stalled)
+            stalled = isinstance(error.__cause__, Stalled)  # run_or_give_up has wrapped it in RestoreFailed
             self._record(
                 StatusEntry(
                     step=step.id,
@@ -246,6 +247,7 @@ class PlanExecutor:
         return result
 
     def _record_vaults(self) -> None:
+        """Record in the journal which vault each source is read from, if that has changed."""
         sources = self._context.sources
         with self._lock:
             in_use = VaultsEntry(

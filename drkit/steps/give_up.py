@@ -4,9 +4,11 @@ A step that fails, or makes no progress, blocks only the steps that need it. The
 
 - without trying, if the user names its source with ``--give-up``;
 - after one more try, with ``--resume --allow-data-loss``;
-- without asking, if the target has refused what the data belongs to, because every attempt would fail alike.
+- without asking, if the target has refused what the data belongs to, such as the CloudNativePG Cluster of a database
+  (``PrerequisiteRefused``), because every attempt would fail alike.
 
 The source's remaining steps are then skipped, its workloads stay suspended, and the restore exits with 3.
+The executor runs every step through ``run_or_give_up``, and each of its tries through ``run_with_deadline``.
 """
 
 from __future__ import annotations
@@ -37,11 +39,11 @@ _BY_OPTION = "given up with --give-up"
 _LAST_TRY_SECONDS = 30.0
 """Replaces ``stall_timeout`` for a step that has hung before, once the user has accepted its loss."""
 _SHARED_FAILURES = (VaultUnreachable, VaultLocked, KubeUnreachable, ClusterBusy)
-"""These say nothing about the source, and would cost all others too."""
+"""These say nothing about one source: giving sources up for them would lose one after the other."""
 
 
 def run_with_deadline(call: StepCall) -> StepResult:
-    """Run a step once. One that can be given up has a deadline for making progress."""
+    """Run a step once. One that can be given up is canceled with ``Stalled`` if it makes no progress for too long."""
     step = call.step
     context = call.context
     if not step.can_be_given_up:
@@ -59,7 +61,11 @@ def run_with_deadline(call: StepCall) -> StepResult:
 
 
 def run_or_give_up(call: StepCall, run: Callable[[], StepResult]) -> StepResult:
-    """Return the result of ``run``, or of going on without the step. An error says how to do that."""
+    """Return the result of ``run``, or of skipping the step or giving it up.
+
+    Raises:
+        DrkitError: the step has failed, and is not given up. If it could be, the hint says with which option.
+    """
     step = call.step
     context = call.context
     if step.is_skipped(context):
@@ -69,7 +75,7 @@ def run_or_give_up(call: StepCall, run: Callable[[], StepResult]) -> StepResult:
     if step.is_only_for(context.request.give_up, context.plan):
         return _prepare_retry(call, run) if step.prepares_retry else _give_up(call, _BY_OPTION)
 
-    was_tried = call.is_retry  # running the step sets this
+    was_tried = call.is_retry  # by an earlier attempt; read it now, because run() sets it too
     try:
         return run()
     except DrkitError as error:
@@ -82,14 +88,16 @@ def run_or_give_up(call: StepCall, run: Callable[[], StepResult]) -> StepResult:
             return _give_up(call, error.message, preparation)
 
         error.add_hint(_hint(call, error))
-        if isinstance(error, SourceFailed) and not error.transient:  # its exit code, 3, is for a restore that has ended
+
+        # SourceFailed and its subclasses, such as Stalled, exit with 3, which would mean that the restore has finished.
+        if isinstance(error, SourceFailed) and not error.transient:
             raise RestoreFailed(error.message, error.hint, explains_resume=error.explains_resume) from error
         raise
 
 
 def _prepare_retry(call: StepCall, run: Callable[[], StepResult]) -> StepResult:
     """Give a step one try although its source is given up, because a later restore needs what it creates."""
-    if call.is_retry:  # this step is what the user does not want to wait for
+    if call.is_retry:  # it has had its try in an earlier attempt, and may be why the user gives up
         return _give_up(call, _BY_OPTION, f"by hand, {call.step.describe()}")
 
     try:
@@ -101,6 +109,7 @@ def _prepare_retry(call: StepCall, run: Callable[[], StepResult]) -> StepResult:
 
 
 def _is_accepted(call: StepCall, error: DrkitError, *, was_tried: bool) -> bool:
+    """Return whether the restore may go on after this error. ``accept_failures`` is ``--resume --allow-data-loss``."""
     request = call.context.request
 
     # With --switch-off, the old cluster still has the data, and would be powered off next.

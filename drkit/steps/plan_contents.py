@@ -75,7 +75,7 @@ class PlannedChange:
 
     description: str
     overwrites: str = ""
-    """The selector of the live data that would be lost. Its source is saved first."""
+    """The live data that would be lost, such as ``database/shop``. Its source is saved first. Empty saves nothing."""
     _: KW_ONLY
     needs_pods: bool = False
     """That data cannot be found once its pods are stopped."""

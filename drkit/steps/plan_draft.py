@@ -26,7 +26,10 @@ T = TypeVar("T")
 
 
 class RestorePhase(Enum):
-    """A part of a restore. A step waits for the phases before its own, unless it names the steps that it needs."""
+    """A part of a restore. A step waits for the phases before its own, unless it names the steps that it needs.
+
+    A *rebuild* creates a new cluster on new machines. The old cluster is *fenced* once it is known to be off.
+    """
 
     NODES = auto()
     """Turn the new machines into a running cluster."""
@@ -64,7 +67,10 @@ class RestorePhase(Enum):
 
 @dataclass(kw_only=True)
 class PlanDraft:
-    """What a restorer can know while it plans, and what it has decided. ``RestorePlan`` describes the decisions."""
+    """What a restorer, the part of a kind of source that restores, can know while it plans, and what it has decided.
+
+    The restorers fill the fields from ``steps`` on. Most become the fields of ``RestorePlan``, which describes them.
+    """
 
     config: Config
     request: RestoreRequest
@@ -112,7 +118,10 @@ class PlanDraft:
         return [source for source in self.of_kind(kind) if source.name in self.selected]
 
     def add(self, phase: RestorePhase, step: Step, *needs: str) -> str:
-        """Add a step that waits for the steps with these ids, and return its own id."""
+        """Add a step that waits for the steps with the ids ``needs``, and return its own id.
+
+        The step's source, if it has one, becomes one that the plan reads.
+        """
         self.steps[phase].append(step.replace(needs=needs))
         if step.source:
             self.used_sources.append(step.source)
@@ -131,7 +140,7 @@ class PlanDraft:
         self.findings += PlanCode.NOTE.findings(message)
 
     def skip(self, source: str, reason: str) -> None:
-        """Leave out a requested source."""
+        """Leave out a requested source, with a warning. The report counts it as unverified."""
         self.skipped.append(source)
         self.warn(f"{source} is skipped: {reason}")
 

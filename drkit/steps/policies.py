@@ -11,7 +11,7 @@ from enum import StrEnum, auto
 
 
 class Operation(StrEnum):
-    """What a request is for. The function that carries it out sets this, not its caller."""
+    """What a request is for. The function that carries the request out, such as ``undo``, sets it."""
 
     RESTORE = auto()
     UNDO = auto()
@@ -40,7 +40,7 @@ class Policies:
     isolates_workloads: bool = False
     """Nothing may reach a live system: no VPN, autoscaler or custom restore command, and no live namespace."""
     asks_before_loss: bool = True
-    """A plan that gives less than another could needs ``--allow-data-loss``. Otherwise that is only a warning."""
+    """A plan that leaves data behind needs ``--allow-data-loss``. If False, the loss is only a warning."""
     searches_for_deleted: bool = False
     """What the newest backup does not have is taken from the last one that has it."""
     creates_unused_roles: bool = True

@@ -64,7 +64,7 @@ def read_recovered_point(point: str) -> Point:
 
 
 def remove_recovered_points(in_use: Callable[[], Collection[str]]) -> None:
-    """Delete the points that no running process has locked, except those whose ids ``in_use`` returns."""
+    """Delete the recovered points that no running process has locked, except those whose ids ``in_use`` returns."""
     unused = (directory for directory in _root().glob("*.*") if _point_id(directory) not in in_use())
     state.remove_unlocked(unused)
 

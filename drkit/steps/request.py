@@ -21,6 +21,7 @@ from drkit.steps.policies import Operation, Policies, decide_policies
 LATEST = "latest"
 FROM_BACKUP = "backup"
 KEEP_EXISTING = "existing"
+"""This and ``FROM_BACKUP`` are the values of ``--volumes``."""
 
 
 class RestoreMode(StrEnum):
@@ -52,17 +53,18 @@ class RestoreRequest(Value):
 
     operation: Operation = Operation.RESTORE
     target: str = ""
+    """The name that ``--to`` gives."""
     replace_servers: Annotated[bool, Field(alias="replace")] = False
-    """Power off the old servers first, and give their names to the new ones."""
+    """Power off the old machines first, and give their names to the new ones."""
     switch_off: bool = False
-    """Power off the old servers last, once the data is restored and verified."""
+    """Power off the old machines last, once the data is restored and verified."""
     old_is_dead: bool = False
     """Neither check nor fence the old cluster."""
     point: str = LATEST
     at: datetime | None = None
     """Use the newest state of each source at or before this time."""
     only: tuple[str, ...] = ()
-    """Kinds of source, sources, or items inside a source; see ``drkit.sources.selectors``."""
+    """Kinds of source, sources, or items inside a source; empty for everything. See ``drkit.sources.selectors``."""
     take: tuple[tuple[str, str], ...] = ()
     """Pairs of a source and the recovery point to take it from, whatever the other sources come from."""
     paths: tuple[str, ...] = ()
@@ -75,10 +77,11 @@ class RestoreRequest(Value):
     expect_points: tuple[str, ...] = ()
     """Recovery points that the vaults must list."""
     mode: RestoreMode | None = None
+    """None leaves the choice to the planner. ``RestorePlan.mode`` has the result."""
     namespaces: tuple[tuple[str, str], ...] = ()
     """Pairs of old and new namespace names."""
     expires: Timestamp | None = None
-    """When a rehearsal expires. A real restore does not."""
+    """When a rehearsal is due for removal. Setting it makes a restore a rehearsal."""
     allow_data_loss: bool = False
     """Go on despite the loss for which the restore would be refused; see ``RestorePlan.accepts_further_loss``."""
     accept_failures: bool = False
@@ -86,7 +89,7 @@ class RestoreRequest(Value):
     give_up: tuple[str, ...] = ()
     """The sources to go on without. Unlike with ``only``, their workloads stay suspended."""
     strict: bool = False
-    """Fail if a server refuses any part of a source."""
+    """Fail if a database server or the API server refuses any part of a source."""
     table: str = ""
     """The one table to restore, as in SQL. It comes from a selector such as ``database/shop:public.orders``."""
     where: str = ""
@@ -151,7 +154,10 @@ class TableRequest:
 
 
 def parse_paths(options: Sequence[str]) -> tuple[str, ...]:
-    """Parse ``--path`` into paths relative to a volume's root, without those that another one contains."""
+    """Parse ``--path`` into paths relative to a volume's root, without those that another one contains.
+
+    For example, ``/logs`` and ``logs/2026`` give ``("logs",)``. An empty path or a ``..`` raises ``UsageError``.
+    """
     for option in options:
         if not option or ".." in option.split("/"):
             raise UsageError(f"--path {option}: expected a path inside the volume, such as invoices/2026")

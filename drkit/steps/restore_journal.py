@@ -24,11 +24,14 @@ from drkit.vault.points.archive_names import slug
 E = TypeVar("E")
 
 _MASKED_KEYS = frozenset({"value", "error", "unrestored"})
-"""Masking the rest could prevent resuming: a database's name may equal a password. A result masks itself."""
+"""The fields of an entry in which secrets are masked. ``StoredResult`` masks those in a step's result.
+
+Masking the other fields could prevent resuming: the name of a database in the plan may equal a password.
+"""
 
 
 class PlanEntry(Value):
-    """The plan. A later one replaces a provisional one."""
+    """The plan. After a recovery from the WAL the restore plans again, so the last such entry counts."""
 
     entry: Literal["plan"] = "plan"
     plan: RestorePlan
@@ -55,6 +58,7 @@ class StatusEntry(Value):
     stalled: bool = False
     """The step was canceled because it made no progress."""
     result: StoredResult | None = None
+    """Set only if the step is done."""
     unrestored: tuple[UnrestoredItem, ...] = ()
 
 
@@ -64,7 +68,7 @@ class VaultsEntry(Value):
     entry: Literal["vaults"] = "vaults"
     source_vaults: dict[str, str]
     locked_copies: dict[str, str] = {}
-    """The locked copy that has stood in for that vault, if any."""
+    """The locked copy that was read in place of that vault, for each source that needed one."""
 
 
 RestoreEntry = Annotated[
@@ -93,7 +97,7 @@ class RestoreHistory:
 
     @property
     def stopped(self) -> frozenset[str]:
-        """The steps whose last run did not end by itself."""
+        """The ids of the steps whose last run was killed, interrupted by a signal, or canceled because it stalled."""
         last = {entry.step: entry for entry in self.entries_of(StatusEntry)}
         unfinished = {RunStatus.STARTED, RunStatus.INTERRUPTED}
         return frozenset(step for step, entry in last.items() if entry.stalled or entry.status in unfinished)

@@ -1,7 +1,8 @@
 """What the journals say about earlier restores, for every command that does not continue one.
 
 A summary reads neither steps nor options, so a restore that another version of drkit started can still be torn down,
-and keeps its recovery points. The fields that are read here must keep their names in ``restore_journal``.
+and ``prune`` still keeps its recovery points. The models here are therefore subsets of those that ``restore_journal``
+writes, and their fields must keep their names there.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ class RunStatus(StrEnum):
 
     STARTED = auto()
     DONE = auto()
+    """A step is complete."""
     PARTIAL = auto()
     """In reports: the step is done, but some items were not restored."""
     FAILED = auto()
@@ -35,6 +37,7 @@ class RunStatus(StrEnum):
     KILLED = auto()
     """In reports: the step or attempt ended without recording a status."""
     FINISHED = auto()
+    """The entire restore is complete, although some items may not have been restored."""
     DESTROYED = auto()
     """Deletion of the restore's resources has started."""
     REMOVED = auto()
@@ -59,6 +62,7 @@ class PlanSummary(Value):
     machines: tuple[object, ...]
     namespaces: tuple[str, ...]
     is_provisional: bool
+    """The plan starts with a recovery from the WAL, and is made again after it."""
 
 
 class _Result(Value):
@@ -82,6 +86,7 @@ class RestoreSummary:
     """All statuses that the restore and its steps have had."""
     completed_steps: frozenset[str]
     recovered_points: tuple[str, ...]
+    """The ids of the points that the restore has created on this machine, by a recovery from the WAL."""
 
     @property
     def restore_id(self) -> str:
@@ -154,7 +159,7 @@ def read_summary(path: Path) -> RestoreSummary | None:
 
 
 def read_summaries(paths: Iterable[Path]) -> Iterator[RestoreSummary]:
-    """Yield the summaries of those journals that have one."""
+    """Yield the summaries of the journals. Skip one that was removed, has no plan, or has an incompatible format."""
     for path in paths:
         with suppress(PreflightFailed, FileNotFoundError):
             if summary := read_summary(path):

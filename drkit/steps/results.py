@@ -16,16 +16,20 @@ class StepResult(Value):
     """What the report needs to know about a completed step. A subclass adds what later steps need."""
 
     unmasked: ClassVar[tuple[str, ...]] = ()
-    """The fields that a resumed restore needs exactly. The journal masks secrets in all others, even inside names."""
+    """The fields that a resumed restore needs exactly.
+
+    In all others, the journal masks each occurrence of a secret, even in a name that only happens to contain it.
+    """
 
     skipped: bool = False
     compared: tuple[str, ...] = ()
     """What the step found equal to the backup, such as "row counts"."""
     not_compared: tuple[str, ...] = ()
-    """What the report must not claim, even if another step has compared it for another source."""
+    """What the step did not compare. The report does not claim it, even if it was compared for another source."""
     unverified: bool = False
     """The step's source was restored, but could not be compared with the backup."""
     differing_objects: int = 0
+    """The number of Kubernetes objects that differ from the backup."""
     roles_created: tuple[str, ...] = ()
 
 
@@ -86,6 +90,7 @@ class StepMessage(Value):
     step: str
     message_type: Literal["warning", "note", "reissue", "old-record"]
     value: str | OldDnsRecord | Reminder
+    """A ``Reminder`` for ``reissue``, an ``OldDnsRecord`` for ``old-record``, and otherwise text."""
 
 
 def dump_with_class(value: Value) -> dict[str, Any]:

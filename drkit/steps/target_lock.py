@@ -11,7 +11,7 @@ from drkit.vault.points import archive_names
 
 
 def lock_target(target: str) -> AbstractContextManager[None]:
-    """Lock the target against other restores on this machine.
+    """Lock the target against other restores, teardowns and adoptions on this machine, without waiting.
 
     Raises:
         TargetNotEmpty: another restore holds the lock.

@@ -1,4 +1,9 @@
-"""Fit the entries of a dump to the target server, so that they compute what they did on the source."""
+"""Fit the entries of a dump to the target server, so that they compute what they did on the source.
+
+An *entry* holds the SQL for one object, or the COPY for one table's rows. A load rewrites each entry just before
+pg_restore gets it. pg_restore runs with an empty search path, where a function that calls another one by its bare name
+fails. So an entry that evaluates expressions is preceded by the settings that its owner had on the source.
+"""
 
 from __future__ import annotations
 
@@ -42,6 +47,7 @@ _WORD = re.compile(rb"[\w\x80-\xff]+")
 _NO_STATEMENT = b";"
 _EMPTY_PATH = b"\nset local search_path = '';\n"
 _RESET = _EMPTY_PATH + "".join(f"set local {name} = {value};" for name, value in PARSER_SETTINGS.items()).encode()
+"""Follows an entry that got its owner's settings, so that they do not reach the next entry of the transaction."""
 _ENCODING_AND_SUPERUSER = "select getdatabaseencoding(), current_setting('is_superuser')::bool"
 _TABLESPACES = "select spcname from pg_tablespace where has_tablespace_privilege(oid, 'create')"
 _COLLATIONS = """select collname from pg_collation
@@ -54,6 +60,7 @@ select p.oid::regprocedure::text from pg_proc p join pg_language l on l.oid = pr
    and pronamespace::regnamespace::text !~ '^pg_'
    and not exists (select from unnest(proconfig) as setting where starts_with(setting, 'search_path='))
    and not exists (select from pg_depend where (classid, objid, deptype) = (p.tableoid, p.oid, 'e'))"""
+"""The users' functions that have no search path of their own; none before version 17. Lower OIDs are built in."""
 MISSING_COLLATION = "collation {name} is not available; the database's default is used, which may sort differently"
 _COLLATED = ("TABLE", "DOMAIN", "TYPE", "INDEX", "VIEW", "MATERIALIZED VIEW")
 _SYSTEM_COLLATION = re.compile(rb"""'[^']*'|"[^"]*"| COLLATE (?:"?pg_catalog"?\.)?(?P<name>"[^"]+"|\w++)(?!\.)""")
@@ -61,7 +68,10 @@ _SYSTEM_COLLATION = re.compile(rb"""'[^']*'|"[^"]*"| COLLATE (?:"?pg_catalog"?\.
 
 
 def find_late_tables(toc: Toc) -> set[tuple[str, ...]]:
-    """Return the tables whose generated columns may read other tables, and would silently find them empty."""
+    """Return the schema and name of each table whose rows must be loaded last.
+
+    Its generated columns call a function that may read other tables, and would silently find them empty.
+    """
     calls = {}
     for entry in toc.entries:
         if entry.kind == "TABLE" and (call := _GENERATED_BY_FUNCTION.search(entry.definition)):
@@ -146,12 +156,14 @@ class EntryAdapter:
         self._redefined = _redefine_partitioned_exclusions(toc)
 
         self.ids_needing_path: set[int] = set()
-        """The entries that get the source's settings although they show no expression."""
+        """The entries that get the source's settings in any case. The caller sets it after a name was not found."""
         self.raised_limits: defaultdict[int, dict[str, str]] = defaultdict(dict)
-        """Additional settings, by the id of the entry that needs them."""
+        """Additional settings by entry id, such as more memory. The caller adds them before it repeats the entry."""
 
     def adapt(self, entry: TocEntry, *, freeze: bool) -> TocEntry:
         """Fit an entry to the target's tablespaces and collations, and give its expressions the source's settings.
+
+        Jobs that the entry would start, such as pg_cron's, are suspended until ``background_jobs.resume``.
 
         Args:
             freeze: all tables are known to be created by this load, so they may be truncated and loaded frozen.
@@ -173,6 +185,7 @@ class EntryAdapter:
     def _correction(self, entry: TocEntry) -> str:
         """Return the statement, if any, that must follow the entry to make its object like the original."""
         if entry.kind == "TABLE" and (table := self._tables.get(self._toc.name(entry))):
+            # pg_dump does not record that a column allows nulls although that of a parent table does not.
             nullable = self._details.tables[table].nullable
             return allow_nulls_statement(table, nullable) if nullable else ""
 
@@ -213,9 +226,10 @@ class EntryAdapter:
         """Return the entry's COPY, after the statement that clears its table if that is needed."""
         table = self._toc.name(entry)
 
-        belongs_to_extension = table not in self._tables
+        belongs_to_extension = table not in self._tables  # the details list only the users' tables
         if belongs_to_extension:
-            # TimescaleDB's rows are its own catalog, which the dump's must replace.
+            # CREATE EXTENSION may have inserted rows that the dump has too. An extension that existed before the load
+            # keeps its rows, except TimescaleDB: they are its own catalog, which the dump's must replace.
             keep = sorted(self._prepared_extensions.keys() - {"timescaledb"})
             delete = extensions.delete_initial_rows_statement(table, keep=keep)
             return self._toc.encode(delete) + entry.copy
@@ -228,6 +242,7 @@ class EntryAdapter:
         return self._toc.encode(f"truncate only {name};") + entry.copy.rstrip(b";\n") + b" (freeze);\n"
 
     def _available_collation(self, match: re.Match[bytes]) -> bytes:
+        """Return the matched text or, with a warning, the default collation in place of a missing one."""
         name = self._toc.text(match["name"])
         if not name or split_identifiers(name)[0] in self._collations:
             return match.group()

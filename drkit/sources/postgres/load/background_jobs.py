@@ -25,7 +25,8 @@ do $$ begin
                    (select extnamespace::regnamespace from pg_extension where extname = 'timescaledb'));
 exception when insufficient_privilege then null; end $$;"""
 
-# The jobs wait in a second table. As a member of the extension, it is not compared with the fingerprint.
+# pg_cron runs what is in cron.job, so the jobs are loaded into a second table. As a member of the extension, that table
+# is left out when the database is compared with the backup.
 _SUSPEND_CRON = b"""
 do $$ begin
     if to_regclass('cron.drkit_jobs') is null then
@@ -69,7 +70,7 @@ end $$"""
 
 
 def suspend(toc: Toc, entry: TocEntry, details: DumpDetails, *, is_superuser: bool) -> TocEntry:
-    """Return the entry, changed so that what it restores does not write to tables."""
+    """Return an entry of the dump, changed so that what it restores does not write to tables."""
     if entry.kind == "EVENT TRIGGER" and b" ON login\n" in entry.definition:
         return replace(entry, definition=entry.definition + _SUSPEND_LOGIN_TRIGGERS)
 

@@ -1,4 +1,4 @@
-"""Keep the default privileges of a prepared database away from the objects that a load creates.
+"""Keep the default privileges of an existing, empty database away from the objects that a load creates.
 
 pg_dump writes an object's privileges as the difference from PostgreSQL's built-in ones. So where other defaults apply,
 a role could read a table that the source had revoked from it.
@@ -11,6 +11,7 @@ from contextlib import contextmanager
 
 from drkit.cluster.sql.session import SqlSession
 
+# One row for each privilege that ALTER DEFAULT PRIVILEGES has added to the built-in ones, or removed from them.
 # The defaults of a schema are added to those of the database, which replace the built-in ones.
 # https://www.postgresql.org/docs/18/catalog-pg-default-acl.html
 _DIFFERENCES = """

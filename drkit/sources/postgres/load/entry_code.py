@@ -1,4 +1,8 @@
-"""Tell from the text of a dump's entry whether creating it can run code, and whether that needs a superuser."""
+"""Tell from the text of a dump's entry whether creating it can run code, and whether that needs a superuser.
+
+An *entry* holds the SQL for one object. ``entry_runner`` asks these questions when a superuser loads a dump. It gives
+each entry that may run code to a role without privileges, because an ordinary user may have written that code.
+"""
 
 from __future__ import annotations
 
@@ -25,12 +29,18 @@ _TOKEN = re.compile(
 _TRUSTED_LANGUAGE = re.compile(rb'\n    LANGUAGE "?(sql|plpgsql)\b')
 _PRIVILEGED_OPTION = re.compile(rb' (LEAKPROOF|SUPPORT)\b|\n    SET (?!"?search_path\b)\S+ TO ')
 _UNTRUSTED_LANGUAGE = re.compile(rb"(?<! RETURNS trigger)\n    LANGUAGE (c|internal|\w+u)\b(?! IMMUTABLE)")
+"""C, internal, or a language such as plpython3u, unless the function is a trigger or immutable."""
 
 
 def may_run_code(entry: TocEntry, enums: Container[bytes] = ()) -> bool:
-    """Return whether the entry has an expression that is planned, or a literal whose type may have checks.
+    """Return whether PostgreSQL may call a user's function while it creates the entry's object.
 
-    A dump qualifies a type unless it is built in. A literal without one can get any type from an overloaded function.
+    It does so when it plans a generated column or a partition key, and when it reads a literal of a domain with checks.
+    A dump qualifies each type that is not built in, so ``'x'::text`` is safe, and ``'x'::public.email`` is not. Neither
+    is a bare ``'x'``, which can get any type from an overloaded function.
+
+    Args:
+        enums: the qualified names of types that are known to be enums, which have no checks.
     """
     for token in _TOKEN.finditer(entry.definition):
         if token["planned"]:
@@ -63,16 +73,19 @@ def find_enums(entries: Sequence[TocEntry]) -> dict[int, bytes]:
 
 
 def find_extension_children(entries: Sequence[TocEntry]) -> set[int]:
-    """Return the tables that inherit only from an extension's tables. Creating one requires owning its parent."""
+    """Return the entry ids of the tables that inherit only from an extension's tables, which have no entries.
+
+    Creating such a table requires owning its parent.
+    """
     tables = {entry.id: entry for entry in entries if entry.kind in ("TABLE", "FOREIGN TABLE")}
     children = (entry for entry in tables.values() if b"\nINHERITS (" in entry.definition)
     return {entry.id for entry in children if tables.keys().isdisjoint(entry.dependencies)}
 
 
 def find_closed_functions(entries: Sequence[TocEntry]) -> set[int]:
-    """Return the functions that PUBLIC may not call, and whose language gives them the server's own privileges.
+    """Return the entry ids of the functions that PUBLIC may not call, and that have the server's own privileges.
 
-    Immutable ones are left out, because indexes and generated columns need them.
+    Those come from the language, such as C. Immutable ones are left out: indexes and generated columns need them.
     """
     privileges = (entry for entry in entries if entry.kind == "ACL" and b" FROM PUBLIC;" in entry.definition)
     revoked = {entry_id for entry in privileges for entry_id in entry.dependencies}

@@ -1,10 +1,13 @@
 """Run each entry of a dump as the right user, so that an owner's code never has a superuser's privileges.
 
+An *entry* holds the SQL for one object, or one table's rows. A ``LoadRole`` is a temporary role that is no superuser.
+
 PostgreSQL evaluates checks, generated columns and partition keys as the user who loads the rows. Many other statements
 about a table evaluate the constant parts of its expressions, and a literal runs the checks of its domain. If a dump has
 code of an ordinary role, a ``LoadRole`` runs all of these entries, and the superuser runs the rest.
 
 Meanwhile the dump's tables and functions are *lent* to that role: it owns them, so SECURITY DEFINER gains nothing.
+They get their real owners before privileges are restored, and are lent again if the load repeats an entry after that.
 
 A *closed* function is one that has the server's own privileges, and that PUBLIC may not call. It is not lent, and
 PUBLIC loses its privilege as soon as the function exists, so that the role cannot call it.
@@ -91,7 +94,7 @@ class EntryRunner:
         return entry
 
     def runs_with_tables(self, entry: TocEntry) -> bool:  # noqa: ARG002 - there is one user
-        """Return whether ``table_program`` is the program for the entry."""
+        """Return whether the entry runs as the user who fills the tables: the ``LoadRole``, if there is one."""
         return True
 
     def table_program(self) -> PgRestore:
@@ -103,7 +106,7 @@ class EntryRunner:
         return self._session
 
     def owner_statement(self, entry: TocEntry) -> str:  # noqa: ARG002 - pg_restore reports its own
-        """Return the statement that gives a refused object its owner, unless ``run`` has reported it."""
+        """Return the statement that gives a refused object its owner; empty if ``run`` has reported it as an error."""
         return ""
 
     def finish(self) -> list[RestoreError]:
@@ -117,7 +120,12 @@ class EntryRunner:
 
 
 class RestrictedRunner(EntryRunner):
-    """Runs the entries that may evaluate code as a ``LoadRole``, and the others as the superuser."""
+    """Runs the entries that may evaluate code as a ``LoadRole``, and the others as the superuser.
+
+    Args:
+        program: pg_restore, logged in as the superuser.
+        restricted: a runner that is logged in as ``role``.
+    """
 
     def __init__(self, dump: StoredDump, program: PgRestore, role: LoadRole, restricted: EntryRunner) -> None:
         super().__init__(dump, program, role.admin)
@@ -128,6 +136,7 @@ class RestrictedRunner(EntryRunner):
         children = entry_code.find_extension_children(entries)
         self._only_parsed = {entry.id: entry for entry in entries if entry.kind in _ONLY_PARSED or entry.id in children}
 
+        # Only the superuser can create a closed function. If that might run code, the role gets it, and is refused.
         self._untrusted_ids = entry_code.find_closed_functions(entries)
         self._closed_ids = {
             entry_id for entry_id in self._untrusted_ids if not entry_code.may_run_code(self._only_parsed[entry_id])
@@ -205,6 +214,7 @@ class RestrictedRunner(EntryRunner):
         return f"ALTER {target} OWNER TO {quote_identifier(toc.text(entry.owner))};"
 
     def finish(self) -> list[RestoreError]:
+        """Give all objects their owners, drop the role, and return the errors."""
         self._role.require_same_password()
 
         self._give_back()
@@ -217,7 +227,7 @@ class RestrictedRunner(EntryRunner):
         return entry.kind in _LAST, self.runs_with_tables(entry)
 
     def _order(self, entry: TocEntry) -> tuple[bool, bool]:
-        """Keep the entries of one user together where their order is free: each batch of rows reads the dump."""
+        """Sort ``_LAST`` to the end, and group the rows by user, because each batch of rows reads the entire dump."""
         return entry.kind in _LAST, entry.section == DATA and self.runs_with_tables(entry)
 
     def _adapt(self, entry: TocEntry) -> TocEntry:
@@ -258,7 +268,7 @@ class RestrictedRunner(EntryRunner):
             self._is_lent = False
 
     def _set_owners(self, owner: bytes | None) -> list[RestoreError]:
-        """Give the objects to a role, or to their original owners. pg_restore writes the statements."""
+        """Give the objects to a role or, with None, to their original owners. pg_restore writes the statements."""
         created = [entry for entry in self._lendable.values() if entry.id in self._created_ids]
         created.sort(key=lambda entry: entry.kind == "SEQUENCE")  # the sequence of a column follows its table
 
@@ -269,12 +279,12 @@ class RestrictedRunner(EntryRunner):
 
 @dataclass(frozen=True)
 class _ResettingSession:
-    """A session in which an owner's code may have changed where a quoted string ends."""
+    """A session that resets its parser before each query: an owner's code may have changed where a string ends."""
 
     session: SqlSession
 
     def execute(self, query: str, /) -> QueryResult:
-        if query != "rollback":
+        if query != "rollback":  # a failed transaction would refuse the SET
             self.session.execute("set client_encoding = 'UTF8'; set standard_conforming_strings = on")
         return self.session.execute(query)
 

@@ -1,5 +1,8 @@
 """Run pg_restore on selected entries of a dump, and report which statements PostgreSQL refused.
 
+An *entry* is one item in a dump's table of contents: the SQL for one object, or the rows of one table. A *refused*
+statement costs only its entry. A failure of the server or the connection ends the load with ``RestoreFailed``.
+
 Each run gets its own table of contents, in which every statement carries its entry's id. pg_restore quotes a refused
 statement, so the id shows what is missing. Messages also quote names and rows, and a hostile one could imitate an id or
 the start of another message. So real ids and real messages each carry a random number that the dump cannot know.
@@ -87,6 +90,7 @@ _SERVER_FAILURE = re.compile(
 )
 """Errors of the server rather than of one object. They fail the load, which can then be resumed."""
 _UNKNOWN_TO_OLDER_SERVERS = "SET transaction_timeout = 0;"
+"""pg_restore 17 and later sends this to every server. Its refusal is harmless."""
 
 
 class PgRestore(Protocol):
@@ -253,7 +257,11 @@ class StoredDump:
     ) -> tuple[int, str]:
         """Restore the entries, and return pg_restore's exit status and stderr.
 
+        The status is 0 or 1. Pass both values to ``require_completed``: with 1, either some statements were refused, or
+        pg_restore gave up. For a directory dump, this overwrites the file ``toc.dat``.
+
         Args:
+            parallel: ``options`` include ``--jobs``.
             suffix: additional data blocks, which follow the stream once its checksum has matched.
 
         Raises:
@@ -307,6 +315,7 @@ class StoredDump:
         script = [statement_entry(self.toc, 1, f"begin; {before}"), *entries]
         suffix = b""
         if not self.is_directory:
+            # pg_restore waits at the barrier for the suffix, which is sent only once the checksum has matched.
             barrier, suffix = barrier_entry(self.toc, 2)
             script.append(barrier)
         script.append(statement_entry(self.toc, 3, f"{after} commit;"))
@@ -318,7 +327,7 @@ class StoredDump:
 
 
 def indent_imitations(stderr: bytes) -> bytes:
-    """Remove the colors, so that only pg_restore's own messages start a line with its name."""
+    """Return stderr without colors, and with each line indented that only imitates the start of a message."""
     color = f"\x1b[{_COLOR}m".encode()
     if color not in stderr:
         return stderr
@@ -356,6 +365,7 @@ class RestoreError:
     server_message: str
     """The first line. Like the statement, it may hold values."""
     statement: str
+    """Empty if pg_restore has quoted none, as when a COPY has started and a row was rejected."""
     is_bad_input: bool
     """COPY could not read a row or find its partition, so no expression of the table was the cause."""
 

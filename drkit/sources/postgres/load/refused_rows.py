@@ -1,8 +1,8 @@
-"""Save the rows of a table whose COPY was refused.
+"""Load as many rows as possible of a table whose COPY was refused. ``load/run.py`` decides which means to try.
 
 PostgreSQL never rechecks stored rows, so a working database can hold rows that it would not accept today. A check may
-also read a table that is loaded later. Constraints that reject rows are therefore removed for the load and added
-afterwards. If the rows are still refused, they are loaded in ever smaller batches, so that one costs no other.
+also read a table that is loaded later. Such *obstacles* are therefore removed for the load and added afterwards.
+If the rows are still refused, they are loaded in ever smaller batches, so that a bad row costs no good one.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ class RowObstacle:
 def remove_obstacles(
     session: SqlSession, table: Sequence[str], error: RestoreError, *, last_resort: bool
 ) -> list[RowObstacle]:
-    """Drop the check or NOT NULL constraints of a table and of its domains, and return them in that order.
+    """Drop the check or NOT NULL constraints of a table and of its domains, and return them in the order of removal.
 
     Args:
         table: its schema and name.
@@ -154,14 +154,14 @@ def restore_obstacle(session: SqlSession, obstacle: RowObstacle, set_settings: s
 
 
 def allow_nulls_statement(table: str, columns: Sequence[str]) -> str:
-    """Return a statement that drops NOT NULL constraints which a table inherits. Version 18 refuses that."""
+    """Return a statement that drops a table's inherited NOT NULLs. It does nothing in version 18, which refuses it."""
     drops = ", ".join(f"alter {quote_identifier(column)} drop not null" for column in columns)
     body = f"begin alter table only {table} {drops}; exception when invalid_table_definition then null; end"
     return f"do {quote_literal(body)};\n"
 
 
 def add_not_valid(session: SqlSession, statement: str) -> str:
-    """Add a constraint for new rows only. Return the statement that validates it, or nothing if it is refused."""
+    """Run an ADD CONSTRAINT for new rows only. Return the statement that validates it, or "" if it was not added."""
     match = _ADD_CONSTRAINT.match(statement)
     if match is None:
         return ""

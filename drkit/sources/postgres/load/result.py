@@ -64,7 +64,7 @@ class LoadResult:
     refused: list[RefusedObject] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     missing: dict[str, int] = field(default_factory=dict)
-    """The tables and sequences of the fingerprint whose data was refused, with the number of refused rows."""
+    """The number of refused rows by table, and 0 for a refused sequence. The comparison with the backup allows them."""
 
     @property
     def refused_extensions(self) -> list[RefusedObject]:

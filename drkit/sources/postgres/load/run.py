@@ -132,6 +132,8 @@ def _names_missing_relation(error: RestoreError) -> bool:
 class DumpLoad:
     """One load of a dump into an empty database. Failures of the server raise ``RestoreFailed``.
 
+    Call ``load_in_sections``, or first ``try_in_transaction``. ``result`` then has the refused objects and warnings.
+
     Args:
         session: a session in that database, with an empty search path.
         details: the dump's details from the descriptor.
@@ -157,7 +159,7 @@ class DumpLoad:
         self._runner = EntryRunner(dump, program, session)
 
     def try_in_transaction(self) -> bool:
-        """Load everything or nothing, and return whether PostgreSQL accepted it."""
+        """Load everything and return True, or load nothing and return False if the dump needs ``load_in_sections``."""
         if self._needs_load_role or find_late_tables(self._toc):
             _log.info("not loading in one transaction: the dump needs a temporary role, or another order of tables")
             return False
@@ -191,6 +193,8 @@ class DumpLoad:
         """Restore everything that PostgreSQL accepts.
 
         Args:
+            log_in: connects as the temporary role that runs the code of ordinary roles in place of a superuser.
+            jobs: the most parallel jobs of pg_restore.
             before_rows: may inspect ``result`` once the tables exist, and raise an error to end the load.
         """
         direct_runner = self._runner
@@ -281,7 +285,9 @@ class DumpLoad:
         self._validate_early_constraints()
 
     def drop_objects(self, *, since: int) -> None:
-        """Drop the dump's objects. Extensions stay, because an administrator may have prepared them.
+        """Drop the dump's objects and all large objects, to revert a load that has failed or was interrupted.
+
+        Extensions stay, because an administrator may have prepared them.
 
         Args:
             since: a transaction id from before the load. Older rows in the tables of extensions stay too.
@@ -325,10 +331,11 @@ class DumpLoad:
         return [entry for entry in entries if entry.kind not in _PRIVILEGES and not _is_event_trigger(entry)]
 
     def _adapt(self, entry: TocEntry) -> TocEntry:
+        # Freezing truncates the table. After a refusal, a table of that name may be one that this load did not create.
         return self._runner.protect(self._adapter.adapt(entry, freeze=not self.result.refused))
 
     def _run(self, entries: Sequence[TocEntry]) -> list[RestoreError]:
-        """Restore the entries in one job, and return the errors."""
+        """Restore the entries in one job, and return the errors. Repeat those that need a higher session limit."""
         if not entries:
             return []
 
@@ -377,6 +384,7 @@ class DumpLoad:
         return [entry for entry in entries if entry.id not in ids or entry.id in refused]
 
     def _entry(self, error: RestoreError) -> TocEntry | None:
+        """Return the refused entry, or None for a statement that pg_restore has generated. No entry has the id 0."""
         return self._entries.get(error.entry_id or 0)
 
     def _with_entries(self, errors: Sequence[RestoreError]) -> list[tuple[TocEntry, RestoreError]]:
@@ -433,13 +441,13 @@ class DumpLoad:
         for error in errors:
             if error.entry_id is not None or error.statement in refused_again:
                 continue
-            if not error.statement or try_statement(self._runner.table_session(), error.statement):
+            if not error.statement or try_statement(self._runner.table_session(), error.statement):  # refused again
                 remaining.append(error)
 
         return remaining
 
     def _repeat_early(self, errors: list[RestoreError], is_early: Callable[[RestoreError], bool]) -> list[RestoreError]:
-        """Repeat the entries that ran too early."""
+        """Repeat the entries whose error ``is_early``: they ran before something that they need was restored."""
         early = [error for error in errors if error.entry_id and is_early(error)]
         other_errors = [error for error in errors if error not in early]
         return other_errors + self._run(self._refused_entries(early))
@@ -591,7 +599,7 @@ class DumpLoad:
         return removed
 
     def _reload_after_indexes(self, errors: list[RestoreError]) -> list[RestoreError]:
-        """Repeat the tables whose regclass values name an index."""
+        """Create the indexes ahead of their section, and repeat the tables whose regclass values name an index."""
         if not any(map(_names_missing_relation, errors)):
             return errors
 
@@ -646,6 +654,7 @@ class DumpLoad:
                 self.result.warnings.append(_DISABLED_SUBSCRIPTION.format(name=name))
 
     def _report(self, errors: Sequence[RestoreError]) -> None:
+        """Add the errors to ``result``. A refused foreign key or check is also created as NOT VALID, if possible."""
         follows_refusal = False
 
         for error in errors:

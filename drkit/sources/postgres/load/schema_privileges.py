@@ -1,8 +1,13 @@
 """The owners and privileges of schemas: recorded at backup, and restored where the dump's own do not suffice.
 
-PostgreSQL computes indexes and materialized views with their owner's privileges. A user who is no superuser can give an
-object only to a role that may create objects in its schema. And a dump says nothing about a schema that it expects to
-exist, although the target's may have been dropped, recreated or prepared by an administrator.
+The dump's own privileges, which are restored last, fall short in three ways:
+
+- PostgreSQL computes indexes and materialized views with their owner's privileges: ``grant_early``.
+- A user who is no superuser can give an object only to a role that may create in its schema: ``lend_to_owners``.
+- A dump says nothing about a schema that it expects to exist, such as ``public``, although the target's may have been
+  dropped, recreated or prepared by an administrator: ``prepare`` and ``complete``.
+
+To *lend* a privilege is to grant it for a part of the load, and to revoke it afterwards.
 """
 
 from __future__ import annotations
@@ -27,6 +32,7 @@ _IS_CLOSED = f"""
 select 1 from pg_database d where datname = current_database() and (datconnlimit = 0 or not exists (
     select from pg_roles r
      where not rolsuper and rolname !~ '^{ROLE_PREFIX}' and has_database_privilege(r.oid, d.oid, 'connect')))"""  # noqa: S608 - a constant
+"""Returns a row if only superusers and the load's temporary role can connect to the database."""
 _IS_NOT_GRANTED = """
 select 1 from pg_namespace, pg_roles r where nspname = {schema} and rolname = {role} and r.oid <> nspowner
    and not rolsuper and (r.oid, {privilege}) not in (select grantee, privilege_type from aclexplode(nspacl))"""
@@ -51,7 +57,9 @@ def _describe(schema: SchemaAccess) -> str:
 
 
 class SchemaPrivileges:
-    """The schemas of one database during a load. A refused grant is reported with the dump's privileges.
+    """The schemas of one database during a load.
+
+    A refused statement is ignored here. The load reports it when the dump's own GRANT is refused too.
 
     Args:
         details: the dump's details from the descriptor.
@@ -64,6 +72,7 @@ class SchemaPrivileges:
 
         self._original = details.schemas
         self._prepared: set[str] = set()
+        """The original's schemas that existed in the target before the load."""
         self._revocations: list[str] = []
 
     def prepare(self) -> None:
@@ -73,7 +82,7 @@ class SchemaPrivileges:
         self._prepared = read_schemas(self._session).keys() & self._original.keys()
 
     def grant_early(self) -> None:
-        """Give owners the privileges that they need to compute their objects.
+        """Give owners the privileges that they need to compute their objects. Call this once the schemas exist.
 
         Until the dump's privileges are restored, a role that can use a schema can call all its functions. The original
         grants therefore come early only if no such role can connect.

@@ -1,5 +1,7 @@
 """A temporary role that loads a dump in place of a superuser.
 
+Loading rows runs code that a database's users have written, such as checks. ``entry_runner`` has this role run it.
+
 Code in a superuser's session can always regain that user's privileges, so the role logs in by itself. It is a member of
 no other role. An event trigger keeps the code that it runs from changing the objects that the superuser handles later.
 """
@@ -21,9 +23,11 @@ from drkit.sources.postgres.source_settings import NEUTRAL_SETTINGS
 ROLE_PREFIX = "drkit_load_"
 _SCRAM_ITERATIONS = 4096
 _PRIVILEGED_SETTINGS = ("temp_file_limit", "session_replication_role", "lc_messages")
+"""The role may not set these in its own session, so the superuser stores them with the role."""
 
 # This event trigger permits DDL in two cases: the role or a superuser has sent it as a client, or a function runs it as
-# a superuser. The call stack tells the two apart. A DO block counts as the client's, for ``allow_nulls_statement``.
+# a superuser. The call stack tells the two apart. A DO block counts as the client's, because the load sends one itself
+# (``allow_nulls_statement``).
 # The function is temporary, so the trigger ends with the superuser's session.
 _FREEZE_SCHEMA = r"""
 drop event trigger if exists drkit_load;
@@ -60,6 +64,7 @@ class LoadRole:
 
     login: Login
     verifier: str = field(repr=False)
+    """The SCRAM hash of the password, as ``pg_authid`` stores it."""
     admin: SqlSession
 
     @property
@@ -89,7 +94,8 @@ class LoadRole:
 def create_load_role(admin: SqlSession, tablespaces: Iterable[str]) -> Iterator[LoadRole]:
     """Create the role for the database of a superuser's session, and drop those of interrupted loads.
 
-    The caller must hold the lock under which that database is restored.
+    The end of the block drops the role, with every object that it still owns. The caller must hold the lock under which
+    that database is restored, or this would drop the role of a running load.
     """
     ((database,),) = admin.execute("select current_database()")
     prefix = f"{ROLE_PREFIX}{hashlib.sha256(database.encode()).hexdigest()[:16]}_"

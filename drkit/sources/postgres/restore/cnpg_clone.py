@@ -1,8 +1,9 @@
 """Recreating a CloudNativePG cluster as a clone of a recovered PostgreSQL server.
 
-The scratch server has no network, so its files go to a donor: a temporary pod with the cluster's own image, in the
-cluster's namespace. ``bootstrap.pg_basebackup`` then clones the donor. If the donor cannot use the files, the cluster
-is created empty, and the same data is loaded from dumps, which rebuilds all indexes.
+Before a rebuild, drkit may have replayed the cluster's WAL in a scratch server on this machine, and saved its files.
+That server has no network, so the files go to a *donor*: a temporary pod with the cluster's own image, in the cluster's
+namespace. ``bootstrap.pg_basebackup`` then clones the donor. If the donor cannot use the files, the cluster is created
+empty, and later steps load the same data from dumps, which rebuilds all indexes.
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ _START_SECONDS = 600.0
 _MIN_CLONE_BYTES_PER_SECOND = 5 * 1024**2
 _BLOCK_BYTES = 256 * 1024
 _DEFAULT_UID_AND_GID = 26
+"""CloudNativePG's default for the user ``postgres``."""
 _DONOR_SCRIPT = """until [ -e /controller/complete ]; do sleep 0.5; done
 cd /controller && mkdir -p run && chmod 700 data && touch data/postgresql.auto.conf || exit
 printf '%s\\n' 'local all all trust' 'hostssl replication,postgres streaming_replica all cert' >hba
@@ -78,7 +80,12 @@ class _DonorCollections(NamedTuple):
 
 
 def create_or_clone(api: KubeClient, call: StepCall, cluster: Ref, replacement: ReplacementCluster | None) -> bool:
-    """Create the Cluster, from recovered files if the step's source has any. Return whether it is a clone."""
+    """Create the Cluster, from recovered files if the step's source has any. Return whether it is a clone.
+
+    Args:
+        replacement: the manifest of an empty Cluster. With None, it is read from the ConfigMap that
+            ``cnpg_recreate.remove_old_cluster`` has written.
+    """
     restore_id = call.context.restore_id
     physical = GlobalsDetails.of(call.source).physical if call.step.source else ServerFiles()
     if not physical.file or call.step.is_only_for(call.context.request.give_up, call.context.plan):
@@ -94,7 +101,7 @@ def create_or_clone(api: KubeClient, call: StepCall, cluster: Ref, replacement: 
         try:
             _start_donor(api, cluster, replacement.cluster["spec"], physical)
             replacement = cloning_replacement(cluster, replacement)
-        except (SourceFailed, StatementFailed) as error:
+        except (SourceFailed, StatementFailed) as error:  # SourceFailed includes the errors of the Kubernetes API
             _remove_donor(api, cluster)
             call.warn(f"{cluster} is loaded from dumps of the recovered server instead of being cloned: {error}")
 

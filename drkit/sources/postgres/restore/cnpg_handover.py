@@ -1,4 +1,8 @@
-"""The last steps for a recreated CloudNativePG cluster: its own bootstrap, and its replicas."""
+"""The last steps for a recreated CloudNativePG cluster: its own bootstrap, and its replicas.
+
+A restore creates the Cluster with a temporary ``spec.bootstrap``, so that it starts empty or as a clone, and keeps the
+user's in an annotation. These steps run once its databases are loaded.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +49,7 @@ class RestoreBootstrap(Step):
 
 
 class AwaitDatabaseReplicas(Step):
-    """Names each cluster whose replicas have not joined in time."""
+    """Waits for the replicas, hastens them with a checkpoint, and warns of each cluster where they are late."""
 
     action = "database-replicas"
     title = "wait until the CloudNativePG clusters have all their instances"

@@ -1,8 +1,9 @@
 """Recreating a CloudNativePG cluster whose volumes are lost.
 
-``remove_old_cluster`` needs only an API server. After a datastore restore it runs before the scheduler, the controllers
-and the operator start. ``create_cluster`` runs once the operator is up. Both are idempotent: the new manifest is
-recorded in a ConfigMap in between.
+A restored k3s datastore still has the old Cluster, with its pods and volumes. ``remove_old_cluster`` deletes them. It
+needs only an API server, and runs before the scheduler, the controllers and the operator start. ``create_cluster`` runs
+once the operator is up, and creates the *replacement*: a Cluster of the same name that starts without the old volumes.
+Both are idempotent, because a ConfigMap, the *record*, holds the replacement's manifest in between.
 
 A Cluster owns its Secrets, including the application's password, so deleting it would garbage-collect them
 (https://kubernetes.io/docs/concepts/architecture/garbage-collection/). They are orphaned first and annotated with their
@@ -96,7 +97,7 @@ def create_cluster(
     *,
     seconds: float = PRIMARY_TIMEOUT_SECONDS,
 ) -> PostgresInstance:
-    """Create the replacement Cluster and wait up to ``seconds`` for a ready primary.
+    """Create the replacement Cluster, wait up to ``seconds`` for a ready primary, and then delete the record.
 
     Args:
         replacement: the manifest to apply. Defaults to the one that ``remove_old_cluster`` recorded.
@@ -193,7 +194,7 @@ def build_record(cluster: Ref, replacement: ReplacementCluster, restore_id: str,
 
 
 class _RecordData(Value):
-    """The data of that ConfigMap. It can hold only strings, so the other values are JSON text."""
+    """The data of the ConfigMap from ``build_record``. It can hold only strings, so other values are JSON text."""
 
     cluster: Json[Object]
     database: str

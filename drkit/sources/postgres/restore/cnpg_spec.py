@@ -2,8 +2,9 @@
 
 The operator rejects a Cluster whose status lists instances without volumes, and a recovery bootstrap may refer to
 backups that no longer exist. The replacement therefore has no status, starts empty (``bootstrap.initdb``), reuses the
-existing Secrets, and is loaded from the dumps. Then it gets its declared data sources back, so that the user's own
-manifest applies again. See https://cloudnative-pg.io/documentation/1.25/bootstrap/.
+existing Secrets, and is loaded from the dumps. Then ``finishing_patch`` restores its declared *data sources*,
+``spec.bootstrap`` and ``spec.externalClusters``, so that the user's own manifest applies again.
+See https://cloudnative-pg.io/documentation/1.25/bootstrap/.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ _DATA_SOURCES: Final = ("bootstrap", "externalClusters")
 APPLIED_AFTER_LOAD: Final = frozenset(
     ("postgresql.cnpg.io", kind) for kind in ("Database", "Publication", "Subscription", "ScheduledBackup")
 )
-"""The group and kind of objects on which the operator acts as soon as the new, empty Cluster runs."""
+"""The group and kind of objects that must wait for the data: the operator would act on them in the empty Cluster."""
 _BARMAN_PLUGIN: Final = "barman-cloud.cloudnative-pg.io"
 _BLOCKING_ANNOTATIONS: Final = {
     "cnpg.io/hibernation": "hibernation is turned off",
@@ -168,7 +169,7 @@ def _read_login(secret: str, secrets: Iterable[Object]) -> dict[str, str]:
         except (TypeError, ValueError):
             continue
 
-        if text and text != "*":
+        if text and text != "*":  # a wildcard names no database
             login[key] = text
 
     return login
@@ -189,7 +190,7 @@ def _locale_options(details: DumpDetails) -> Object:
 
 
 def _rename_archives(name: str, spec: Object, restore_id: str) -> Iterator[str]:
-    """Set a new ``serverName`` so that the old cluster's backups are never written to, and yield warnings."""
+    """Give ``spec`` a new ``serverName`` so that the old cluster's backups are never written to, and yield warnings."""
 
     def new_name(settings: Mapping[str, Any]) -> str:
         old_name = str(settings.get("serverName") or name)

@@ -1,4 +1,11 @@
-"""The step that recreates a CloudNativePG cluster."""
+"""The step that recreates a CloudNativePG cluster, before its roles and databases are loaded.
+
+The new Cluster's manifest, the *replacement*, is the original with another bootstrap. The restore's mode decides:
+
+- ``ETCD``: an earlier step has removed the Cluster of the restored datastore, and recorded its replacement.
+- ``MANIFESTS``: the replacement is built from the exported objects, and the Cluster's Poolers are created with it.
+- ``PARTIAL``: the replacement is built likewise, but a Cluster that still exists is left alone.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +42,8 @@ _CLUSTER_DEFINITION: Final = "manifests/-/customresourcedefinitions.apiextension
 class RecreateCluster(Step):
     """Creates a Cluster, either empty or as a clone.
 
-    The step's source has the cluster's roles and, after a recovery from the WAL, its files.
+    The step's source has the cluster's roles and, after a recovery from the WAL, its files. It is empty if the roles
+    have no backup.
     """
 
     action = "postgres"
@@ -105,6 +113,8 @@ class RecreateCluster(Step):
     def _create(self, call: StepCall, replacement: ReplacementCluster | None) -> CreatedCluster:
         api = admin_api(call)
 
+        # PrerequisiteRefused lets the restore go on without this Cluster's databases. A retry asks the API server
+        # anyway, because the user may have created the CRD or the namespace since.
         refusal = refusal_lookup(call.context)
         reason = refusal(_CLUSTER_DEFINITION) or refusal(f"manifests/-/namespaces/{self.cluster.namespace}")
         if reason and not call.is_retry:

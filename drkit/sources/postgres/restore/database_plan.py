@@ -1,4 +1,9 @@
-"""Planning the steps that restore PostgreSQL databases and their roles."""
+"""Planning the steps that restore PostgreSQL databases and their roles. Nothing here connects to a server.
+
+A source ``database/NAMESPACE/CLUSTER/NAME`` goes into its CloudNativePG cluster. Any other database is *external*: it
+goes to the connection string that the target lists under its name. In the mode ``DATABASES`` there is no Kubernetes
+cluster, so all databases are external. A source of the kind ``globals`` has the roles of one PostgreSQL server.
+"""
 
 from __future__ import annotations
 
@@ -79,7 +84,10 @@ class RolesRestorer(Restorer):
 
 
 def _check_configured_wal(draft: PlanDraft, databases: Iterable[SourceEntry]) -> None:
-    """Report archived WAL as a gap if no entry has ``continuous: true``, and so no vault for it is known."""
+    """Require ``--allow-data-loss`` if a dump says that its WAL was archived, but ``drkit.yaml`` configures no WAL.
+
+    Without ``continuous: true``, the vault of the WAL is unknown, and the restore would silently use the older dump.
+    """
     if draft.config.wal_databases or draft.request.point != LATEST:
         return
 
@@ -95,7 +103,7 @@ def _check_configured_wal(draft: PlanDraft, databases: Iterable[SourceEntry]) ->
 
 
 def _add_database(draft: PlanDraft, source: SourceEntry, name: str, cluster: Ref | None, after: Sequence[str]) -> None:
-    """Add the steps for one database. It is verified before it gets its final name."""
+    """Add the steps for one database, which is external without a ``cluster``. It is verified before it is renamed."""
 
     def add(step_class: type[DatabaseStep], *needs: str) -> str:
         phase = RestorePhase.DATA if cluster else RestorePhase.EXTERNAL_DATA
@@ -158,6 +166,7 @@ def _plan_cnpg_cluster(draft: PlanDraft, original: Ref, databases: Iterable[Sour
 
 
 def _plan_handover(draft: PlanDraft) -> None:
+    """Add the steps that follow the loads into recreated clusters."""
     from drkit.sources.objects.restore import steps  # noqa: PLC0415 - slow to import
     from drkit.sources.postgres.restore import cnpg_handover  # noqa: PLC0415 - slow to import
 
@@ -302,7 +311,7 @@ def _is_server_of(roles: SourceEntry, names: Collection[str]) -> bool:
 def _warn_of_owner_code(draft: PlanDraft, databases: Mapping[str, SourceEntry]) -> None:
     """Warn about dumps that may contain code of other roles than the user in the connection string.
 
-    A plan does not connect, so it cannot know whether ``drkit.sources.postgres.load.temporary_role`` will be available.
+    A superuser has a temporary role run such code. A plan does not connect, so it cannot know whether that will work.
     """
     users = {}
     for entry in draft.target.databases:

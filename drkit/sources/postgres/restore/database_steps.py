@@ -3,6 +3,10 @@
 After the roles of its server, each database takes these steps: create, load, analyze and verify, rename, and restore
 properties. The steps decide and report, and ``load_and_verify`` does the work. An *external* database is one that is
 reached through a connection string.
+
+The dump is loaded into a *staging* database with a temporary name, unless an empty database has the final name already.
+``drkit undo`` *swaps* the staging database with the live one, which it keeps under another name. A CloudNativePG
+cluster that is a *clone* of a server recovered from the WAL has its data already, and is only analyzed and verified.
 """
 
 from __future__ import annotations
@@ -61,7 +65,7 @@ _LOOPBACK_HOSTS = frozenset({"localhost", "127.0.0.1", "::1"})
 
 
 class CreatedCluster(AppliedObjects):
-    """The result of the step that recreates a CloudNativePG cluster."""
+    """The result of the step that recreates a CloudNativePG cluster. With ``skipped``, the Cluster existed already."""
 
     unmasked = ("cluster",)
 
@@ -83,6 +87,7 @@ class _ServerStep(Step):
         if self.cluster in clones and not self.runs_on_clone:
             return True
 
+        # "postgres NAMESPACE/NAME" is the id of the step RecreateCluster.
         has_no_server = isinstance(context.results.get(f"postgres {self.cluster}"), GivenUp)
         return has_no_server or super().is_skipped(context)
 
@@ -364,7 +369,7 @@ class VerifyDatabase(DatabaseStep):
         details = DumpDetails.of(call.source)
         loads = [result for result in call.inputs if isinstance(result, LoadedDatabase)]
 
-        # The journal masks secrets, even inside names.
+        # After --resume, the names come from the journal, which masks any secret inside them. So compare masked names.
         reported = {mask(name): rows for load in loads for name, rows in load.missing}
         names = (*details.tables, *details.sequence_values)
         missing = {name: reported[mask(name)] for name in names if mask(name) in reported}
@@ -424,7 +429,7 @@ class RestoreProperties(DatabaseStep):
 
 
 def other_name(request: RestoreRequest, database: str) -> str:
-    """Return the name that ``--as`` gives a database, or else its own."""
+    """Return the name that ``--as`` gives a database, or else its own. Raise ``UsageError`` if it cannot be used."""
     name = request.new_name
     if name in {database, "postgres", "template0", "template1"} or len(name.encode()) > MAX_NAME_BYTES:
         raise UsageError(f"--as {name}: expected the name for a copy, of at most {MAX_NAME_BYTES} bytes")

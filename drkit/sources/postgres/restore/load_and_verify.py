@@ -1,9 +1,11 @@
 """Restoring one database: create, load, analyze, verify, rename, and restore properties.
 
-Every step is idempotent. After a failover it is retried on the new primary a limited number of times.
+``database_steps`` calls these functions, in that order. Each is idempotent. ``retry_on_failover`` calls its inner
+``step`` with the current primary and the number of the attempt, from 1, and repeats it a few times after a failover.
 
 A dump goes either into a *staging* database, which gets its final name once it is verified, or *in place* into an empty
-database that exists already. ``staging_database`` explains both.
+database that exists already. If a load in place needs several transactions, a *marker* in the database, an empty schema
+or type, shows that a later attempt may drop what it finds. ``staging_database`` explains both ways.
 """
 
 from __future__ import annotations
@@ -112,7 +114,8 @@ class EmptyDatabase:
 def create_database(database: TargetDatabase) -> EmptyDatabase:
     """Create a staging database with the original's encoding and locale, unless the target database exists.
 
-    An existing database that does not fit the dump is replaced with an empty one that does.
+    An undo also gets a staging database beside the live one. One that an earlier restore has left is dropped. An empty
+    database that does not fit the dump, as with another locale, is replaced if the user has the privileges.
     """
 
     def step(server: DatabaseServer, _: int) -> EmptyDatabase:
@@ -141,7 +144,7 @@ def _recreate(server: DatabaseServer, database: TargetDatabase, reasons: Sequenc
         require_empty(session, server)
         (oid,) = fetch_one(session, "select oid from pg_database where datname = current_database()")
         warnings = _create_staging(session, server, database)
-        mark_verified(session, server)
+        mark_verified(session, server)  # it is empty, but swap_database takes only a database with this mark
 
     kept = kept_name(server.database, str(oid))
     swap_database(replace(database, keeps_properties=True), kept)
@@ -186,6 +189,8 @@ def _create_staging(session: SqlSession, server: DatabaseServer, database: Targe
 
 def rename_database(database: TargetDatabase) -> None:
     """Give the staging database its final name, or remove the marker from an existing database.
+
+    This also starts what the load has suspended, such as the jobs of pg_cron.
 
     Raises:
         TargetNotEmpty: the name has been taken in the meantime.

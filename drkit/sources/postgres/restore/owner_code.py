@@ -1,4 +1,6 @@
-"""Run a statement that an owner can influence, without the privileges of drkit's user.
+"""Run a statement that a table's owner can influence, without the privileges of drkit's user.
+
+The restore of a single table needs this: converting its rows runs the owner's domain checks and generated columns.
 
 ``SET ROLE`` is no protection, because the owner's code can reset it. A SECURITY DEFINER function is enough only if the
 transaction is rolled back: its code can leave a deferred trigger or a held cursor, which runs at the commit as the
@@ -22,7 +24,7 @@ _USER_SCHEMA = "nspname !~ '^pg_' and nspname <> 'information_schema'"
 _NAME = re.compile(r"""'[^']*'|(?:"(?P<quoted>(?:[^"]|"")+)"|(?P<plain>[\w$]+))(?P<dot>\s*\.)?""")
 """A name in SQL. It also matches a string literal, with empty groups, so that the words inside are skipped."""
 _ENABLE_TRIGGERS = set_statement({"session_replication_role": "origin", "event_triggers": "on"}, local=True)
-"""A restore disables triggers and foreign keys, which is a privilege too."""
+"""drkit's session has triggers and foreign keys disabled. The owner's code must not inherit that privilege."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -37,6 +39,8 @@ class RestrictedRole:
 
 def choose_role(session: SqlSession, owner: str, *, schema: str) -> RestrictedRole:
     """Return the role for the expressions of a table: its owner, unless that is a superuser or does not exist.
+
+    In those two cases, a superuser's session gets a temporary role, and the database's owner acts as itself.
 
     Raises:
         PreflightFailed: the session's user cannot give up its privileges.

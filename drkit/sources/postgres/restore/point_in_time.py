@@ -1,11 +1,15 @@
 """Point-in-time recovery, the first step of a restore.
 
-Each selected server is recovered in a scratch server and dumped into a new recovery point on this machine. Whatever
-would give less than the user has asked for is a loss, and ``PointInTimeRecovery._settle`` is the only way past one.
+Each selected PostgreSQL server is recovered from its WAL in a temporary *scratch server*, and dumped into a new
+recovery point on this machine. Whatever would give less than the user has asked for is a *loss*. Losses are errors that
+are collected, not raised, until ``PointInTimeRecovery._settle`` either raises them all or finds them accepted.
 
 The unit of recovery is a *subject*: a database with a connection string, or a CloudNativePG cluster. Subjects that need
 the same base backup and time share one scratch server. A database that had been dropped by the requested time becomes
 a new subject, which another round recovers to the time when it was last seen.
+
+In the WAL archive, a *stream* is one PostgreSQL server with its standbys. A *mark* records its position in the WAL and
+its databases at one time. A *window* is the period to which one base backup, ``window.record``, can be recovered.
 """
 
 from __future__ import annotations
@@ -84,7 +88,7 @@ class RecoverFromWal(RecoveryStep):
         try:
             points = recovery.recover(physical=self.keep_files)
         except DrkitError as error:
-            if context.restore_id:
+            if context.restore_id:  # a run without an id has no journal, and cannot be resumed
                 again = "again " if context.request.allow_data_loss else ""
                 error.hint += f"\ngive --allow-data-loss {again}with --resume; choose another state without --resume"
                 error.explains_resume = True
@@ -120,13 +124,15 @@ class _Subject:
 
     history: SourceHistory
     choice: RecoveryChoice
+    """It has at least one window. The first is that of the preferred base backup."""
     at: datetime | None
+    """The requested time; None for the newest state."""
     required: Sequence[str]
     """The sources that the user has named, on the command line or in ``drkit.yaml``."""
     takes_all: bool
     """Whether the other databases of the cluster belong to it too."""
     dump: DumpChoice | None
-    """What the restore falls back to if the recovery fails."""
+    """What the restore falls back to if the recovery fails; None if one of the databases has no dump."""
 
     @property
     def time(self) -> datetime:
@@ -144,7 +150,7 @@ class PointInTimeRecovery:
 
     Args:
         reported_losses: the ids of the losses that earlier attempts have reported, if the user has accepted losses
-            only with ``--resume``.
+            with ``--resume``. Only those are then accepted. With None, ``request.allow_data_loss`` decides.
     """
 
     def __init__(
@@ -285,7 +291,10 @@ class PointInTimeRecovery:
     def _choose_subject(
         self, history: SourceHistory, entry: Database | None, listing_error: DrkitError | None
     ) -> _Subject | None:
-        """Return how a source is recovered, or None if it is not requested or its WAL is of no use."""
+        """Return how a source is recovered, or None if it is not requested or its WAL is of no use.
+
+        This also records the source's losses. ``entry`` is None if ``drkit.yaml`` no longer lists the source.
+        """
         required, takes_all = self._select(history, entry)
         if not (required or takes_all):
             return None
@@ -337,7 +346,7 @@ class PointInTimeRecovery:
 
     def _candidate_sources(self, history: SourceHistory) -> set[str]:
         """Return the source itself or, for a cluster, each database that its WAL, a dump or ``--only`` names."""
-        is_cluster = history.source.count("/") > 1
+        is_cluster = history.source.count("/") > 1  # database/NAMESPACE/CLUSTER, as opposed to database/NAME
         if not is_cluster:
             return {history.source}
 
@@ -363,6 +372,7 @@ class PointInTimeRecovery:
         if not names or without_dump:
             return None
 
+        # A dump that seems newer than the WAL would replace it. Correct its time, also for all later decisions.
         for name in names:
             if history.last_seen and self._dumps[name].time > history.last_seen:
                 self._dumps[name] = self._as_seen_by_server(name)
@@ -370,7 +380,10 @@ class PointInTimeRecovery:
         return min((self._dumps[name] for name in names), key=lambda dump: dump.time)
 
     def _as_seen_by_server(self, source: str) -> DumpChoice:
-        """Add the server's identity and time: if its clock is behind, a dump only seems newer than the WAL."""
+        """Return a source's dump with the identity of its PostgreSQL server, and its time on that server's clock.
+
+        The times in the WAL come from that clock. If it is behind this machine's, a dump only seems newer than the WAL.
+        """
         dump = self._dumps[source]
         verifier = signing.load_verifier(self._archive.config)
         descriptor = open_descriptor(self._catalog.find(dump.point), self._archive.vaults, verifier)
@@ -405,7 +418,7 @@ class PointInTimeRecovery:
 
             self.warnings += [f"{window.record.stream}: an older base backup was used: {error}" for error in errors]
 
-            # Without a database, its roles would only hide those of the point that has one.
+            # A point without a database would still supply the roles, in place of those that belong to the dumps.
             has_database = any(entry.ok and entry.kind == "database" for entry in point.sources)
             return point if has_database else None
 
@@ -541,11 +554,12 @@ def _group_by_server(subjects: Sequence[_Subject]) -> list[list[_Subject]]:
 
 
 def _placeholder(source: str) -> SourceEntry:
-    """Return an entry without data, which has only a database's name and traits."""
+    """Return a failed entry, which has only a database's name and traits. A restore takes it from another point."""
     return SourceEntry(name=source, kind="database", traits=DATABASE_TRAITS, vault=RECOVERED, status=FAILED)
 
 
 def _as_failure(error: Exception) -> DrkitError:
+    """Return any error as a ``DrkitError``. After a signal, raise the interruption, so that it becomes no loss."""
     process.check_interrupt()
 
     if isinstance(error, OSError):

@@ -1,4 +1,8 @@
-"""The dumps and files of a server that was recovered from its WAL, as sources of a point on this machine."""
+"""The dumps and files of a PostgreSQL server that was recovered from its WAL, as sources of a point on this machine.
+
+``point_in_time`` calls these functions while the recovered server runs in a sandbox, as a *scratch server*. They write
+unencrypted files into the point's directory, and the rest of the restore reads those in place of archives in a vault.
+"""
 
 from __future__ import annotations
 
@@ -38,19 +42,22 @@ _LIST_UNLOGGED_TABLES = (
 
 
 def reopen_databases(server: RecoveredServer) -> None:
-    """Revert the read-only switch of a final backup."""
+    """Make the databases writable again, if ``drkit backup --final`` had set them to read-only."""
     with server.scratch.dsn(server.login).connect() as session:
         final_backup.reopen_all(session)
 
 
 def open_databases(server: RecoveredServer) -> list[str]:
-    """Return the databases that a backup of the entire server would dump."""
+    """Return the names of the databases that accept connections, which a backup of the entire server would dump."""
     with server.scratch.dsn(server.login).connect() as session:
         return [name for name, is_open in session.execute(LIST_DATABASES) if is_open]
 
 
 def dump_database(server: RecoveredServer, source: str, name: str, directory: Path, *, checksums: bool) -> SourceEntry:
-    """Dump one database. Its ``warnings`` name what a recovery cannot bring back."""
+    """Dump the database ``name`` as the source ``source``. Its ``warnings`` name what a recovery cannot bring back.
+
+    This first allows connections to the database, and rolls back its prepared transactions.
+    """
     scratch = server.scratch
     try:
         with scratch.dsn(server.login).connect() as session:  # closing a database often precedes its removal

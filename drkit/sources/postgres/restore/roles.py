@@ -99,7 +99,7 @@ def create_roles(
 def _define_roles(session: SqlSession, script: str, only: set[str] | None, *, is_new: bool) -> _DefinedRoles:
     """Run the role statements in the open transaction.
 
-    After a refusal, start over a few times: the operator may be changing the same roles concurrently.
+    After a refusal, start over a few times: the CloudNativePG operator may be changing the same roles concurrently.
     """
     statements: list[str] = []
     reasons: dict[str, str] = {}

@@ -1,10 +1,12 @@
 """Restore one table of a dump, or some of its rows, as a new table beside the live one.
 
-One transaction loads the rows into a temporary table, compares their number with the fingerprint, and copies the
-selected ones. The new table has the original's columns and owner, but no constraints, indexes or triggers.
+This is ``drkit undo database/shop:public.orders --as orders_old``. One transaction loads the rows into a temporary
+table, compares their number with the one that the backup has recorded, and copies the selected ones. The new table has
+the original's columns and owner, but no constraints, indexes or triggers.
 
-drkit's user handles the rows only as text. Converting them runs domain checks, so that is left to ``owner_code``,
-together with the generated columns and the condition.
+drkit's user, often a superuser, handles the rows only as text. Converting them runs domain checks, which an ordinary
+role may have written. So ``owner_code`` does that with fewer privileges, as it does the generated columns and the
+condition.
 """
 
 from __future__ import annotations
@@ -43,7 +45,8 @@ _NEW_TABLE_VIEW = "pg_temp.drkit_new"
 """Lets a role fill the new table without access to its schema."""
 _MAX_NAME_BYTES = 63
 _COPY_TARGET = re.compile(rb'^COPY (?:"[^"]*"|[^" ])+')
-# pg_dump prints keywords in upper case, and quotes names that are not in lower case.
+# Matches a column such as "total numeric(8,2) NOT NULL". The type ends at the first capital letter, because pg_dump
+# prints keywords in upper case, and quotes names that are not in lower case.
 _COLUMN = re.compile(
     r"""(?P<name> (?:"[^"]*")+ | [a-z0-9_]+ ) [ ]
         (?P<type> (?: "[^"]*" | \([^)]*\) | [^A-Z"(] )+ )
@@ -165,7 +168,11 @@ def _quote(name: Sequence[str]) -> str:
 
 
 def recorded_rows(source: SourceEntry, name: tuple[str, ...]) -> dict[tuple[str, ...], int]:
-    """Return the recorded row count of the table, or of each of its partitions."""
+    """Return the recorded row count of the table, or of each of its partitions: ``{("public", "orders"): 900}``.
+
+    Raises:
+        PreflightFailed: the backup has no such table.
+    """
     tables = DumpDetails.of(source).tables
 
     counts = {}
@@ -185,7 +192,7 @@ def recorded_rows(source: SourceEntry, name: tuple[str, ...]) -> dict[tuple[str,
 
 
 def _create_sql(columns: Mapping[str, _Column], new: TableName, *, owner: str) -> str:
-    """Return the statements that create the tables. They have no expression, which PostgreSQL would simplify."""
+    """Return the statements that create the tables. They have no expression, which could run code as drkit's user."""
     dumped = [name for name, column in columns.items() if not column.expression]
     dumped_as_text = ", ".join(f"{name} text" for name in dumped)
     dumped_with_types = ", ".join(f"{name} {columns[name].type}" for name in dumped)
@@ -196,6 +203,7 @@ def _create_sql(columns: Mapping[str, _Column], new: TableName, *, owner: str) -
     table = _quote((new.schema, f"drkit_{secrets.token_hex(16)}"))
 
     # ANALYZE calls the function of a range type as the table's owner, and a type may have changed since the backup.
+    # So columns get no statistics if their type has a schema, which means that it is not built in.
     skip_statistics = "".join(
         f"alter table {table} alter {name} set statistics 0;" for name, column in columns.items() if "." in column.type
     )

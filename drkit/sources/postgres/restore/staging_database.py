@@ -2,7 +2,11 @@
 
 Clients therefore never see a partially loaded database, and an interrupted restore leaves only a staging database,
 which the next restore replaces. A target database that already exists and is empty is loaded in a single transaction
-instead. If PostgreSQL refuses that, it is loaded in sections, and holds a marker until it is verified.
+instead. If PostgreSQL refuses that, it is loaded in several, and holds a *marker* until it is verified: an empty schema
+or type. That is not the mark of ``mark_verified``, a comment without which no staging database is renamed.
+
+A ``DatabaseServer`` names a PostgreSQL server and one database on it. The functions that look for, drop or rename a
+staging database take the one with the final name.
 
 Sessions can outlive the attempt that opened them: a command in a pod runs until the API server notices that its client
 exited, and PostgreSQL waits two hours by default (``tcp_keepalives_idle``). Each session therefore carries the restore
@@ -33,7 +37,8 @@ from drkit.sources.postgres.source_settings import neutralize_session
 _VERIFIED_COMMENT = "drkit: verified"
 """WAL is replayed in order, so a promoted replica that has this comment also has all verified data."""
 _MARKER = "drkit_unverified"
-# Before version 17, no setting suspends an event trigger that is enabled ALWAYS.
+# Dropping the marker must not fire the restored event triggers. They are disabled one by one, because before version
+# 17 no setting suspends one that is enabled ALWAYS.
 _REMOVE_MARKER = f"""do $$ declare
     triggers name[] := array(
         select evtname from pg_event_trigger where evtenabled = 'A' and pg_has_role(evtowner, 'usage'));
@@ -126,7 +131,10 @@ def _in_use_error(session: SqlSession, server: DatabaseServer, error: StatementF
 
 
 def admit_granted_roles(session: SqlSession, database: str) -> None:
-    """Replace the connection limit of a new staging database, which would also keep out the role that loads it."""
+    """Let only superusers and roles with a grant connect to a new staging database.
+
+    It was created with a connection limit of 0, which would also keep out the temporary role that loads it.
+    """
     is_superuser = bool(session.execute("select 1 where current_setting('is_superuser')::bool").fetchall())
     if not is_superuser:  # only a superuser's staging database has the limit
         return
@@ -136,7 +144,7 @@ def admit_granted_roles(session: SqlSession, database: str) -> None:
 
 
 def admit_all_roles(session: SqlSession, database: str) -> None:
-    """Give a former staging database the default privileges."""
+    """Let every role connect to a former staging database, as to any new database."""
     session.execute(f"alter database {quote_identifier(database)} connection limit -1")
     session.execute(f"grant connect on database {quote_identifier(database)} to public")
 

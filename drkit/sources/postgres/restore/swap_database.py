@@ -1,5 +1,8 @@
 """Replacing a live database with a verified staging database, in one transaction.
 
+``drkit undo`` has loaded the backup into the *staging* database, under a temporary name. The live one is not dropped,
+but kept under another name. A restore replaces an empty database that does not fit the dump in the same way.
+
 The transaction renames both, and gives the new one its owner, privileges and settings. A client therefore finds either
 database complete, and a crash leaves nothing to repair. While a rename waits for the sessions of a database to end, its
 lock keeps new ones out. A second session ends them during that time.
@@ -57,7 +60,11 @@ _LOGICAL_SLOTS = "select slot_name from pg_catalog.pg_replication_slots where da
 
 
 def kept_name(database: str, restore_id: str) -> str:
-    """Return the name under which a replaced database is kept. Backups leave such databases out."""
+    """Return the name under which a replaced database is kept: ``drkit_before_TIME_shop``. Backups leave it out.
+
+    Args:
+        restore_id: its part before the first hyphen is the time. Any other short label will do too.
+    """
     restore_time, _, _ = restore_id.partition("-")
     prefix = f"drkit_before_{restore_time}_"
 
@@ -183,5 +190,5 @@ def _set_properties(session: SqlSession, name: str, original: DatabaseProperties
     owner = f"alter database {quote_identifier(name)} owner to {quote_identifier(original.owner)}"
     for statement in (owner, *system_catalog.property_statements(name, original, current=DatabaseProperties())):
         session.execute("savepoint property")
-        if try_statement(session, statement):
+        if try_statement(session, statement):  # it returns the reason for a refusal
             session.execute("rollback to savepoint property")

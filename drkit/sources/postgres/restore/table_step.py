@@ -1,4 +1,4 @@
-"""The step that restores one table beside the live one."""
+"""The only step of ``drkit undo database/NAME:TABLE``, which restores one table beside the live one."""
 
 from __future__ import annotations
 
@@ -69,6 +69,7 @@ def _database_in_target(context: RestoreContext, source: str) -> RestoreDestinat
 
 
 def _live_database(config: Config, source: str) -> RestoreDestination:
+    """Return the database that ``database/NAMESPACE/CLUSTER/NAME`` or ``database/NAME`` was backed up from."""
     match source.split("/", 3):
         case [_kind, namespace, cluster, database]:
             if api := connect_cluster(config.cluster):

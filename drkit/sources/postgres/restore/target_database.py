@@ -1,4 +1,12 @@
-"""Connections to a target database, its preflight checks, and retries on the new primary after a failover."""
+"""Connections to a target database, its preflight checks, and retries on the new primary after a failover.
+
+A *destination* is a database wherever its primary runs, and a ``DatabaseServer`` is that database on one particular
+PostgreSQL server. A dump is loaded either into a new *staging* database, which is renamed later, or *in place* into an
+empty one that an administrator may have *prepared*. "The user" is the role as which drkit connects.
+
+The clients of PostgreSQL and Kubernetes raise ``SourceFailed`` or a subclass. The sessions here turn a failure to
+connect into ``PreflightFailed``, and a ``StatementFailed`` that leaves their block into ``RestoreFailed``.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +53,7 @@ _log = logging.getLogger(__name__)
 
 MAX_LISTED_OBJECTS = 5
 
-_OUT_OF_CONNECTIONS = re.compile("too many c|connection slots")
+_OUT_OF_CONNECTIONS = re.compile("too many c|connection slots")  # "too many clients" or "too many connections"
 _FAILOVER_BACKOFF = Backoff(attempts=4, first_pause=2.0)
 _REPLICATION_TIMEOUT_SECONDS = 60.0
 _REPLICATION_POLL_SECONDS = 0.2
@@ -65,7 +73,7 @@ class TargetDatabase:
     source: SourceEntry
     _: KW_ONLY
     swaps: bool = False
-    """The dump goes into a staging database even if the database exists, if ``loads_in_place`` permits."""
+    """An undo replaces the existing database with a staging database. ``loads_in_place`` has the exceptions."""
     keeps_properties: bool = False
     """A swap keeps the owner, privileges and settings of the live database, instead of those in the backup."""
 
@@ -83,6 +91,7 @@ def check_database(database: TargetDatabase, *, must_be_empty: bool, allow_data_
     """Check that the dump can be restored into the database, without changing anything.
 
     Args:
+        must_be_empty: refuse a load in place if the database has objects. False if an earlier attempt began the load.
         allow_data_loss: continue although an extension or the original's locale cannot be restored.
 
     Raises:
@@ -128,6 +137,7 @@ def loads_in_place(session: SqlSession, server: DatabaseServer, database: Target
     if not _list_unobtainable_extensions(session, server, database):
         return False
 
+    # A new database could not get the extensions. Use this one if it is empty, or has only an unverified load.
     with database_session(server) as inside:
         return bool(find_marker(inside)) or not system_catalog.list_user_objects(inside)
 
@@ -191,7 +201,7 @@ def read_live_properties(server: DatabaseServer) -> DatabaseProperties:
 
 
 def _check_prepared_database(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> None:
-    if list_reasons_to_recreate(session, server, database):
+    if list_reasons_to_recreate(session, server, database):  # the restore will replace it with one that fits
         return
 
     if conflicts := _describe_conflicts(session, server, database):
@@ -393,6 +403,8 @@ def maintenance_session(server: DatabaseServer) -> Iterator[ManagedSession]:
 def log_in(server: DatabaseServer, major: int, login: Login) -> tuple[PgRestore, ManagedSession] | None:
     """Connect to the database as a new role. Return ``None`` if the server admits that role to no database.
 
+    ``None`` makes the load run as the superuser, so a database's owner must not be able to cause it.
+
     Raises:
         RestoreFailed: the failure is transient, or only this database refuses the role, as its owner could arrange.
     """
@@ -442,7 +454,7 @@ def _use_session(server: DatabaseServer, session: ManagedSession) -> Iterator[No
 
 
 def retry_on_failover(destination: RestoreDestination, step: Callable[[DatabaseServer, int], _Result]) -> _Result:
-    """Call ``step(server, attempt)`` on the current server, and again after each failover.
+    """Call ``step(server, attempt)`` on the current server, and again after each failover. Attempts count from 1.
 
     When the attempts run out, the error is marked as transient: a node may need more time to boot.
     """

@@ -2,6 +2,9 @@
 
 Images of PostgreSQL create a database at their first start, with their own locale and often with extensions. A dump
 may load into it without an error, and the application still fails: Synapse, for example, requires the collation C.
+
+These checks run before a load, and leave nothing changed: they test a privilege with a statement that is rolled back.
+"The user" is the role as which drkit connects.
 """
 
 from __future__ import annotations
@@ -106,6 +109,7 @@ def list_denied_in_new_database(session: SqlSession, server: DatabaseServer, det
 
 
 def _find_allowed(server: DatabaseServer, names: set[str]) -> set[str]:
+    """Return the extensions that a trial in this database shows to be permitted; none if the user cannot connect."""
     with suppress(SourceFailed), closing(server.connect()) as session:
         absent = names - extensions.installed_versions(session).keys()
         return {name for name in absent if not _is_extension_denied(session, name)}
@@ -150,7 +154,7 @@ def _is_extension_denied(session: SqlSession, name: str) -> bool:
 
 
 def _is_denied(session: SqlSession, statement: str) -> bool:
-    """Try a statement, and roll it back. The load reports any other reason for a refusal."""
+    """Return whether a privilege for a statement is missing, by a trial. The load reports any other refusal."""
     session.execute("begin read write")
     try:
         session.execute("set local search_path = public, pg_catalog")
