@@ -1,4 +1,9 @@
-"""The ``Vault`` interface and its value types."""
+"""The ``Vault`` interface and its value types.
+
+A vault is an encrypted store of named archives: a Borg repository (``borg.py``). Each archive has one or more files,
+and a *comment*: a short text that can be listed without reading the files. drkit keeps its signed records there.
+This interface knows no recovery points. ``points/`` builds them from the names and comments of the archives.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +19,7 @@ from drkit.common.streams import MemoryStream
 V = TypeVar("V")
 
 STALL_SECONDS = 900.0
-"""How long a stream to or from a vault may stall once it has started. Also bounds the wait for a dead server."""
+"""How long a stream to or from a vault may stall once it has started. It also ends a dead connection."""
 
 
 @dataclass(frozen=True)
@@ -100,7 +105,7 @@ class Vault(Protocol):
         ...
 
     def linked(self, name: str) -> Vault:
-        """Return a linked Borg repository: one beside the vault, for a single source that another machine writes.
+        """Return a linked Borg repository: one beside the vault, for a single volume, which its node writes.
 
         Its passphrase is derived from the vault's, and opens nothing else.
         """
@@ -185,7 +190,10 @@ class Vault(Protocol):
 
 
 def store_record(vault: Vault, name: str, content: bytes, *, file_name: str, comment: str) -> StoredArchive:
-    """Store a small archive under a new name, and try again while the vault is unreachable."""
+    """Store a small archive under a new name, and try again while the vault is unreachable.
+
+    No other archive may have that name, because each retry first deletes it.
+    """
     is_retry = False
 
     def store() -> StoredArchive:

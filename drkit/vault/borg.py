@@ -1,11 +1,13 @@
 """The Borg implementation of ``Vault``.
 
-Each operation starts one Borg process, through the guard (``drkit.borg_internals.guard``). ``borg_command.py`` builds
-its arguments and explains its failures. ``borg_create.py`` and ``borg_extract.py`` look after the processes that
+Each operation starts one Borg process through the *guard* (``drkit.borg_internals.guard``). That wrapper records the
+repository's id on first use, and from then on refuses another repository at that address. ``borg_command.py`` builds
+Borg's arguments and explains its failures. ``borg_create.py`` and ``borg_extract.py`` look after the processes that
 stream an archive. Starting Borg takes almost a second over SSH, so ``prepare`` and ``prefetch`` start it early.
 
 Where the code tests ``type(error) is …``, it excludes subclasses on purpose. A plain ``DrkitError`` means that the
-failure was not recognized.
+failure was not recognized. ``NoRepository``, ``HostKeyError``, ``VaultReadOnly`` and ``VaultConnectionLost`` are
+subclasses of ``VaultUnreachable``. Of these four, only a lost connection is transient.
 """
 
 from __future__ import annotations
@@ -165,6 +167,7 @@ class BorgVault:
         return self.paths.id_file is not None and self.paths.id_file.exists()
 
     def linked_name(self, cluster: str, source: str) -> str:
+        """Return the name of the repository beside this vault that holds one volume: 32 hexadecimal digits."""
         if not self.is_recorded:
             self.info()  # the guard records the id when it first opens the repository
 
@@ -172,6 +175,11 @@ class BorgVault:
         return hashlib.sha256(f"{repository_id} {cluster} {source}".encode()).hexdigest()[:32]
 
     def linked(self, name: str) -> BorgVault:
+        """Return the volume's repository with this ``linked_name``, which may not exist yet.
+
+        Its derived passphrase opens nothing else, so a node may have it. Its id is not recorded: the vault's signed
+        descriptors name its archives, so a replaced repository shows as missing archives.
+        """
         url = f"{volume_repositories_url(self.repository.url)}/{name}"
         passphrase = hashlib.pbkdf2_hmac("sha256", self.passphrase.encode(), name.encode(), _KEY_ITERATIONS).hex()
         register_secret(passphrase)
@@ -258,7 +266,11 @@ class BorgVault:
     # Writing archives
 
     def prepare(self, name: str, *, file_name: str) -> None:
-        """Start Borg and ``borg serve`` early, without locking. Local repositories do not need this."""
+        """Start Borg and ``borg serve`` for a later ``store``. Local repositories do not need this.
+
+        An ``SshDelay`` holds back Borg's requests until then, so it takes no lock yet. The archive gets no comment,
+        even if ``store`` is called with one.
+        """
         if self._ssh is not None and name not in self._creations:
             self._creations[name] = self._start_creation(name, file_name, comment="", delay=self._ssh.new_delay())
 
@@ -276,7 +288,10 @@ class BorgVault:
         head: bytes = b"",
         progress: Callable[[int], None] = lambda _: None,
     ) -> StoredArchive:
-        """Store a stream; see ``drkit.vault.gate`` for why an unfinished one is never committed."""
+        """Store ``head`` and the rest of a stream as an archive with one file. A failure is not retried.
+
+        Borg reads from a small program, ``gate.py``, which lets it commit only after ``stream.finish`` has returned.
+        """
         creation = _take_alive(self._creations, name) or self._start_creation(name, file_name, comment, delay=None)
         with self._writing(creation):
             transfer, stdout = creation.feed(head, stream, progress, self.repository.lock_wait)
@@ -307,7 +322,11 @@ class BorgVault:
             writer.close()
 
     def _parse_result(self, name: str, writer: ArchiveProcess, stdout: bytes, *, started: bool) -> StoredFiles:
-        """Return what a Borg that has ended stored, or raise its error. ``started`` is whether it had read any data."""
+        """Return what an ended Borg has stored, and record the vault's new size. Raise Borg's error if it has failed.
+
+        Args:
+            started: whether the transfer had begun, which shows that the vault was reachable at first.
+        """
         if not borg_command.succeeded(writer.borg.returncode):
             error = self.error_for(writer.borg.returncode, writer.stderr.text())
             if started and type(error) is errors.VaultUnreachable:
@@ -538,7 +557,10 @@ class BorgVault:
         return listed
 
     def error_for(self, status: int, stderr: str) -> errors.DrkitError:
-        """Return the error for the exit status and the log of a Borg that has used this repository."""
+        """Return the error for the exit status and the log of a Borg that has used this repository.
+
+        After a lost connection, this logs in over SSH once more to find the reason, which can take 30 seconds.
+        """
         url = self.repository.url
         is_disk_full = _is_full(state.state_dir())
         error = borg_command.translate_error(self.name, url, status, stderr, local_disk_full=is_disk_full)
@@ -593,7 +615,7 @@ def _secret_pipe(secret: str) -> int:
 
 
 def repository_from_config(vault: VaultConfig, *, pruning: bool = False) -> Repository:
-    """Return a vault's connection settings. With ``pruning``, use its prune key if it has one."""
+    """Return a vault's connection settings. With ``pruning``, prefer its SSH key that is not append-only."""
     ssh = vault.ssh
     if pruning and ssh.prune_key is not None:
         ssh = ssh.model_copy(update={"key": ssh.prune_key})

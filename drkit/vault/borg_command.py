@@ -2,6 +2,9 @@
 
 The exit codes are those of ``BORG_EXIT_CODES=modern`` (Borg 1.4, "Return codes"): 0 success, 1 to 99 errors, 100 to 127
 warnings. Messages from ssh appear in Borg's log as ``Remote: …``.
+
+Nothing here starts a process. ``borg.py`` does, through the *guard*: a wrapper around Borg that checks the repository's
+id, and has exit codes of its own for its refusals. The lists of arguments do not include the program's name.
 """
 
 from __future__ import annotations
@@ -198,13 +201,14 @@ class BorgPaths:
     base: Path
     cache: Path
     id_file: Path | None
-    """None for a linked repository; see ``drkit.borg_internals.guard``."""
+    """Where the guard records the repository's id. None for a volume's linked repository, whose id is not recorded."""
     key_file: Path | None = None
     temporary_security: Path | None = None
+    """Replaces the usual ``security`` directory, for example to open a vault that Borg refuses as rolled back."""
 
     @property
     def security(self) -> Path:
-        """The directory with each repository's newest known state and next free nonce."""
+        """The directory with each repository's newest known state and next free encryption counter (nonce)."""
         return self.temporary_security or self.base / ".config" / "borg" / "security"
 
 
@@ -310,7 +314,7 @@ _RULES = (
         "check who has access to the storage, then: drkit runbook vault-rolled-back",
         statuses=frozenset({guard.FORGED_ID_STATUS}),
     ),
-    # This rule precedes Borg's statuses because the server reports a full disk with an arbitrary status.
+    # This rule precedes Borg's statuses because ``borg serve`` reports a full disk with an arbitrary status.
     _Rule(
         errors.VaultFull,
         "is full",
@@ -354,7 +358,7 @@ _RULES = (
         "refused the login",
         "check the vault's ssh.key and the server's authorized_keys",
         patterns=(r"Permission denied \(", "Too many authentication failures"),
-        final=True,  # servers block an address after several failed logins
+        final=True,  # SSH servers block an address after several failed logins
     ),
     _Rule(
         errors.VaultUnreachable,
@@ -476,7 +480,7 @@ def succeeded(status: int) -> bool:
 def translate_error(
     vault: str, url: str, status: int, stderr: str, *, local_disk_full: bool = False
 ) -> errors.DrkitError:
-    """Return the error for a failed Borg call.
+    """Return the error for a failed Borg call. It is a plain ``DrkitError`` if the failure is not recognized.
 
     ``local_disk_full`` is whether the local state directory has almost no free space.
     """

@@ -1,6 +1,15 @@
 """One Borg process that writes an archive: optionally started early, fed, then committed or aborted.
 
-``borg create`` gets a stream through the gate (``gate.py``), which keeps Borg from storing a truncated one.
+``BorgVault`` starts the process. Over SSH it may do so while the previous archive is still being written. An
+``SshDelay`` then holds back Borg's requests, so that it does not lock the repository before its turn.
+
+Borg would store a truncated pipe as a success. So ``borg create`` reads from the *gate* (``gate.py``), a small program
+that Borg runs, and commits only if the gate exits with 0. drkit talks to the gate over a control socket:
+
+1. drkit sends the stream's file descriptors, and the gate passes their data to Borg.
+2. The gate reports ``SIZE`` from time to time, and ``SIZE SHA256`` at the end of the stream.
+3. drkit answers ``COMMIT`` if the stream's producer has succeeded. Only then does the gate exit with 0.
+
 ``borg import-tar`` needs no gate: its input is a file in memory that is complete before Borg opens the repository.
 """
 
@@ -50,7 +59,7 @@ class SshDelay:
 
 @dataclass(frozen=True)
 class TransferResult:
-    """Whether a transfer started, and its size and SHA-256 if it finished."""
+    """Whether a transfer started, and its bytes and SHA-256 (hex). These are 0 and empty unless it finished."""
 
     size: int
     sha256: str
@@ -144,7 +153,10 @@ class ArchiveCreation(ArchiveProcess):
     ) -> tuple[TransferResult, bytes]:
         """Transfer ``head`` and the stream, commit them if they are complete, and return the result and Borg's output.
 
+        A failure of Borg raises nothing here: the caller must check ``borg.returncode``.
+
         Args:
+            head: the first bytes of the file, which the caller has already read from the stream.
             progress: called with the number of bytes so far.
             lock_wait: seconds that Borg may wait for the repository's lock before the transfer starts.
 
@@ -190,7 +202,8 @@ class ArchiveCreation(ArchiveProcess):
         """Return the gate's next report, or no bytes if it has exited.
 
         A stall is blamed on the side that causes it. While the stream has no data, the source's watchdog applies.
-        Otherwise ``timeout`` applies to the vault.
+        That is the deadline for progress of the source that this thread backs up. Otherwise ``timeout`` applies to
+        the vault. ``stream`` is None before the first report, when only the vault can cause the wait.
         """
         deadline = time.monotonic() + timeout
         while time.monotonic() < deadline:

@@ -83,7 +83,8 @@ class Extraction:
 
         error = self._error_for(status, self._stderr.text())
         if type(error) is errors.DrkitError and status == borg_command.GENERIC_ERROR_STATUS:
-            # A missing segment file or an I/O error has no status of its own.
+            # A plain DrkitError is an unrecognized failure. It counts as damage here, because Borg has no specific
+            # status for a missing segment file or an I/O error.
             raise errors.VerificationFailed(error.message, borg_command.DAMAGE_HINT) from error
         raise error
 
@@ -95,6 +96,7 @@ class ResumableRead:
 
     Args:
         start: starts Borg at the beginning of the file.
+        writers: is raised while a drkit process on this machine writes to the repository, or waits for its lock.
         lock_wait: seconds after which a waiting writer fails.
         policy: the errors after which the read continues.
     """
@@ -108,6 +110,7 @@ class ResumableRead:
         self._policy = policy
 
         self._extraction: Extraction | None = start()
+        """None after Borg was stopped for a writer or has failed. The next ``read`` then resumes."""
         self._delivered = 0
         self._idle_since = time.monotonic()
         self._in_use = threading.Lock()
@@ -136,7 +139,7 @@ class ResumableRead:
 
     def _resume(self) -> Extraction:
         """Wait until the writers are done, start a new Borg, and skip what the consumer has already received."""
-        # The writer has deadlines of its own.
+        # This wait needs no limit, because each writer has deadlines of its own.
         poll(lambda: not self._writers.is_raised(), seconds=math.inf, interval=_POLL_SECONDS)
         if self._closed.is_set():
             raise errors.DrkitError("the archive was closed while it was being read")
@@ -164,7 +167,8 @@ class ResumableRead:
         if extraction is None or not extraction.is_running:
             return False
 
-        # Resuming costs as much as was delivered, so a short pause of the consumer is no reason for it.
+        # Resuming downloads the delivered bytes again, so tolerate a pause that a waiting writer easily outlasts.
+        # A read that has delivered nothing, such as a prefetched one, gives way at once.
         tolerated_seconds = self._lock_wait / 4 if self._delivered else 0.0
         return time.monotonic() - self._idle_since >= tolerated_seconds
 

@@ -5,7 +5,7 @@ another host id forever. With the same host id, it breaks a live lock whose proc
 
 So each container gets a host id of its own, and drkit decides itself whether a lock is stale. Each Borg inherits a
 shared ``flock``, which the kernel releases when the process dies. If drkit can take that ``flock`` exclusively, no Borg
-is running, and the locks that it finds are stale.
+is running, and the locks that it finds are stale. ``ownership_locks`` does this before each start of Borg.
 
 The lock of a remote repository belongs to ``borg serve`` and is not touched.
 """
@@ -51,7 +51,7 @@ def _container_prefix() -> str:
 
 @contextmanager
 def ownership_locks(cache_directory: Path, url: str) -> Iterator[list[int]]:
-    """Remove stale locks from the cache and a local repository, and yield the descriptors that Borg must inherit."""
+    """Remove stale locks from the cache and a local repository, and yield the file descriptors for Borg to inherit."""
     with ExitStack() as stack:
         handles = [stack.enter_context(_share_cache(cache_directory))]
 
@@ -79,7 +79,7 @@ def _share_cache(cache_directory: Path) -> Iterator[int]:
 @contextmanager
 def _share_repository(directory: Path) -> Iterator[int]:
     # Other machines and the user's own Borg may use the repository too, without this flock. So it covers only the
-    # locks of drkit's containers.
+    # locks of drkit's containers. Outside a container, Borg's lock is never removed here, and needs no flock.
     with state.open_directory(directory.resolve()) as handle:
         if state.try_lock(handle):
             _remove_locks(directory, host_prefix=_container_prefix())

@@ -1,5 +1,9 @@
 """A vault's state on this machine: drkit's writer lock, Borg's cache, and their repair after a rollback.
 
+A *rollback* means that the repository went back to an earlier state, for example to a snapshot of its storage. Borg
+notices that by its *security directory* on this machine, and refuses the repository. ``drkit accept`` therefore opens
+it with an empty, temporary state, calls ``skip_used_nonces``, stores its record, and then calls ``adopt_state``.
+
 Borg 1 encrypts with AES-CTR. It takes the next free counter value (nonce) from the repository or from its security
 directory, whichever is higher (``borg/crypto/nonces.py``). A rollback resets the repository's value, and this machine
 does not know how far other machines had counted. A value that is used twice reveals the XOR of two plaintexts.
@@ -51,7 +55,12 @@ def _size_file(identity: str) -> Path:
 
 
 def record_path(vault: Vault, cluster: str, subject: str) -> Path:
-    """Return the path of one of this machine's records about a cluster's backups in a vault."""
+    """Return the path of one of this machine's records about a cluster's backups in a vault.
+
+    Args:
+        cluster: the cluster's slug.
+        subject: a word that names the record, such as ``archives``.
+    """
     return state.state_dir() / "vaults" / f"{vault.identity}.{cluster}.{subject}.json"
 
 
@@ -73,7 +82,8 @@ def skip_used_nonces(permanent: BorgPaths, temporary: BorgPaths, repository_id: 
     permanent_file = permanent.security / repository_id / _NONCE
     temporary_file = temporary.security / repository_id / _NONCE
 
-    # The guard lets the counter of every machine follow the clock.
+    # On every machine, drkit advances Borg's counter with the clock, faster than Borg can use the values.
+    # So the time shows how far any other machine can have counted.
     recorded = int(_read(permanent_file) or "0", 16)
     by_clock = int(now.timestamp() * NONCES_PER_SECOND)
     first_unused = max(recorded, by_clock)
@@ -104,6 +114,9 @@ def _read(file: Path) -> str:
 @contextmanager
 def acquire_vault_lock(vault: Vault, purpose: str, wait: float, reporter: Reporter) -> Iterator[None]:
     """Lock a vault against other writers on this machine. The lock is released if the process dies.
+
+    Args:
+        purpose: what other processes report while they wait, such as ``drkit accept``.
 
     Raises:
         VaultLocked: another process still holds the lock after ``wait`` seconds.

@@ -1,4 +1,11 @@
-"""A site: one ``drkit.yaml`` with its vaults and trusted keys. It is the first argument of most use cases."""
+"""A site: one ``drkit.yaml`` with its vaults and trusted keys. It is the first argument of most use cases.
+
+A command calls ``open_site``, and then reads the *catalog*: the list of the recovery points. ``Site.read_catalog`` uses
+only the vaults. ``Site.list_backups`` is for restores, and also uses the locked copies in S3.
+
+Both compare the result with this machine's *records*: state files that name the archives which it has seen or pruned.
+They reveal a point that was deleted from a vault without a trace.
+"""
 
 from __future__ import annotations
 
@@ -46,6 +53,7 @@ class Site:
     vaults: Mapping[str, BorgVault]
     verifier: Verifier
     file: Path
+    """The path of ``drkit.yaml``."""
     started: float = field(default_factory=time.monotonic, compare=False)
     """When the command started (monotonic), which is where the RTO of a restore begins."""
     _read_ahead: dict[str, Future[ListedBackups]] = field(default_factory=dict, init=False, compare=False)
@@ -88,6 +96,11 @@ class Site:
 
         Args:
             from_vault: for the sources that are backed up to this vault, ignore their duplicates in other vaults.
+                Empty uses all vaults.
+
+        Raises:
+            DrkitError: ``from_vault`` cannot be listed, or failures leave nothing to list. The errors of other
+                unreachable vaults are returned in ``Catalog.problems``.
         """
         if from_vault:
             self.vault(from_vault).archives()  # its error must not be hidden by a vault that answers
@@ -107,11 +120,11 @@ class Site:
 
     @contextmanager
     def reading_ahead(self, from_vault: str) -> Iterator[None]:
-        """Do the work of the next ``list_backups`` during the block."""
+        """Do the work of the next ``list_backups`` in a thread during the block. That call raises any error."""
         with process.thread_pool(1, "catalog") as pool:
             self._read_ahead[from_vault] = pool.submit(self._list_backups, from_vault)
             yield
-            self._read_ahead[from_vault].exception()  # wait inside the block, where a signal stops Borg
+            self._read_ahead[from_vault].exception()  # wait while the pool is open, so that a signal stops Borg
 
     def _list_backups(self, from_vault: str) -> ListedBackups:
         if from_vault in self.copies:
@@ -188,9 +201,10 @@ def open_site(
 
     Args:
         config_file: None searches the default locations.
-        pruning: whether to use each vault's ``prune_key``.
+        pruning: whether to use each vault's ``prune_key``, the SSH key that is not append-only.
         lock_wait: upper limit for each vault's ``lock_wait``, in seconds.
-        uses_records: whether to refuse a name that another setup owns. A restore is never refused for that.
+        uses_records: whether to refuse a ``cluster.name`` that another setup on this machine owns, because the two
+            would mix their records. A restore is never refused for that.
         claim_name: whether to also become the owner of the name.
     """
     started = time.monotonic()

@@ -1,4 +1,8 @@
-"""One shared SSH connection for all Borg calls of a run, because each handshake takes half a second."""
+"""One shared SSH connection for all Borg calls of a run, because each handshake takes half a second.
+
+The connection opens in the background, while Borg may already be starting. drkit locks the file ``connecting`` during
+that time. Borg runs ssh through ``ssh_wrapper.py``, which waits for that lock, so that ssh finds the connection ready.
+"""
 
 from __future__ import annotations
 
@@ -85,9 +89,9 @@ class Multiplexer:
         return SshDelay(self.connect(), next(self._fifo_numbers))
 
     def connection_error(self) -> str:
-        """Try a new connection and return ssh's error, or an empty string on success.
+        """Try a new connection and return ssh's error, or an empty string on success or if ssh hangs.
 
-        Borg may exit before it has read the reason from ssh.
+        This explains a lost connection, because Borg may exit before it has read the reason from ssh.
         """
         argv = [*shlex.split(self._base_command), *self._target, "true"]
         try:

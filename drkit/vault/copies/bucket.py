@@ -1,5 +1,7 @@
 """An S3 bucket with Object Lock. Every S3 request goes through this module.
 
+The bucket holds the locked copies of the backups. It fails with the same errors as a vault, in whose place it is read.
+
 A lock protects a version, not a name: a locked object can still be overwritten, or hidden by a delete marker. So this
 module lists versions, and reads only by version id.
 """
@@ -187,7 +189,10 @@ class LockedBucket:
                 process.pause(0)  # raises on a shutdown or a cancellation
 
     def versions(self, prefix: str) -> list[ObjectVersion]:
-        """Return the versions under a prefix in the order of their arrival, except those after ``ignore_after``."""
+        """Return the versions under a prefix in the order of their arrival, except those after ``ignore_after``.
+
+        The user sets ``ignore_after`` to the time of a break-in, to hide what the intruder has uploaded.
+        """
         listed = self._request("list the versions", partial(self._list_versions, prefix))
 
         listed.reverse()  # S3 lists the versions of a key newest first, and their times may be equal
@@ -223,7 +228,7 @@ class LockedBucket:
         self._try_to_delete(probe, BypassGovernanceRetention=True)  # lifts a lock in the weaker governance mode
         try:
             self.get(probe)
-        except VerificationFailed as error:
+        except VerificationFailed as error:  # not found
             raise PreflightFailed(f"{self.label} accepted a lock, but deleted the version", _LOCK_HINT) from error
 
         # The version would also survive without a lock, if this access key is not allowed to delete.

@@ -1,4 +1,8 @@
-"""A linked repository from a copy. Borg reads only from a file system, so the repository is downloaded first."""
+"""Download a volume's backup from a locked copy in S3, if the original is lost or the user has chosen the copy.
+
+Each volume is stored in a Borg repository of its own, a *linked repository*. The copy has the files of such a
+repository, each split into *pieces*. Borg reads only from a file system, so all of them are downloaded first.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +45,7 @@ def download_repository(
     Once they are complete, that directory moves into a workspace that this process removes when it exits.
 
     Args:
-        listing: a value of ``CopyIndex.linked``.
+        listing: the pieces of the file that lists the repository's files, from ``CopyIndex.linked``.
         like: the linked repository beside the vault, whose name and settings the result has.
         staging: where to download to. None selects drkit's cache.
 

@@ -2,6 +2,10 @@
 
 A copy has the same bytes as the vault. So the descriptors are valid for both, and a read that fails in one place
 continues in the next.
+
+A *copy* is a set of locked objects in an S3 bucket. Its signed *indexes* say which archives it has, and which objects
+(*pieces*) make up each file. A volume is the exception to reading in place: its data is in a *linked* Borg repository
+beside the vault, which ``repository_of`` downloads from a copy as a whole.
 """
 
 from __future__ import annotations
@@ -112,7 +116,8 @@ class CopiedVault:
     Call ``archives`` first: the other methods decide by that listing whether the vault still has an archive.
 
     Args:
-        fall_back: whether to prefer ``vault``. Otherwise it is never contacted.
+        fall_back: if true, read from ``vault``, and use the copies for what it cannot provide. If false, read only the
+            copies and never contact the vault, as ``--from-vault COPY`` requests.
         pruned: the ids of the points that this machine has removed on purpose.
 
     Attributes:
@@ -160,6 +165,10 @@ class CopiedVault:
         return tuple(Archive(name, archive_id) for name, archive_id in ids.items())
 
     def _list_vault(self) -> Sequence[Archive]:
+        """Return the vault's own archives. If it fails and copies can replace it, set ``error`` and return none.
+
+        A locked vault is only busy, so its error is raised.
+        """
         if not self._fall_back or self.error:
             return ()
 
@@ -324,7 +333,8 @@ def _identity_of_copies(vault: BorgVault, config: Config) -> str:
     """Return the ``Vault.identity`` for reading only a vault's copies. It selects this machine's records and caches.
 
     It differs from the vault's: a copy is behind its vault, so it must not be compared with the records of the vault.
-    It also changes with ``ignore_after``, because what was cached before that was set may come from the intruder.
+    It also changes with ``ignore_after``, which the user sets to the time of a break-in. What was cached before the
+    user set it may come from the intruder.
     """
     limits = [str(copy.ignore_after) for copy in config.copies.values()]
     return hashlib.sha256(f"{vault.identity} {limits}".encode()).hexdigest()[:16]
@@ -347,6 +357,7 @@ def _point_of(name: str) -> str:
 
 
 def _newest_id(names: Iterable[str]) -> str:
+    """Return the newest id in these archive names. Ids sort by time, and the empty string for none sorts first."""
     return max(map(archive_names.first_point_id, names), default="")
 
 
@@ -403,8 +414,9 @@ def used_copies(vaults: Mapping[str, object], sources: Iterable[SourceEntry]) ->
 def with_copy_facts(catalog: Catalog, vaults: Mapping[str, CopiedVault]) -> Catalog:
     """Add to a catalog of these vaults what their listings do not show.
 
-    A copy may have only some sources of a shared archive, so the others are marked as missing. And a vault that gave no
-    answer was listed from its copies, so its error is added to the problems.
+    Small sources share an archive, and a copy may have only some of them. The others are marked as missing, unless the
+    vault has that archive. And a vault that gave no answer was listed from its copies, so its error is added to the
+    problems.
     """
     points = tuple(_with_unreadable_sources(point, vaults) for point in catalog.points)
 

@@ -1,4 +1,6 @@
-"""The format of a locked copy. Each file is split into pieces, and each piece is one object: gzip, then age.
+"""The format of a locked copy: the backups that ``drkit copy`` stores in an S3 bucket with Object Lock.
+
+Each file is split into pieces. Each piece is compressed with gzip, encrypted with age, and stored as one object:
 
     CLUSTER/POINT/descriptor.json.000000.gz.age     the descriptor of a recovery point
     CLUSTER/POINT/VAULT/SOURCE.000000.gz.age        a dump or another source
@@ -7,6 +9,8 @@
     CLUSTER/wal/ARCHIVE.000000.gz.age               WAL or a base backup
     CLUSTER/escrow/TIME.escrow.age                  the escrow bundle, as it was exported
     CLUSTER/index/TIME.gz.age                       a signed ``CopyIndex``, stored after all that it names
+
+A volume's data is not in the vault, but in a *linked* Borg repository beside it. Its copy is a Borg repository too.
 
 An index names each piece by its version id, so later versions and delete markers change nothing.
 ``docs/design/formats.md`` has the details.
@@ -65,7 +69,7 @@ Pieces = tuple[Piece, ...]
 
 
 class CopiedArchive(Value):
-    """An archive of a vault. An index lists a shared archive once for each source that was copied from it."""
+    """An archive of a vault. Small sources share an archive, which an index lists once for each copied source."""
 
     vault: str
     name: str
@@ -120,7 +124,9 @@ def encode_piece(content: bytes, recipients: Sequence[AgeRecipient], *, compress
 
 
 def decode_piece(stored: bytes, identities: Sequence[pyrage.x25519.Identity], label: str) -> bytes:
-    """Return a piece's content. A public key is enough to create a piece, so its size is limited.
+    """Return a piece's content. The caller must verify it: a public key is enough to forge a piece.
+
+    For the same reason, the size is limited, which stops decompression bombs.
 
     Args:
         label: names the piece in messages.

@@ -1,4 +1,9 @@
-"""Reading a cluster's copies in one bucket. The bucket is untrusted: only what a signed index names is read."""
+"""Reading a cluster's copies in one bucket. The bucket is untrusted: only what a signed index names is read.
+
+``drkit copy`` stores each file as *pieces*: objects that are compressed, and encrypted with age. It then stores an
+*index*, which names the version id and the checksum of each piece. Object Lock keeps these versions from being deleted
+until ``locked_until``, but an intruder can still add newer versions under the same keys.
+"""
 
 from __future__ import annotations
 
@@ -198,7 +203,8 @@ class StoredCopy:
         """Return the indexes without the archives that were removed after their locks had ended.
 
         Lifecycle rules remove objects by age. An index is stored last, so it outlives the objects that it names.
-        A volume's repository needs no check: the archive with its record is stored before it, and so expires first.
+        The files of a volume's Borg repository need no check. The small archive that refers to them is uploaded first,
+        and so expires first.
         """
         unlocked = [index for index in indexes if index.locked_until <= now]
         present = self._list_directories_of(unlocked)
@@ -249,7 +255,7 @@ class StoredCopy:
         return map(self.read, pieces)
 
     def repository_files(self, pieces: Pieces) -> dict[str, Pieces]:
-        """Download a value of ``CopyIndex.linked``, and return the files that it lists, by path."""
+        """Return the files of a volume's Borg repository by path. Download their list, from ``CopyIndex.linked``."""
         text = b"".join(self.read_file(pieces))
         return RepositoryFiles.model_validate_json(text).files
 

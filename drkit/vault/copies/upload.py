@@ -1,4 +1,9 @@
-"""Uploading the files of one index. A journal of the finished pieces lets a later run continue."""
+"""How ``drkit copy`` uploads a recovery point, some WAL or the escrow bundle to an S3 bucket with Object Lock.
+
+Each file is split into *pieces*, and each piece becomes one compressed, encrypted and locked object. The signed *index*
+that names them is stored last, and readers ignore all pieces without one. A journal of the finished pieces on this
+machine lets a later run continue.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +56,7 @@ class CopyUpload:
 
     Attributes:
         locked_until: the end of the lock on all pieces. An interrupted upload continues with its original lock if more
-            than half of that is left. Otherwise it starts again.
+            than half of the configured duration (``keep``) is left. Otherwise it starts again.
     """
 
     def __init__(self, copy: StoredCopy, subject: str, recipients: Sequence[AgeRecipient], now: datetime) -> None:
@@ -59,7 +64,7 @@ class CopyUpload:
         self._recipients = [copy.age_keys[0].to_public(), *recipients]
         self._sent_sizes: list[int] = []  # a list, because several threads add to it
 
-        # Redaction would damage a key or a version id that happens to contain the text of a short secret.
+        # A journal masks secrets by default. That would damage a key or version id that happens to contain a short one.
         self._journal = Journal[_Uploaded](_journal_path(copy, subject), _Uploaded, redact=lambda entry: entry)
         self._journal.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
 
@@ -168,7 +173,10 @@ def abandon_upload(copy: StoredCopy, subject: str) -> None:
 
 
 def sealed_indexes(copy: StoredCopy) -> StateFile[dict[str, datetime]]:
-    """Return the record of the indexes that this machine has stored: the end of each lock, by the index's key."""
+    """Return the record of the indexes that this machine has stored: the end of each lock, by the index's key.
+
+    ``drkit verify`` compares the bucket with this record, to notice an index that is missing despite its lock.
+    """
     return StateFile(copy.directory / "sealed.json", dict[str, Timestamp], default={})
 
 

@@ -78,7 +78,7 @@ def open_checked(vault: Vault, source: SourceEntry) -> Iterator[ChecksumReader]:
 def attribute_errors_to(source: SourceEntry) -> Iterator[None]:
     """Record in an error of the vault which entry could not be read, unless an inner block has done so.
 
-    ``SourceArchives.with_fallback`` then tries the source's archive in another vault.
+    This sets ``error.unreadable``. ``SourceArchives.with_fallback`` then tries the source's archive in another vault.
     """
     try:
         yield

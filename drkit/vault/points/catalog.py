@@ -1,10 +1,14 @@
 """The catalog of recovery points, built from vault listings, and cached access to their descriptors.
 
+A backup *seals* a point by storing its *descriptor* last: the signed list of the point's archives. The comment of the
+descriptor's archive has a signed short form of it, the *summary*. Other comments hold signed *records*: that a point
+was verified, or that the user has accepted a vault's rollback or a source's loss of most of its content (*shrinkage*).
+
 A listing has the names and ids of a vault's archives, and the signed comments of its descriptors and records. That is
 enough to tell which points exist, which of their archives are missing, and what was verified. ``list_vaults`` fetches
 the listings, ``build_catalog`` evaluates them without any I/O, and ``read_catalog`` does both.
 
-Unless stated otherwise, ``cluster`` is the cluster's slug.
+Unless stated otherwise, ``cluster`` is the cluster's slug: its name in the form that archive names use.
 """
 
 from __future__ import annotations
@@ -67,6 +71,8 @@ class Catalog:
 
     def find(self, point: str) -> Point:
         """Return the point for an id, the start of an id or of its random part, or ``latest``.
+
+        For example, both ``20260301`` and ``1a2b`` match ``20260301T030000Z-1a2b3c``.
 
         Raises:
             NoSuchPoint: no point matches, or several do.
@@ -334,6 +340,9 @@ def _newest_first(points: Sequence[Point]) -> list[Point]:
 
     A point from a clock that was ahead would otherwise stay the newest until its date has come. It takes the date of
     its first follower instead, and ranks just below that follower.
+
+    For example, A is stored on Monday but dated Friday. Tuesday's backup B finds it, and names it in ``follows``.
+    B is then the newest point.
     """
     cluster_point_ids = {point.id for point in points if point.has_group(CLUSTER)}
 
@@ -341,7 +350,7 @@ def _newest_first(points: Sequence[Point]) -> list[Point]:
     for follower in sorted(points, key=lambda point: point.created):
         for earlier_id in follower.summary.follows:
             if follower.summary.delegated and earlier_id in cluster_point_ids:
-                continue  # a delegated key has no authority over backups of the cluster
+                continue  # the key of a job for databases must not be able to reorder the backups of the cluster
             corrected_dates.setdefault(earlier_id, follower.created)
 
     def rank(point: Point) -> tuple[datetime, bool, str]:

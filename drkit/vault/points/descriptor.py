@@ -1,5 +1,8 @@
 """The descriptor of a recovery point: the signed list of its sources and their archives.
 
+A backup stores the descriptor last, which *seals* the point. A job that backs up only databases may sign it with a
+*delegated key*: one that the main key has certified for databases alone. Decoding enforces that limit.
+
 A descriptor is stored in two forms, each with its own signature:
 
 - The *full text* is the file in the descriptor's archive: ``{"descriptor": {…}, "key": "ed25519:…", "signature": "…"}``
@@ -43,7 +46,7 @@ _OPTIONAL_SUMMARY_FIELDS = frozenset({"sha256", "file", "started", "ended", "err
 # The values of SourceEntry.status
 OK = "ok"
 PARTIAL = "partial"
-"""Stored, but without the items that ``error`` names. See ``Point.restorable_sources``."""
+"""Stored, but without the items that ``error`` names. See ``SourceTraits.usable_if_partial``."""
 FAILED = "failed"
 
 # The values of Verification.level
@@ -88,9 +91,15 @@ class SourceTraits(Value):
     comes_and_goes: bool = False
     """Whether such a removal is routine, as for nodes, and needs no warning."""
     listed_with: tuple[str, ...] = ()
-    """Other kinds whose presence in a point shows that the backup has looked for this kind too."""
+    """Other kinds whose presence in a point shows that the backup has looked for this kind too.
+
+    Volumes name ``topology``: a point with a topology and no volume shows that the last volume was removed.
+    """
     listed_through: tuple[str, ...] = ()
-    """Other kinds whose failure means that the backup could not look for this kind."""
+    """Other kinds whose failure means that the backup could not look for this kind.
+
+    Volumes name ``manifests``: if the Kubernetes objects could not be read, an absent volume may still exist.
+    """
 
 
 class LinkedArchive(Value):
@@ -129,6 +138,7 @@ class SourceEntry(Value):
     started: Timestamp | None = None
     ended: Timestamp | None = None
     error: str = ""
+    """Why the source is partial or has failed."""
     details: dict[str, Any] = {}
     """The document of the kind's ``Details``. A summary omits it."""
     path: str = ""
@@ -195,6 +205,7 @@ class PointContents(Value):
     sources: tuple[SourceEntry, ...]
     """One entry for each source and vault, failed ones included."""
     versions: dict[str, Any]
+    """The program that has made the backup: ``{"drkit": VERSION}``."""
     warnings: tuple[str, ...] = ()
     volumes: tuple[UncoveredVolume, ...] = ()
     """The volumes that are *not* backed up. The others are among ``sources``."""
@@ -288,7 +299,7 @@ class Verification(Value):
     level: str
     """``READ``, ``CHECKSUMS`` or ``RESTORED``."""
     sources: tuple[int, ...] | None = None
-    """Indexes into the summary's sources, or None for all complete ones. Names might not fit a comment."""
+    """Indexes into the summary's sources, or None for all complete ones. Names could exceed a comment's size limit."""
 
     def covers(self, index: int, entry: SourceEntry) -> bool:
         """Return whether the record includes an entry, which has this index in the summary's sources."""

@@ -1,4 +1,9 @@
-"""The local cache of descriptors. It is encrypted, because descriptors hold settings, comments and commands."""
+"""The local cache of descriptors. It is encrypted, because descriptors hold settings, comments and commands.
+
+A descriptor is the signed list of a recovery point's archives, and reading it from the vault costs a start of Borg.
+Each file here is named after the id of the descriptor's archive, a hash of its content, so it never becomes stale.
+``catalog.py`` verifies what it reads from here, and removes the files of archives that a vault no longer lists.
+"""
 
 from __future__ import annotations
 

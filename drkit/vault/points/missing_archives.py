@@ -1,5 +1,8 @@
 """Local records of sealed archives, and detection of archives that are missing or were replaced.
 
+An archive is *sealed* once a signed descriptor, which a backup stores last, lists it as part of a recovery point.
+``drkit prune``, ``verify`` and ``status`` call ``find_missing_archives``. A restore uses the checks at the file's end.
+
 An attacker who deletes a point's archives can delete its descriptor too, so every machine that seals or prunes keeps
 its own record. Each new descriptor includes that record, which informs a different machine that prunes.
 
@@ -11,13 +14,13 @@ three exceptions:
 
 - Its point was pruned. The vault no longer lists the point's descriptor, and either retention does not keep the point,
   or this machine has removed it.
-- The user has acknowledged the loss of this archive.
-- The user has accepted a rollback of the vault that explains the loss.
+- The user has acknowledged the loss of this archive, with ``drkit accept``.
+- The user has accepted a rollback of the vault to an earlier state, and that explains the loss.
 
 Retention is evaluated as if no archive were missing from the vault. Otherwise deleting a point's archives could make
 retention drop the point, and so excuse the deletion.
 
-Unless stated otherwise, ``cluster`` is the cluster's slug.
+Unless stated otherwise, ``cluster`` is the cluster's slug: its name in the form that archive names use.
 """
 
 from __future__ import annotations
@@ -96,7 +99,7 @@ def describe_unreadable_records(vaults: Iterable[Vault], cluster: str) -> list[s
 def record_sealed_point(
     vault: Vault, cluster: str, sealed: VaultListing, rules: RetentionPolicy, verifier: Verifier
 ) -> None:
-    """Update this machine's record of a vault with ``with_sealed_point``."""
+    """Add the points in ``sealed`` to this machine's record of a vault, and drop those that have expired."""
     file = recorded_archives(vault, cluster)
     file.write(with_sealed_point(cluster, file.read(), sealed, rules, verifier))
 
@@ -126,7 +129,7 @@ def record_from_listing(
 ) -> RecordedArchives:
     """Return a record of a listing's sealed points and accepted shrinkage, without the archives in ``to_delete``.
 
-    Acknowledged, pruned and rollback entries are carried over from ``previous``.
+    The fields ``accepted``, ``removed`` and ``rollbacks`` are carried over from ``previous``.
     """
     present = {archive.name: archive.archive_id for archive in listing.archives if archive.name not in to_delete}
 
@@ -203,7 +206,10 @@ class ArchiveCheck:
     retained: frozenset[str]
     """The ids of the points that retention keeps in this vault, whether or not they are listed."""
     accepted: Mapping[str, str]
-    """The ids of acknowledged archives that are still missing, by name. Descriptors may still report them."""
+    """The ids of acknowledged archives that are still missing, by name.
+
+    A prune keeps these in the record. Descriptors may still name the archives, which would then be reported again.
+    """
 
 
 def find_missing_archives(
@@ -427,7 +433,8 @@ def _vaults_without(point: Point, catalog: Catalog) -> set[str]:
     """Return the vaults because of which a restore could take something older in place of a source of the point."""
     entries = {(entry.name, entry.vault) for entry in point.summary.stored_sources} - point.excluded
 
-    # A vault that was rolled back looks pruned if other vaults have newer points. So it must have a newer one itself.
+    # A vault that was rolled back looks pruned if other vaults have newer points. So it counts as pruned only if it
+    # has a newer point itself. Point ids sort by time.
     vaults_with_newer_point: set[str] = set()
     for other in catalog.points:
         if other.id > point.id:

@@ -1,5 +1,8 @@
 """The current state of a recovery point: which archives exist, and from which vault to read each source.
 
+``catalog.py`` builds each ``Point`` by comparing the vaults' listings with the point's *summary*. That is the short
+form of its descriptor, and says what the backup had stored when it *sealed* the point.
+
 A point's signed summary has one *entry* for each source and vault. A source that is backed up to two vaults has two
 entries, whose archives are *duplicates* of each other. An entry is:
 
@@ -41,11 +44,11 @@ class Point:
     pruned_vaults: frozenset[str] = frozenset()
     """The vaults that have pruned their part of the point. Set by ``explain_missing_archives``."""
     acknowledged: frozenset[SourceInVault] = frozenset()
-    """The ``missing_archives`` that the user has acknowledged."""
+    """The ``missing_archives`` that the user has given up with ``drkit accept``."""
     verifications: tuple[Verification, ...] = ()
     """Oldest first. Each may cover only some of the sources."""
     shrinkage: tuple[Shrinkage, ...] = ()
-    """The losses that the summary reports and the user has not accepted."""
+    """The summary's reports that a source has lost most of its content, unless the user has accepted them."""
     excluded: frozenset[SourceInVault] = frozenset()
     """The entries that ``--from-vault`` rules out."""
     recovered: Descriptor | None = None
@@ -188,7 +191,10 @@ class Point:
 
     @property
     def verified(self) -> Verification | None:
-        """The highest level at which all complete sources were verified, with the oldest of their times, or None."""
+        """The highest level at which all complete sources were verified, with the oldest of their times, or None.
+
+        ``CHECKSUMS`` means that the archives were read. ``RESTORED`` is higher: they were also restored as a test.
+        """
         return self.verified_except(())
 
     def verified_except(self, names: Collection[str]) -> Verification | None:
@@ -260,15 +266,16 @@ class Point:
 
 
 def regular_points(points: Iterable[Point]) -> list[Point]:
-    """Return the points of backups, without those that an undo has saved."""
+    """Return the points of backups, without those in which ``drkit undo`` has saved what it then overwrote."""
     return [point for point in points if not point.summary.before_undo]
 
 
 def superseded_points(points: Sequence[Point]) -> list[Point]:
     """Return the backups of a cluster that a restore has replaced.
 
-    The current cluster is the one with the greatest ``restored_by``. A point with a delegated signature cannot name it,
-    because that key has no authority over backups of the cluster.
+    ``restored_by`` is the id of the restore that built a point's cluster, and is empty for the original cluster. The
+    ids sort by time, so the greatest is that of the current cluster. A point with a delegated signature cannot name it,
+    because that key belongs to a job for databases, and has no authority over backups of the cluster.
     """
     restores = (point.summary.restored_by for point in points if not point.summary.delegated)
     last_restore = max(restores, default="")

@@ -1,5 +1,11 @@
 """Retention: the rules of ``borg prune``, applied to recovery points in UTC, and the points that are always kept.
 
+This module only decides. ``drkit prune`` deletes, and the search for missing archives uses the same decision to tell a
+pruned point from a lost one.
+
+A point has an *entry* for each source and vault. An entry is complete (``ok``), *partial* (stored without the items
+that its ``error`` names) or failed. ``Point.entries_in`` returns those that still have an archive in a vault.
+
 Ages are measured from the newest point, never from the clock, so no point expires while no backups are made.
 In this module, ``points`` are always newest first.
 """
@@ -60,7 +66,7 @@ def points_to_keep(points: Sequence[Point], rules: RetentionPolicy, vault: str) 
     - the point in which a source shrank by half or more, and the last point before that loss, until the user runs
       ``drkit accept``;
     - the last backup of a cluster that a restore has replaced, for 30 days: the restore may have used an earlier one;
-    - what an undo has saved, for 14 days. Such a point counts for no other rule.
+    - what ``drkit undo`` has saved before overwriting it, for 14 days. Such a point counts for no other rule.
 
     Only this vault's archives count. Otherwise two vaults would each keep a point because the other does.
     """
@@ -115,7 +121,7 @@ def _last_of_replaced_clusters(points: Sequence[Point], vault: str) -> Reasons:
         if age > _KEEP_REPLACED_CLUSTER:
             continue
 
-        cluster = point.summary.restored_by
+        cluster = point.summary.restored_by  # the id of the restore that built it; empty for the original cluster
         for source in point.entries_in(vault):
             if source.ok:
                 last_point_ids[cluster, source.name] = point.id
@@ -275,6 +281,7 @@ def _last_point_before(loss: Shrinkage, older_points: Sequence[Point]) -> Point 
     """Return the newest point that still has the source as it was before the loss.
 
     That is usually ``loss.last_good``. But another machine may have pruned that point before the loss was found.
+    An older point then takes its place. Point ids sort by time.
     """
     for point in older_points:
         if point.id <= loss.last_good and any(entry.name == loss.source for entry in point.entries_in(loss.vault)):

@@ -5,6 +5,9 @@ fail in one backup. ``select_newest`` therefore takes each source from the newes
 
 That alone would bring a dropped database back from an old point. So a source is left out if it was *removed*: a later
 backup has looked for such sources, and has not found this one. A failed search shows nothing; see ``is_removed``.
+
+A source's name is its kind and an optional path: ``datastore``, ``database/shop/main/orders``. Only ``select_point``
+can use a point in which ``drkit undo`` has saved what it overwrote. The searches leave those out (``regular_points``).
 """
 
 from __future__ import annotations
@@ -59,8 +62,8 @@ class ExpectedSources:
     """The sources that a configuration defines.
 
     Attributes:
-        names: the sources that exist regardless of discovery.
-        servers: for each PostgreSQL server in ``databases``, how the names of its sources start.
+        names: the sources that must have a backup, whatever discovery finds. They never count as removed.
+        servers: for each PostgreSQL server in ``databases``, how its sources' names start: ``database/shop/main``.
     """
 
     names: frozenset[str] = frozenset()
@@ -91,6 +94,7 @@ def select_newest(
     Args:
         points: newest first.
         only: ``--only`` values; empty selects everything.
+        at: None selects the newest backups.
         expected: the configured sources. If None, no source counts as removed.
         taken: the backups that the user has chosen, whatever their time.
 
@@ -176,7 +180,8 @@ def _incomplete_point_error(point: Point) -> PreflightFailed:
 def align_with_source(selected: RecoverySet, anchor: str, kinds: Collection[str]) -> RecoverySet:
     """Take the sources of ``kinds`` from the same point as the source ``anchor``, if they are restorable there.
 
-    For example, the token and object counts of a newer point may not match the datastore snapshot.
+    In a rebuild, the anchor is the source from which the cluster is rebuilt, such as ``datastore``. The k3s token and
+    the object counts of a newer point may not match that snapshot. Nothing changes if the anchor is not selected.
     """
     point = next((choice.point for choice in selected.chosen if choice.source.name == anchor), None)
     if point is None:
@@ -295,7 +300,10 @@ def _describe_incomplete(point: Point) -> str:
 
 
 def fallback_warnings(chosen: Iterable[SelectedSource]) -> list[str]:
-    """Return warnings for the sources that do not come from their first vault, unless ``--from-vault`` is the cause."""
+    """Return warnings for the sources that do not come from their first vault, unless ``--from-vault`` is the cause.
+
+    A source that is backed up to several vaults is normally read from the first one that its point lists.
+    """
     fallbacks: dict[tuple[str, str, str], list[str]] = {}
     for choice in chosen:
         name = choice.source.name
@@ -364,7 +372,11 @@ def is_removed(source: SourceEntry, points: Sequence[Point], expected: ExpectedS
 
 
 def _has_looked_for(source: SourceEntry, server: str, entries: Iterable[SourceEntry]) -> bool:
-    """Return whether a backup with these entries has tried to discover sources like this one."""
+    """Return whether a backup with these entries has tried to discover sources like this one.
+
+    ``server`` is the prefix of the source's configured PostgreSQL server, or empty if it has none. Another kind can
+    show the search too (``listed_with``): a backup with a ``topology`` has looked for volumes, even if it found none.
+    """
     if server:
         return any(entry.traits.group == DATABASES and belongs_to(entry.name, server) for entry in entries)
 
@@ -376,6 +388,7 @@ def _may_stand_for(entry: SourceEntry, source: SourceEntry) -> bool:
     """Return whether an entry is the source itself, or a failure that may have hidden it.
 
     For example, the failed entry ``database/shop/main`` hides all databases of that CloudNativePG cluster.
+    Another kind can hide the source too (``listed_through``): a failure of ``manifests`` hides all volumes.
     """
     if entry.name == source.name:
         return True

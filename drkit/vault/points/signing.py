@@ -3,7 +3,8 @@
 A public key is written as ``ed25519:BASE64``. Each signed document names the public key that has signed it.
 
 The main signing key can certify a *delegated key*, which is valid only for the recovery points and the WAL of
-databases. A delegated key's public form carries its certificate, so verifiers need no new trusted key:
+databases. The Helm chart's pods that back up only databases get such a key, so that a thief of it cannot forge a backup
+of the cluster. A delegated key's public form carries its certificate, so verifiers need no new trusted key:
 
     ISSUER KEY KINDS CERTIFICATE
 
@@ -37,6 +38,7 @@ _DELEGATION_HEADER = "Delegation: "
 """In the file of a delegated key, this and the key's public form are the line before the PEM block."""
 
 RecordKind = Literal["verified", "accepted", "rollback", "wal", "image", "copy"]
+"""What a record is about: a verification, accepted shrinkage, a rollback, WAL, drkit's image, or a copy's index."""
 
 
 class _Delegation(NamedTuple):
