@@ -27,8 +27,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NoReturn
 
-from drkit.borg_internals.required_names import GUARD, UnsupportedBorg, require_names
-
 ID_FILE_VARIABLE = "DRKIT_REPOSITORY_ID_FILE"
 """Names the file with the repository's recorded id. It is not set for a linked repository."""
 
@@ -50,12 +48,17 @@ _NOT_WRITABLE = re.compile(r"No space left on device|Dis[ck] quota exceeded|Read
 
 def main() -> None:
     """Run Borg's command line with the checks."""
+    # This process does not inherit the import path of drkit, which may be running from a checkout.
+    import_root = Path(__file__).parents[2]
+    sys.path.append(str(import_root))
+    from drkit.borg_internals import required_names  # noqa: PLC0415 - needs the path above
+
     # Borg starts faster without the garbage collector, and without pytest, which it imports if it is installed.
     sys.modules["pytest"] = None  # type: ignore[assignment]
     gc.disable()
     try:
-        require_names(*GUARD)
-    except UnsupportedBorg as error:
+        required_names.require_names(*required_names.GUARD)
+    except required_names.UnsupportedBorg as error:
         _refuse(UNSUPPORTED_BORG_STATUS, str(error))
 
     from borg import archiver  # noqa: PLC0415 - drkit imports only the constants
