@@ -1,8 +1,8 @@
 """The task ``back_up``: run ``borg create`` in the volume, unless it is as it was at the previous backup.
 
 The volume is listed before and after Borg reads it. The differences between the two listings become warnings. If there
-are none, the archive is exactly the volume, and the digest of the listing is returned. The next backup reuses that
-archive if its own listing has the same digest.
+are none, Borg has read every entry, and nothing changed just before the start, the archive is exactly the volume. Only
+then is the digest of the listing returned. The next backup reuses that archive if its own listing has the same digest.
 """
 
 from __future__ import annotations
