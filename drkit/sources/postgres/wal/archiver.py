@@ -107,6 +107,7 @@ class _Receiver:
             self.chain.record_heartbeat(heartbeat)
 
     def add_mark(self, started: datetime, mark: WalMark) -> None:
+        """Queue a mark for the next batch, and note whether the server has been idle since the last one."""
         last = self.newest
 
         # A transaction that was open at the last mark can commit without using a new id.
@@ -293,7 +294,7 @@ class WalArchiver:
         if self._archive.config.is_in_pod:
             primary = replace(primary, heartbeat_seconds=_POD_HEARTBEAT_SECONDS)
         with primary.session() as session:
-            acknowledged = primary.create_slot(session)
+            slot_position = primary.create_slot(session)
 
         self.spool.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.spool.drain()
@@ -309,7 +310,7 @@ class WalArchiver:
 
         with primary.session() as session:
             _require_free_slot(primary, session)
-            chain, mark = self._prepare_chain(records, primary.mark(session), acknowledged)
+            chain, mark = self._prepare_chain(records, primary.mark(session), slot_position)
 
             options = (f"--directory={chain.directory}", f"--slot={primary.slot}", "--synchronous", "--no-loop")
             child = primary.start(session, "pg_receivewal", *options)
@@ -328,13 +329,13 @@ class WalArchiver:
         return receiver
 
     def _prepare_chain(
-        self, records: list[ArchiveRecord], mark: WalMark, acknowledged: int
+        self, records: list[ArchiveRecord], mark: WalMark, slot_position: int
     ) -> tuple[ChainSpool, WalMark]:
         """Create the directory of the newest chain, or of a new one. Return it with the connection's first mark."""
         chain = self._newest_chain(records)
         segment: str | None = None
         if chain is not None:
-            segment, mark = self._try_to_continue(chain, mark, acknowledged)
+            segment, mark = self._try_to_continue(chain, mark, slot_position)
 
         if chain is None or segment is None:
             chain = self.spool.chain(archive_names.new_point_id(datetime.now(UTC)), records=())
@@ -358,11 +359,11 @@ class WalArchiver:
 
         return self.spool.chain(chains_by_time[max(chains_by_time)], records)
 
-    def _try_to_continue(self, chain: ChainSpool, mark: WalMark, acknowledged: int) -> tuple[str | None, WalMark]:
+    def _try_to_continue(self, chain: ChainSpool, mark: WalMark, slot_position: int) -> tuple[str | None, WalMark]:
         """Compare a chain with the first mark of a connection.
 
         Args:
-            acknowledged: the position of the replication slot, or 0 if the slot had to be created.
+            slot_position: the position of the replication slot, or 0 if the slot had to be created.
 
         Returns:
             The segment at which the chain continues, or None if it cannot. Then the mark, with ``diverged`` and
@@ -386,17 +387,17 @@ class WalArchiver:
         # marks count each loss, and only a base backup with the same count is relied on.
         # After a failover, a missing slot is normal: a standby does not inherit it.
         lost_slots = last.lost_slots
-        if not acknowledged and mark.timeline == last.timeline:
+        if not slot_position and mark.timeline == last.timeline:
             lost_slots += 1
 
-        segment = resume_segment(StoredSegments(chain.records), last, mark, acknowledged)
+        segment = resume_segment(StoredSegments(chain.records), last, mark, slot_position)
         return segment, mark.replace(lost_slots=lost_slots)
 
     def _disk_is_full(self) -> bool:
         return shutil.disk_usage(self.spool.directory).free < _MIN_FREE_BYTES
 
 
-def resume_segment(stored: StoredSegments, last: WalMark, current: WalMark, acknowledged: int) -> str | None:
+def resume_segment(stored: StoredSegments, last: WalMark, current: WalMark, slot_position: int) -> str | None:
     """Return the name of the segment with which a server continues a chain, or None if the chain is ahead of it.
 
     The segment with the last stored byte is received again, because only a comparison reveals a server that was rolled
@@ -405,7 +406,7 @@ def resume_segment(stored: StoredSegments, last: WalMark, current: WalMark, ackn
     Args:
         last: the chain's last mark.
         current: a mark that was just taken from the server.
-        acknowledged: the position of the replication slot, or 0 if the slot had to be created.
+        slot_position: the position of the replication slot, or 0 if the slot had to be created.
     """
     end = stored.end_from(last.segment, last)
     fork = current.fork_from(last.timeline)
@@ -413,10 +414,11 @@ def resume_segment(stored: StoredSegments, last: WalMark, current: WalMark, ackn
     if fork is not None:
         # A failover has left the chain's timeline at the position ``fork``. drkit may have received WAL beyond it,
         # which never reached the promoted standby. A fork at 0 has no byte before it, and is ignored.
-        position = min(end, fork or end) - 1
+        shared_end = min(end, fork) if fork else end
+        position = shared_end - 1
     elif end > current.lsn:
         return None
-    elif acknowledged == end:
+    elif slot_position == end:  # no comparison is needed, so the first missing byte counts
         position = end
     else:
         position = end - 1

@@ -52,10 +52,14 @@ class ReceivedWal:
         return self.sizes.get(mark.segment_name(segment), 0) > offset
 
     def derive_marks(self, existing: Sequence[WalMark]) -> list[WalMark]:
-        """Return the marks between and after the existing ones. These must be sorted, and there must be one."""
+        """Return the marks between and after the existing ones. These must be sorted, and there must be one.
+
+        The WAL after each timeline's last mark is always scanned. The WAL between two marks is scanned only if a
+        database has disappeared between them.
+        """
         ancestors = dict(self.newest.history)
         derived: list[WalMark] = []
-        previous = existing[0]
+        previous = existing[0]  # the mark from which the next promotion takes the server's state
 
         for timeline in (*ancestors, self.newest.timeline):
             marks = [mark for mark in existing if mark.timeline == timeline]
@@ -96,6 +100,14 @@ class ReceivedWal:
         """Yield a mark before each ``DROP DATABASE``, and at the first commit after a database is created or dropped.
 
         Without a following mark, also yield one at the last commit. A shutdown or promotion counts as a commit.
+
+        A database is unusable long before its drop commits. So its last state is at the last commit before the
+        dropping transaction's first record::
+
+            commit A ... first record of T ... commit B ... T drops the database ... T commits
+                   ^ mark with the database                          mark without it ^
+
+        The drop shows only later which transaction is T, so the scan notes that commit for every open transaction.
         """
         position = start.lsn
         last_commit = _Instant(start.lsn, start.time)
@@ -124,10 +136,10 @@ class ReceivedWal:
 
             oid = record.database
             if oid and oid not in databases.values():
-                # The database is new, and the record does not have its name.
+                # The database is new or was unlisted, and the record does not have its name.
                 databases = {**databases, UNLISTED: 0}
             elif oid and drops < _MAX_DROPS:
-                # The database is dropped. The transaction makes it unusable long before it commits.
+                # The database is dropped.
                 drops += 1
                 yield _move_mark(start, before_transaction[record.xid], databases)
                 databases = {name: other for name, other in databases.items() if other != oid}
@@ -136,13 +148,13 @@ class ReceivedWal:
             quiet_until = self._quiet_until(start.timeline, position, last_commit.time)
             yield _move_mark(start, _Instant(last_commit.lsn, quiet_until), databases_at_last_commit)
 
-    def _read_records(self, history: WalMark, position: int) -> Iterator[tuple[WalRecord, datetime | None]]:
+    def _read_records(self, layout: WalMark, position: int) -> Iterator[tuple[WalRecord, datetime | None]]:
         """Yield the spool's records from a position on, each with its time if it has a plausible one."""
-        first_segment = min(map(history.segment_number, self.sizes), default=0)
-        start = max(position, first_segment * history.segment_bytes)
+        first_segment = min(map(layout.segment_number, self.sizes), default=0)
+        start = max(position, first_segment * layout.segment_bytes)
         latest_plausible = datetime.now(UTC) + timedelta(seconds=MAX_SKEW_SECONDS)
 
-        for record in WalReader(self.directory, self.sizes, history).records(start):
+        for record in WalReader(self.directory, self.sizes, layout).records(start):
             time = record.time
             if time and not record.is_intact:  # a commit that has arrived only in part must not become a mark
                 return

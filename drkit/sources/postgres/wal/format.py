@@ -150,18 +150,18 @@ class WalReader:
 
     Args:
         names: the segments that may be read. The WAL ends at the first one that is not among them.
-        history: a mark that gives the timelines to follow, and the sizes of segments and pages.
+        layout: a mark that gives the timelines to follow, and the sizes of segments and pages.
     """
 
-    def __init__(self, directory: Path, names: Collection[str], history: WalMark) -> None:
+    def __init__(self, directory: Path, names: Collection[str], layout: WalMark) -> None:
         self._directory = directory
         self._names = names
-        self._history = history
+        self._layout = layout
         self._page = lru_cache(maxsize=2)(self._read_page)
 
     def records(self, position: int) -> Iterator[WalRecord]:
         """Yield the records from the start of a record or page to the end of the WAL, without testing checksums."""
-        page_bytes = self._history.page_bytes
+        page_bytes = self._layout.page_bytes
 
         while page := self._page(position // page_bytes):
             offset = position % page_bytes
@@ -197,7 +197,7 @@ class WalReader:
 
     def _read_record(self, position: int, length: int) -> tuple[int, WalRecord | None]:
         """Return the position at which reading continues, and the record unless its rest is missing."""
-        page_bytes = self._history.page_bytes
+        page_bytes = self._layout.page_bytes
         remaining = length
         data = b""
         spans: list[tuple[int, int]] = []
@@ -222,16 +222,16 @@ class WalReader:
             remaining -= count
 
         operation = (data[_RESOURCE_MANAGER], data[_INFO] & _OPERATION_MASK)
-        boundary = self._history.segment_bytes if operation == _SWITCH else _RECORD_ALIGNMENT
+        boundary = self._layout.segment_bytes if operation == _SWITCH else _RECORD_ALIGNMENT
         end = _align(position, boundary)
         return end, WalRecord(end, operation, data, spans)
 
     def _read_page(self, number: int) -> _Page | None:
         """Return None for a page whose segment is missing, or that has not been written."""
-        page_bytes = self._history.page_bytes
+        page_bytes = self._layout.page_bytes
         position = number * page_bytes
-        segment, offset = divmod(position, self._history.segment_bytes)
-        name = self._history.segment_name(segment)
+        segment, offset = divmod(position, self._layout.segment_bytes)
+        name = self._layout.segment_name(segment)
         if name not in self._names:
             return None
 
@@ -249,8 +249,8 @@ class WalReader:
     def _overwrite(self, record: WalRecord, data: bytearray) -> None:
         written = 0
         for position, count in record.spans:
-            segment, offset = divmod(position, self._history.segment_bytes)
-            path = self._directory / self._history.segment_name(segment)
+            segment, offset = divmod(position, self._layout.segment_bytes)
+            path = self._directory / self._layout.segment_name(segment)
 
             with path.open("r+b") as file:
                 os.pwrite(file.fileno(), data[written : written + count], offset)

@@ -176,7 +176,8 @@ class ChainSpool:
     def describe(self, server_marks: Sequence[WalMark]) -> ArchiveRecord:
         """Return a record of the spool: each segment from its start, and the marks that the vault does not have yet.
 
-        ``pg_receivewal`` may keep writing in the meantime.
+        ``pg_receivewal`` may keep writing in the meantime. This call also updates ``_complete_segments``, which
+        decides when a merge is due, and which files it deletes.
         """
         newest = self.newest_mark.read()
         heartbeat = self.heartbeat.read()
@@ -351,7 +352,8 @@ def _with_overlap(piece: SegmentPiece) -> SegmentPiece:
     example, the bytes from 7000 to 8000 are stored from 4096 on.
     """
     length = piece.end - piece.start
-    boundary = _OVERLAP_FACTOR << length.bit_length()
+    next_power_of_two = 1 << length.bit_length()
+    boundary = _OVERLAP_FACTOR * next_power_of_two
     return piece.replace(start=piece.start - piece.start % boundary)
 
 

@@ -129,23 +129,23 @@ class StoredSegments:
         records = self.records_for(name)
         return records[-1].pieces[name] if records else SegmentPiece()
 
-    def end_from(self, first_segment: int, history: WalMark) -> int:
+    def end_from(self, first_segment: int, mark: WalMark) -> int:
         """Return the position of the first missing byte, from a segment on along a mark's history."""
         number = first_segment
         while True:
-            end = self._cached_ends.get((history.timeline, number))
+            end = self._cached_ends.get((mark.timeline, number))
             if end is not None:
                 break
 
-            piece = self.last_piece(history.segment_name(number))
+            piece = self.last_piece(mark.segment_name(number))
             if not piece.complete:
-                end = number * history.segment_bytes + piece.end
+                end = number * mark.segment_bytes + piece.end
                 break
 
             number += 1
 
         for passed in range(first_segment, number + 1):
-            self._cached_ends[history.timeline, passed] = end
+            self._cached_ends[mark.timeline, passed] = end
         return end
 
 
