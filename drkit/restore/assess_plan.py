@@ -1,4 +1,8 @@
-"""Whether a restore would start. ``status``, ``check``, ``--plan`` and the restore itself apply the same rules."""
+"""Whether a restore would start. ``status``, ``check``, ``--plan`` and the restore itself apply the same rules.
+
+Each class of step has two tests. Its ``check`` needs neither the target nor its secrets, and ``assess_plan`` runs it.
+Its ``preflight`` contacts the target at the start of each attempt. ``probe_target`` runs some of those in advance.
+"""
 
 from __future__ import annotations
 
@@ -144,9 +148,10 @@ def probe_target(backups: Backups, plan: RestorePlan) -> list[DrkitError]:
 def assess_targets(backups: Backups) -> list[Finding]:
     """Return, for each target, whether ``drkit restore --to TARGET`` would start.
 
-    A refusal is an error, with three exceptions that are warnings:
+    A refusal is an error, with four exceptions that are warnings:
 
     - The user can decide it on the spot.
+    - Only ``probe_target`` has found it, as with a missing token for the provider.
     - The backups are its cause. They have their own findings.
     - The target creates no machines, and another target works. It may be meant for ``--only``.
 

@@ -57,8 +57,9 @@ def start_attempt(backups: Backups, target: str, *, resumed: str = "") -> Iterat
         try:
             yield attempt
         except DrkitError as error:
-            # A refused restore must leave no journal, which would hide the interrupted restore
-            # that occupies the target.
+            # A restore that is refused after its recovery from the WAL has a journal, but has changed nothing. As
+            # the newest one, that journal would hide an interrupted restore that occupies the target.
+            # A resumed restore keeps its journal for another attempt, unless the target is occupied.
             if attempt.has_only_recovered and (not resumed or isinstance(error, TargetNotEmpty)):
                 journal.path.unlink()
             raise
@@ -102,7 +103,11 @@ class Attempt:
     def execute(
         self, plan: RestorePlan, guard: Callable[[RestoreContext], AbstractContextManager[object]] = nullcontext
     ) -> RestoreReport:
-        """Run the preflight checks and, inside ``guard``, the remaining steps. A failed attempt gets a report too."""
+        """Run the preflight checks and, inside ``guard``, the remaining steps. A failed attempt gets a report too.
+
+        Args:
+            guard: with this, an undo stops the writers and saves the live data. It is entered after the preflight.
+        """
         plan = plan.after(self._recoveries)
         for warning in (*plan.warnings, *plan.risks):
             self._backups.reporter.warn(warning)

@@ -1,7 +1,13 @@
 """What an undo changes in the live cluster, and saving what it overwrites.
 
-A write between the save and the restore would be in no backup. So the applications are stopped before the save, unless
-the data can be found only through their running pods.
+A write between the save and the restore would be in no backup. So the applications are stopped before the save. The
+save itself needs some of them, so there is a second round after it:
+
+- A workload in which a dump is taken must run for the save. Afterwards, it stops if it uses other overwritten data too.
+- If any data can be found only through its running pods, all workloads run until the second round.
+
+With ``--no-save``, there is only the second round. A resumed undo saves its unfinished sources again, because they may
+have changed since the last attempt.
 """
 
 from __future__ import annotations
@@ -27,7 +33,11 @@ from drkit.vault.site import Site
 
 
 def list_changes(backups: Backups, plan: RestorePlan, done: Collection[str] = ()) -> tuple[PlannedChange, ...]:
-    """Return what the steps would change, except in sources whose steps are all ``done``. Nothing is changed."""
+    """Return what the steps would change, except in sources that are finished or given up. Nothing is changed.
+
+    Args:
+        done: the ids of the steps that earlier attempts have completed.
+    """
     unfinished = {step.source for step in plan.steps if step.id not in done}
     steps = [
         step for step in plan.steps if step.source in unfinished and not step.is_only_for(plan.request.give_up, plan)
@@ -82,7 +92,7 @@ class LiveData:
                     raise Interrupted("interrupted; no data was changed", "run the command again") from None
 
             try:
-                self._stop_writers(context, stack, saved=True)
+                self._stop_writers(context, stack, saved=True)  # those that the first round has left running
                 yield
             except DrkitError as error:
                 if self.revert:

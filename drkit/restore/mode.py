@@ -1,4 +1,10 @@
-"""Choosing what a restore does to its target: rebuild a cluster, change a running one, or load only databases."""
+"""Choosing what a restore does to its target: rebuild a cluster, change a running one, or load only databases.
+
+- ``etcd`` rebuilds the cluster from its datastore, with the same identity. It is the preferred rebuild.
+- ``manifests`` rebuilds it from its exported objects, with a new identity.
+- ``partial`` restores what ``--only`` selects into a running cluster.
+- ``databases`` restores what needs no cluster.
+"""
 
 from __future__ import annotations
 

@@ -84,6 +84,7 @@ def with_recovery(plan: RestorePlan, config: Config) -> RestorePlan:
     if not steps:
         return plan
 
+    # A loss that another point could avoid has its source as its subject; see ``_judge_choice``.
     loses_part_of_a_source = any(loss.subject for loss in with_code(plan.findings, PlanCode.LOSS))
     if loses_part_of_a_source:
         plan = plan.with_findings(PlanCode.CHOICE.findings(_RECOVERY_CHOICE))
@@ -96,18 +97,22 @@ def _select_and_plan(
 ) -> tuple[Selection, RestorePlan, Sequence[SelectedSource]]:
     """Plan with the best backups, and once more if that needs a vault which is no longer configured.
 
-    Only the plan shows which backups it reads. An unused backup in such a vault is no gap.
+    Only the plan shows which backups it reads. An unused backup in such a vault is no gap. If planning fails,
+    such a vault may be the cause. The error is raised only if none is involved.
     """
     selection = selector.select()
     try:
         plan, used = _plan_steps(selector.backups, request, selection)
-        if selector.check_vaults(used):
+        has_vault_gap = selector.note_unconfigured_vaults(used)
+        if not has_vault_gap:
             return selection, plan, used
     except ConfigurationError:  # planning reads some archives, such as the topology
-        if selector.check_vaults(selection.available):
+        has_vault_gap = selector.note_unconfigured_vaults(selection.available)
+        if not has_vault_gap:
             raise
     except PreflightFailed:  # the source that the target cannot accept may be in such a vault
-        if selector.check_vaults(selection.requested):
+        has_vault_gap = selector.note_unconfigured_vaults(selection.requested)
+        if not has_vault_gap:
             raise
 
     selection = selector.select_in_configured_vaults()

@@ -63,19 +63,19 @@ class SourceSelector:
         return self._select_from_catalog()
 
     def select_in_configured_vaults(self) -> Selection:
-        """Select again, after ``check_vaults`` has noted a gap."""
+        """Select again, after ``note_unconfigured_vaults`` has noted a gap."""
         _log.info("selecting from the configured vaults only: the preferred archives are in another one")
         self.backups = self.backups.in_configured_vaults()
         return self._select_from_catalog()
 
-    def check_vaults(self, choices: Iterable[SelectedSource]) -> bool:
-        """Return whether all these backups are in configured vaults, and note a gap if not."""
+    def note_unconfigured_vaults(self, choices: Iterable[SelectedSource]) -> bool:
+        """Note a gap if one of these backups is in a vault that is not configured, and return whether one is."""
         try:
             require_configured_vaults(sorted(choices, key=lambda choice: choice.source.name), self.backups.vaults)
         except ConfigurationError as error:
             self.gaps.append(gap_finding(error))
-            return False
-        return True
+            return True
+        return False
 
     def _check_named_point(self, selectors: Sequence[str]) -> None:
         """Note a gap if ``--point`` has no complete backup of a selected source."""
@@ -104,6 +104,11 @@ class SourceSelector:
         )
 
     def _with_dependencies(self, matches: Sequence[SelectedSource], mode: RestoreMode) -> Sequence[SelectedSource]:
+        """Return ``Selection.available``.
+
+        Steps in a cluster may read any source. In a rebuild, the sources that describe the cluster must agree, so
+        they follow the point from which it is rebuilt. Without a cluster, only the kinds in ``needs_kinds`` are added.
+        """
         requested = _restorable_in(mode, matches)
         needed_kinds = {name for choice in requested for name in kind_of(choice.source).restorer.needs_kinds}
         everything = self._select_everything(needed_kinds)

@@ -84,9 +84,10 @@ class _Graph:
         Args:
             after: what a step waits for unless it names its own needs.
             always: what every step waits for.
-            awaits: the same, but a step may go ahead while background data is loading; see ``early_start``.
+            awaits: what every step waits for, unless background data is loading and the step finds no reason to
+                wait (``steps/early_start.py``). In a plan without background data, these ids join ``after``.
         """
-        if not self.has_background:  # no step can start early, so awaiting is the same as needing
+        if not self.has_background:  # no step can start early
             after = awaits + after
             awaits = ()
 

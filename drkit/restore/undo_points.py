@@ -66,7 +66,11 @@ def _with_newest_points(backups: Backups, request: RestoreRequest) -> RestoreReq
 
 
 def _first_with_items(backups: Backups, request: RestoreRequest, choices: Sequence[SelectedSource]) -> SelectedSource:
-    """Return the first backup that has all selected items. An empty namespace or directory is the last resort."""
+    """Return the first backup that has all selected items. An empty namespace or directory is the last resort.
+
+    Args:
+        choices: the backups of one source, newest first.
+    """
     errors = []
     empty_choices = []
     searched_checksums = set()
@@ -79,7 +83,7 @@ def _first_with_items(backups: Backups, request: RestoreRequest, choices: Sequen
         contents = read_contents(backups, request, choice)
         if isinstance(contents, NoSuchPoint):
             errors.append(contents)
-        elif not all(contents.values()):
+        elif not all(contents.values()):  # each value has the names in one selected namespace or directory
             empty_choices.append(choice)
         else:
             if previous and contents and not request.at:
@@ -129,11 +133,14 @@ def _with_named_point(backups: Backups, request: RestoreRequest) -> RestoreReque
         return request.replace(only=only or request.only, is_revert=True)
 
     require_items(backups, request)
+
+    # Find the sources that existed at the point's time. If it has them all, the request stays with this point.
     at_its_time = _with_full_names(backups, request.replace(point=LATEST, at=point.created), point)
     needs_other_points = set(at_its_time.only) - {*request.only, *stored}
     if not needs_other_points:
         return request.replace(only=at_its_time.only)
 
+    # Otherwise the request selects by that time, and only the named objects and files are tied to the point.
     return at_its_time.replace(take=tuple((name, point.id) for name in sources_with_items(request)))
 
 

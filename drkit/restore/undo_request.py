@@ -38,6 +38,7 @@ def as_live_request(request: RestoreRequest) -> RestoreRequest:
         )
 
     for name in request.only:
+        # An unknown kind has an empty name. A plural, such as "databases", counts as its kind too.
         starts_with_kind = find_kind(name).name or find_kind(name.removesuffix("s")).name
         if starts_with_kind and "/" not in name:
             raise UsageError(

@@ -87,6 +87,7 @@ class PlanDraft:
 
     steps: defaultdict[RestorePhase, list[Step]] = field(default_factory=lambda: defaultdict(list))
     used_sources: list[str] = field(default_factory=list)
+    """The sources that the steps read, possibly with repeats. Only these become the plan's ``sources``."""
     machines: list[PlannedMachine] = field(default_factory=list)
     etcd_members: list[PlannedMachine] = field(default_factory=list)
     namespaces: list[str] = field(default_factory=list)
