@@ -43,7 +43,7 @@ def gather_facts(site: Site, clock: Clock, reporter: Reporter, deliveries: Itera
     now = clock.now()
 
     # One catalog, as three readers see it: drkit copy takes it as listed, a restore needs to know which archives were
-    # pruned, and the verdict counts only regular backups.
+    # pruned, and the verdict counts only regular backups, not the points that an undo has saved.
     listed_catalog = build_catalog(site.slug, listings.listings, site.verifier)
     restorable_catalog = explain_missing_archives(listed_catalog, config.retention, recorded)
     catalog, descriptor = read_regular_points(site, restorable_catalog, listings, recorded)

@@ -39,7 +39,7 @@ def read_status(site: Site, reporter: Reporter) -> StatusResult:
     config = site.config
     clock = SystemClock()
 
-    if config.is_remote_control:
+    if config.is_remote_control:  # the Helm chart runs the jobs, and this process is outside the cluster
         try:
             remote_status = read_remote_status(ChartRelease.of(config))
         except DrkitError as error:

@@ -17,7 +17,10 @@ from drkit.verify.recoverability import UNSCHEDULED_SECONDS, max_age
 
 
 def assess_sources(facts: StatusFacts) -> tuple[AssessedSource, ...]:
-    """Give each source its age limit, which follows from its vault's schedule and from how long a backup takes."""
+    """Give each source its age limit, which follows from its vault's schedule and from how long a backup takes.
+
+    The schedule is that of the vault which is named after the source's ``group``: ``cluster`` or ``databases``.
+    """
     intervals = {vault.name: vault.every for vault in facts.vaults}
     unreachable = {vault.name for vault in facts.vaults if not vault.reachable}
 

@@ -12,10 +12,14 @@ nor compare files with an archive without downloading it.
 - ``merge.py`` restores into a volume that has files, through ``staging.py``.
 - ``read.py`` lists and verifies archives, and ``export_repository.py`` packs one for a locked copy.
 
+The agent reaches the repository in one of three ways, which ``repository_routes.py`` sets up on drkit's side. On
+drkit's machine, it connects as drkit does. A node either logs in with drkit's signature (``ssh_login.py``), or has
+drkit relay Borg's requests (``controller.py``).
+
 Three rules hold for all tasks:
 
 - The volume is the working directory, and all paths are relative to it. An *entry* is a file, directory, link or
   device in the volume. An *item* is Borg's record of an entry in an archive.
 - A task can be interrupted at any time, and running it again completes it.
-- An archive is untrusted, because a worker has written it. ``repository.py`` checks every item before a task sees it.
+- An archive is untrusted, because a node has written it. ``repository.py`` checks every item before a task sees it.
 """

@@ -27,6 +27,7 @@ from drkit.sources.volumes.agent.protocol import (
 
 STOPPED = "Borg was stopped by a signal"
 _CLEANUP_SECONDS = 55
+"""Less than the minute after which a stopped command on a node is killed (``cluster/nodes/base.py``)."""
 _REPORTS_PER_ELAPSED_TIME = 60
 """Reports become rarer as a task goes on, so that those of a day take less than a megabyte."""
 

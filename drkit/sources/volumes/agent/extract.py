@@ -32,7 +32,10 @@ _MAX_NAME_CHARACTERS = 200
 
 
 def load(repository: VolumeRepository, *, archive: str, archive_id: str) -> Fields:
-    """Fill a volume that is empty, or that an interrupted attempt has begun to fill."""
+    """Fill a volume that is empty, or that an interrupted attempt has begun to fill.
+
+    The caller must make sure of that, because this task deletes the entries that the archive does not have.
+    """
     with repository.open() as opened:
         extraction = VolumeExtraction(opened.archive(archive, archive_id))
         extraction.run()

@@ -1,7 +1,7 @@
 """The task ``merge``: restore into a volume that may be in use.
 
 It compares both sides, decides what to write and what to remove, extracts into a staging directory, and then renames
-all of it into place or none. Whatever it refuses, it refuses before the first change.
+it into place. If a rename fails, all are reverted. Whatever it refuses, it refuses before the first change.
 
 An SQLite database and its *logs* (``NAME-wal``, ``NAME-shm`` and ``NAME-journal``) count as one file: they all come
 from the backup, or they all stay. A log from another time would change or corrupt the database when it is next opened.
@@ -87,6 +87,8 @@ def merge(
         stored = opened.archive(archive, archive_id)
         sides = _read_sides(stored, paths, Walk(repository.controller, exclude))
         writes, removals = select_changes(sides, prefer=prefer)
+
+        # The result names the entries that stay although the backup has another version of them, or none.
         kept = sides.volume.keys() - sides.equal - {*writes, *removals}
 
         if exact:

@@ -81,7 +81,10 @@ class Progress(NamedTuple):
 
 
 class Rows(NamedTuple):
-    """A part of an answer that is too long for one ``Result``. Each task defines its rows."""
+    """A part of an answer that is too long for one ``Result``. Each task defines its rows.
+
+    A task starts again if a compaction moves its data, so the receiver must expect a row more than once.
+    """
 
     rows: list[Any]
 

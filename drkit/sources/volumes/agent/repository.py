@@ -1,4 +1,4 @@
-"""Opening a volume's repository and its archives. An archive is untrusted, because a worker has written it.
+"""Opening a volume's repository and its archives. An archive is untrusted, because a node has written it.
 
 Readers take no lock, since a reader and a backup would block each other. A backup cannot disturb them: it only
 appends. A compaction moves data to other files, and a reader that then misses a file starts again.

@@ -84,7 +84,10 @@ def fill_staging(archive: VolumeArchive, names: Sequence[str]) -> VolumeExtracti
 
 
 def publish_staged(writes: Sequence[str], removals: Sequence[str], *, logs: Collection[str]) -> None:
-    """Remove entries from the volume and move the staged ones into place, all or none.
+    """Remove entries from the volume and move the staged ones into place.
+
+    An error reverts all renames, and SIGTERM is ignored from here on. A kill or a power loss can still leave a mix of
+    old and new files, which the next attempt completes.
 
     Args:
         logs: the logs of SQLite. The old ones go first and the new ones come last, so that not even a crash leaves a
