@@ -56,7 +56,8 @@ class AcceptedOutages(Value):
 
     Attributes:
         drill: the scenario with its PostgreSQL cluster, such as ``worker-down (shop/main-db)``.
-        redundancy: that of the probe's ``RequestPath`` in these runs.
+        redundancy: ``redundant`` if every workload behind the probe had several pods. Otherwise ``single pod``, or
+            ``single pod lost`` if the drill took such a pod down. Each value gets its own window.
         seconds: one value for each run.
     """
 
@@ -101,7 +102,8 @@ class DrillBaseline(Value):
         if redundancy in windows:
             return windows[redundancy]
 
-        # It is chance whether a single pod runs on the targeted node, so the runs that it survived set no limit.
+        # This drill hits the only pod of a workload, which by chance ran on another node in the accepted runs.
+        # Their short outages say nothing about the time that it takes to replace the pod.
         if redundancy == SINGLE_POD_LOST and SINGLE_POD in windows:
             return None
 
@@ -119,7 +121,7 @@ def with_windows(drill: Drill, paths: Mapping[str, RequestPath], config: Config,
     """Return the drill with this cluster's windows. The window that each probe had so far becomes its goal.
 
     Expected events, such as a promotion, are goals too. They are dropped where the goals do not apply, because an
-    outage already shows their absence.
+    event that fails to occur also shows as a longer outage.
     """
     baseline = baseline_file(config.cluster.name).read()
     name = drill_name(drill.scenario, drill.database)
@@ -197,6 +199,7 @@ def recent_verdicts(cluster: str, scenarios: Collection[str], runs: int) -> list
     by_drill: dict[str, list[Verdict]] = defaultdict(list)
     for verdict in history.read_verdicts(history.drills_dir()).verdicts:
         is_selected = verdict.cluster == cluster and (not scenarios or verdict.scenario in scenarios)
+        # Lost writes are real even if the measured times are not valid.
         is_conclusive = verdict.is_valid or verdict.outcome == LOST
         if not (is_selected and is_conclusive):
             continue
@@ -223,7 +226,7 @@ def _collect_outages(verdicts: Iterable[Verdict]) -> list[AcceptedOutages]:
             if series.goal is None:
                 continue
 
-            # A probe can have two series, for new connections and for its session. The worse one counts.
+            # A probe can have two series, over new connections and over a long-lived one. The worse one counts.
             longest_by_run = groups[_OutageGroup(verdict.name, series.probe, series.redundancy, series.goal)]
             longest_by_run[verdict.run] = max(longest_by_run.get(verdict.run, 0.0), series.longest)
 

@@ -62,7 +62,7 @@ def resolve_scenario(name: str, scenario: Scenario, snapshot: ClusterSnapshot) -
     """Return the drill that a scenario describes for this cluster.
 
     Raises:
-        PreflightFailed: targets or endpoints are missing. The message lists all of them, one per line.
+        UnresolvedScenario: targets or endpoints are missing. The message lists all of them, one per line.
     """
     problems: list[PreflightFailed] = []
 
@@ -111,7 +111,8 @@ def _resolve_fault(number: int, fault: FaultSpec, snapshot: ClusterSnapshot) -> 
     else:
         targets = [(str(pod.ref), {}) for pod in _select_pods(label, selector, snapshot)]
 
-    # An injection is timed from the start of the previous one. Targets that take turns must also wait for its end.
+    # An injection is timed from the start of the previous one. With `which: all`, the targets are hit at once.
+    # With `which: each`, they take turns, so each also waits for the duration of the one before it.
     seconds_between_targets = 0.0 if selector.which == "all" else fault.duration + fault.after
     options = fault.options.model_dump()
 
@@ -386,7 +387,13 @@ def with_unique_names(resolved: Iterable[Probe]) -> tuple[Probe, ...]:
 def _build_probe(
     spec: ProbeSpec, options: Mapping[str, str], *, suffix: str, where: str, is_one_of_several: bool = False
 ) -> Probe:
-    """Return a probe with the specification's timing. Its name ends in ``suffix``, unless the given name is enough."""
+    """Return a probe with the timing of its specification.
+
+    Args:
+        suffix: identifies the endpoint in a generated name, as in ``page/shop.example``.
+        where: the endpoint as shown in reports.
+        is_one_of_several: whether the specification yields other probes too, so that its own name is not unique.
+    """
     if not spec.name:
         prefix = "page" if spec.kind == "http" else spec.kind
         name = f"{prefix}/{suffix}"
@@ -442,7 +449,7 @@ def _http_probes(spec: HttpProbeSpec, snapshot: ClusterSnapshot) -> list[Probe]:
 def _tcp_health_probes(spec: HttpProbeSpec, snapshot: ClusterSnapshot) -> list[Probe]:
     """Return probes for the TCP services under ``health:``, which an HTTP probe without a URL covers too.
 
-    They take over its timing but not its session, because such services close idle connections.
+    They take over its timing, but use no long-lived connection, because such services close idle connections.
     """
     if spec.url:
         return []

@@ -1,6 +1,9 @@
 """Cluster health before and after a drill: objects that are not in their desired state, and lost patches.
 
 Problems that exist before a drill are a reason to refuse it, and are never attributed to it.
+
+A *patch* is a change to a Kubernetes object that drkit.yaml declares. It is *lost* if something overwrites it, as k3s
+does when it reapplies its bundled manifests. A patch's *number* is its index in the list of patches.
 """
 
 from __future__ import annotations
@@ -180,10 +183,11 @@ class HealthBaseline:
 def check_patch_survival(
     api: KubeApi, patches: Sequence[ObjectPatch | ChartPatch], before: Collection[int], recorder: Recorder
 ) -> PatchSurvival:
-    """Return a record entry with the patches that are lost now, or within ``_OBSERVE_SECONDS``.
+    """Watch the patches for ``_OBSERVE_SECONDS`` or until one is lost, and return the result as a record entry.
 
     Args:
         before: the numbers of the patches that were in effect before the drill. Only these can be lost.
+        recorder: supplies the time of the entry. Nothing is written to it.
     """
 
     def find_lost() -> list[PatchResult]:

@@ -228,6 +228,7 @@ class ApiServerPool:
             try:
                 server.api.get(_PING_PATH)
             except KubeRefused as error:
+                # A status such as 403 is still an answer. Only 5xx means that the API server cannot do its work.
                 is_client_error = error.status < HTTPStatus.INTERNAL_SERVER_ERROR
                 self._record_ping(server, error.server_message, healthy=is_client_error)
             except DrkitError as error:
@@ -312,7 +313,7 @@ class KindWatcher:
                 else:
                     self._list_and_watch(server)
                     avoided = None
-            except KubeExpired:
+            except KubeExpired:  # a subclass of KubeRefused: the resource version is too old, so list again
                 avoided = None
             except KubeRefused as error:
                 if error.status == HTTPStatus.NOT_FOUND and not self._views:
@@ -352,6 +353,7 @@ class KindWatcher:
 
     def _poll(self, server: WatchedApiServer) -> None:
         started = time.monotonic()
+        # With resourceVersion=0, the API server may answer from its cache.
         response = server.api.get(f"{self._path}?resourceVersion=0")
 
         listed = self._to_views(response.get("items") or ())
@@ -361,7 +363,11 @@ class KindWatcher:
         return {str(view.ref): view for view in map(self._view_type.of, items)}
 
     def _apply_list(self, listed: Views, as_of: float | None = None) -> None:
-        """Store a list result and, except for the first, record the changes with their uncertainty."""
+        """Store a list result and, except for the first, record the changes with their uncertainty.
+
+        Args:
+            as_of: the monotonic time up to which the list is taken to be current; None for now.
+        """
         now = time.monotonic()
         if self._synced.is_set():
             self._writer.write(diff_views(self._views, listed), within=now - self._known_until)

@@ -1,6 +1,7 @@
 """The records and reports of past drills on this machine.
 
 Each run has its record ``drills/<run>.jsonl`` in the state directory, and next to it the verdict as JSON and HTML.
+The record has all observations, and the verdict is computed from it. Old records are pruned, but verdicts are kept.
 A run's name starts with its UTC time, as in ``20261122T024500Z-worker-down``, so names sort by age.
 """
 
@@ -70,8 +71,8 @@ def _scenario_of(run: str) -> str:
 def reserve_run_name(scenario: str, clock: Clock) -> str:
     """Return a run name that is unique on this machine, and prune the scenario's old records.
 
-    Drills of two clusters that start in the same second would share their record and revert notes, so each drill holds
-    a lock until its second is over.
+    A name has the time only to the second, and does not include the cluster. Drills of two clusters that start in the
+    same second would thus share their files, so each drill holds a lock and sleeps until its second is over.
 
     Raises:
         ClusterBusy: the lock did not become free in time.
@@ -132,6 +133,7 @@ def newest_verdicts(cluster: str | None = None) -> dict[str, Verdict]:
 
     A scenario can run on several PostgreSQL clusters in turn, which is one *round*. The worst verdict of the last round
     then stands for the scenario. Going back in time, that round ends where a PostgreSQL cluster appears again.
+    After runs on the PostgreSQL clusters A, B, A and B, for example, the last two are the round.
     """
     last_rounds: dict[str, dict[str, Verdict]] = {}
     completed_scenarios: set[str] = set()

@@ -7,7 +7,9 @@ Three rules protect the cluster:
 - A fault does not start while a node still suffers from one that is *expired*, which means that its duration is over.
   The safety checks in ``drkit.drill.refusals`` assumed that these two do not overlap.
 
-A fault's ``number`` is the index of its injection in the drill.
+An *injection* is the plan for one fault: its kind, target and timing. A fault's ``number`` is the index of that
+injection in the drill. The record shows a fault as *sent* just before drkit injects it, as *acknowledged* when that
+call has returned, and as *confirmed* once its effect is observed.
 """
 
 from __future__ import annotations
@@ -283,7 +285,10 @@ class FaultInjector:
             self._stopping.set()
 
     def _confirm(self, number: int, fault: Fault) -> bool:
-        """Return whether the fault's effect appears in time. The injection does not count, since a drain is slow."""
+        """Return whether the fault's effect appears within ``CONFIRM_SECONDS``, and record the answer.
+
+        That time starts only after the injection has returned, because a drain can take minutes.
+        """
         started = time.monotonic()
         error_suffix = ""
 
@@ -311,13 +316,13 @@ class FaultInjector:
 
     def _revert(self, number: int, fault: Fault) -> None:
         """Revert unconditionally, since a fault can take effect without being acknowledged."""
-        with suppress(ProberFailed):
+        with suppress(ProberFailed):  # the record cannot be written, which must not prevent the revert
             self._record_phase(number, REVERTING)
 
         failures: list[str] = []
         backoff = Backoff(attempts=_REVERT_ATTEMPTS, first_pause=_RETRY_SECONDS, longest_pause=_RETRY_SECONDS)
         try:
-            with process.cleaning_up():
+            with process.cleaning_up():  # allows pauses and API requests even after Ctrl-C
                 message = retry(fault.revert, lambda _: backoff, report=failures.append)
         except DrkitError as error:
             self._revert_errors.append(error)
@@ -325,7 +330,8 @@ class FaultInjector:
 
         self._reverted[number].set()
 
-        # The judge takes a revert that found nothing to mean that the fault ended before its time.
+        # None means that no fault was left, from which the judge concludes that it ended before its time.
+        # That does not follow after a retry: an attempt that seemed to fail may have reverted it.
         if failures and message is None:
             message = _REVERTED_EARLIER
         with suppress(ProberFailed):

@@ -4,6 +4,8 @@ The *prober* is a child process on this machine that sends the probes' requests.
 directly, and to Services inside the cluster through an SSH tunnel to a node. That node should be *unaffected* by the
 drill's faults, or the probe would measure the outage of its own tunnel. A probe with ``via: affected`` uses the
 targeted node on purpose, to see the cluster as that node does.
+
+``unreachable_services`` tries the tunnels while the drill is planned. ``Measurement`` runs during the drill itself.
 """
 
 from __future__ import annotations
@@ -67,7 +69,11 @@ _POSTGRES_SSL_REQUEST = struct.pack(">II", 8, 80877103)
 
 @dataclass(frozen=True)
 class RunGuard:
-    """The conditions for a drill to continue: the prober is running and the lease is held."""
+    """The conditions for a drill to continue: the prober is running and the lease is held.
+
+    Attributes:
+        lease_lost: returns how the Lease that keeps other drkit processes out was lost; empty while it is held.
+    """
 
     prober: ProberProcess
     lease_lost: Callable[[], str]
@@ -168,7 +174,7 @@ def _build_request(probe: Probe, context: ProbeContext, tunnels: TunnelPool) -> 
     if probe.kind == DNS:
         dns_server = _tunnel_to(options["address"], context.unaffected_nodes, tunnels)
         return DnsRequest(dns_server, name=options["host"])
-    if probe.kind == CONTROL:
+    if probe.kind == CONTROL:  # probes a local socket, to detect failures of this machine
         return ControlRequest()
 
     raise TypeError(f"no probe of kind {probe.kind}")
@@ -295,7 +301,7 @@ def _is_reachable(probe: Probe, nodes: Sequence[Node], tunnels: TunnelPool) -> b
     tunnels.open(probe.name, nodes, target.host, target.port)
 
     local_address = tunnels.addresses[probe.name]
-    if local_address is None:
+    if local_address is None:  # the tunnel is down
         return False
 
     request = _handshake_request(probe)

@@ -2,6 +2,9 @@
 
 ``diff_views`` compares two states, and keeps the differences that can explain an outage, such as a pod that is no
 longer ready. ``ChangeWriter`` adds the time of the observation, and appends them to the record.
+
+The threads in ``drkit.drill.cluster_watcher`` use both throughout a drill. A *view* is a typed, read-only form of a
+Kubernetes object. The health of a load balancer's target is compared in the same way.
 """
 
 from __future__ import annotations

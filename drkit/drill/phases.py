@@ -3,6 +3,9 @@
 Every observation goes into the record. The prober is another process, so the phases read that record as it grows to
 learn whether the probes succeed. They track each *series* of requests: a probe has one over new connections, and may
 have a second over a long-lived session.
+
+The *steady state* is reached when the cluster is healthy and every series has succeeded for the scenario's configured
+time. Faults are injected only then, so that an outage can be attributed to them.
 """
 
 from __future__ import annotations
@@ -60,7 +63,8 @@ _BACKUP_TIMEOUT_SECONDS = 900.0
 _STEADY_TIMEOUT_FACTOR = 3
 _STEADY_EXTRA_SECONDS = 20.0
 
-# A series is stale if it has had no result for the slowest probe's timeout, plus this many intervals and seconds.
+# A series is stale, and so unhealthy, if it has had no result for the slowest probe's timeout plus these allowances.
+# With a timeout of 2 s and a request every 0.2 s, that is 2 + 3 * 0.2 + 1 = 3.6 s.
 _STALE_INTERVALS = 3
 _STALE_SECONDS = 1.0
 
@@ -85,7 +89,8 @@ class DrillComponents:
         measurement: runs the probes and watchers for the duration of its context.
         problems: describes the health problems that are new since the drill was planned.
         node_problems: returns those of the nodes only.
-        final_entries: returns the rows on every PostgreSQL instance, and other final observations.
+        final_entries: returns the rows on every PostgreSQL instance, and other final observations. It is called after
+            the probes have stopped, and may also clean up.
         concurrent_job: runs a job, such as a backup, during the fault phase.
         upgrade: takes the place of the faults on a rehearsal cluster, and is not reverted.
     """
@@ -259,7 +264,7 @@ class SeriesStatus:
 
     Attributes:
         healthy_since: when the current run of successes started; None after a failure.
-        last_due: when the newest completed request was due.
+        last_due: the scheduled send time of the newest completed request.
     """
 
     requests: int = 0

@@ -1,4 +1,8 @@
-"""Resolve a scenario against the current state of the cluster, and run its safety checks. Nothing is changed."""
+"""Resolve a scenario against the current state of the cluster, and run its safety checks.
+
+This is the first step of every drill, and all that a preview does. Nothing in the cluster is changed. A safety check
+that fails is not raised, but listed in the plan as a *refusal*, because ``--force`` can override most of them.
+"""
 
 from __future__ import annotations
 
@@ -53,6 +57,7 @@ class DrillTask:
     Attributes:
         name: the scenario's name.
         database: the PostgreSQL cluster to drill, as ``namespace/name``; empty if none has to be chosen.
+        goals: when the outage limits in the scenario's file apply, rather than those from accepted earlier runs.
         forced: the codes of the refusals to override.
         may_move: whether a pod on another node takes the drill over if it would break the node that drkit runs on.
     """
@@ -71,12 +76,13 @@ class DrillPlan:
 
     Attributes:
         run: the drill's id.
-        faults: in the order of the drill's injections, like ``assessments``.
+        faults: in the order of the drill's injections.
+        assessments: for each fault, whether it is possible and which nodes it affects.
         baseline: the cluster's health at planning time.
         refusals: all reasons to refuse the drill, including forced ones, and the warnings.
-        paths: by probe name; empty if they could not be traced.
+        paths: the components that each probe's requests pass through, by probe name; empty if they could not be traced.
         breaks_own_node: whether a fault affects the node that drkit runs on.
-        applied_patches: the numbers of the patches that must survive the drill.
+        applied_patches: the indexes of the patches from drkit.yaml that are in effect now, and must survive the drill.
     """
 
     run: str
@@ -103,6 +109,7 @@ def plan_drill(cluster: DrillCluster, task: DrillTask, lease: HeldLease | None =
 
     Args:
         lease: the cluster's lease, which this process holds for a real run; None for a preview.
+            A real run also reserves its name, which prunes the scenario's old records on this machine.
 
     Raises:
         NotApplicable: the cluster is healthy, but is missing something that the scenario needs.
@@ -124,7 +131,8 @@ def plan_drill(cluster: DrillCluster, task: DrillTask, lease: HeldLease | None =
         drill = resolved.replace(probes=(*resolved.probes, CONTROL_PROBE), database=task.database)
         faults = _create_faults(cluster, snapshot, drill, run, task.forced)
     except PreflightFailed as error:
-        if problems:  # the target may be missing only because it is down
+        # A suite merely skips a scenario that is NotApplicable. That would hide a target that is only down.
+        if problems:
             raise
         raise NotApplicable(error.message, error.hint) from error
 

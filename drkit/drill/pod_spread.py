@@ -47,7 +47,10 @@ def read_spread(cluster: ClusterView) -> Spread:
 
 
 def find_crowded(cluster: ClusterView, workloads: Collection[Ref]) -> Iterator[str]:
-    """Describe each of these workloads that has several pods, all on one node although there are others."""
+    """Describe each of these workloads that has several pods, all on one node although there are others.
+
+    This is checked before a drill, which is refused if its probes depend on such a workload.
+    """
     usable_nodes = [node for node in cluster.nodes if node.accepts_workloads]
     if len(usable_nodes) <= 1:
         return
@@ -103,6 +106,8 @@ def _evict_once(api: KubeApi, before: Spread, evictions: Counter[str]) -> _Evict
             continue
 
         findings.append(_describe_change(name, pods, former_nodes))
+
+        # Give up on this workload after enough attempts. The finding stays in the result.
         if evictions[name] >= _EVICTIONS_PER_POD * len(former_nodes):
             continue
 
@@ -136,7 +141,8 @@ def _surplus_pod(pods: Sequence[PodView], former_nodes: Sequence[str]) -> PodVie
     former_pods_per_node = Counter(former_nodes)
     candidate = max(pods, key=lambda pod: pods_per_node[pod.node])
 
-    # Both limits adapt to the current number of pods, which an autoscaler may have changed.
+    # Both limits adapt to the current number of pods, which an autoscaler may have changed. If 3 pods were spread
+    # as 2 + 1, then 6 pods need at least two nodes, with at most 4 on each.
     most_per_node = math.ceil(max(former_pods_per_node.values()) * len(pods) / len(former_nodes))
     fewest_nodes = min(len(former_pods_per_node), len(pods))
 

@@ -1,6 +1,6 @@
 """Read-only collection of the cluster, backup and replication state that the safety checks need.
 
-The checks themselves are in ``drkit.drill.refusals``.
+``drkit.drill.plan`` collects it before every drill. The checks themselves are in ``drkit.drill.refusals``.
 """
 
 from __future__ import annotations
@@ -122,6 +122,7 @@ def find_mismatched_machines(
     mismatches: list[str] = []
 
     for injection, assessment in zip(drill.injections, assessments, strict=True):
+        # The faults that need a watchdog are those that the provider injects: power-off and detach.
         calls_provider = assessment.needs_watchdog and not assessment.obstacle
         if not calls_provider:
             continue
@@ -189,7 +190,11 @@ def unfinished_restores(cluster: ClusterView) -> tuple[str, ...]:
 
 
 def find_missing_redundancy(cluster: ClusterView, paths: Collection[RequestPath]) -> tuple[str, ...]:
-    """Describe the probed workloads whose pods share one node, and the databases that would lose every instance."""
+    """Describe the probed workloads whose pods share one node, and the databases that would lose every instance.
+
+    Args:
+        paths: what each probe depends on. Their ``lost`` names the components whose pods are all hit by the drill.
+    """
     probed_workloads = {ref for path in paths for ref in path.workloads}
     problems = list(find_crowded(cluster, probed_workloads))
 
@@ -217,7 +222,10 @@ def asynchronous_clusters(cluster: ClusterView) -> dict[Ref, str]:
 
 
 def affected_hosts(drill: Drill, watchdog: str | None, nodes: Iterable[NodeView]) -> frozenset[str]:
-    """Return the names of the drill's targets, and also the host ``watchdog`` if that is the address of a target."""
+    """Return the names of the drill's targets, and also the host ``watchdog`` if that is the address of a target.
+
+    The watchdog is the machine that reverts a fault if drkit dies, so it must not be any of these.
+    """
     hosts = {injection.target for injection in drill.injections}
     if watchdog and _node_name(watchdog, nodes) in hosts:
         hosts.add(watchdog)
@@ -295,6 +303,7 @@ def _is_available(point: Point, name: str) -> bool:
 def _current_sources(newest_first: Iterable[Point], kind: str) -> set[str]:
     """Return the sources of a kind that the newest point with that kind stored or failed to store.
 
+    A source that only older points have, such as a dropped database, needs no recent backup.
     The newest point of all is not enough, because databases and the cluster have separate recovery points.
     """
     for point in newest_first:

@@ -4,8 +4,9 @@ Every line has ``entry``, its kind, and ``at``, the seconds since the start of t
 
     {"at": 17.2, "entry": "phase", "injection": 0, "phase": "sent", "message": ""}
 
-Several processes append to one record, so its lines are not strictly ordered by ``at``. Their times are comparable,
-because they all come from the system-wide monotonic clock.
+Both drkit and the *prober*, the child process that sends the probes' requests, append to one record. Its lines are
+therefore not strictly ordered by ``at``. The times are comparable, because they come from the system-wide monotonic
+clock. Afterwards, the *judge* in ``drkit.drill.judge`` reads the record and computes the verdict.
 """
 
 from __future__ import annotations
@@ -183,7 +184,7 @@ class EventDetails(Value):
     taint: _OptionalText = ""
     """As ``key:effect``."""
 
-    # PostgreSQL clusters. An empty name means that the cluster has no primary.
+    # PostgreSQL clusters. An empty name means that the cluster has no primary; None, that the event is not about one.
     old_primary: str | None = Field(
         default=None, validation_alias="from", serialization_alias="from", exclude_if=lambda name: name is None
     )
@@ -192,6 +193,7 @@ class EventDetails(Value):
     )
     phase: _OptionalText = ""
     ready: _OptionalText = ""
+    """How many instances are ready, such as ``1 of 2``."""
 
     # Waits: on this instance, the sessions of these clients were in this PostgreSQL wait event for so many seconds.
     instance: _OptionalText = ""
@@ -276,7 +278,7 @@ APPLICATIONS = "applications"
 
 @dataclass(frozen=True, slots=True)
 class SteadyStateCheck(RecordEntry):
-    """Whether the steady state held ``before`` the faults or ``after`` their revert."""
+    """Whether the cluster and all probes were healthy ``before`` the faults or ``after`` their revert."""
 
     entry: Literal["steady"] = field(default="steady", kw_only=True)
     when: str
@@ -313,7 +315,7 @@ class InstanceRows(RecordEntry):
 
 @dataclass(frozen=True, slots=True)
 class PatchSurvival(RecordEntry):
-    """The state of the declared patches at the end of a drill.
+    """The state of the patches to Kubernetes objects that drkit.yaml declares, at the end of a drill.
 
     Attributes:
         before: how many were applied before the drill.

@@ -1,5 +1,8 @@
 """The safety rules that refuse a drill, as pure functions. A refusal's code is its name for ``--force``.
 
+``find_refusals`` applies them while a drill is planned, to the facts that ``drkit.drill.preconditions`` has read.
+It only returns findings, and ``drkit.drill.run`` enforces them.
+
 Four refusals cannot be overridden: the scenario is not allowed on this cluster, a fault is impossible, another drkit
 process is working on the cluster, or the probes have no route. Allowing a scenario takes a configuration change, so
 that the decision stays on record.
@@ -113,12 +116,12 @@ class Preconditions:
     Attributes:
         disposable: whether the cluster is only for practice, so that every scenario is allowed.
         allowed: the scenarios that are allowed otherwise.
-        assessments: in the order of the drill's injections.
+        assessments: for each of the drill's injections, whether it is possible and which nodes it affects.
         problems: the health problems that the cluster already has.
         members: the etcd members; empty without etcd.
         lease_holder: another process that holds the cluster's lease.
         hours: when drills may start; None for any time.
-        watchdog: the watchdog's host, if any.
+        watchdog: the machine that reverts a provider's fault, such as a power-off, if drkit dies; empty for none.
         nodes: the nodes that probes can tunnel through.
         restores: descriptions of running or unfinished restores.
         unreachable: descriptions of the services that probes cannot reach.
@@ -412,6 +415,7 @@ def _concurrent_faults(faults: Sequence[_PlannedFault]) -> Iterator[list[_Planne
 
     The impact grows only when a fault starts, so the worst moment of the drill is among these.
     """
+    # Each delay counts from the start of the previous fault.
     starts = list(accumulate(fault.injection.after for fault in faults))
 
     for moment in starts:

@@ -1,6 +1,7 @@
 """Trace the components that a probe's requests pass through, so that the judge blames only those for an outage.
 
-The longest path is that of a page::
+The paths are inferred from the cluster's objects while a drill is planned; no request is sent along them. The longest
+path is that of an HTTP probe. Its *backend* is the application, and a *pooler* is CloudNativePG's PgBouncer::
 
     load balancer -> ingress controller -> backend -> pooler -> PostgreSQL cluster
 
@@ -109,6 +110,8 @@ def find_backend(snapshot: ClusterView, url: str) -> WorkloadView | None:
 def _api_path(snapshot: ClusterSnapshot, probe: Probe) -> RequestPath:
     """Return the path of an API probe. An address that belongs to no node is taken for the load balancer's."""
     url = urlsplit(probe.options["server"])
+
+    # A probe with the option "via" goes through an SSH tunnel to a node.
     is_direct = "via" in probe.options or any(url.hostname in node.ips for node in snapshot.nodes)
     if is_direct or not url.port:
         return RequestPath(services=(API_SERVICE,))
@@ -198,6 +201,7 @@ def _owners_that_lose_all_pods(nodes_by_owner: Mapping[Ref, Sequence[str]], dril
     """Yield, in sorted order, the owners whose pods are all deleted by the drill or run on its targets."""
     targets = {injection.target for injection in drill.injections}
 
+    # A target is a node's name, or namespace/pod for a pod that the drill deletes.
     # A pod's name starts with its owner's. The longest match decides: main-db-pooler-x is not a pod of main-db.
     deleted_pods: Counter[Ref] = Counter()
     for target in targets:

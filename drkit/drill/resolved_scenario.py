@@ -1,6 +1,9 @@
 """A scenario resolved for one cluster: its probes, their request paths, and its injections.
 
-These values are written to the record, so they must not contain secrets.
+A scenario file names roles, such as "a worker". ``drkit.drill.choose_targets`` *resolves* them to nodes, pods and
+addresses while a drill is planned. The result is a ``Drill``.
+
+These values are written to the record, the drill's log file, so they must not contain secrets.
 """
 
 from __future__ import annotations
@@ -59,7 +62,7 @@ class Probe(Value):
         every: seconds between requests, regardless of responses.
         timeout: seconds until a request fails.
         window: the longest allowed outage in seconds; None if the probe is not judged.
-        goal: the scenario's own window, which a baseline replaces.
+        goal: the window in the scenario's file. ``window`` may instead come from drkit.yaml or from earlier runs.
         session: whether to use one long-lived connection in addition to new ones.
         options: depend on the kind; see ``drkit.drill.choose_targets.resolve_probes``.
     """
@@ -95,7 +98,7 @@ class Injection(Value):
     Attributes:
         fault: the kind, such as ``power-off``.
         target: a node's name, or ``namespace/pod``.
-        after: seconds since the previous injection, or since the steady state for the first.
+        after: seconds since the start of the previous injection. For the first, since the probes were found stable.
         duration: seconds until the revert.
         options: depend on the kind; see ``drkit.drill.scenario_model``.
     """

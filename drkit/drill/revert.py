@@ -1,4 +1,6 @@
-"""Revert what interrupted drills left behind: on request, and before every drill.
+"""Revert what interrupted drills left behind: faults, probe databases, and pods that have moved.
+
+This runs for ``drkit drill revert``, at the start of ``drkit drill run``, and between two drills if the first failed.
 
 Such a *leftover* can keep the Kubernetes API down, and without the API drkit knows only the configured k3s servers.
 It then reverts what it can reach, waits for the API, connects to all nodes, and reverts again. That is why some
@@ -61,8 +63,8 @@ def revert_drills(config_file: Path | None, reporter: Reporter) -> CleanupResult
 def lock_drills(cluster: str, operation: str) -> AbstractContextManager[None]:
     """Return a lock on the drills of a cluster, for this machine. Others see ``operation`` as its holder.
 
-    The cluster's lease is not enough. While a drill has the API down, a second process would mistake the active faults
-    for leftovers and revert them.
+    drkit's Lease in the cluster is not enough, because it needs the API. While a drill has the API down, a second
+    process would mistake the active faults for leftovers and revert them.
 
     Raises:
         ClusterBusy: another local process holds the lock.
@@ -99,7 +101,7 @@ def require_clean(cluster: DrillCluster, reporter: Reporter) -> DrillCluster:
     """Revert leftovers, and return the connections to use from now on.
 
     Raises:
-        FaultFailed: a fault could not be reverted. Remaining side effects are only warnings.
+        FaultFailed: a fault could not be reverted. Remaining databases and moved pods are only warnings.
     """
     with reporter.task("checking for leftovers of earlier drills"):
         cluster, result = _revert_all(cluster, reporter)

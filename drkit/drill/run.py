@@ -2,6 +2,9 @@
 
 This module connects the phases of ``drkit.drill.phases`` to a real cluster. A *ledger* is the rows that a write probe
 has inserted. After the drill it is read from every PostgreSQL instance, so that the judge can find lost writes.
+
+Two kinds of Kubernetes Lease appear here. The ``HeldLease`` is drkit's own, and keeps other drkit processes out of the
+cluster. Those in ``_acquired_leases`` belong to CloudNativePG: a new primary has to acquire one during a failover.
 """
 
 from __future__ import annotations
@@ -53,8 +56,8 @@ def run_drill(cluster: DrillCluster, task: DrillTask, lease: HeldLease, reporter
     Raises:
         NeedsOtherNode: a pod on another node has to run the drill. Nothing was changed.
         PreflightFailed: the drill does not apply to the cluster, or was refused. Nothing was changed.
-        Interrupted: a signal arrived. The faults were reverted.
-        DrkitError: the drill failed. The faults were reverted.
+        Interrupted: a signal arrived. The message names any fault that could not be reverted.
+        DrkitError: the drill failed. A fault that could not be reverted is left to its timer.
     """
     plan = plan_drill(cluster, task, lease)
     if task.may_move and _needs_other_node(plan):
@@ -89,7 +92,7 @@ def run_on_rehearsal_cluster(
 ) -> Verdict:
     """Run ``upgrade`` on a rehearsal cluster while the probes measure it, and judge the record.
 
-    The rehearsal cluster is deleted afterwards, so this takes no lease and cleans nothing up.
+    That cluster is restored from a backup and deleted afterwards, so this takes no lease and cleans nothing up.
 
     Args:
         record: where to write the record. The reports are written next to it.
@@ -119,7 +122,8 @@ def run_on_rehearsal_cluster(
 def _needs_other_node(plan: DrillPlan) -> bool:
     """Return whether the drill would break the node that drkit runs on, but could run from another.
 
-    Moving a drill brings root's SSH key to the other node, so one that would be skipped there too does not move.
+    To move a drill, drkit starts a pod on another node, which brings root's SSH key to that node. So a drill that would
+    be skipped there too does not move.
     """
     is_allowed = all(refusal.code != NOT_ALLOWED for refusal in plan.refusals)
     is_possible = not any(assessment.obstacle for assessment in plan.assessments)
@@ -154,11 +158,12 @@ def _probe_databases(cluster: DrillCluster, plan: DrillPlan, reporter: Reporter)
     """Create the probes' databases, and yield their passwords by PostgreSQL cluster.
 
     They are dropped here only after an error. Otherwise ``_final_entries`` drops them, and records any failure.
+    The databases and the current spread of pods are first noted on disk, so that a later run can clean up after a kill.
     """
     databases = list(dict.fromkeys(probe.cluster for probe in plan.drill.probes if probe.kind in SQL_KINDS))
     record_side_effects(cluster, read_spread(plan.snapshot), databases)
 
-    with shutdown.reverting():
+    with shutdown.reverting():  # after a signal, allows more time before drkit exits
         try:
             yield {database: create_database(cluster.kube, database) for database in databases}
         except BaseException:
@@ -211,7 +216,10 @@ def _measurement(
 
 
 def _final_entries(cluster: DrillCluster, plan: DrillPlan, recorder: Recorder) -> Iterator[RecordEntry]:
-    """Yield the rows of every write probe on every instance, and the last observations. Then clean up."""
+    """Yield the rows of every write probe on every instance, and the last observations.
+
+    The last step changes the cluster: it drops the probe databases, and evicts pods to spread them as before.
+    """
     yield from _read_ledgers(cluster, plan, recorder)
 
     if PATCHES_KEPT in plan.drill.invariants:
@@ -248,6 +256,7 @@ def _acquired_leases(cluster: DrillCluster, plan: DrillPlan, recorder: Recorder)
         drill_seconds = recorder.at()
         held_seconds = (SystemClock().now() - lease.acquired).total_seconds()
         if held_seconds < drill_seconds:
+            # The change is observed only now, so it may have happened at any time of the drill.
             change = ClusterChange(LEASE_ACQUIRED, str(lease.ref), timestamp=lease.acquired)
             yield change.to_event(at=drill_seconds, within=drill_seconds)
 

@@ -1,4 +1,13 @@
-"""``drkit drill run``: run the requested scenarios one at a time, or only plan them."""
+"""``drkit drill run``: run the requested scenarios one at a time, or only plan them.
+
+A *suite* is the set of scenarios that list its name, such as ``nightly``, in their files. If one of several drills
+raises an error, the most specific class decides how it is reported. Each class here derives from the next:
+
+- ``NeedsOtherNode``: skipped here, and marked as *moved* for a pod on another node to run.
+- ``NotApplicable``: skipped, because it does not fit this cluster or is not allowed on it.
+- ``PreflightFailed``: refused, for example because the cluster is unhealthy now.
+- ``DrkitError``: failed. Its *leftovers*, such as a fault that is still active, are reverted before the next drill.
+"""
 
 from __future__ import annotations
 
@@ -54,6 +63,8 @@ _log = logging.getLogger(__name__)
 
 Scenarios = Sequence[tuple[ScenarioFile, Scenario]]
 
+# A goal is the outage limit in a scenario's file. The claims suite always uses goals. The nightly suite never does:
+# it uses drills.windows and the baseline of accepted runs. Other runs use the goals until there is a baseline.
 _GOAL_POLICY_BY_SUITE = {NIGHTLY: GoalPolicy.NEVER, CLAIMS: GoalPolicy.ALWAYS}
 
 
@@ -184,6 +195,7 @@ def _list_tasks(cluster: DrillCluster, scenarios: Scenarios, request: DrillReque
             database="",
             goals=_GOAL_POLICY_BY_SUITE.get(request.suite, GoalPolicy.WITHOUT_BASELINE),
             forced=request.forced,
+            # Only the Helm chart's pod for drills can hand a drill over to a pod on another node.
             may_move=own_component() == DRILLS_COMPONENT,
         )
 
@@ -227,7 +239,7 @@ def _run_in_order(
                 cluster = require_clean(cluster, reporter)
                 needs_cleanup = False
             verdict = run_drill(cluster, task, lease, reporter)
-        except Interrupted:
+        except Interrupted:  # also a DrkitError
             raise
         except DrkitError as error:
             # A refused drill has touched nothing. After any other error, a fault may be left over.

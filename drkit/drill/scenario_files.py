@@ -1,6 +1,7 @@
 """Discovery, loading and JSON schema of scenario files.
 
-Scenarios are either bundled with drkit or in ``chaos/`` next to drkit.yaml.
+A scenario is a YAML file with the faults and probes of one drill. It also names the *suites* that it belongs to, such
+as ``nightly``. Scenarios are either bundled with drkit or in ``chaos/`` next to drkit.yaml.
 """
 
 from __future__ import annotations

@@ -1,5 +1,14 @@
 """The models of a scenario file and its fault kinds. A scenario is independent of any particular cluster.
 
+This scenario powers a worker off for two minutes, and allows the pages an outage (*window*) of 15 seconds::
+
+    title: A worker loses power
+    probes:
+      - {kind: http, window: 15s}
+    faults:
+      - {fault: power-off, on: {node: worker}, duration: 2m}
+
+When a drill is planned, each fault becomes one ``Injection`` for each node or pod that ``on`` selects.
 ``Injection.options`` has all fields of the kind's option model, with times in seconds and sizes in bytes.
 ``drkit.drill.choose_targets`` adds the keys listed in ``FaultKind.discovered``:
 

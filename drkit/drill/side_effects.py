@@ -1,6 +1,10 @@
 """What a drill changes besides its faults: it creates databases for the probes, and pods move to other nodes.
 
-Both are recorded before the drill starts, so that the next run cleans up after one that was killed.
+Kubernetes does not move those pods back. So drkit notes their *spread*, the node of each pod, and evicts pods after the
+drill until they are spread as evenly again.
+
+The spread and the databases are written to a state file before the drill starts, so that the next run cleans up after
+one that was killed.
 """
 
 from __future__ import annotations
@@ -47,6 +51,7 @@ def revert_side_effects(cluster: DrillCluster) -> list[Finding]:
     except DrkitError as error:
         findings.append(Finding(subject="pods", message=f"could not spread the pods as before: {error.message}"))
     else:
+        # The spread is forgotten even if the scheduler did not restore it. Only an error leads to another attempt.
         file.write(file.read().replace(spread={}))
 
     return findings

@@ -1,4 +1,8 @@
-"""The state of a cluster from which a drill chooses its targets and the endpoints of its probes."""
+"""The state of a cluster from which a drill chooses its targets and the endpoints of its probes.
+
+It is read into memory while the drill is planned, and has nothing to do with a snapshot of the datastore. The lists of
+Kubernetes objects, such as ``pods``, ``slices`` (EndpointSlices) and ``postgres``, are inherited from ``ClusterView``.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The cluster under test: connections to its API, nodes, provider and watchdog."""
+"""The cluster under test: connections to its API, nodes, provider and watchdog.
+
+Commands that run or revert drills start by opening these. The *provider*, such as Hetzner, controls the machines' power
+and the load balancer. The *watchdog* is a timer outside the drkit process that reverts the provider's faults if drkit
+dies. SSH to the nodes serves to inject faults, and to tunnel the probes' requests to Services inside the cluster.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,9 @@
 """The verdict of a drill and the findings behind it, as computed by the judge and shown in reports.
 
+The *judge* (``drkit.drill.judge``) reads the *record*, the file with all observations of a drill. A *probe* sends
+requests at a fixed rate, and each is *due* at its scheduled time. It opens a new connection for each, and may send a
+second *series* over one long-lived connection, its *session*. Its *window* is the longest outage that it may have.
+
 Durations are in seconds. Points in time are seconds since the start of the record.
 """
 
@@ -100,7 +104,8 @@ class Outage(Value):
         failed: how many of the ``sent`` requests failed, timed out or have an unknown outcome.
         flapped: how many requests succeeded during the outage.
         top_errors: the most frequent errors and their counts.
-        unobserved: unobserved seconds at the end, while the session was blocked by a request that later failed.
+        unobserved: the seconds at the end in which nothing was sent, because the session was blocked by a request that
+            later failed. The target may have recovered during them.
     """
 
     first_failure: float
@@ -134,7 +139,7 @@ class ProbeSeries(Value):
         latency_p50: the median time from due to success. A skipped request completes with the next one.
         skipped: the requests skipped because the session was busy; not included in ``sent``.
         goal: the window in the scenario file, whether or not it was used.
-        redundancy: see ``RequestPath.redundancy``.
+        redundancy: whether the probe depends on a workload with only one pod; see ``RequestPath.redundancy``.
     """
 
     probe: str
@@ -193,8 +198,8 @@ class WriteSummary(Value):
         duplicated: rows that exist more than once.
         unexpected: the number of rows that the probe never tried to write.
         unknown_committed: how many writes with an unknown outcome were committed.
-        two_primaries: evidence that two servers were primary at the same time, if any.
-        servers_known: whether any write names the server that acknowledged it.
+        two_primaries: evidence that two PostgreSQL servers were primary at the same time, if any.
+        servers_known: whether any write names the PostgreSQL server that acknowledged it.
         unchecked: instances that could not be queried, and ``primary`` if no queried instance has that role.
     """
 

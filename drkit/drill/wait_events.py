@@ -94,13 +94,14 @@ class _WaitEventSampler:
             try:
                 self._sample_until_disconnected()
             except (DrkitError, OSError, ValueError) as error:
-                # Failures after the first sample are caused by the fault.
+                # Later failures are expected, because the drill's fault may take this instance down.
                 if not self._has_sampled and not self._stop.is_set():
                     self._writer.report_error(f"the wait events of {self._instance.address}", str(error))
 
             self._stop.wait(_RETRY_SECONDS)
 
     def _sample_until_disconnected(self) -> None:
+        # This starts a process in the pod that repeats the query, and prints one line for each sample.
         with self._instance.poll(_WAIT_EVENTS_QUERY) as running:
             try:
                 for line in self._read_lines(running.fileno()):
@@ -130,6 +131,7 @@ class _WaitEventSampler:
             yield from lines
 
     def _apply_sample(self, sample: object) -> None:
+        """Remember the start of each new wait, and record the end of those that the sample no longer has."""
         now = time.monotonic()
 
         waiting_since: dict[_Wait, float] = {}

@@ -68,7 +68,7 @@ class Fault(Protocol):
         ...
 
     def arm(self, seconds: float) -> str:
-        """Schedule a revert that runs after ``seconds`` even if drkit dies, and return its location.
+        """Schedule a revert that runs after ``seconds`` even if drkit dies, and describe where it will run.
 
         Raises:
             PreflightFailed: the revert has nowhere to run, and the user did not override that.
@@ -165,7 +165,7 @@ class NodeFault(ABC):
     disrupts_ssh: ClassVar[bool] = False
     reverted_message: ClassVar[str]
     survives_reboot: ClassVar[bool] = False
-    """Whether the fault persists after a reboot has removed its timer. See ``PERSISTENT_DIR``."""
+    """Whether the fault persists after a reboot has removed its timer. Its injection then writes ``marker_path``."""
 
     def __init__(self, injection: Injection, context: FaultContext, number: int) -> None:
         self.target = injection.target
@@ -202,6 +202,7 @@ class NodeFault(ABC):
     def confirm(self) -> str: ...
 
     def revert(self) -> str | None:
+        # This runs the revert script now, and returns None if the node no longer has that script.
         message = self.timer.fire()
         if message is not None or not self.survives_reboot:
             return message
@@ -217,7 +218,8 @@ class NodeFault(ABC):
 class ProviderFault(ABC):
     """Base class for faults injected through the provider.
 
-    The revert is armed on the watchdog and also recorded in a local note, from which a later run can revert too.
+    The revert is armed on the watchdog and also written to a *note*, a file in this machine's state directory. A later
+    run can revert from that note, if both drkit and the watchdog have failed.
 
     Raises:
         PreflightFailed: no provider is configured.
@@ -302,6 +304,7 @@ class ProviderFault(ABC):
             return None
 
         changes = apply_revert(self.power, note.original)
+        # This cancels the timer and removes the note. The warning is empty unless the timer could not be canceled.
         warning = finish_revert(note, self.context.watchdog)
         if not changes:
             return None

@@ -1,5 +1,13 @@
 """Cleanup of faults that earlier drills left on nodes, at the provider and in the API.
 
+It runs for ``drkit drill revert`` and before new drills, in case drkit was killed before it reverted a fault. Each
+kind of fault leaves a trace by which it is found:
+
+- At the provider (power-off, detach): a *note*, which is a file on this machine with the state to restore. The
+  *watchdog*, a timer outside the drkit process, may have reverted the fault since.
+- On a node: a revert script under ``/run``, and for files that outlast a reboot, a *marker* file with their path.
+- In the API (cordon, drain): an annotation on the node.
+
 The cleanup is idempotent and safe to run while revert timers are armed.
 """
 
@@ -87,7 +95,7 @@ def revert_leftovers(
 ) -> CleanupResult:
     """Revert the faults that earlier drills left in a cluster, continuing past failures.
 
-    Faults at the provider need ``power``, and cordons need ``kube``.
+    Without ``power``, faults at the provider are reported as failures. Without ``kube``, cordons are not looked for.
     """
     result = CleanupResult()
 
@@ -111,7 +119,8 @@ def _revert_provider_fault(
     note: RevertNote, power: PowerControl | None, watchdog: RevertWatchdog | None, result: CleanupResult
 ) -> None:
     if note.reverted:
-        # Only the timer is left. If it cannot be removed now, that is no reason to refuse a drill.
+        # An earlier run reverted the fault, but could not cancel the watchdog's timer. A warning means that this has
+        # failed again. It is not listed as a failure, because that would block all drills.
         warning = finish_revert(note, watchdog)
         if not warning:
             result.reverted.append(f"{note.name}: removed the revert timer on {note.watchdog}")

@@ -1,6 +1,9 @@
 """The fault ``fill-disk``: fill a file system with one large file, the *filler*.
 
-The file survives a reboot, so its path is recorded in ``PERSISTENT_DIR`` for later cleanup.
+The file survives a reboot, so its path is written to a *marker* file in ``PERSISTENT_DIR`` for later cleanup.
+
+A drill calls ``find_obstacle``, installs ``revert_script`` with a timer on the node, calls ``inject``, and polls
+``confirm``. An empty string means no obstacle, or no effect yet. ``run_guarded`` fails unless that timer is running.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ _DISK_SLACK_BYTES = 4 * 1024 * 1024
 """Tolerance for file system metadata and block rounding."""
 _FILL_SECONDS = 300.0
 
-# Prints one line for each reason not to fill the disk.
+# Prints one line for each reason not to fill the disk. In a container, only a loop device counts as its own disk.
 _CHECK_DISK_SCRIPT = """
 path=$1 leave=$2
 [ -d "$path" ] || { echo "there is no directory $path"; exit 0; }

@@ -5,6 +5,10 @@
 - ``drain``: also evict the node's pods as far as disruption budgets allow, like ``kubectl drain --ignore-daemonsets
   --delete-emptydir-data``. Pods without a controller are refused. drkit's own pod stays, to revert the fault.
 - ``delete-pod``: delete a pod. No revert is needed, because its controller replaces it.
+
+Each class implements ``drkit.drill.faults.base.Fault``. A drill calls ``prepare`` to look for an obstacle, ``arm`` to
+start the timer that reverts the fault even if drkit dies, ``inject``, ``confirm`` until it returns a text that is not
+empty, and finally ``revert``.
 """
 
 from __future__ import annotations
@@ -107,6 +111,7 @@ class Cordon:
             # Patch directly, because the k3s server with the revert timer may be down.
             self.api.patch(self._path, UNCORDON_PATCH)
 
+        # This runs the revert script and cancels its timer. It returns None if the script is missing or has run before.
         return self.timer.fire()
 
     def read_node(self) -> NodeView | None:

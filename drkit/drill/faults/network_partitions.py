@@ -7,6 +7,9 @@
 Incoming packets are filtered before connection tracking (priority ``raw``), so established connections break too.
 Outgoing packets are filtered after DNAT, so Service traffic matches by the destination pod. The SSH port stays open to
 all sources, because drkit may connect through any route. For the hook order, see "Netfilter hooks" at netfilter.org.
+
+A drill calls ``find_obstacle``, installs ``revert_script`` with a timer on the node, calls ``inject``, and polls
+``confirm``. An empty string means no obstacle, or no effect yet. ``run_guarded`` fails unless that timer is running.
 """
 
 from __future__ import annotations
@@ -33,6 +36,7 @@ _SSH_PORT_SCRIPT = """set -- ${SSH_CONNECTION:-}; echo "${4:-22}" """
 _CHECK_SCRIPT = "nft --check --file -"
 _APPLY_SCRIPT = "nft --file -"
 _LIST_SCRIPT = 'nft --json list table inet "$1"'
+# The body of a shell function. It also succeeds if the table does not exist.
 _REMOVE_SCRIPT = """
 nft delete table inet {table} 2>/dev/null && return 0
 ! nft list table inet {table} >/dev/null 2>&1
@@ -242,6 +246,7 @@ class BlockClient(PacketDropFault):
     def __init__(self, injection: Injection, context: FaultContext, number: int) -> None:
         super().__init__(injection, context, number)
         self._remote_addresses = ""
+        """Empty until ``inject``. Before that, the rules are for the first API server, and are only validated."""
 
     def inject(self) -> str:
         """Block the API server that the node uses now, which may have changed since planning."""

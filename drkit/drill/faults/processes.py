@@ -3,6 +3,9 @@
 - ``kill-process``: send a signal to etcd, k3s, containerd or a pod's PostgreSQL. The process is identified by its
   systemd unit or pod cgroup, never by name alone. Its supervisor restarts it.
 - ``restart-service``: restart a systemd service.
+
+A drill calls ``find_obstacle``, installs ``revert_script`` with a timer on the node, calls ``inject``, and polls
+``confirm``. An empty string means no obstacle, or no effect yet. ``run_guarded`` fails unless that timer is running.
 """
 
 from __future__ import annotations
@@ -79,6 +82,7 @@ find_or_embedded() {
 
 _FIND_SCRIPT = 'find_or_embedded "$@"'
 
+# Runs in the same directory as the revert script, and leaves the file "process" there for it.
 _SIGNAL_SCRIPT = """
 signal=$1 pid=$2 since=$3
 [ "$(start_time "$pid")" = "$since" ] || { echo "process $pid has already exited" >&2; exit 1; }
@@ -200,6 +204,7 @@ class RestartService(NodeFault):
         self._requested_unit = str(self.options.get("unit", K3S)).removesuffix(".service")
         self._unit = ""
         self._previous_invocation: str | None = None
+        """The invocation id from before the restart; None until ``inject``."""
 
     def find_obstacle(self) -> str:
         unit = self._resolve_unit()

@@ -2,6 +2,10 @@
 
 - ``power-off``: cut a machine's power. The revert powers it on again.
 - ``detach``: remove a running node from the load balancer's targets.
+
+The provider is the API that controls the machines, such as Hetzner's. ``ProviderFault`` stores the result of
+``plan_revert`` and schedules the revert before it calls ``apply``. It also does the revert. From ``find_obstacle`` and
+``confirm``, an empty string means no obstacle, or no effect yet.
 """
 
 from __future__ import annotations
@@ -27,7 +31,7 @@ class PowerOff(ProviderFault):
         return ""
 
     def plan_revert(self) -> ProviderRevert:
-        return ProviderRevert(self.target)
+        return ProviderRevert(self.target)  # without attachments, a revert powers the machine on
 
     def apply(self, original: ProviderRevert) -> str:
         self.power.power_off(original.machine)
@@ -38,7 +42,10 @@ class PowerOff(ProviderFault):
 
 
 class Detach(ProviderFault):
-    """Removes a load balancer target. A node that is targeted by label selector cannot be removed."""
+    """Removes a load balancer target. A node that is targeted by label selector cannot be removed.
+
+    An *attachment* is the entry of this machine among the targets of one load balancer.
+    """
 
     kind: ClassVar[str] = "detach"
     powers_off: ClassVar[bool] = False

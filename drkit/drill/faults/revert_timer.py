@@ -1,5 +1,8 @@
 """A revert script on a node, and a systemd timer that runs it even if drkit dies.
 
+A drill *arms* the revert, which installs both, before it injects a fault. Normally drkit then runs the script itself
+with ``fire``, and the timer never expires.
+
 Both live under ``/run``. A reboot removes them together with in-memory faults, such as nftables tables. Faults that
 survive a reboot, such as a file on disk, are recorded in ``PERSISTENT_DIR`` and removed by ``revert_leftovers``.
 
@@ -11,7 +14,7 @@ Each injection has a directory in ``RUNTIME_DIR``::
     revert      the script
     lock        held while the fault is injected or reverted
     injected    exists once the injection has started
-    header      a secret that the script needs, if any
+    header      a secret that the script needs, if any: the HTTP header with the provider's token
 """
 
 from __future__ import annotations
@@ -126,7 +129,7 @@ def unmet_requirements(node: Node, programs: Iterable[str] = ()) -> str:
 def run_script(
     node: Node, script: str, *arguments: str, stdin: bytes = b"", deadline: float = _SCRIPT_TIMEOUT_SECONDS
 ) -> Completed:
-    """Run a shell script on a node.
+    """Run a shell script on a node, for at most ``deadline`` seconds. The caller has to check its exit status.
 
     Raises:
         NodeUnreachable: the node does not respond.
@@ -139,7 +142,7 @@ def run_script(
 
 
 def script_output(node: Node, script: str, *arguments: str, deadline: float = _SCRIPT_TIMEOUT_SECONDS) -> str:
-    """Run a shell script on a node and return its output.
+    """Run a shell script on a node, for at most ``deadline`` seconds, and return its stripped output.
 
     Raises:
         NodeUnreachable: the node does not respond.

@@ -5,6 +5,9 @@ A machine that is powered off cannot run its own revert timer, so a watchdog run
 - ``RemoteWatchdog`` arms the timer on another machine. That works even if this machine loses its network.
 - ``LocalWatchdog`` starts a detached process that survives a SIGKILL of drkit. That suits a cluster that runs on this
   machine anyway.
+
+Before a drill powers a machine off or detaches it from the load balancer, it writes a note and *arms* the watchdog.
+Normally drkit then reverts the fault itself, and ``finish_revert`` cancels the timer and removes the note.
 """
 
 from __future__ import annotations
@@ -119,7 +122,7 @@ class RevertWatchdog(Protocol):
         ...
 
     def has_reverted(self, note: RevertNote) -> bool:
-        """Return whether the revert ran without the note being removed."""
+        """Return whether the watchdog has run the revert. A remote one cannot show that by removing the note."""
         ...
 
     def disarm(self, note: RevertNote) -> None:
@@ -128,7 +131,7 @@ class RevertWatchdog(Protocol):
 
 
 def finish_revert(note: RevertNote, watchdog: RevertWatchdog | None) -> str:
-    """Disarm the watchdog and remove the note of a reverted fault.
+    """Disarm the watchdog and remove the note of a reverted fault. Return an empty string on success.
 
     If the watchdog is unreachable, keep the note and return a warning to append to the result. A later run then removes
     the timer, which could otherwise revert a deliberate change by the user.

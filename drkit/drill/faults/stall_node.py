@@ -1,6 +1,10 @@
 """The fault ``stall``: k3s and all pods of a node stand still, as under memory pressure or during a live migration.
 
 The node times the stall itself, because a round trip over SSH would be a large share of it.
+
+A drill calls ``find_obstacle``, installs ``revert_script`` with a timer on the node, calls ``inject``, and polls
+``confirm``. An empty string means no obstacle, or no effect yet. Here, the stall is over when ``inject`` returns, so
+``confirm`` only reports what was counted during it, and the revert is a fallback.
 """
 
 from __future__ import annotations
@@ -35,7 +39,7 @@ class Stall(NodeFault):
 
     required_programs: ClassVar[tuple[str, ...]] = ("grep", "sed")
     disrupts_ssh: ClassVar[bool] = True
-    """SSH keeps working, but drkit and the probes' tunnels must not be on the node."""
+    """SSH itself keeps working. This keeps tunnels off the node, and refuses the fault if drkit itself runs there."""
     reverted_message: ClassVar[str] = "the processes are running"
 
     _stopped_count = 0

@@ -2,6 +2,9 @@
 
 The old binary stays next to the new one for the revert. A reboot removes the revert timer, so the old binary's path is
 also recorded in a marker file in ``PERSISTENT_DIR``.
+
+The upgrade is temporary. A drill calls ``find_obstacle``, then ``arm`` to start the timer that reverts the fault even
+if drkit dies, then ``inject``, and polls ``confirm``. An empty string means no obstacle, or no effect yet.
 """
 
 from __future__ import annotations
@@ -24,6 +27,7 @@ _BLOCK_BYTES = 1024 * 1024
 _UPLOAD_SECONDS = 1800.0
 """The binary (about 70 MB) is uploaded to all nodes before the first injection. Timers must allow for that."""
 _MARGIN_SECONDS = 60.0
+"""How long after the planned end of the fault its timer fires."""
 
 _BINARY_PATH_SCRIPT = 'readlink -f "$(command -v k3s)"'
 _CHECKSUM_SCRIPT = 'sha256sum "$1" | cut -d" " -f1'
@@ -75,6 +79,7 @@ class UpgradeK3s(NodeFault):
         self._installed_path = ""
         self._unit = ""
         self._previous_invocation: str | None = None
+        """The invocation id, which systemd changes at each start, from before the upgrade; None until ``inject``."""
 
     def find_obstacle(self) -> str:
         binary = self.context.k3s_binary
@@ -124,14 +129,14 @@ class UpgradeK3s(NodeFault):
         if self._previous_invocation is None:
             self._previous_invocation = self.query(INVOCATION_ID_SCRIPT, unit)
 
-        # The uploads are over, so the timer no longer has to allow for them.
+        # The uploads are over, so replace the timer with a shorter one. If it has already fired, run_guarded fails.
         if self.timer.is_armed():
             super().arm(self._duration + _MARGIN_SECONDS)
 
         self.timer.run_guarded(
             _REPLACE_BINARY_SCRIPT, self._binary_path(), self._new_path(), self._old_path(), self.marker_path, unit
         )
-        poll(self._is_up, seconds=_START_SECONDS)
+        poll(self._is_up, seconds=_START_SECONDS)  # a timeout is no error here: confirm decides
 
         return f"{self._binary_path()} was replaced, and systemd is restarting {unit}"
 

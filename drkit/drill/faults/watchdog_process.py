@@ -1,7 +1,10 @@
 """The detached process behind ``LocalWatchdog``.
 
-It reads a JSON job from stdin: the note's name, the delay and the provider's credentials. It locks the note, prints its
-PID, and reverts the fault after the delay. It exits early if the note is removed.
+A drill starts it before a fault at the provider, such as a power-off, so that the fault is reverted even if drkit is
+killed. The *note* is a file in the state directory that says what to revert. drkit removes it after its own revert.
+
+The process reads a JSON job from stdin: the note's name, the delay and the provider's credentials. It locks the note,
+prints its PID, and reverts the fault after the delay. It exits early if the note is removed.
 """
 
 from __future__ import annotations
