@@ -1,13 +1,15 @@
 """Ownership of k3s AddOns (``own: true``): each k3s server deploys drkit's manifest instead of the packaged one.
 
 k3s deploys each file in its manifests directory as an *AddOn*. The files that ship with k3s, such as ``coredns.yaml``,
-are *packaged* manifests (docs.k3s.io/installation/packaged-components). drkit takes one over in three steps:
+are *packaged* manifests (docs.k3s.io/installation/packaged-components). k3s deploys them again when it starts, which
+can revert a patch from drkit.yaml. If the patch sets ``own: true``, ``drkit harden`` takes over in three steps:
 
 1. ``skip_packaged_addons`` creates ``NAME.yaml.skip``, which makes k3s ignore ``NAME.yaml``.
 2. The caller applies the patches to the live objects.
 3. ``install_owned_addons`` writes the *replacement* ``drkit-NAME.yaml``, which contains the patched objects.
 
 The objects therefore still exist after a restore, and k3s upgrades no longer change them.
+A dry run reports a file that would be written as ``drifted``.
 """
 
 from __future__ import annotations
@@ -80,7 +82,7 @@ class OwnedAddon:
 
     @property
     def number(self) -> int:
-        """The index of the AddOn's first patch."""
+        """The index of the AddOn's first patch among all patches. The results for its files carry this number."""
         return self.resolved_patches[0].number
 
     @property
@@ -160,6 +162,7 @@ def install_owned_addons(config: Config, api: HttpApi) -> tuple[PatchResult, ...
 
 
 def _connect_k3s_servers(config: Config, api: HttpApi) -> list[Node]:
+    """Return a connection to each k3s server; empty if no patch sets ``own: true``."""
     owns_an_addon = any(isinstance(patch, ObjectPatch) and patch.own for patch in config.all_patches)
     if not owns_an_addon:
         return []

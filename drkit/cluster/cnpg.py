@@ -1,4 +1,8 @@
-"""Find CloudNativePG clusters and choose the instance to back up."""
+"""Find CloudNativePG clusters and choose the instance that a backup, restore or drill connects to.
+
+A *cluster* here is a PostgreSQL cluster, and an *instance* is one of its pods. The cluster's status names a current
+and a target primary. They differ during a failover or a switchover, and ``PostgresView.primary`` is then empty.
+"""
 
 from __future__ import annotations
 
@@ -62,7 +66,7 @@ def wait_for_instance(kube: KubeApi, cluster: Ref, preferred: Role) -> PostgresI
         """Return the instance, or the error to raise if this attempt is the last."""
         try:
             choice = _current_instance(kube, cluster, preferred)
-        except KubeUnreachable as error:
+        except KubeUnreachable as error:  # a kind of SourceFailed; any other error ends the wait at once
             return error
 
         if isinstance(choice, PostgresInstance):

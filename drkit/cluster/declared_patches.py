@@ -1,5 +1,8 @@
 """The patches declared in drkit.yaml: drift detection, server-side apply, and the report of the results.
 
+A *patch* gives the desired values of some fields of an object, or of a Helm chart. ``drkit harden`` and restores apply
+the patches. Audits and drills only check them.
+
 A patch has *drifted* if applying it would change its object. A dry run on the API server shows that, so checking and
 applying take the same path.
 
@@ -55,7 +58,10 @@ _STATE_MESSAGES: Final = {
 }
 
 PATCH_FIELD_MANAGER: Final = "drkit-patches"
-"""Differs from the manager that restores objects. Otherwise a patch would remove the fields that it omits."""
+"""The field manager of patches, which must differ from the ``FIELD_MANAGER`` that restores entire objects.
+
+Server-side apply removes the fields that the same manager has set earlier and now omits.
+"""
 _DRKIT_MANAGERS: Final = frozenset({PATCH_FIELD_MANAGER, FIELD_MANAGER})
 _RBAC_MESSAGES: Final = ("cannot get resource", "cannot patch resource")
 """These words of the API server distinguish RBAC denials from admission denials, which have the same status."""
@@ -268,7 +274,7 @@ def compute_drift(kind: Resource, live: Object | None, desired: Object) -> Objec
 
     Args:
         live: the current object; None if it does not exist.
-        desired: the result of a server-side apply dry run, including defaults.
+        desired: the object that server-side apply has returned, which includes the API server's defaults.
     """
     before = [] if live is None else [(kind, _comparable(live))]
     after = [(kind, _comparable(desired))]

@@ -2,6 +2,13 @@
 
 Each request goes to an address that the caller chooses, with the URL's host name for HTTP and TLS. So a new cluster can
 be checked before DNS points to it.
+
+- ``check_health_url`` tells whether the site works at one address, as after a restore or an upgrade.
+- ``describe_outage`` tells a restore whether to wait before it moves the load balancer to the new nodes.
+- ``probe_health_urls`` takes its addresses from DNS instead. It tells whether any cluster still serves users, as when a
+  restore must be sure that the old cluster is off.
+
+A ``tcp://`` or ``tls://`` URL is healthy if the service sends a configured text, its *banner*.
 """
 
 from __future__ import annotations
@@ -56,7 +63,11 @@ def check_health_url(check: HealthUrl, address: str) -> str:
 
 
 def describe_outage(check: HealthUrl, addresses: Sequence[str]) -> str:
-    """Return the error with which the addresses answer a URL; empty if one is healthy, or if none answers."""
+    """Return the last unhealthy answer of the addresses, such as ``https://shop.example at 10.0.0.2 answers 503``.
+
+    The result is empty if one address is healthy. It is also empty if none answers, or only with status 400: the nodes
+    may accept requests only from their load balancer, so that proves no outage.
+    """
     with ThreadPoolExecutor(max(1, len(addresses)), "health") as pool:
         requests = {address: pool.submit(_request, check, address) for address in addresses}
 

@@ -1,4 +1,11 @@
-"""SSH host keys: scanning, recording in known_hosts, OpenSSH options, and the error for a vault's unknown key."""
+"""SSH host keys: scanning, recording in known_hosts, OpenSSH options, and the error for a vault's unknown key.
+
+Two kinds of connection use this module:
+
+- Borg reaches a vault through OpenSSH, which checks the key itself. The functions that take a URL or a ``VaultSsh``
+  configure that check, explain its failure, and implement ``drkit check --trust-host-key``.
+- drkit reaches a node through paramiko, and compares the offered key with ``trusted_host_keys``.
+"""
 
 from __future__ import annotations
 
@@ -206,7 +213,7 @@ def host_key_error(vault: str, url: str, ssh: VaultSsh) -> HostKeyError:
         preferred = next((key for key in offered if key.kind == "ssh-ed25519"), offered[0])
         hint += f"; if it is right: drkit check --trust-host-key {preferred.fingerprint}"
     else:
-        # drkit check takes equal hints for the same key, and shows only the first of them.
+        # drkit check shows only the first of several errors with the same hint, so this hint names its vault.
         hint += f"; the host of vault {vault} offers no key now"
 
     return HostKeyError("\n".join(lines), hint)

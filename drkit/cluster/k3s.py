@@ -1,5 +1,7 @@
 """Parse the configuration of k3s on a node, and locate its files.
 
+Nothing here contacts a node. The caller passes the contents of the files, from a running node or from a backup.
+
 The command line overrides the configuration files, which override the environment. See
 docs.k3s.io/installation/configuration and pkg/configfilearg/parser.go in k3s.
 """
@@ -99,7 +101,7 @@ class K3sSettings:
     keyfile: str = ""
     cluster_init: bool = False
     server: str = ""
-    """The URL of the k3s server through which this node joins the cluster."""
+    """The URL of the k3s server through which this node joins the cluster; empty if it joins none."""
     token: str = field(default="", repr=False)
     snapshot_directory: str = ""
     bind_address: str = ""
@@ -313,7 +315,7 @@ def load_config_file(path: str, text: bytes, loader: YAML) -> dict[str, Any]:
 def read_config_file(path: str, text: bytes) -> Mapping[str, Any]:
     """Return the cached result of ``load_config_file``, which the caller must not change.
 
-    Without the cache, following a configuration's references to other files would parse it about twenty times.
+    Without the cache, the search for the files that a configuration refers to would parse it about twenty times.
     """
     return load_config_file(path, text, YAML(typ="rt", pure=True))
 

@@ -1,4 +1,6 @@
-"""A Kubernetes Lease that lets only one drkit process work on a cluster at a time.
+"""A Kubernetes Lease that lets only one drkit process change a cluster at a time.
+
+Drills, restores and ``drkit harden`` take the lease. Backups do not.
 
 The rules are those of client-go's leaderelection:
 
@@ -8,7 +10,7 @@ The rules are those of client-go's leaderelection:
 - Every update carries a resourceVersion, so only one of two concurrent updates succeeds.
 
 The lease does not fence a holder that cannot reach the API. That holder learns of the takeover when it reconnects
-(``HeldLease.lost``).
+(``HeldLease.lost``). Nothing interrupts its work, so the caller must check that attribute.
 """
 
 from __future__ import annotations
@@ -81,7 +83,8 @@ def acquire_lease(
 ) -> Iterator[HeldLease]:
     """Hold the cluster's lease for the duration of the context.
 
-    If another holder is recorded, this waits until the lease is renewed, is released or expires.
+    If another holder is recorded, this waits to learn whether it is alive. A renewal raises ``ClusterBusy``. A lease
+    that is released or expires is acquired.
 
     Args:
         api: a client with short timeouts.

@@ -1,5 +1,8 @@
 """Node pools: those of Hetzner's cluster autoscaler, and those that only the nodes' names show.
 
+A *pool* is a group of nodes that are created alike. A backup records the autoscaler's pools. A restore leaves their
+nodes to the autoscaler, unless they have volumes.
+
 Source: kubernetes/autoscaler, cluster-autoscaler/cloudprovider/hetzner.
 """
 
@@ -13,7 +16,7 @@ from drkit.cluster.kube.api import KubeApi
 from drkit.cluster.views.workloads import ContainerView, DeploymentView
 
 _RESTORE_SUFFIX = r"(?:-r[0-9a-f]{6})?"
-"""What a restore may have added to the name of a node."""
+"""What a restore may have added to the name of a node, such as ``-r3fa9c1``."""
 _AUTOSCALED_NAME = re.compile(r"(?P<pool>.+)-[0-9a-f]{10,19}" + _RESTORE_SUFFIX)
 """The pool and a random 63-bit number, such as ``web-5f3a9c1e7b2d4680``."""
 _NUMBERED_NAME = re.compile(r"(?P<stem>.+?)(?:\d+|(?<=-)[a-z]{3})" + _RESTORE_SUFFIX)

@@ -1,4 +1,8 @@
-"""Checks of services that do not speak HTTP, such as mail: connect, and wait for an expected text."""
+"""Checks of services that do not speak HTTP, such as mail: connect, and wait for an expected text.
+
+That text is the *banner*, such as the ``220`` greeting of a mail server. It is set as ``expect`` for each ``tcp://`` or
+``tls://`` health URL in drkit.yaml.
+"""
 
 from __future__ import annotations
 
@@ -58,6 +62,7 @@ def require_banner(check: HealthUrl, address: str, seconds: float) -> None:
 
 
 def _read_until(connection: socket.socket, expected: str, deadline: float) -> None:
+    """Read until the text arrives, or until the monotonic ``deadline``."""
     received = b""
     try:
         while expected.encode() not in received:
@@ -68,7 +73,7 @@ def _read_until(connection: socket.socket, expected: str, deadline: float) -> No
             if not block:
                 raise ConnectionError("the connection ended without a banner")
             received += block
-    except OSError as error:
+    except OSError as error:  # includes a timeout, and the ConnectionError above
         if received:
             raise WrongBanner(f"answers {received[:_SHOWN_BYTES]!r}, expected {expected!r}") from error
         raise

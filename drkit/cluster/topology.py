@@ -69,7 +69,15 @@ class MachineFacts(TypedDict, total=False):
 
 
 class RecordedVolume(TypedDict):
-    """A volume that may outlive the nodes. ``NetworkVolume`` explains the fields."""
+    """A bound PersistentVolume that is not a directory of one node, and so may outlive the nodes.
+
+    Attributes:
+        claim: ``NAMESPACE/NAME``.
+        driver: the CSI driver; empty for a built-in type such as NFS.
+        handle: the volume's id in its storage system.
+        dynamic: a provisioner created it, and can create a replacement.
+        cnpg: its CloudNativePG cluster as ``NAMESPACE/NAME``; empty if it belongs to none.
+    """
 
     name: str
     claim: str
@@ -80,7 +88,7 @@ class RecordedVolume(TypedDict):
 
 
 class RecordedAutoscaler(TypedDict, total=False):
-    """The pools of the cluster autoscaler, and the nodes that a restore needs for their volumes."""
+    """The pools of the cluster autoscaler. A restore leaves their nodes to it, except the ``nodes_with_volumes``."""
 
     pools: list[str]
     nodes_with_volumes: list[str]
@@ -90,6 +98,7 @@ class ClusterTopology(TypedDict, total=False):
     """The complete document. It is empty for a recovery point without a topology."""
 
     format: int
+    """The version of this document's format."""
     nodes: list[RecordedNode]
     """Sorted by name. Empty if the backup had no access to the API server."""
     hosts: dict[str, MachineFacts]

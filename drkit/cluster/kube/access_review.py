@@ -1,4 +1,4 @@
-"""The permissions that drkit needs, and whether its account has them.
+"""The permissions that drkit needs, and whether its account has them, as ``drkit check`` reports.
 
 The required permissions are read from ``drkit/cluster/rbac*.yaml`` and tested with SelfSubjectAccessReviews, which
 every account may create and the API server does not store
@@ -80,7 +80,8 @@ def read_rbac_file(file: str) -> str:
 def role_permissions(documents: Iterable[Mapping[str, Any]]) -> tuple[ApiPermission, ...]:
     """Return the permissions that the Roles and ClusterRoles among ``documents`` grant, sorted and unique.
 
-    The permissions of a Role that names no namespace have none either, like those of a ClusterRole.
+    A Role that is meant for ``kubectl apply -n NAMESPACE`` names no namespace. Its permissions get an empty
+    ``namespace``, like those of a ClusterRole, so the caller has to fill it in.
     """
     permissions: set[ApiPermission] = set()
     for document in documents:

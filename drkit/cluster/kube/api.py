@@ -1,6 +1,6 @@
 """The protocols of the Kubernetes API, and common requests on top of them.
 
-Objects are raw JSON, because typed models drop unknown fields.
+Objects are raw JSON, because typed models drop unknown fields. ``HttpApi`` in client.py is the implementation.
 """
 
 from __future__ import annotations
@@ -114,6 +114,8 @@ class KubeApi(Protocol):
 
     All methods raise ``KubeUnreachable`` if there is no response and ``KubeRefused`` for an error status. Transient
     errors (429, 5xx, a lost connection) are retried a limited number of times first.
+
+    Both errors are subclasses of ``SourceFailed``, and ``KubeExpired`` is a subclass of ``KubeRefused``.
     """
 
     @property

@@ -1,4 +1,10 @@
-"""Classify and describe the errors with which the API server rejects an object."""
+"""Classify and describe the errors with which the API server rejects an object.
+
+A restore uses this to decide whether to try again, to create the object without server-side apply, or to replace it.
+
+The API server records which client, or *field manager*, has set each field. A *conflict* is its refusal to let
+server-side apply change a field of another manager.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,10 @@
 """The Kubernetes API client, which implements the protocols of ``drkit.cluster.kube.api`` over HTTP.
 
-Since Kubernetes 1.26, discovery returns one aggregated document (KEP-3352). Older API servers return a list of groups,
-which must be queried one by one.
+This module builds requests, and turns responses into objects or errors. The transport below it connects, limits the
+rate and retries.
+
+*Discovery* lists the resource types that a cluster serves. Since Kubernetes 1.26, it returns one aggregated document
+(KEP-3352). Older API servers return a list of groups, which must be queried one by one.
 """
 
 from __future__ import annotations
@@ -281,6 +284,15 @@ class HttpApi:
         return self._parse_response(path, response)
 
     def _parse_response(self, path: str, response: KubeResponse, sent: Object | None = None) -> Object:
+        """Return the JSON object in a response.
+
+        Args:
+            sent: the body of a write request, whose private values are hidden in the error's message.
+
+        Raises:
+            KubeRefused: the status is 400 or higher.
+            KubeUnreachable: the response is a redirect, or is not a JSON object.
+        """
         try:
             document: Any = json.loads(response.body, parse_constant=_reject_constant)
         except (ValueError, RecursionError):
@@ -317,6 +329,7 @@ class HttpApi:
         )
 
     def _too_large_error(self, path: str) -> DrkitError:
+        # Status 0 stands for an error that has no HTTP status.
         return KubeRefused(0, f"the API at {self.server} sent an oversized response for {_without_query(path)}")
 
 

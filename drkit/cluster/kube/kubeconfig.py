@@ -60,7 +60,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class ExecPlugin:
-    """A client-go credential plugin."""
+    """A credential plugin: a program that a kubeconfig names, and that prints a token or a client certificate."""
 
     argv: tuple[str, ...]
     api_version: str
@@ -133,6 +133,7 @@ def parse_remote_kubeconfig(path: Path, content: bytes, server: str) -> ApiAcces
 def describe_local_actions(path: Path, content: bytes) -> list[str]:
     """Return a line for each token file that a kubeconfig sends, and the command line of each plugin that it runs.
 
+    This shows the user what a file from an escrow bundle would do on this machine.
     The values of a plugin's variables are left out. The list is empty for a file that is not a kubeconfig.
     """
     try:
@@ -392,9 +393,9 @@ class _CachedCredentials:
     certificate: bytes = b""
     key: bytes = field(default=b"", repr=False)
     expires: datetime | None = None
-    """The expiry that a plugin has reported."""
+    """The expiry that a plugin has reported; None if there is none."""
     refresh_at: float | None = None
-    """When to read the token file again, in monotonic seconds."""
+    """When to read the token file again, in monotonic seconds; None without a token file."""
 
 
 class CredentialProvider:

@@ -1,5 +1,8 @@
 """Compare two sets of Kubernetes objects field by field, showing only public values.
 
+This serves to compare two backups, a backup with a cluster, and an object with its patched version. A value is *public*
+if its field is known to hold no secret, such as an image. Any other value appears as ``<hidden>``.
+
 A field's path, such as ``spec.containers[name=web].image``, is made of these *segments*:
 
 - ``.key`` for a key of a mapping, or ``["example.com/key"]`` if the key has special characters.
@@ -172,7 +175,10 @@ def _have_unique_names(items: Sequence[Any]) -> bool:
 
 
 def _format_value(segments: Sequence[str], value: Any) -> str:
-    """Return the value as shortened JSON, or a placeholder if it is not public."""
+    """Return the value as shortened JSON, or a placeholder if it is not public.
+
+    With ``DRKIT_SHOW_VALUES=1``, a hidden value is also printed to stderr.
+    """
     if value is _ABSENT:
         return ""
 

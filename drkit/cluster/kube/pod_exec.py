@@ -138,8 +138,8 @@ class WebSocketProcess:
         self._output = _MarkerFilter(marker)
         self._stderr: deque[bytes] = deque()
         self._stderr_size = 0
-        self._status = b""
-        self._failure = ""
+        self._status = b""  # the JSON from the status channel; empty until it arrives
+        self._failure = ""  # why receiving has failed; empty if it has not
         self._disconnected = False
 
         self._read_fd, write_fd = os.pipe()
@@ -274,6 +274,7 @@ class _MarkerFilter:
 
     @property
     def complete(self) -> bool:
+        """Whether the output so far ends with the marker. Always true without a marker."""
         return self._tail == self._marker
 
 
@@ -375,7 +376,8 @@ def _handshake(endpoint: ApiEndpoint, path: str) -> tuple[ExitStack, ClientConne
                 proxy=None,
                 open_timeout=_CONNECT_SECONDS,
                 close_timeout=_CLOSE_SECONDS,
-                # A slow reader also blocks pongs, so WebSocketProcess sends its own pings.
+                # The library's pings would time out while a slow reader holds up the pongs.
+                # WebSocketProcess sends its own, and waits for no answer.
                 ping_interval=None,
             )
             websocket = opening.__enter__()

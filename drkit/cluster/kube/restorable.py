@@ -1,7 +1,7 @@
 """Decide which objects, and which of their fields, a restore applies.
 
-An object or a field is left out only if the new cluster creates it again, or if it has no meaning there. The raw part
-of an export still contains everything.
+An object or a field is left out only if the new cluster creates it again, or if it has no meaning there. A backup uses
+the same rules for its readable YAML files. It also stores every object *raw*, exactly as the API server returned it.
 
 - ``skip_reason`` decides about entire objects. After the general rules, it asks the kind's entry in ``_SKIP_RULES``.
 - ``desired_state`` decides about fields. The kind's entry in ``_STRIP_RULES`` rewrites the spec.
@@ -35,6 +35,7 @@ class SkipRule(StrEnum):
     BEING_DELETED = "being-deleted"
     LOST_VOLUME = "lost-volume"
     UNCLAIMED_VOLUME = "unclaimed-volume"
+    """A volume whose claim is left out. That depends on other objects, so ``skip_reason`` never returns it."""
     NAME_CONFLICT = "name-conflict"
 
 
@@ -172,6 +173,7 @@ def skip_reason(obj: Object, kind: Resource) -> str:
 
 
 def _skip_dependent(obj: Object, kind: Resource) -> str:
+    """Return the ``SkipRule`` that follows from the object's controlling owner; empty if none does."""
     for owner in fields.items(obj, "metadata", "ownerReferences"):
         if fields.at(owner, "controller") is not True:
             continue
@@ -198,6 +200,7 @@ def _is_recreated_by_owner(kind: Resource, owner_group: str, owner_kind: str) ->
     if owner_group in _REBUILDING_OPERATORS or (owner_kind, kind.kind) in _GENERATED_DEPENDENTS:
         return True
 
+    # Every owner outside the core API group, such as a StatefulSet or an operator, is assumed to recreate its pods.
     recreates_pods = bool(owner_group) or owner_kind in {"ReplicationController", "ReplicaSet"}
     if kind.kind == "Pod" and recreates_pods:
         return True
@@ -235,7 +238,10 @@ def is_finished_job(obj: Object) -> bool:
 
 
 def is_volume_job(obj: Object) -> bool:
-    """Return whether a Job or a pod only reads or fills a volume for a drkit process, which no restore brings back."""
+    """Return whether drkit has started this Job or pod to read or fill a volume.
+
+    It is useless without the drkit process that started it. Its namespace is drkit's own with ``-volumes`` appended.
+    """
     is_in_volume_namespace = fields.namespace(obj).endswith("-volumes")
     return is_in_volume_namespace and VOLUME_JOB_LABELS.items() <= fields.labels(obj).items()
 
@@ -321,7 +327,7 @@ def _skip_lease(obj: Object, metadata: Mapping[str, Any]) -> str:
     if not fields.text(obj, "spec", "renewTime"):  # no process uses it as a lock
         return ""
 
-    # A chart declares a Lease if its controller is not allowed to create one.
+    # A chart ships a Lease if its controller is not allowed to create one, so such a Lease must be restored.
     if _is_declared(metadata) and metadata.get("namespace") != "kube-node-lease":
         return ""
 
@@ -401,7 +407,7 @@ def _skip_flow_control(_: Object, metadata: Mapping[str, Any]) -> str:
 
 def _skip_volume(obj: Object, _: Mapping[str, Any]) -> str:
     provisioner_name = provisioner(obj)
-    if not provisioner_name:
+    if not provisioner_name:  # created by hand, so nothing would provision a replacement
         return ""
 
     spec = fields.mapping(obj, "spec")

@@ -1,4 +1,9 @@
-"""The ConfigMap in which a rebuilt cluster names its restore."""
+"""The ConfigMap in which a rebuilt cluster names its restore.
+
+A restore writes its id to ``kube-system/drkit-restore``. The new cluster may have the same objects and certificates as
+the old one, so this id tells them apart. For example, drkit's own pods come back in a restored cluster, find an id that
+they do not know, and wait for ``drkit adopt``.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +21,8 @@ def query_restore_id(kube: KubeClient) -> str:
     """Return the id of the restore that built the cluster, or an empty string if none is recorded.
 
     Raises:
-        SourceFailed: the API does not respond, or refuses.
+        KubeUnreachable: the API does not respond.
+        KubeRefused: the API returns an error.
     """
     # The account for backups may list ConfigMaps, but not get one.
     response = kube.get(f"/api/v1/namespaces/kube-system/configmaps?fieldSelector=metadata.name%3D{RESTORE_RECORD}")
@@ -31,7 +37,8 @@ def read_restore_id(kube: KubeClient) -> str:
     """Return the result of ``query_restore_id``, or an empty string if the API refuses.
 
     Raises:
-        SourceFailed: the API does not respond, or its refusal is marked as transient.
+        KubeUnreachable: the API does not respond.
+        KubeRefused: the refusal is marked as transient.
     """
     try:
         return query_restore_id(kube)

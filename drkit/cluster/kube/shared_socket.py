@@ -1,4 +1,7 @@
-"""A socket that one thread may read while others write to it or close it, as the websockets library does."""
+"""A socket that one thread may read while others write to it or close it, as the websockets library does.
+
+pod_exec.py gives it to that library for each program that it runs in a pod.
+"""
 
 from __future__ import annotations
 
@@ -22,8 +25,8 @@ class SharedSocket:
     """A blocking socket, with or without TLS, that is safe to use from several threads. The owner must ``release`` it.
 
     OpenSSL allows one thread at a time in a connection (openssl-threads(7)), and Python does not enforce that. A
-    request that is sent while the reader handles a TLS 1.3 session ticket can get lost. Each call therefore holds a
-    lock and never blocks, and waiting happens outside the lock.
+    request that is sent while the reader handles a TLS 1.3 session ticket can get lost. The wrapped socket is
+    therefore non-blocking. Each read or write holds a lock, and the waiting happens outside the lock.
 
     ``close`` keeps the file descriptor. Otherwise the next opened file would reuse it, and a reader that is still in
     OpenSSL would write a 24-byte alert into that file.

@@ -1,4 +1,10 @@
-"""Reach the API server through an SSH tunnel."""
+"""Reach the API server through an SSH tunnel.
+
+With ``cluster.kubeconfig: ssh``, this machine needs neither a kubeconfig nor access to the API's port.
+
+The tunnel's local port closes with its SSH connection. So after a failed request, a closed port means that the tunnel
+has broken, and an open port means that the problem lies behind it.
+"""
 
 from __future__ import annotations
 
@@ -117,9 +123,9 @@ class SshTransport:
         for node in self._servers:
             try:
                 return self._open_through(node)
-            except ConfigurationError as error:
+            except ConfigurationError as error:  # an invalid or manipulated kubeconfig ends the search
                 raise KubeUnreachable(f"{node.name}: {error.message}", error.hint) from error
-            except (SourceFailed, DeadlineExceeded) as error:
+            except (SourceFailed, DeadlineExceeded) as error:  # includes NodeUnreachable and KubeUnreachable
                 _log.info("skipping k3s server %s: the tunnel to its API failed (%s)", node.name, type(error).__name__)
                 errors.append(str(error))
 

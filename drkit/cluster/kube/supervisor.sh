@@ -31,7 +31,8 @@ identify() {
     echo "$1 $3"
 }
 
-# Succeed if $1 is a running child of $2, which a reused id is not. Set $state and $ignores_term.
+# Succeed if $1 is a running child of $2. Set $state and $ignores_term.
+# Checking the parent rules out an unrelated process that has reused the id.
 is_running() {
     read -r stat <"/proc/$1/stat" || return
     set -- "$2" ${stat##*) }
@@ -41,7 +42,8 @@ is_running() {
     [ "$3" = "$1" ] && [ "$state" != Z ]
 }
 
-# Set $children, youngest first: the end of a pipeline must not mistake interrupted input for complete input.
+# Succeed if $1 has children. Set $children, youngest first, which is the order in which they are stopped.
+# In "a | b", b must stop first. Otherwise it would read EOF, and take its interrupted input for complete.
 has_children() {
     children=
     for file in "/proc/$1/task/"*/children; do
@@ -64,9 +66,10 @@ await() {
     return 1
 }
 
-# Signal the suspended process $1 after its descendants. Fail if it has to reap them first.
+# Stop the descendants of the suspended process $1, a child of $2, and then send it TERM.
+# Without a subreaper, $1 must first reap its children. This then fails, so that stop lets it run and tries again.
 terminate() {
-    # A script ignores TERM while it cleans up.
+    # A script ignores TERM while it cleans up, so leave it and its children alone.
     is_running "$@" && [ "$ignores_term" = 0 ] || return 0
 
     if has_children "$1"; then

@@ -35,7 +35,7 @@ MAX_RETRY_SECONDS: Final = 30.0
 """The longest pause between two attempts, even if ``Retry-After`` asks for more."""
 _FIRST_RETRY_SECONDS: Final = 0.2
 _TRANSIENT_STATUSES: Final = frozenset({429, 502, 503, 504})
-"""Status 500 is retried only for GET, because webhooks also reject writes with it."""
+"""Retried for every method. Any other 5xx is retried only for GET, because webhooks also reject writes with 500."""
 
 MAX_RESPONSE_BYTES: Final = 256 * 1024 * 1024
 _MAX_ERROR_BYTES: Final = 1024 * 1024
@@ -254,6 +254,7 @@ class HttpTransport:
                 raise _TransientResponse(response, retry_after)
             return response
 
+        # This repeats the attempt after a _TransientResponse, and after a KubeUnreachable that is not final.
         backoff = request_backoff(self._limits.attempts if retry else 1)
         try:
             return retries.retry(attempt, retries.if_transient(backoff), pause=self._pause)
@@ -283,7 +284,10 @@ class HttpTransport:
     def _send(
         self, method: str, path: str, headers: Mapping[str, str], body: Object | bytes | None, max_bytes: int
     ) -> _Reply:
-        """Send a request once, and read the complete response."""
+        """Send a request once, and read the complete response.
+
+        A response counts as progress for this thread's watchdog, which cancels work that has stalled.
+        """
         self._rate_limiter.wait()
         watchdog.raise_if_canceled()
         if process.is_stopping():
@@ -300,7 +304,7 @@ class HttpTransport:
         self, client: Any, method: str, path: str, headers: Mapping[str, str], body: Object | bytes | None
     ) -> Iterator[HTTPResponse]:
         """Yield a response whose body is still unread. Afterwards, release its connection and log the request."""
-        # The client would resolve an object named ".." to its namespace.
+        # Escape the dot, or the client would shorten /namespaces/shop/pods/.. to the path of the namespace itself.
         url = self._access.server + _DOT_SEGMENT.sub("/%2E", path)
         timeouts = (self._limits.connect_seconds, self._limits.read_seconds)
 

@@ -164,6 +164,7 @@ class Node(Protocol):
 
     Programs run with low priority. When drkit exits for any reason, they get SIGTERM, and SIGKILL after
     ``GRACE_SECONDS``. All methods raise ``NodeUnreachable`` if the connection, authentication or host key check fails.
+    That error is a subclass of ``SourceFailed``. ``DeadlineExceeded`` is not, and must be caught separately.
     """
 
     @property
@@ -222,7 +223,7 @@ class Node(Protocol):
     def forward(self, host: str, port: int, *, private: bool = False) -> AbstractContextManager[tuple[str, int]]:
         """Open a tunnel through the node to a TCP port, and yield the local address and port.
 
-        A ``private`` tunnel refuses other local users, at the cost of a lookup for each connection.
+        A ``private`` tunnel refuses other users of this machine. That costs a search of /proc for each connection.
         """
         ...
 
@@ -308,7 +309,7 @@ def watcher_command(argv: Sequence[str], *, size: int = 0, deadline: float | Non
     """Wrap a command in the watcher.
 
     Args:
-        size: how many bytes of stdin the program gets.
+        size: how many bytes of stdin the program gets. ``_ALL_INPUT`` forwards everything, without a time limit.
         deadline: the seconds that drkit will wait. The node's own limit is about one second longer, or
             ``MAX_RUN_SECONDS`` without a deadline.
 

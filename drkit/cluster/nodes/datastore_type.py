@@ -1,4 +1,10 @@
-"""Inspection of a k3s server to find out which datastore it uses."""
+"""Inspection of a k3s server to find out which datastore it uses.
+
+The *datastore* holds all Kubernetes objects: etcd, SQLite or PostgreSQL. Each type is backed up in its own way.
+
+k3s also keeps its *bootstrap data* there: the cluster's CAs and keys, encrypted with the cluster's token and stored
+under a hash of that token. A snapshot can be restored only with the matching token, so a backup checks for that key.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +45,7 @@ class K3sServerInspection:
 
 
 def bootstrap_key_for(token: str) -> str:
-    """Return the datastore key of the bootstrap data for a short or secure token; empty for no token.
+    """Return the datastore key of the bootstrap data for a token, bare or ``K10…``; empty for no token.
 
     Source: k3s, ``keyHash`` in pkg/cluster/encrypt.go and ``storageKey`` in pkg/cluster/storage.go.
     """

@@ -1,4 +1,8 @@
-"""The nodes of a cluster: list them, connect to them, and collect the facts that a rebuild needs."""
+"""The nodes of a cluster: list them, connect to them, and collect the facts that a rebuild needs.
+
+A node appears in three forms. A ``NodeView`` describes it, from the API or from drkit.yaml. A ``Node`` runs programs on
+it. A ``RecordedNode`` and its ``MachineFacts`` are what a backup stores about it.
+"""
 
 from __future__ import annotations
 
@@ -180,7 +184,8 @@ class LocalNode(WatchedNode):
     """The node that drkit itself runs on."""
 
     def _start(self, argv: Sequence[str], size: int, deadline: float | None) -> WatchedProcess:
-        # The kernel kills drkit's direct children when drkit dies. Forking lets the watcher survive to clean up.
+        # The watcher is a shell script that terminates the program when drkit dies. The kernel kills drkit's direct
+        # children at that moment, so the watcher is forked off to survive.
         command = ["setsid", "--fork", "--wait", *watcher_command(argv, size=size, deadline=deadline)]
         child = process.spawn(command, env=process.clean_environment(), stdin=subprocess.PIPE)
         return WatchedProcess(child, self.name, argv, self._lost_status_error)

@@ -125,6 +125,7 @@ class _RemoteCommand:
     """A ``WatcherChild`` whose pipes are copied from and to an SSH channel, which has no file descriptor.
 
     The session opens in a thread, so that the caller's deadline also holds if the node has just lost power.
+    The caller uses this object like a ``subprocess.Popen``.
     """
 
     def __init__(self, open_session: Callable[[threading.Event], Channel], command: bytes) -> None:

@@ -72,7 +72,8 @@ class SshConnection:
         timeout: seconds for each stage of a login.
 
     Raises:
-        NodeUnreachable: the connection, the host key check or the login failed.
+        NodeUnreachable: the connection, the host key check or the login failed. The error is ``final``, and so is not
+            retried at once, if the cause is a key, an algorithm or a setting.
     """
 
     def __init__(self, label: str, address: str, ssh: SshConfig, *, timeout: float) -> None:
@@ -89,6 +90,7 @@ class SshConnection:
 
         process.add_stop_handler(self.close)
         try:
+            # Each login goes through the previous value of _transport. Its last value is the node's.
             for hop in hops:
                 self._transport = self._log_in(hop, direct=hop is hops[0])
         except BaseException:
@@ -189,7 +191,7 @@ class SshConnection:
 
         with closing(self):
             while True:
-                self._transport.join(ALIVE_SECONDS)
+                self._transport.join(ALIVE_SECONDS)  # the transport is a thread, which ends with the connection
                 if not self.is_open:
                     return
 
@@ -197,7 +199,7 @@ class SshConnection:
                     _log.info("%s: no response to %d SSH keepalives, disconnecting", self._label, ALIVE_COUNT)
                     return
 
-                packetizer.unanswered += 1
+                packetizer.unanswered += 1  # any packet from the peer resets this
                 # Sending blocks until the reply arrives, so it gets a thread of its own.
                 threading.Thread(target=self._send_keepalive, name="ssh keepalive", daemon=True).start()
 

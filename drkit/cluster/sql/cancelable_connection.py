@@ -11,7 +11,7 @@ from drkit.common import process
 
 
 class CancelableConnection(psycopg.Connection[tuple[Any, ...]]):
-    """Cancels its statement on the PostgreSQL server when drkit shuts down.
+    """Cancels its statement on the PostgreSQL server when drkit shuts down, or gives up on work that has stalled.
 
     The statement could otherwise stay in the queue of a lock, and block other clients.
     """

@@ -8,6 +8,7 @@ The owner of a database is not trusted, but can store settings that apply to drk
 3. It overrides the settings with statements.
 
 A stored setting can end the session before the last step. Then the steps are repeated with start-up options.
+Those are settings such as ``-c statement_timeout=0`` that the client sends with its login, so they apply at once.
 """
 
 from __future__ import annotations
@@ -103,7 +104,7 @@ class Dsn:
     application: str = APPLICATION_NAME
     """The ``application_name`` of drkit's sessions and of the client programs it starts."""
     trust_settings: bool = field(default=False, kw_only=True)
-    """Whether sessions keep the database's settings. Only for scratch servers that drkit has started itself."""
+    """Whether sessions keep the database's settings. Only for temporary PostgreSQL servers that drkit has started."""
     _server: _KnownServer = field(default_factory=_KnownServer, kw_only=True, compare=False)
     """Shared with every ``Dsn`` that is derived from this one, as by ``with_database``."""
 
@@ -157,7 +158,8 @@ class Dsn:
 
         _log.info("connecting to %s again with start-up options: a stored setting may have interfered", self.database)
 
-        # The options depend on the version, which only a successful login reveals.
+        # The options depend on the version, which only a successful login reveals. If the first attempt gets that far
+        # and then fails, ``_prepare`` has recorded the version, and the second attempt has all options.
         attempts = 2 if self._server.major == UNKNOWN_MAJOR else 1
         for _ in range(attempts):
             with suppress(psycopg.Error):
@@ -177,7 +179,10 @@ class Dsn:
         return replace(self, parameters={**self.parameters, "options": options.strip()})
 
     def _prepare(self, connection: psycopg.Connection[tuple[Any, ...]]) -> psycopg.Connection[tuple[Any, ...]]:
-        """Check a new connection and override its settings. Close it if that fails."""
+        """Check a new connection and override its settings. Close it if that fails.
+
+        This records in ``_server`` the version, and whether a pooler is in between.
+        """
         self._server.major = connection.info.server_version // 10000
 
         try:
@@ -269,7 +274,7 @@ def parse_dsn(text: str, setting: str) -> Dsn:
     from psycopg.conninfo import conninfo_to_dict  # noqa: PLC0415 - slow import
 
     try:
-        # libpq would silently truncate the string at a NUL.
+        # libpq would silently truncate the string at a NUL. With this replacement, it parses the rest too.
         text = text.replace("\0", "\N{REPLACEMENT CHARACTER}=")
         parameters = {key: str(value) for key, value in conninfo_to_dict(text).items() if value is not None}
     except psycopg.ProgrammingError:

@@ -65,6 +65,9 @@ class PodClient:
     def connect(self) -> PsqlSession:
         """Open a session with an empty search path and the time zone UTC. The caller must close it.
 
+        The first attempt does not know PostgreSQL's version, so it omits the options that only newer versions accept.
+        If a stored timeout ends that attempt, the version is read, and a second attempt has all options.
+
         Raises:
             SourceFailed: psql cannot be started, or cannot log in.
         """
@@ -78,7 +81,7 @@ class PodClient:
         return self._open_session(self._read_major())
 
     def poll(self, query: str) -> AbstractContextManager[PodProcess]:
-        """Print a query's result once a second, and an empty line whenever it fails.
+        """Start a program in the pod that prints a query's result once a second, or an empty line if the query fails.
 
         Each query has a connection of its own: an open session would delay the PostgreSQL server's smart shutdown.
         """
@@ -129,7 +132,10 @@ class PodClient:
 
     @contextmanager
     def _start_client(self, argv: Sequence[str]) -> Iterator[PodProcess]:
-        """Start a program that reads stdin. A password precedes its input, because arguments are logged."""
+        """Start a program that reads stdin.
+
+        Arguments are logged, so a password is sent as the first line of stdin. A shell moves it to ``PGPASSWORD``.
+        """
         if self.login:
             argv = ["sh", "-c", _READ_PASSWORD_SCRIPT, "login", *argv]
 

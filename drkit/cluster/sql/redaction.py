@@ -7,6 +7,8 @@ A *public* text may go into logs and reports. It keeps the names of objects, and
 
 A message puts both names and values in double quotes. A quotation counts as a name only if it follows a dot, or one of
 the words in ``_KINDS_OF_NAMES``.
+
+With ``DRKIT_SHOW_VALUES=1``, each function also prints the original text to stderr, through ``show_on_request``.
 """
 
 from __future__ import annotations
@@ -48,7 +50,10 @@ _KNOWN_ENDING = re.compile(
 """The ends of messages that are shown even after a hidden value."""
 
 _RAISED_BY_USER = re.compile(r"PL/pgSQL(?!.* inline_code_block ).* (RAISE|ASSERT)|PL/(Python|Perl|Tcl)")
-"""The context of a message that a function has written. Only drkit runs inline code blocks."""
+"""The CONTEXT line of an error that a user's function has raised, such as ``PL/pgSQL function f() line 3 at RAISE``.
+
+A ``DO`` statement appears as ``inline_code_block``. Only drkit runs those, so they are exempt.
+"""
 _RAISED_STATES = ("P0", "38")
 """The classes of SQLSTATE for errors in PL/pgSQL and in external routines."""
 _RAISED = f"a function raised the error {HIDDEN}"

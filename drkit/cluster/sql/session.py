@@ -1,4 +1,8 @@
-"""SQL sessions: the protocols, quoting, and an implementation over psql."""
+"""SQL sessions: the protocols, quoting, and an implementation over psql.
+
+The protocols let the same code query a database over the network with psycopg, or inside its pod with psql.
+``RowTotals`` counts and hashes the rows of a table, so that a restored table can be compared with its backup.
+"""
 
 from __future__ import annotations
 
@@ -78,7 +82,9 @@ _QUERY_KEYWORDS = ("select", "with", "values", "table")
 
 
 class StatementFailed(Exception):
-    """The PostgreSQL server rejected a statement, or the connection was lost. The message keeps no values.
+    """The PostgreSQL server rejected a statement, or the connection was lost. The message hides the user's data.
+
+    This is not a ``DrkitError``, so ``except SourceFailed`` does not catch it.
 
     Args:
         sqlstate: empty if the PostgreSQL server reported no error.
@@ -121,7 +127,10 @@ class RowTotals:
 
     rows: int = 0
     checksum: int | None = None
-    """The sum of the first 64 bits of each row's MD5, because rows have no order. Pass 0, or None to only count."""
+    """The sum of the first 64 bits of each row's MD5, which does not depend on the order of the rows.
+
+    Start it at 0 to compute it. With None, rows are only counted.
+    """
     order: Sequence[int | None] = ()
     """The positions of the columns in the order in which they are hashed. If it is empty, rows are hashed as they are.
 

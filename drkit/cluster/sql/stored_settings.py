@@ -3,6 +3,9 @@
 The owner of a database chooses the settings of every session in it, also of a superuser's. Some of them end a session
 before its first statement. Only start-up options take precedence early enough (PostgreSQL, "Setting Parameters"), but
 poolers refuse such options, and a PostgreSQL server refuses the names that its version does not know.
+
+*Start-up options* are the settings that a client sends with its login. drkit uses ``startup_options`` where it can, and
+runs ``OVERRIDE_STORED_SETTINGS`` after the login for the rest.
 """
 
 from __future__ import annotations

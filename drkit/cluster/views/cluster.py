@@ -1,4 +1,8 @@
-"""The objects of a cluster at one time, and the relations between them."""
+"""The objects of a cluster at one time, and the relations between them.
+
+Audits and drills judge a cluster by these. ``ClusterView().read(api, [NodeView, PodView])`` lists two kinds, and no
+other method sends a request. A relation needs all of its kinds: without ``PodView``, ``pods_of`` finds nothing.
+"""
 
 from __future__ import annotations
 
@@ -72,7 +76,10 @@ class ClusterView:
     upgrade_plans: tuple[UpgradePlanView, ...] = ()
 
     def with_objects(self, objects: Iterable[ObjectView]) -> Self:
-        """Return a new view in which these objects replace those of their kinds."""
+        """Return a new view in which these objects replace those of their kinds.
+
+        A kind without new objects keeps its old ones. Deployments, StatefulSets and DaemonSets count as one kind.
+        """
         by_field: defaultdict[str, list[ObjectView]] = defaultdict(list)
         for view in sorted(objects, key=attrgetter("ref")):
             by_field[_FIELD_BY_VIEW[type(view)]].append(view)

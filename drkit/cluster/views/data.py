@@ -1,4 +1,8 @@
-"""The objects that hold data, configuration or a lock."""
+"""The objects that hold data, configuration or a lock.
+
+Each view reads fields of a Kubernetes object: from the path in ``at``, or else from the key with the field's name in
+camel case. A missing or malformed field has its default. An ``IsSet`` field says only whether there is a value.
+"""
 
 from __future__ import annotations
 

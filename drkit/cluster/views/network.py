@@ -1,4 +1,8 @@
-"""The objects that route requests: Services, their endpoints, Ingresses and NetworkPolicies."""
+"""The objects that route requests: Services, their endpoints, Ingresses and NetworkPolicies.
+
+Each view reads fields of a Kubernetes object: from the path in ``at``, or else from the key with the field's name in
+camel case. A missing or malformed field has its default.
+"""
 
 from __future__ import annotations
 
@@ -143,7 +147,7 @@ class PolicyPeer(View):
 
 
 class PolicyPort(View):
-    """A port by number or name, a range, or all ports of the protocol."""
+    """A port by number or name, or a range. If ``port`` is None, it stands for all ports of the protocol."""
 
     protocol: str = "TCP"
     port: int | str | None = None

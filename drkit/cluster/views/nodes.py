@@ -1,4 +1,8 @@
-"""Nodes, with the roles and arguments that k3s records on them, and the plans that upgrade them."""
+"""Nodes, with the roles and arguments that k3s records on them, and the plans that upgrade them.
+
+Each view reads fields of a Kubernetes object: from the path in ``at``, or else from the key with the field's name in
+camel case. A missing or malformed field has its default.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +62,7 @@ class NodeView(ObjectView):
 
     @property
     def is_etcd_voter(self) -> bool:
-        """True unless k3s reports otherwise (pkg/etcd/etcd.go)."""
+        """Whether an etcd member counts for the quorum. True unless k3s reports otherwise (pkg/etcd/etcd.go)."""
         return self.condition("EtcdIsVoter").status in {"", "True"}
 
     @property
@@ -101,6 +105,7 @@ class NodeView(ObjectView):
 
     def as_server(self, name: str, address: str) -> NodeView:
         """Return the node as ``cluster.servers`` describes it: a k3s server with this name and address for SSH."""
+        # The property ``address`` returns the last external address, so the appended one takes precedence.
         return self.replace(
             name=name,
             labels={**self.labels, CONTROL_PLANE_LABEL: "true"},
@@ -148,6 +153,7 @@ class UpgradePlanView(ObjectView):
     """How many nodes are upgraded at the same time."""
     selector: LabelSelector | None = at("spec.nodeSelector", default=None)
     drain: DrainSettings | None = at("spec.drain", default=None)
+    """None if the plan does not drain nodes."""
 
     @property
     def evicts(self) -> bool:

@@ -1,4 +1,8 @@
-"""Running pods, and the budgets that limit their eviction."""
+"""Running pods, and the budgets that limit their eviction.
+
+Each view reads fields of a Kubernetes object: from the path in ``at``, or else from the key with the field's name in
+camel case. A missing or malformed field has its default. An ``IsSet`` field says only whether there is a value.
+"""
 
 from __future__ import annotations
 

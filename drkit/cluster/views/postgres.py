@@ -1,4 +1,8 @@
-"""The Clusters and Poolers of CloudNativePG (api/v1/cluster_types.go, pooler_types.go)."""
+"""The Clusters and Poolers of CloudNativePG (api/v1/cluster_types.go, pooler_types.go).
+
+Each view reads fields of a Kubernetes object: from the path in ``at``, or else from the key with the field's name in
+camel case. A missing or malformed field has its default. An ``IsSet`` field says only whether there is a value.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,11 @@ class BackupSettings(View):
 
 
 class PostgresView(ObjectView):
-    """A PostgreSQL cluster. Primaries are pod names; ``target_primary`` may also be ``pending``."""
+    """A PostgreSQL cluster, whose pods are its *instances*.
+
+    ``current_primary`` and ``target_primary`` are pod names, and differ during a failover or a switchover. The target
+    is ``pending`` while the operator has not chosen a replica yet.
+    """
 
     resource = api_resource("postgresql.cnpg.io/v1", "clusters", "Cluster")
 
@@ -28,14 +36,17 @@ class PostgresView(ObjectView):
     failover_delay: int = at("spec.failoverDelay", default=0)
     """The seconds for which the primary must be unhealthy before a failover starts."""
     lease_seconds: int = at("spec.primaryLease.leaseDurationSeconds", default=15)
+    """How long the Lease that the primary holds as a lock stays valid without a renewal."""
     anti_affinity: bool = at("spec.affinity.enablePodAntiAffinity", default=True)
     isolation_check: bool = at("spec.probes.liveness.isolationCheck.enabled", default=True)
+    """Whether a primary is stopped when it reaches neither the API server nor the other instances."""
     backup: BackupSettings | None = at("spec.backup", default=None)
     external_clusters: Items[BackupSettings] = at("spec.externalClusters", default=())
 
     synchronous_number: int = at(f"{_SYNCHRONOUS}.number", default=0)
     data_durability: str = at(f"{_SYNCHRONOUS}.dataDurability", default="")
     max_standby_names: int | None = at(f"{_SYNCHRONOUS}.maxStandbyNamesFromCluster", default=None)
+    """How many of the cluster's replicas may be listed as synchronous standbys; None for all."""
     standby_names_pre: Items[str] = at(f"{_SYNCHRONOUS}.standbyNamesPre", default=())
     standby_names_post: Items[str] = at(f"{_SYNCHRONOUS}.standbyNamesPost", default=())
 

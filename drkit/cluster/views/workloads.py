@@ -1,4 +1,8 @@
-"""Deployments, StatefulSets and DaemonSets, with the templates of their pods."""
+"""Deployments, StatefulSets and DaemonSets, with the templates of their pods.
+
+Each view reads fields of a Kubernetes object: from the path in ``at``, or else from the key with the field's name in
+camel case. A missing or malformed field has its default. An ``IsSet`` field says only whether there is a value.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +60,7 @@ class EnvSource(View):
 
 
 class PodVolume(View):
-    """A volume and the name of the object behind it. A container's mount has only the volume's name."""
+    """A volume and the name of the object behind it. As an entry of ``volume_mounts``, it has only a ``name``."""
 
     name: str = ""
     claim: str = at("persistentVolumeClaim.claimName", default="")
@@ -170,7 +174,10 @@ class WorkloadView(ObjectView):
 
     @property
     def claims(self) -> dict[str, str]:
-        """The names of the claims of the workload's first pod, by volume name."""
+        """The names of the PersistentVolumeClaims by volume name, such as ``{"data": "data-web-0"}``.
+
+        A StatefulSet creates claims for each of its pods. Only those of the pod with the ordinal 0 are included.
+        """
         declared = {volume.name: volume.claim for volume in self.volumes if volume.claim}
 
         # A StatefulSet names the claims that it creates TEMPLATE-NAME-ORDINAL.
