@@ -1,6 +1,14 @@
 """The registry of the kinds of source, and the questions that the engines ask about them.
 
-The engines reach a kind only through this module and ``selectors.py``, so their promises hold for every kind.
+A *source* is one thing that is backed up, such as ``database/shop``. Its *kind*, here ``database``, knows how to find,
+verify and restore it. The *engines* are the packages backup, verify, prune, copy, accept and restore. They reach a kind
+only through this module and ``selectors.py``, so their promises hold for every kind.
+
+Some kinds can do more:
+
+- A *linked* kind stores its data in a Borg repository of its own beside the vault, as volumes do.
+- A *browsable* kind can list the items in a backup, such as tables or files.
+- A *continuous* kind also archives changes between backups, as PostgreSQL does with its write-ahead log.
 """
 
 from __future__ import annotations
@@ -93,9 +101,9 @@ def _discover(kind: SourceKind[Any], call: DiscoveryCall) -> Sequence[Source]:
     """Ask one kind. If it fails or hangs, return a source that reports the error, so that the other kinds go on."""
     try:
         return run_isolated(Watchdog(call.config.stall_timeout), partial(kind.discover, call))
-    except SourceFailed as error:
+    except SourceFailed as error:  # includes Stalled, for a kind that hangs
         vaults = call.config.vaults_for_group(kind.traits.group) or tuple(call.config.vaults)
-        return [UnavailableSource(kind.name, error, vaults[:1])]
+        return [UnavailableSource(kind.name, error, vaults[:1])]  # one vault is enough to record the failure
 
 
 def _with_valid_name(source: Source) -> Source:
@@ -225,7 +233,10 @@ def saved_images(entries: Iterable[SourceEntry]) -> frozenset[str]:
 
 
 def has_no_databases(config: Config, point: Descriptor) -> bool:
-    """Return whether no database is configured, and the point's complete export of objects shows none to discover."""
+    """Return whether it is certain that there is no database to back up, so that their vault may be empty.
+
+    That is so if none is configured, and the point's complete export of objects has no CloudNativePG cluster.
+    """
     if config.databases:
         return False
 

@@ -25,17 +25,17 @@ from drkit.sources.objects.kind import Manifests
 from drkit.vault.points.model import Point
 
 _NAMESPACE_PREFIX = "namespace/"
-"""For a namespace that has the name of a kind."""
+"""For a namespace that has the name of a kind: ``images`` is the kind, and ``namespace/images`` is the namespace."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class ResolvedSelector:
-    """What a selector means. The names have the forms of ``selection.matches_selector``, or name objects."""
+    """What a selector means, with every short form written out."""
 
     name: str
-    """A source, an object, or a prefix of sources."""
+    """A kind, a source, a prefix of sources with a slash at its end, or Kubernetes objects (``manifests/wiki``)."""
     item: str = ""
-    """The file or table after the colon."""
+    """The file or table after the colon. Empty for the entire source."""
     implied: tuple[str, ...] = ()
     """What a namespace selects besides ``name``: the prefixes of its data, such as ``volumes/wiki/``."""
 
@@ -47,6 +47,9 @@ def known_sources(points: Iterable[Point]) -> set[str]:
 
 def resolve_selector(text: str, sources: Collection[str]) -> ResolvedSelector:
     """Return the meaning of a selector. One that matches nothing stays as it is, for the caller to report.
+
+    Args:
+        sources: the full names of the sources to choose from, usually those of ``known_sources``.
 
     Raises:
         UsageError: the selector is ambiguous.
@@ -92,6 +95,7 @@ def expand_selector(text: str, sources: Collection[str]) -> list[str]:
         return [text]
 
     expanded = []
+    # For a namespace, prefer the sources of its data: its objects are only a part of the source "manifests".
     for name in resolved.implied or (resolved.name,):
         matches = _below(name, sources) if name.endswith("/") else []
         expanded += matches or [name]
@@ -179,6 +183,8 @@ def _meanings(kind: str, path: str, sources: Collection[str], *, allow_short_nam
 
     prefix = f"{name.removesuffix('/')}/"
     matches_by_prefix = _below(prefix, sources)
+
+    # "database/shop" is both the start and the end of "database/shop/pg/shop". That counts as one meaning.
     if matches_by_prefix and matches_by_prefix != matches_by_end:
         return [prefix, *matches_by_end]
     return matches_by_end

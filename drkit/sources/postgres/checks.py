@@ -1,4 +1,10 @@
-"""What ``drkit check`` tests for PostgreSQL: logins, programs, replication and the scratch server."""
+"""What ``drkit check`` tests for PostgreSQL: logins, programs, replication and the scratch server.
+
+The *scratch server* is the disposable PostgreSQL server into which ``drkit verify --deep`` restores a dump.
+
+Each ``*_checks`` function only lists checks, which the caller runs later. A check fails by raising an error. Otherwise
+it returns a ``Finding``, or a plain text, which means that it has passed.
+"""
 
 from __future__ import annotations
 

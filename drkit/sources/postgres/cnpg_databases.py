@@ -3,6 +3,9 @@
 An *instance* is one PostgreSQL server of such a cluster: the primary or a replica. The operator can restart or replace
 it at any time. A dump therefore counts only if its instance still runs when the dump ends. A failure that the loss of
 the instance explains is raised as ``SourceInterrupted``, so that the backup tries again.
+
+``SourceInterrupted`` and the errors of the Kubernetes API, such as ``KubeRefused``, are subclasses of ``SourceFailed``.
+``StatementFailed`` is not.
 """
 
 from __future__ import annotations
@@ -198,6 +201,7 @@ class CnpgDatabaseSource:
 
     @contextmanager
     def open(self) -> Iterator[SourceStream]:
+        """Start the dump, and a thread that aborts it if its instance is replaced. Each retry calls this again."""
         role: Role = "primary" if self.cancelled.is_set() else self.read_from
         preferred = cnpg.wait_for_instance(self.kube, self.cluster, role)
         with _classify_errors(self.kube, preferred):
@@ -294,6 +298,7 @@ class _InstanceStream:
 
     def details(self) -> dict[str, Any]:
         instance = DumpedInstance(pod=self.instance.pod, role=self.instance.role)
+        # document() has only the fields that were passed, so the dump's other details stay.
         return self.dump.details() | DumpDetails(instance=instance, continuous=self.continuous).document()
 
 
@@ -322,7 +327,7 @@ def _classify_errors(kube: KubeClient, instance: PostgresInstance) -> Iterator[N
     """
     try:
         yield
-    except SourceInterrupted:
+    except SourceInterrupted:  # retryable already
         raise
     except SourceFailed as error:
         if instance.role == "replica" and _RECOVERY_CONFLICT in error.message:

@@ -16,7 +16,7 @@ _MAX_TOTAL_BYTES = 4 * MAX_SETTING_BYTES
 
 # Each NAME=VALUE comes as hex digits, or as null if it exceeds a limit. Short settings count toward the total first,
 # so that long ones cannot displace them. The cast to bytea does not check the encoding, but needs each backslash
-# (character 92) doubled.
+# (character 92) doubled. In pg_db_role_setting, the OID 0 stands for all databases or all roles.
 _SETTINGS = f"""
 select rolname, setdatabase <> 0, split_part(setting, '=', 1),
        case when octet_length(setting) <= {MAX_SETTING_BYTES}
@@ -42,7 +42,10 @@ class StoredSetting:
 
 
 def read_stored_settings(session: SqlSession) -> list[StoredSetting]:
-    """Return the server-wide settings of the roles that own relations, and then all settings of this database."""
+    """Return the server-wide settings, and then those of the session's database, which override them.
+
+    A server-wide setting is included only if it is for all roles, or for a role that owns a relation in this database.
+    """
     settings = []
     for role, is_for_database, name, hex_digits in session.execute(_SETTINGS).fetchall():
         value = _decode_value(session, hex_digits) if hex_digits else None

@@ -1,4 +1,9 @@
-"""What a recovery point records about a database, and about the roles of its server."""
+"""What a recovery point records about a database, and about the roles of its server.
+
+A backup stores ``DumpDetails`` and ``GlobalsDetails`` as JSON in the point's descriptor, so the field names are a
+stored format. Verification and restore read them. The entry of a failed source has no details, and gives the defaults.
+``shown`` lists the fields that may be shown outside the encrypted vault.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +14,8 @@ from drkit.config.sections import DATABASES
 from drkit.interfaces.source import Details
 from drkit.vault.points.descriptor import SourceTraits
 
+# A database that a recovery point does not have counts as dropped (``removable``), unless a kind in ``listed_through``
+# has failed in that point: then the backup could not look for it.
 DATABASE_TRAITS = SourceTraits(group=DATABASES, snapshot_at_start=True, removable=True, listed_through=("manifests",))
 # An unreachable server is recorded as one failed database, which also stands for its roles.
 GLOBALS_TRAITS = SourceTraits(group=DATABASES, removable=True, listed_through=("manifests", "database"))
@@ -176,6 +183,7 @@ class DumpedInstance(Value):
 
     pod: str = ""
     role: str = ""
+    """``primary`` or ``replica``."""
 
 
 class ServerFiles(Value):

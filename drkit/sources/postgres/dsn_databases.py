@@ -1,4 +1,9 @@
-"""Sources for PostgreSQL servers that are reached by a connection string: ``database`` and ``globals``."""
+"""Sources for PostgreSQL servers that are reached by a connection string: ``database`` and ``globals``.
+
+Each entry with a ``dsn`` under ``databases`` in ``drkit.yaml`` gives a ``database`` source. Each distinct server among
+them gives a ``globals`` source, with its roles. Nothing connects until the backup opens a source. It then reads the
+stream to its end, and calls ``finish`` to learn whether the data is complete.
+"""
 
 from __future__ import annotations
 
@@ -213,6 +218,7 @@ class _NetworkStream:
             self.stream.finish()
 
     def details(self) -> dict[str, Any]:
+        # document() has only the fields that were passed, so the dump's other details stay.
         return self.stream.details() | DumpDetails(continuous=self.continuous).document()
 
 
@@ -220,7 +226,10 @@ class _NetworkStream:
 def _classify_errors(server_reached: Event) -> Iterator[None]:
     """Raise ``SourceInterrupted`` for a failure that a restart or failover of the server causes.
 
-    A refused connection counts only if the server was reached before, because the address may be wrong.
+    A refused connection counts only if the server was reached before, because the address may be wrong. Otherwise it
+    stays a ``SourceFailed`` that is marked as transient, which the backup retries as an outage.
+
+    ``server_reached`` is set here: when the block succeeds, or when the error shows that the server has answered.
     """
     try:
         yield

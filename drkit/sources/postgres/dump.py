@@ -1,5 +1,6 @@
 """Stream a database with pg_dump, and take its fingerprint from that stream.
 
+The *fingerprint* has the row counts, checksums and sequence positions with which a restored database is compared.
 The dump and its fingerprint must describe the same moment, so both use one snapshot:
 
 1. drkit's own session starts a transaction, exports its snapshot, and locks the relations (see ``dump_locks``).
@@ -8,6 +9,9 @@ The dump and its fingerprint must describe the same moment, so both use one snap
 3. pg_dump starts in the same snapshot. A thread forwards its output, and counts the rows as they pass.
 4. After pg_dump has ended, the session adds large objects, materialized views and generated columns to the
    fingerprint, and ends its transaction.
+
+The backup calls ``start_dump`` for steps 1 to 3, and reads from ``fileno`` until EOF. It then calls ``finish`` for
+step 4, ``details``, and ``close``.
 """
 
 from __future__ import annotations
@@ -135,7 +139,7 @@ class DatabaseDump:
 
         self.server = system_catalog.read_server_facts(session, time.time())
         self._client_version = self.server.version  # until the dump's header names pg_dump's version
-        self._is_privileged = can_lock_schemas(session)
+        self._is_privileged = can_lock_schemas(session)  # a superuser on a primary
         self._locks_everything = has_room_for_locks(session)
         if not self._locks_everything:
             _log.info("dumping %s with fewer locks and one job: the server's lock table is too small", access.database)
@@ -275,7 +279,11 @@ class DatabaseDump:
             raise self._classify_error(error) from None
 
     def _inspect(self, incoming: int, write: Callable[[bytes], None]) -> dict[str, Any]:
-        """Forward the dump, and return the fields of its ``Fingerprint`` that it shows: none in an unknown format."""
+        """Forward the dump to ``write``, and return the ``tables`` and ``sequences`` for its ``Fingerprint``.
+
+        A dump that drkit cannot parse, as from a newer pg_dump, is forwarded all the same, and the result is empty.
+        This runs in a thread. ``self._stream`` raises its errors in ``finish``, and returns its result as ``details``.
+        """
         blocks = _forward_blocks(incoming, write)
         directory = self._producer.directory if isinstance(self._producer, LocalDumpProcess) else None
 
@@ -289,7 +297,7 @@ class DatabaseDump:
                 self._require_unchanged(list_replaced_names(self._session))
 
             return {"tables": self._count_rows(toc, reader, directory), "sequences": self._read_sequences(toc)}
-        except UnsupportedDump as error:
+        except UnsupportedDump as error:  # the only InvalidDump that does not fail the backup
             self._warnings.append(
                 f"{error}: this version of drkit can only extract the dump (--output), for pg_restore"
             )

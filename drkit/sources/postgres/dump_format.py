@@ -1,5 +1,9 @@
 """pg_dump's archive format: read and write the table of contents (TOC), and count the rows that follow it.
 
+A backup reads pg_dump's output with ``DumpReader`` to count its rows. A restore controls what pg_restore runs by giving
+it a changed TOC, followed by the original data. The functions at the end of this file rewrite the SQL of entries that
+the target's PostgreSQL server would refuse. "Archive" is pg_dump's word for a dump here, not a Borg archive.
+
 A dump in the custom format has three parts. In a directory dump, ``toc.dat`` has the first two, and each table's data
 is a file of its own.
 
@@ -123,6 +127,7 @@ class TocEntry:
 
     id: int
     has_data: int
+    """1 if the entry has a data block or file, otherwise 0."""
     catalog: bytes
     """The OID of the system catalog that lists the object, in decimal digits."""
     oid: bytes
@@ -524,7 +529,11 @@ def statement_entry(toc: Toc, number: int, statement: str) -> TocEntry:
 
 
 def barrier_entry(toc: Toc, number: int) -> tuple[TocEntry, bytes]:
-    """Return a new entry and its empty data block. pg_restore waits at the entry until it has read that block."""
+    """Return a new entry and its empty data block. pg_restore waits at the entry until it has read that block.
+
+    The caller puts the entry before its COMMIT, and sends the block after the rest of the dump. So pg_restore cannot
+    commit before the entire dump has been read and has matched its checksum.
+    """
     entry = statement_entry(toc, number, "")
     location = _OFFSET_UNKNOWN + entry.location[1:]
     barrier = replace(entry, kind=TABLE_DATA, section=DATA, has_data=1, copy=b"select;", location=location)
@@ -533,7 +542,10 @@ def barrier_entry(toc: Toc, number: int) -> tuple[TocEntry, bytes]:
 
 
 def copy_archive(toc: Toc, entry: TocEntry, copies: Sequence[bytes]) -> bytes:
-    """Return a custom-format archive that runs the COPY of a table once for each piece of data."""
+    """Return a custom-format archive that runs the COPY of a table once for each piece of data.
+
+    Each COPY fails on its own, which lets a restore find the rows that PostgreSQL refuses.
+    """
     # The TOC may be that of a directory dump, so the format and all locations are replaced.
     header = toc.header[:_FORMAT_AT] + bytes([_CUSTOM_FORMAT]) + toc.header[_FORMAT_AT + 1 :]
     location = _OFFSET_UNKNOWN + bytes(toc.header[_OFFSET_SIZE_AT])
@@ -647,6 +659,8 @@ def split_expressions(definition: str, *, generated: bool) -> tuple[str, list[De
 
     For example, ``CREATE TABLE t (n integer DEFAULT 0);`` gives ``CREATE TABLE t (n integer);`` and
     a part with ``ALTER TABLE t ALTER n SET DEFAULT 0;``. Other kinds of objects are returned unchanged.
+
+    A restore retries a refused table in this form, so that a broken default or check does not cost the table's rows.
 
     Args:
         generated: also turn generated columns into ordinary ones.

@@ -5,7 +5,8 @@ attack, because pg_dump reads sequences with a query. An owner can put an indexe
 renaming the sequence or its schema. The index's expressions would then be evaluated with the privileges of the backup.
 
 So each name must refer to the snapshot's object until the dump ends. drkit first takes the locks that block a rename,
-and then checks that no name was replaced before that.
+and then checks that no name was replaced before that. Every backup of a database does this after it has exported its
+snapshot, and before it starts pg_dump. If a name was replaced, the backup starts again with a new snapshot.
 """
 
 from __future__ import annotations
@@ -23,7 +24,10 @@ _RELATIONS = """
    and (c.relpersistence = 'p' or c.relpersistence = 'u' and not pg_is_in_recovery())
    and (c.oid in (select unnest(extconfig) from pg_extension) or not exists (
            select from pg_depend where classid = 'pg_class'::regclass and objid = c.oid and deptype = 'e'))"""
-"""The FROM and WHERE clauses for the tables and sequences whose data a dump contains."""
+"""The FROM and WHERE clauses for the tables and sequences whose data a dump contains.
+
+Of an extension's own relations (``deptype`` ``e``), these are only the ones that it has registered in ``extconfig``.
+"""
 
 _READ_BY_QUERY = """
    and (c.relkind = 'S' or c.oid in (select unnest(extconfig) from pg_extension))
@@ -48,7 +52,10 @@ def can_lock_schemas(session: SqlSession) -> bool:
 
 
 def has_room_for_locks(session: SqlSession) -> bool:
-    """Return whether drkit can lock every relation beside pg_dump (PostgreSQL, "Lock Management")."""
+    """Return whether the lock table can hold two locks on every relation: drkit's and pg_dump's.
+
+    For the size of that table, see PostgreSQL, "Lock Management".
+    """
     capacity = "current_setting('max_locks_per_transaction')::int8 * current_setting('max_connections')::int8"
     ((has_room,),) = session.execute(f"select 2 * count(*) < {capacity} {_RELATIONS}")
     return bool(has_room)

@@ -1,4 +1,9 @@
-"""What a dump does not say about extensions: their versions, their own tables, and the rows that need them."""
+"""What a dump does not say about extensions: their versions, their own tables, and the rows that need them.
+
+For an extension, a dump has only CREATE EXTENSION without a version, and the rows of the *configuration tables* that
+the extension has registered for dumps. A backup records the rest in the ``DumpDetails``. Restore and verification
+compare these details with their own PostgreSQL server, to which ``session`` then belongs.
+"""
 
 from __future__ import annotations
 
@@ -98,8 +103,9 @@ def move_statement(session: SqlSession, name: str, definition: str) -> str:
 
 
 def list_lost_tables(session: SqlSession, details: DumpDetails) -> list[MemberTable]:
-    """Return the tables that were added to an extension by hand. Neither the dump nor CREATE EXTENSION has them.
+    """Return the tables that belonged to an extension at the backup, and are missing after CREATE EXTENSION.
 
+    A user has added them with ``ALTER EXTENSION … ADD TABLE``, so the dump does not create them either.
     Only extensions in their original version count, because another version may have other tables.
     """
     if not details.extensions.tables:
@@ -124,6 +130,8 @@ def require_tables_statement(details: DumpDetails) -> str:
 
 def delete_initial_rows_statement(table: Sequence[str], *, keep: Iterable[str]) -> str:
     """Return a statement that deletes the rows which CREATE EXTENSION has inserted and which the dump has too.
+
+    The statement does nothing if the table is no configuration table, or if privileges or a foreign key forbid it.
 
     Args:
         table: the schema and name of an extension's configuration table.

@@ -1,10 +1,14 @@
 """The read-only switch of ``drkit backup --final``.
 
+A final backup is the last one before the databases move elsewhere, so a write after its start would be lost. The
+databases therefore stay read-only after it, until the user runs ``drkit backup --reopen``.
+
 The switch is the setting ``default_transaction_read_only``. It is stored for each database, and for each role whose own
 setting would override that. It survives a restart and a failover. Restores leave it out.
 
 PostgreSQL stores a value as it was spelled. drkit uses two unusual spellings of "true", by which it later recognizes
-its own settings: one where it has added the setting, and one where it has replaced the user's "off".
+its own settings: ``READ_ONLY_ADDED`` ("tRUe") where it has added the setting, and ``READ_ONLY_REPLACED`` ("TRuE")
+where it has replaced the user's "off".
 
 The setting is only a default, which a client can override. So drkit also compares the database's write counters before
 and after the backup.
@@ -82,7 +86,7 @@ def read_only(sources: Sequence[Source]) -> Iterator[None]:
         for source in databases:
             with _session(source) as session:
                 if statements := _switch_statements(session):
-                    switched.append(source)
+                    switched.append(source)  # first, so that an interrupted switch is reverted too
                     session.execute("; ".join(statements))
                 else:
                     _log.info("not switching %s: it is read-only already", source.name)
@@ -122,7 +126,7 @@ def reopen_all(session: SqlSession, condition: str = "") -> bool:
     """Remove the switch from the databases of a PostgreSQL server, and return whether any had it.
 
     Args:
-        condition: a WHERE clause on ``datname`` that selects the databases.
+        condition: a WHERE clause on ``datname`` that selects the databases. Empty for all of them.
     """
     reverts = {READ_ONLY_ADDED: f"reset {READ_ONLY}", READ_ONLY_REPLACED: f"set {READ_ONLY} = off"}
 
@@ -142,12 +146,13 @@ def _reopened_on_failure() -> Iterator[list[_Database]]:
     """Yield a list for the databases that the block switches, and reopen them if the block fails."""
     switched: list[_Database] = []
 
-    # The entire block counts as a revert, so that a slow cleanup of the backup cannot leave databases read-only.
+    # After a signal, drkit has a deadline to exit, which reverting() postpones. It covers the entire block, so that a
+    # slow cleanup of the backup cannot use up the time for reopening the databases.
     with shutdown.reverting():
         try:
             yield switched
         except BaseException:
-            process.allow_spawning()
+            process.allow_spawning()  # a signal forbids new child processes
             reopen(switched)
             raise
 

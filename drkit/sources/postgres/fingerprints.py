@@ -3,11 +3,15 @@
 A query on another role's table is not safe, not even ``select count(*)``: the planner evaluates the constant parts of
 index expressions, predicates and statistics, and calls the owner's functions with the session's privileges. Checking
 for such objects first does not help, since the owner can add an index at any moment. ``COPY table TO`` is not planned,
-applies no casts and refuses views. A backup counts the rows in pg_dump's output, and reads no table itself.
+applies no casts and refuses views. A backup counts the rows in pg_dump's output, and reads the tables itself only if it
+cannot parse that output. ``has_planned_code`` marks the relations that have such indexes or statistics at the moment.
 
 Materialized views and generated columns are not in a dump, and only a query can read them. A backup therefore skips
 those in relations that have such code. Since the owner can add it at any moment, a superuser runs the query in a
 temporary SECURITY DEFINER function of that owner, in which PostgreSQL forbids changing the role, and rolls back.
+
+After a restore, ``compare_restored`` finds lost or changed data. ``compare_computed`` gives only warnings, because a
+correct restore may compute other values, as for a materialized view that was stale.
 """
 
 from __future__ import annotations
@@ -131,7 +135,9 @@ def prepare_session(session: SqlSession) -> None:
 
 
 def take_fingerprint(session: ManagedSession, *, checksums: bool, original: DumpDetails | None = None) -> Fingerprint:
-    """Count the rows and large objects of a restored database. Call ``prepare_session`` first.
+    """Count the rows and large objects by reading the database. Call ``prepare_session`` first.
+
+    The result has no sequences, materialized views or generated columns.
 
     Args:
         checksums: also compute a checksum of each table.
@@ -184,7 +190,7 @@ def _table_scan(table: CatalogTable, totals: RowTotals, encoding: str) -> TableS
 
 def new_totals(table: CatalogTable, *, checksums: bool) -> RowTotals:
     """Return empty totals for a table, whose checksum does not depend on what a correct restore may change."""
-    checksum = 0 if checksums else None
+    checksum = 0 if checksums else None  # 0 starts a sum, and None only counts the rows
 
     # A restore may change the order of inherited columns, and the text of unchecked ones.
     if table.inherits or table.unchecked:
@@ -227,7 +233,7 @@ def batches(names: Sequence[str]) -> Iterator[Sequence[str]]:
 def compare_restored(
     session: ManagedSession, details: DumpDetails, missing: Mapping[str, int] | None = None
 ) -> list[str]:
-    """Describe how a restored database differs from the fingerprint in a dump's details.
+    """Describe how a restored database differs from the fingerprint in a dump's details. An empty list means a match.
 
     Call it outside a transaction. The session keeps the settings of ``prepare_session`` and of the dump afterwards.
 

@@ -1,4 +1,11 @@
-"""The kinds ``database`` and ``globals``: PostgreSQL's databases, and the roles of their servers."""
+"""The kinds ``database`` and ``globals``: PostgreSQL's databases, and the roles of their servers.
+
+Backup, verification and restore reach PostgreSQL through these two classes, whose base classes document the methods.
+Every command imports this module, so the working code is imported inside the methods.
+
+A database with a connection string is the source ``database/NAME``. One that CloudNativePG runs is
+``database/NAMESPACE/CLUSTER/NAME``.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +49,7 @@ class Databases(SourceKind[DumpDetails], ContinuousKind, BrowsableKind):
     reads_to_list = False
 
     def discover(self, call: DiscoveryCall) -> Sequence[Source]:
-        """Return the databases, each server's followed by its roles."""
+        """Return the databases, and also the ``globals`` source of each PostgreSQL server, after its databases."""
         from drkit.sources.postgres.dsn_databases import dsn_sources
 
         external = dsn_sources(call.config)
@@ -76,6 +83,7 @@ class Databases(SourceKind[DumpDetails], ContinuousKind, BrowsableKind):
         return ContinuousWal(WalArchive(site.config, site.vaults, reporter))
 
     def release(self, config: Config, reporter: Reporter, *, everything: bool) -> None:
+        """Drop drkit's replication slots: all of them, or those on servers whose WAL is no longer archived."""
         from drkit.sources.postgres.wal.drop_slots import drop_slots
 
         drop_slots(config, reporter, everything=everything)
@@ -94,6 +102,7 @@ class Databases(SourceKind[DumpDetails], ContinuousKind, BrowsableKind):
 
     def measure(self, entry: SourceEntry) -> Counts:
         dump = self.details.of(entry)
+        # The item "" stands for the source as a whole.
         return {"rows": dump.row_counts, "large objects": {"": dump.large_objects}, "bytes": {"": entry.size}}
 
     def list_items(self, entry: SourceEntry, vault: Vault) -> Mapping[str, ItemState]:  # noqa: ARG002 - the details have them
@@ -165,6 +174,7 @@ class Databases(SourceKind[DumpDetails], ContinuousKind, BrowsableKind):
         return source.count("/") > 2  # noqa: PLR2004 - database/NAMESPACE/CLUSTER/NAME
 
     def recovery_steps(self, config: Config, request: RestoreRequest) -> Sequence[RecoveryStep]:
+        """Return the step that replays the archived WAL, unless the user names a point or selects no database."""
         from drkit.steps.request import LATEST
 
         is_selected = not request.only or any(selector.startswith(self.name) for selector in request.only)
@@ -178,7 +188,8 @@ class Databases(SourceKind[DumpDetails], ContinuousKind, BrowsableKind):
             target is not None and request.policies.succeeds_old_cluster and not (target.databases_only or request.only)
         )
 
-        # A rebuild clones the recovered files. That is no option if a database is to come from another time.
+        # A rebuild of the entire cluster can clone the recovered data directory instead of loading dumps. But a clone
+        # has all databases from one time, so it is no option if --take names another recovery point for one of them.
         mixes_times = any(source.startswith(self.name) for source, _ in request.take)
         return [RecoverFromWal(keep_files=rebuilds and not mixes_times)]
 

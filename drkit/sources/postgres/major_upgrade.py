@@ -1,5 +1,8 @@
 """What a dump would lose in another major version of PostgreSQL.
 
+``drkit verify --deep --postgres N`` runs these checks. Each loads a backup into a disposable PostgreSQL server of
+version N. If that shows problems, it loads the backup into the dump's own version too, and reports only the new ones.
+
 A load alone does not show all of it: pg_restore neither checks the bodies of functions nor sets a database's settings.
 """
 
@@ -66,6 +69,7 @@ def _new_problems(find_problems: Callable[[int], list[str]], *, current: int, up
     try:
         problems = find_problems(upgraded)
     except VerificationFailed as error:
+        # An archive that cannot be read says nothing about the upgrade. A dump that cannot be loaded does.
         if error.unreadable:
             raise
         return [Finding(message=error.message)]

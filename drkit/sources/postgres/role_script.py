@@ -1,7 +1,8 @@
 """Read pg_dumpall's script of roles within a fixed amount of memory.
 
-Every database of a server needs this script, and every role can add a setting of up to 1 GB to it. So a statement
-that is too long is left out with a warning, and the rest is kept.
+A backup stores this script as the ``globals`` source, which the restore of each database on that PostgreSQL server
+needs. Any role can add up to 1 GB to it with ``ALTER ROLE … SET``, and that must not fail the backup of all roles. So a
+statement that is too long is left out with a warning, and the rest is kept.
 """
 
 from __future__ import annotations
@@ -63,6 +64,9 @@ class RoleDump:
 def read_role_script(fd: int, *, passwords: bool) -> RoleDump:
     """Read the output of ``pg_dumpall --globals-only`` to its end.
 
+    Args:
+        passwords: whether pg_dumpall prints password hashes. It is only recorded in the result.
+
     Raises:
         SourceFailed: the script exceeds ``MAX_SCRIPT_BYTES`` even without its long statements, or has not ended
             after ``MAX_SECONDS``.
@@ -115,7 +119,7 @@ def _read_blocks(fd: int) -> Iterator[bytes]:
 def _statements(blocks: Iterable[bytes]) -> Iterator[bytes]:
     """Yield each statement or comment with its line break. One above ``MAX_SETTING_BYTES`` may be truncated."""
     statement = bytearray()
-    open_quote = b""
+    open_quote = b""  # ' or " inside quotes, and empty outside
 
     for block in blocks:
         # No statement can end in a block that lies entirely inside quotes, so its lines do not matter.

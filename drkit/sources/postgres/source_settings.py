@@ -24,7 +24,11 @@ PARSER_SETTINGS = {
     "quote_all_identifiers": "off",
     "xmloption": "content",
 }
-"""The values that a dump's statements and rows need. Only the refresh of a view can have those of the source."""
+"""Settings that change how SQL and rows are parsed or quoted, with the values under which a dump must be loaded.
+
+With ``array_nulls = off``, for example, the NULL in ``{1,NULL}`` would be read as text. The source's own values apply
+only while a materialized view is refreshed.
+"""
 
 _RECORDED_SETTINGS = (
     *PARSER_SETTINGS,

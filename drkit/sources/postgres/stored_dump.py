@@ -1,4 +1,8 @@
-"""Read dumps and role scripts from a vault."""
+"""Read dumps and role scripts from a vault, for a restore or a deep verification.
+
+A dump in pg_dump's custom format is streamed from the vault each time that it is read. A dump in the directory format
+is stored as a tar file, and has to be unpacked first. ``task``, if given, shows the progress of the reading.
+"""
 
 from __future__ import annotations
 

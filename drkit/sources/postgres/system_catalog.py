@@ -1,5 +1,9 @@
 """Read a database's system catalog, and restore the database-level properties that pg_dump omits.
 
+A backup uses the queries to learn what its dump must contain, and a restore uses them to examine its target.
+*Properties* belong to the database itself, such as its locale, privileges and stored settings. A backup records them
+with ``read_properties``. The ``*_statement`` functions return the SQL that restores them, and the caller runs it.
+
 The queries rely on these facts from PostgreSQL's chapter "System Catalogs":
 
 - ``relkind`` is ``r`` for an ordinary table or a partition, ``p`` for a partitioned table, and ``S`` for a sequence.
@@ -119,6 +123,8 @@ union select format('subscription %I (needs a superuser)', subname) from pg_subs
   join pg_database d on d.oid = subdbid where datname = current_database() and not current_setting('is_superuser')::bool
  order by 1"""
 
+# ``drkit backup --final`` turns this setting on before it dumps, but a restored database must be writable. PostgreSQL
+# stores a value as it was spelled, so two odd spellings distinguish drkit's setting from one that the user has made.
 READ_ONLY = "default_transaction_read_only"
 READ_ONLY_ADDED = "tRUe"
 """How ``drkit backup --final`` spells "true" where the user had not set ``READ_ONLY``."""
@@ -329,7 +335,8 @@ def list_required_roles(session: SqlSession) -> list[str]:
 
     A login role may have all its privileges through membership, also in a group that is a member of a predefined role
     such as ``pg_read_all_data``. The bootstrap superuser is always included, because PostgreSQL records no
-    dependencies on it. If a column can hold roles, all are included.
+    dependencies on it. If any column has the type ``regrole`` or ``aclitem``, its rows may name any role, so all roles
+    are included.
     """
     # needed: the roles that the database refers to, and their members.
     # parent: these roles, and all groups above them.

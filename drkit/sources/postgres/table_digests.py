@@ -1,6 +1,9 @@
 """Per-table digests of a data script, for comparing a dump with the database that was restored from it.
 
-The scripts come from ``pg_restore --data-only`` on the archive and ``pg_dump --data-only`` on the scratch server.
+A *data script* is a dump as plain SQL, with a COPY statement and the rows for each table. ``drkit verify --deep``
+compares two: that of ``pg_restore --data-only`` on the archive, and that of ``pg_dump --data-only`` on the disposable
+PostgreSQL server into which it has restored the archive.
+
 Digests do not depend on the order of rows or columns, or on the partition that holds a row. Sequences are left to
 the fingerprint, which allows them to be ahead: refreshing a materialized view may advance one.
 """
@@ -43,7 +46,8 @@ class ScriptDigester:
     """Digests a streamed script. Memory use is bounded by one block plus the longest statement.
 
     Args:
-        tables: the tables of the dump's fingerprint, which names the columns to leave out.
+        tables: the tables of the dump's fingerprint. Their ``unchecked`` columns are left out of the digests,
+            because a correct restore can change their text.
     """
 
     def __init__(self, tables: Mapping[str, TableFingerprint] | None = None) -> None:
@@ -91,6 +95,8 @@ class ScriptDigester:
 
     def _consume_rows(self, totals: RowTotals, data: bytes) -> _Remainder:
         """Add the complete rows before the end marker. The data starts at the beginning of a line."""
+        # The marker counts only at the start of a line. The added newline finds it in the first line too, and makes
+        # the result the marker's position in ``data``.
         marker_start = (b"\n" + data).find(b"\n" + _END_OF_ROWS)
         if marker_start >= 0:
             totals.feed(data[:marker_start])

@@ -3,8 +3,10 @@
 The restored database is compared twice: with the fingerprint that the backup has recorded, and with the rows in the
 archive. For the second comparison it is dumped again (see ``table_digests``).
 
-A scratch server is not set up like the original PostgreSQL server. An object that it refuses only for that reason is
-*untestable*. The user gets a warning about it, but it is no finding against the backup.
+A *scratch server* is a disposable PostgreSQL server, which ``drkit verify --deep`` starts for each source. It is not
+set up like the original server. An object that it refuses only for that reason is *untestable*. The user gets a warning
+about it, but it is no finding against the backup. Errors make the same distinction: ``VerificationFailed`` blames the
+backup, and ``PreflightFailed`` means that this machine cannot test it.
 """
 
 from __future__ import annotations
@@ -82,7 +84,7 @@ def restored_database(call: VerifyCall, major: int) -> Iterator[tuple[Dsn, list[
     database = f"verify_{call.entry.sha256[:16]}"
 
     with _scratch_server(call, major, details.versions.extensions) as scratch:
-        require_room(scratch.dumps.parent.parent, details.disk_bytes)
+        require_room(scratch.dumps.parent.parent, details.disk_bytes)  # the directory above the server's workspace
         findings = _restore_and_compare(call, details, scratch, database)
         yield scratch.dsn(database), findings
 
@@ -135,7 +137,7 @@ def restore_roles(sql: str, scratch: ScratchServer) -> list[str]:
             except psycopg.Error as error:
                 reason = public_reason(str(error))
                 missing_locale = error.sqlstate == INVALID_PARAMETER_VALUE and '"lc_' in reason
-                if not missing_locale:
+                if not missing_locale:  # a locale that only the scratch server is missing is no fault of the backup
                     problems.append(f"the roles cannot be restored: {reason}")
 
     distinct_problems = list(dict.fromkeys(problems))
@@ -278,7 +280,11 @@ def _require_rows(source: SourceEntry, loaded: LoadResult, locale_error: str) ->
 
 
 def _drop_generated_columns(session: PsycopgSession, source: SourceEntry) -> None:
-    """Keep the generated columns that the load turned into ordinary ones out of the next dump."""
+    """Drop all columns that were generated in the original, before the restored database is dumped again.
+
+    If PostgreSQL refuses a column's expression, the load creates an ordinary column instead. pg_dump would print that
+    column, while the archive has no generated columns, and the digests would differ.
+    """
     fingerprint = DumpDetails.of(source).fingerprint
     for name, table in fingerprint.tables.items():
         root = fingerprint.root_of(name)

@@ -1,6 +1,7 @@
 """Protocols for dumping and restoring a database, and their implementation for connection strings.
 
-``drkit.sources.postgres.client.pod_access`` implements the same protocols inside a pod.
+A backup reads from a ``DumpSource``. A restore asks its ``RestoreDestination`` for the current ``DatabaseServer``, and
+asks again after a failover. ``pod_access`` implements ``DumpSource`` and ``DatabaseServer`` inside a pod.
 """
 
 from __future__ import annotations
@@ -203,6 +204,7 @@ class NetworkDatabase:
 
     @contextmanager
     def dump(self, major: int, arguments: Sequence[str]) -> Iterator[LocalDumpProcess]:
+        """Yield the running pg_dump. With ``staging``, wait for its end, and yield the tar that streams its files."""
         program = programs.find_client("pg_dump", major, self.bin_dirs)
 
         with ExitStack() as stack:

@@ -35,14 +35,15 @@ _BLOCK_BYTES = 64 * 1024
 _DF_AVAILABLE_COLUMN = 3
 """POSIX gives df the columns "Filesystem 1024-blocks Used Available Capacity Mounted on". Only the last has spaces."""
 
-# The two wrapper scripts of PodPgRestore. The first passes the archive through a pipe.
+# The two wrapper scripts, which PodPgRestore explains. The first passes the archive through a pipe.
 _STDIN_SCRIPT = """size=$1 marker=$2; shift 2
 errors=$(head -c "$size" | "$@" 2>&1 >/dev/null); status=$?
 printf '%s%s\\n%s%s' "$marker" "$status" "$errors" "$marker" &
 cat >/dev/null
 wait
 """
-# The second passes the archive as a file. It unlinks the file before writing it, so no data is left behind.
+# The second passes the archive as a file, which --jobs requires. It unlinks the file before writing it, so no data is
+# left behind: the script writes through descriptor 5, and pg_restore reads through descriptor 6.
 _FILE_SCRIPT = """size=$1 marker=$2 dir=$3; shift 3
 umask 077
 file=$(mktemp "$dir/drkit.XXXXXX") && exec 5>"$file" 6<"$file" && rm "$file" || exit 1
@@ -57,7 +58,10 @@ wait
 
 @dataclass(frozen=True)
 class PodDatabase(PodClient):
-    """A database in a pod. It implements ``DumpSource`` and ``DatabaseServer``."""
+    """A database in a pod. It implements ``DumpSource`` and ``DatabaseServer`` of ``database_access``.
+
+    ``PodClient`` provides the SQL sessions, and the methods that build a client's command and run it in the pod.
+    """
 
     dump_format: str = CUSTOM_FORMAT
 
@@ -163,6 +167,13 @@ class PodPgRestore:
     """What error messages call the program."""
 
     def run(self, options: Sequence[str], blocks: Iterable[bytes], size: int, *, as_file: bool) -> tuple[int, bytes]:
+        """Pass an archive of exactly ``size`` bytes to pg_restore, and return its exit status and stderr.
+
+        In stderr, a line of quoted data that looks like a message of pg_restore is indented.
+
+        Raises:
+            RestoreFailed: the exit status is unknown, as after a lost connection.
+        """
         marker = secrets.token_hex(16)
         if as_file:
             wrapper = ["sh", "-c", _FILE_SCRIPT, "load", str(size), marker, SOCKET_DIRECTORY]

@@ -1,1 +1,1 @@
-"""A disposable PostgreSQL server for verification, in a sandbox or a container."""
+"""A disposable PostgreSQL server for verification and point-in-time recovery, in a sandbox or a container."""

@@ -1,4 +1,7 @@
-"""A scratch server in a container, for machines without the required PostgreSQL version.
+"""A scratch server in a container, for machines without the required PostgreSQL version or without a sandbox.
+
+A *scratch server* is a disposable PostgreSQL server that loads a dump or recovers a base backup. Both can contain
+hostile code. The recovery of a base backup may also run here to use the original server's own image.
 
 The server has no network and no password. It trusts its Unix socket, which only drkit's user and root can reach. A
 password would be visible in ``docker inspect``.
@@ -117,7 +120,8 @@ def start_container_server(
         try:
             scratch = ScratchServer(major, directory, dumps, client=partial(_client_command, docker, root.name))
 
-            # The socket moves into ``dumps``, because the container cannot write there.
+            # Hostile code could replace the socket with a link to another server. So both branches move the socket
+            # into ``dumps``, where the container cannot write.
             if isinstance(seed, EmptySeed):
                 _require_server(scratch, image, running, log)
                 _log.info("the scratch PostgreSQL %s runs in a container of %s", major, image)

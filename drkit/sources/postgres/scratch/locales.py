@@ -1,5 +1,8 @@
 """Substitutes for the locales of a recovered server that are not installed where it runs.
 
+Point-in-time recovery starts a disposable PostgreSQL server on a base backup, replays the WAL, and dumps the databases.
+That server runs on this machine or in a container, where the original's locales may be missing.
+
 PostgreSQL refuses connections to a database whose locale is missing. A dump needs only the locale's name: it reads
 tables without their indexes, and the target sorts them again. So the files of ``C.UTF-8`` can take the locale's place.
 """

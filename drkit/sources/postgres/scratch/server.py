@@ -1,7 +1,9 @@
 """What a scratch server in a sandbox and one in a container share: settings, commands, address and seed.
 
 A *scratch server* is a disposable PostgreSQL server. Its *seed* is what it starts from: an empty data directory
-(``EmptySeed``), or a base backup and the WAL to replay on it (``ScratchSeed``).
+(``EmptySeed``), or a base backup and the WAL to replay on it (``ScratchSeed``). The first is for verifying a dump, and
+the second for point-in-time recovery. ``start.py`` and ``container.py`` call ``ScratchSeed.prepare``, run the script
+that it returns, and then call ``ScratchSeed.wait``.
 """
 
 from __future__ import annotations
@@ -161,7 +163,8 @@ class ScratchSeed:
 
         Args:
             sockets: where the server creates its socket.
-            copy_to: the data directory inside a container, which cannot write to ``directory``.
+            copy_to: the data directory inside a container, which cannot write to ``directory``. Empty for a server in a
+                sandbox, which runs on the files in ``directory``.
         """
         directory.mkdir()
         self.fetch(directory)
@@ -176,7 +179,7 @@ class ScratchSeed:
         data, data_commands = _plan_data_directory(directory, copy_to)
         server = shlex.join([*postgres_command("postgres", data, sockets), *self._recovery_options(directory, data)])
 
-        # The locale commands may put one more option into "$@".
+        # If the locale commands substitute a locale, they put a server option into "$@" that records this.
         return "\n".join(["set -e", *map(shlex.join, data_commands), *locale_commands, f'exec {server} "$@"'])
 
     def _recovery_options(self, directory: Path, data: str) -> list[str]:
@@ -196,6 +199,9 @@ class ScratchSeed:
 
         Args:
             sockets: the directory to move the socket to.
+
+        Returns:
+            The server to use instead of ``scratch``, with the socket's new directory and the base backup's superuser.
 
         Raises:
             VerificationFailed: the recovery failed. The message ends with the server's log.

@@ -1,5 +1,8 @@
 """Start a scratch server: with local programs in a sandbox if possible, otherwise in a container.
 
+A *scratch server* is a disposable PostgreSQL server. ``drkit verify --deep`` loads a dump into an empty one, and
+point-in-time recovery starts one on a base backup.
+
 A dump contains code, such as functions in constraints, that runs as the server's superuser and can start programs. So
 drkit treats the server as hostile: it uses no path that the server can change, and sandboxes the clients too.
 """
@@ -92,7 +95,7 @@ def start_scratch_server(
         try:
             sandbox = command.find_sandbox()
             return start_local_server(major, bin_dir, bin_dirs, parent, sandbox, seed)
-        except PreflightFailed as error:
+        except PreflightFailed as error:  # only from find_sandbox: the server starts when the caller enters the block
             if not docker_client.engine_version():
                 raise PreflightFailed(
                     f"cannot start a scratch PostgreSQL: dumps can run code, and {error.message}", error.hint
@@ -124,6 +127,8 @@ def start_local_server(
     bin_dir = bin_dir.resolve()
 
     with scratch_workspace(find_scratch_directory(parent, sandbox.user)) as root:
+        # The server can write only to ``directory``. It creates its socket there, and drkit moves that to ``sockets``,
+        # so that hostile code cannot replace it with a link to another server.
         directory, sockets, dumps = make_directories(root, sandbox.user)
 
         def sandboxed_client(program: str) -> list[str]:
