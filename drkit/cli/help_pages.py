@@ -217,7 +217,7 @@ def _diagnostic_options() -> list[Parameter]:
 
     def declaration(
         verbose: Annotated[
-            bool, _switch("--verbose", "-v", help="Show details, and log each program, request and step.")
+            bool, _switch("--verbose", "-v", help="Show details, and log each program, request and decision.")
         ] = False,
         debug: Annotated[bool, _switch("--debug", help="Like --verbose, with a traceback for errors.")] = False,
     ) -> None:

@@ -48,7 +48,7 @@ def add_to(app: typer.Typer) -> None:
     group.command("lose", epilog=exit_codes_help(16))(lose)
     group.command("rehearse", epilog=exit_codes_help(3, 13, 14, 16, 21))(run_rehearsal)
 
-    app.add_typer(group, name="lab", rich_help_panel="Rehearse")
+    app.add_typer(group, name="lab", rich_help_panel="Prepare for failures")
 
 
 def lab() -> None:

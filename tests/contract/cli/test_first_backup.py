@@ -166,6 +166,7 @@ def test_unused_vault_is_skipped_and_a_bad_passphrase_is_explained_once(
     assert job.json()["outcome"] == "done"
     messages = [json.loads(line)["message"] for line in job.err.splitlines()]
     assert any("borg exited" in message for message in messages)
+    assert any(re.search(r"vault databases keeps \S+: \w", message) for message in messages)
     assert "[Service]" in json.loads(drkit("schedule", "install", "--print", "--json").stdout)["unit"]
     assert "backup/cluster" not in drkit("schedule", "show").stdout
     assert '"name": "drkit_points"' in drkit("metrics", "--json").stdout
