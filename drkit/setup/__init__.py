@@ -1,1 +1,1 @@
-"""``drkit init`` and ``drkit check``: write a configuration, and test it."""
+"""Write a configuration (``drkit init``), test it (``check``), and point it at a restored cluster (``adopt``)."""

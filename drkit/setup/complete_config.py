@@ -1,7 +1,8 @@
-"""Add to ``drkit.yaml`` what a safe setup needs.
+"""The steps of ``drkit init`` that add to a new or an existing ``drkit.yaml`` what a safe setup needs.
 
 Each ``add_…`` function can be repeated, and keeps the user's own settings. It is a generator: it works while it is
-consumed, and yields a message for the user about what it has added.
+consumed, and yields a message for the user about what it has added. ``protect.py`` runs them in order. Each one loads
+the file again, because ``update_config`` changes the file on disk, and not a ``Config`` that was loaded earlier.
 """
 
 from __future__ import annotations
@@ -60,16 +61,20 @@ class SetupChoices:
     """What only the user knows; see ``drkit init --help``. An empty value changes nothing."""
 
     offsite: bool = False
+    """Whether this machine is only for backups, so that a vault on its disk is not lost with the cluster."""
     external_schedule: bool = False
     ssh_key: Path | None = None
     skip_volumes: tuple[str, ...] = ()
     spares: tuple[str, ...] = ()
+    """The addresses of existing machines on which to rebuild the cluster, one for each node."""
     dns_command: str = ""
     no_traffic: bool = False
     token: str = field(default="", repr=False)
+    """A Hetzner Cloud token that may write. ``read_token`` is a read-only one for the backups."""
     read_token: str = field(default="", repr=False)
     notify_url: str = field(default="", repr=False)
     ping_url: str = field(default="", repr=False)
+    """The dead man's switch: a service that backups ping, and that alerts the user if the pings stop."""
 
 
 def relocate_vaults(file: Path, location: str) -> Iterator[str]:
@@ -338,12 +343,13 @@ def _hetzner_settings(file: Path, name: str, token: str, nodes: Sequence[NodeVie
         defaults["drills", "provider"] = "hetzner"
         token_paths.append(("drills", "token"))
 
-    # What the user has written stays.
+    # Fill in only the settings that the file does not have, so that what the user has written stays.
     written = loader.read_settings(loader.read_config_text(file), [*defaults, *token_paths])
     changes = {path: value for path, value in defaults.items() if value and written[path] is None}
     token_paths = [path for path in token_paths if written[path] is None]
 
-    # The exceptions are the variable, which the scheduler does not have, and the file of an earlier drkit init.
+    # Two kinds of reference get the new token all the same: {env: HCLOUD_TOKEN}, because the scheduler does not have
+    # that variable, and {file: hcloud.token}, which an earlier drkit init has written.
     replaceable = (Secret(env=TOKEN_VARIABLE), Secret(file=file.with_name(TOKEN_FILE)))
     for reference in find_secret_references(config):
         section = reference.config_path[0]
@@ -388,7 +394,8 @@ def _written(file: Path, *path: str) -> list[Any]:
 def _append_sources(file: Path, lists: Mapping[str, Sequence[Any]]) -> None:
     """Append entries to top-level lists, such as ``volumes``.
 
-    They are optional: a name that drkit has found is not mistyped, so a source that is missing later was deleted.
+    Each gets ``optional: true``, so that a backup does not fail if the source is missing. A name that drkit has found
+    itself cannot be mistyped, so a source that is missing later was deleted.
     """
     for key, entries in lists.items():
         optional_entries = [entry | {"optional": True} for entry in entries]

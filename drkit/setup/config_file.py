@@ -1,7 +1,10 @@
-"""Render and write a commented ``drkit.yaml``, and create the credentials that it refers to.
+"""Render and write the commented ``drkit.yaml`` of a first ``drkit init``, and create the credentials that it names.
 
 The file contains references to secrets, never their values. Unknown and guessed settings are commented out. Names from
 the cluster and the provider are untrusted, and are escaped.
+
+Each ``_…_section`` function yields the lines of one section. If ``discovery.database`` is set, the setup is for that
+one PostgreSQL database, and everything about a cluster is left out.
 """
 
 from __future__ import annotations

@@ -53,7 +53,7 @@ READ_TOKEN_VARIABLE = "HCLOUD_READ_TOKEN"  # noqa: S105 - a name
 PASSPHRASE_FILE = "{vault}.passphrase"  # noqa: S105 - the name of a file
 SSH_KEY_FILE = "{vault}.ssh-key"
 AUTHORIZED_KEYS_FILE = "vault-keys.pub"
-"""ssh-copy-id requires this suffix."""
+"""The lines for authorized_keys in the vaults' account. ssh-copy-id uploads them, and requires the suffix .pub."""
 TOKEN_FILE = "hcloud.token"  # noqa: S105 - a name
 PLACEHOLDER_VAULT_URL = "ssh://u0-sub1@u0-sub1.your-storagebox.de:23/./drkit"
 """Is in the configuration until the user names a place for the vaults."""
@@ -106,6 +106,7 @@ class DiscoveredCluster(Value):
     """The CloudNativePG clusters, each with its databases if they could be listed."""
     health_urls: tuple[ProbedUrl, ...] = ()
     project: DiscoveredProject | None = None
+    """None without a working token, or if no Hetzner server of its project is a node."""
     vault: str = ""
     missing: tuple[Finding, ...] = ()
     """What was looked for and not found, each with the reason."""
@@ -127,10 +128,12 @@ class DiscoveredCluster(Value):
 
 @dataclass(frozen=True)
 class InitOptions:
-    """The options of ``drkit init``.
+    """The options of ``drkit init`` that say where to look for the cluster, and where to store its backups.
 
     Attributes:
+        name: becomes ``cluster.name``. If it is empty, the name is chosen after the discovery.
         kubeconfig: None searches the default locations.
+        vault: the directory or ssh:// URL below which the vaults are created; empty if the user gave none.
         environment: the source of $KUBECONFIG, $HOME and $HCLOUD_TOKEN.
     """
 
@@ -242,11 +245,15 @@ def _login_subject(node: NodeView) -> str:
 
 
 def _find_key_file(reached: Sequence[NodeView], login: SshLogin, search: _Search) -> Path | None:
-    """Return the file in ``~/.ssh`` that logs in to all reached nodes. The escrow bundle needs a named file."""
+    """Return the key in ``~/.ssh`` that logs in to all reached nodes, or None.
+
+    OpenSSH finds that key by itself, but the escrow bundle includes it only if ``drkit.yaml`` names its file.
+    """
     if reached:
         with ThreadPoolExecutor(_MAX_WORKERS, "discover") as pool:
             for file in default_key_files():
                 login_with_key = replace(login, key=file)
+                # _test_login returns None for a login that works.
                 if not any(pool.map(_test_login, reached, repeat(login_with_key))):
                     return file
 

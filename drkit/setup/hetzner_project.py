@@ -1,4 +1,8 @@
-"""Find the cluster's own resources among all those of a Hetzner Cloud project."""
+"""Find the cluster's own resources among all those of a Hetzner Cloud project.
+
+``drkit init`` uses them to write the target for a rebuild, and to confirm that a token is for the right project.
+The ``fields`` functions read the API's JSON. They return an empty value or 0 for a missing field, and also for None.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,7 @@ def match_project(
     Hetzner servers are matched by name or public address. Malformed API fields count as missing.
 
     Args:
-        hosts: those of the Ingresses.
+        hosts: the host names of the Ingresses. Without them, ``dns`` has only names that point at the load balancer.
     """
     names = {node.name for node in nodes}
     addresses = {node.address for node in nodes}
@@ -101,7 +105,7 @@ def _target_ids(balancer: Any) -> set[int]:
         targets += [target, *selected_by_label]
 
     ids = {fields.integer(target, "server", "id") for target in targets}
-    return ids - {0}  # a label selector has no id itself
+    return ids - {0}  # 0 comes from the entry of a label selector, which has no id itself
 
 
 def _single_or_none(candidates: list[Any]) -> Any:

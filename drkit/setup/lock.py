@@ -15,7 +15,11 @@ from drkit.common.progress import Reporter
 def lock_setup(file: Path, command: str, reporter: Reporter) -> AbstractContextManager[None]:
     """Lock the directory of a configuration file, which also holds its keys.
 
-    Wait without a limit. Both commands can be repeated, so the one that has waited does only what is left.
+    If another process has the lock, wait without a limit. Both commands can be repeated, so the one that has waited
+    does only what is left.
+
+    Args:
+        command: such as ``drkit init``. A process that has to wait shows it to its user.
     """
 
     def report_waiting(holder: str) -> None:

@@ -1,4 +1,8 @@
-"""The second half of ``drkit init``: complete the configuration, and do what ``drkit status`` still misses."""
+"""The second half of ``drkit init``: complete the configuration, and do what ``drkit status`` still misses.
+
+``run.py`` calls ``complete_config`` once ``drkit.yaml`` exists, and ``protect`` once the vaults accept the login.
+Most steps are generators. Calling one does nothing yet: it runs inside ``_attempt``, which catches its errors.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +48,7 @@ _log = logging.getLogger(__name__)
 SOURCES = "sources"
 """The subject of the findings about added sources."""
 _FIXED_BY_A_BACKUP = ("points", "source/", "vault", "volume/", "deep-verification", "restore to ")
-"""Prefixes of the keys of those findings of the status that a verified backup can fix."""
+"""A verified backup can fix the failures in ``drkit status`` whose subject starts with one of these."""
 
 
 def complete_config(file: Path, choices: SetupChoices, ask: Ask) -> Iterator[Finding]:
@@ -81,6 +85,7 @@ def protect(file: Path, reporter: Reporter, *, has_new_sources: bool, may_ask: b
     """Back up, test a restore, export a bundle, test the notification and start the schedule, each if it is due.
 
     Args:
+        has_new_sources: whether ``complete_config`` has just added a source, which makes a backup due.
         may_ask: whether sudo may ask for a password.
 
     Raises:
@@ -91,7 +96,8 @@ def protect(file: Path, reporter: Reporter, *, has_new_sources: bool, may_ask: b
     if site.config.kubernetes:
         require_dead_mans_switch(site.config)
         if site.config.wal_databases:
-            # The bundle needs this vault's key. The archiver in the cluster would create it only after the export.
+            # The escrow bundle needs the key of the vault for WAL, so that vault must exist now. The WAL archiver in
+            # the cluster would create it only after the export.
             site.vaults[WAL].create()
 
     if has_new_sources or _needs_backup(site, reporter):
@@ -123,7 +129,8 @@ def _needs_backup(site: Site, reporter: Reporter) -> bool:
 
 
 def _back_up(site: Site, reporter: Reporter) -> Finding:
-    report = backup(site, BackupRequest(), lambda _: None, reporter)  # only a final backup needs a confirmation
+    # The lambda takes the place of a confirmation by the user, which only a backup with --final asks for.
+    report = backup(site, BackupRequest(), lambda _: None, reporter)
     if report.has_failures:
         return Finding(subject="backup", message="the backup is incomplete", hint="drkit check")
 
@@ -136,7 +143,7 @@ def _attempt(subject: str, messages: Iterator[str]) -> Iterator[Finding]:
         for message in messages:
             yield Finding(severity=Severity.OK, subject=subject, message=message)
     except DrkitError as error:
-        process.check_interrupt()
+        process.check_interrupt()  # if Ctrl-C has caused the error, stop instead of going on with the next step
         yield Finding.from_error(error, subject)
     except (OSError, process.DeadlineExceeded) as error:
         yield Finding(subject=subject, message=str(error))
@@ -187,6 +194,7 @@ def _make_first_copies(site: Site, reporter: Reporter) -> Iterator[str]:
 
 
 def _send_test(site: Site, reporter: Reporter) -> Iterator[str]:
+    """Send a test message, unless ``drkit status`` has no finding about notifications and pings."""
     config = site.config
     if not config.notify.urls:
         return

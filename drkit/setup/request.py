@@ -20,6 +20,7 @@ class InitRequest:
         file: the configuration to create or complete, as the user named it.
         options: where to look for the cluster, and where to store its backups.
         database: the name of the only database, for a setup without a cluster.
+        choices: the options that add settings to a new or an existing configuration.
         host_key: the fingerprint of the vaults' host key, if the user trusts it in advance.
         upload_keys: add drkit's SSH keys to the vaults' account without asking.
         kubernetes: run the jobs inside the cluster, with the Helm chart.

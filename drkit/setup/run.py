@@ -45,8 +45,8 @@ class InitResult:
 
     Attributes:
         created: the new configuration and its keys; None if an existing one was completed.
-        next_step: what the user has to do, if it stopped after writing the configuration.
-        steps: the outcome of each step after that. A failed one has not stopped the others.
+        next_step: what the user has to do if the command stopped after writing the configuration; otherwise empty.
+        steps: the outcome of each step that follows the writing. A failed step has not stopped the others.
         status: the status at the end; None if there is a ``next_step``.
     """
 
@@ -114,15 +114,16 @@ def _create_setup(request: InitRequest, dialog: Dialog, reporter: Reporter) -> S
 
     will_ask_for_token = dialog.interactive and not request.config_only
     if will_ask_for_token:
+        # Do not report the Hetzner token as missing: questions.read_secrets asks for it later.
         discovery = discovery.replace(missing=tuple(item for item in discovery.missing if item.code != NO_TOKEN))
 
-    # Only now, because a user who has chosen a single database needs no hints about a cluster.
+    # This follows the questions, because a user who has chosen a single database needs no hints about a cluster.
     dialog.show(discovery)
     discovery = questions.choose_name_and_vault(request, discovery, dialog)
 
     token = options.environment.get(TOKEN_VARIABLE, "")
     if discovery.project:
-        probe_token(token, TOKEN_VARIABLE, needs_write=True)
+        probe_token(token, TOKEN_VARIABLE, needs_write=True)  # raises for a read-only token, before it is stored
 
     result = write_setup(
         SetupRequest(to=request.file, found=discovery, dsn=connection_string, token=token, force=request.force)
@@ -156,7 +157,7 @@ def _reuse_setup(request: InitRequest, reporter: Reporter) -> None:
 
 
 def _require_same_setup(request: InitRequest) -> None:
-    """Refuse options that describe another setup, and a file that is only a template."""
+    """Refuse options that describe another setup, and a template: a file with neither a cluster nor a database."""
     config, _ = read_own_config(request.file)
     cluster = config.cluster
     options = request.options

@@ -47,6 +47,7 @@ def start_jobs(file: Path, reporter: Reporter, *, may_ask: bool = True) -> Itera
 
 
 def _start_pods(site: Site, reporter: Reporter) -> Iterator[str]:
+    """Provide what the chart's pods need, and wait for drkit's pod if the user has installed the chart."""
     release = ChartRelease.of(site.config)
     if update_secrets(site.file):
         yield f"stored: the Secrets in the namespace {release.namespace}"

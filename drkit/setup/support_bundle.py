@@ -27,7 +27,7 @@ from drkit.config.references import find_secret_references
 _HEADING = "drkit support bundle\n"
 _PROGRAMS = (("ssh", "-V"), ("pg_dump", "--version"), ("bwrap", "--version"), ("docker", "--version"))
 _RECORDS = {"logs/*.log": 10, "restores/*/*.jsonl": 3, "drills/*.verdict.json": 3, "schedule/*/*.json": 20}
-"""How many of the newest files are included. Other files in the state directory can hold keys."""
+"""How many of the newest files are included, by pattern in the state directory. Other files there can hold keys."""
 _MAX_RECORD_CHARACTERS = 500_000
 _FREE_FORM_KEY = re.compile(r"patches|health|.*commands?")
 """Settings in which a user may have written a secret."""
@@ -42,6 +42,9 @@ class SupportBundle(Value):
 
 def write_support_bundle(config_file: Path | None, output: Path) -> SupportBundle:
     """Write the bundle, even without a valid configuration. Only an earlier bundle is overwritten.
+
+    Args:
+        config_file: None searches the default locations.
 
     Raises:
         UsageError: ``output`` cannot be written, or is another kind of file.

@@ -21,17 +21,18 @@ from drkit.vault.ssh_multiplexer import shared_connection
 
 
 def connect_vaults(file: Path, fingerprint: str, ask: Callable[[str], bool], *, upload: bool) -> None:
-    """Return once every remote vault accepts its key.
+    """Make sure that every remote vault accepts its key. This may change known_hosts here, and authorized_keys there.
 
     Args:
         fingerprint: the host key that the user trusts. If it is empty, the user is asked about an unknown one.
-        ask: must answer no without a terminal.
+        ask: puts a question to the user. It must return False if there is no terminal.
         upload: add drkit's keys to the account without asking, if it refuses them.
 
     Raises:
         VaultUnreachable: the host key is not trusted, or the login fails.
     """
     config = load_config(file)
+    # A derived vault, the default one for WAL, has the account and the key of another vault.
     remote = {
         name: vault for name, vault in config.vaults.items() if vault.is_remote and name not in config.derived_vaults
     }
@@ -56,7 +57,10 @@ def connect_vaults(file: Path, fingerprint: str, ask: Callable[[str], bool], *, 
 
 
 def _is_refused(vault: VaultConfig) -> bool:
-    """Try exactly one login. By default, sshd blocks a client after three failures (PerSourcePenalties)."""
+    """Return whether the account refuses the vault's key.
+
+    This tries exactly one login. By default, sshd blocks a client after three failures (PerSourcePenalties).
+    """
     return "Permission denied" in shared_connection(vault.url, vault.ssh).connection_error()
 
 
@@ -89,7 +93,8 @@ def _upload_keys(vault: VaultConfig, keys: Path) -> None:
         argv += ["-o", option]
     argv.append(f"{url.username}@{host}" if url.username else host)
 
-    # The script puts a socket below $HOME, whose path may be too long for one. OpenSSH itself ignores the variable.
+    # ssh-copy-id puts a socket below $HOME, and the user's path may be too long for a socket's name.
+    # ssh itself ignores the variable, so it still finds the user's keys.
     with TemporaryDirectory() as home:
         Path(home, ".ssh").mkdir()
         env = os.environ | {"HOME": home}

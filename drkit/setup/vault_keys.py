@@ -3,6 +3,9 @@
 Such a line forces one command (see sshd(8), AUTHORIZED_KEYS FILE FORMAT), for example::
 
     restrict,command="borg serve --append-only --restrict-to-repository drkit/offsite" ssh-ed25519 AAAA…
+
+``drkit init`` creates one key for each vault, which this machine uses. The vault ``cluster`` also gets a *volume key*.
+Nodes log in with it to store their volumes, so it opens only the repositories in ``cluster-volumes/``, and no vault.
 """
 
 from __future__ import annotations
@@ -84,7 +87,8 @@ def vault_key_options(url: str, *, with_volumes: bool) -> str:
         paths.append(default_wal_url(path))
 
     if with_volumes:
-        # Borg would require a repository to match both options, so they cannot be mixed.
+        # The directory of the volumes needs --restrict-to-path. The vault then has to use that option too, because
+        # Borg would require each repository to match both it and --restrict-to-repository.
         return _append_only(url, "--restrict-to-path", [*paths, volume_repositories_url(path)])
     return _append_only(url, "--restrict-to-repository", paths)
 
@@ -95,6 +99,7 @@ def volume_key_options(url: str) -> str:
 
 
 def _remote_path(url: str) -> str:
+    """Return the path as ``borg serve`` sees it: ``drkit/cluster`` for ``ssh://HOST/./drkit/cluster``."""
     return urlsplit(url).path.removeprefix("/./").removeprefix("/~/").rstrip("/")
 
 

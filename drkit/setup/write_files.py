@@ -27,8 +27,9 @@ class SetupRequest:
     dsn: str = field(default="", repr=False)
     """The connection string, for one database without a cluster."""
     token: str = field(default="", repr=False)
+    """The Hetzner Cloud token. It is stored only if the discovery has found the cluster in its project."""
     force: bool
-    """Whether to overwrite an existing configuration and connection string."""
+    """Whether to overwrite an existing configuration, token or connection string. Keys and passphrases are kept."""
 
 
 class SetupResult(Value):
@@ -82,7 +83,7 @@ def _write_credentials(request: SetupRequest) -> dict[Path, bool]:
     directory = request.to.parent
     discovery = request.found
 
-    # The user has given at most one secret: the token for a cluster, or the connection string for a database.
+    # At most one secret of the user is stored: the token for a cluster, or the connection string for a database.
     if discovery.project:
         secret = request.token
         path = directory / TOKEN_FILE
@@ -117,6 +118,7 @@ def parse_vault_location(text: str) -> str:
         raise UsageError("--vault: expected ssh://USER@HOST:PORT/./PATH or a local path")
 
     try:
+        # The model validates the URL. It requires a passphrase, which is not read.
         vault = VaultConfig(url=text, passphrase=Secret(env="UNUSED"))
     except ValidationError as error:
         reason = error.errors()[0]["msg"].removeprefix("Value error, ")

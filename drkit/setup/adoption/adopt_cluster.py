@@ -1,9 +1,12 @@
 """``drkit adopt``: switch the configuration, back up, export a bundle, start the schedule, and verify.
 
+After a restore, ``drkit.yaml`` still names the lost cluster, so nothing backs up the new one. Adoption changes that.
+
 Adoption is not a step of the restore. It starts once the journal and the report say that the restore has finished, and
 it changes nothing on the new nodes that a backup would not.
 
-Each part can be repeated. A part that fails reports that as a finding, and the parts that do not need it still run.
+Each of its *parts*, such as the backup or the export, can be repeated. A part that fails reports that as a finding, and
+the parts that do not need it still run.
 """
 
 from __future__ import annotations
@@ -158,6 +161,7 @@ class _Adoption:
             yield from _run_part("verification", self._verify, consequence="the backup is not verified")
 
     def _configure(self) -> Iterator[Finding]:
+        # If the configuration is from an escrow bundle that was opened in memory, this moves it and its keys to disk.
         self._file = keep_opened_bundle(self._file)
         before = load_config(self._file)
 
@@ -185,14 +189,15 @@ class _Adoption:
                 adoption_time(site.config.cluster.name).write(SystemClock().now())
             yield _done(f"backed up as recovery point {report.id}")
 
-        yield from report.shrinkage
+        yield from report.shrinkage  # the sources that have lost much of their data, unless the user has accepted that
 
     def _export_bundle(self) -> Iterator[Finding]:
+        """Export an escrow bundle if the last one is missing or outdated. Otherwise test that one, if possible."""
         config = load_config(self._file)
         record_file = last_export(config.cluster.name)
         last = record_file.read()
 
-        # Without an earlier export the comparison fails, and the first bundle is written beside drkit.yaml.
+        # Without an earlier export, compare_escrow reports a failure. drkit.yaml then only supplies the directory.
         bundle = Path(last.file) if last else self._file
         if compare_escrow(config, read_config_text(self._file)).is_failure:
             bundle = self._new_bundle_path(config, beside=bundle)
@@ -253,7 +258,7 @@ def _run_part(subject: str, part: Callable[[], Iterable[Finding]], *, consequenc
         for finding in part():
             yield finding.replace(subject=finding.subject or subject)
     except Exception as cause:  # noqa: BLE001 - not even a bug may hide the restore
-        process.check_interrupt()
+        process.check_interrupt()  # if Ctrl-C has caused the error, stop instead of going on with the next part
 
         error = _as_drkit_error(cause)
         hint = f"{error.hint}\nonce that is fixed: {_RETRY_COMMAND}".lstrip()

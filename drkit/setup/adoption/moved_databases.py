@@ -1,6 +1,8 @@
 """The databases outside the cluster that a restore has loaded at another address.
 
-Backups follow one only if its old address does not answer. Otherwise the applications may still write there.
+``drkit adopt`` lets the backups *follow* such a database: it writes the new address into ``drkit.yaml``, and marks the
+entry with ``restored_by``. It does so only if the old address does not answer, because the applications may otherwise
+still write there.
 """
 
 from __future__ import annotations
@@ -35,6 +37,7 @@ class MovedDatabase(NamedTuple):
 
 def find_moved_databases(config: Config, history: RestoreHistory) -> Iterator[MovedDatabase]:
     """Yield the databases that the restore has loaded elsewhere, and that backups have not followed yet."""
+    # These are all sources of the restore, except those of the steps that it gave up and continued without.
     restored_sources = set(history.source_vaults)
     for result in history.results.values():
         if isinstance(result, GivenUp):

@@ -1,4 +1,7 @@
-"""The settings that a restore may have made wrong, and that only the user can decide."""
+"""The settings that a restore may have made wrong, and that only the user can decide.
+
+``drkit adopt`` reports them after it has switched ``drkit.yaml`` to the restored cluster. Nothing is changed here.
+"""
 
 from __future__ import annotations
 
@@ -33,13 +36,13 @@ def find_stale_settings(config: Config, file: Path, history: RestoreHistory) -> 
     if target.datastore_endpoint or target.databases or uses_existing_machines:
         yield _warning(f"targets.{name} is now in use", "give it unused servers or databases for the next disaster")
 
-    if history.plan.machines:
+    if history.plan.machines:  # empty if only databases were restored
         yield from _check_other_config(config, file, history)
         yield from _check_tokens(config, target, history)
 
 
 def _check_other_config(config: Config, file: Path, history: RestoreHistory) -> Iterator[Finding]:
-    """Warn if another file on this machine owns the cluster's name, and has not adopted the restore."""
+    """Warn if another ``drkit.yaml`` on this machine has the same cluster name, and has not adopted the restore."""
     owner = find_name_owner(config.cluster.name, besides=file)
     if owner and owner.config.cluster.restored_by != history.restore_id:
         hint = f"drkit adopt --config {shlex.quote(str(owner.file))}"

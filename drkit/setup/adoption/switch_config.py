@@ -1,4 +1,4 @@
-"""Point ``drkit.yaml`` at a restored cluster, and back.
+"""Point ``drkit.yaml`` at a restored cluster for ``drkit adopt``, and back if that cluster is torn down.
 
 Host keys and kubeconfig go into new files. One atomic write of ``drkit.yaml`` then switches to them and sets
 ``cluster.restored_by``, so the configuration is never half changed, and a second call keeps the user's later edits.
@@ -56,7 +56,7 @@ def switch_config(file: Path, history: RestoreHistory) -> None:
 
         if config.cluster.restored_by == history.restore_id:
             _log.info("keeping the cluster's settings: they were switched to restore %s before", history.restore_id)
-        elif history.plan.machines:
+        elif history.plan.machines:  # empty if only databases were restored
             changes = _Switch(file, config, history).prepare()
 
             previous = loader.read_settings(loader.read_config_text(file), changes)
@@ -78,7 +78,8 @@ def revert_config(file: Path, restore_id: str) -> bool:
         return False
 
     changes = dict(previous)
-    # This sorts after the restore's id, so that the next backups count as those of the current cluster.
+    # Each recovery point records restored_by, and the value that sorts last marks the current cluster. With the old
+    # value, the next backups would count as those of a cluster that the restore has replaced.
     changes["cluster", "restored_by"] = f"{restore_id}-reverted"
 
     loader.update_config(file, changes)
@@ -116,7 +117,8 @@ class _Switch:
         login = {key: self._as_setting(value) for key, value in ssh if value is not None}
         changes: dict[KeyPath, Any] = {
             ("cluster", "servers"): list_machines(self._history, "server"),
-            # The Node objects report addresses in the private network, and a new machine for drkit is rarely inside it.
+            # Agents are listed although the API knows them. It reports their addresses in the private network, and the
+            # machine that runs drkit after a disaster is rarely inside that network.
             ("cluster", "agents"): list_machines(self._history, "agent") or None,
             ("cluster", "etcd"): list_machines(self._history, "etcd") or None,
             ("cluster", "ssh"): login,
@@ -146,7 +148,7 @@ class _Switch:
         The last resort is ``ssh``, which stands for the admin's account on a k3s server.
         """
         old_kubeconfig = self._config.cluster.kubeconfig
-        if not isinstance(old_kubeconfig, Path):
+        if not isinstance(old_kubeconfig, Path):  # None, "ssh" or "in-cluster": none of them names an old address
             return old_kubeconfig
 
         with suppress(DrkitError):
@@ -223,6 +225,7 @@ class _Switch:
                 yield name
 
     def _drill_changes(self) -> dict[KeyPath, Any]:
+        """Return new values for the machine that reverts faults, and for the address to which drills send probes."""
         drills = self._config.drills
         successors = self._successors()
         changes: dict[KeyPath, Any] = {}

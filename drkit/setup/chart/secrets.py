@@ -1,5 +1,7 @@
 """The Secrets of the chart, which give its pods the keys from this machine.
 
+``drkit init`` and ``drkit adopt`` write them, and so do the commands that change a key.
+
 The keys are divided into *groups*, with one Secret each, so that a pod mounts only what it needs. For example, the pod
 that backs up databases does not get the signing key. It gets a *delegated* key, which can sign only database backups.
 """
@@ -118,7 +120,12 @@ def update_secrets(file: Path) -> bool:
 def _require_adopted(config: Config, restore: str, stored_setup: bytes) -> None:
     """Refuse a restored cluster that is not adopted, because new Secrets would start its pods.
 
-    Such a cluster still has the Secrets that were written for the cluster in the backup.
+    drkit's pods are restored with the cluster, and so are their Secrets. The pods wait as long as the restore id in the
+    Secrets differs from the cluster's, so that a rehearsal cluster, for example, does not write to the vaults.
+
+    Args:
+        restore: the id of the restore that has built the cluster; empty for the original cluster.
+        stored_setup: the ``PodSetup`` in the cluster's Secret, as JSON; empty if there is no such Secret yet.
     """
     is_adopted = restore == config.cluster.restored_by
     if is_adopted or not stored_setup:
@@ -149,7 +156,7 @@ def collect_secrets(file: Path, nodes: Sequence[NodeView], restore: str, delegat
         group = _group_of(config, setting)
         groups[group][secret_key(config, setting)] = content
 
-    # The pods get digests of the keys so far, to notice a change that makes the escrow bundle outdated.
+    # The pods get a digest of each key that was read above, to notice a change that makes the escrow bundle outdated.
     tracked_keys: dict[str, bytes] = {}
     for entries in groups.values():
         tracked_keys.update(entries)
@@ -210,11 +217,11 @@ def _read_keys(config: Config, nodes: Sequence[NodeView]) -> Iterator[tuple[KeyP
 
 
 def _known_hosts_files(config: Config, nodes: Sequence[NodeView]) -> dict[KeyPath, str]:
-    """Return, by setting, a known_hosts file for the nodes and one for each vault, with only the keys of those."""
+    """Return, by setting, a known_hosts file for the nodes and one for each vault. Other hosts are left out."""
     files: dict[KeyPath, str] = {("cluster", "ssh", "known_hosts"): "".join(_node_host_keys(config, nodes))}
 
     for name, vault in config.vaults.items():
-        if name not in config.derived_vaults:
+        if name not in config.derived_vaults:  # the default vault for WAL uses the SSH settings of another vault
             keys = host_keys.known_host_keys(vault.url, vault.ssh)
             files["vaults", name, "ssh", "known_hosts"] = "".join(f"{key.line}\n" for key in keys)
 

@@ -1,4 +1,7 @@
-"""Make ``drkit.yaml`` the values of the Helm chart."""
+"""Prepare ``drkit.yaml`` to serve as the values file of the Helm chart, for ``drkit init --kubernetes``.
+
+With the chart, pods in the cluster run the scheduled jobs instead of this machine.
+"""
 
 from __future__ import annotations
 
@@ -67,6 +70,8 @@ def require_dead_mans_switch(config: Config) -> None:
 
 def add_chart_settings(file: Path) -> Iterator[str]:
     """Add what the chart's templates cannot find out: the namespaces with databases, and the ports in secrets.
+
+    The chart gives its pods access to the databases in these namespaces, and its NetworkPolicies allow these ports.
 
     Yields:
         A message for the user if namespaces were added. The work is done only as the caller iterates.

@@ -1,4 +1,7 @@
-"""Checks of the cluster: its API server, its machines, and the sources that are read through them."""
+"""``drkit check`` for the cluster: its API server, its machines, and the sources that are read through them.
+
+A check fails by raising an error. Otherwise it returns a finding, or just the message of its success.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,7 @@ def cluster_access_checks(config: Config) -> list[CheckSpec]:
     Raises:
         ConfigurationError: the kubeconfig is invalid.
     """
-    api = connect.connect_cluster(config.cluster, _LIMITS)
+    api = connect.connect_cluster(config.cluster, _LIMITS)  # None without cluster.kubeconfig
 
     checks = []
     if api:

@@ -1,4 +1,8 @@
-"""Checks of the locked copies: the lock, and how much the bucket will store."""
+"""``drkit check`` for the locked copies: the lock, and how much the bucket will store.
+
+A copy is an upload of the newest recovery points to an S3 bucket. Object Lock forbids its deletion for the time in
+``copies.NAME.keep``. After that, a lifecycle rule of the bucket has to remove it.
+"""
 
 from __future__ import annotations
 
@@ -39,11 +43,11 @@ def copy_checks(config: Config, file: Path) -> list[CheckSpec]:
 
 
 def _check_lock(config: Config, copy: StoredCopy) -> Finding:
-    prove_lock(copy, datetime.now(UTC))
+    prove_lock(copy, datetime.now(UTC))  # raises if the bucket lets drkit delete a locked test object
 
     lock_seconds = copy.settings.keep
     if job := config.schedule.copies:
-        seconds_between_copies = longest_interval(job.cron) or 0
+        seconds_between_copies = longest_interval(job.cron) or 0  # no warning for a schedule that never runs
         if seconds_between_copies >= lock_seconds:
             message = f"each lock ends after {format_age(lock_seconds)}, before the next copy is made"
             return warning(message, f"raise copies.{copy.name}.keep, or copy more often with schedule.copies")
@@ -117,6 +121,8 @@ def wal_of_a_month(entries: Sequence[SourceEntry], keep: timedelta, now: datetim
 
     That amount is uploaded once in the time that it took to accumulate, counted as at least a day. It is uploaded more
     often if the lock is short: WAL that stays in the vault is copied again after half of ``keep``.
+
+    For example, the vault has 10 GB from 10 days. A month uploads 30 GB if ``keep`` is 30 days, and 60 GB if it is 10.
     """
     oldest = min((entry.started for entry in entries if entry.started), default=now)
     accumulation_time = max(now - oldest, _DAY)

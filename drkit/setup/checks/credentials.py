@@ -1,4 +1,4 @@
-"""Checks of the credentials on this machine: each vault has its own, and other users cannot read or change them."""
+"""``drkit check`` for local credentials: each vault has its own, and other users cannot read or change them."""
 
 from __future__ import annotations
 
@@ -147,7 +147,8 @@ def _others_can_read(path: Path) -> bool:
     if status.st_mode & stat.S_IROTH:
         return True
 
-    # Kubernetes and administrators hand a file of root to a service through the service's group.
+    # Read access for the group is accepted if drkit itself depends on it: another user, such as root, owns the file,
+    # and it has drkit's group. That is how Kubernetes and administrators give a secret to a service.
     is_read_through_group = status.st_uid != os.geteuid() and status.st_gid == os.getegid()
     return bool(status.st_mode & stat.S_IRGRP) and not is_read_through_group
 

@@ -1,4 +1,11 @@
-"""Checks of Hetzner resources: API tokens, restore targets, server availability and Storage Boxes."""
+"""``drkit check`` for Hetzner resources: API tokens, restore targets, server availability and Storage Boxes.
+
+Each ``…_checks`` function returns checks that ``run.py`` runs in threads. A check fails by raising an error.
+
+The *topology* is the list of nodes and Hetzner resources that a backup records. A restore orders the same again, except
+where the target has settings of its own. A *disposable* cluster is one for practice, from a provider plugin. Its token
+was not issued by Hetzner, so it is not sent there.
+"""
 
 from __future__ import annotations
 
@@ -114,6 +121,7 @@ def _check_availability(config: Config, name: str, topology: _NewestTopology) ->
 
     try:
         replaced_nodes = _predecessors(document, target)
+        # Nothing is created from this plan, so "check" serves as the restore id, and there are no SSH keys.
         desired = plan_resources(document, target, "check", (), section=section, replaced_nodes=replaced_nodes)
     except ConfigurationError as error:
         if document:
@@ -124,6 +132,7 @@ def _check_availability(config: Config, name: str, topology: _NewestTopology) ->
         severity = Severity.WARNING if warnings else Severity.SKIPPED
         return Finding(severity=severity, message=f"{reason}; {error.message}")
 
+    # With timeout=0, a transient error is not retried.
     api = HetznerApi(factory.hetzner_token(config, name), project.cloud_endpoint(), PlainReporter(), timeout=0)
     with parsing_responses():
         warnings = [*warnings, *preflight_warnings(api, desired)]
@@ -209,6 +218,7 @@ def _access_problems(access: dict[str, bool] | None) -> Iterator[_Problem]:
 
 
 def _prune_token_problems(config: Config, vault: VaultConfig) -> Iterator[_Problem]:
+    """Yield a problem if this machine makes backups and can also read the token that can delete them."""
     prune_token = vault.storage_box.prune_token
     if prune_token is None:
         return

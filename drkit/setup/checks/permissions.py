@@ -1,4 +1,4 @@
-"""Checks that drkit's Kubernetes account has the permissions that it needs, and no dangerous ones besides.
+"""``drkit check`` for drkit's Kubernetes account: it has the permissions that it needs, and no dangerous ones besides.
 
 The needed permissions are read from the RBAC files that come with drkit. The API server answers for each permission
 in an access review, so nothing is tried out.
@@ -32,8 +32,10 @@ from drkit.providers.plugins import is_disposable
 _MAX_LISTED = 8
 _FORBIDDEN = 403
 _CORE = ""
+"""The API group of pods, nodes and Secrets."""
 _RBAC = "rbac.authorization.k8s.io"
 
+# The arguments are verb, API group, resource and namespace. Without a namespace, a permission is for all of them.
 _CLUSTER_ADMIN = ApiPermission("*", "*", "*")
 
 # https://kubernetes.io/docs/concepts/security/rbac-good-practices/#privilege-escalation-risks
@@ -67,6 +69,7 @@ _ONLY_FOR_DRILLS = (
     ApiPermission("create", _CORE, "pods/eviction"),
     ApiPermission("patch", _CORE, "nodes"),
 )
+# Patches are the changes to the cluster's objects that drkit.yaml declares under patches and failover.
 _ONLY_FOR_PATCHES = (
     ApiPermission("create", "apps", "deployments", "kube-system"),
     ApiPermission("create", "apps", "daemonsets", "kube-system"),
@@ -169,6 +172,7 @@ def _allows_drills(config: Config) -> bool:
 
 
 def _check_excess(config: Config, api: KubeApi) -> Finding:
+    """Warn of the dangerous permissions that the account has although this configuration does not need them."""
     if config.cluster.kubeconfig == "ssh":
         return skipped("drkit uses the server's administrator account over SSH and stores no token")
 

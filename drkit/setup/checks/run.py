@@ -1,4 +1,8 @@
-"""Collect the checks that apply to a configuration and run them concurrently."""
+"""``drkit check``: collect the checks that apply to a configuration and run them concurrently.
+
+A check fails by raising an error. Otherwise it returns a finding, or just the message of its success.
+``CheckRunner`` runs each check in a thread with a timeout, and turns every outcome into a finding.
+"""
 
 from __future__ import annotations
 
@@ -162,7 +166,11 @@ def _wait_for(running: list[RunningCheck]) -> list[Finding]:
 
 
 def _without_repeated_causes(results: list[Finding], checks: list[CheckSpec]) -> list[Finding]:
-    """Report a host key once: not for each vault on that host, and not for the other checks of these vaults."""
+    """Report an untrusted host key once, although every check that connects to its host runs into it.
+
+    The hint names the key's fingerprint, so results with the same hint are about the same key, and the first one stays.
+    A check that depends on an affected one, as ``storage of vault X`` does on ``vault X``, stays only if it has failed.
+    """
     untrusted = [result for result in results if result.code == UNTRUSTED_HOST_KEY]
     untrusted_subjects = {result.subject for result in untrusted}
     dependents = {check.name for check in checks if check.depends_on in untrusted_subjects}
@@ -201,7 +209,7 @@ def _check_restores(file: Path) -> list[Finding]:
     """Assess a restore to each target. There is nothing to assess before the first backup."""
     try:
         site = open_site(file, lock_wait=1)
-        backups = backups_of(site, site.list_backups(""), make_reporter())
+        backups = backups_of(site, site.list_backups(""), make_reporter())  # "" selects all vaults and copies
         return assess_targets(backups)
     except NoRepository:
         return []
@@ -210,7 +218,7 @@ def _check_restores(file: Path) -> list[Finding]:
 
 
 def _check_escrow(config: Config, file: Path) -> Finding:
-    """Check the key escrow. Errors become warnings, because another check reports the same cause."""
+    """Warn if the escrow bundle is missing or outdated. Errors only warn too: another check reports their cause."""
     if config.is_in_pod:
         # The record of the export is on the user's machine. A pod has what that machine has put into its Secret.
         problems = check_escrow_facts(read_escrow_facts(config, file))

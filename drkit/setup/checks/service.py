@@ -1,4 +1,8 @@
-"""Checks of supporting services: metrics, health URLs and the watchdog of drills."""
+"""``drkit check`` for supporting services: metrics, health URLs and the watchdog of drills.
+
+A check fails by raising an error. Otherwise it returns a finding, or just the message of its success.
+A *disposable* cluster is one that exists only for practice. The provider plugin in ``drills.provider`` declares that.
+"""
 
 from __future__ import annotations
 

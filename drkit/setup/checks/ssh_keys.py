@@ -1,8 +1,11 @@
-"""Checks that the SSH key of a vault cannot delete backups: it may run Borg, but has neither a shell nor SFTP.
+"""``drkit check`` for a vault's SSH key: it may run Borg, but must have no shell or SFTP that could delete backups.
 
 A Storage Box obeys ``command=`` on port 23 only. Port 22 gives SFTP access to the whole account to every key that
 ``authorized_keys`` lists in RFC 4716 format, and ``install-ssh-key`` writes both formats. So a key that is restricted
 on the vault's port is also tried on this *second port*.
+
+A vault has up to three keys. This machine backs up with ``key``, and nodes store their volumes with ``volume_key``.
+Only ``prune_key`` is meant to delete, so it belongs on another machine.
 """
 
 from __future__ import annotations
@@ -51,6 +54,7 @@ def ssh_key_checks(config: Config) -> list[CheckSpec]:
 
 
 def _check_key(name: str, vault: VaultConfig) -> Finding:
+    # A key with a shell prints a path. A restricted key logs in too, but runs its forced command instead.
     login = run_remote(vault, ["pwd"])
     if login.status == SSH_FAILED:
         return skipped(f"cannot log in: {process.tail(login.stderr)}")
@@ -62,6 +66,7 @@ def _check_key(name: str, vault: VaultConfig) -> Finding:
 
     if has_file_access(vault, login):
         # The nodes log in with the volume key, so it must be restricted even if the vault's key is not.
+        # This raises if it is not restricted. A mere warning is dropped in favor of the one below.
         _check_second_port(vault, volume_keys)
         return _report_unrestricted_key(setting, vault)
 

@@ -1,4 +1,7 @@
-"""Checks of the vaults: access, passphrase, free space, Borg version and clock skew."""
+"""``drkit check`` for the vaults: access, passphrase, free space, Borg version and clock skew.
+
+A check fails by raising an error. Otherwise it returns a finding, or just the message of its success.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Checks of the SSH keys for the repositories of volumes, which are in a directory beside their vault.
+"""``drkit check`` for the SSH keys for the repositories of volumes, which are in a directory beside their vault.
 
 The vault's own key must open them. Nodes log in with ``volume_key``, which must open them too, but no vault.
 """
@@ -27,7 +27,7 @@ from drkit.vault.borg import BORG
 _CHECK_SECONDS = 180.0
 _BORG_SECONDS = 60.0
 _UNUSED_REPOSITORY = "0" * 32
-"""Looks like the name of a volume's repository."""
+"""A name like that of a volume's repository. Opening it tests the access to the directory, even before any backup."""
 
 _PATH_NOT_ALLOWED = 83
 """Borg's exit code if ``borg serve`` is restricted to other paths."""
