@@ -1,4 +1,8 @@
-"""``ConsoleRequest``: what the web process asks the worker for. Its fields are its arguments."""
+"""``ConsoleRequest``: what the web process asks the worker for. Its fields are its arguments.
+
+The console has two processes. The *web process* talks to browsers and has no keys. The *worker* has the keys, and reads
+the vaults and the cluster. They exchange requests and results as JSON files: see ``mailbox.py``.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +43,7 @@ class ConsoleCall:
         return config
 
     def site(self) -> Site:
+        """Return the configuration together with its vaults. Unlike ``config``, this needs their secrets."""
         return open_site(self.file, lock_wait=_LOCK_SECONDS, uses_records=True)
 
 

@@ -1,4 +1,8 @@
-"""The process that answers the console's requests. It has drkit's keys, and ends when it is idle."""
+"""The process that answers the console's requests. It has drkit's keys, and ends when it is idle.
+
+The web process, which has no keys, leaves its requests as files in the mailbox. When one is waiting, the scheduler or
+``drkit web`` starts this worker as ``drkit schedule console``.
+"""
 
 from __future__ import annotations
 
@@ -38,6 +42,7 @@ def answer_requests(mailbox: Mailbox, call: ConsoleCall) -> None:
             running = {name: future for name, future in running.items() if not future.done()}
             for request in mailbox.waiting(KNOWN_REQUESTS):
                 if request.file_name not in running:
+                    # Only a slow request has an activity: the text that its page shows while it waits.
                     pool = vault_pool if request.activity else record_pool
                     running[request.file_name] = pool.submit(_answer_request, mailbox, request, call)
 

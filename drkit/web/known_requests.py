@@ -1,4 +1,7 @@
-"""All that the web process can request. Only ``StartJobs`` changes anything: it starts a backup or a verification."""
+"""All that the web process can request. Only ``StartJobs`` changes anything: it starts a backup or a verification.
+
+The web process faces the browser, and is not trusted. The worker, which has the keys, discards any other request.
+"""
 
 from __future__ import annotations
 

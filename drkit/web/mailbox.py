@@ -1,5 +1,7 @@
 """The files through which the web process and the worker talk.
 
+The console's *web process* renders pages and has no keys. The *worker* has the keys, and answers its requests.
+
 ::
 
     requests/ShowStatus.DIGEST.json     a request, which stays until it is answered
@@ -134,7 +136,8 @@ class Mailbox:
         """Store a result with drkit's secrets masked, and remove the request.
 
         Raises:
-            ValueError: the masking has changed the format, because a secret is an ordinary word.
+            ValueError: the masked result no longer fits its type. That happens if a secret is an ordinary word, such
+                as the value of an enumeration.
         """
         document = mask_document(to_document(result))
         from_document(request.result_type(), document)  # raises if the web process could not read it

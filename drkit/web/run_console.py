@@ -1,4 +1,8 @@
-"""``drkit web``: start the web process, and print a link that logs a browser in."""
+"""``drkit web``: start the web process, and print a link that logs a browser in.
+
+The *web process* serves the pages and has no keys. It leaves requests in a directory, the mailbox. A *worker* with the
+keys answers them, and is started on demand while this command or the scheduler runs.
+"""
 
 from __future__ import annotations
 
@@ -68,7 +72,7 @@ def run_console(config_file: Path | None, port: int | None, announce: Callable[[
             make_error=SchedulerLocked,
         ):
             _serve(config, file, directory, port, announce, log)
-    except SchedulerLocked as error:
+    except SchedulerLocked as error:  # from the lock above; its message describes the process that holds it
         _log.info("only issuing a link: another process runs the console")
         running_port = poll(_port_file(directory).read, seconds=_START_SECONDS)
         if running_port is None:

@@ -12,6 +12,7 @@ from drkit.interfaces.source import Details
 class CommandDetails(Details):
     """The details of a command's dump."""
 
+    # Only these fields may be shown outside the encrypted vault.
     shown = (
         "image",
         "claims",
@@ -44,7 +45,7 @@ class CommandDetails(Details):
     """Whether a MongoDB archive also has the writes that happened during the dump."""
 
     server: str = ""
-    """The database server's program, such as ``mariadbd``."""
+    """The database server's program, such as ``mariadbd``. Empty if unknown, and for SQLite or the user's commands."""
     series: str = ""
     """The first two parts of its version, or PostgreSQL's major version."""
     server_arguments: list[str] = []
@@ -66,7 +67,10 @@ class CommandDetails(Details):
 
     @property
     def load_arguments(self) -> list[str]:
-        """The arguments of the functions ``restore`` and ``serve`` in a database server's script."""
+        """The arguments of the shell functions that load the dump (``restore``) and run a scratch server (``serve``).
+
+        For MongoDB they are options of mongorestore, such as ``["--oplogReplay", "--nsInclude=shop.*"]``.
+        """
         if self.preset_name != "mongodb":
             return self.server_arguments
 

@@ -1,4 +1,12 @@
-"""Planning which dumps are loaded into their workloads, and in which order."""
+"""Planning which dumps are loaded into their workloads, and in which order.
+
+A dump is loaded inside its workload's pod, so a load starts that workload. A *rebuild* creates a new cluster, and
+*fences* the old one: it makes sure that it is off. A plain database server may start before that, in the phase
+``SERVER_DATA``. Any other workload waits for ``APPLICATION_DATA``, which follows the fencing.
+
+A *reused* volume is a network volume that outlived the old cluster, and stays bound to its claim. Its data is newer
+than the dump, so it is overwritten only with ``--volumes backup`` (``FROM_BACKUP``).
+"""
 
 from __future__ import annotations
 
@@ -91,13 +99,14 @@ def _choose_phase(draft: PlanDraft, source: SourceEntry, old_volumes: OldVolumes
 
 
 def _add_load(draft: PlanDraft, phase: RestorePhase, source: SourceEntry, workload: Ref) -> None:
+    """Add the step, and mark its data as pending, which keeps suspended clients from starting before it is loaded."""
     details = CommandDetails.of(source)
     draft.pending.workloads.append(workload)
     draft.pending.dumps.append(source.name)
     draft.pending.claims += [Ref(workload.namespace, name) for name in details.claims]
     draft.pending.services += [Ref(workload.namespace, name) for name in details.services]
 
-    if draft.policies.swaps_live_data:
+    if draft.policies.swaps_live_data:  # an undo, which has to stop the clients that are running
         draft.pending.offline_sources.append(source.name)
     if draft.request.volumes == FROM_BACKUP or not draft.mode.is_rebuild:
         draft.overwrites.append(source.name)
@@ -116,7 +125,7 @@ def _stage(source: SourceEntry) -> int:
     preset = _preset(source)
     if preset.is_custom:
         return _CUSTOM_COMMANDS_STAGE
-    if preset.name == "sqlite":
+    if preset.name == "sqlite":  # it has no database server, so its workload is the application itself
         return _APPLICATION_STAGE
     return _DATABASE_SERVER_STAGE
 

@@ -1,4 +1,8 @@
-"""The readers that check each format of dump and count its records. Dumps are untrusted input."""
+"""The readers that check each format of dump and count its records. Dumps are untrusted input.
+
+A backup reads each dump on its way from the pod to the vault, and records the counts. After a load, the database is
+dumped and counted again for comparison. ``presets.py`` assigns a reader to each kind of database.
+"""
 
 from __future__ import annotations
 
@@ -74,7 +78,7 @@ def count_records(read: DumpFormat, source: TarInput) -> dict[str, int]:
 
 
 class RewrittenDump:
-    """A reader for the parts that ``rewrite`` yields for a dump."""
+    """A dump that is changed while it is read. ``rewrite`` reads the original, and yields the new bytes in pieces."""
 
     def __init__(self, source: TarInput, rewrite: Callable[[io.BufferedReader], Iterator[bytes]]) -> None:
         self._source = source
@@ -132,7 +136,7 @@ def read_mysql(dump: io.BufferedReader) -> dict[str, int]:
     """Count the rows by ``DATABASE.TABLE``. A table's INSERT statements stand between LOCK and UNLOCK TABLES."""
     counts: dict[str, int] = {}
     database = b""
-    table = ""
+    table = ""  # empty outside of the rows of a table
     last_line = b""
 
     while line := dump.readline(_BLOCK):
@@ -201,7 +205,7 @@ def read_postgres(dump: io.BufferedReader) -> dict[str, int]:
 
     counts: dict[str, int] = {}
     database = b""
-    table = ""
+    table = ""  # empty outside of the rows of a table
     has_data_heading = False
     last_line = b"\n"
 

@@ -2,6 +2,9 @@
 
 The workload is either the *original*, which runs in the live cluster and whose data is saved before the load, or one
 that a restore has created in a rebuilt cluster or in another namespace.
+
+A restore creates workloads *suspended*, without pods, so that no client sees an empty database. The mode ``PARTIAL``
+restores into a running cluster, and ``plan.namespaces`` are the namespaces that get objects there.
 """
 
 from __future__ import annotations
@@ -74,7 +77,10 @@ class LoadDump(Step):
         )
 
     def reason_to_wait(self, call: StepCall) -> str:
-        """Name a loading volume that the workload mounts. If the workload is not found, any in its namespace counts."""
+        """Name a volume that the workload mounts and that is still being filled, or return an empty string.
+
+        If the workload is not found, any such volume in its namespace counts.
+        """
         api = admin_api(call)
         loading_claims = [claim for location in call.context.loading().values() for claim in location.claims]
         workloads = list(self._find_workloads(partial(get_if_exists, api)))
@@ -92,6 +98,7 @@ class LoadDump(Step):
         return ""
 
     def list_changes(self, context: RestoreContext) -> Iterator[PlannedChange]:
+        """Yield what ``drkit undo`` shows before it asks. It first backs up the source that a change overwrites."""
         live = context.shared(LiveObjects)
         namespace = self.workload.namespace
 
@@ -107,7 +114,8 @@ class LoadDump(Step):
                 f"restore only the objects, which keeps that data: drkit undo manifests/{namespace}",
             )
 
-        # A workload that still awaits this dump is new, or an interrupted undo has saved its data.
+        # drkit records on a suspended workload which sources it awaits. One that awaits this dump needs no saving:
+        # either it is new, or an interrupted undo has saved its data already.
         has_unsaved_data = any(self.source not in awaited_sources(workload) for workload in workloads)
         if has_unsaved_data:
             yield PlannedChange(f"replace the data of {self.workload} with {self.source}", overwrites=self.source)
@@ -122,7 +130,7 @@ class LoadDump(Step):
             if error.transient or call.context.plan.mode.is_rebuild:
                 raise
 
-            # A running cluster has its previous data again, so the restore continues without this dump.
+            # The pod reverts a failed load to the data that it has saved, so the restore continues without this dump.
             call.partial(self.source, reason="; ".join(error.message.splitlines()), retry=retry)
             return GivenUp(sources=(self.source,))
 
@@ -142,7 +150,7 @@ class LoadDump(Step):
 
         # An application with SQLite has started on an empty database, and may have cached what it found.
         # Only a file on a claim outlives the restart.
-        if must_start and entry.path and pod.claims():
+        if must_start and entry.path and pod.claims():  # only SQLite has a path
             self._restart(pod, call)
 
         return result
@@ -202,7 +210,7 @@ class LoadDump(Step):
         _log.info("restarting pod %s: it started before %s was loaded", name, self.source)
         pod.api.delete(f"/api/v1/namespaces/{pod.entry.namespace}/pods/{name}", uid=pod.pod["metadata"]["uid"])
 
-        if call.context.plan.policies.swaps_live_data:  # a backup may follow at once, and needs the pod
+        if call.context.plan.policies.swaps_live_data:  # after an undo, a backup may follow at once and needs the pod
             try:
                 self._start_workload(pod.api, pod.entry, call)
             except SourceFailed as error:
@@ -272,6 +280,7 @@ def _load_and_compare(pod: WorkloadPod, call: StepCall, retry: str) -> LoadedDum
 
 
 def _save_policy(pod: WorkloadPod, plan: RestorePlan) -> SavePolicy:
+    """Return whether the pod saves its data before the load. With ``optional``, it loads even if the saving fails."""
     if _is_original(pod, plan):
         # With other sources in the plan, --allow-data-loss may have been given for one of those.
         accepts_loss = plan.accepts_further_loss and len(plan.sources) == 1
@@ -289,6 +298,7 @@ def _judge_load(pod: WorkloadPod, call: StepCall, refused: list[str], *, retry: 
         call.warn(f"{source.name}: the restore command succeeded, but drkit cannot verify its result")
         return LoadedDump(unverified=True)
 
+    # Both lists describe tables with too few records. In Redis and MongoDB, records may expire by themselves.
     preset = pod.preset
     counts = pod.count()
     lost, expired = compare_counts(CommandDetails.of(source).counts, counts, preset.unit, exact=preset.exact)

@@ -1,4 +1,8 @@
-"""The kind ``command``: dumps that a command creates in a workload's pod. ``presets.py`` has the built-in ones."""
+"""The kind ``command``: dumps that a command creates in a workload's pod. ``presets.py`` has the built-in ones.
+
+Backup, verification and restore reach the dumps through this class; ``SourceKind`` describes its methods. Every drkit
+command imports it, so the methods import the working code only when they run.
+"""
 
 from __future__ import annotations
 
@@ -34,6 +38,7 @@ class Commands(SourceKind[CommandDetails], BrowsableKind):
     restores_to_verify = True
     verified_last = True
     reads_to_list = False
+    # A dump that is absent from a point with a topology was removed, unless the backup of the manifests failed.
     traits = SourceTraits(removable=True, listed_with=("topology",), listed_through=("manifests",))
 
     def discover(self, call: DiscoveryCall) -> Sequence[Source]:
@@ -52,7 +57,7 @@ class Commands(SourceKind[CommandDetails], BrowsableKind):
 
     def measure(self, entry: SourceEntry) -> Counts:
         dump = self.details.of(entry)
-        return {dump.unit: dump.counts, "bytes": {"": entry.size}}
+        return {dump.unit: dump.counts, "bytes": {"": entry.size}}  # the item "" is the entire dump
 
     def list_items(self, entry: SourceEntry, vault: Vault) -> Mapping[str, ItemState]:  # noqa: ARG002 - the details have them
         dump = self.details.of(entry)

@@ -1,5 +1,8 @@
 """Make the oplog of a MongoDB archive replayable.
 
+The oplog has the writes that happened during the dump, and a restore replays them. A backup passes every archive
+through this filter on its way to the vault.
+
 The role ``root`` may not replay a change of ``system.views``, and mongorestore then stops before it builds any index.
 Such entries become no-ops, so views are restored as they were when the dump started.
 

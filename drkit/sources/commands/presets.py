@@ -1,5 +1,8 @@
 """The databases that drkit dumps with a command.
 
+A *preset* is a shell script that runs in the database's container, and the settings that go with it. The same script
+runs a *scratch server*: a temporary database server on this machine, into which a deep verification loads the dump.
+
 To add one, write ``NAME.sh`` with the functions that ``common.sh`` lists, and add a line to ``PRESETS``. With a reader
 in ``dump_readers.py``, drkit also notices a truncated dump and counts its records.
 A database server also needs a line in ``SERVERS``.
@@ -49,7 +52,8 @@ class Preset:
         unit: what the database's records are called in counts and messages.
         images: the names of the images that run such a database, without registry, owner and tag.
         is_server: the container is only a database server, so the dump replaces a backup of its volumes.
-        exact: a restore yields at least the counted records. Otherwise they expire, or are not counted atomically.
+        exact: fewer records after a restore than at the backup mean a loss. It is false where records can expire, or
+            cannot be counted at the moment of the dump.
         files_are_useless: the files of the running database server do not count as a backup.
         socket: the name of a scratch server's socket.
         read: checks a dump, and counts its records.

@@ -1,5 +1,6 @@
 """Deep verification of a preset's dump: load it into a scratch server with the preset's own script, and count again.
 
+A preset is the shell script for one kind of database. A scratch server is a temporary database server on this machine.
 The dump is untrusted. So the scratch server can connect to nothing, and its clients have a sandbox of their own.
 
 A failure has one of two meanings. ``VerificationFailed`` blames the dump. ``PreflightFailed`` blames this machine, for
@@ -39,9 +40,9 @@ _UNLIKE_THE_ORIGINAL = re.compile(
     r"ERROR (?:1126|1128|1273|1286|1298|1524|3185) |module data|RDB format version"
     r"|^(?:EXTENSION|COLLATION) .*: SQLSTATE|SQLSTATE (?:42704|58P01|F0000)$"
 )
-"""A scratch server may not have the original's plugins, modules, extensions, collations, time zones or keyring."""
+"""The errors for a plugin, module, extension, collation, time zone or keyring that only the original may have."""
 _COULD_NOT_RUN = frozenset({125, 126, 127, 132, 137})
-"""The exit statuses for a failure of Docker, a missing program, another processor, and a kill for want of memory."""
+"""Exit statuses: Docker failed (125), no usable program (126, 127), wrong processor (132), out of memory (137)."""
 _ELSEWHERE_HINT = "test it in a rehearsal, then list it under verify.skip_restore in drkit.yaml"
 _MAX_SHOWN = 20
 _MAX_REPORT_BYTES = 256 * 1024
@@ -141,6 +142,7 @@ class _ScratchLoad:
             try:
                 yield
             except VerificationFailed as error:
+                # A client also fails if the scratch server was killed, which is not the fault of the dump.
                 exit_status = poll(server.poll, seconds=1, interval=0.1)
                 if exit_status in _COULD_NOT_RUN:
                     raise PreflightFailed("the scratch server was killed", scratch_space.ROOM_HINT) from error

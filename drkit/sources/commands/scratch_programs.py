@@ -1,5 +1,8 @@
 """Find the programs that can test a dump, and confine them.
 
+``drkit verify --deep`` loads the untrusted dump into a temporary database server. That must be of the original's
+release *series*, such as MySQL 8.4 or PostgreSQL 17. ``drkit check`` only tests whether the programs can be found.
+
 Programs that are installed on this machine come first, and run in drkit's sandbox. Without them, the source's own image
 runs in Docker. An installation is known by its *prefix*: the directory above its ``bin``, such as ``/usr``.
 """
@@ -118,7 +121,7 @@ class ImagePrograms:
     """The image of the source's own container, which is as untrusted as the dump."""
 
     image: str
-    user: None = None
+    user: None = None  # unlike the sandbox, a container needs no other user of this machine
 
     def prepare(self, root: Path, dump: Path) -> Self:
         """Remove the containers that earlier runs have left, and let new ones use the workspace ``root``."""

@@ -1,6 +1,7 @@
 """What a preset's script reports about a database server or a load, and whether a load is complete.
 
-Reports are untrusted, so their texts are made printable, and limited in length and number.
+A preset's script is the shell script that dumps and loads one kind of database, in its pod or in a sandbox.
+Its reports are untrusted, so their texts are made printable, and limited in length and number.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The options of a database server in its pod's spec, which tell a client how to connect."""
+"""The options of a database server in its pod's spec, which tell a client how to connect.
+
+drkit sends them to the script that dumps or loads the database in the pod, so that the user need not configure them.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,7 @@ def server_options(container: Object) -> bytes:
     for word, next_word in pairwise([*_words(container), ""]):
         if option := _OPTION.fullmatch(word):
             value = option["value"] or next_word
-            value = _VARIABLE.sub(r"$\g<name>", value)
+            value = _VARIABLE.sub(r"$\g<name>", value)  # both forms become $NAME
             lines.append(f"{option['name']} {value}")
         elif word.endswith((".conf", ".yaml", ".yml")):
             lines.append(f"config-file {word.removeprefix('--config=')}")

@@ -51,6 +51,7 @@ class CommandSource:
 
     @contextmanager
     def open(self) -> Iterator[SourceStream]:
+        """Start the dump for a backup, and yield its stream. Errors that are marked as transient are tried again."""
         try:
             pod = find_workload_pod(self.api, self.entry)
             pod_details = pod.describe().replace(services=self._services_of(pod.pod))
@@ -134,7 +135,8 @@ def check_command(entry: CommandSourceConfig, api: KubeClient, config: Config) -
     """Test the programs and the login for ``drkit check``.
 
     Returns:
-        Where the commands run. That is a warning if this machine has no scratch server for the dump.
+        Where the commands run, such as ``container db of pod db-0``. It comes as a warning if this machine does not
+        have the programs with which ``drkit verify --deep`` would restore the dump.
 
     Raises:
         SourceFailed: no pod is running, a program is missing there, or the database refuses the login.

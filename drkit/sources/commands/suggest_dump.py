@@ -1,4 +1,7 @@
-"""Recognize a database in a workload, and suggest the entry of ``command_sources`` that dumps it."""
+"""Recognize a database in a workload, and suggest the entry of ``command_sources`` that dumps it.
+
+``drkit init`` and the audit use the suggestions. The audit also uses the ports, to find databases that are left open.
+"""
 
 from __future__ import annotations
 

@@ -59,7 +59,9 @@ class DumpSummary(NamedTuple):
 
 
 def find_workload_pod(api: KubeClient, entry: CommandSourceConfig) -> WorkloadPod:
-    """Return the workload's first running pod. Of a StatefulSet, only the first ordinal counts.
+    """Return the workload's running pod whose name sorts first.
+
+    Of a StatefulSet, only the pod with the first ordinal counts, such as ``db-0``. No other pod takes its place.
 
     Raises:
         SourceFailed: no pod is running, or the configured container or preset does not exist.
@@ -195,7 +197,8 @@ class WorkloadPod:
         subdirectory_mounts = [mount for mount in mounts if mount.get("subPath") or mount.get("subPathExpr")]
         claims = self._claims_of(subdirectory_mounts)
 
-        # PostgreSQL's initdb needs a subPath to avoid lost+found. So its claim counts only if it has a second use.
+        # Only PostgreSQL has files_are_useless. It often mounts a subdirectory merely because initdb refuses a
+        # directory with lost+found. So its claim counts only if another mount or another workload uses it too.
         if subdirectory_mounts and self.preset.files_are_useless:
             other_mounts = [mount for mount in mounts if mount not in self._data_mounts()]
             claims &= self._claims_of(other_mounts) | self._claims_of_other_workloads()
@@ -248,6 +251,7 @@ class WorkloadPod:
     @contextmanager
     def dump(self) -> Iterator[FilteredStream]:
         """Stream a dump, which is checked and counted on its way. ``DumpSummary.of`` returns the result."""
+        # A Redis snapshot cannot be counted as it passes, so Redis itself is queried before and after the dump.
         counts_before = self.preset.count_in_server(self.probe()) if self.preset.count_in_server else {}
 
         with self._call("backup", *self._backup_arguments()) as running:
@@ -314,7 +318,8 @@ class WorkloadPod:
 
     def _volume_for_saved_data(self) -> str:
         """Return the mount path of a claim that can keep the saved data during a load, or an empty string."""
-        # The user's commands may archive or empty any volume. SQLite's load is atomic, and its volume may be public.
+        # The user's commands may archive or empty any volume, and the saved data with it. SQLite's load is atomic,
+        # so the saved data need not outlive the container, and the application may publish the files of its volume.
         if not self.preset.is_server:
             return ""
 

@@ -1,4 +1,8 @@
-"""What ``drkit check`` tests for volumes, and what ``drkit init`` installs for them."""
+"""What ``drkit check`` tests for volumes, and what ``drkit init`` installs for them.
+
+Borg reads a volume on its node: in a Job with drkit's image, or else over SSH with the node's own package of Borg.
+A check returns the text to show if it passes, and raises an error if it fails.
+"""
 
 from __future__ import annotations
 
@@ -85,7 +89,7 @@ def _claims_with_volumes(config: Config, api: KubeClient) -> list[ClaimAccess]:
 def _nodes_with_volumes(config: Config, api: KubeClient) -> list[Node]:
     node_names = {claim.node_name() for claim in _claims_with_volumes(config, api)}
 
-    # A network volume that no pod mounts has no node yet, and may be mounted on any.
+    # The name is empty for a network volume that no pod mounts. A temporary pod may mount it on any node.
     needs_all = "" in node_names
     machines = [machine for machine in cluster_machines(config.cluster, api) if needs_all or machine.name in node_names]
 

@@ -3,6 +3,8 @@
 A local volume names its directory. The kubelet mounts any other at ``ROOT/pods/POD-UID/volumes/PLUGIN/PV-NAME``, with
 ``/mount`` appended for CSI (Kubernetes: pkg/kubelet/kubelet_getters.go, pkg/volume/csi/csi_mounter.go). The path is
 taken from the node's mount table: ``ROOT`` is configurable, and the directory is empty before the volume is mounted.
+
+Backups and restores both need that path, because they run Borg on the node.
 """
 
 from __future__ import annotations
@@ -80,7 +82,13 @@ class ClaimAccess:
         return f"/api/v1/namespaces/{self.claim.namespace}/pods"
 
     def read(self) -> tuple[Object, VolumePath | None]:
-        """Return the claim, and its volume's location unless the kubelet mounts it. Raises as ``locate_volume``."""
+        """Return the claim, and the node and path of its local volume; None for a volume that the kubelet mounts.
+
+        The location's ``node`` is empty unless the volume's node affinity *pins* it to exactly one node.
+
+        Raises:
+            SourceFailed: the claim is missing or unbound, or its volume is a block device or has an invalid path.
+        """
         claims = {claim_key(claim): claim for claim in list_if_served(self.api, CLAIMS)}
         volumes = {fields.name(volume): volume for volume in list_if_served(self.api, VOLUMES)}
 
@@ -120,6 +128,8 @@ class ClaimAccess:
     @contextmanager
     def open(self, *, writable: bool = False, preferred_node: str = "") -> Iterator[VolumeDirectory]:
         """Yield the claim's directory. If no pod mounts the volume, a temporary pod does until the block ends.
+
+        Any temporary pod that an earlier run has left for the claim is deleted first.
 
         Raises:
             SourceFailed: the claim is unbound or a block device, or it cannot be mounted.
@@ -260,7 +270,8 @@ def parse_mount_table(text: str) -> dict[str, list[str]]:
 def build_mount_pod(claim: Object, preferred_node: str) -> Object:
     """Return a pod that only keeps a claim mounted. It meets the Pod Security Standard "restricted".
 
-    It has no ``fsGroup``, which would change the files' owners. The claim owns it, so that no restore applies it.
+    It has no ``fsGroup``, which would change the files' owners. It names the claim as its controller, so that a restore
+    does not recreate it if a backup of the objects has caught it.
     """
     namespace, name = claim_key(claim)
     owner = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "name": name, "uid": claim["metadata"]["uid"]}

@@ -25,7 +25,7 @@ HOSTNAME_LABEL = "kubernetes.io/hostname"
 
 @dataclass(frozen=True)
 class VolumePath:
-    """The location of a local volume.
+    """The location of a local volume. A volume is *pinned* to the nodes that its node affinity names.
 
     Attributes:
         node: the node's hostname label. It is empty unless the volume is pinned to exactly one node.

@@ -8,6 +8,7 @@ from drkit.interfaces.source import Details
 class VolumeDetails(Details):
     """Where a volume was read, how much it had, and what was left out on purpose."""
 
+    # Only these fields may be shown outside the encrypted vault.
     shown = ("node", "path", "storage_class", "files", "bytes", "exclude", "caches")
 
     node: str = ""

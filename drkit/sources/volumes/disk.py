@@ -1,4 +1,8 @@
-"""Noticing that a volume's disk is not mounted. Its directory then exists, but is empty or stale."""
+"""Noticing that a volume's disk is not mounted. Its directory then exists, but is empty or stale.
+
+This is checked on the node before a backup, which would store the wrong files, and before a restore, which would
+write to the wrong disk.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,10 @@
 """Reading a volume's backup on this machine: listing and extracting files, and verifying their chunks.
 
-The work is done by the agent (``agent/``), which runs as a local process. Paths start at the volume's root, and ``.``
-stands for the entire volume.
+Each volume has a Borg repository of its own beside the vault, and a recovery point names a *linked* archive in it.
+A *compaction* frees space in that repository after a prune. It moves chunks, so a reader may have to start again.
+
+The *agent* (``agent/``), drkit's program around Borg, does the work in a local process. A task names one of its
+functions as ``MODULE:FUNCTION``. Paths start at the volume's root, and ``.`` stands for the entire volume.
 """
 
 from __future__ import annotations
@@ -200,7 +203,7 @@ def read_archive(vault: Vault, source: SourceEntry, task: Task) -> None:
 
 
 def read_share(vault: Vault, sources: Sequence[SourceEntry], share: RepositoryShare, task: Task) -> ShareResult:
-    """Read a share of the repository that has these backups of a volume."""
+    """Verify a fraction of the chunks in the repository of a volume, and look for the archives of these backups."""
     # The backups of an unchanged volume have the same archive.
     archives = dict.fromkeys((archive.archive, archive.archive_id) for archive in map(linked_archive, sources))
     arguments: Mapping[str, object] = {"archives": list(archives), **share._asdict()}
@@ -227,7 +230,7 @@ def export_repository(vault: Vault, source: SourceEntry, write: Callable[[str, b
         _run_once(vault, source, export, Value)
 
     try:
-        # An error of the writer is final, because the writer makes its own attempts.
+        # None means no further attempt: an error of `write` is final, because it makes its own attempts.
         retry(export_from_the_start, lambda error: None if receiver.write_errors else _WHILE_UNREACHABLE(error))
     finally:
         for write_error in receiver.write_errors:
@@ -283,7 +286,7 @@ def open_repository(vault: Vault, source: SourceEntry) -> Iterator[BorgVault]:
             archive = linked_archive(source)
             reader = cast("BorgVault | CopiedVault", vault)
 
-            if isinstance(reader, CopiedVault):
+            if isinstance(reader, CopiedVault):  # a vault that can also read from its locked copies in S3
                 yield reader.repository_of(archive)
             else:
                 yield reader.linked(archive.repository)

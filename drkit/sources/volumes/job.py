@@ -1,5 +1,7 @@
 """The Job in which the agent reads or fills one volume, on the node that has it.
 
+The *agent* is drkit's Python program around Borg (``agent/``). A backup or a restore starts a Job for each volume.
+
 The container only waits, and drkit starts the agent in it. So the passphrase is in no object and no log, and the Job
 ends soon after drkit disconnects.
 """
@@ -34,7 +36,8 @@ exec nice -n 10 ionice -t -c 2 -n 7 python3 "$@"
 """
 
 # The main program of the container. It gives the first agent two minutes to start, and each further one a minute.
-# On an eviction, the kubelet signals only this script. It passes that on, and waits for the checkpoint of the agent.
+# On an eviction, the kubelet signals only this script. It passes that on, and waits for the agent to write a
+# checkpoint, from which the next backup continues.
 _WAIT_SCRIPT = f"""
 trap 'kill $(tail -n 1 {_AGENTS}); flock {_AGENTS} true; exit' TERM
 sleep 120; until flock --nonblock {_AGENTS} true; do flock {_AGENTS} true; sleep 60; done
@@ -78,7 +81,7 @@ class RunningJob:
 
 def uses_jobs(api: KubeClient, config: Config) -> bool:
     """Return whether volumes are read in Jobs. With the chart, that begins when Helm has created their namespace."""
-    if config.kubernetes:
+    if config.kubernetes:  # this section configures drkit's Helm chart
         return get_if_exists(api, f"/api/v1/namespaces/{config.volume_job_namespace}") is not None
     return config.volume_image is not None
 
@@ -97,7 +100,7 @@ def start_job(api: KubeClient, config: Config, mounts: VolumeMounts) -> Iterator
 
     try:
         _create_job(api, namespace, job)
-        with watchdog.own_deadline():
+        with watchdog.own_deadline():  # this wait does not count as a stalled transfer
             pod = wait_for(
                 f"the pod of Job {namespace}/{name}",
                 lambda: _running_pod(api, namespace, name),

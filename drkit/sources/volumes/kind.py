@@ -1,4 +1,11 @@
-"""The kind ``volumes``: the files of PersistentVolumeClaims."""
+"""The kind ``volumes``: the files of PersistentVolumeClaims.
+
+Backup, verification and restore reach volumes through this class; its base classes describe the methods. Every drkit
+command imports it, so the methods import the working code only when they run.
+
+A node stores each volume in a *linked* Borg repository beside the vault. The vault itself gets only a small record
+that names the archive there.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +52,8 @@ class Volumes(SourceKind[VolumeDetails], LinkedKind, BrowsableKind):
     details = VolumeDetails
     reads_to_list = True
     verified_last = True
-    # A backup of the cluster always has its topology, also when the last claim has been deleted.
+    # A backup of the cluster always has a topology. So a volume that is absent from such a point was removed, unless
+    # the backup of the manifests failed.
     traits = SourceTraits(removable=True, listed_with=("topology",), listed_through=("manifests",))
 
     def discover(self, call: DiscoveryCall) -> Sequence[Source]:
@@ -72,7 +80,7 @@ class Volumes(SourceKind[VolumeDetails], LinkedKind, BrowsableKind):
 
     def measure(self, entry: SourceEntry) -> Counts:
         volume = self.details.of(entry)
-        return {"files": {"": volume.files}, "bytes": {"": volume.bytes}}
+        return {"files": {"": volume.files}, "bytes": {"": volume.bytes}}  # the item "" is the entire volume
 
     def verify(self, call: VerifyCall) -> Iterable[Finding]:
         if self.details.of(call.entry).has_postgres:

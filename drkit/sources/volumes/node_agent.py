@@ -1,5 +1,8 @@
 """Starting the agent on a volume's node, and choosing its route to the repository.
 
+The *agent* is drkit's Python program around Borg (``agent/``). It reads a volume for a backup, or fills it in a
+restore. Each volume has its own Borg repository beside the vault.
+
 The agent runs in a Job if drkit's image is configured, and otherwise over SSH with the node's own Borg. The node
 connects to the vault itself if the vault has a key for volumes, and otherwise its data passes through drkit. If a Job
 or a direct connection does not work, drkit warns and uses the alternative.
@@ -89,7 +92,11 @@ class NodeAgent:
         return f"{NODE_CACHE}/{repository_name}"
 
     def run(self, create_task: Callable[[AgentLocation], AgentTask], result: type[R]) -> R:
-        """Run a task in the volume. Raises as ``run_agent`` does."""
+        """Run a task in the volume, and return its answer as a ``result``. Raises as ``run_agent`` does.
+
+        Args:
+            create_task: gets the agent's location, because the paths in a Job differ from those on the node.
+        """
         with self._open_location() as location:
             task = create_task(location)
             if location.is_local:
@@ -99,7 +106,8 @@ class NodeAgent:
                 try:
                     return run_agent(location, direct_route, task, result)
                 except VaultUnreachable as error:
-                    # The other subclasses, such as a lost connection, do not mean that the node has no access.
+                    # HostKeyError is a subclass. The others, such as a lost connection or a missing repository, do
+                    # not mean that the node has no access, so a relay would not help.
                     if type(error) not in {VaultUnreachable, HostKeyError}:
                         raise
                     problem = f"{location.name} cannot use the vault, so the data passes through drkit"
@@ -147,6 +155,7 @@ class NodeAgent:
         return AgentLocation(name=name, start=job.start_python, directory=VOLUME_PATH, cache=CACHE_PATH)
 
     def _over_ssh(self) -> AgentLocation:
+        """Return how to start the agent with the node's own Borg, which is first installed on a new node."""
         node = self.directory.node
         path = self.directory.path
         is_local = isinstance(node, LocalNode)

@@ -2,6 +2,10 @@
 
 A claim that is filled or reattached becomes part of ``PendingData``. That is why a rebuild keeps its workloads
 suspended until it is ready.
+
+A *rebuild* creates a new cluster. A network volume that outlived the old one is either *reused* by its claim, or
+*replaced* by a new volume. A reused one is touched only in the ``OLD_STORAGE`` phases, when the old cluster is known to
+be off. ``FROM_BACKUP`` is ``--volumes backup``, with which the backup wins over existing files.
 """
 
 from __future__ import annotations
@@ -55,6 +59,7 @@ class VolumeRestorer(Restorer):
         return re.fullmatch(r"volumes/[^/ ]+/[^/ ]+", selector) is not None
 
     def require_items(self, vaults: Mapping[str, Vault], source: SourceEntry, request: RestoreRequest) -> Contents:
+        """Return the files below each requested directory, or raise ``NoSuchPoint`` if a path is not in the backup."""
         files = list_volume_files(vaults[source.vault], source, request.paths)
         file_names = [printable_name(file.name) for file in files if not file.is_directory]
 
@@ -111,6 +116,7 @@ def _plan_files(draft: PlanDraft, source: SourceEntry, claim: Ref, old_volumes: 
     if not draft.mode.is_rebuild:
         _plan_merge(draft, RestorePhase.DATA, source, target_claim)
     elif survivor is None:
+        # A new volume may take hours to fill. The workloads that do not use it start without waiting for that.
         load = LoadVolume(source=source.name, claim=target_claim, survived=False)
         load_id = draft.add(RestorePhase.BACKGROUND_DATA, load)
         plan_early_resume(draft, target_claim, load_id)
@@ -126,6 +132,7 @@ def _plan_merge(draft: PlanDraft, phase: RestorePhase, source: SourceEntry, clai
     request = draft.request
     draft.add(phase, MergeFiles(source=source.name, claim=claim, paths=request.paths))
 
+    # An undo stops the workloads of a volume, unless it restores only some paths.
     if request.policies.swaps_live_data and not request.paths:
         draft.pending.offline_sources.append(source.name)
     if request.volumes == FROM_BACKUP:

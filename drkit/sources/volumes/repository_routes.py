@@ -1,4 +1,8 @@
-"""The routes from the agent to a volume's repository. A node reaches only that repository, and only appends.
+"""The routes from the agent to a volume's repository.
+
+The *agent* is drkit's program that runs Borg where the volume is. Its node may be hostile, so a node should reach only
+that one repository, and only append to it. While a task runs, ``agent_session.py`` passes the agent's requests to the
+methods of its route.
 
 - ``LocalRoute``: the agent runs on this machine, and connects as drkit itself does.
 - ``DirectRoute``: the node connects to the vault's host, and drkit signs its login.
@@ -47,7 +51,10 @@ _RELAYED_METHODS = (
     b"commit",
     b"rollback",
 )
-"""What ``borg create`` and ``borg extract`` call. Not among them: replacing the key, and breaking a lock."""
+"""What ``borg create`` and ``borg extract`` call. Not among them: replacing the key, and breaking a lock.
+
+In append-only mode, ``delete`` only marks an object as deleted, and its data stays.
+"""
 _LOCK_ARGUMENTS = frozenset({b"lock", b"lock_wait", b"exclusive"})
 """The only arguments of ``open`` that the node may choose."""
 
@@ -112,7 +119,8 @@ class LocalRoute(Route):
 class DirectRoute(Route):
     """The node logs in to the vault's host with ``ssh.volume_key``. That key stays here, and signs only during a task.
 
-    The key reaches all repositories of the vault's volumes, but the node knows the names of its own alone.
+    The key has access to the repositories of all volumes of the vault. A node is confined to its own ones only because
+    it does not know the names of the others.
 
     Raises:
         ConfigurationError: the key cannot be read.

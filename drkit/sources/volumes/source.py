@@ -1,4 +1,9 @@
-"""Source ``volumes``: the files of a claim's volume, which Borg reads on its node. Also finds uncovered volumes."""
+"""Source ``volumes``: the files of a claim's volume, which Borg reads on its node. Also finds uncovered volumes.
+
+A backup calls ``transfer`` for each of the source's vaults. The *agent*, drkit's program on the node, then stores the
+files in the volume's own repository beside that vault. The recovery point gets only the name and id of the archive.
+A volume is *uncovered* if no source backs it up, neither as files nor as the dump of a database.
+"""
 
 from __future__ import annotations
 
@@ -106,7 +111,7 @@ class ClaimSource(LinkedSource):
             place = f"{directory.node.name}:{directory.path}"
             disk = require_disk(directory)
 
-            # Both mount points lead to the same path, so a shorter one means that the inner disk is missing.
+            # If /mnt/disk/data was on the file system /mnt/disk and is now on /, that disk is no longer mounted.
             if previous and previous.place == place and len(disk) < len(previous.disk):
                 warnings.append(f"the disk that had its files is no longer mounted at {previous.disk}")
 
@@ -122,7 +127,7 @@ class ClaimSource(LinkedSource):
     def _store(
         self, call: TransferCall, directory: VolumeDirectory, previous: LastBackup | None, warn: Callable[[str], None]
     ) -> StoredVolume:
-        """Have the agent store the files, between the hooks. A missing repository is created."""
+        """Store the files between the user's commands ``before`` and ``after``. A missing repository is created."""
         agent = NodeAgent(config=call.config, api=self.api, directory=directory, repository=call.repository, warn=warn)
 
         def back_up() -> StoredVolume:
@@ -234,7 +239,7 @@ def list_uncovered_volumes(kube: KubeApi, sources: Collection[Source]) -> list[U
 
 
 def _covered_postgres_clusters(sources: Collection[Source]) -> set[Ref] | None:
-    """Return the CloudNativePG clusters that have a source, or None if a source stands for all of them.
+    """Return the CloudNativePG clusters that have a source, or None for all if a failed source names no cluster.
 
     A failed source still covers its volumes, because the failure is reported separately.
     """

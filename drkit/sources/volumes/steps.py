@@ -1,5 +1,7 @@
 """The steps that restore and verify the files of volumes.
 
+The *agent*, drkit's program around Borg (``agent/``), writes the files on the volume's node.
+
 A claim normally gets its volume when its first pod is scheduled. No pod may run yet, so drkit sets the
 scheduler's annotation ``volume.kubernetes.io/selected-node`` itself. It selects the replacement of the old node, so
 volumes that shared a node stay together.
@@ -91,7 +93,8 @@ class _ClaimStep(Step):
             access = ClaimAccess(api, self.claim, cache(lambda name: connect_target_node(name, call, connections)))
 
             with access.open(writable=True, preferred_node=preferred_node) as directory:
-                if machines.planned and not directory.is_mount:  # a new node has no directory for a static volume yet
+                # Only a rebuild has planned machines. Its new nodes have no directory for a static local volume yet.
+                if machines.planned and not directory.is_mount:
                     directory.node.pipe(["mkdir", "-m", "0777", "-p", "--", directory.path], (), size=0)
 
                 require_disk(directory)
@@ -125,6 +128,7 @@ class _ClaimStep(Step):
             return agent.run(lambda _: task, result)
 
     def report_problems(self, call: StepCall, restored: RestoredFiles) -> None:
+        """Report the files that could not be restored exactly. The restore continues, and ends as a partial failure."""
         for problem in restored.problems:
             retry = f"drkit extract --only {self.source} --path PATH --output DIRECTORY"
             call.partial(f"files of {self.source}", reason=printable_name(problem), retry=retry)
@@ -139,7 +143,7 @@ class LoadVolume(_ClaimStep):
     loads_source = True
 
     survived: bool = False
-    """The claim is bound to its old volume."""
+    """The claim is bound to a volume that outlived the old cluster. Any files in it are kept instead of the backup."""
 
     def describe(self) -> str:
         return "mount the old volume; unpack the backup only if it is empty" if self.survived else self.title
@@ -198,6 +202,11 @@ class MergeFiles(_ClaimStep):
         return f"restore {', '.join(self.paths) or 'all files'} into the volume; read them back"
 
     def list_changes(self, context: RestoreContext) -> Iterator[PlannedChange]:
+        """Yield what ``drkit undo`` shows before it asks. It first backs up the source that a change overwrites.
+
+        Raises:
+            AlsoDeleted: the claim was deleted, and is not part of the plan. The undo may then plan again with it.
+        """
         namespace, name = self.claim
         live = context.shared(LiveObjects)
         claim = live.get(namespace, claim_path(self.claim))
@@ -213,6 +222,7 @@ class MergeFiles(_ClaimStep):
             yield PlannedChange(f"restore {files} into volume {self.claim}")
             return
 
+        # A revert takes back an earlier undo. With needs_pods, the files can be saved only while the pods still run.
         effect = "added files are deleted" if context.request.is_revert else "added files stay"
         yield PlannedChange(
             f"overwrite {files} in volume {self.claim}; {effect}",
@@ -235,6 +245,7 @@ class MergeFiles(_ClaimStep):
 
         # Where a file differs, --volumes decides. A rehearsal and an undo always take the backup: the first has a
         # namespace of its own, and the second has saved the volume.
+        # Without --volumes, `prefer` is empty, and the agent refuses to restore over a file that differs.
         is_protected = request.policies.existing_data is ExistingData.PROTECT
         prefer = request.volumes if is_protected else FROM_BACKUP
 

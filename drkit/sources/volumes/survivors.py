@@ -2,6 +2,9 @@
 
 A network volume may have newer data than the backup, so a rebuild *reuses* it if it can. Otherwise the volume is
 *replaced*: its claim gets a new one, and the old storage is left alone.
+
+A *rebuild* is a restore that creates a new cluster. Its plan makes this decision once. The user can ask for new volumes
+with ``--volumes backup`` (``FROM_BACKUP``), or for the old ones with ``--volumes existing`` (``KEEP_EXISTING``).
 """
 
 from __future__ import annotations
@@ -30,6 +33,8 @@ USE_BACKUP_HINT = "to fill new volumes from the backup instead, add --volumes ba
 
 class OldVolumes:
     """The network volumes of the old cluster, by claim. There are none unless the restore is a rebuild.
+
+    Creating this adds warnings to the draft, and may query Hetzner's API. So get it with ``draft.shared(OldVolumes)``.
 
     Raises:
         PreflightFailed: a volume may still exist, but cannot be attached to the target.
@@ -60,6 +65,7 @@ class OldVolumes:
         return claim in self.replaced and not _is_replaceable(self.replaced[claim])
 
     def _should_reuse(self, claim: Ref, volume: NetworkVolume) -> bool:
+        # A rehearsal, or a cluster of a provider for tests, must not take a volume away from the live cluster.
         is_for_practice = not self._draft.policies.succeeds_old_cluster or is_disposable(self._target.provider)
         if is_for_practice:
             _log.info("not reusing the volume %s of %s: the new cluster is only for practice", volume.name, claim)
@@ -110,14 +116,14 @@ class OldVolumes:
             self._draft.warn(f"{label} not found in the target's project: the claim gets a new volume")
             return False
 
-        if self._target.location not in {None, current.location}:
+        if self._target.location not in {None, current.location}:  # None: the target configures no location
             raise PreflightFailed(
                 f"{label} is in {current.location}, and cannot be attached to servers in {self._target.location}",
                 f"set the target's location to {current.location}; {USE_BACKUP_HINT}",
             )
 
         old_server_ids = {server["id"] for server in hetzner_resources(self._draft.topology, "servers")}
-        if old_server_ids and current.server not in {None, *old_server_ids}:
+        if old_server_ids and current.server not in {None, *old_server_ids}:  # None: the volume is detached
             raise PreflightFailed(
                 f"{label} is attached to server {current.server}, which the backed-up cluster did not have",
                 f"if nothing uses it, run hcloud volume detach {volume.handle}; {USE_BACKUP_HINT}",

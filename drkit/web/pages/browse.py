@@ -1,4 +1,7 @@
-"""Browse: the sources of a point, the objects, tables and files in them, the search, and the differences."""
+"""Browse: the sources of a point, the objects, tables and files in them, the search, and the differences.
+
+The web console sends these requests to its *worker*, the process that has the keys and runs ``answer``.
+"""
 
 from __future__ import annotations
 
@@ -119,6 +122,7 @@ class ListItems(ConsoleRequest[ItemList]):
         kind = kind_of(backup.source)
         has_objects = isinstance(kind, Manifests)
 
+        # Objects and files have folders. They are also the items that are listed from the archive, unlike tables.
         summaries = _read_summaries(site, backup, call.reporter)
         items = list_folder(name, summaries, self.folder, is_tree=reads_to_list(backup.source))
 
@@ -176,6 +180,7 @@ class DiffPoints(ConsoleRequest[DiffResult]):
     max_age: ClassVar = 300.0
 
     old: Name = ""
+    """A point's id. If it is empty, each source is compared with its own previous backup."""
     new: Name = LATEST
 
     def answer(self, call: ConsoleCall) -> DiffResult:
@@ -185,7 +190,7 @@ class DiffPoints(ConsoleRequest[DiffResult]):
 
 def list_backups(catalog: Catalog, point: str) -> list[SelectedSource]:
     """Return the sources of a point, or the newest backup of each source for the point ``latest``."""
-    named_point = catalog.find(point)  # also for "latest", because it explains why there is no point
+    named_point = catalog.find(point)  # also for "latest": if there is no point, its error says why
     if point == LATEST:
         return list(select_newest(catalog.points).chosen)
 

@@ -1,4 +1,10 @@
-"""Drills: each scenario's outages over time, and the report of one run."""
+"""Drills: each scenario's outages over time, and the report of one run.
+
+The web console sends these requests to its *worker*, the process that has the keys and runs ``answer``.
+
+A *run* is one drill of a scenario, and its *verdict* is the judged result. *Probes* measure outages, and a probe's
+*window* is how long it may fail. The *baseline* has the outages that the user has accepted as normal.
+"""
 
 from __future__ import annotations
 
@@ -68,14 +74,14 @@ class ListDrills(ConsoleRequest[DrillList]):
 
 
 class RecordedDrill(Value):
-    """A verdict, and the entries behind its timeline. An old run has none."""
+    """A verdict, and the observations behind its timeline. Those of an old run have been pruned."""
 
     verdict: Verdict
     entries: tuple[AnyRecordEntry, ...]
 
 
 class ShowDrill(ConsoleRequest[RecordedDrill]):
-    """``drkit drill list --last``."""
+    """The report of one run, by its name, such as ``20261122T024500Z-worker-down``."""
 
     max_age: ClassVar = 300.0
 
@@ -134,6 +140,7 @@ def _margin_seconds(line: TrendLine) -> float:
 
 
 def _accepted_outages(verdict: Verdict, baseline: DrillBaseline) -> dict[str, float]:
+    """Return each probe's longest accepted outage among comparable runs: with several pods behind it, or with one."""
     outages = [outage for outage in baseline.outages if outage.drill == verdict.name]
     longest_seconds = {(outage.probe, outage.redundancy): max(outage.seconds) for outage in outages}
 

@@ -1,4 +1,7 @@
-"""Jobs: the schedule, the logs of the runs, and the buttons that start a backup or a verification."""
+"""Jobs: the schedule, the logs of the runs, and the buttons that start a backup or a verification.
+
+The web console sends these requests to its *worker*, the process that has the keys and runs ``answer``.
+"""
 
 from __future__ import annotations
 
@@ -51,6 +54,7 @@ class JobRuns(Value):
     """One log of a job, and all its runs without their messages, newest first."""
 
     shown: JobLog | None
+    """None if the job has no log yet."""
     runs: tuple[JobLog, ...]
     is_active: bool
 

@@ -1,4 +1,7 @@
-"""Restore: what can be chosen, the plan for a choice, and the command that carries it out. Nothing is restored here."""
+"""Restore: what can be chosen, the plan for a choice, and the command that carries it out. Nothing is restored here.
+
+The web console sends these requests to its *worker*, the process that has the keys and runs ``answer``.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,7 @@ class RestoreChoices(Value):
 
 
 class ListChoices(ConsoleRequest[RestoreChoices]):
-    """What the form of a restore offers. ``source`` may be any text."""
+    """What the form of a restore offers. If the typed ``source`` names a database, that includes its tables."""
 
     activity: ClassVar = "Reading the vaults"
 
@@ -88,7 +91,7 @@ class PlanRestore(ConsoleRequest[PlannedRestore]):
         site = call.site()
         only = (self.name,) if self.name else ()
         request = RestoreRequest(target=self.target, only=only, at=self.at, point=self.point)
-        if selects_table(site, request):
+        if selects_table(site, request):  # a single table is restored beside the live one, so it needs a new name
             request = request.replace(new_name=new_table_name(self.name, self.at or SystemClock().now()))
 
         # Only drkit undo restores a single table, even to a target.

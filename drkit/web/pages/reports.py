@@ -1,4 +1,7 @@
-"""The pages that a command can also write with ``--html``: the overview, the audit and the runbooks."""
+"""The pages that a command can also write with ``--html``: the overview, the audit and the runbooks.
+
+The web console sends these requests to its *worker*, the process that has the keys and runs ``answer``.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,7 @@ class AuditAnswer(Value):
 
 
 class ShowAudit(ConsoleRequest[AuditAnswer]):
-    """``drkit audit``, or the last one if the cluster cannot be reached."""
+    """Run and record ``drkit audit``. If it fails, as when the cluster is down, show the last recorded audit."""
 
     activity: ClassVar = "Auditing the cluster"
     max_age: ClassVar = 300.0

@@ -1,4 +1,10 @@
-"""The restores that this machine has run or is running, from their journals."""
+"""The restores that this machine has run or is running, from their journals.
+
+The web console sends these requests to its *worker*, the process that has the keys and runs ``answer``.
+
+A *journal* is the file ``TARGET/RESTORE_ID.jsonl``, in which a restore records its plan and the status of each step.
+Each start of the restore, also with ``--resume``, adds an *attempt* to it.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +27,7 @@ from drkit.web.console_request import ConsoleCall, ConsoleRequest, Name
 RUNNING = "running"
 FINISHED = "finished"
 UNFINISHED = "not finished"
-REMOVED = "removed"
+REMOVED = "removed"  # what the restore had built was torn down
 WAITING = "waiting"
 
 _MAX_LISTED = 30
@@ -122,6 +128,7 @@ def _running_journal(target: str) -> Path | None:
 
     That is the journal that was written last. It need not be the newest, because an older restore can be resumed.
     """
+    # Journals may be deleted meanwhile. max() raises ValueError if none is left.
     with suppress(FileNotFoundError, PreflightFailed, ValueError):
         if running_restores([target]):
             return max(journal_paths(target), key=lambda path: path.stat().st_mtime)
@@ -138,7 +145,7 @@ def _restore_state(summary: RestoreSummary, *, holds_lock: bool) -> str:
 
 
 def _prefer_saved_report(from_journal: RestoreReport) -> RestoreReport:
-    """Return the report that the restore has saved, because only that one includes the adoption.
+    """Return the report that the restore has saved. Only that one shows whether drkit now protects the new cluster.
 
     If the restore was killed, the saved report is missing or outdated. Then return the one from the journal.
     """

@@ -1,4 +1,10 @@
-"""Time line: points, the periods that the WAL covers, drills, restores and shrinkage on one axis."""
+"""Time line: points, the periods that the WAL covers, drills, restores and shrinkage on one axis.
+
+The web console sends ``ShowTimeLine`` to its *worker*, the process that has the keys and runs ``answer``.
+
+*Shrinkage* means that a source has far less data than in an earlier backup. A *stream* is the continuous archive of a
+PostgreSQL cluster's write-ahead log (WAL), and its *periods* are the times to which it can be restored.
+"""
 
 from __future__ import annotations
 
@@ -182,7 +188,7 @@ def _point_event(point: Point) -> TimeLineEvent:
     if is_verified:
         text += ", verified"
 
-    if not (point.complete or point.partly_pruned):
+    if not (point.complete or point.partly_pruned):  # sources that retention has pruned are no failure
         mark = EventMark.BAD
     elif is_verified:
         mark = EventMark.GOOD

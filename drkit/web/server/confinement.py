@@ -2,6 +2,9 @@
 
 Landlock restricts the files. Two seccomp filters restrict the system calls, and a call has to pass both: the allow list
 of the sandbox for databases, and a deny list of those calls in it that the web process does not need.
+
+The web process faces browsers, and applies this to itself before it serves one. Requests and answers are the files
+that it exchanges with the worker, the process that has drkit's keys.
 """
 
 from __future__ import annotations

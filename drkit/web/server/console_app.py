@@ -54,6 +54,8 @@ def create_app(settings: ServerSettings) -> flask.Flask:
         if origin is None or not login.is_same_origin(request.method, dict(request.headers), origin):
             return _refuse(HTTPStatus.FORBIDDEN, "This address or origin is not allowed.")
 
+        # Only a connection from the configured proxy has this origin. That proxy logs users in, and names them in a
+        # header. Any other browser is on a loopback address, and needs the link that `drkit web` prints.
         if proxy and origin == proxy.url:
             user_name = request.headers.get(proxy.header, "").strip()
             is_logged_in = bool(user_name)

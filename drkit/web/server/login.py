@@ -1,7 +1,7 @@
 """Who may use the console: a browser that has opened a login link, or a user whom a trusted proxy names.
 
-A link has a random token. ``drkit web`` creates an empty file among the answers, whose name is the token's hash and
-whose time is when it was issued.
+A link has a random token. ``drkit web`` creates an empty file in ``answers/tokens/``, whose name is the token's hash
+and whose modification time is when it was issued.
 
 The web process cannot write there, so it can neither issue a token nor delete a used one. It keeps the used tokens in
 memory instead. A restart loses that list, so all tokens from before the start count as used.

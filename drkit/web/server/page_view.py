@@ -1,4 +1,8 @@
-"""The answers behind one page, and what its frame says about them: their age, an error, or that it is waiting."""
+"""The answers behind one page, and what its frame says about them: their age, an error, or that it is waiting.
+
+The *frame* is the menu and the notices around a page's content. An *answer* is what the worker, a separate process,
+last stored for a request. A page never waits for a new one: the browser reloads it while a request is waiting.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ from drkit.web.console_request import ConsoleRequest, R
 from drkit.web.mailbox import Answer, Mailbox
 
 _QUIET_AGE = timedelta(seconds=15)
-"""Local records that are younger are read again without a notice, which would flicker on a live page."""
+"""A quick request renews a result below this age without a notice, which would flicker on a live page."""
 _NO_WORKER = Finding(
     message="no drkit process answers the console",
     hint="check that the scheduler is running, and read its log: drkit schedule show",
@@ -21,7 +25,7 @@ _NO_WORKER = Finding(
 
 
 class _UsedAnswer(NamedTuple):
-    """An answer on the page, with the ``activity`` of its request."""
+    """An answer on the page. ``activity`` is a notice such as "Reading the vaults"; empty for a quick request."""
 
     activity: str
     answer: Answer[Any]
@@ -42,7 +46,7 @@ class PageView:
         self._answers: list[_UsedAnswer] = []
 
     def ask(self, request: ConsoleRequest[R]) -> R | None:
-        """Return the last result at once, if there is one. The frame reports the rest."""
+        """Return the last result at once, or None. If it is missing or too old, also request a new one."""
         answer = self.mailbox.ask(request)
         self._answers.append(_UsedAnswer(request.activity, answer))
         return answer.result

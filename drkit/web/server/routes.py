@@ -1,5 +1,6 @@
 """The addresses of the console. Each turns its arguments into requests, and renders their last answers.
 
+The *worker*, a separate process that has drkit's keys, answers the requests.
 No route waits for the worker: a result is None until its first answer has arrived. The first argument of ``render``
 and ``frame`` is the page's entry in the menu. ``console_app.py`` has checked the login before a route runs.
 """
@@ -38,7 +39,7 @@ Q = TypeVar("Q", bound=ConsoleRequest[Any])
 routes = flask.Blueprint("console", __name__)
 
 _ADOPTION_TIME = timedelta(minutes=30)
-"""A report stays live this long, because an adoption changes its to-do list, and --resume continues it."""
+"""How long the page of an ended restore reloads: ``drkit adopt`` or ``--resume`` may still change its report."""
 _ASSET_TYPES = {"css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
 
 
