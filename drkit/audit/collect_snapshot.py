@@ -1,6 +1,9 @@
 """Collection of a snapshot from a live cluster, its provider and its vaults.
 
-A part that cannot be collected is marked as unknown, with the reason.
+This is the first step of ``drkit audit``. The snapshot holds what the rules need, so that they do no I/O.
+
+Only the Kubernetes objects are required. Each ``with_...`` function adds optional parts, such as ``BACKUPS``. If it
+cannot read a part, it marks the part as unknown, with the reason. The rules that need it are reported as not checked.
 """
 
 from __future__ import annotations
@@ -208,7 +211,7 @@ def _query_replication_lag(api: KubeClient, cluster: Ref) -> list[ReplicationLag
 
 
 def with_patches(snapshot: AuditSnapshot, api: HttpApi, config: Config) -> AuditSnapshot:
-    """Return the snapshot with the state of each declared patch added."""
+    """Return the snapshot with the state of each patch in drkit.yaml added. A dry run shows that state."""
     if not config.all_patches:
         return replace(snapshot, patches=())
 
@@ -249,6 +252,7 @@ def _with_backups(snapshot: AuditSnapshot, site: Site) -> AuditSnapshot:
     point_by_source = {source.source: source.point for source in status.sources if not source.removed}
     snapshot = replace(snapshot, sources=tuple(point_by_source))
 
+    # Container images are the source "images". Their names are in the descriptor of its recovery point.
     point_with_images = point_by_source.get("images")
     if not point_with_images:
         return snapshot

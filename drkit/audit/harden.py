@@ -1,4 +1,14 @@
-"""``harden_cluster()``: apply the patches of drkit.yaml that the cluster has lost."""
+"""``harden_cluster()``: apply the patches of drkit.yaml that the cluster has lost.
+
+``drkit harden`` runs this, by hand or on a schedule. It chooses no settings, and only enforces what drkit.yaml has:
+
+- The *declared patches* set fields of Kubernetes objects. A patch that is no longer in effect has *drifted*, for
+  example because k3s has deployed its own manifest of CoreDNS again.
+- The section ``failover``, which ``drkit harden --failover`` writes, has timeouts for nodes and load balancers.
+  Applying them to a node restarts k3s there.
+
+Changes are made under the cluster's lease, a lock that keeps drills and restores out.
+"""
 
 from __future__ import annotations
 
@@ -95,7 +105,9 @@ def _reconcile_patches(config: Config, reporter: Reporter, *, plan: bool) -> tup
     assert lease_api is not None  # noqa: S101 - same configuration as api
 
     with lease.acquire_lease(lease_api, "harden", on_wait=reporter.note):
-        # Make k3s skip its AddOns first, or it could revert the patches.
+        # AddOns are the manifests that k3s deploys itself. A patch with "own: true" replaces the AddOn of its object.
+        # k3s must skip the original first, or it could revert the patch. The replacement comes last, because it is
+        # built from the patched objects.
         skipped = addons.skip_packaged_addons(config, api)
         applied = apply_declared_patches(api, config.all_patches)
         installed = addons.install_owned_addons(config, api)
@@ -121,7 +133,9 @@ def _reconcile_machines(
     nodes = NodeView.read_all(cluster.kube)
     require_own_project(cluster, nodes)
 
-    # Only a change of the grace period needs all nodes. The replacement of a lost agent must not wait for that agent.
+    # The grace period is how long a node may be silent before it counts as lost. A short one needs a fast heartbeat
+    # on every node, so changing it needs SSH access to all. Other steps do not: a new agent must get its settings even
+    # while the agent that it replaces is still listed and unreachable.
     if any(step.sets_grace for step in steps):
         require_configurable(reachable, nodes)
 

@@ -1,4 +1,11 @@
-"""The last audit of a cluster, the findings that were fixed, and the drills that prove those fixes."""
+"""The last audit of a cluster, the findings that were fixed, and the drills that prove those fixes.
+
+``drkit audit`` and the console record each audit in this machine's state directory. The HTML report shows the fixes.
+
+A finding that disappears only shows that a setting has changed. The *proof* is a later drill that causes the failure:
+once ``pooler-one-replica`` is fixed, the scenario ``pgbouncer-killed`` must pass. Proofs are not stored here. They are
+looked up in the results of drills (*verdicts*) whenever the history is read.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +50,7 @@ PROVING_DRILLS: Final = {rule: scenario for scenario, rules in _RULES_BY_SCENARI
 
 
 class FixProof(Value):
-    """The newest valid run of the scenario that tests a fix."""
+    """The newest valid run of the scenario that tests a fix. The run may have failed; see ``is_proved``."""
 
     run: str
     started: PreciseTimestamp
@@ -55,7 +62,12 @@ class FixProof(Value):
 
 
 class FixedFinding(Value):
-    """A finding, and the first audit that checked its rule and no longer found it."""
+    """A finding, and the first audit that checked its rule and no longer found it.
+
+    Attributes:
+        fixed: the time of that audit.
+        proof: None if no scenario tests the rule, or if the scenario has had no valid run since.
+    """
 
     finding: AuditFinding
     fixed: Timestamp
@@ -102,7 +114,7 @@ def read_audit_history(cluster: str) -> AuditHistory | None:
 
 
 def add_audit(before: AuditHistory | None, report: AuditReport) -> AuditHistory:
-    """Return the history after an audit.
+    """Return the history after an audit. ``before`` is None for the first audit of a cluster.
 
     A finding counts as fixed once an audit checks its rule and does not report it. If it returns, it is no longer
     fixed.

@@ -1,4 +1,8 @@
-"""Facts that are read from k3s servers over SSH: arguments, datastore type, etcd usage and certificates."""
+"""Facts that are read from k3s servers over SSH: arguments, datastore type, etcd usage and certificates.
+
+``drkit audit`` adds them to its snapshot, which is the input of its rules. The certificates in the TLS Secrets of
+Ingresses are parsed here too.
+"""
 
 from __future__ import annotations
 
@@ -100,7 +104,9 @@ class _K3sServerInspection:
 def with_k3s_servers(snapshot: AuditSnapshot, cluster: ClusterConfig) -> AuditSnapshot:
     """Return the snapshot with the facts of all k3s servers added.
 
-    The servers that respond are audited. The others are reported in the snapshot, so that they do not appear healthy.
+    A k3s server that cannot be read must not appear healthy. If the others supply all parts, its failure is added to
+    ``limitations``. Otherwise the missing parts are marked as unknown, and their rules are not checked. The datastore
+    type is also unknown if the k3s servers disagree on it.
     """
     nodes = inventory.merge_members(cluster.servers, snapshot.nodes)
     servers = [node for node in nodes if node.is_server]

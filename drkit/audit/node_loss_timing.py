@@ -1,4 +1,12 @@
-"""How long Kubernetes takes to notice a lost node and to replace its pods. All times are in seconds."""
+"""How long Kubernetes takes to notice a lost node and to replace its pods. All times are in seconds.
+
+Audit rules use these estimates to state the length of an outage. It has three parts:
+
+1. Detection. A node renews its Lease once every *heartbeat*. After a *grace period* without a renewal, the controller
+   manager taints the node as unreachable.
+2. Eviction. Each pod stays for as long as it tolerates that taint.
+3. Startup. A Deployment creates a new pod on another node, which must become ready.
+"""
 
 from __future__ import annotations
 
@@ -89,7 +97,10 @@ def replacement_seconds(snapshot: AuditSnapshot, owner: WorkloadView | PoolerVie
 
 
 def _component_argument(snapshot: AuditSnapshot, option: str, name: str) -> TimingSetting | None:
-    """Return the highest value among the k3s servers, because any of them may be the leader."""
+    """Return the highest value among the k3s servers, because any of them may be the leader; None if none sets it.
+
+    k3s passes arguments to its components as ``--OPTION=NAME=VALUE``.
+    """
     by_node = {}
     for node in snapshot.nodes:
         for entry in fields.flag_values(snapshot.k3s_args(node), option):

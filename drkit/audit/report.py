@@ -1,4 +1,9 @@
-"""An audit report as an HTML page, and as text for a terminal."""
+"""An audit report as an HTML page, and as text for a terminal.
+
+``drkit audit`` prints the summary, or the full text with ``--verbose``. ``--html`` and the web console use the page.
+A finding's ``code`` is the id of its rule. Text from the cluster is untrusted, so ``printable`` escapes its control
+characters.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +30,8 @@ def render_html(report: AuditReport, fixed: Sequence[FixedFinding] = (), frame: 
 
     Args:
         fixed: the findings of earlier audits that have been fixed since.
-        frame: the console's frame. Without one, the page includes the runbooks that its findings refer to.
+        frame: what the web console shows around a page. None gives a standalone page, which includes the runbooks
+            that its findings refer to.
     """
     pages = {page.path: page for page in load_pages(runbook_directory())}
     runbooks = {finding.runbook: pages[finding.runbook] for finding in report.findings}

@@ -1,5 +1,8 @@
 """Load the runbooks that ship with drkit, and replace their example names with the user's own.
 
+A runbook is a Markdown page with the steps for one situation. ``drkit runbook`` and the web console show it, even if
+drkit.yaml or the vaults cannot be read.
+
 Runbooks are written for an example cluster, with names such as ``k3s-mgr`` and ``main-db``. ``PLACEHOLDERS`` finds
 these names, and gives each a key that says what it stands for. ``collect_user_names`` takes the user's name for each
 key from drkit.yaml and the recovery points. Where it finds none, the example stays, and the page asks to replace it.
@@ -335,7 +338,11 @@ def _without_empty(names: Mapping[str, str]) -> dict[str, str]:
 
 
 def _target_names(config: Config) -> dict[str, str]:
-    """Choose the user's targets for the three in the runbooks: the live cluster, a new one, and spare machines."""
+    """Choose the user's targets for the three in the runbooks: the live cluster, a new one, and spare machines.
+
+    A target is an entry of drkit.yaml that says where to restore to. With the provider ``ssh``, its machines exist
+    already. A name is empty if no target fits.
+    """
     live_names = [name for name, target in config.targets.items() if _is_live_cluster(target, config)]
     others = {name: target for name, target in config.targets.items() if name not in live_names}
 

@@ -1,4 +1,8 @@
-"""The snapshot of a cluster that an audit evaluates. Of a Secret, it keeps only the dates of a certificate."""
+"""The snapshot of a cluster that an audit evaluates. Of a Secret, it keeps only the dates of a certificate.
+
+``collect_snapshot.py`` fills it, and the rules read nothing else. A field that could not be read keeps its empty
+default, so only ``unknown`` distinguishes "there is none" from "not known".
+"""
 
 from __future__ import annotations
 
@@ -150,5 +154,5 @@ class AuditSnapshot(ClusterView):
         return [resource for resource in fields.items(self.hetzner, collection) if isinstance(resource, dict)]
 
     def with_unknown(self, names: Iterable[str], reason: str) -> AuditSnapshot:
-        """Return a snapshot in which the named parts are marked as unavailable."""
+        """Return a snapshot in which the named parts, such as ``BACKUPS``, are marked as unavailable."""
         return replace(self, unknown={**self.unknown, **dict.fromkeys(names, reason)})

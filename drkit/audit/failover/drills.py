@@ -1,10 +1,11 @@
-"""The drills that prove a failover time and its price.
+"""The drills that ``drkit harden --failover`` runs on the live cluster, before and after it shortens timeouts.
 
 The ``SCENARIOS`` take a node down, and measure the outage. The price of short timeouts is that a node which only
 stalls may count as lost. So ``STALL`` stops a node for as long as the settings should tolerate, and expects no
 reaction.
 
-A scenario can give several drills, one for each PostgreSQL cluster. Runs are counted for each drill.
+A scenario can give several drills, one for each PostgreSQL cluster. Runs are counted for each drill. The result of a
+run is its *verdict*. A run is *invalid* if its measurements cannot be trusted, and is then repeated.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ _SPARE_RUNS = 2
 
 
 def require_allowed(cluster: DrillCluster) -> None:
-    """Raise ``PreflightFailed`` unless the configuration allows all of these drills."""
+    """Raise ``PreflightFailed`` unless the configuration allows all these drills, or the cluster is for practice."""
     missing = [name for name in (*SCENARIOS, STALL) if name not in cluster.config.drills.allow]
     if missing and not cluster.disposable:
         raise PreflightFailed(
@@ -135,7 +136,10 @@ class FailoverDrills:
         return StallResult(seconds=seconds, reactions=reactions)
 
     def rest(self) -> None:
-        """Wait until the last drill has no more effects. A restarted k3s replaces pods after it looked healthy."""
+        """Wait until the last drill has no more effects.
+
+        The pause comes before the health check, because a restarted k3s can look healthy and replace pods afterwards.
+        """
         if self._problems_before is None:
             return
 
@@ -168,6 +172,7 @@ class FailoverDrills:
                     _log.info("not counting run %s: it is invalid", verdict.run)
                     runs_by_drill.setdefault(verdict.name, 0)  # a drill with only invalid runs must be repeated too
 
+            # A skipped scenario does not apply to this cluster. Any other that did not run is a missing result.
             refusals = [f"{gap.scenario}: {gap.reason}" for gap in result.not_run if gap.state != SKIPPED]
             self.unmeasured += refusals
             if refusals or not result.verdicts:
@@ -183,7 +188,7 @@ class FailoverDrills:
         self.rest()
         problems_before = set(read_problems(self.cluster))
 
-        # As part of the nightly suite, a drill is not judged by its scenario's goals.
+        # The nightly suite ignores the outage limits in a scenario's file. The caller applies the user's goal instead.
         request = DrillRequest(suite=NIGHTLY, forced=self.forced)
         result = run_scenarios(self.cluster, [(file, scenario)], request, self.reporter)
 

@@ -11,6 +11,9 @@ mark that healthy node as lost. So the order of the changes depends on their dir
 - To lengthen it, all controller managers change first, and then the kubelets.
 
 The first k3s server changes between the two groups, so it gets both files with a single restart.
+
+``drkit harden`` takes its steps from here, and nothing changes until ``rollout.py`` runs them. ``cluster.power`` is the
+provider's API, which also controls the load balancer. It is None if no provider is configured.
 """
 
 from __future__ import annotations
@@ -130,6 +133,7 @@ class _NodeFiles:
 
         def apply() -> None:
             self._install(desired)
+            # Without a lease duration, the kubelet has its default heartbeat, which needs no confirmation.
             if timing and timing.lease:
                 self._await_heartbeat(timing.heartbeat)
 

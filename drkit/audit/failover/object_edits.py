@@ -1,4 +1,9 @@
-"""All changes to one object: as a declared patch with its revert, or as a diff if another tool owns the object."""
+"""All changes to one object: as a declared patch with its revert, or as a diff if another tool owns the object.
+
+``drkit harden --failover`` uses this while it plans. Each ``Tuning`` is one desired change, such as a second replica.
+Those of one object are merged into a *declared patch*: an entry for drkit.yaml, which ``drkit harden`` keeps in effect.
+Only ``OriginalFields.restore`` changes the cluster.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +56,10 @@ class OriginalFields(Value):
     spec: Object | None
 
     def restore(self, api: KubeApi) -> None:
-        """Revert these fields, and keep what the user has changed in others since."""
+        """Revert these fields, and keep what the user has changed in others since.
+
+        If the edit created the object, delete it.
+        """
         if self.spec is None:
             api.delete(self.path)
         elif live := get_if_exists(api, self.path):
@@ -107,6 +115,7 @@ def _plan_edit(api: KubeApi, path: str, tunings: list[Tuning]) -> ObjectEdit:
     live = get_if_exists(api, path)
     spec = reduce(merge_fields, (tuning.spec for tuning in tunings))
 
+    # spec_fix only adds apiVersion, kind and metadata. take_over lets the patch override other field managers.
     document = dict(spec_fix(target, advice="", spec=spec).patch)
     if live:
         document["take_over"] = True

@@ -2,6 +2,9 @@
 
 That path has the cluster's DNS, the ingress, the workloads behind the health URLs, PostgreSQL, its poolers and its
 operator. A setting that is already stricter than the profile is never loosened.
+
+``drkit harden --failover`` uses this while it plans. The *profile* is the set of timeouts that it has chosen, and the
+*health URLs* are those under ``health`` in drkit.yaml. The poolers (PgBouncer) and the operator are CloudNativePG's.
 """
 
 from __future__ import annotations
@@ -42,7 +45,13 @@ _DEFAULT_LEADER_LEASE_SECONDS = 15
 
 @dataclass(frozen=True)
 class Tuning:
-    """New values for fields of one object's ``spec``. The three texts are those of ``SettingChange``."""
+    """New values for fields of one object's ``spec``. The three texts are for the plan that the user reads.
+
+    Attributes:
+        change: such as ``2 replicas``.
+        shortens: the part of an outage that becomes shorter, such as ``RESCHEDULING``.
+        price: the drawback.
+    """
 
     target: ObjectView
     spec: Object

@@ -1,8 +1,15 @@
 """Plan how to apply a profile to the live cluster. Planning only reads.
 
+A *profile* is a set of timeouts. ``drkit harden --failover`` plans it once for the user to confirm, and again just
+before it runs the steps.
+
 A profile changes three things: the files of k3s on the nodes, Kubernetes objects, and the load balancer's health
 checks. An object that Helm, Flux, Argo CD or a controller owns is not changed, because its owner would revert that.
 The plan has a diff for it instead.
+
+The files set the *heartbeat*, at which a kubelet renews its Lease, and the *grace period*, after which a silent node
+counts as lost. A short grace period needs a fast heartbeat on all nodes. So k3s restarts in two stages: to shorten it,
+``first`` changes the kubelets and ``last`` the k3s servers.
 """
 
 from __future__ import annotations
@@ -209,7 +216,10 @@ def _order_steps(
     edits: Sequence[ObjectEdit],
     check_changes: Sequence[CheckChange],
 ) -> list[RolloutStep]:
-    """Return all steps in order. The grace period is shortened last, so that the restarts before it go unnoticed."""
+    """Return all steps in order. The grace period is shortened last.
+
+    The earlier restarts of k3s therefore happen under the long one, and their nodes do not count as lost.
+    """
     hardened_config = cluster.config.model_copy(update={"failover": section})
     steps = [
         *node_stages.first,
@@ -234,8 +244,9 @@ def _object_steps(cluster: DrillCluster, hardened_config: Config, edits: Sequenc
             revert=partial(edit.original.restore, cluster.kube),
         )
 
-    # These manifests are generated from the live objects. So the step has no revert of its own: the caller writes
-    # them again after the objects have been reverted.
+    # For a patch with "own: true", drkit replaces a manifest that k3s deploys (an AddOn) with one that is generated
+    # from the live objects. So the step has no revert of its own: the caller writes the manifests again after the
+    # objects have been reverted.
     if edits and addons.find_owned_addons(hardened_config, cluster.kube):
         yield RolloutStep(
             subject="the manifests of AddOns",

@@ -1,4 +1,4 @@
-"""Profiles: sets of timeouts that belong together, from mild to strict.
+"""The profiles of ``drkit harden --failover``: sets of timeouts that belong together, from mild to strict.
 
 A stricter profile shortens a failover, but mistakes a short stall for a failure sooner. Only a drill shows whether it
 reaches the user's goal, which is the longest acceptable outage.
@@ -36,7 +36,8 @@ class FailoverProfile:
     """A value for each timeout on the path of a failover, in seconds.
 
     Attributes:
-        goal: the shortest goal for which the profile is tried first.
+        goal: the shortest goal for which the profile is tried first. A goal of 30 s starts with ``fast`` (25).
+        nodes: a node counts as lost after ``grace`` without a heartbeat. It sends one every quarter of ``lease``.
         connect_timeout: how long a pooler tries to connect to PostgreSQL.
         eviction: how long pods stay on a node that counts as lost.
     """

@@ -1,4 +1,9 @@
-"""The result of ``drkit harden --failover``: the plan, and the drills before and after, as text and as a picture."""
+"""The result of ``drkit harden --failover``: the plan, and the drills before and after, as text and as a picture.
+
+The command shortens timeouts by applying a *profile*. Its drills take a node down while probes request *pages* (HTTP
+URLs) and send *writes* to PostgreSQL. The *goal* is the longest outage of a page that the user accepts. The *price* of
+a change is its drawback, for example that a node which only stalls may count as lost.
+"""
 
 from __future__ import annotations
 
@@ -50,6 +55,7 @@ class FailoverRun(Value):
 
     @classmethod
     def of(cls, verdict: Verdict) -> Self:
+        """Summarize a run. Its verdict has the outages of each probe in ``series``, and the writes in ``ledgers``."""
         all_pages = [series for series in verdict.series if series.kind == HTTP]
         redundant_pages = [series for series in all_pages if series.redundancy == REDUNDANT]
         pages = redundant_pages or all_pages
@@ -81,6 +87,7 @@ def _longest_outage(probes: Sequence[ProbeSeries]) -> float | None:
 
 
 def _describe_outages_on_return(verdict: Verdict) -> Iterator[str]:
+    # Reverting the fault powers the node on. If that never happened, no outage counts.
     returned_at = min((fault.reverted for fault in verdict.faults if fault.reverted), default=math.inf)
 
     for series in verdict.series:

@@ -1,4 +1,8 @@
-"""Apply changes one at a time, and revert them if the cluster does not stay healthy."""
+"""Apply changes one at a time, and revert them if the cluster does not stay healthy.
+
+``drkit harden`` changes the failover settings of the live cluster this way. A *subject* is the name of what is changed
+or is unhealthy, such as ``Deployment shop/web``.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +41,8 @@ class RolloutStep:
     """A change to one node, object or load balancer. Both ``apply`` and ``revert`` are safe to repeat.
 
     Attributes:
-        sets_grace: whether the step restarts a controller manager to set the grace period of nodes.
+        sets_grace: whether the step restarts a controller manager to set how long a node may be silent before it
+            counts as lost. The wait for a healthy cluster is then longer.
     """
 
     subject: str
@@ -58,6 +63,8 @@ class RolloutReverted(SourceFailed):
 def roll_out(cluster: DrillCluster, steps: Sequence[RolloutStep], reporter: Reporter) -> None:
     """Apply the steps in order, and wait for a healthy cluster after each. Problems that exist already do not count.
 
+    Only a ``DrkitError`` starts the revert. After any other exception, such as ``KeyboardInterrupt``, the changes stay.
+
     Raises:
         RolloutReverted: a step failed or left the cluster unhealthy.
         SourceFailed: a revert failed too. Earlier steps stay, because the later one may depend on them.
@@ -68,7 +75,8 @@ def roll_out(cluster: DrillCluster, steps: Sequence[RolloutStep], reporter: Repo
 
     reverts: list[RolloutStep] = []
     for step in steps:
-        # A step that fails may have been applied partly, so it is reverted too.
+        # A step that fails may have been applied partly, so it is reverted too. roll_back calls ``apply``, so
+        # the list has each step with its revert in that place, newest first.
         reverts.insert(0, replace(step, apply=step.revert))
 
         try:

@@ -6,6 +6,13 @@ the outage with drills, applies the profile if the outage is longer than the goa
 Two things are written before the cluster changes: the old values to a ``RevertRecord``, and the new ones to the section
 ``failover`` of drkit.yaml. After a crash, ``drkit harden`` can therefore complete the changes, and ``--revert`` can
 revert them.
+
+Terms:
+
+- A *profile* is a set of timeouts. Its *price* is that a node which only stalls may count as lost.
+- The *goal* is the longest outage that the user accepts. A *verdict* is the result of one run of a drill.
+- The *baseline* holds the outages by which nightly drills are judged. New settings need a new one.
+- The *diffs* are changes that the user must make, because a tool such as Helm owns the objects.
 """
 
 from __future__ import annotations
@@ -245,8 +252,9 @@ def _require_ready(cluster: DrillCluster) -> None:
         summary = "; ".join(first_lines(problems, _MAX_PROBLEMS_SHOWN))
         raise PreflightFailed(f"the cluster is not healthy: {summary}", "nothing was changed")
 
-    # A declared patch may have drifted, but must not be in conflict or refused. The profile is applied together with
-    # it, and would take its fields over from their owners.
+    # select_drifted returns every patch of drkit.yaml that is not in effect. DRIFTED means that it only needs to be
+    # applied again. A conflict or a refusal must stop the run: the profile is applied together with the patch, by
+    # force, and would take its fields over from their owners.
     for result in select_drifted(check_patches(cluster.kube, cluster.config.all_patches)):
         if result.state != DRIFTED:
             raise PreflightFailed(f"the declared patch of {result.subject} cannot be applied", "drkit harden --plan")
@@ -283,10 +291,12 @@ def _execute_plan(
         earlier_section = cluster.config.failover
         _declare(cluster, earlier_section)
 
-        # After any other error, some changes remain, and --revert needs the new record.
+        # RolloutReverted is the DrkitError which means that every step was reverted. After any other, some changes
+        # remain, and --revert needs the new record.
         if isinstance(error, RolloutReverted):
             revert_file.write(earlier_record)
             baseline.write(earlier_baseline)
+            # Rebuild the manifests that drkit gives k3s from the reverted objects, or k3s would repeat the changes.
             addons.install_owned_addons(cluster.config, cluster.kube)
         raise
 
@@ -305,7 +315,10 @@ def _declare(cluster: DrillCluster, section: FailoverConfig | None) -> None:
 
 
 def _complete_report(drills: FailoverDrills, report: FailoverReport) -> FailoverReport:
-    """Measure the price of the declared settings, and add the runs from before the first hardening for comparison."""
+    """Measure the price of the declared settings with one more drill, which stalls a node.
+
+    Also replace ``before`` with the runs from before the first hardening, with which every result is compared.
+    """
     declared = drills.cluster.config.failover
     record = _revert_file(drills.cluster).read()
 
@@ -381,6 +394,7 @@ def _revert_steps(cluster: DrillCluster, record: RevertRecord, reporter: Reporte
         for original in reversed(record.objects)
     ]
 
+    # The controller managers must tolerate a slow heartbeat again before the kubelets return to one.
     return [*manager_steps, *balancer_steps(cluster, check_changes), *object_steps, *kubelet_steps]
 
 

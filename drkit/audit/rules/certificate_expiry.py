@@ -1,4 +1,9 @@
-"""Rules for certificates that are about to expire."""
+"""Rules for certificates that are about to expire.
+
+``drkit audit`` has read them into its snapshot, from the files of k3s servers and from the TLS Secrets of Ingresses.
+A rule is not checked if the part that it ``needs`` could not be read. ``lasting`` marks an outage that continues until
+the user fixes it.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +42,10 @@ def _check_expiry(
 
 
 def _warning_threshold(certificate: CertificateInfo, default: timedelta) -> timedelta:
-    """Lower the threshold for certificates that are short-lived by design, as in some ACME profiles."""
+    """Lower the threshold for certificates that are short-lived by design, as in some ACME profiles.
+
+    One that is valid for six days is reported on its last day. A CA has no ``begins``, and keeps the default.
+    """
     if certificate.begins is None:
         return default
 

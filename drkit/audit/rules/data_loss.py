@@ -1,4 +1,8 @@
-"""Rules for data that could be lost although the backups work. ``drkit status`` judges the backups themselves."""
+"""Rules for data that could be lost although the backups work. ``drkit status`` judges the backups themselves.
+
+``drkit audit`` runs each check on a snapshot of the cluster, and only shows the fixes. In a finding, ``data`` says what
+is at risk, and ``lasting`` marks an outage that continues until the user fixes it.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +25,7 @@ def _check_unreplicated(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
     replicated_databases = {database.ref for database in snapshot.postgres if database.instances > 1}
 
     for claim in snapshot.claims:
+        # CloudNativePG labels its claims with their PostgreSQL cluster. Other claims have no such owner.
         owner = Ref(claim.namespace, claim.labels.get(CLUSTER_LABEL, ""))
         if claim.volume not in local_volumes or owner in replicated_databases:
             continue
@@ -35,6 +40,7 @@ def _check_unreplicated(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
 
 
 def _check_not_dumped(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+    """Report workloads that keep a known database, such as MariaDB, on a volume, and have no dump in the backups."""
     for workload in snapshot.active_workloads:
         if suggestion := suggest_dump(workload, snapshot.sources):
             yield AuditFinding(

@@ -1,4 +1,11 @@
-"""Rules for settings that make outages longer than necessary."""
+"""Rules for settings that make outages longer than necessary.
+
+``drkit audit`` runs each check on a snapshot of the cluster, and only shows the fixes. In a finding, ``seconds`` is the
+longest outage, and ``lasting`` marks an outage that continues until the user fixes it.
+
+A node renews its Lease once every *heartbeat*, and counts as lost after a *grace period* without a renewal. Its pods
+are evicted once their tolerations end. A *pooler* is a PgBouncer that CloudNativePG runs in front of PostgreSQL.
+"""
 
 from __future__ import annotations
 
@@ -211,6 +218,7 @@ def _reconnection_seconds(pooler: PoolerView) -> float:
         return default if value is None else value
 
     attempt_seconds = setting("server_connect_timeout", default=15)
+    # 0 means that PgBouncer sets no TCP timeout.
     if tcp_timeout_ms := setting("tcp_user_timeout", default=0):
         attempt_seconds = min(attempt_seconds, tcp_timeout_ms / 1000)
 

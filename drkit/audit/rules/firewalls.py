@@ -5,6 +5,9 @@ A Hetzner firewall drops inbound traffic that no rule allows. A Hetzner server w
 
 In this module, ``server``, ``firewall`` and ``rule`` are documents of that API. A rule looks like this:
 ``{"direction": "in", "protocol": "tcp", "port": "80-443", "source_ips": ["0.0.0.0/0"]}``.
+
+``drkit audit`` runs each check on a snapshot of the cluster, and only shows the fixes. Most of this module builds the
+``hcloud`` commands of those fixes. A *local firewall* is the one that the installer hetzner-k3s can run on each node.
 """
 
 from __future__ import annotations
@@ -216,6 +219,7 @@ def _protocol(port: int) -> str:
 
 
 def _admin_ports(snapshot: AuditSnapshot) -> list[int]:
+    """Return the ports that the user must reach. These and ``_INTERNAL_PORTS`` are the sensitive ports."""
     return sorted({_SSH_PORT, *snapshot.api_ports.values()})
 
 
@@ -252,7 +256,10 @@ def _close_sensitive_ports(snapshot: AuditSnapshot, rules: list[Any]) -> list[An
 
 
 def _exclude_port(rule: Any, port: int) -> Iterator[Any]:
-    """Yield what remains of a rule after the port is closed to the internet."""
+    """Yield what remains of a rule after the port is closed to the internet.
+
+    Without port 22, ``1-100`` becomes ``1-21`` and ``23-100``. Sources that the rule names keep the entire range.
+    """
     ports = _open_range(rule, port)
     if ports is None:
         yield rule

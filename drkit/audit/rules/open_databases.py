@@ -2,6 +2,8 @@
 
 A pod accepts all connections until a NetworkPolicy selects it, and then those that any rule of such a policy allows
 (kubernetes.io/docs/concepts/services-networking/network-policies).
+
+``drkit audit`` runs the check on a snapshot of the cluster, and only shows the fixes.
 """
 
 from __future__ import annotations
@@ -79,6 +81,7 @@ def _databases(snapshot: AuditSnapshot) -> Iterator[_Database]:
 
 
 def _find_opening(snapshot: AuditSnapshot, database: _Database, pod: PodView) -> _Opening | None:
+    """Return the first reason why every pod can connect to this pod of a database, or None if it is protected."""
     if pod.host_network:
         fix = Fix("remove hostNetwork, and add a Service")
         return _Opening("no NetworkPolicy applies to a pod with hostNetwork", fix)

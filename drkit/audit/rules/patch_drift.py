@@ -1,4 +1,12 @@
-"""Rules for declared patches that are not in effect."""
+"""Rules for declared patches that are not in effect.
+
+A *declared patch* is an entry of drkit.yaml that sets fields of a Kubernetes object. ``drkit audit`` has tried each
+with a dry run. ``select_drifted`` returns all that are not in effect, for one of three reasons:
+
+- The object differs or has yet to be created, and ``drkit harden`` would fix that.
+- ``CONFLICT``: another client of the API, a *field manager*, has set the fields.
+- ``REFUSED``: the patch cannot be applied, for example because the API server rejects it.
+"""
 
 from __future__ import annotations
 

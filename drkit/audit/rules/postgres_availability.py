@@ -6,6 +6,10 @@ stop commits in two ways, each with a rule in ``SYNCHRONOUS_RULES``:
 - They *block* if too few standbys survive and the cluster requires them. That lasts until the node is back.
 - They *stall* if too few of the standbys that the primary lists survive. That lasts until Kubernetes notices the loss
   and the operator removes the lost instances from the list.
+
+``drkit audit`` runs each check on a snapshot of the cluster, and only shows the fixes. In a finding, ``seconds`` is the
+longest outage, ``lasting`` marks an outage that continues until the user fixes it, and ``data`` says what is at risk.
+A ``cluster`` is a PostgreSQL cluster. The *grace period* is how long a node may be silent until it counts as lost.
 """
 
 from __future__ import annotations
@@ -213,7 +217,7 @@ def _check_primary_isolation(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
         return
 
     version = _operator_version(operator)
-    outdated_version = ""
+    outdated_version = ""  # stays empty if the operator is recent enough, or its version is unknown
     if version is not None and version < _ISOLATION_CHECK_SINCE:
         outdated_version = _format_version(version)
 
@@ -370,6 +374,8 @@ def _check_writes_block(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
 
 def _check_writes_stall(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
     grace = grace_period(snapshot).seconds
+
+    # A short grace period is the first fix that this rule suggests, so the stall that remains with one is accepted.
     if grace <= SLOW_GRACE_SECONDS:
         return
 

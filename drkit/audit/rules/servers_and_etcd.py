@@ -1,4 +1,9 @@
-"""Rules for the number, location and version of k3s servers, and for the health of the datastore."""
+"""Rules for the number, location and version of k3s servers, and for the health of the datastore.
+
+``drkit audit`` runs each check on a snapshot of the cluster, and only shows the fixes. In a finding, ``seconds`` is the
+longest outage, ``lasting`` marks an outage that continues until the user fixes it, and ``data`` says what is at risk.
+A fix with ``patch_kind="k3s"`` has keys for the configuration file of k3s.
+"""
 
 from __future__ import annotations
 
@@ -318,6 +323,7 @@ SERVER_RULES: Final = (
 
 def _check_quota(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
     for member in snapshot.etcd:
+        # The quota is 0 if etcd does not report it.
         if not member.quota or member.size < _QUOTA_WARNING_RATIO * member.quota:
             continue
 
@@ -336,6 +342,7 @@ def _check_quota(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
 
 def _check_fragmentation(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
     for member in snapshot.etcd:
+        # in_use is 0 if etcd does not report it.
         is_mostly_unused = 0 < member.in_use < _MIN_IN_USE_RATIO * member.size
         if member.size < _MIN_DEFRAGMENT_BYTES or not is_mostly_unused:
             continue
