@@ -36,7 +36,10 @@ _END = b"-----END CERTIFICATE-----"
 
 
 def trust_machine_authorities() -> None:
-    """Set the variables that the user has not set. Call this once, before any HTTP library is imported."""
+    """Set the variables that the user has not set. Call this once, before any HTTP library is imported.
+
+    This changes the entire process: its environment, and the strictness of its certificate checks.
+    """
     _accept_what_curl_accepts()
 
     bundle = _machine_file()

@@ -1,4 +1,8 @@
-"""Checks and their results, and a runner that executes them concurrently with individual timeouts."""
+"""Checks and their results, and a runner that executes them concurrently with individual timeouts.
+
+A check tests one thing that backups or restores need, such as the login to a vault. ``drkit check`` runs many of them.
+Each gives exactly one ``Finding``, even if it raises an error or hangs.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +51,7 @@ class CheckSpec:
     Attributes:
         name: becomes the subject of the finding.
         timeout: in seconds, without the time that the check waits for its turn.
-        timeout_exit_code: the exit code in the finding of a check that has timed out.
+        timeout_exit_code: the exit code in the finding of a check that has timed out. 3 means "partial failure".
         warn_only: whether a failure is reported as a warning.
     """
 
@@ -58,7 +62,10 @@ class CheckSpec:
     _: KW_ONLY
     warn_only: bool = False
     depends_on: str = ""
-    """The name of the check that tests the connection which this one needs."""
+    """The name of the check that tests the connection which this one needs, if any.
+
+    The runner ignores it. The report uses it to omit results that only follow from an untrusted host key.
+    """
 
 
 @dataclass

@@ -1,6 +1,9 @@
 """Repeat the user's ``--config`` in the commands that drkit suggests, so that they work when they are copied.
 
-Hints are written without it. The functions that print for people call ``add_config_option``; JSON stays unchanged.
+After ``drkit status --config shop.yaml``, the hint "run: drkit backup" becomes "run: drkit backup --config shop.yaml".
+
+Hints are written without the option. The command line opens a ``suggesting_config`` block for the entire command, and
+the functions that print for people call ``add_config_option``. JSON stays unchanged.
 A command that resumes a restore also gets the options of the first attempt, such as ``--escrow``.
 """
 

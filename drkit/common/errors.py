@@ -1,4 +1,16 @@
-"""The exception hierarchy. Each error carries a stable exit code and a hint about what to do next."""
+"""The exception hierarchy. Each error carries a stable exit code and a hint about what to do next.
+
+A *source* is one thing that is backed up, such as a database. A *vault* is a Borg repository that stores sources.
+
+Two flags guide retries. A ``transient`` error is worth another attempt, and a ``final`` one is not, even if it is also
+transient. With neither flag, the caller decides: a backup tries a failed source again, but only a few times.
+
+Some base classes catch more than their names suggest. ``SourceFailed`` includes unreachable nodes and the errors of the
+Kubernetes API, also outside a backup. ``VaultUnreachable`` includes an untrusted host key and a read-only vault.
+
+These are not a ``DrkitError``: ``process.DeadlineExceeded``, ``waiting.NotReady``, ``watchdog.WorkCanceled``, and the
+``KeyboardInterrupt`` of a shutdown.
+"""
 
 from __future__ import annotations
 
@@ -114,7 +126,7 @@ class Stalled(SourceFailed):
 
 
 class BackupFailed(DrkitError):
-    """Every source failed: nothing was sealed."""
+    """Every source failed, so the backup has created no recovery point."""
 
     exit_code = 3
 
@@ -287,7 +299,10 @@ class LossNotAccepted(PreflightFailed):
 
 
 class CannotRestoreHere(PreflightFailed):
-    """No machine can verify this source by a restore, so the verification itself has not failed."""
+    """drkit cannot test this source by restoring it, on any machine. That says nothing against the backup.
+
+    For example, the dump was written by a command of the user, for which drkit has no database server to load it into.
+    """
 
 
 class ClusterBusy(PreflightFailed):
@@ -323,7 +338,7 @@ class FaultFailed(DrkitError):
 
 
 class ProberFailed(DrkitError):
-    """The prober failed or died, which invalidates the drill."""
+    """The prober, which sends a drill's test requests, failed or died. That invalidates the drill."""
 
     exit_code = 22
 

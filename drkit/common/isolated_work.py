@@ -1,4 +1,8 @@
-"""Keep the failure of one source from ending the work on the others."""
+"""Keep the failure of one source from ending the work on the others.
+
+A source is one thing that is backed up or restored, such as a database. Whether its work fails, hangs or meets a bug,
+the caller gets a ``DrkitError``, which it can record before it continues with the next source.
+"""
 
 from __future__ import annotations
 
@@ -17,11 +21,14 @@ _MAX_MESSAGE_LENGTH = 8000
 
 
 def run_isolated(watchdog: Watchdog, work: Callable[[], T]) -> T:
-    """Do the work of one source under a watchdog, and return its result.
+    """Do the work of one source in a new thread, and return its result.
+
+    The watchdog cancels work that makes no progress. The ``KeyboardInterrupt`` of a shutdown is not caught.
 
     Raises:
         DrkitError: the work has failed or stalled. Every other ``Exception`` becomes ``SourceFailed``, which is final
-            if it comes from a bug in drkit. The message has a limited length, whatever the source has printed.
+            (never retried) if it comes from a bug in drkit. The message has a limited length, whatever the source has
+            printed.
     """
     try:
         return watchdog.run(work)

@@ -28,10 +28,12 @@ class PageFrame(NamedTuple):
     """What the console adds to a page.
 
     Attributes:
-        section: the entry of the menu.
+        section: the entry of the menu that is marked as current, such as ``Overview``.
         zone: the viewer's time zone, from the ``zone_name`` that the browser has reported.
-        read_at: when the oldest of the page's facts were read.
+        read_at: when the oldest of the page's facts were read, or None if it has none. After STALE_AFTER, the page
+            warns that it is stale.
         activity: what the page is waiting for, if anything.
+        problems: errors to show above the content, such as a failure to read the facts.
         is_updating: whether the browser should request the page again.
     """
 

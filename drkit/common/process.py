@@ -6,6 +6,9 @@ cannot do that safely between fork and exec, so children are started through uti
 This module also knows whether drkit is shutting down. After a signal, ``stop_all`` ends every child and connection.
 From then on, ``spawn`` and ``pause`` raise ``KeyboardInterrupt``, which is how the signal reaches the worker threads.
 Code that still has to revert a change uses ``cleaning_up`` or ``allow_spawning``.
+
+The work on a single source can be canceled too, by the ``watchdog`` of its thread, when it makes no progress. That ends
+only the children which this work has started.
 """
 
 from __future__ import annotations
@@ -79,7 +82,7 @@ _interrupted = threading.Event()
 
 
 class DeadlineExceeded(Exception):
-    """A program timed out and was killed."""
+    """A program timed out and was killed. This is neither a ``DrkitError`` nor an ``OSError``."""
 
 
 @dataclass(frozen=True)
@@ -136,6 +139,7 @@ def spawn(  # noqa: PLR0913 - the options of Popen
     Raises:
         FileNotFoundError: the program does not exist.
         KeyboardInterrupt: drkit is shutting down.
+        WorkCanceled: the watchdog has canceled this thread's work.
     """
     environment = clean_environment() if env is None else dict(env)
     if shutil.which(argv[0], path=environment.get("PATH")) is None:
@@ -348,6 +352,7 @@ def is_stopping() -> bool:
 def cleaning_up() -> Iterator[None]:
     """Let this thread wait and send API requests during a shutdown, to revert a change.
 
+    To start a program, it also needs ``allow_spawning``.
     ``drkit.common.shutdown`` still ends the process at its deadline.
     """
     token = _cleaning_up.set(True)
@@ -390,7 +395,10 @@ def pause(seconds: float) -> None:
 
 
 def allow_spawning() -> None:
-    """Allow new children after ``stop_all``, so that interrupted work can be reverted."""
+    """Allow new children after ``stop_all``, so that interrupted work can be reverted.
+
+    This applies to all threads: ``is_stopping`` becomes false, and ``pause`` sleeps again.
+    """
     _stopping.clear()
 
 

@@ -74,6 +74,7 @@ def mask_document(document: Any) -> Any:
 
     masked = {}
     for key, value in document.items():
+        # A key such as "exit_code" is taken for a field name. Any other key is data, and may contain a secret.
         masked_key = key if _FIELD_NAME.fullmatch(str(key)) else mask_document(key)
         masked[masked_key] = mask_document(value)
     return masked

@@ -1,5 +1,9 @@
 """The one way to repeat work that has failed: with growing pauses, for a limited time, and never during a shutdown.
 
+For example, ``retry(upload, if_transient(INTERRUPTION))`` calls ``upload`` up to six times. The second argument is a
+*policy*: it looks at each error, and chooses a ``Backoff`` or gives up. An error that is marked ``transient`` may end
+by itself. One that is marked ``final``, such as a rejected login, must not be retried even then.
+
 To wait for a condition that is expected to take time, use ``drkit.common.waiting``.
 """
 
@@ -97,7 +101,10 @@ def is_outage(error: DrkitError) -> bool:
 
 
 def while_unreachable(seconds: float) -> Policy:
-    """Return the policy for a server that may be away for ``seconds``. A lost connection is always tried again."""
+    """Return the policy for a server that may be away for ``seconds``.
+
+    A lost connection to a vault gets a second attempt even with ``DRKIT_RETRY_SECONDS=0``.
+    """
 
     def choose(error: DrkitError) -> Backoff | None:
         if not is_outage(error):
@@ -159,7 +166,7 @@ def retry(
             report(f"{error.message}; retrying in {seconds:g} s")
 
         sleep = pause or process.pause
-        with watchdog.own_deadline():
+        with watchdog.own_deadline():  # the pause must not count as work that has stalled
             sleep(seconds)
 
 

@@ -1,4 +1,8 @@
-"""Filters for system calls, built with libseccomp. Sandboxes import this module without site-packages."""
+"""Filters for system calls, built with libseccomp.
+
+They confine the programs that read untrusted backups, and the web console's server. Sandboxes import this module
+without site-packages, so it may use only the standard library.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +67,7 @@ class SeccompFilter:
         _check_seccomp(self._library.seccomp_load(self._context))
 
     def export(self) -> int:
-        """Return an inheritable file descriptor with the compiled filter."""
+        """Return an inheritable file descriptor with the compiled filter, for bubblewrap's ``--seccomp``."""
         fd = memfd_create("seccomp")
         os.set_inheritable(fd, True)  # noqa: FBT003 - it has no keyword
 

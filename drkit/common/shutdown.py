@@ -3,6 +3,8 @@
 A signal raises ``KeyboardInterrupt`` in the main thread, and the command cleans up. If that takes too long, a watchdog
 thread stops all child processes and connections, and then ends the process. That is as safe as ``kill -9``: locks are
 released, and the next run removes what is left. Only a ``reverting`` block postpones the end.
+
+This watchdog is unrelated to ``drkit.common.watchdog``, which cancels work that makes no progress.
 """
 
 from __future__ import annotations
@@ -54,7 +56,8 @@ def interruptible(report: Callable[[Interrupted], None]) -> Iterator[None]:
     try:
         yield
     except DrkitError as error:
-        if _overdue.is_set() and not isinstance(error, Interrupted):  # the watchdog has caused the error
+        # The watchdog has stopped the cleanup's programs and connections, so their errors only follow from the signal.
+        if _overdue.is_set() and not isinstance(error, Interrupted):
             raise Interrupted(f"interrupted; the cleanup was stopped: {error.message}", error.hint) from error
         raise
     finally:

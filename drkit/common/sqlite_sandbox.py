@@ -1,7 +1,12 @@
 """Read an untrusted SQLite database in a child process that can do nothing else.
 
+drkit counts what is in the backup of an application's database, or of k3s's datastore. The file arrives as a plain byte
+stream: ``TarInput`` only means an object with ``read``.
+
 The child opens the file, then gives up all system calls except those for memory and its open files. That needs
 neither namespaces nor Landlock, so it also works in a restricted pod. Its answer is untrusted too.
+
+The child imports this module without site-packages, so none of its imports may need an installed library.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""drkit's files on this machine: state and cache directories, durable writes, locks and temporary directories."""
+"""drkit's files on this machine: state and cache directories, durable writes, locks and temporary directories.
+
+A *workspace* is a temporary directory that its process keeps locked. If drkit is killed, the kernel releases the lock,
+and the directory becomes an *orphan*. Opening the next workspace under the same parent removes it.
+
+A named lock is a file in the state directory, so it binds the processes that use the same state directory.
+"""
 
 from __future__ import annotations
 
@@ -36,12 +42,12 @@ class _LockHolder(TypedDict):
 
 
 def state_dir() -> Path:
-    """Return the XDG state directory, for journals and run records that must survive a reboot."""
+    """Create and return ``$XDG_STATE_HOME/drkit``, for journals and run records that must survive a reboot."""
     return _ensure_private_dir(_xdg_dir("XDG_STATE_HOME", ".local/state") / "drkit")
 
 
 def cache_dir() -> Path:
-    """Return the XDG cache directory, for data that can be fetched from the vaults again."""
+    """Create and return ``$XDG_CACHE_HOME/drkit``, for data that can be fetched from the vaults again."""
     return _ensure_private_dir(_xdg_dir("XDG_CACHE_HOME", ".cache") / "drkit")
 
 
@@ -133,12 +139,12 @@ def exclusive_lock(
     on_wait: Callable[[str], None] = lambda _: None,
     shared: Path | None = None,
 ) -> Iterator[None]:
-    """Hold the machine-wide lock ``name``. The kernel releases it if the process dies.
+    """Hold the lock ``name``. The kernel releases it if the process dies.
 
     Args:
         name: any text without a slash.
         activity: what the holder is doing, shown to waiting processes.
-        wait: seconds to wait for the lock.
+        wait: seconds to wait for the lock. With 0, a busy lock is an error at once, and ``on_wait`` is not called.
         make_error: builds the timeout error from a description of the holder.
         on_wait: called once with that description if the lock is busy.
         shared: a directory to use instead of ``state_dir()``, common to all competing processes.
@@ -152,7 +158,7 @@ def exclusive_lock(
 
 @contextmanager
 def shared_lock(name: str) -> Iterator[None]:
-    """Hold the machine-wide lock ``name`` together with any number of processes. ``exclusive_lock`` waits for all."""
+    """Hold the lock ``name`` together with any number of processes. ``exclusive_lock`` waits for all."""
     directory = _ensure_private_dir(state_dir() / "locks")
     with (directory / f"{name}.lock").open("ab") as file:
         fcntl.flock(file, fcntl.LOCK_SH)
@@ -235,7 +241,8 @@ def workspace(parent: Path) -> Iterator[Path]:
 def owned_directory(parent: Path, prefix: str) -> Iterator[Path]:
     """Create a private directory, and lock it during the block. The directory remains afterwards.
 
-    The lock tells ``remove_unlocked`` that the directory is in use. Unlike a process id, it holds among containers.
+    The lock tells ``remove_unlocked`` that the directory is in use. A process id could not do that, because it means
+    nothing in another container that shares the directory.
     """
     _ensure_private_dir(parent)
 

@@ -4,6 +4,9 @@ A filter runs in a thread between two pipes::
 
     program -> pipe -> filter -> pipe -> consumer
 
+For example, the program writes an etcd snapshot, the filter checks it, and the consumer stores it with Borg.
+What the filter has found out is the stream's metadata, which ``details`` returns in the end.
+
 A pipe ends in the same way whether its writer has succeeded or failed. So the consumer reads a stream's ``fileno`` to
 its end and then calls ``finish``, which raises an error unless the data is complete.
 """

@@ -1,6 +1,6 @@
 """Linux system calls that ``os`` omits if Python was built for an old C library, as conda-forge's is.
 
-Sandboxes import this module without site-packages.
+Sandboxes import this module without site-packages, so it may use only the standard library.
 """
 
 from __future__ import annotations

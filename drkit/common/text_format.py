@@ -121,7 +121,8 @@ def wrap_line(line: str, width: int, indent: int) -> list[str]:
 def _abbreviate_home(line: str) -> str:
     """Write ``~`` for the home directory where it starts a word or follows an opening parenthesis."""
     home = os.environ.get("HOME", "").rstrip("/")
-    if home in {"", "/root"}:  # a path in /root may be on a node
+    # A path in /root may name a file on a node, and not in the home directory on this machine.
+    if home in {"", "/root"}:
         return line
     return re.sub(rf"(?<![^\s(]){re.escape(home)}/", "~/", line)
 
@@ -191,7 +192,7 @@ def join_truncated(names: Sequence[str], limit: int) -> str:
 
 
 def first_lines(lines: Sequence[str], limit: int) -> list[str]:
-    """Return the first ``limit`` lines, followed by a line that counts the rest if that is shorter."""
+    """Return the first ``limit`` lines, and a line such as ``and 3 more``. A single extra line is shown instead."""
     shown = count_shown(len(lines), limit)
     if len(lines) > shown:
         return [*lines[:shown], f"and {len(lines) - shown} more"]

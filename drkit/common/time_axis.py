@@ -1,4 +1,8 @@
-"""The time axis of the charts in reports."""
+"""The time axis of the charts in reports.
+
+A drill's chart shows one period. A restore that was resumed has a *segment* for each attempt. Hours may lie between two
+attempts, so that time is drawn as a *gap* of fixed width.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Times as a user types them. A restore must not guess, so the grammar is small.
+"""Parse the time that a user wants to go back to. A restore must not guess, so the grammar is small.
 
 - Relative: ``now``, ``an hour ago``, ``1h 30m ago``.
 - A time of today or yesterday: ``14:29``, ``yesterday at 14:29:30``, ``14:29 UTC``.

@@ -1,4 +1,7 @@
-"""The one way to wait for a condition. Every wait has a deadline, and ends when drkit shuts down."""
+"""The one way to wait for a condition. Every wait has a deadline, and ends when drkit shuts down.
+
+During a shutdown, ``process.pause`` raises ``KeyboardInterrupt``, which the functions here pass on.
+"""
 
 from __future__ import annotations
 
@@ -78,7 +81,7 @@ def poll(read: Callable[[], T], *, until: Callable[[T], object] = bool, seconds:
         if remaining <= 0:
             return value
 
-        with watchdog.own_deadline():
+        with watchdog.own_deadline():  # the pause must not count as work that has stalled
             process.pause(min(interval, remaining))
 
 

@@ -1,5 +1,7 @@
 """A deadline for making progress, so that a source that hangs costs only itself.
 
+A source is one thing that is backed up or restored, such as a database. Its work may take any time while it advances.
+
 The work runs in a thread, while its caller watches. The code for processes, SQL, pods, nodes and archives finds the
 watchdog of its thread, reports progress to it, and registers how to cancel what it waits for.
 
@@ -217,6 +219,6 @@ def measured_by(gauge: Callable[[], object]) -> Iterator[None]:
 
 @contextmanager
 def own_deadline() -> Iterator[None]:
-    """Suspend the deadline for a wait that has its own, or that is not the fault of the source."""
+    """Suspend the watchdog's deadline during a wait that has its own timeout, or is not the fault of the source."""
     with measured_by(time.monotonic):  # a gauge that always advances
         yield

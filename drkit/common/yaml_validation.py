@@ -6,6 +6,9 @@ secret.
 pydantic gives each error a *location*: the keys and list indexes that lead to it, mixed with the names of the union
 members that it has tried. This module follows the location through the parsed file to find the line and column, and
 through the model's JSON schema to find the keys that are allowed there.
+
+For example, the location ``("databases", 0, "dsn-database", "name")`` is reported as the key ``databases.0.name``.
+``dsn-database`` is a *tag*: it names a member of a union, and does not appear in the file.
 """
 
 from __future__ import annotations

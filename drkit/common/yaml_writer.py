@@ -1,5 +1,7 @@
 """Write JSON values as YAML that means the same in YAML 1.1 and 1.2.
 
+drkit writes Kubernetes objects with it: into backups, and in requests to the API server.
+
 Library emitters target one version. Unquoted ``1e3`` and ``0o17`` are strings only in 1.1; ``no`` and ``12:30`` are
 strings only in 1.2. This writer quotes every string that could be ambiguous.
 """

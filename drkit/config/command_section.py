@@ -1,4 +1,9 @@
-"""The sections ``command_sources`` and ``verify`` of ``drkit.yaml``."""
+"""The sections ``command_sources`` and ``verify`` of ``drkit.yaml``.
+
+A command source backs up a database such as MariaDB by running its dump tool in its own pod. ``drkit verify --deep``
+tests the dump by loading it into a temporary database server. *Shrinkage* is the report that a backup has lost content
+which an earlier one had.
+"""
 
 from __future__ import annotations
 

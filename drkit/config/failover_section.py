@@ -1,4 +1,8 @@
-"""Models of ``failover`` in ``drkit.yaml``, which ``drkit harden --failover`` writes."""
+"""Models of ``failover`` in ``drkit.yaml``, which ``drkit harden --failover`` writes.
+
+They shorten the outage after the loss of a node. A kubelet sends heartbeats by renewing its Lease, and Kubernetes
+counts the node as lost when none has arrived for ``grace`` seconds. If that is too short, a brief stall counts too.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,7 @@
 
 The chart mounts its values as ``drkit.yaml``, and the Secrets that the pod needs as the directory ``keys`` beside it.
 Each secret is read from the key that has the name of its setting, wherever ``drkit.yaml`` says that it is.
+For example, the passphrase of the vault ``cluster`` is always the file ``keys/vaults.cluster.passphrase``.
 
 The loader adapts the configuration in two steps. ``for_pods`` makes the changes that all pods need. ``for_component``
 then removes the settings whose keys are not mounted in this kind of pod, which the chart calls a *component*.
@@ -48,7 +49,11 @@ _WITHOUT_NODE_KEYS = (_DATABASE_BACKUP, "copy", "verify", "verify-deep", "prune"
 
 
 class PodSetup(Value):
-    """The settings that a restore changes. They are in a Secret, so that an adoption needs no ``helm upgrade``."""
+    """The settings that a restore changes.
+
+    ``drkit adopt`` makes a restored cluster the one that is backed up. These settings are in a Secret, so that it can
+    update them without a ``helm upgrade``. The last four come from ``cluster.ssh`` and ``drills``; None means unset.
+    """
 
     restore: str
     """The restore that had built the cluster when its Secrets were written; empty for the original cluster."""
@@ -85,7 +90,7 @@ def for_pods(config: Config, setup: PodSetup) -> Config:
     """Return a configuration with the keys of the Secrets, and with the cluster as it is seen from inside.
 
     Args:
-        config: as it was validated: its paths are not resolved, and it has no derived vault.
+        config: as it was validated: its paths are not resolved, and the default vault for WAL is not added yet.
     """
     config = _as_seen_from_inside(config, setup)
 
@@ -111,6 +116,7 @@ def _as_seen_from_inside(config: Config, setup: PodSetup) -> Config:
     for name in config.vaults:
         changes["vaults", name, "ssh", "known_hosts"] = placeholder
 
+    # A restore brings back the chart's old values, in which the addresses for drills are those of the lost cluster.
     values_predate_restore = config.cluster.restored_by != setup.restored_by
     if values_predate_restore:
         changes["cluster", "restored_by"] = setup.restored_by

@@ -1,6 +1,9 @@
 """Load and edit ``drkit.yaml``.
 
 Errors name the file, line, column, key and expected value. Edits preserve comments and key order.
+
+A database with ``continuous: true`` needs a vault (a Borg repository) for PostgreSQL's write-ahead log, the WAL. If the
+file has no vault ``wal``, loading adds one beside the vault of the dumps. It exists only in memory.
 """
 
 from __future__ import annotations
@@ -255,14 +258,15 @@ def _set_in_mapping(mapping: CommentedMap, key: str | int, value: Any, *, is_roo
     """Set a key so that each comment stays above the key that it is about."""
     old_value = mapping.get(key)
 
-    # This comment would disappear with the old value.
+    # ruamel stores the comment above the next key inside the old value, so it has to be attached to the new one.
     if comment := _comment_below(old_value):
         mapping[key] = _flow_style(value, lists=True)
         after_value = CommentToken(f"\n{comment}", CommentMark(0))
         mapping.ca.items[key] = [None, None, after_value, None]
         return
 
-    # At the end of this section, a new key would stand below the heading of the next one.
+    # At the end of this section, a new key would stand below the comment that introduces the next section.
+    # So it goes near the top, and always before the last key, with which ruamel stores that comment.
     if not is_root and key not in mapping and _comment_below(mapping):
         position = 1 if len(mapping) > 1 else 0
         mapping.insert(position, key, _flow_style(value))

@@ -1,4 +1,11 @@
-"""The root model of ``drkit.yaml``, the rules that span several sections, and the JSON schema."""
+"""The root model of ``drkit.yaml``, the rules that span several sections, and the JSON schema.
+
+A *source* is one thing that is backed up, a *vault* is a Borg repository, and a *target* is what a restore fills.
+Sources form two *groups*, ``cluster`` and ``databases``. The vault with the name of a group is the default for its
+sources, and has its schedule. A source may name other vaults, and is then stored in each of them.
+
+The docstrings of models and fields are shown to users, in the JSON schema and in the reference.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The values of ``provider`` in ``drkit.yaml``."""
+"""The values of ``provider`` in ``drkit.yaml``.
+
+A provider supplies the machines for a restore: ``hetzner`` creates them, and ``ssh`` uses existing ones. In a drill,
+it controls their power.
+"""
 
 from __future__ import annotations
 

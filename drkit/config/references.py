@@ -1,4 +1,8 @@
-"""The settings that refer to a secret or a key file. Escrow bundles and Secrets store each under the setting's name."""
+"""Find the settings that refer to a secret or a key file, without reading any of them.
+
+drkit collects them for the escrow bundle, an encrypted file with all keys, and for the Kubernetes Secrets of the Helm
+chart. Both store each value under the name of its setting, such as ``vaults.cluster.passphrase``.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +50,7 @@ class SecretReference:
 
 def find_secret_references(config: Config) -> list[SecretReference]:
     """Return all settings that refer to a secret or a key file, including defaults."""
-    # A derived vault uses the credentials of its parent, so it has none of its own.
+    # A derived vault is the one that the loader adds for WAL. It only repeats the credentials of a configured vault.
     derived_vaults: set[KeyPath] = {("vaults", name) for name in config.derived_vaults}
     return [reference for reference in _walk_config(config, ()) if reference.config_path[:2] not in derived_vaults]
 

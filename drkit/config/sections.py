@@ -1,4 +1,10 @@
-"""Models of the sections of ``drkit.yaml``: cluster, vaults, sources, drills, notifications and targets."""
+"""Models of the sections of ``drkit.yaml``: cluster, vaults, sources, drills, notifications and targets.
+
+A *vault* is a Borg repository, and a *source* is one thing that is stored there, such as a database. All that one
+backup stores is a *recovery point*. A *target* is what a restore builds or fills, and a *drill* is a deliberate fault.
+
+The docstrings of models and fields are shown to users, in the JSON schema and in the reference.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Models of the section ``volumes``."""
+"""Models of the section ``volumes``, which selects the PersistentVolumeClaims whose files are backed up.
+
+*Shrinkage* is the report that a backup has lost content which an earlier one had.
+"""
 
 from __future__ import annotations
 

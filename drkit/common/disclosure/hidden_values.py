@@ -1,4 +1,8 @@
-"""The mark for a hidden value, and the switch that shows the original to the user."""
+"""The mark for a hidden value, and the switch that shows the original to the user.
+
+An error of a database or of the API server can quote a row or a Secret. The code that receives such a text replaces
+each value with ``HIDDEN``, and passes both versions to ``show_on_request``.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The values of Kubernetes objects that may be shown, in a comparison or in a refusal of the API server."""
+"""The values of Kubernetes objects that may be shown, in a comparison or in a refusal of the API server.
+
+An object can hold a password in almost any field. So a value is *public* only if its field is on an allow list, as
+``image`` and ``replicas`` are. Every other value is shown as ``<hidden>``.
+"""
 
 from __future__ import annotations
 
@@ -73,6 +77,9 @@ def public_object(value: Any, keys: tuple[str, ...] = ()) -> Any:
 
 def public_refusal(message: str, sent: Any) -> str:
     """Return a message of the API server without the values that it quotes.
+
+    For example, ``Invalid value: "s3cret": too short`` becomes ``Invalid value: <hidden>: too short``.
+    With ``DRKIT_SHOW_VALUES=1``, the original is also printed to stderr.
 
     Webhooks and policies write free text, so each value of the ``sent`` object that is not public is also searched for.
     """

@@ -1,10 +1,14 @@
 """Build the command line that runs a program in a sandbox.
 
+drkit loads backups into temporary database servers, for example to verify them. A dump can contain code, so these
+servers and their clients are confined.
+
 A sandboxed program sees only the given files and no inherited secrets, has no network, cannot connect to Unix sockets,
 and ends with drkit, as does everything that it starts.
 
 bubblewrap is preferred. It needs user namespaces, which restricted pods, drkit's systemd unit and some distributions
-forbid; there Landlock restricts the files instead. Both get the same seccomp filter and the same supervisor.
+forbid; there Landlock restricts the files instead. Both get the same seccomp filter and the same supervisor:
+the process from ``supervisor.py`` that the command line starts, and that confines and runs the program.
 """
 
 from __future__ import annotations
@@ -64,11 +68,11 @@ class Sandbox:
         return self.mechanism == BUBBLEWRAP or self.user is not None or landlock_version() >= SCOPES_SINCE
 
     def prefix(self, *, read: Iterable[Path] = (), write: Iterable[Path] = (), socket: Path | None = None) -> list[str]:
-        """Return the arguments to put before a command. Missing paths are ignored.
+        """Return the arguments to put before a command. Missing paths in ``read`` are ignored.
 
         Args:
             read: paths that the program may read and execute, besides the system's programs and libraries.
-            write: paths that the program may also change.
+            write: paths that the program may also change. They must exist.
             socket: a directory with a Unix socket to connect to. Landlock before ABI 9 then allows all Unix sockets.
         """
         policy = SandboxPolicy(

@@ -1,5 +1,7 @@
 """The user's Docker engine, for scratch servers whose programs are not installed.
 
+A scratch server is a temporary database server into which drkit loads a backup, for example to verify it.
+
 Each container belongs to a workspace, a temporary directory of ``drkit.common.state``. The container's name up to the
 first dot is the name of the workspace, and its label identifies the parent directory. So a later run can find the
 containers that a killed drkit process has left.
@@ -117,7 +119,10 @@ def _bind_mount(directory: Path) -> str:
 
 
 def stop_container(docker: DockerCli, name: str, running: subprocess.Popen[bytes]) -> None:
-    """End a container by closing the stdin of ``running``, its ``docker run``. Then remove it with its volume."""
+    """End a container by closing the stdin of ``running``, its ``docker run``. Then remove it with its volume.
+
+    The container's script must exit at the end of its input.
+    """
     assert running.stdin is not None  # noqa: S101 - spawned with a pipe
 
     try:
@@ -131,7 +136,10 @@ def stop_container(docker: DockerCli, name: str, running: subprocess.Popen[bytes
 
 
 def remove_orphaned_containers(docker: DockerCli, parent: Path) -> None:
-    """Remove the containers whose workspace under ``parent`` was removed because no process locked it."""
+    """Remove the containers whose workspace under ``parent`` no longer exists.
+
+    Call this after opening a new workspace there, because that removes the workspaces of dead drkit processes.
+    """
     result = docker.run("ps", "--all", "--filter", f"label={_label(parent)}", "--format", "{{.Names}}")
 
     for name in result.stdout.decode().split():
@@ -144,7 +152,8 @@ def remove_orphaned_containers(docker: DockerCli, parent: Path) -> None:
 def _label(parent: Path) -> str:
     """Return the label for the containers whose workspaces are under ``parent``.
 
-    It has the inode instead of the path, because containers that share the engine have different files at one path.
+    It has the inode instead of the path. drkit itself may run in several containers that share one engine, and a path
+    such as ``/var/tmp`` is another directory in each of them.
     """
     status = parent.stat()
     return f"{LABEL}={status.st_dev}.{status.st_ino}"

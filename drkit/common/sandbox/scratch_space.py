@@ -2,6 +2,9 @@
 
 A scratch server is a temporary database server into which drkit loads a backup. If it runs out of disk space or
 memory, that says nothing about the backup. Such a *shortage* is therefore reported as ``PreflightFailed``.
+
+Its files are in a *workspace*: a private temporary directory that is removed afterwards, or by the next run if drkit
+is killed.
 """
 
 from __future__ import annotations
@@ -113,6 +116,7 @@ def scratch_workspace(parent: Path) -> Iterator[Path]:
         try:
             yield root
         except (DrkitError, OSError) as error:
+            # A DrkitError has ``unreadable`` set if reading the archive from its vault has failed.
             is_unreadable_backup = getattr(error, "unreadable", None)
             has_known_cause = isinstance(error, PreflightFailed) or is_unreadable_backup
             if not has_known_cause:

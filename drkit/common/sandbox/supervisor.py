@@ -1,5 +1,8 @@
 """The process that confines a program and kills it, with all its descendants, when the program or drkit ends.
 
+drkit starts one supervisor, through ``Sandbox.prefix``, for each database server or client that handles an untrusted
+backup. The supervisor forks. Its child confines itself with bubblewrap or Landlock, and becomes the program.
+
 The supervisor stays outside the sandbox, and must use only the standard library. The program gets a process group that
 the seccomp filter lets no descendant leave, so one signal reaches them all.
 
@@ -60,7 +63,7 @@ _RESOLVE_UNIX = 1 << 16
 _FILE_RIGHTS = _EXECUTE | _WRITE | _READ | _TRUNCATE
 """The most that a rule grants on a path that is not a directory."""
 _RIGHTS_SINCE = {1: 13, 2: 14, 3: 15, 5: 16, 9: 17}
-"""The number of file system rights, by the ABI version that raised it."""
+"""The number of file system rights, by the ABI version that raised it: versions 3 and 4 have 15."""
 
 SCOPES_SINCE = 6
 """The first ABI version of Landlock that has ``_SCOPES``."""
@@ -116,7 +119,15 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 class SandboxPolicy(NamedTuple):
-    """The permissions of a sandboxed program; see ``Sandbox.prefix``."""
+    """The permissions of a sandboxed program, which drkit passes as JSON.
+
+    Attributes:
+        mechanism: ``BUBBLEWRAP`` or ``LANDLOCK``.
+        user: the user to switch to, or None to keep the current one.
+        read: paths to read and execute.
+        write: paths that may also be changed.
+        sockets: directories with Unix sockets. If there are none, the program cannot call ``connect``.
+    """
 
     mechanism: str
     user: str | None
@@ -315,7 +326,7 @@ def allow_list(*, connect: bool) -> SeccompFilter:
     for call in _ALLOWED_SYSCALLS.split():
         rules.add(ALLOW, call)
     for call in _IGNORED_SYSCALLS.split():
-        rules.add(ERRNO, call)
+        rules.add(ERRNO, call)  # with the error number 0, the call is skipped and reports success
 
     _add_socket_rules(rules, connect=connect)
     _add_file_rules(rules)
