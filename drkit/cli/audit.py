@@ -170,6 +170,8 @@ def _harden_failover(config_file: Path | None, request: FailoverRequest, confirm
 
     if request.plan and report.changes:
         raise typer.Exit(FINDINGS_EXIT_CODE)
+
+    # The outcome is the verdict of the drills, if any have run.
     if report.outcome:
         raise typer.Exit(EXIT_CODES.get(report.outcome, 0))
 
@@ -214,5 +216,5 @@ def _apply_declared_patches(config_file: Path | None, *, plan: bool, as_json: bo
     else:
         print_lines(format_patch_results(report.patches))
 
-    if report.drifted:
+    if report.drifted:  # some declared patches are not in effect
         raise typer.Exit(FINDINGS_EXIT_CODE if plan else PARTIAL_FAILURE)

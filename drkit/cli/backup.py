@@ -68,10 +68,12 @@ def backup(
         _reopen(config_file, as_json=as_json)
         return
 
+    # This machine files its records under cluster.name. Claiming the name keeps other configurations from using it.
     site = open_site(config_file, claim_name=True)
     request = backup_run.BackupRequest(scope=what or "", final=final)
     with reporter() as progress:
-        # This is only a warning, because the old nodes or other sources may still be in use.
+        # A restore may have replaced the cluster that drkit.yaml still names. This is only a warning, because the old
+        # nodes or other sources may still be in use.
         if restored := find_unadopted(site.config):
             progress.warn(f"the cluster has moved to {restored.plan.target}; to back it up there, run: drkit adopt")
         report = backup_run.backup(site, request, confirm_by_name(site, confirm), progress)
@@ -110,6 +112,7 @@ def _print_report(report: BackupReport, cluster: str) -> None:
     for volume in report.point.volumes:
         print_line(printable(f"not backed up: volume {volume}"))
 
+    # A point is complete if each source is in at least one vault, even if another vault has failed to store it.
     if report.complete:
         defects = [f"incomplete in vault {name}" for name in report.incomplete_in]
     else:

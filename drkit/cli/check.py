@@ -42,7 +42,7 @@ def check(
             "--trust-host-key", metavar="SHA256:…", help="First pin the vault's host key that has this fingerprint."
         ),
     ] = "",
-    # For the scheduled job "check": test only that Hetzner can provide the targets' servers, and fail on warnings too.
+    # For the scheduled job "check": test only that Hetzner can provide the targets' machines, and fail on warnings.
     targets: Annotated[bool, typer.Option("--targets", hidden=True)] = False,
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
@@ -62,7 +62,7 @@ def check(
         pinned_keys = trust_vault_host_keys(config, trust_host_key)
         for line in dict.fromkeys(pinned_keys):  # several vaults may have the same host
             reporter().note(f"pinned {line}")
-        share_keys(file)
+        share_keys(file)  # with the Helm chart, this updates the Secrets in the cluster
 
     if targets:
         report = run_target_checks(config)

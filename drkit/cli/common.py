@@ -42,6 +42,7 @@ PARTIAL_FAILURE = 3
 _COMMON_EXIT_CODES = (0, 1, 2, 4, 130)
 """Any command can end with these. ``EXIT_CODES`` has their meanings."""
 _EXIT_CODES_WITHOUT_LOG = (0, UsageError.exit_code, NOT_SAFE)
+"""After any other exit code, the command's diagnostic log is saved for ``drkit support-bundle``."""
 
 UNLIMITED_WIDTH = sys.maxsize
 
@@ -87,14 +88,14 @@ def exit_codes_help(*codes: int) -> str:
 
 
 def reporter() -> PlainReporter | TerminalReporter | JsonReporter:
-    """Return the progress reporter for this process."""
+    """Return a new reporter that writes to stderr. Notes and warnings always work; progress bars need ``with``."""
     from drkit.common.progress import make_reporter
 
     return make_reporter()
 
 
 def job_log() -> Log:
-    """Return the log of a command that runs jobs."""
+    """Return the log of a command that runs jobs. If it writes JSON, switch the lines of ``--verbose`` to JSON too."""
     from drkit.common.progress import LOG_FORMAT_VARIABLE, JsonLog, make_log
 
     log = make_log()
@@ -252,7 +253,10 @@ def print_table(headings: list[str], rows: list[list[str]]) -> None:
 
 
 def print_lines(lines: Iterable[str]) -> None:
-    """Print lines to stdout with secrets masked. On a terminal, wrap them at spaces unless details were requested."""
+    """Print lines to stdout with secrets masked. On a terminal, wrap them at spaces, except with ``--verbose``.
+
+    If the user gave ``--config``, that option is added to each drkit command that the lines suggest.
+    """
     # Wrapping would break the wide tables among the details, and the commands that the user has to copy.
     width = UNLIMITED_WIDTH if is_verbose() else output_width()
 

@@ -58,6 +58,7 @@ def copy(
 
     error = report.errors[0] if report.errors else None
     if as_json:
+        # Raising the error would print a second JSON document.
         show_json_with_error(report, error)
         raise typer.Exit(error.exit_code if error else 0)
 

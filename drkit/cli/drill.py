@@ -116,6 +116,7 @@ def _show_trend(scenario: str, *, as_json: bool) -> None:
 
 
 def _show_recorded_drill(record: Path | None, *, as_json: bool) -> None:
+    """Judge a recorded drill again, and exit with the code of its verdict. None selects the newest drill."""
     from drkit.drill.history import report_drill
 
     verdict = report_drill(record)

@@ -60,7 +60,7 @@ def search_release(config_file: Path | None) -> ChartRelease | None:
     from drkit.setup.discover import InitOptions, kubeconfig_candidates
 
     for file in filter(os.path.exists, kubeconfig_candidates(InitOptions())):
-        with suppress(ConfigurationError, SourceFailed):
+        with suppress(ConfigurationError, SourceFailed):  # an invalid kubeconfig, or any error of its API server
             api = connect(load_kubeconfig(file), LIMITS)
             return ChartRelease.find(api)
 
@@ -74,6 +74,9 @@ def forward_command(
 
     It also returns, after a warning, if the release cannot be reached.
 
+    Args:
+        find: ``configured_release`` keeps a command on this machine if there is no configuration.
+
     Raises:
         typer.Exit: the command has run in the cluster, with this exit code.
     """
@@ -82,6 +85,7 @@ def forward_command(
             exit_code = run_in_cluster(release)
             raise typer.Exit(exit_code)
     except (SourceFailed, PreflightFailed) as error:
+        # The API server is unreachable or refuses (SourceFailed), or drkit's pod is not usable (PreflightFailed).
         reporter().warn(f"using only this machine's records: {error.message_with_hint}")
 
 

@@ -1,4 +1,4 @@
-"""``drkit init``."""
+"""The options of ``drkit init``. On a terminal, ``drkit.setup.run`` asks for required values that were left empty."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ def init(
 
     show_result(result, as_json=as_json)
     if any(step.is_failure for step in result.steps):
-        raise typer.Exit(SourceFailed.exit_code)
+        raise typer.Exit(SourceFailed.exit_code)  # partial failure
 
 
 def _check_database_option(database: str, kubeconfig: Path | None) -> None:

@@ -1,4 +1,9 @@
-"""``drkit keys``: export, check, open, rotate."""
+"""``drkit keys``: export, check, open, rotate.
+
+The *bundle* is the escrow bundle: one encrypted file with ``drkit.yaml`` and all keys. An *identity* is a private key
+that opens it. With the Helm chart, ``share_keys`` writes changed keys and the bundle's state to the cluster's Secrets.
+Without the chart, it does nothing.
+"""
 
 from __future__ import annotations
 

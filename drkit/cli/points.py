@@ -1,4 +1,8 @@
-"""``drkit points`` with its subcommands, and ``drkit find``."""
+"""``drkit points`` with its subcommands, and ``drkit find``.
+
+A *recovery point* is all that one ``drkit backup`` has stored, and a *source* is one thing in it, such as a database.
+``drop`` deletes a point. The other commands only read.
+"""
 
 from __future__ import annotations
 
@@ -297,7 +301,7 @@ def drop(
     from drkit.prune.run import drop_point
     from drkit.vault.site import open_site
 
-    site = open_site(config_file, pruning=True)
+    site = open_site(config_file, pruning=True)  # uses the SSH key that may delete
     with reporter() as progress:
         point_id = drop_point(site, point, confirm_by_name(site, confirm), SystemClock(), progress)
 
@@ -336,7 +340,7 @@ def find(
 
 
 def _format_versions(item: FoundItem) -> list[list[str]]:
-    """Return a row for each version, after one for the item's absence. Only the first row has the item's name."""
+    """Return a row for each version. An item that no longer exists starts with a row MISSING. The name appears once."""
     name = printable(item.name)
 
     rows: list[list[str]] = []

@@ -1,4 +1,8 @@
-"""``drkit rehearse``, which runs a rehearsal, and ``drkit rehearsals``, which manages those that were kept."""
+"""``drkit rehearse``, which runs a rehearsal, and ``drkit rehearsals``, which manages those that were kept.
+
+A *rehearsal* is a restore beside the running cluster that gets no traffic. It uses the code of ``drkit restore``: a
+request with ``expires`` is a rehearsal. After that time, ``drkit rehearsals stop --expired`` removes it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The output of ``drkit rehearse --k3s`` and ``--apply``."""
+"""The output of ``drkit rehearse --k3s`` and ``--apply``.
+
+The command restores a rehearsal cluster, and upgrades it while *probes* send requests to it. The report's ``verdict``
+has the outages and the lost writes that they measured. Its ``findings`` compare the cluster before and after the
+upgrade: each database and volume has one with the code ``DATA``, and a note is a change that is no problem.
+"""
 
 from __future__ import annotations
 

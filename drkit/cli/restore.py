@@ -1,4 +1,8 @@
-"""``drkit restore``, ``extract`` and ``teardown``."""
+"""``drkit restore``, ``extract`` and ``teardown``.
+
+On a new machine, ``--escrow`` takes the configuration and the keys from an encrypted bundle. A restore that has moved
+the traffic ends with the *adoption*: drkit points ``drkit.yaml`` at the new cluster, and backs that up.
+"""
 
 from __future__ import annotations
 
@@ -96,7 +100,7 @@ def restore(
     as_json: JsonOption = False,
 ) -> None:
     """Restore a cluster or databases and verify the result."""
-    started = time.monotonic()
+    started = time.monotonic()  # the duration that the report shows (the RTO) counts from here
     if escrow:  # before the imports, which take seconds on a new machine
         if config_file:
             raise UsageError("--escrow and --config cannot be combined")
@@ -126,6 +130,7 @@ def restore(
     )
     check_options(request, resuming=resume)  # before an error in the configuration can hide this one
 
+    # If the restore fails, the hint that suggests --resume gets these options too.
     ctx.with_resource(resuming_with(_options_for_resume(escrow, identity, no_adopt=no_adopt)))
     with ExitStack() as stack:
         key = None
@@ -158,7 +163,7 @@ def restore(
 
 
 def _options_for_resume(escrow: Path | None, identity: Path | None, *, no_adopt: bool) -> list[str]:
-    """Return the options to repeat with ``--resume``. They act before or after the plan, so no journal has them."""
+    """Return the options that the user has to repeat with ``--resume``, because the restore does not record them."""
     options = []
     if escrow and _can_be_read_again(escrow):
         options += ["--escrow", str(escrow)]
@@ -175,6 +180,7 @@ def _can_be_read_again(path: Path) -> bool:
 
 
 def _open_for_restore(config_file: Path | None, from_vault: str, started: float) -> Site:
+    """Open the vaults, and list them in the background while the code of the restore is imported."""
     from drkit.vault.site import open_site
 
     site = dataclasses.replace(open_site(config_file), started=started)
@@ -239,10 +245,13 @@ def teardown(
 
     site = open_site(config_file)
     with reporting(site, confirm) as (ask, progress):
-        if confirm:  # a wrong name also stops the removal of a rehearsal
+        # tear_down does not ask before it removes a rehearsal. Check --confirm now, so that a wrong name stops it too.
+        if confirm:
             ask("")
 
         result = tear_down(site, to, ask, progress)
+
+        # If the deleted cluster was adopted, drkit.yaml still names it, and has to be rewritten.
         if revert_config(site.file, result.restore):
             progress.warn(
                 f"{site.file} names the old servers again, but the newest backups are of the deleted cluster:"

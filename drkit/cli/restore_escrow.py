@@ -1,4 +1,8 @@
-"""``drkit restore --escrow``: get from a bundle to a configuration."""
+"""``drkit restore --escrow``: get from a bundle to a configuration.
+
+The escrow bundle is a file with ``drkit.yaml`` and all keys, encrypted with age. age calls the private key that opens
+it an *identity*. These two are all that a restore on a new machine needs.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +44,12 @@ def _ask_for_identity(bundle: Path) -> Identity:
 def open_configuration(
     bundle: Path, identity: Identity, confirmation: str, stack: ExitStack, *, temporary: bool
 ) -> Path:
-    """Return the bundle's ``drkit.yaml``. With ``temporary``, no key is written to a disk."""
+    """Write the bundle's files, unencrypted, to the user's configuration directory. Return the path of ``drkit.yaml``.
+
+    Args:
+        confirmation: the value of ``--confirm``. The user has to confirm a bundle whose configuration runs commands.
+        temporary: write to a directory in memory instead, which is removed when ``stack`` is closed.
+    """
     escrow = decrypt_bundle(bundle, identity)
 
     def confirm(consequence: str) -> None:

@@ -124,7 +124,7 @@ def missing_target_error(config_file: Path | None) -> UsageError:
     from drkit.config.loader import load_config
 
     hint = "add a target under targets in drkit.yaml"
-    with suppress(ConfigurationError):  # the usage error comes first
+    with suppress(ConfigurationError):  # an invalid configuration must not hide the missing option
         if targets := list(load_config(find_config(config_file)).targets):
             hint = f"configured targets: {', '.join(targets)}; for example: drkit restore --to {targets[0]} --plan"
     return UsageError("expected --to TARGET", hint)
@@ -140,7 +140,7 @@ def parse_mode(text: str) -> RestoreMode | None:
 
 
 def parse_restore_time(text: str) -> datetime | None:
-    """Parse ``--at``, and say what it means unless it is in UTC already."""
+    """Parse ``--at``; None without the option. Unless the user gave the time in UTC, print how it was understood."""
     if not text:
         return None
 

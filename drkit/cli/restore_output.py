@@ -125,7 +125,10 @@ def _earlier_steps(step: Step) -> str:
 
 
 def _large_pools(plan: PlanPreview) -> dict[str, str]:
-    """Return the pool of each agent, old or new, that has many like it."""
+    """Return the name pattern of each k3s agent that has many like it, such as ``{"worker1": "worker*", ...}``.
+
+    The keys are the names of both the new machines and the nodes that they replace.
+    """
     from drkit.cluster.node_pools import pool_pattern
 
     agents = [machine for machine in plan.machines if machine.role == "agent"]
@@ -145,7 +148,11 @@ def _counted(name: str, count: int) -> str:
 
 
 def adopt_if_due(site: Site, report: RestoreReport, identity: Identity | None) -> RestoreReport:
-    """Adopt the new cluster if the restore has moved the traffic to it."""
+    """If the restore has moved the traffic, point ``drkit.yaml`` at the new cluster and back that up.
+
+    Return the report with the result. ``identity`` is the private key of the escrow bundle, if the user gave one.
+    """
+    # If the user has to do something first, the finding has another hint, and so does not equal NOT_ADOPTED.
     if NOT_ADOPTED not in report.adoption:
         return report
 

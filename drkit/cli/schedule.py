@@ -1,4 +1,8 @@
-"""``drkit schedule``: unattended jobs."""
+"""``drkit schedule``: unattended jobs.
+
+A *release* is drkit's installation in the cluster by the Helm chart. If there is one, ``once`` and ``show`` act there.
+The scheduler itself starts the hidden commands: ``wal-lag`` as a job, and ``console`` to answer the web console.
+"""
 
 from __future__ import annotations
 
@@ -188,7 +192,7 @@ def show(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
     from drkit.service.schedule.overview import read_overview
     from drkit.vault.site import read_own_config
 
-    forward_command(config_file)
+    forward_command(config_file)  # with the Helm chart, this runs the command in the cluster and exits
 
     config, file = read_own_config(config_file)
     overview = read_overview(config, file)

@@ -56,6 +56,7 @@ def status(
     from drkit.service.status.run import read_status
     from drkit.vault.site import open_site
 
+    # Without a drkit.yaml, look for the Helm chart through the kubeconfig. With one, read_status asks the chart itself.
     if release := search_release(config_file):
         result = read_remote_status(release)
         vault_error = None
@@ -175,7 +176,7 @@ def notify(
     from drkit.service.status.run import read_status
     from drkit.vault.site import open_site
 
-    forward_command(config_file)
+    forward_command(config_file)  # with the Helm chart, this runs the command in the cluster and exits
 
     site = open_site(config_file, uses_records=True)
     with reporter() as progress:

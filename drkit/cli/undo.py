@@ -1,4 +1,8 @@
-"""``drkit undo``."""
+"""``drkit undo``.
+
+This is a restore into the live cluster, for something that was deleted or changed by mistake. The user approves the
+changes first. A single table needs no approval, because it is created beside the live one.
+"""
 
 from __future__ import annotations
 
@@ -142,7 +146,7 @@ def _format_preview(preview: UndoPreview) -> Iterator[str]:
         yield "changes:"
         for change in preview.changes:
             yield f"  {printable(change.description)}"
-    elif preview.sources:  # without sources, the changes are unknown until the recovery has run
+    elif preview.sources:  # a database that has yet to be recovered from its WAL has no source to compare
         yield _NO_CHANGE
 
 
@@ -156,6 +160,7 @@ def _show_preview(preview: UndoPreview, *, as_json: bool) -> None:
 def _show_result(result: UndoResult, *, as_json: bool) -> None:
     from drkit.restore.report_output import format_report
 
+    # A result is a preview with further fields. It has no report if there was nothing to change.
     if as_json or result.report is None:
         _show_preview(result, as_json=as_json)
     else:
@@ -166,7 +171,7 @@ def _show_result(result: UndoResult, *, as_json: bool) -> None:
             print(add_config_option(mask(f"to revert: {printable(result.revert)}")))
 
     if result.report and result.report.partial:
-        raise typer.Exit(SourceFailed.exit_code)
+        raise typer.Exit(SourceFailed.exit_code)  # partial failure
 
 
 def _show_table(table: RestoredTable, *, as_json: bool) -> None:

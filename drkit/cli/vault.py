@@ -97,11 +97,13 @@ def accept_loss(
     from drkit.accept.loss import accept_losses, is_needed_on_every_machine, list_losses, only_reads_vaults
     from drkit.vault.site import open_site
 
+    # replaced/VAULT changes only a machine's own records, so both this machine and the Helm chart have to accept it.
     names = losses or []
     on_every_machine = is_needed_on_every_machine(names)
     if not on_every_machine:
-        forward_command(config_file)
+        forward_command(config_file)  # with the Helm chart, this runs the command in the cluster and exits
 
+    # pruning selects the SSH key that is not append-only. A write with it would make earlier deletions final.
     site = open_site(config_file, pruning=only_reads_vaults(names))
     with reporter() as progress:
         if plan or not names:

@@ -1,4 +1,12 @@
-"""``drkit verify``."""
+"""``drkit verify``.
+
+The report tells four kinds of problems apart:
+
+- ``failures``: a backup is damaged.
+- ``refused``: a backup is intact, but has objects that a restore would leave out.
+- ``read_not_restored``: ``--deep`` has only read a source, and has not tested its restore.
+- ``error``: no damage was found, but the verification is incomplete, for example because a vault is unreachable.
+"""
 
 from __future__ import annotations
 
@@ -117,6 +125,7 @@ def _verify_backups(site: Site, request: VerifyRequest, *, as_json: bool) -> int
     error = report.error
     conclusion = _conclude(report)
     if as_json:
+        # Raising the error would print a second JSON document.
         show_json_with_error(report, error)
         return error.exit_code if error else conclusion.exit_code
 

@@ -46,6 +46,6 @@ def web(
         print(f"open this link, which works once:\n  {link.url}", flush=True)
 
     if not local:
-        forward_command(config_file)
+        forward_command(config_file)  # with the Helm chart, this runs the command in the cluster and exits
 
     run_console(config_file, port, announce, job_log())

@@ -1,12 +1,14 @@
 """Drills that affect drkit's own node run in a pod on another node.
 
-drkit's pods share a state directory on one node, and a drill may cut the power of that node. So the job ``drills`` can
+With the Helm chart, CronJobs start the long jobs, and the pod of a Deployment runs all the time and reports on them.
+These pods share a state directory on one node, and a drill may cut the power of that node. So the job ``drills`` can
 have two pods:
 
 1. The *first pod* runs all other drills. It then starts the second pod, reserves the job's resources in the queue, and
-   exits (``hand_over_drills``).
+   exits (``hand_over_drills``). This *reservation* keeps other jobs, such as backups, waiting.
 2. The *second pod* runs the remaining drills on another node (``run_away_drills``). It has no access to the state
-   directory, so it gets the baseline as an argument. It sends its records to the Deployment's pod when that is back.
+   directory, so it gets the baseline (the outages that the user has accepted) as an argument. It sends its records to
+   the Deployment's pod when that is back.
 3. The Deployment's pod stores the records (``finish_drills``). Only then is the job finished.
 
 If the second pod dies or never starts, ``release_if_abandoned`` ends the reservation.

@@ -1,4 +1,8 @@
-"""What the pod of a CronJob runs: one job, recorded in the state directory that all pods on its node share."""
+"""What the pod of a CronJob runs: one job, recorded in the state directory that all pods on its node share.
+
+The Helm chart has a CronJob for each long job, such as a backup, and one Deployment that runs all the time. If a
+restore has built the cluster, no job starts before the *adoption*: ``drkit adopt`` makes it the cluster to protect.
+"""
 
 from __future__ import annotations
 
@@ -51,6 +55,7 @@ def run_cronjob_pod(file: Path, name: str, log: Log) -> FinishedRun:
     job = require_job(config, file, name)  # the configuration may have changed during the wait
     context = spooling_context(config, log)
     if job.kind == DRILLS:
+        # Drills that would affect this pod's own node are handed over to a pod on another node.
         context = replace(context, hand_over=partial(hand_over_drills, config, job, context.queue))
 
     return run_until_signal(JobRunner(job, context), _RETRY_SECONDS)
@@ -93,7 +98,7 @@ def wait_for_adoption(file: Path, log: Log) -> Config:
     def is_adopted() -> bool:
         try:
             restore_id = query_restore_id(api)
-        except SourceFailed as error:
+        except SourceFailed as error:  # the API server is unreachable, or refuses the request
             warn_once(f"waiting for the cluster's API: {error.message}")
             return False
 

@@ -1,4 +1,4 @@
-"""The Deployment's HTTP port, for Prometheus and for the readiness probe.
+"""The HTTP port of the Helm chart's Deployment, for Prometheus and for the readiness probe.
 
 Metrics take seconds to collect from the vaults. A scrape gets the last ones at once, and starts a process that collects
 new ones if they are old. Without scrapes, nothing is collected.

@@ -2,6 +2,9 @@
 
 When that machine writes the chart's Secrets, it adds the state of the bundle, with digests of the keys and of the
 chart's values (the configuration). A pod compares these digests with what it has mounted, to notice later changes.
+
+The bundle is an encrypted file with the configuration and all keys, for a restore from a new machine. It may be useless
+once they have changed, so the status that a pod determines has to report that.
 """
 
 from __future__ import annotations

@@ -79,7 +79,8 @@ def run_cronjob(release: ChartRelease, job: JobOverview, reporter: Reporter) -> 
             interval=_JOB_POLL_SECONDS,
         )
 
-        # The result usually exists now. Drills can continue in a second pod, after their Kubernetes Job has ended.
+        # The result usually exists now. But drills that affect drkit's own node continue in a pod on another node,
+        # after their Kubernetes Job has ended.
         return wait_for(
             f"Job {name}",
             lambda: _require_new_result(release, job, name),
@@ -93,7 +94,7 @@ def _require_ended(release: ChartRelease, component: str, name: str) -> None:
     try:
         document = release.api.get(release.path("jobs", name))
         pods = release.pods(component)
-    except SourceFailed as error:
+    except SourceFailed as error:  # the API server is unreachable, or refuses the request
         was_deleted = isinstance(error, KubeRefused) and error.status == HTTPStatus.NOT_FOUND
         if was_deleted:
             raise
@@ -112,7 +113,8 @@ def _require_new_result(release: ChartRelease, before: JobOverview, name: str) -
     try:
         current = find_remote_job(release, before.job)
     except (SourceFailed, PreflightFailed) as error:
-        raise NotReady(error.message) from error  # a drill in the second pod may take the API server down
+        # A drill may have taken down the API server (SourceFailed), or the Deployment's pod (PreflightFailed).
+        raise NotReady(error.message) from error
 
     if current is not None:
         if current.last is not None and current.last != before.last:
@@ -136,6 +138,6 @@ def _query(release: ChartRelease, arguments: Sequence[str], model: type[T]) -> T
         if error := from_document(CommandOutput, document).error:
             raise DrkitError(f"in the cluster: {error.message}", error.hint)
         return from_document(model, document)
-    except ValueError as cause:
+    except ValueError as cause:  # the output is no JSON, or does not fit the model
         reason = "it has another version than this one" if result.status == 0 else tail(result.stderr)
         raise DrkitError(f"cannot read the answer of drkit in the cluster: {reason}", UPDATE_HINT) from cause

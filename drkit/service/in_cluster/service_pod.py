@@ -1,4 +1,4 @@
-"""What the pod of the Deployment runs: the WAL archiver, short jobs, notifications, metrics and console requests.
+"""What the Helm chart's Deployment runs: the WAL archiver, short jobs, notifications, metrics and console requests.
 
 Kubernetes starts the other jobs. This pod reports their results, and those of them that die or never start.
 """
@@ -36,7 +36,7 @@ _SUPERVISION_SECONDS = 30.0
 
 
 def run_service_pod(file: Path, log: Log) -> None:
-    """Work until a signal arrives. In a restored cluster, wait for its adoption first.
+    """Work until a signal arrives. In a restored cluster, first wait until ``drkit adopt`` has run.
 
     Nothing is reloaded: the pod is replaced when its configuration or its Secrets change.
     """
@@ -66,6 +66,8 @@ def _serve(config: Config, file: Path, log: Log) -> None:
         # The readiness probe uses the port of the metrics, so the pod becomes ready here.
         with serve_cached_metrics(file, context.stopping, log):
             release_unused(config, reporter)  # replication slots that are no longer needed
+
+            # This is the pod's main loop, even if no WAL is archived. It ends only with a signal or an error.
             archive_until(archives, watcher.tick)
 
 
@@ -119,6 +121,7 @@ class _CronJobWatcher:
         for runner in self._runners:
             runner.supervise()
 
+        # Drills that have moved to a pod on another node block the queue. Free it if that pod is not running.
         release_if_abandoned(self._release, self._context.queue, clock.now())
 
 

@@ -1,4 +1,8 @@
-"""What ``helm uninstall`` runs first: stop drkit's pods, and remove what they keep on databases and nodes."""
+"""What ``helm uninstall`` runs first: stop drkit's pods, and remove what they keep on databases and nodes.
+
+Deleting the chart's objects is not enough. A replication slot that is no longer read makes PostgreSQL keep its WAL, and
+an interrupted drill may have left a fault on a node.
+"""
 
 from __future__ import annotations
 
@@ -35,13 +39,15 @@ def prepare_uninstall(file: Path, reporter: Reporter) -> None:
     with reporter.task("stopping the jobs"):
         _stop_other_pods(release)
 
+    # The cluster records which restore has built it, and drkit adopt writes the same id to the chart's Secrets. Both
+    # ids are empty in a cluster that was never restored.
     is_adopted = query_restore_id(release.api) == read_pod_setup(file).restore
     if not is_adopted:
         # drkit has not worked in this cluster, and must not write its WAL to the vaults.
         _log.info("skipping the cleanup: a restore has built this cluster, and it was not adopted")
         return
 
-    JobQueue(config.cluster.name).release()  # drills on another node may have left a reservation
+    JobQueue(config.cluster.name).release()  # drills on another node may have left the queue blocked
     for kind in continuous_kinds():
         kind.release(config, reporter, everything=True)
 

@@ -2,6 +2,9 @@
 
 The event of a job occurs only once. If the outage that made a backup fail also blocks the message, and the next backup
 succeeds, the user would never hear of it without this queue.
+
+An *alert* is a finding, and its *key* is the finding's subject, such as ``job/prune``. After a failed delivery, the
+notifier adds a file to the queue. At the next job event, it merges all files into its message and deletes them.
 """
 
 from __future__ import annotations
@@ -23,8 +26,8 @@ class UndeliveredAlerts:
     """Queued alerts. They are sent with the next job event, even if they are resolved by then.
 
     Attributes:
-        alerts: the latest version of each alert, by key.
-        first_seen: the first occurrence of each alert, including resolved alerts.
+        alerts: the latest version of each alert that was active when it was queued, by key.
+        first_seen: the first occurrence of each alert. One that is not in ``alerts`` was queued as resolved.
         files: the files that these were read from.
     """
 
@@ -37,6 +40,10 @@ class UndeliveredAlerts:
 
         A queued alert that has ended counts as reported and resolved, so that the user gets one message about it. If
         recovery notifications are disabled, it is sent as the original alert.
+
+        Args:
+            sent: the unresolved alerts that the user has already received.
+            current: the alerts that the new job event raises and resolves.
         """
         current_keys = {alert.subject for alert in current.active}
 

@@ -2,6 +2,12 @@
 
 An alert is a finding, with its subject as the key. It is reported when it starts, at the reminder interval
 while it continues, and when it is resolved.
+
+Keys look like ``job/prune``, ``job/prune/missed`` or ``shrinkage/databases/POINT``. A *shrinkage* is a loss of data
+that a backup has noticed, and that the user has not accepted.
+
+Nothing here sends or stores anything. The notifier calls ``alerts_from_event`` or ``alerts_from_status``, then
+``select_changes`` and ``compose_notification``, and after the delivery ``record_sent``.
 """
 
 from __future__ import annotations
@@ -248,6 +254,7 @@ def _job_alerts(event: JobEvent) -> Observation:
 
 def alerts_from_status(status: ClusterStatus, reported: Iterable[str]) -> Observation:
     """Return the alerts of a status, and which of the ``reported`` keys it resolves."""
+    # Vaults that are only locked by another process are no reason for an alert.
     active = [finding for finding in status.findings if finding.is_failure and finding.subject != VAULTS_BUSY]
     active_keys = {alert.subject for alert in active}
 

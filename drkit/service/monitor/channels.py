@@ -1,5 +1,6 @@
 """The two ways to reach the user: messages through Apprise, and pings to a dead man's switch over HTTP.
 
+Apprise is a library that sends to e-mail, ntfy, Slack and other services, each configured by one URL.
 URLs contain tokens, so they never appear in error messages.
 """
 
@@ -67,7 +68,7 @@ class AppriseServices:
     """Notification services, configured by Apprise URLs.
 
     Args:
-        variable: where the user gave the URL, if not in ``notify.urls``.
+        variable: the name to use in an error, such as ``NOTIFY_URL``. Empty if the URLs are from ``notify.urls``.
 
     Raises:
         ConfigurationError: Apprise is not installed or does not support a URL.

@@ -1,4 +1,8 @@
-"""The record of delivered messages and pings, and whether it shows that a failure would reach the user."""
+"""The record of delivered messages and pings, and whether it shows that a failure would reach the user.
+
+Messages go to ``notify.urls``. Pings go to ``notify.ping``, the *dead man's switches*: outside services that raise an
+alarm when the pings stop. The notifier records its attempts, and ``drkit status`` reports ``assess_deliveries``.
+"""
 
 from __future__ import annotations
 
@@ -43,13 +47,16 @@ def last_delivery(cluster: str, setting: str) -> StateFile[Delivery | None]:
 
 
 def record_delivery(cluster: str, setting: str, url: str, now: datetime, *, accepted: bool) -> None:
-    """Record an attempt. A full disk must not hold up the message about it."""
+    """Record an attempt. Errors are ignored, because the message may be the one that reports a full disk."""
     with suppress(DrkitError, OSError):
         last_delivery(cluster, setting).write(Delivery(at=now, url_sha256=_digest(url), accepted=accepted))
 
 
 def backup_switches(config: Config) -> list[str]:
-    """Return the keys of ``notify.ping`` that a backup job uses: its own name, or else the shared ``backup``."""
+    """Return the keys of ``notify.ping`` that the backup jobs use.
+
+    A job uses its own name, such as ``backup/databases``, or else the shared key ``backup``.
+    """
     switches = []
     for group in SOURCE_GROUPS:
         if group not in config.vaults or group in config.unused_vaults:
@@ -98,7 +105,8 @@ def _find_problem(config: Config, setting: str, secret: Secret, now: datetime) -
         if not secret.command and _digest(secrets.fetch(secret, setting)) != last.url_sha256:
             return "has changed since its test"
     except ConfigurationError:
-        if secret.file:  # a variable may be set only for the scheduler
+        # A missing environment variable proves nothing, because it may be set only for the scheduler.
+        if secret.file:
             return "cannot be read"
 
     if not last.accepted:

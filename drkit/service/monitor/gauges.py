@@ -45,7 +45,7 @@ class _Gauges:
         return _Gauges(self.labels | added, self.samples)
 
     def set(self, name: str, value: float | datetime | None, help_text: str) -> None:
-        """Add a sample, unless its value is unknown."""
+        """Add a sample of ``drkit_NAME``, unless its value is None. A time becomes seconds since 1970."""
         if value is not None:
             number = value.timestamp() if isinstance(value, datetime) else float(value)
             sample = MetricSample(name=f"drkit_{name}", labels=self.labels, value=number, help=help_text)
@@ -67,6 +67,7 @@ def build_samples(status: ClusterStatus) -> list[MetricSample]:
     for vault in status.vaults:
         _set_vault(gauges.labelled(vault=vault.name), vault)
     for source in status.sources:
+        # An unknown source looks overdue, but may have a newer backup in a vault that is unreachable.
         if not source.removed and not source.unknown:
             _set_source(gauges.labelled(source=source.source, kind=source.kind, vault=source.vault), source)
 

@@ -15,7 +15,7 @@ VERIFY_DEEP = "verify-deep"
 PRUNE = "prune"
 HARDEN = "harden"
 REAP = "reap"  # removes expired rehearsals
-CHECK = "check"  # tests that Hetzner can provide the targets' servers
+CHECK = "check"  # tests that Hetzner can provide the machines for a restore
 DRILLS = "drills"
 REHEARSAL = "rehearsal"
 WAL_LAG = "wal-lag"
@@ -77,7 +77,7 @@ class JobEvent(Value):
         failures: the number of consecutive failures, including this run.
         missed: for ``MISSED``, the number of runs that did not start.
         last_success: the end of the last successful run, which may be this one.
-        shrinkage: the unaccepted losses that a backup reported.
+        shrinkage: the losses of data that a backup has noticed, and that the user has not accepted.
     """
 
     cluster: str

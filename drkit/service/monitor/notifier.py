@@ -1,5 +1,9 @@
 """Notify the user of failed jobs and of changes in the status, and ping the dead man's switches.
 
+The scheduler calls a ``Notifier`` with each job event, and ``drkit notify`` calls it with the status. An *alert* is one
+problem, which is reported when it starts, in reminders, and when it ends. Alerts that could not be delivered wait in
+the *queue*. A *switch* is an outside service that raises an alarm when the pings stop, as when this machine dies.
+
 An alert is recorded as sent only after a service has accepted it, and a file of the queue is deleted only after its
 alerts were sent or queued again. So a crash in between repeats a message instead of losing it.
 """
@@ -148,7 +152,9 @@ class Notifier:
         setting = f"notify.ping.{name}"
         url = self._ping_urls[name]
         error = self._ping_client.ping(url, signal, body)
-        if signal == "success":  # some switches know no other signal
+
+        # Some services do not support /start and /fail, so only a success ping shows whether the URL works.
+        if signal == "success":
             record_delivery(self._cluster, setting, url, self._clock.now(), accepted=not error)
 
         return f"{setting}: {error}" if error else ""
@@ -162,7 +168,7 @@ class Notifier:
         """
         self._require_services()
 
-        # A message cannot report that messages do not arrive.
+        # Leave out the finding that notifications may not work: it would have to be sent through the same URLs.
         status = status.replace(findings=tuple(item for item in status.findings if item.subject != NOTIFICATION))
 
         notification = self._send_changes(partial(alerts.alerts_from_status, status))
@@ -228,6 +234,7 @@ class Notifier:
         now = self._clock.now()
 
         def give_up_waiting(_holder: str) -> DeliveryFailed:
+            """Return the error for a timeout of the lock. First queue a job event's alerts, which needs no lock."""
             if queue_on_failure:
                 queue_undelivered(self._queue_directory, observe({}).active, {}, now)
             message = "timed out waiting for another drkit process to send notifications"

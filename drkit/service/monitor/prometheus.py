@@ -1,4 +1,4 @@
-"""Deliver the metrics as text, to a file, to a Pushgateway or over HTTP."""
+"""``drkit metrics``: deliver the metrics as text, to a file, to a Pushgateway or over HTTP."""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""One dead man's switch for all backup jobs, which is what ``drkit init`` sets up."""
+"""One dead man's switch for all backup jobs, which is what ``drkit init`` sets up.
+
+The switch is an outside service that raises an alarm when a job pings a failure, or when the pings stop. If
+``backup/cluster`` fails every night, the hourly success of ``backup/databases`` would clear that alarm. So the notifier
+looks for such *hidden problems* before it pings a success, and pings a failure instead if there are any.
+"""
 
 from __future__ import annotations
 
@@ -38,6 +43,7 @@ def find_hidden_problems(config: Config, succeeded: str, now: datetime) -> list[
 
 
 def _is_failing(record: JobRecord, adopted: datetime | None) -> bool:
+    """Ignore a failure from before ``adopted``, when a restored cluster replaced the lost one; None if none has."""
     ran_on_lost_cluster = adopted is not None and record.last is not None and record.last.started <= adopted
     return record.health is JobHealth.FAILING and not ran_on_lost_cluster
 
@@ -46,6 +52,7 @@ def _is_overdue(record: JobRecord, schedule: str | None, now: datetime) -> bool:
     if not schedule:
         return False
 
+    # The last due time for which the job has run may be one interval old, plus the slack that max_age adds.
     seconds_since_due = (now - record.handled_until).total_seconds()
     last_duration = record.last.seconds if record.last else 0
     return seconds_since_due > max_age(longest_interval(schedule), 0, last_duration)

@@ -1,4 +1,8 @@
-"""The process of the WAL archiver, and its supervision by the scheduler."""
+"""The process of the WAL archiver, and its supervision by the scheduler.
+
+The archiver stores PostgreSQL's write-ahead log (WAL) continuously, so it is no job with due times. The scheduler calls
+``supervise_wal_archiver``, which starts a child process. That child runs ``run_wal_archiver``.
+"""
 
 from __future__ import annotations
 

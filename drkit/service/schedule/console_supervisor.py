@@ -2,6 +2,7 @@
 
 The console's web server has no keys. It leaves each request as a file, and a separate process, the worker, writes the
 answer. The worker exits when it is idle. ``drkit.web`` describes the design.
+The scheduler watches for requests. While no scheduler is running, ``drkit web`` does that itself.
 """
 
 from __future__ import annotations

@@ -58,6 +58,7 @@ class Daemon:
             make_error=_already_running_error,
         ):
             for runner in self._runners:
+                # If the previous scheduler has died during a run, this reports that run as crashed.
                 runner.recover()
 
             self._scheduler.start()

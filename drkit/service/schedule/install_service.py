@@ -1,4 +1,8 @@
-"""Install and start the scheduler as a systemd service."""
+"""Install and start the scheduler as a systemd service.
+
+``drkit schedule install`` does this on request, and ``drkit init`` as one of its last steps. Only the script that
+writes and starts the unit runs as root. The service runs as the current user.
+"""
 
 from __future__ import annotations
 

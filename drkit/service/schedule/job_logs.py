@@ -1,4 +1,8 @@
-"""The messages and the result of each job's last runs, in one file per run."""
+"""The messages and the result of each job's last runs, in one file per run.
+
+A job's runner writes the file while the job runs, and the web console shows it. Each line is a JSON document: first the
+messages, and last the result. Starting a new log deletes those beyond ``RETAINED_LOGS``.
+"""
 
 from __future__ import annotations
 

@@ -7,8 +7,8 @@ gets all its resources at once, so jobs cannot deadlock.
 A job that transfers volumes can run for a day, so there are two exceptions:
 
 - A ticket that waits for such a transfer delays no other job.
-- An urgent job waits only during the transfer's first ``EXCLUSIVE_PERIOD``. After that, both run, and the vaults' own
-  locks keep them apart.
+- An urgent job, such as the backup of the databases, waits only during the transfer's first ``EXCLUSIVE_PERIOD``.
+  After that, both run, and the vaults' own locks keep them apart.
 
 A ticket is the file ``NUMBER.json``. It is valid while its process locks it, so it ends with that process. Ticket 0 is
 the *reservation*, for a job that continues on another node. It has no process, and is valid until a fixed time.
@@ -127,7 +127,11 @@ class JobQueue:
         return False
 
     def reserve(self, job: ScheduledJob, now: datetime) -> None:
-        """Keep the resources of a running job after its process has ended, because it continues on another node."""
+        """Keep the resources of a running job after its process has ended, at most for the job's time limit.
+
+        In the Helm chart, drills that may power off drkit's own node continue in a pod on another node. That pod cannot
+        lock a file in this directory.
+        """
         until = now + timedelta(seconds=job.limit)
         self._reservation.write(JobTicket(job=job.name, uses=job.uses, since=now, until=until))
 

@@ -1,11 +1,14 @@
 """The state of each job between runs: its transitions, and its storage in one file per job.
 
-A job is due while one of its due times lies after its record's ``handled_until``. How a run ends decides whether its
-due time counts as handled:
+A *due time* is a time that the job's cron expression matches. A job is due once a due time later than its record's
+``handled_until`` has arrived. How a run ends decides whether its due time counts as handled:
 
 - A success or a failure handles it. After a transient failure, some jobs are also retried before their next due time.
 - An interrupted run does not, so the scheduler repeats the run when it starts again.
 - A crash of the scheduler or the machine does not either, until it has happened ``_MAX_CRASHES`` times in a row.
+
+The transitions are pure functions, whose results ``JobRunner`` saves in the ``JobStore``. The functions at the end of
+this module read the records for ``drkit status``.
 """
 
 from __future__ import annotations
@@ -53,7 +56,7 @@ _KINDS_THAT_NEED_THE_CLUSTER = frozenset({BACKUP, WAL_LAG, HARDEN, DRILLS})
 
 
 class StartedRun(Value):
-    """A run that has started."""
+    """A run that has started. ``due`` is the due time that it handles, or its start if it was not due."""
 
     due: Timestamp
     started: Timestamp

@@ -1,8 +1,9 @@
 """The execution of one job: check that it is due, queue for its vaults, run it, save and report the result.
 
 Several processes can have a runner for the same job, such as the scheduler and ``drkit schedule once``. They share the
-job's record and the queue. A run holds its ticket in the queue until its result is saved. So if the record shows a run
-that has no ticket, the process of that run has died.
+job's record and the queue. A run's *ticket* is its place in the queue: a locked file that is valid only while its
+process lives. A run holds its ticket until its result is saved. So if the record shows a run that has no ticket, the
+process of that run has died.
 """
 
 from __future__ import annotations
@@ -48,6 +49,7 @@ class SchedulerContext:
         start_listeners: called with the job's name and kind when a run starts.
         hand_over: called with a run's result when its process has ended. It returns the result to save, or None if the
             run continues elsewhere. In that case, a later call of ``JobRunner.finish`` ends the run.
+            Only drills in the Helm chart do that, when they move to a pod on another node.
     """
 
     cluster: str
@@ -160,7 +162,7 @@ class JobRunner:
         return result
 
     def stop(self) -> None:
-        """Interrupt the current run and start no more."""
+        """Interrupt the current run and start no more. This stops all runners that share the context."""
         self._context.stopping.set()
 
     def recover(self) -> None:

@@ -4,8 +4,8 @@ Cron expressions use local time and follow Debian's cron(8). At a daylight savin
 exactly once: right after a skipped hour, or in the first of two repeated hours. A job whose minute or hour starts with
 ``*`` follows elapsed time.
 
-``handled_until`` is the latest due time that was handled. Only times between it and now are due, so downtime and clock
-changes never repeat a run.
+``handled_until`` comes from a job's stored record, and is the latest due time that needs no further run. Only times
+between it and now are due, so downtime and clock changes never repeat a run.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ class ScheduledJob:
 
     @property
     def is_urgent(self) -> bool:
-        """Whether the job protects the databases, and so must not wait for a transfer of volumes."""
+        """Whether the job protects the databases, and so waits for a transfer of volumes only for a limited time."""
         return self.name in (f"{BACKUP}/{DATABASES}", WAL_LAG, COPY_WAL)
 
     @property
@@ -248,7 +248,7 @@ def _rehearsal_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
         return
 
     if rehearsal.to is None:
-        # Without a target, a disposable cluster is lost and restored. It has its own vaults.
+        # Without a target, the job destroys and restores a plugin's practice cluster, which has its own vaults.
         command = _disposable_rehearsal_command(file, mode=rehearsal.mode or "etcd")
         yield _make_job(config, REHEARSAL, rehearsal, command, uses=[])
         return
@@ -266,7 +266,8 @@ def _disposable_rehearsal_command(file: Path, mode: str) -> tuple[str, ...]:
         if plugin.disposable:
             return (*plugin.rehearsal_arguments(mode), "--json")
 
-    # This command fails, and asks for a target. An error at this point would also keep the other jobs from running.
+    # No plugin has a practice cluster. Raising an error here would keep all jobs from running, so return a command that
+    # fails and asks for a target.
     return _command(file, "rehearse", "--keep")
 
 

@@ -17,7 +17,7 @@ from drkit.service.schedule.jobs import ScheduledJob, require_jobs
 
 
 class SchedulerProcess(Value):
-    """The scheduler on this machine. ``holder`` describes its process."""
+    """The scheduler on this machine. ``holder`` describes the process that holds its lock; None if there is none."""
 
     running: bool
     holder: str | None

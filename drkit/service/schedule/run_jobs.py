@@ -1,4 +1,10 @@
-"""``drkit schedule run`` and ``drkit schedule once``: run all jobs on their schedule, or one job now."""
+"""``drkit schedule run`` and ``drkit schedule once``: run all jobs on their schedule, or one job now.
+
+The scheduler's main thread only watches ``drkit.yaml``. Other threads start the due jobs, keep the WAL archiver alive,
+and watch for requests of the web console. A changed configuration stops all three, and starts them again.
+
+drkit turns SIGTERM, like Ctrl-C, into a ``KeyboardInterrupt``. That is the scheduler's normal end.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The scheduler's systemd unit."""
+"""The text of the scheduler's systemd unit, which ``drkit schedule install`` installs or prints."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def render_unit(cluster: str, installation: Installation, *, on_servers: bool, d
 
     Args:
         on_servers: whether this machine may be a k3s server, which writes etcd snapshots locally.
-        drills: whether to allow the lowest real-time priority, with which probes are sent on time.
+        drills: whether to allow the lowest real-time priority, with which drills send their probes on time.
     """
     directories = dict.fromkeys((installation.state, installation.cache, *installation.writable))
     paths = [_quote(str(directory)) for directory in directories]
