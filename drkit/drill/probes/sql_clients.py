@@ -55,10 +55,13 @@ _UNDECIDED_SQLSTATES = ("08", "40003")
 _LIBPQ_REASONS = {
     "closed": r"server closed the connection|EOF detected|unexpected eof|has been closed|socket closed",
     "no TLS": r"does not support SSL",
+}
+"""Patterns of libpq's own messages, by the short reason that is recorded."""
+_CERTIFICATE_REASONS = {
     "certificate: not valid for this host": r"does not match host name",
     "certificate: not trusted": r"certificate verify failed",
 }
-"""Patterns of libpq's own messages, by the short reason that is recorded."""
+"""The same for a certificate that libpq rejects. No failover explains these errors."""
 _ERRNO_BY_MESSAGE = {os.strerror(number): number for number in errno.errorcode}
 
 # Read the table too: a PostgreSQL server that has lost its disk can still return its own address.
@@ -186,6 +189,9 @@ def _convert_error(error: psycopg.Error) -> RequestFailed | OSError:
     _, _, reason = first_line.rpartition(": ")
     if reason in _ERRNO_BY_MESSAGE:
         return OSError(_ERRNO_BY_MESSAGE[reason], reason)
+
+    if certificate_problem := _classify(text, _CERTIFICATE_REASONS):
+        return RequestFailed(certificate_problem, FailureKind.REJECTED)
 
     return RequestFailed(_classify(text, _LIBPQ_REASONS) or sanitize_reason(reason))
 
