@@ -5,15 +5,16 @@ and points in time are seconds since the start of the record. The package uses t
 
 - A *probe* sends requests to one target at a fixed interval. A request is *due* at its scheduled time.
 - A *series* is a probe's requests over new connections, or those over its *session*, one long-lived connection.
-- A *window* is the longest outage that a probe may have.
+- A *window* is the longest outage that a probe may have. Its *goal* is the window in the scenario's file, which
+  drkit.yaml or earlier runs can override.
 - The *steady state* is the period before the first fault in which no request may fail.
 
 The judge applies these rules:
 
 - Requests are timed by when they were due. Those that finished before the first fault was sent belong to the steady
   state. Those still in flight belong to the fault.
-- A response that takes longer than the window counts as a failure, unless it is an outlier among timely responses. If
-  all requests hang, the outage ends when the first response arrives.
+- A response that is delayed by more than the goal (or else the window) counts as a failure, unless it is an outlier
+  among timely responses. If all requests hang, the outage ends when the first response arrives.
 - A failure of drkit's own tunnel proves nothing about the target. Nor does a period in which this machine was
   suspended.
 - An outage is measured with a known error. A window is exceeded if the measured duration is longer (simple acceptance,

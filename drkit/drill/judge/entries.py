@@ -1,5 +1,8 @@
 """The entries of a drill's record, grouped by kind and independent of line order.
 
+The *record* is the file with all observations of a drill. Grouping it is the first step towards the verdict. A *series*
+is a probe's requests over new connections, or those over its *session*, one long-lived connection.
+
 All times are seconds since the start of the record.
 """
 
@@ -44,6 +47,7 @@ class SentRequest(NamedTuple):
         at: when it succeeded or failed.
         outcome: ``ok``, ``failed``, or ``unknown`` for a write that may have been committed.
         error: a short reason, such as ``timeout`` or ``503``.
+        failure: what the error shows about its cause; None for a success, or for an error that fits any cause.
     """
 
     due: float
@@ -114,6 +118,11 @@ class GroupedEntries:
         requests: the sent requests of each series, sorted by due time.
         skipped: the skipped requests of each series, sorted by due time.
         writes: by probe name, sorted by send time.
+        phases: the steps of each fault, such as ``sent`` and ``reverted``.
+        steady: the health checks before the faults and after their revert.
+        rows: the rows of the write probes that each PostgreSQL instance had at the end.
+        usage: the resource usage of the process that sent the requests.
+        patches: whether the patches declared in drkit.yaml survived; None if that was not checked.
         last_at: the highest ``at`` of all entries.
     """
 

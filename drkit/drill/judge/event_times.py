@@ -1,5 +1,9 @@
 """The times of a drill's faults and cluster events, and the checks that are based on those events.
 
+This runs after the drill, on its record. A fault is *sent*, *confirmed* when its effect is observed, and *reverted*.
+A check yields ``exceeded`` if the cluster missed a requirement, ``invalid`` if the run cannot be judged, or a ``note``
+that leaves the outcome as it is.
+
 All times are seconds since the start of the drill's record.
 """
 
@@ -52,7 +56,7 @@ class FaultHistory:
         observed: the times of each fault, in the drill's order.
         unconfirmed: a message for each fault whose effect was not observed.
         ended_early: the names of the confirmed faults that were no longer active when they were reverted.
-        revert_starts: when each revert of a lasting fault started, in ascending order.
+        revert_starts: when each revert started, in ascending order. Faults with a duration of 0 are left out.
     """
 
     observed: tuple[FaultTimes, ...]
@@ -208,6 +212,7 @@ def find_promotions(events: Sequence[TimedEvent], faults: FaultHistory) -> list[
 
 
 def _is_promotion(event: ClusterEvent) -> bool:
+    # An empty name means that the cluster has no primary. If the name is None, the subject takes its place.
     if event.type != NEW_PRIMARY or event.details.new_primary == "":
         return False
 

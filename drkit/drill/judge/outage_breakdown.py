@@ -18,8 +18,10 @@ and if its step can produce the errors that the probe got. Each step is preceded
 If the fault was reverted after all of these, no failover took place. An outage that starts as soon as the returned node
 receives requests is attributed to that return.
 
-A short time from the last step to the first success is reconnection. All other time is "not explained", and is reported
-with the probe's errors. Points in time are seconds since the start of the record.
+A short time from the last step to the first success is reconnection. All other time is "not explained" (``OTHER``), and
+is reported with the probe's errors. The breakdown is for the reports, and does not change the outcome of a drill.
+
+``targets`` are the nodes and pods that the faults hit. Points in time are seconds since the start of the record.
 """
 
 from __future__ import annotations
@@ -365,7 +367,7 @@ class _CauseSearch:
         yield _Step(name, wait.at, self._with_errors(f"sessions on {instance} waited for {wait_event}"))
 
     def _final_step(self, *, is_reconnection: bool, has_cause: bool) -> _Step:
-        """Explain the time that remains after all other steps."""
+        """Explain the time that remains after all other steps. ``has_cause`` says whether a recovery step was found."""
         if self.outage.first_success is None:
             return _Step(OTHER, self.end, self._with_errors("the outage did not end"))
         if is_reconnection:
@@ -398,7 +400,7 @@ class _CauseSearch:
         """Return whether only some requests failed, while a reused source port could still lead to a lost pod."""
         removals = self._on_path(self.events.ends[ENDPOINTS])
         follows_removal = any(0 < self.begin - removal.at <= _CONNTRACK_SECONDS for removal in removals)
-        most_succeeded = self.outage.flapped > self.outage.failed
+        most_succeeded = self.outage.flapped > self.outage.failed  # flapped counts the successes within the outage
 
         return follows_removal and most_succeeded and self._errors_fit(ENDPOINTS, self.begin, self.end)
 
@@ -460,6 +462,7 @@ def _can_produce(cause: str, failure: FailureKind | None) -> bool:
             # The application has answered, so the load balancer chose a target that works.
             return cause != BALANCER
         case FailureKind.REJECTED:
+            # The answer, such as "wrong password", has nothing to do with a failover.
             return False
         case _:
             return True
@@ -470,7 +473,7 @@ def _blocks_probe(wait: TimedEvent, probe_kind: str, path: RequestPath, failures
     if FailureKind.NO_SLOTS in failures:
         return True
 
-    # A read commits nothing. It waits only if the writes have filled its pool.
+    # A read commits nothing, so it waits only if waiting writes hold all connections of its PgBouncer pool.
     if probe_kind == SQL_READ and not path.pooled:
         return False
 

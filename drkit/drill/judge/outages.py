@@ -9,7 +9,9 @@ successes are required::
 A probe only samples its target. The true start lies between the previous success and the first failure, and the same
 applies to the end. So every duration has a measurement error of at least one probe interval.
 
-A *window* is the longest outage that a probe may have. All times are in seconds.
+A *series* is a probe's requests over new connections, or those over its *session*, one long-lived connection. A request
+is *due* at its scheduled time, and is *skipped* if the session still waits for an earlier response. A *window* is the
+longest outage that a probe may have. The *control probe* tests only this machine and has none. Times are in seconds.
 """
 
 from __future__ import annotations
@@ -153,8 +155,9 @@ def _measure_outage(
         ended = min(_available_at(success, criteria) for success in successes)
         sent = run.success_index - run.first_index
 
-    # The target was not observed while requests were skipped, but a delayed response marks the exact end.
-    # A failure that is "ok" is such a response: it failed only by being too slow.
+    # The target was not observed while requests were skipped, so each of them adds an interval to the error. The end is
+    # exact all the same if a request hung until the target recovered, and was answered then. That is either a slow
+    # closing request, or a last failure that is "ok" because it failed only by being too slow.
     has_exact_end = last_failure.ok or closing_request.latency > criteria.baseline_latency + criteria.interval
     skipped_at_start = _count_skipped_before(first_failure, skipped)
     skipped_at_end = 0 if has_exact_end else _count_skipped_before(closing_request, skipped)
@@ -314,7 +317,10 @@ def _seconds_beyond_window(probe: Probe, outages: Sequence[Outage]) -> float:
 
 
 def check_window(name: str, series: ProbeSeries) -> Iterator[Finding]:
-    """Yield findings if a series exceeded its window or came within the measurement error of it."""
+    """Yield findings if a series exceeded its window or came within the measurement error of it.
+
+    Only ``observed_seconds`` can exceed a window. They exclude the end of an outage if requests were skipped there.
+    """
     window = series.window
     if series.beyond is None or window is None:
         return

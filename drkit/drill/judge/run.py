@@ -1,6 +1,13 @@
 """The entry point of the judge: from the record of a drill to its verdict.
 
-The docstring of the package defines the terms and lists the rules. Times are seconds since the start of the record.
+The *record* is the file with all observations of a drill. The judge reads nothing else, so a record can be judged again
+later. Each check yields findings, and the worst decides the outcome: ``exceeded`` if the cluster missed a requirement,
+``invalid`` if the measurement cannot be trusted, and ``lost`` if acknowledged writes are missing.
+
+A *series* is a probe's requests over new connections, or those over its *session*, one long-lived connection. Its
+*window* is the longest outage that is allowed. A *ledger* compares a probe's writes with the rows found afterwards.
+
+The docstring of the package lists the rules. Times are seconds since the start of the record.
 """
 
 from __future__ import annotations
@@ -141,7 +148,10 @@ def judge_record(entries: Iterable[RecordEntry]) -> Verdict:
 
 
 def _with_control_probe(drill: Drill) -> Drill:
-    """Require the control probe: without it, a failure of this machine would look like an outage."""
+    """Add the control probe if it is missing, so that a record without its requests is judged invalid.
+
+    That probe tests a socket on this machine. Without it, a failure of this machine would look like an outage.
+    """
     if any(probe.kind == CONTROL for probe in drill.probes):
         return drill
     return drill.replace(probes=(*drill.probes, CONTROL_PROBE))
@@ -163,13 +173,15 @@ def _judge_all_series(
         skipped = grouped.skipped.get(spec.key, ())
         findings += validate_series(spec, requests, skipped, times)
 
-        # A lost session must reconnect, so allow it the latency of the probe's new connections, judged just before.
+        # A lost session must reconnect, so it is allowed the normal latency of the probe's new connections.
+        # That is known by then, because expected_series yields a probe's new connections before its session.
         baselines[probe.name] = max(_normal_latency(requests, fault_sent), baselines.get(probe.name, 0.0))
         criteria = OutageCriteria(
             interval=probe.every,
             required_successes=drill.needed,
             baseline_latency=baselines[probe.name],
-            # A response slower than the goal is a failure, regardless of the probe's timeout.
+            # The goal is the window in the scenario's file, which drkit.yaml or earlier runs may have overridden.
+            # A response that is delayed by more is a failure, regardless of the probe's timeout.
             tolerance=probe.goal or probe.window or math.inf,
         )
 

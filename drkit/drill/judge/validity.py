@@ -5,6 +5,10 @@ outcome makes the run invalid. A smaller one only adds a note.
 
 The *steady state* is the period before the first fault in which no request may fail. A *window* is the longest outage
 that a probe may have. Points in time are seconds since the start of the record.
+
+The *prober* is the process that sends each request when it is *due*, through an SSH *tunnel* if only nodes can reach
+the target. A *series* is a probe's requests over new connections, or those over its *session*, one long-lived
+connection. A request is *skipped* if the session still waits for an earlier response.
 """
 
 from __future__ import annotations
@@ -97,7 +101,8 @@ class RunTimes:
     """The reference times against which all series are validated.
 
     Attributes:
-        steady_since: the start of the steady state, in which no request may fail.
+        steady_since: the start of the steady state, in which no request may fail. It is minus infinity if the record
+            has no health check before the fault.
         fault_sent: when the first fault was sent; None if none was.
         reverted: when the last fault was reverted; None if none was.
         stopped: when the last request of any series was due.
@@ -364,7 +369,7 @@ def _count_tunnel_failures(spec: ExpectedSeries, requests: Sequence[SentRequest]
 
 
 def _check_tunnel_failures(spec: ExpectedSeries, requests: Sequence[SentRequest], since: float) -> Iterator[Finding]:
-    """Yield a finding if tunnel failures left the target unobserved."""
+    """Yield a finding if tunnel failures left the target unobserved. Those before ``since`` give only a note."""
     failures = _count_tunnel_failures(spec, requests)
     if not failures:
         return

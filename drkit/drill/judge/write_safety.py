@@ -6,6 +6,9 @@ cluster has recovered, the drill reads the rows from every instance. A probe's *
 - An acknowledged row must be on every instance that could be queried. Otherwise it is lost.
 - A write with an unknown outcome may or may not have been committed. Both are correct.
 - A row whose write failed, or was never attempted, should not exist. If it does, the verdict gets a note.
+
+Lost rows always fail the drill. Two primaries, or a ledger that cannot be checked, fail it only if the scenario lists
+the matching invariant. Otherwise they give a note.
 """
 
 from __future__ import annotations
@@ -54,7 +57,7 @@ def check_ledgers(drill: Drill, grouped: GroupedEntries) -> list[LedgerCheck]:
 
     checks = []
     for name, cluster in cluster_by_probe.items():
-        # The cluster's first probe takes the writes, so that only its ledger reports a split brain.
+        # A split brain is reported once: pop gives all writes to the cluster's first probe, and none to the others.
         cluster_writes = acknowledged_by_cluster.pop(cluster, [])
         split_brain = detect_two_primaries(sorted(cluster_writes, key=_BY_SEND_TIME))
 
@@ -84,6 +87,7 @@ def _latest_readings(readings: Sequence[InstanceRows], probe: str) -> list[Insta
 def _check_ledger(
     drill: Drill, probe: str, writes: Sequence[WriteAttempt], readings: Sequence[InstanceRows], split_brain: str
 ) -> LedgerCheck:
+    """Compare one probe's writes with the readings. ``split_brain`` is evidence of two primaries, or empty."""
     # A row counts as acknowledged if any attempt to write it was.
     acknowledged = {write.row for write in writes if write.outcome == OK}
     unknown = {write.row for write in writes if write.outcome == UNKNOWN} - acknowledged

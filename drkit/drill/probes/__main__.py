@@ -7,6 +7,9 @@ lines:
   input stops the prober, which also covers the death of the parent.
 - Stdout carries a ``ProberNotice`` with the timetables, one when all series of requests have started, and one for each
   tunnel that breaks.
+
+A *series* is a probe's requests over new connections, or those over one long-lived connection. Its *timetable* says
+when each request is due. The *tunnels* are SSH port forwards of the parent, to targets that only nodes can reach.
 """
 
 from __future__ import annotations
@@ -95,7 +98,11 @@ async def _probe_until_stopped() -> None:
 
 
 class _ProbeRunner:
-    """Runs all series of requests, and records the prober's own resource usage for the judge."""
+    """Runs all series of requests, and records the prober's own resource usage for the judge.
+
+    Creating it raises the scheduling priority, sends the timetables to the parent, and starts the thread that writes
+    the record. Only ``finish`` ends that thread.
+    """
 
     def __init__(self, config: ProberConfig, recorder: Recorder) -> None:
         self._loop = asyncio.get_running_loop()

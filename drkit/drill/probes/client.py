@@ -1,5 +1,7 @@
 """The interface of probe clients, and the connections and errors that all of them share.
 
+This code runs in the *prober*, the child process that sends requests during a drill to measure outages.
+
 A ``ProbeClient`` knows one probe's target and opens a ``ProbeConnection``, which sends requests. A ``Dialer`` chooses
 the address: the target's own, or the local end of an SSH tunnel that the prober's parent process keeps open.
 
@@ -50,7 +52,10 @@ _MAX_REASON_LENGTH = 80
 
 
 class RequestFailed(Exception):
-    """A failed probe request, with a short reason such as ``refused`` or ``503``."""
+    """A failed probe request, with a short reason such as ``refused`` or ``503``.
+
+    The reason is only shown. The judge decides by ``kind``, which is None for an error that fits any cause.
+    """
 
     def __init__(self, reason: str, kind: FailureKind | None = None) -> None:
         super().__init__(reason)

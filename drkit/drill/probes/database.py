@@ -1,7 +1,10 @@
 """The temporary database of the SQL probes: its creation, its table of writes, and reading that table back.
 
-Each drill generates a password that only this process and the prober know. PostgreSQL receives only a SCRAM verifier,
-a salted hash of that password.
+A drill creates the database before its probes start. After the cluster has recovered, it reads the rows from every
+PostgreSQL instance, so that the judge can find acknowledged writes that were lost.
+
+Each drill generates a password that only this process and its child, the prober, know. PostgreSQL receives only a SCRAM
+verifier, a salted hash of that password.
 
 Each row holds the drill's id, the probe's name and a number. There is deliberately no unique constraint: a write that a
 pooler or client repeats must be visible.
@@ -234,6 +237,7 @@ def _connect_with_retry(instance: LedgerInstance, sessions: ExitStack, seconds: 
 
 
 def _connect(instance: LedgerInstance, sessions: ExitStack) -> _InstanceState:
+    """Try once, and return a failure as a state without a session. ``sessions`` closes what was opened."""
     try:
         session = instance.access.connect()
         sessions.callback(session.close)

@@ -1,5 +1,8 @@
 """Clients for the probe kinds ``http``, ``kube-api``, ``tcp``, ``control`` and ``dns``.
 
+They run in the *prober*, the child process that sends requests during a drill. The ``control`` probe only reaches an
+echo server in the parent process, so its failure shows a problem of this machine.
+
 Each protocol has a client, which knows the target and opens connections, and a connection, which sends one request at a
 time. ``ProbeClient`` and ``ProbeConnection`` in ``client.py`` document their members. HTTP uses h11, which encodes and
 parses messages but does no I/O of its own.
@@ -222,7 +225,11 @@ def create_kube_api_client(request: KubeApiRequest, tunnels: TunnelAddresses) ->
 
 
 def http_failure(status: int) -> RequestFailed:
-    """Return the failure for a status that the probe does not accept."""
+    """Return the failure for a status that the probe does not accept.
+
+    Its kind limits the causes that the judge considers. ``APPLICATION`` rules out the load balancer, and ``REJECTED``
+    rules out any failover. A failure without a kind, such as 503, fits every cause.
+    """
     if status == HTTPStatus.INTERNAL_SERVER_ERROR:
         return RequestFailed(str(status), FailureKind.APPLICATION)
 
@@ -265,7 +272,7 @@ class TcpProbeClient:
 
 
 class TcpProbeConnection(StreamConnection):
-    """A TCP connection. With nothing to send, a request only checks that it is still open."""
+    """A TCP connection. With nothing to send, requests after the greeting only check that it is still open."""
 
     def __init__(self, stream: ProbeStream, payload: bytes, expect: bytes) -> None:
         super().__init__(stream)
@@ -283,7 +290,7 @@ class TcpProbeConnection(StreamConnection):
 
         self._stream.take()  # this response must not satisfy the next request
         if not self._payload:
-            self._expect = b""  # the peer sends its greeting only once
+            self._expect = b""  # the peer sends its greeting only once, and b"" is in every buffer
 
         if self.ended:
             raise EOFError

@@ -1,7 +1,8 @@
 """Open-loop scheduling: requests are sent and recorded at fixed times, regardless of earlier results.
 
 A probe sends one *series* of requests over new connections, and optionally a second one over a *session*. The series'
-``Timetable`` says when each request is *due*.
+``Timetable`` says when each request is *due*. The requests are sent by the *prober*, a child process of the drill. Only
+``unrecorded_writes`` runs in the parent, after the prober has died.
 
 Each request runs in its own task and is canceled ``timeout`` seconds after it was due. So at most ``timeout / every``
 requests of a series are in flight, and none waits for another.
@@ -272,7 +273,7 @@ class SeriesRunner:
                 reply = await self._send(pending, row)
         except (RequestFailed, OSError, EOFError) as error:  # a timeout is an OSError too
             outcome = UNKNOWN if pending.in_doubt else FAILED
-            reason = failure_reason(error)
+            reason = failure_reason(error)  # raises if this machine is the cause, which stops the prober
             failure = failure_kind(error)
         else:
             outcome = OK

@@ -1,7 +1,8 @@
 """The parent's side of the prober: the child process, its tunnels and the control probe's echo server.
 
 The *prober* is a process that sends the requests of a drill's probes and appends their results to the record. It reads
-its configuration from stdin and stops when that pipe closes, so it never outlives its parent.
+its configuration from stdin and stops when that pipe closes, so it never outlives its parent. A *series* is a probe's
+requests over new connections, or those over one long-lived connection.
 
 SSH tunnels stay in the parent. If one breaks, the prober reports that on stdout. The parent then reopens the tunnel and
 sends its new local address.
@@ -106,7 +107,7 @@ class ProberProcess:
         self._stdout = child.stdout
         self._stderr_tail = process.TailReader(child.stderr)
 
-        # The listener fills the fields below it. The times are seconds since the start of the record.
+        # The listener thread fills the next three fields. The times are seconds since the start of the record.
         self._listener = threading.Thread(target=self._listen, name="prober", daemon=True)
         self._timetables: list[Timetable] = []
         self._started_at: float | None = None
@@ -209,7 +210,7 @@ class ProberProcess:
         return ProberFailed(f"{message}\n{stderr}".strip(), hint)
 
     def _send(self, message: Value) -> None:
-        # A broken or closed pipe is ignored here, because check_alive and stop report a dead process.
+        # A broken pipe or a closed one (ValueError) is ignored, because check_alive and stop report a dead process.
         with self._stdin_lock, suppress(BrokenPipeError, ValueError):
             self._stdin.write(message.model_dump_json().encode() + b"\n")
             self._stdin.flush()
@@ -324,7 +325,7 @@ class _Tunnel:
         for node in self.nodes:
             try:
                 self.local_address = self.cleanup.enter_context(node.forward(self.host, self.port))
-            except (SourceFailed, DeadlineExceeded) as error:
+            except (SourceFailed, DeadlineExceeded) as error:  # SourceFailed includes NodeUnreachable
                 errors.append(str(error))
                 continue
 

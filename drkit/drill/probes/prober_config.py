@@ -1,6 +1,7 @@
 """The prober's configuration: each probe and the request that it sends.
 
-Some values are secrets, so they are passed to the prober only as JSON through a pipe.
+The *prober* is the child process that sends requests during a drill. Its parent builds these values. Some are secrets,
+so they are passed only as JSON through a pipe.
 """
 
 from collections.abc import Mapping
@@ -24,7 +25,7 @@ class ProbeAddress:
     Attributes:
         host: an IP address, or a name that is resolved once before the first request. Requests rotate through the
             name's addresses of one family.
-        tunnel: the name of a tunnel in the ``TunnelPool`` to connect through instead.
+        tunnel: the name of an SSH tunnel in the parent's ``TunnelPool`` to use instead. Empty to connect directly.
     """
 
     host: str
@@ -58,7 +59,7 @@ class TcpRequest:
         send: the text sent with each request.
         expect: the text required in each response, or once as a greeting if nothing is sent. If empty, connecting is
             enough. Required with a tunnel, whose local end always accepts connections.
-        server_name: use TLS, and verify the certificate for this name.
+        server_name: use TLS, and verify the certificate for this name. Empty for plain TCP.
         proxy_protocol: start each connection with a PROXY header.
     """
 
@@ -179,7 +180,7 @@ class TunnelUpdate(Value):
 
 
 def config_secrets(config: ProberConfig) -> list[str]:
-    """Return the secrets to redact, except passwords in connection strings: parsing these registers them."""
+    """Return the secrets to redact. SQL passwords are left out, because ``SqlProbeClient`` registers those."""
     secrets = []
     for spec in config.specs:
         if isinstance(spec.request, KubeApiRequest):

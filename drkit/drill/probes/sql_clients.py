@@ -1,10 +1,13 @@
 """Clients for the probe kinds ``sql-read`` and ``sql-write``.
 
 Each request is one statement in autocommit mode. It returns the address and timeline of the PostgreSQL server that ran
-it, so that the judge can detect two primaries.
+it, so that the judge can detect two primaries. Every promotion increments the timeline.
 
 A write is *in doubt* from when it is sent until PostgreSQL acknowledges it or reports an error that rolled it back. If
 the request fails in between, the row may exist, and the outcome is recorded as unknown.
+
+These clients run in the prober, the child process that sends the requests of a drill. ``ProbeClient`` and
+``ProbeConnection`` in ``client.py`` document their members.
 """
 
 from __future__ import annotations
@@ -151,7 +154,7 @@ class SqlProbeConnection:
         except psycopg.Error as error:
             self.in_doubt = self._writes and not _is_rolled_back(error)
             raise _convert_error(error) from error
-        except (TypeError, ValueError) as error:
+        except (TypeError, ValueError) as error:  # not one row with an address and a timeline
             raise RequestFailed("unexpected response") from error
 
         self.in_doubt = False
@@ -174,6 +177,9 @@ def _convert_error(error: psycopg.Error) -> RequestFailed | OSError:
     """Return the error in the form that all probes share.
 
     A message of PostgreSQL or PgBouncer starts with its SQLSTATE: ``57P03 the database system is starting up``.
+
+    A network error becomes an ``OSError``. Python chooses its subclass by the errno, so ``Dialer.attempt`` gets the
+    ``ConnectionRefusedError`` by which it detects a broken tunnel.
     """
     if error.sqlstate:
         return sql_failure(error.sqlstate, error.diag.message_primary or "")
@@ -197,7 +203,11 @@ def _convert_error(error: psycopg.Error) -> RequestFailed | OSError:
 
 
 def sql_failure(sqlstate: str, message: str) -> RequestFailed:
-    """Return the failure for an error of PostgreSQL or PgBouncer. PgBouncer's errors differ only in their text."""
+    """Return the failure for an error of PostgreSQL or PgBouncer. PgBouncer's errors differ only in their text.
+
+    An error that a failover can cause gets no kind. ``NO_SLOTS`` means that no connection was free. All others are
+    ``REJECTED``, which the judge never attributes to a failover.
+    """
     reason = sanitize_reason(f"{sqlstate} {message}")
     is_from_pooler = sqlstate == _POOLER_SQLSTATE
 

@@ -1,4 +1,9 @@
-"""The results of ``drkit drill run`` and of its ``--plan``, and their text. A suite is a named set of scenarios."""
+"""The results of ``drkit drill run`` and of its ``--plan``, and their text. A suite is a named set of scenarios.
+
+Each scenario that runs is a drill, and gets a *verdict*. From best to worst, its outcome is ``passed``, ``exceeded``
+(the cluster missed a requirement), ``invalid`` (the measurement cannot be trusted) or ``lost`` (writes are missing).
+A *window* is the longest outage that a probe may have.
+"""
 
 from __future__ import annotations
 
@@ -15,10 +20,11 @@ from drkit.drill.resolved_scenario import Drill, drill_name
 from drkit.drill.verdict import EXIT_CODES, INVALID, OUTCOMES, PASSED, Verdict, format_count
 
 NIGHTLY = "nightly"
-"""The suite that never raises an alarm for a missed goal, the longest outage that a scenario itself allows."""
+"""The suite that takes its windows only from drkit.yaml and earlier runs, never from the scenario's file."""
 CLAIMS = "claims"
-"""The suite that always raises an alarm for a missed goal."""
+"""The suite that judges by the windows in the scenario's file."""
 
+# The values of SkippedScenario.state.
 SKIPPED = "skipped"
 REFUSED = "refused"
 FAILED = "failed"
@@ -32,7 +38,7 @@ class SkippedScenario(Value):
     state: str = REFUSED
     """``skipped`` if it does not apply or is not allowed, ``refused`` by a safety check, or ``failed`` while it ran."""
     moved: str = ""
-    """The scenario's name if a drkit pod on another node has to run it, otherwise empty."""
+    """The scenario's name if it would hit drkit's own node, so that a pod on another node must run it. Else empty."""
 
 
 class SuiteResult(Value):

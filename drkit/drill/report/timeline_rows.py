@@ -3,6 +3,9 @@
 From top to bottom, a row has a curve of latencies, a *strip* of requests, and a ruler that compares each outage with
 its window, the longest outage that is allowed. The strip consists of *cells*, each for one or more requests.
 
+A row shows one *series*: a probe's requests over new connections, or those over its long-lived session. A request is
+*due* at its scheduled time, and is *skipped* if the session still waits for an earlier response.
+
 Positions are in pixels, vertical ones from the top of the row. *Record time* is seconds since the start of the record.
 """
 
@@ -22,7 +25,7 @@ from drkit.drill.verdict import Outage, ProbeSeries
 WIDTH = 1080
 LEFT = 262
 RIGHT = 914
-"""The ends of the time axis. Labels go to its left and figures to its right."""
+"""``LEFT`` and ``RIGHT`` are the ends of the time axis. Labels go to its left and figures to its right."""
 _ROW_HEIGHT = 56
 _OUTAGE_ROW_HEIGHT = 70
 

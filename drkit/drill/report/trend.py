@@ -1,4 +1,4 @@
-"""The outages of one scenario across its runs.
+"""The outages of one scenario across its runs, for ``drkit drill list NAME`` and the web console.
 
 A trend has a line for each probe with a *window*, the longest outage that is allowed. Each point of the line is the
 longest outage in one run. Durations are in seconds.

@@ -1,4 +1,8 @@
-"""A verdict as an HTML page."""
+"""The verdict of a drill as an HTML page, for its report file and for the web console.
+
+A *series* is a probe's requests over new connections, or those over one long-lived connection. The *breakdown* divides
+its longest outage into *parts* by cause, such as detection, promotion and reconnection.
+"""
 
 from __future__ import annotations
 

@@ -5,6 +5,10 @@ values, which the HTML templates use too.
 
 A *series* is a probe's requests over new connections, or those over its long-lived session. Its *window* is the longest
 outage that is allowed. A *ledger* compares a probe's writes with the rows that were found afterwards.
+
+A window comes from drkit.yaml, from the *baseline* (earlier runs that the user chose), or from the *goal* in the
+scenario's file. ``series.beyond`` is the seconds by which the longest outage exceeded the window: negative if there was
+time to spare, and None if the series is not judged. *Pages* are the HTTP probes, and *writes* the SQL write probes.
 """
 
 from __future__ import annotations
@@ -72,7 +76,7 @@ def _title_needs_reason(verdict: Verdict) -> bool:
     """Return whether the drill failed in a way that the lines about pages and writes do not explain."""
     if verdict.outcome == PASSED:
         return False
-    if verdict.harmed or verdict.outcome != EXCEEDED:
+    if verdict.harmed or verdict.outcome != EXCEEDED:  # harmed: two primaries, or damage was left behind
         return True
 
     pages_and_writes = [series for series in verdict.series if series.kind in {HTTP, SQL_WRITE}]

@@ -1,6 +1,9 @@
 """Upgrade k3s on a node as the system-upgrade-controller does: replace the binary, and restart the service.
 
-The installer would also rewrite the service's unit. The release's files are those that k3s's install.sh downloads.
+``drkit rehearse --k3s`` does this on a rehearsal cluster, never in production. It calls ``stage_release`` on all nodes
+first, and then ``start_release`` on one after the other while probes measure the outage.
+
+k3s's install.sh is not used, because it would also rewrite the service's unit. The downloaded files are the same.
 """
 
 from __future__ import annotations
@@ -23,6 +26,7 @@ _STAGED_BINARY = "/var/lib/k3s.rehearsed"
 """Where the new binary waits on a node, so that its download is no part of the measured upgrade."""
 _STAGING_SECONDS = 900.0
 
+# sed picks the binary's line from the list of checksums, and replaces its name with the staged path for sha256sum.
 _DOWNLOAD_SCRIPT = """set -e
 url=$1 staged=$2
 get() { if command -v curl >/dev/null; then curl -sSfL --connect-timeout 20 "$1"; else wget -qO- -T 20 "$1"; fi; }

@@ -1,5 +1,8 @@
 """Read and apply the file of ``drkit rehearse --apply``.
 
+The file holds the Kubernetes objects of an upgrade, such as a new version of an operator. They are applied to a
+rehearsal cluster, which is restored from a backup of production.
+
 drkit parses the file itself, so that each object can be isolated from production before kubectl gets it. The parser
 must therefore read YAML as kubectl would.
 """
@@ -90,7 +93,10 @@ def _read_documents(file: Path) -> list[Any]:
 
 
 def _is_object(obj: Object) -> bool:
-    """Refuse a list within a list, whose items kubectl would apply without the rehearsal's isolation."""
+    """Return whether this is one Kubernetes object with a name.
+
+    A list within a list does not count, because kubectl would apply its items without the rehearsal's isolation.
+    """
     identity = (fields.text(obj, "apiVersion"), fields.text(obj, "kind"), fields.name(obj))
     return all(identity) and "items" not in obj
 

@@ -1,4 +1,8 @@
-"""The cluster on which an upgrade is rehearsed: a configuration that leads only to it, and the state of its data."""
+"""The cluster on which an upgrade is rehearsed: a configuration that leads only to it, and the state of its data.
+
+``drkit rehearse --k3s`` and ``--apply`` restore this cluster from a backup. They read its *sources*, such as databases
+and volumes, before and after the upgrade, and compare their *fingerprints*: counts and digests of the content.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +57,11 @@ def open_rehearsal_cluster(site: Site, report: RestoreReport, directory: Path, r
 
 
 def _rehearsal_config(production: Config, report: RestoreReport, directory: Path) -> Config:
-    """Return the configuration without production's addresses, drill settings, external databases and own commands."""
+    """Return production's configuration with the nodes that the restore has built, and write their host keys.
+
+    It leaves out what could still lead to production: the drill settings, databases outside the cluster, and dump
+    commands that the user wrote instead of choosing a preset.
+    """
     history = read_history(open_journal(report.target, report.restore).path)
     cluster = ClusterConfig(
         name=production.cluster.name,
@@ -78,6 +86,7 @@ def read_data(config: Config) -> DataState:
     state: dict[str, SourceEntry | str] = {}
 
     for source in discover_sources(start_discovery(config)):
+        # Only the data of applications is in a namespace. This skips sources such as the k3s datastore.
         if not kind_of(source).is_namespaced(source.name):
             continue
 
@@ -97,6 +106,8 @@ def _fingerprint(source: Source) -> SourceEntry:
             watchdog.note_progress(len(block))
 
         stream.finish()
+
+        # The vault is empty because nothing was stored.
         return SourceEntry(name=source.name, kind=source.kind, vault="", status=OK, details=stream.details())
 
 
@@ -118,7 +129,8 @@ def _compare_source(old: SourceEntry | str, new: SourceEntry | str, config: Conf
     if isinstance(new, str):
         return Severity.ERROR, new
 
-    earlier_sizes = {"": kind_of(old).measure(old)}  # they belong to no recovery point
+    # detect_shrinkage takes earlier sizes by the id of their recovery point. These belong to none, so the id is empty.
+    earlier_sizes = {"": kind_of(old).measure(old)}
     losses = list(detect_shrinkage(new, earlier_sizes, config.shrinkage.ignore, partial=()))
     if losses:
         return Severity.ERROR, f"shrank: {losses[0].description}"

@@ -5,6 +5,9 @@
 3. Upgrade, while the probes of a drill measure the outage.
 4. Compare with what was recorded, and remove the machines.
 
+An *edit* is a change that the user made to an object that k3s deploys, such as the replicas of CoreDNS. A restore
+leaves those out. A *declared patch* is a change that drkit.yaml lists. An upgrade may revert either.
+
 Production's API and nodes are never contacted. If drkit is killed, the machines expire as those of any rehearsal do.
 """
 
@@ -64,6 +67,7 @@ class UpgradeRequest:
     restore: RestoreRequest
     title: str
     k3s: str | Path | None
+    """None if k3s stays as it is."""
     objects: Sequence[Object]
     seconds: float
     """How long each node, and then the whole cluster, may take to become healthy."""
@@ -120,6 +124,7 @@ def rehearse_upgrade(site: Site, request: UpgradeRequest, reporter: Reporter) ->
 
 
 def _refuse_confirmation(consequence: str) -> None:
+    """Take the place of the prompt that a restore shows before a destructive change, and always refuse."""
     raise PreflightFailed(f"a rehearsal must change nothing that exists, but {consequence}")
 
 
@@ -140,7 +145,7 @@ def _removing_machines(site: Site, request: UpgradeRequest, reporter: Reporter) 
     """Remove the machines after the block, however it ends. If they stay, the yielded list gets a finding."""
     leftovers: list[Finding] = []
 
-    with shutdown.reverting():
+    with shutdown.reverting():  # after a signal, this gives the removal time before drkit exits
         try:
             yield leftovers
         except DrkitError as error:
@@ -162,7 +167,7 @@ def _remove_machines(site: Site, request: UpgradeRequest, reporter: Reporter) ->
         return [Finding(severity=Severity.WARNING, code=NOT_REMOVED, message=message, hint=hint)]
 
     try:
-        process.allow_spawning()  # the machines must go even after an interruption
+        process.allow_spawning()  # an interruption forbids new child processes, but the machines must still go
         with reporter.task("removing the servers"):
             # The time of expiry distinguishes this rehearsal from others on the target.
             stop_rehearsals(site, target, reporter, expiring=request.restore.expires)
@@ -196,7 +201,7 @@ class _Rehearsal:
             findings += left_out
             findings += self.effects.repeat_edits(api)
 
-            # This waits for the cluster to settle after the edits, so it precedes the recording.
+            # This upgrades nothing yet. It waits for the cluster to settle after the edits, so it precedes the capture.
             upgrade = ProbedUpgrade(self.cluster, partial(self._upgrade, manifests), self.request.seconds)
 
             self.effects.capture(api)

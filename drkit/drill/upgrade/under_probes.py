@@ -1,4 +1,8 @@
-"""Run an upgrade as the one fault of a drill, so that probes measure the outage and check the acknowledged writes."""
+"""Run an upgrade as the one fault of a drill, so that probes measure the outage and check the acknowledged writes.
+
+``drkit rehearse --k3s`` and ``--apply`` do this on a rehearsal cluster, which is restored from a backup. There is no
+scenario file. The drill is built here, with a probe for each health URL and PostgreSQL cluster, DNS and the API.
+"""
 
 from __future__ import annotations
 
@@ -49,6 +53,7 @@ Operators start their rollouts a moment later, and k3s applies its manifests eve
 _START_SECONDS = 120.0
 """How long the restored cluster may take to become healthy before the upgrade."""
 _STEADY_SECONDS = 5.0
+"""How long every probe must succeed before the upgrade starts."""
 _SUCCESSES_TO_END_OUTAGE = 25
 
 
@@ -71,6 +76,7 @@ class ProbedUpgrade:
         self._seconds = seconds
 
         clock = SystemClock()
+        # If the time runs out, poll returns the last snapshot and raises nothing.
         self._snapshot = poll(
             lambda: ClusterSnapshot().read(cluster.kube, SNAPSHOT_VIEWS),
             until=lambda snapshot: _is_healthy(snapshot, clock.now()),
@@ -125,6 +131,7 @@ class ProbedUpgrade:
 
         for spec in specs:
             try:
+                # The empty tuples say that no fault affects a node, so a tunnel may pass through any of them.
                 probes = resolve_probes(spec, self._snapshot, ())
                 obstacles = unreachable_services(cluster.kube, self._snapshot, probes, *cluster.tunnel_nodes(()))
             except PreflightFailed as error:
