@@ -114,7 +114,7 @@ def _apply_with_kubectl(testbed: Testbed, files: _ExportFiles) -> Measurement:
 
 
 def _run(testbed: Testbed, plane: ControlPlane, program: Program) -> Measurement:
-    return testbed.meter.with_k3s_servers(plane.pids).run([(program,)], testbed.directory)
+    return testbed.meter.with_servers(plane.pids).run([(program,)], testbed.directory)
 
 
 def figures(results: Results) -> Sequence[Figure]:

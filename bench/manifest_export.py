@@ -27,7 +27,7 @@ def measure(testbed: Testbed, results: Results, rounds: int, count: int, large_c
     with temporary_control_plane() as plane:
         kubeconfig = plane.kubeconfig
         path = f"{plane.programs}:{os.environ['PATH']}"
-        meter = testbed.meter.with_k3s_servers(plane.pids)
+        meter = testbed.meter.with_servers(plane.pids)
         generator = ConfigMapGenerator(plane.access)
         generator.fill(range(count))
         env = testbed.environment("export")

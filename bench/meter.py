@@ -125,7 +125,7 @@ class Meter:
         self._sessions = servers[sessions]
         self._idle_timeout = idle_timeout
 
-    def with_k3s_servers(self, servers: Mapping[str, int]) -> Meter:
+    def with_servers(self, servers: Mapping[str, int]) -> Meter:
         """Return a meter that also counts the CPU time of these servers."""
         sessions = next(name for name, pid in self._servers.items() if pid == self._sessions)
         return Meter({**self._servers, **servers}, sessions, self._idle_timeout)

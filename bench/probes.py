@@ -119,7 +119,7 @@ def measure(testbed: Testbed, results: Results, rounds: int, seconds: float) -> 
     testbed.execute(DATABASE, *SETUP_STATEMENTS)
     with _serve_targets() as targets:
         probes = _configure_probes(testbed, targets)
-        meter = testbed.meter.with_k3s_servers({"targets": targets.pid})
+        meter = testbed.meter.with_servers({"targets": targets.pid})
         for number in range(rounds):
             path = testbed.directory / f"record-{number}"
             measured = meter.measure_call(partial(_run_probes, path, probes, seconds))
