@@ -147,8 +147,18 @@ def test_crafted_archive_writes_nothing_outside_its_directory(site: VolumeSite) 
         encode_frame(Sign("AAAA")),
         encode_frame(Progress("much")),  # type: ignore[arg-type]
         encode_frame(Signature("AAAA")),
+        encode_frame(Failure("SourceFailed", "")).replace(b"message", b"unknown"),
     ],
-    ids=["huge frame", "forged result", "terminal codes", "unknown error", "signature", "wrong type", "wrong side"],
+    ids=[
+        "huge frame",
+        "forged result",
+        "terminal codes",
+        "unknown error",
+        "signature",
+        "wrong type",
+        "wrong side",
+        "malformed",
+    ],
 )
 def test_lying_agent_costs_only_its_volume(site: VolumeSite, output: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
     (site.directory / "lie").write_bytes(output)

@@ -288,12 +288,12 @@ def test_lost_revert_response_is_not_mistaken_for_early_end(tmp_path: Path) -> N
     injector = FaultInjector([Disconnecting()], [INJECTION], recorder, no_node_problems)
     injector.start()
     wait_until_done(injector)
-    messages = [
-        entry.message
+    reverts = [
+        (entry.message, entry.found_nothing)
         for entry in read_record(tmp_path / "record")
         if isinstance(entry, FaultPhase) and entry.phase == "reverted"
     ]
-    assert messages == ["reverted by an earlier attempt whose response was lost"]
+    assert reverts == [("reverted by an earlier attempt whose response was lost", False)]
 
 
 def test_failed_revert_is_reported(tmp_path: Path) -> None:

@@ -22,6 +22,7 @@ from drkit.config.sections import ClusterConfig
 from drkit.restore import report as restore_report
 from drkit.restore import report_output
 from drkit.restore.report import AttemptReport, PlanPreview, RestoreReport
+from drkit.service.command_output import parse_output, summarize_run
 from drkit.service.status.restores import measures_rto, read_latest_restores
 from drkit.steps.base import RestorePlan, Step, StepCategory
 from drkit.steps.plan_contents import PlannedSource
@@ -292,4 +293,5 @@ def test_summary_names_what_was_not_verified() -> None:
     report = _resumed().replace(unverified=("database/billing",))
 
     outcome = f"restored {report.point} in {report.rto_seconds:.0f} s, mode {report.mode}"
-    assert to_document(report)["summary"] == f"{outcome}; not verified: database/billing"
+    output = parse_output(json.dumps(to_document(report)).encode())
+    assert summarize_run(output, 0) == f"{outcome}; not verified: database/billing"
