@@ -71,12 +71,17 @@ class Provider(Protocol):
     def ensure_shared_resources(self, desired: DesiredResources) -> tuple[ResourceResult, ...]:
         """Create or adopt the network, firewalls, SSH keys and placement groups.
 
-        Like ``fence``, this also detaches the cluster's volumes from old machines that are off.
+        This also changes the old cluster's resources. It detaches the volumes from old machines that are off, and keeps
+        the load balancer from selecting the new machines by their labels. With ``replace``, it removes the load
+        balancer targets whose public addresses the new machines take over.
         """
         ...
 
     def ensure_machine(self, desired: DesiredResources, name: str) -> ProvisionedMachine:
-        """Create or adopt a machine, and wait until it runs. Call ``ensure_shared_resources`` first."""
+        """Create or adopt a machine, and wait until it runs. Call ``ensure_shared_resources`` first.
+
+        With ``desired.replace``, this first powers off and renames the old machine that has the name.
+        """
         ...
 
     def machine_addresses(self, desired: DesiredResources) -> frozenset[str]:
@@ -91,7 +96,8 @@ class Provider(Protocol):
         """Replace the recorded host keys of a machine; see ``first_boot.replace_bootstrap_key``.
 
         Args:
-            host_keys: the machine's own key, followed by the bootstrap key while that may still be in use.
+            host_keys: the machine's own key, followed by the bootstrap key while that may still be in use. The
+                bootstrap key is the temporary one that drkit passed in when it created the machine.
         """
         ...
 
@@ -143,7 +149,10 @@ class Provider(Protocol):
         ...
 
     def destroy(self, restore_id: str) -> tuple[ResourceResult, ...]:
-        """Delete exactly the resources that the restore created, and revert those that it changed."""
+        """Delete the resources that the restore created, and revert those that it changed.
+
+        A created resource that other machines or a later restore use is ``RETAINED``. Fenced machines stay off.
+        """
         ...
 
     def expired_rehearsals(self, now: datetime) -> tuple[str, ...]:
@@ -233,7 +242,7 @@ class DesiredMachine:
 
 @dataclass(frozen=True)
 class MachineFallback:
-    """A fallback for a sold-out server type: another type, another location, or both."""
+    """A fallback for a sold-out server type: another type, another location, or both. None changes nothing."""
 
     server_type: str | None = None
     location: str | None = None

@@ -59,7 +59,12 @@ def list_hetzner_volumes(config: Config, name: str) -> dict[str, ProviderVolume]
 
 
 def hetzner_token(config: Config, name: str) -> str:
-    """Return the API token of the target ``name``; raise ``ConfigurationError`` if it is missing."""
+    """Return the API token of the target ``name``, or ``cluster.token`` if the target configures none.
+
+    Raises:
+        MissingProviderToken: no token is configured, or it cannot be read from $HCLOUD_TOKEN.
+        ConfigurationError: the token cannot be read from another place. This is also the base class of the first error.
+    """
     token = config.targets[name].token
     section = f"targets.{name}.token"
     if token is None:
@@ -81,7 +86,7 @@ def hetzner_token(config: Config, name: str) -> str:
 
 
 def create_power_control(spec: PowerControlSpec, reporter: Reporter) -> PowerControl:
-    """Create the control described by ``PowerControl.spec``.
+    """Create the control through which a drill powers machines off and on, and detaches them from load balancers.
 
     Raises:
         ProviderFailed: the provider is unknown.

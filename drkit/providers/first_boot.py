@@ -113,6 +113,7 @@ systemctl try-restart --no-block systemd-resolved.service || true
 systemctl enable --now --no-block drkit-default-route.service
 """
 _RESOLVERS = "185.12.64.1 185.12.64.2"
+"""Hetzner's recursive name servers."""
 
 # Make sshd listen on another port. SELinux must allow the port. Ubuntu generates ssh.socket from sshd's configuration,
 # so systemd must reload its units.

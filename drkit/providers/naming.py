@@ -63,6 +63,7 @@ def new_names(old: Collection[str], restore_id: str, *, replace: bool) -> dict[s
 
     names: dict[str, str] = {}
     for name, stem in stems.items():
+        # If the old names are k3s-w1 and k3s-w1-r3fa9c2, both have the stem k3s-w1, so the second keeps its suffix.
         stem_is_free = stem not in old and all_stems.count(stem) == 1
         base = stem if stem_is_free else name
         names[name] = _append_within_limit(base, suffix)

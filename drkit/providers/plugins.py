@@ -49,7 +49,10 @@ class ProviderPlugin(Protocol):
         ...
 
     def rehearsal_arguments(self, mode: str) -> tuple[str, ...]:
-        """Return the arguments of the drkit command that creates a cluster, loses it and restores it."""
+        """Return the arguments of the drkit command that creates a cluster, loses it and restores it.
+
+        The scheduler asks only a ``disposable`` plugin. ``mode`` is that of the restore, such as ``manifests``.
+        """
         ...
 
 

@@ -1,4 +1,9 @@
-"""The interface through which drills control the power of machines and the targets of load balancers."""
+"""The interface through which drills control the power of machines and the targets of load balancers.
+
+A drill injects a fault by cutting a machine's power, or by detaching it from its load balancers. The *revert* ends that
+fault. It must happen even if drkit dies, so a watchdog can perform it too: another local process gets a
+``PowerControlSpec``, and another machine gets a ``RemoteRevertScript``.
+"""
 
 from __future__ import annotations
 

@@ -1,9 +1,10 @@
 """Planning of a restore's resources from the backed-up topology and the target's settings. It sends no request.
 
 Each new machine is modeled on the Hetzner server that its node ran on: it gets the same type, image, location, labels,
-firewalls and traffic. A setting of the target overrides the recorded one.
+firewalls and traffic. A setting of the target overrides the recorded one. A machine that replaces no Hetzner server is
+*additional*. Public machines that inherit no firewall get drkit's *own firewall*, which the restore creates for them.
 
-The planner reads three parts of the topology, each of which may be missing:
+The *topology* is the backup's description of the old cluster. The planner reads three parts, which may be missing:
 
 - ``nodes``: the name, labels and addresses of each Kubernetes node.
 - ``hosts``: facts from each machine's operating system, such as its addresses and swap space, by name.
@@ -101,8 +102,8 @@ def plan_resources(
     planner = _ResourcePlanner(topology, target, restore_id, section, replaced_nodes or {}, replace=replace)
     desired = planner.plan(keys)
 
-    # The firewall that an earlier restore has created lists every machine of that cluster. It is not shared, because
-    # it has no room for two large clusters, and the old addresses would stay in it.
+    # The firewall that an earlier restore has created lists every machine of that cluster. The new cluster gets a
+    # separate one: a firewall has no room for two large clusters, and the old addresses would stay in it.
     from_earlier_restores = [
         name for name in _firewalls_naming_old_machines(desired) if firewall_rules.is_own_firewall(name)
     ]
@@ -115,6 +116,7 @@ def plan_own_firewall(topology: ClusterTopology, target: Target, replaced_nodes:
     Raises:
         ConfigurationError: as ``plan_resources``.
     """
+    # The restore has no id yet. The placeholder affects only names that are not part of the result.
     planner = _ResourcePlanner(
         topology, target, restore_id="plan", section="", replaced_nodes=replaced_nodes, replace=False
     )
@@ -348,7 +350,8 @@ class _ResourcePlanner:
         """Return the machines to fence: all old nodes, and the members of an external etcd that are replaced."""
         addresses = {node["name"]: frozenset(self._node_addresses(node)) for node in self._old_nodes}
 
-        # Without nodes the addresses stay empty, which selects every Hetzner server in the backup.
+        # If the backup lists no nodes, the mapping must stay empty: select_old_servers then takes every Hetzner server
+        # in the backup. With an etcd member in the mapping, it would take only that member.
         if self._old_nodes:
             for member in self._machines_with_role(ETCD):
                 if old_name := self._replaced_nodes.get(member.name):
@@ -485,7 +488,7 @@ class _ResourcePlanner:
 
         if name is None:
             return None
-        return DesiredNetwork(name)
+        return DesiredNetwork(name)  # the backup does not have its settings, so it must exist already
 
     def _balancer(self) -> DesiredLoadBalancer | None:
         name = self._target.load_balancer or default_balancer(self._provider)
@@ -497,6 +500,8 @@ class _ResourcePlanner:
 
         if name is None:
             return None
+
+        # The backup does not have its settings, so it must exist already.
         return DesiredLoadBalancer(name, targets=self._balancer_targets(old_targets=()))
 
     def _choose_recorded(self, collection: str, name: str | None, *, setting: str) -> Raw | None:

@@ -1,6 +1,7 @@
 """The rule that a machine has the CPU architecture of the node that it replaces.
 
 Images that were built for one architecture do not start on another, and the files in volumes may depend on it too.
+A restore checks the rule before it changes anything, unless the target has ``allow_other_architecture``.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ _UNAME_SECONDS = 30.0
 
 def check_server_types(context: RestoreContext) -> None:
     """Raise ``PreflightFailed`` if the provider would create machines of another architecture. No request is sent."""
+    # This comes first, because it also reports an incomplete configuration of a target with existing machines.
     servers = desired_resources(context).servers
     if not context.target.creates_machines:
         return
@@ -73,6 +75,7 @@ def _recorded_architectures(topology: ClusterTopology) -> dict[str, str]:
 
 
 def _compare(context: RestoreContext, architectures: Mapping[str, str]) -> None:
+    """Raise ``PreflightFailed`` for a mismatch. ``architectures`` is by new machine; one without an entry passes."""
     recorded = _recorded_architectures(context.topology)
     if context.target.allow_other_architecture or not recorded:
         return

@@ -2,6 +2,9 @@
 
 Each class of step has two tests. Its ``check`` needs neither the target nor its secrets, and ``assess_plan`` runs it.
 Its ``preflight`` contacts the target at the start of each attempt. ``probe_target`` runs some of those in advance.
+
+A *refusal* is an error that would stop the restore before it changes anything. A plan is *provisional* if it starts
+with a *recovery* of databases from the archived WAL. Its other steps are only a forecast from the dumps.
 """
 
 from __future__ import annotations
@@ -35,12 +38,12 @@ from drkit.steps.request import RestoreRequest
 from drkit.steps.target_lock import running_restores
 
 NO_REBUILD = "no-rebuild"
-"""The code of a finding that rules out ``safe``, although backups work."""
+"""The code of a finding with which ``drkit status`` reports the cluster as at risk, although backups work."""
 _RECOVERY_HINT = "a source that is archived continuously loses least with a time just before the loss (--at)"
 
 
 class _UnfinishedRestore(PreflightFailed):
-    """An earlier restore to the target still has servers."""
+    """An earlier restore to the target still has machines."""
 
 
 @dataclass
@@ -50,7 +53,7 @@ class PlanAssessment:
     refusals: list[DrkitError] = field(default_factory=list)
     recoveries: list[str] = field(default_factory=list)
     unmoved_traffic: str = ""
-    """Why a rebuild would not move the traffic."""
+    """Why a rebuild would not move the traffic. Empty if it would, or if the plan replaces no cluster."""
 
     @property
     def warnings(self) -> list[str]:
@@ -82,7 +85,7 @@ def require_ready(backups: Backups, plan: RestorePlan) -> None:
     if not (plan.is_provisional and isinstance(refusals[0], LossNotAccepted)):
         raise refusals[0]
 
-    # The recovery may offer a later state than the dumps, so the user has to see its choices too.
+    # The loss was found in the dumps, and the recovery may avoid it or have a loss of its own. One refusal names both.
     others = _check_steps(backups, plan).refusals
     raise LossNotAccepted(
         losses=[*plan.losses, *(other.message for other in others)],
@@ -196,7 +199,10 @@ def _missing_rebuild_target(config: Config) -> Finding:
 
 
 def _assess_target(backups: Backups, name: str, *, probe: bool) -> tuple[Finding, bool]:
-    """Return the finding, and whether the configuration blocks the restore."""
+    """Return the finding, and whether the configuration blocks the restore.
+
+    The finding is at most a warning. With ``probe``, the checks that contact the target run too.
+    """
     assessment = PlanAssessment()
     probed = []
     with assessment.collecting():

@@ -1,4 +1,10 @@
-"""One attempt at a restore: lock the target, run the remaining steps with a journal, and write the report."""
+"""One attempt at a restore: lock the target, run the remaining steps with a journal, and write the report.
+
+The *journal* is the file in which all attempts of one restore record their steps. ``--resume`` starts another attempt.
+
+If databases come from the archived WAL, the first plan is *provisional*. The caller runs ``Attempt.recover``, which
+replays the WAL on this machine, and plans again with the result. ``Attempt.execute`` runs the final plan.
+"""
 
 from __future__ import annotations
 
@@ -93,6 +99,7 @@ class Attempt:
 
     def recover(self, plan: RestorePlan) -> None:
         """Run the recovery steps of a provisional plan, and add their points to the backups."""
+        # The plan's sources are only a forecast, so their archives are not opened.
         context = self._context(plan.replace(sources=()))
         with self._recording(plan):
             self._backups.recover(context, self._record)
@@ -108,7 +115,7 @@ class Attempt:
         Args:
             guard: with this, an undo stops the writers and saves the live data. It is entered after the preflight.
         """
-        plan = plan.after(self._recoveries)
+        plan = plan.after(self._recoveries)  # those steps are done, but the report has to list them
         for warning in (*plan.warnings, *plan.risks):
             self._backups.reporter.warn(warning)
 

@@ -31,7 +31,7 @@ _CLOCK_TOLERANCE = timedelta(minutes=1)
 
 
 def require_past_time(at: datetime | None, catalog: Catalog, now: datetime) -> None:
-    """Raise ``PreflightFailed`` for a time in the future, which would bring the damage back."""
+    """Raise ``PreflightFailed`` for a time in the future, which would select the newest, possibly damaged state."""
     if at is None or at <= now + _CLOCK_TOLERANCE:
         return
     if any(at <= point.created for point in catalog.points):  # this machine's clock is behind
@@ -50,8 +50,8 @@ def find_avoidable_losses(
     """Yield what speaks against restoring a source from the chosen point, with the other choice as the hint.
 
     Args:
-        anchor: the source that a hint names in ``--take``. It is this source, unless that must come from the same
-            point as the one from which the cluster is rebuilt, such as the datastore.
+        anchor: the source that a hint names in ``--take``, usually the chosen source itself. But in a rebuild from the
+            datastore, the topology must come from the datastore's point, so its anchor is the datastore.
         is_omitted: the restore leaves the source out, because later backups did not find it.
     """
     name = choice.source.name
@@ -138,6 +138,7 @@ def _last_backup_of_new_cluster(catalog: Catalog, choice: SelectedSource) -> Poi
 
 
 def _hint_before_loss(catalog: Catalog, loss: Shrinkage, anchor: str) -> str:
+    """Return how to restore the newest backup from before the shrinkage; empty if there is none."""
     for point in catalog.points:
         if point.id <= loss.last_good and not point.recovered and _can_restore(point, loss.source):
             return f"to restore its state of {_time(point.id)}, before that loss: {_take_option(anchor, point)}"
@@ -159,7 +160,8 @@ def _newest_unreadable(catalog: Catalog, request: RestoreRequest, choice: Select
             archive_names = (archive.name for archive in listing.archives)
             ids |= sealed_point_ids(slug(choice.point.summary.cluster), archive_names) - readable
 
-    # A point that the chosen one follows is older, whatever its id. What an undo has saved is never chosen.
+    # ``follows`` lists older points that have a later id because a clock was wrong. A point in which an undo has saved
+    # the overwritten data is never chosen as the newest backup.
     ids -= set(choice.point.summary.follows)
     ids -= {point.id for point in (*catalog.points, *catalog.missing) if point.summary.before_undo}
 

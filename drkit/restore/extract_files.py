@@ -43,6 +43,7 @@ def extract(site: Site, request: RestoreRequest, directory: Path, reporter: Repo
         warnings.append(warning)
         reporter.warn(warning)
 
+    # A database that comes from the archived WAL is recovered here first, into files that last until the block ends.
     with recovering(preparation) as plan:
         archives = backups.archives(backups.planned(plan))
         for warning in dict.fromkeys((*plan.warnings, *backups.warnings)):
@@ -70,6 +71,9 @@ def extract_sources(
     only: Sequence[str] = (),
 ) -> list[Path]:
     """Extract the first readable archive of each source, or only ``paths`` inside it, to its own file or directory.
+
+    Args:
+        only: the values of ``--only``. One such as ``manifests/shop`` limits its source to these items.
 
     Raises:
         TargetNotEmpty: an output path exists, or another drkit process is writing to the directory.
@@ -110,7 +114,7 @@ def _output_name(source: SourceEntry, paths: Sequence[str]) -> str:
 
 
 def _lock_directory(directory: Path) -> AbstractContextManager[None]:
-    """Without the lock, a concurrent run would delete this run's partial files as leftovers."""
+    """Lock the output. Without the lock, a concurrent run would delete this run's partial files as leftovers."""
     return state.exclusive_lock(
         f"into-{slug(str(directory.resolve()))}",
         "drkit extract",

@@ -1,7 +1,13 @@
 """What ``--replace``, ``--switch-off`` and ``--old-is-dead`` do to the old cluster.
 
-Two clusters must never write at the same time. ``old_cluster`` weighs the evidence, ``step_order`` decides when to
-fence, and ``drkit.providers.hetzner.old_servers`` selects the servers and acts on them.
+Two clusters must never write at the same time, so a rebuild *fences* the old one: it makes sure that it is off.
+
+- Without an option, the restore starts only if the old cluster is dead.
+- ``--replace`` powers the old machines off first, and ``--switch-off`` does so once the data is restored.
+- ``--old-is-dead`` skips the step and its checks.
+
+``old_cluster`` weighs the evidence, ``step_order`` decides when to fence, and ``drkit.providers.hetzner.old_servers``
+selects the machines and acts on them. The *cutover*, which sends users to the new cluster, checks the evidence again.
 """
 
 from __future__ import annotations
@@ -27,7 +33,7 @@ _log = logging.getLogger(__name__)
 
 
 def check_takeover(request: RestoreRequest, checks: Sequence[HealthUrl]) -> str:
-    """Probe the health URLs, and return what the user must confirm by typing the cluster's name, if anything.
+    """Probe the health URLs, and return what the user must confirm by typing the cluster's name; empty if nothing.
 
     Raises:
         TargetNotEmpty: ``--replace`` alone would power off a cluster that serves its users.
@@ -53,7 +59,7 @@ def check_takeover(request: RestoreRequest, checks: Sequence[HealthUrl]) -> str:
 
 
 class FencedCluster(StepResult):
-    """The old servers that are powered off."""
+    """The old machines that are powered off."""
 
     unmasked = ("powered_off",)
 
@@ -79,12 +85,14 @@ class Fence(Step):
         if context.request.old_is_dead:
             return
 
-        # Such a load balancer moves before this step runs, unless --replace puts the step first.
+        # The new cluster's cloud controller takes over a load balancer that it manages as soon as it starts. That is
+        # before this step, unless --replace puts the step first.
         must_be_off = _has_managed_balancer(context) and not context.request.replace_servers
         _require_fenceable(context, must_be_off=must_be_off)
 
     def reason_to_wait(self, call: StepCall) -> str:
-        # Without the option, the preflight has found the old cluster dead.
+        # While volumes still load, an empty answer lets the step start. Without --switch-off that is safe, because
+        # the old cluster is dead already.
         if call.context.request.powers_off_after_loading:
             return "--switch-off lets the old cluster run until all data is restored"
         return ""
@@ -115,7 +123,7 @@ class MovedTraffic(StepResult):
 
     addresses: tuple[str, ...] = ()
     is_new_entry: bool = False
-    """No user knows these addresses yet."""
+    """The addresses are those of a newly created load balancer, to which no DNS record points yet."""
 
     @property
     def has_moved(self) -> bool:

@@ -1,4 +1,8 @@
-"""Naming the images that the target cannot pull, which is the usual reason why a step waits in vain."""
+"""Naming the images that the target cannot pull, which is the usual reason why a step waits in vain.
+
+The executor runs each step of a restore inside ``report_image_pulls``. A *saved* image is one that the backup contains.
+A container with ``imagePullPolicy: Always`` asks the registry even for such an image, so the hint offers a patch.
+"""
 
 from __future__ import annotations
 
@@ -68,6 +72,7 @@ def report_image_pulls(call: StepCall) -> Iterator[None]:
 
 
 def _read_pods(context: RestoreContext, *, seconds: float) -> list[Object]:
+    """Return the restored pods, after waiting up to ``seconds`` for starting ones. Empty if they cannot be read."""
     is_rebuild = context.plan.mode.is_rebuild
     namespaces = context.plan.namespaces
     if not (is_rebuild or namespaces):

@@ -1,4 +1,4 @@
-"""What an undo changes in the live cluster, and saving what it overwrites.
+"""What ``drkit undo`` changes in the live cluster, and saving what it overwrites.
 
 A write between the save and the restore would be in no backup. So the applications are stopped before the save. The
 save itself needs some of them, so there is a second round after it:
@@ -70,6 +70,8 @@ class LiveData:
     def __init__(self, site: Site, changes: Sequence[PlannedChange]) -> None:
         self._site = site
         self.revert = ""
+        # A selector such as manifests/shop may name a part of a source. All of the source is saved, but the revert
+        # command names only that part.
         self._selectors = list(dict.fromkeys(change.overwrites for change in changes if change.overwrites))
         self._sources = {find_kind(text).restorer.source_selector(text) for text in self._selectors}
         self._needs_pods = any(change.needs_pods for change in changes)

@@ -29,6 +29,7 @@ def choose_mode(config: Config, request: RestoreRequest, kinds: Collection[str])
     Raises:
         UsageError: the options contradict each other.
         NoSuchPoint: the source that the mode needs was not backed up.
+        TargetNotEmpty: the request would rebuild the live cluster.
     """
     if not _involves_cluster(config, request, kinds):
         return RestoreMode.DATABASES
@@ -66,6 +67,7 @@ def rebuilding_kinds() -> dict[RestoreMode, str]:
 
 
 def _involves_cluster(config: Config, request: RestoreRequest, kinds: Iterable[str]) -> bool:
+    """Return whether the restore needs a cluster, and not only the target's database servers."""
     target = request.target_in(config)
     if target.databases_only:
         return False
@@ -85,7 +87,7 @@ def _involves_cluster(config: Config, request: RestoreRequest, kinds: Iterable[s
 def _possible_rebuilds(request: RestoreRequest, kinds: Collection[str]) -> list[RestoreMode]:
     possible = [mode for mode, kind in rebuilding_kinds().items() if kind in kinds]
 
-    if RestoreMode.ETCD in possible and not request.policies.succeeds_old_cluster:
+    if RestoreMode.ETCD in possible and not request.policies.succeeds_old_cluster:  # as in a rehearsal
         if request.mode is RestoreMode.ETCD:
             raise UsageError(
                 "a rehearsal in mode etcd would duplicate the live cluster's identity, tokens and Secrets;"

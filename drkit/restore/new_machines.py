@@ -1,4 +1,8 @@
-"""How the machines of a finished restore are reached."""
+"""How the machines of a finished restore are reached.
+
+``drkit adopt`` writes these settings to ``drkit.yaml``, and the rehearsal of an upgrade logs in with them. They come
+from the restore's ``history``, the contents of its journal.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,10 @@ from drkit.target.machines import CreatedMachine, target_ssh_settings
 
 
 def list_machines(history: RestoreHistory, role: Role) -> list[dict[str, str]]:
-    """Return the machines of a role in the form of ``cluster.servers``. ``etcd`` includes the nodes with a member."""
+    """Return the machines of a role as ``cluster.servers`` lists them: ``[{"name": …, "address": …}]``.
+
+    The role ``etcd`` gives all members of an external etcd, including those that are also nodes.
+    """
     plan = history.plan
     chosen = plan.etcd_members if role == "etcd" else [machine for machine in plan.machines if machine.role == role]
 
@@ -23,9 +30,10 @@ def list_machines(history: RestoreHistory, role: Role) -> list[dict[str, str]]:
 
 
 def write_host_keys(file: Path, config: Config, history: RestoreHistory) -> SshConfig:
-    """Write a known_hosts file for the new servers, and return the login that uses it.
+    """Write a known_hosts file for the new machines, and return the login that uses it.
 
-    It replaces the keys of each new address, which another node may have had. Jump hosts keep theirs.
+    The file keeps the existing entries, such as those of jump hosts. Entries for a new machine's addresses are
+    replaced, because an old node may have had the same address.
     """
     target = get_target(config, history.plan.target)
     old = config.cluster.ssh
@@ -36,7 +44,7 @@ def write_host_keys(file: Path, config: Config, history: RestoreHistory) -> SshC
     for created in CreatedMachine.all_of(history).values():
         server = created.server
         trusted = server.host_keys
-        if not trusted:
+        if not trusted:  # the user has provided the machine, so its keys are in the user's known_hosts
             known_keys = host_keys.trusted_host_keys(server.address, port, ssh.known_hosts)
             trusted = tuple(f"{key.kind} {key.key}" for key in known_keys)
 

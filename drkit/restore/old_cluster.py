@@ -5,6 +5,9 @@ health URLs. Any sign of life outweighs all silence. Silence alone proves nothin
 "dead": a timeout counts only if this machine has a route to the address.
 
 An endpoint is *fenceable* if it belongs to a machine that the provider can power off. The user has to stop all others.
+
+``drkit.restore.fencing`` collects the evidence with the probes here. It asks ``find_restore_blocker`` before a rebuild
+starts and before it powers anything off, and ``find_cutover_blocker`` before traffic moves.
 """
 
 from __future__ import annotations
@@ -87,7 +90,7 @@ class OldClusterState:
     Attributes:
         endpoints: the probed endpoints, excluding addresses that now belong to new machines.
         responding: the endpoints that responded.
-        servers: the old servers as their provider reports them.
+        servers: the old machines as their provider reports them.
         address_reused: whether a new machine has taken over an old address.
         inconclusive: the endpoints at which a timeout proves nothing; see ``is_timeout_conclusive``.
         serving: the health endpoints at which a cluster other than the new one responds.
@@ -173,7 +176,7 @@ def _is_loopback(address: str) -> bool:
 
 
 def resolve_host(host: str) -> frozenset[str]:
-    """Return a host's addresses and its name, because servers and load balancers are identified by either."""
+    """Return a host's addresses and its name, because machines and load balancers are identified by either."""
     try:
         records = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except OSError:
@@ -184,7 +187,7 @@ def resolve_host(host: str) -> frozenset[str]:
 
 
 def probe_endpoints(candidates: Sequence[OldEndpoint]) -> tuple[OldEndpoint, ...]:
-    """Return the endpoints that respond. A refused connection counts, because the host is up."""
+    """Return the endpoints that respond. A refused connection counts, because the machine is up."""
     with ThreadPoolExecutor(max(1, len(candidates)), "probe") as pool:
         results = list(pool.map(_host_responds, candidates))
     return tuple(endpoint for endpoint, responds in zip(candidates, results, strict=True) if responds)
@@ -204,7 +207,7 @@ def find_restore_blocker(state: OldClusterState, *, may_switch_off: bool, must_b
     """Return a blocker if the restore must not replace the old cluster, otherwise None.
 
     Args:
-        may_switch_off: the user allows drkit to power off the old servers.
+        may_switch_off: the user allows drkit to power off the old machines.
         must_be_off: the old cluster has to be off before the new one starts.
     """
     unfenceable = unfenceable_endpoints(state.responding, state.servers)
@@ -231,6 +234,7 @@ def find_restore_blocker(state: OldClusterState, *, may_switch_off: bool, must_b
 
 def _missing_evidence(state: OldClusterState) -> str:
     """Return why the old cluster's silence does not show that it is dead; empty if it does."""
+    # A machine that is off but does not exist is known to be deleted.
     known_to_provider = {server.name for server in state.servers if server.exists or server.off}
     if known_to_provider and len(known_to_provider) == len(state.servers):
         return ""
@@ -243,6 +247,7 @@ def _missing_evidence(state: OldClusterState) -> str:
     if unknown:
         return f"no answer from {', '.join(map(str, unknown))}, but a missing route or a firewall may be the cause"
 
+    # An old machine whose address belongs to a new one cannot be running there.
     conclusive = set(state.endpoints) - set(state.inconclusive)
     if state.address_reused or conclusive:
         return ""
@@ -253,7 +258,7 @@ def find_cutover_blocker(state: OldClusterState, fenced: Collection[str]) -> Blo
     """Return a blocker if the old cluster shows signs of life after fencing.
 
     Args:
-        fenced: the names of the servers that fencing left powered off.
+        fenced: the names of the machines that fencing left powered off.
     """
     off = {server.name for server in state.servers if server.off}
     running = [server.name for server in state.servers if server.name in fenced and server.exists and not server.off]
@@ -271,7 +276,7 @@ def find_cutover_blocker(state: OldClusterState, fenced: Collection[str]) -> Blo
 def unfenceable_endpoints(
     candidates: Iterable[OldEndpoint], servers: Iterable[OldMachineStatus]
 ) -> tuple[OldEndpoint, ...]:
-    """Return the endpoints that belong to no server that the provider can power off."""
+    """Return the endpoints that belong to no machine that the provider can power off."""
     existing = [server for server in servers if server.exists]
     names = {server.name for server in existing}
     managed = {address for server in existing for address in server.addresses}

@@ -1,4 +1,9 @@
-"""The backups as a restore sees them: the catalog, the choice of a point for each source, and its archives."""
+"""The backups as a restore sees them: the catalog, the choice of a point for each source, and its archives.
+
+The *catalog* lists the recovery points of all vaults, newest first, with a summary of each. The full *descriptor* of a
+point is read when it is needed. A *recovered* point is in no real vault: the restore builds it on this machine from the
+archived WAL. Its files appear as the vault ``RECOVERED``, so that steps read them like any other backup.
+"""
 
 from __future__ import annotations
 
@@ -62,9 +67,10 @@ class Backups:
     def select(self, request: RestoreRequest, only: Sequence[str], *, with_removed: bool = False) -> RecoverySet:
         """Choose a point for each source, with a warning for each catalog problem that may hide newer backups.
 
-        An incomplete point is only a warning here. ``SourceSelector`` reports it as a gap.
+        An incomplete point is only a warning here. ``SourceSelector`` makes the user accept it.
 
         Args:
+            only: the kinds, names or prefixes of the sources; empty for all.
             with_removed: include the sources that were removed from the cluster or the configuration.
 
         Raises:
@@ -158,7 +164,12 @@ class Backups:
         return sources
 
     def context(self, plan: RestorePlan, stack: ExitStack, *, restore_id: str = "") -> RestoreContext:
-        """Return what the steps of a plan need in order to run."""
+        """Return what the steps of a plan need in order to run. This reads descriptors and topology from the vaults.
+
+        Args:
+            stack: closes the connections and temporary files that the steps open.
+            restore_id: empty for a run without a journal, and the placeholder ``plan`` if the steps are only checked.
+        """
         sources = self.archives(self.planned(plan))
         return RestoreContext(
             plan=plan,
@@ -208,7 +219,7 @@ def open_backups(site: Site, request: RestoreRequest, reporter: Reporter) -> Bac
 
 
 def backups_of(site: Site, listed: ListedBackups, reporter: Reporter) -> Backups:
-    """Return the backups in a result of ``Site.list_backups``."""
+    """Return the backups in a result of ``Site.list_backups``, without the checks of ``open_backups``."""
     report_to(listed.vaults, reporter)
     vaults = ConfiguredVaults({**listed.vaults, RECOVERED: RECOVERED_FILES})
     return Backups(
@@ -222,7 +233,10 @@ def backups_of(site: Site, listed: ListedBackups, reporter: Reporter) -> Backups
 
 
 def import_restorers() -> list[Restorer]:
-    """Import now what a restore without a cluster would import on first use."""
+    """Import now what a restore without a cluster would import on first use.
+
+    The command calls this while it waits for the vaults, and ignores the result. Reading ``restorer`` does the import.
+    """
     import psycopg  # noqa: F401, PLC0415 - slow to import
 
     return [kind.restorer for kind in KINDS.values() if not kind.needs_cluster]

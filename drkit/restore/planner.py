@@ -2,6 +2,10 @@
 
 The planner changes nothing and does not contact the target. It raises an error only if there can be no plan. All that
 the user could accept is a finding in the plan, and ``drkit.restore.prepare`` decides whether the plan may go ahead.
+
+Two kinds of finding need ``--allow-data-loss``. A *gap* means that requested backups cannot be used, because a point is
+incomplete or a vault is no longer configured. A *loss* means that the plan leaves data behind, as when a database
+shrank before its newest backup.
 """
 
 from __future__ import annotations
@@ -79,7 +83,10 @@ def empty_plan(config: Config, request: RestoreRequest) -> RestorePlan:
 
 
 def with_recovery(plan: RestorePlan, config: Config) -> RestorePlan:
-    """Put the steps in front that recover a newer state than the points have. With any, the plan is provisional."""
+    """Put the steps in front that recover databases from the archived WAL.
+
+    With any such step, the plan is provisional: it is made again once the recovery has run.
+    """
     steps = [step for kind in continuous_kinds() for step in kind.recovery_steps(config, plan.request)]
     if not steps:
         return plan

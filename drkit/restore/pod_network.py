@@ -1,6 +1,8 @@
 """The check that pods reach each other across nodes, and that they resolve the names of Services.
 
-Each node gets a pod with the image of its sandboxes, the only one that it is sure to have. That image has no programs,
+A rebuild runs it before traffic moves to the new cluster.
+
+Each node gets a pod with containerd's pause image, the only one that it is sure to have. That image has no tools,
 so the node's own ``ping`` and ``getent`` run in the pod's network namespace, with the pod's resolv.conf.
 """
 
@@ -101,13 +103,18 @@ class CheckPodNetwork(Step):
 
         if problems:
             message = "\n".join([f"the pod network does not work after {READY_SECONDS:.0f} s:", *problems])
+            # Only --resume --allow-data-loss, after an earlier try of this step, turns the failure into a warning.
             if not (call.is_retry and context.request.accept_failures):
                 raise RestoreFailed(message, _HINT)
             call.warn(message)
 
 
 def _find_problems(api: KubeApi, machines: TargetMachines) -> list[str]:
-    """Let each pod reach the one on the next node, and repeat that for those that have failed."""
+    """Let each pod reach the one on the next node, and repeat that for those that have failed.
+
+    Returns:
+        The problems that remain after ``READY_SECONDS``; empty if the network works.
+    """
     node_names = machines.node_names()
     api_service = get_if_exists(api, "/api/v1/namespaces/default/services/kubernetes")
     api_address = fields.text(api_service, "spec", "clusterIP")
@@ -191,7 +198,7 @@ def _probe(prober: _Prober, pods: Mapping[str, Object], name: str, peer: str, ap
         return f"the pod on {waiting[0]} has no address"
 
     uid = fields.text(pods[name], "metadata", "uid")
-    peer_address = addresses[peer] if peer != name else ""
+    peer_address = addresses[peer] if peer != name else ""  # on a single node, the script skips the ping
     argv = ["sh", "-c", _PROBE_SCRIPT, "sh", uid, peer_address, api_address, prober.data_directory, peer]
     try:
         result = prober.node.run(argv, deadline=_COMMAND_SECONDS)

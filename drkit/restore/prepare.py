@@ -6,6 +6,8 @@ nothing, so ``--plan`` calls it too.
 If a database has to be recovered from its WAL, that plan is *provisional*: only the recovery shows which databases
 existed at the requested time. The recovery adds its result to the backups as a point, and ``plan_restore`` then makes
 the final plan. An ``Attempt`` recovers with a journal, and ``recovering`` does so without one.
+
+A *gap* is a part of the request that the backups cannot serve: a point is incomplete, or a vault is not configured.
 """
 
 from __future__ import annotations
@@ -62,7 +64,7 @@ def prepare(site: Site, request: RestoreRequest, operation: Operation, reporter:
 
 def build_first_plan(backups: Backups, request: RestoreRequest) -> RestorePlan:
     """Return the plan that a resolved request starts with. It may be provisional."""
-    if request.policies.searches_for_deleted:
+    if request.policies.searches_for_deleted:  # an undo looks for the last backup that has the named items
         return _plan_with_recovery(backups, choose_points(backups, request))
 
     plan = _plan_with_recovery(backups, request)
@@ -79,7 +81,7 @@ def _plan_with_recovery(backups: Backups, request: RestoreRequest) -> RestorePla
     only_recovery = with_recovery(empty_plan(backups.config, request), backups.config)
     if not only_recovery.steps:
         return plan_restore(backups, request)
-    if not request.policies.keeps_journal:  # such a run overwrites nothing, so there is nothing to confirm beforehand
+    if not request.policies.keeps_journal:  # a table or an extraction overwrites nothing, so it needs no confirmation
         return only_recovery
 
     # A plan from the dumps lets the restore refuse or prompt before a long recovery.

@@ -1,6 +1,14 @@
-"""Which earlier restore ``--resume`` and ``drkit teardown`` refer to.
+"""Which earlier restore ``--resume``, ``drkit teardown`` and ``drkit adopt`` refer to.
 
-The functions take a target's restores, newest first. A later partial restore never hides one that creates servers.
+The functions take a target's restores, newest first. A *rebuild* sets up a cluster on machines. A later restore of
+single items never hides a rebuild. A summary has these states:
+
+- ``succeeded``: all steps are done.
+- ``destroyed``: its teardown has started. ``removed``: the teardown is complete.
+- ``finished``: it succeeded or was destroyed, so it cannot be resumed.
+- ``expires`` is set for a rehearsal.
+
+Ids sort by time. ``cluster.restored_by`` in ``drkit.yaml`` is the id of the last adopted restore, or empty.
 """
 
 from __future__ import annotations
@@ -25,13 +33,13 @@ def read_previous(config: Config, target: str = "", *, strict: bool = False) -> 
 
 
 def find_resumable(restores: Sequence[RestoreSummary]) -> RestoreSummary | None:
-    """Return the restore that ``--resume`` continues: the newest unfinished one, unless it was superseded."""
+    """Return the restore that ``--resume`` continues: the newest one, or else the newest rebuild, if unfinished."""
     newest_and_newest_rebuild = (*restores[:1], *_rebuilds(restores)[:1])
     return next((summary for summary in newest_and_newest_rebuild if not summary.finished), None)
 
 
 def find_destroyable(restores: Sequence[RestoreSummary]) -> RestoreSummary | None:
-    """Return the restore that a teardown deletes: the latest that created servers, then incomplete ones.
+    """Return the restore that a teardown deletes: the latest rebuild or, once that is removed, an incomplete one.
 
     An older successful restore is never chosen, so a second teardown cannot delete the live cluster.
     """
@@ -69,7 +77,7 @@ def find_database_restore(config: Config, restores: Sequence[RestoreSummary]) ->
 
 
 def find_unadopted(config: Config) -> RestoreSummary | None:
-    """Return the restore that has replaced the configured cluster."""
+    """Return the restore that has replaced the configured cluster, or None if ``drkit adopt`` has no new one."""
     summary = find_adoptable(config, read_previous(config))
     return summary if summary and summary.restore_id != config.cluster.restored_by else None
 
@@ -82,7 +90,7 @@ def _is_incomplete(summary: RestoreSummary) -> bool:
     """Return whether a restore, or its deletion, was started but not completed."""
     if summary.finished:
         return summary.destroyed and not summary.removed
-    return bool(summary.statuses)
+    return bool(summary.statuses)  # without a status, no step has started
 
 
 def _rebuilds(restores: Iterable[RestoreSummary]) -> list[RestoreSummary]:

@@ -1,4 +1,4 @@
-"""The steps that create the network and the servers, or that reach an existing cluster.
+"""The steps that create the network and the machines, or that reach an existing cluster.
 
 They are idempotent, because every created resource is labeled with the restore id. They also report which external
 settings still refer to the old addresses.
@@ -32,7 +32,7 @@ from drkit.target.infrastructure import HETZNER, Infrastructure
 from drkit.target.machines import NETWORK_STEP_ID, CreatedMachine, NewNode, TargetMachines, ip_family, machine_step_id
 
 BOOT_SECONDS = 600.0
-"""How long a running server may take to accept SSH and get its private address."""
+"""How long a running machine may take to accept SSH and get its private address."""
 _SSH_TIMEOUT_SECONDS = 30.0
 
 
@@ -53,7 +53,7 @@ def provision_steps(draft: PlanDraft) -> list[Step]:
 
 
 class CheckApi(Step):
-    """The first step in a running cluster. It acquires the cluster's lease."""
+    """The first step in a running cluster. Connecting to the API also acquires drkit's lease on the cluster."""
 
     action = "check-api"
     title = "check that the API server responds"
@@ -64,7 +64,7 @@ class CheckApi(Step):
 
 
 class CreateNetwork(Step):
-    """Creates the resources that the servers share."""
+    """Creates the resources that the machines share."""
 
     action = NETWORK_STEP_ID
     title = "create or adopt network, subnet, firewall, SSH key and placement group"
@@ -72,6 +72,7 @@ class CreateNetwork(Step):
     always_run = True
 
     firewall: bool = False
+    """Only for the title: whether the provider has firewalls and placement groups."""
 
     def describe(self) -> str:
         return self.title if self.firewall else "create or adopt network, subnet and SSH key"
@@ -112,7 +113,7 @@ class CreateMachine(Step):
 
     @classmethod
     def preflight(cls, context: RestoreContext) -> None:
-        """Check that the servers of earlier attempts still exist, and that the provider can create the rest."""
+        """Check that the machines of earlier attempts still exist, and that the provider can create the rest."""
         infrastructure = context.shared(Infrastructure)
         created = context.shared(TargetMachines).created
 
@@ -140,6 +141,7 @@ class CreateMachine(Step):
         def trust(server: ProvisionedMachine) -> None:
             machines.connect(self.machine.name, server)
 
+        # Pods could read the host key of the first boot from the metadata service, so the machine generates a new one.
         trusted = first_boot.replace_bootstrap_key(infrastructure.provider, created, connection, trust)
 
         node = wait_for_addresses(connection, self.machine.role, trusted)
@@ -153,7 +155,7 @@ class CreateMachine(Step):
         listed = _listed_addresses(context.topology, old_node)
 
         reminders = list(address_reminders(old_node, listed, addresses))
-        if self.machine == context.plan.machines[0]:
+        if self.machine == context.plan.machines[0]:  # the first k3s server
             reminders += api_reminders(context.plan.mode, addresses)
         for reminder in reminders:
             call.reissue(reminder.what, reminder.detail)
@@ -178,7 +180,7 @@ def _has_cloud_controller(topology: ClusterTopology) -> bool:
 
 
 def wait_for_ssh(node: Node) -> None:
-    """Wait until a new server accepts a login, or raise ``RestoreFailed``."""
+    """Wait until a new machine accepts a login, or raise ``RestoreFailed``."""
 
     def log_in() -> None:
         try:
@@ -191,7 +193,7 @@ def wait_for_ssh(node: Node) -> None:
 
 
 def wait_for_addresses(node: Node, role: Role, server: ProvisionedMachine) -> NewNode:
-    """Wait for the server's private interface, which may come up after the public one."""
+    """Wait for the machine's private interface, which may come up after the public one."""
 
     def inspect() -> NewNode:
         try:

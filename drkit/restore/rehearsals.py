@@ -1,4 +1,9 @@
-"""Listing and removing rehearsals: restores that run beside the live cluster, take no traffic, and expire."""
+"""Listing and removing rehearsals: restores that run beside the live cluster, take no traffic, and expire.
+
+A rehearsal is either a cluster on other machines, or a set of namespaces in a running cluster. The journals on this
+machine show the rehearsals that were started here. Expired ones are also found at the provider or in the cluster, so
+any machine can *reap* (delete) them. A rehearsal cluster that shows signs of being in production is never deleted.
+"""
 
 from __future__ import annotations
 
@@ -135,7 +140,7 @@ def stop_expired_rehearsals(config: Config, target: str, now: datetime, reporter
     skipped = []
     exit_code = 0
     for name in config.all_targets:
-        is_built_in = name not in config.targets
+        is_built_in = name not in config.targets  # the target that stands for the live cluster
         if is_built_in and not _read_expired(config, name, now):
             _log.info("skipping target %s: this machine knows of no expired rehearsal in the live cluster", name)
             continue

@@ -1,4 +1,7 @@
-"""What is left for the user after a rebuild. The report shows it first."""
+"""What is left for the user after a rebuild. The report shows it first.
+
+*Adoption* (``drkit adopt``) makes the new cluster the one that drkit backs up. The other tasks need the user's hands.
+"""
 
 from __future__ import annotations
 
@@ -17,11 +20,15 @@ NOT_ADOPTED = Finding(subject="adoption", message="the new cluster has no backup
 
 
 def pending_adoption(plan: RestorePlan, history: RestoreHistory) -> tuple[Finding, ...]:
-    """Return ``NOT_ADOPTED`` if a finished restore can be adopted at once, or else what the user has to do first."""
+    """Return ``NOT_ADOPTED`` if a finished restore can be adopted at once, or else what the user has to do first.
+
+    The result is empty if the restore replaces no cluster, as in a rehearsal.
+    """
     if not plan.takes_over:
         return ()
 
-    # A source from the WAL has no point to return to. Archiving would make the empty database its newest state.
+    # A database that the restore has gone on without is empty. If it was to come from the archived WAL, no recovery
+    # point has that state. After an adoption, archiving would make the empty database the newest state to restore.
     given_up = {source for result in history.results_of(GivenUp) for source in result.sources}
     waiting = sorted(source for source in given_up if history.source_vaults.get(source) == RECOVERED)
     if waiting:

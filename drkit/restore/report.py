@@ -1,4 +1,8 @@
-"""The results of ``drkit restore``: the preview of a plan, and the report that is derived from a journal."""
+"""The results of ``drkit restore``: the preview of a plan, and the report that is derived from a journal.
+
+The journal records the start and end of each step. An *attempt* is one run of the plan, and ``--resume`` adds another
+one to the same journal. The report is rebuilt from the entire journal at the end of each attempt.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,7 @@ _COMPLETED = frozenset({RunStatus.DONE, RunStatus.PARTIAL})
 
 
 class PlanPreview(RestorePlan):
-    """A plan, and the reasons to refuse it that are known without contacting the target's servers."""
+    """A plan, and the reasons to refuse it that are known before it runs."""
 
     refusals: tuple[Finding, ...] = ()
 
@@ -280,7 +284,11 @@ def _old_records(history: RestoreHistory) -> tuple[OldDnsRecord, ...]:
 
 
 def _as_run(steps: Sequence[Step], runs: Sequence[StepReport]) -> list[Step]:
-    """Count an awaited step as a need if it had ended when the later step started."""
+    """Return the steps with the dependencies that they had in fact, for the critical path.
+
+    A step always waits for its ``needs``, but may start before the steps that it ``awaits``. An awaited step therefore
+    counts as a need only if it had ended when the later step started.
+    """
     starts = {run.id: run.start for run in runs}
     ends = {run.id: round(run.start + run.seconds, 3) for run in runs}
 

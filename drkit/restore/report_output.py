@@ -44,7 +44,7 @@ def prepare_report_page() -> None:
 
 
 def render_html(report: RestoreReport, frame: PageFrame | None = None) -> str:
-    """Return a report as a page."""
+    """Return a report as an HTML page. Only the web console passes a ``frame``."""
     return render_page(
         _TEMPLATE,
         frame,
@@ -70,7 +70,7 @@ def format_report(report: RestoreReport, *, brief: bool = False) -> list[str]:
     """Return the lines that are printed at the end of a restore. ``brief`` leaves out the steps."""
     todo = format_adoption((*report.adoption, *report.manual_tasks))
     if brief:
-        if report.adoption:  # the notes of a rebuild would push the list off the screen
+        if report.adoption:  # only a rebuild has this, and its many notes would push the to-do list off the screen
             report = report.replace(notes=(f"the details are in {report.report}",), old_records=(), roles_created=())
         return [*todo, *_format_remarks(report), format_result(report)]
 

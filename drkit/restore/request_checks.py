@@ -25,7 +25,8 @@ def check_request(config: Config, request: RestoreRequest, *, resuming: bool = F
     if request.target or request.operation is Operation.RESTORE:
         _check_target(get_target(config, request.target), request)
 
-    # Names may contain colons. In all other cases, only the catalog shows where the name of a table starts.
+    # Catch a malformed table name before the vaults are opened. With --where and --as, the selector must name a table,
+    # as in database/shop:public.orders. Names may contain colons, so with several, only the catalog can split it.
     for selector in request.only:
         if request.where and request.new_name and selector.count(":") == 1:
             source, table = selector.split(":")

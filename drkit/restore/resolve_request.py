@@ -1,4 +1,9 @@
-"""Turning the selectors of a request into full names, and finding the point that has the selected items."""
+"""Turning the selectors of a request into full names, and finding the point that has the selected items.
+
+A *selector* is a name given to ``--only`` or ``drkit undo``. An *item* is a part of a source: a Kubernetes
+object, a file or a table. This runs after the vaults are opened, because the sources in the backups decide what a short
+name means.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +42,8 @@ def resolve_request(backups: Backups, request: RestoreRequest) -> RestoreRequest
 
 
 def _with_selection(backups: Backups, request: RestoreRequest, selectors: list[ResolvedSelector]) -> RestoreRequest:
-    # A namespace implies its volumes and databases. Without a search, only those count that the requested time has.
+    # A namespace implies its volumes and databases, as prefixes such as volumes/wiki/. A prefix that matches no source
+    # at the requested time is dropped. An undo keeps all prefixes, because it also searches earlier backups.
     implied = [prefix for selector in selectors for prefix in selector.implied]
     if implied and not request.policies.searches_for_deleted:
         existing = [choice.source.name for choice in backups.select(request, ()).chosen]
@@ -66,7 +72,7 @@ def _selected_files(selectors: list[ResolvedSelector]) -> Iterator[str]:
                 hint += f", or restore the table beside the live one: drkit undo {shlex.quote(name)} --as NEW_TABLE"
             raise UsageError(f"{name} cannot be restored without the rest of its source", hint)
 
-        yield selector.item or "."
+        yield selector.item or "."  # a volume that is also named without a path is selected entirely
 
 
 def source_selectors(request: RestoreRequest) -> list[str]:

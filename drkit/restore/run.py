@@ -1,4 +1,11 @@
-"""``drkit restore``: start a restore, resume one, or preview either."""
+"""``drkit restore``: start a restore, resume one, or preview either.
+
+A restore plans, lets the user approve the consequences, and runs the steps in an *attempt*, which locks the target and
+records its progress in a journal. ``resume`` starts another attempt, also for an interrupted ``drkit undo``.
+
+A plan is *provisional* if databases must first be recovered from the archived WAL. Only that recovery shows which
+databases existed at the requested time, so the plan is then made and approved a second time.
+"""
 
 from __future__ import annotations
 
@@ -56,18 +63,19 @@ def resume(site: Site, request: RestoreRequest, confirm: Confirm, reporter: Repo
     backups = _reopen_backups(site, request, interrupted, plan, reporter)
     check_given_up(plan)
 
-    # Only the new options are checked. The plan's own takeover is confirmed already, and by now it may be the new
-    # cluster that answers the health URLs.
+    # Only the new options are checked. The user has confirmed the plan's own --replace or --switch-off already, and by
+    # now it may be the new cluster that answers the health URLs.
     _confirm_consequences(site.config, plan, request, confirm)
 
     with start_attempt(backups, request.target, resumed=interrupted.restore_id) as attempt:
         if plan.is_provisional:
             attempt.recover(plan)
-            # Only the recovery has run so far, so no other failure can have been accepted.
+            # --resume --allow-data-loss accepts the failures of earlier attempts. Those ran only the recovery, so the
+            # option must not cover the steps that follow.
             plan = plan_restore(backups, plan.request.replace(accept_failures=False))
             _approve(backups, plan, confirm)
 
-        if plan.policies.swaps_live_data:  # the live data may have changed since the last attempt saved it
+        if plan.policies.swaps_live_data:  # an undo saves the live data again, because it may have changed
             live_data = LiveData(site, list_changes(backups, plan, interrupted.completed_steps))
             return attempt.execute(plan, live_data.protect)
 
@@ -75,7 +83,7 @@ def resume(site: Site, request: RestoreRequest, confirm: Confirm, reporter: Repo
 
 
 def preview_restore(site: Site, request: RestoreRequest, reporter: Reporter) -> PlanPreview:
-    """Return what ``restore`` would do. Of the target, only its databases and existing hosts are contacted."""
+    """Return what ``restore`` would do. Of the target, only its databases and existing machines are contacted."""
     preparation = prepare(site, request, Operation.RESTORE, reporter)
     return _preview(preparation.backups, preparation.plan)
 
@@ -90,7 +98,10 @@ def preview_resume(site: Site, request: RestoreRequest, reporter: Reporter) -> P
 def _reopen_backups(
     site: Site, request: RestoreRequest, interrupted: RestoreSummary, plan: RestorePlan, reporter: Reporter
 ) -> Backups:
-    """Stay with a locked copy: the user may have chosen it because the vaults cannot be trusted."""
+    """Open the backups for a resumed restore, including what it has recovered from the WAL so far.
+
+    A restore from a locked copy stays with it: the user may have chosen it because the vaults cannot be trusted.
+    """
     if not request.from_vault and plan.request.from_vault in site.config.copies:
         request = request.replace(from_vault=plan.request.from_vault)
 
@@ -128,7 +139,8 @@ def _find_interrupted(config: Config, request: RestoreRequest) -> tuple[RestoreS
     given_up = tuple(name for text in request.give_up for name in expand_selector(text, sources))
     request = request.replace(give_up=given_up)
 
-    # Accepting a loss usually lifts --strict, but it was not --strict that stopped the recovery.
+    # --resume --allow-data-loss normally turns the plan's --strict off, to get past what that has refused. If only the
+    # recovery has run, --strict has refused nothing yet, so it stays on.
     if plan.is_provisional and plan.request.strict:
         request = request.replace(strict=True)
 
@@ -141,6 +153,7 @@ def _approve(backups: Backups, plan: RestorePlan, confirm: Confirm) -> None:
 
 
 def _confirm_consequences(config: Config, plan: RestorePlan, given: RestoreRequest, confirm: Confirm) -> None:
+    """Ask before overwriting data, and before the options in ``given`` end the old cluster. Declining raises."""
     if plan.policies.swaps_live_data:
         confirm(f"this continues the undo of {', '.join(plan.request.only)}, which overwrites the current data")
     elif plan.overwrites and plan.policies.existing_data is ExistingData.PROTECT:

@@ -119,7 +119,8 @@ class SourceSelector:
         if mode is RestoreMode.PARTIAL:
             return everything.chosen
 
-        # A database finds its roles in its own point. Their newest backup wins if it is in one of the chosen points.
+        # A database needs the source with PostgreSQL's roles, and takes it from its own point. If the databases come
+        # from several points and one of these has the newest backup of the roles, that is added last, and so counts.
         candidates: list[SelectedSource] = []
         for choice in requested:
             candidates += [SelectedSource(entry, choice.point) for entry in choice.point.complete_sources]
@@ -135,7 +136,8 @@ class SourceSelector:
         if self._request.point != LATEST:
             point = self.backups.catalog.find(self._request.point)
 
-            # Only the full descriptor shows which of these belong to a requested source, so all must be complete.
+            # The point may have the roles of several PostgreSQL servers. The catalog does not show which of them a
+            # requested database needs, so all must be complete.
             needed = [source.name for source in point.sources if source.kind in needed_kinds]
             if needed:
                 self._check_named_point(needed)

@@ -3,7 +3,8 @@
 The order keeps three rules. A workload starts after its data. The old cluster is fenced before the new one takes its
 storage or resumes a workload. Traffic moves last. ``docs/design/restore.md`` has a diagram.
 
-Each variable in ``order_steps`` holds the ids of the steps that end a phase.
+To *fence* the old cluster is to make sure that it is off. *Background data*, such as a large volume, may load for hours
+and holds back only the workloads that use it. Each result of ``graph.add`` holds the ids of the steps that end a phase.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ def order_steps(draft: PlanDraft) -> tuple[Step, ...]:
     takes_over = draft.mode.is_rebuild and draft.policies.succeeds_old_cluster
     fence = [Fence(old_is_dead=request.old_is_dead)] if takes_over else []
 
-    # The old servers' names can be reused only once those servers are off.
+    # The old machines' names can be reused only once those machines are off.
     fenced = graph.add(fence if request.replace_servers else ())
 
     first_steps = provision_steps(draft) if draft.mode.is_rebuild else _connect_steps(draft)

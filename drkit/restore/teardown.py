@@ -1,6 +1,6 @@
-"""Deleting the provider resources that a restore created.
+"""Deleting the provider resources that a restore created, for ``drkit teardown`` and at the end of a rehearsal.
 
-Running servers that are in production are never deleted, and no option overrides that. The user has to power them off
+Running machines that are in production are never deleted, and no option overrides that. The user has to power them off
 first, which shows the effect and can be reverted.
 """
 
@@ -38,7 +38,7 @@ def tear_down(site: Site, target: str, confirm: Confirm, reporter: Reporter) -> 
     """Delete what the last restore to a target created, and revert its changes to other resources. Idempotent.
 
     Raises:
-        PreflightFailed: there is no such restore, or it used the user's own hosts.
+        PreflightFailed: there is no such restore, or it used the user's own machines.
         TargetNotEmpty: a restore to the target is running, or the restored cluster is in production.
     """
     config = site.config
@@ -57,7 +57,7 @@ def tear_down(site: Site, target: str, confirm: Confirm, reporter: Reporter) -> 
     provider = factory.create_provider(config, target, reporter)
     restore_id = summary.restore_id
     require_unused(config, provider, restore_id, lambda: read_points(site, reporter))
-    if not (summary.expires or summary.removed):
+    if not (summary.expires or summary.removed):  # a rehearsal or a repeated teardown needs no confirmation
         confirm(
             f"this deletes everything that restore {restore_id} created on {target}, including its servers and their"
             " disks, and reverts its changes to DNS and load balancer"
@@ -72,6 +72,7 @@ def destroy_restore(config: Config, provider: Provider, restore_id: str) -> tupl
     # Checked under the lock: the restore may have finished while the user was at the prompt.
     require_unused(config, provider, restore_id)
 
+    # In the journal, DESTROYED means that the deletion has started, and REMOVED that it is complete.
     summary = _find_summary(restore_id)
     if summary:  # there is none if another machine started the restore
         record_status(summary, RunStatus.DESTROYED)
@@ -99,13 +100,13 @@ def read_points(site: Site, reporter: Reporter) -> Iterable[Point]:
 def require_unused(
     config: Config, provider: Provider, restore_id: str, points: Callable[[], Iterable[Point]] | None = None
 ) -> None:
-    """Check that the servers of a restore are powered off or show no sign of being in production.
+    """Check that the machines of a restore are powered off or show no sign of being in production.
 
     Args:
         points: lists the recovery points; called only if there is no other sign.
 
     Raises:
-        TargetNotEmpty: the servers are in production.
+        TargetNotEmpty: the machines are in production.
         ProviderFailed: the provider does not respond.
     """
     servers = provider.running_machines(restore_id)
@@ -128,14 +129,14 @@ def _signs_of_use(config: Config, restore_id: str, servers: Mapping[str, frozens
     """Yield the signs of production, cheapest first. ``servers`` has the addresses of each running machine."""
     summary = _find_summary(restore_id)
 
-    # Health URLs do not matter here: during an outage, only production has its newest data.
+    # These two signs count even if no health URL answers: a production cluster that is down still has the newest data.
     if summary and summary.succeeded and not summary.expires:
         yield "it finished, and its servers are running"
     if summary and UpdateDns(names=()).id in summary.completed_steps:  # volumes may load for hours after that
         yield "it has moved the traffic, and its servers are running"
 
     for server in config.cluster.servers:
-        # After --replace the name is also the old server's, and proves nothing.
+        # Only a name with this restore's suffix counts. After --replace, the name may still mean the old machine.
         if server.name in servers and server.name.endswith(naming.short_id(restore_id)):
             yield f"cluster.servers lists its server {server.name}"
 

@@ -1,6 +1,9 @@
-"""The steps that move traffic once the old cluster is fenced: load balancer, health check and DNS.
+"""The steps that move traffic once the old cluster is off: load balancer, health check and DNS.
 
-While volumes are loading, only the health URLs can tell whether the site needs them. Without one, the traffic waits.
+Volumes may still be loading when these steps are due. The executor then asks each step for its ``reason_to_wait``, and
+starts it early if that is empty. Only the health URLs can tell whether the site works yet. Without one, traffic waits.
+
+A source is *given up* if the restore goes on without it. Its workloads stay suspended, so the site may stay unhealthy.
 """
 
 from __future__ import annotations
@@ -98,12 +101,12 @@ class MoveBalancer(CutoverStep):
 
         balancer = provider.ensure_load_balancer(desired)
         for floating in desired.floating_ips:
-            # Hetzner routes the packets to the server, but its OS accepts them only if the address is configured.
+            # Hetzner routes the packets to the machine, but its OS accepts them only if the address is configured.
             call.warn(
                 f"the floating IP {floating.name} now points to {floating.server}: on that server, run as root"
                 " ip address add ADDRESS/32 dev eth0, and add the address to the network configuration"
             )
-        if balancer is None:
+        if balancer is None:  # the cluster has only Floating IPs
             return MovedTraffic()
 
         statuses = poll(
@@ -117,6 +120,7 @@ class MoveBalancer(CutoverStep):
                     _require_healthy_ports(balancer.name, statuses, unhealthy, _patience(call))
             call.warn(f"load balancer {balancer.name}: {', '.join(unhealthy)}")
 
+        # Users reach a newly created load balancer only once DNS points to it.
         is_new_entry = balancer.outcome == CREATED and not desired.floating_ips
         return MovedTraffic(addresses=balancer.addresses, is_new_entry=is_new_entry)
 
@@ -153,6 +157,7 @@ def _find_problems(context: RestoreContext) -> list[str]:
 
 
 def _expects_outage(call: StepCall) -> bool:
+    """Return whether a source is given up, and the user has agreed to that with an option."""
     request = call.context.request
     return bool(call.context.given_up and (request.accept_failures or request.give_up))
 
@@ -163,7 +168,10 @@ def _patience(call: StepCall) -> float:
 
 @contextmanager
 def _unless_data_is_given_up(call: StepCall) -> Iterator[None]:
-    """Keep a workload that stays suspended from holding back the traffic of all others."""
+    """Report a failed health check in the block as a partial restore, and go on, if the user has given up data.
+
+    Otherwise one workload that stays suspended would hold back the traffic of all others.
+    """
     try:
         yield
     except RestoreFailed as error:
@@ -242,7 +250,7 @@ def _update_record(call: StepCall, record: DnsRecordSet, command: Sequence[str] 
     provider = call.context.shared(Infrastructure).provider
     try:
         before = provider.get_dns_record(record.name, record.kind)
-    except PreflightFailed as error:
+    except PreflightFailed as error:  # the provider has no zone for the name, or cannot change this record
         call.note(error.message)
         call.note(f"update this DNS record manually: {record.name} {record.kind} {' '.join(record.values)}")
         return DnsOutcome.BY_HAND

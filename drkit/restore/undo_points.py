@@ -57,8 +57,9 @@ def _with_newest_points(backups: Backups, request: RestoreRequest) -> RestoreReq
         _log.info("choosing point %s for %s: it is the newest with the named items", choice.point.id, source)
         last_seen = choice.point
 
-        # The planner does not ask about the shrinkage of a source in ``take``. So objects are always named there:
-        # their source has all namespaces, and a loss in another one does not concern this undo.
+        # The planner refuses a source that shrank before its backup, unless ``take`` names the point. For Kubernetes
+        # objects, which have no ``paths``, even the newest point is therefore named: their source has all namespaces,
+        # and a loss in another one does not concern this undo.
         if choice != newest or not request.paths:
             taken[source] = choice.point.id
 
@@ -121,7 +122,10 @@ def _warn_of_deleted(backups: Backups, request: RestoreRequest, contents: Conten
 
 
 def _with_named_point(backups: Backups, request: RestoreRequest) -> RestoreRequest:
-    """Complete a point with the state at its time: a namespace's databases usually have points of their own."""
+    """Return the request for ``--point``. Data that the point does not have comes from other points, as of its time.
+
+    This is needed for a namespace, whose databases are usually backed up in other points than its objects.
+    """
     point = backups.catalog.find(request.point)
     stored = [source.name for source in point.stored_sources]
 

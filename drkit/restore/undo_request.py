@@ -1,4 +1,8 @@
-"""What the names and options of ``drkit undo`` may select: items to bring back in their place, or one table."""
+"""What the names and options of ``drkit undo`` may select: items to bring back in their place, or one table.
+
+``resolve_request`` calls these functions once the user's names are written out in full. ``new_name`` is the value of
+``--as``. A selector's ``item`` is the part after the colon, as in ``database/shop:public.orders``.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ def is_one_table(selectors: Sequence[ResolvedSelector]) -> bool:
 
 
 def as_table_request(request: RestoreRequest, table: ResolvedSelector) -> RestoreRequest:
-    """Return the request for one table. A malformed name raises ``UsageError`` now, and not after a long recovery."""
+    """Return the request for one table. A malformed name raises ``UsageError`` now, before any WAL is replayed."""
     check_table_names(table.name, table.item, request.new_name)
     return request.replace(operation=Operation.TABLE, only=(table.name,), table=table.item)
 
@@ -47,7 +51,7 @@ def as_live_request(request: RestoreRequest) -> RestoreRequest:
             )
 
     first, *others = request.only
-    is_one_source = not others and not first.endswith("/")
+    is_one_source = not others and not first.endswith("/")  # a prefix such as volumes/wiki/ may match several
     if request.new_name and not (is_one_source and find_kind(first).restorer.restores_beside):
         raise UsageError(
             "--as needs one PostgreSQL database or table",

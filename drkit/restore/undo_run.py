@@ -8,6 +8,9 @@ Two rules make it safe to run in production:
    that brings it back.
 
 A single table needs neither rule, because it is created beside the live one in one transaction.
+
+A plan is *provisional* if a database must first be recovered from the archived WAL. Its changes are then only a
+forecast, and the plan is made again after the recovery.
 """
 
 from __future__ import annotations
@@ -58,7 +61,7 @@ class UndoResult(UndoPreview):
 
     report: RestoreReport | None = None
     revert: str = ""
-    """The command that brings back what was overwritten."""
+    """The command that brings back what was overwritten. Empty if nothing was saved."""
     remove: tuple[str, ...] = ()
     """The commands that delete the objects that were created."""
     table: RestoredTable | None = None
@@ -142,6 +145,7 @@ def _compare_with_live(preparation: Preparation) -> tuple[RestorePlan, UndoPrevi
 
 
 def _preview(backups: Backups, plan: RestorePlan) -> UndoPreview:
+    """Compare the plan with the live cluster and return its changes, or raise the first reason to refuse it."""
     require_ready(backups, plan)
     changes = list_changes(backups, plan)
 
@@ -153,7 +157,10 @@ def _preview(backups: Backups, plan: RestorePlan) -> UndoPreview:
 
 
 def _describe_earlier_saves(backups: Backups, plan: RestorePlan) -> Iterator[str]:
-    """Name what earlier undos have saved. After an interrupted one, this undo can save only what that left behind."""
+    """Yield a warning for each point in which an earlier undo saved a newer state than this plan restores.
+
+    If that undo was interrupted, the live data may be half overwritten. Only its point then has the state from before.
+    """
     interrupted_since = _start_of_interrupted_undos(backups, plan.target)
     saves = [point for point in backups.catalog.points if point.summary.before_undo]
 

@@ -172,7 +172,7 @@ class HetznerApi:
     """The API of one project. Thread-safe.
 
     Args:
-        timeout: seconds to retry transient errors and to wait for an action.
+        timeout: seconds to retry transient errors and to wait for an action. With 0, drkit repeats no failed request.
         pause: seconds between polls, and the initial delay between retries.
         storage_boxes: whether ``endpoint`` is the Storage Box API.
     """
@@ -375,7 +375,10 @@ class HetznerApi:
         return client
 
     def _retry(self, send: Callable[..., RawResource], method: str, url: str, **options: Any) -> RawResource:
-        """Send a request, retrying with backoff while the API is busy or unreachable."""
+        """Send a request, retrying with backoff while the API is busy or unreachable.
+
+        Every request of ``client`` passes through here. An error that is marked as ``final`` is raised without a retry.
+        """
         import requests  # noqa: PLC0415 - takes 0.3 s to import
         from hcloud import APIException  # noqa: PLC0415 - see above
 

@@ -1,4 +1,9 @@
-"""Hetzner volumes that outlive the old cluster and are handed over to the new one."""
+"""Hetzner volumes that outlive the old cluster and are handed over to the new one.
+
+A restore only detaches them from the old Hetzner servers (``old_servers.detach_volumes``), and notes each volume's
+former server in its labels. The new cluster's CSI driver attaches them, and ``require_attachable`` checks that it can.
+A teardown gives them back with ``revert_volume``.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
 """Cleanup of a restore: deletes the resources that it created and reverts those that it changed.
 
-Both are found by their labels; see ``drkit.providers.naming``. A changed resource loses its labels only after it is
-reverted, so an interrupted cleanup can be repeated. The order is:
+This runs for ``drkit teardown``, and when a rehearsal is removed. The resources are found by their labels
+``CREATED_BY`` and ``CHANGED_BY``, which hold the restore's id. A changed resource has its original state in labels.
+It loses them only after it is reverted, so an interrupted cleanup can be repeated. The order is:
 
 1. Take traffic away from the new Hetzner servers: revert DNS, load balancers, Floating IPs and firewall rules.
 2. Delete what the restore created.
@@ -54,7 +55,10 @@ _DELETION_ORDER = (
 
 
 def destroy_restore(api: HetznerApi, restore_id: str) -> Iterator[ResourceResult]:
-    """Delete or revert a restore's resources. Fenced servers stay off: the user decides which cluster runs."""
+    """Delete or revert a restore's resources while the caller iterates.
+
+    Old Hetzner servers that the restore has powered off stay off: the user decides which cluster runs.
+    """
     try:
         yield from dns_records.clean_up_records(api, restore_id)
     except ProviderFailed as error:
@@ -175,7 +179,8 @@ def _revert_old_servers(api: HetznerApi, restore_id: str) -> Iterator[ResourceRe
     for address in api.client.primary_ips.get_all(label_selector=changed_by_restore):
         yield _revert_primary_ip(api, address)
 
-    # An old server that has only now regained its public address could not be added as a target before.
+    # The load balancers are reverted a second time. In _revert_traffic, an old server that was still without its
+    # Primary IP could not become a target.
     for balancer in api.client.load_balancers.get_all(label_selector=changed_by_restore):
         _revert_balancer(api, balancer)
         balancer.update(labels=naming.unmark_changed(labels_of(balancer)))

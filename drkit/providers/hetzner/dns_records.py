@@ -1,4 +1,4 @@
-"""DNS records in Hetzner zones.
+"""DNS records in Hetzner zones, which a restore points at the new cluster and a teardown reverts.
 
 The API manages *record sets* (``rrset``): all records of one name and type. A changed set keeps its original values in
 its labels, so that it can be reverted even after drkit has crashed.
@@ -63,6 +63,7 @@ def set_record(api: HetznerApi, restore_id: str, record: DnsRecordSet) -> DnsCha
         # Either the first response was lost or another client has just created the record.
         return set_record(api, restore_id, record)
 
+    # If an earlier attempt of this restore has created the set, there is no previous state to record or report.
     before = None
     labels = rrset.labels or {}
     if labels.get(naming.CREATED_BY) != restore_id:

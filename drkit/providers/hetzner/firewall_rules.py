@@ -104,7 +104,8 @@ def admit_new_servers(api: HetznerApi, desired: DesiredResources) -> list[str]:
             _log.info("skipping firewall %s: it already has the rules of this restore", spec.name)
             continue
         else:
-            # The old cluster is not behind a firewall that this restore has created.
+            # Old servers that still exist keep their access, except to a firewall that this restore has created: only
+            # the new cluster is behind that one.
             admitted = new_servers.values() if is_created_by(firewall, restore_id) else all_servers
             rules = _inherited_rules(current, planned, admitted, successors, restore_id)
 
@@ -116,7 +117,10 @@ def admit_new_servers(api: HetznerApi, desired: DesiredResources) -> list[str]:
 
 
 def remove_own_firewall(api: HetznerApi, desired: DesiredResources) -> None:
-    """Take drkit's own firewall off the nodes, if it exists. Delete it unless members of an external etcd have it."""
+    """Take drkit's own firewall off the nodes, if it exists. Delete it unless members of an external etcd have it.
+
+    A restore does this once the firewall of the operating system runs on all nodes.
+    """
     name = own_firewall_name(desired.restore_id)
     firewall = find_by_name(api.client.firewalls, name)
     if firewall is None:
@@ -170,7 +174,7 @@ def _predecessor_addresses(spec: DesiredMachine, desired: DesiredResources) -> t
     if spec.old_addresses:
         return spec.old_addresses
 
-    # An additional server gets the access of a peer, preferably of one with the same role.
+    # A server that replaces no public one gets the access of a peer, preferably of one with the same role.
     same_role = [peer for peer in desired.servers if peer.role == spec.role]
     for peer in (*same_role, *desired.servers):
         if peer.old_addresses:

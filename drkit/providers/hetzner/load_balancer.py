@@ -3,8 +3,9 @@
 A load balancer sends traffic to its *targets*. A target names one Hetzner server, an address, or a label selector that
 stands for all servers with those labels.
 
-Selectors need care, because the new servers inherit the labels of the old ones. Before the cutover, no new server may
-receive traffic: see ``exclude_new_servers``. After it, no old one may: see ``ensure_load_balancer``.
+Selectors need care, because the new servers inherit the labels of the old ones. ``exclude_new_servers`` runs before
+the new servers are created, and keeps traffic away from them. ``ensure_load_balancer`` is the *cutover* near the end of
+the restore. After it, no old server may receive traffic.
 """
 
 from __future__ import annotations
@@ -228,7 +229,10 @@ def find_preexisting(api: HetznerApi, desired: DesiredResources) -> BoundLoadBal
 
 
 def record_original_state(api: HetznerApi, balancer: BoundLoadBalancer, restore_id: str) -> None:
-    """Record targets and network in the labels of an adopted load balancer. Only a restore's first call does so."""
+    """Reload a load balancer, and record its targets and network in its labels, so that a teardown can revert them.
+
+    Only a restore's first call records anything, and only if the load balancer existed before the restore.
+    """
     balancer.reload()
     is_recorded = labels_of(balancer).get(naming.CHANGED_BY) == restore_id
     if is_recorded or is_created_by(balancer, restore_id):

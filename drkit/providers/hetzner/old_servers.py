@@ -31,7 +31,7 @@ _log = logging.getLogger(__name__)
 
 
 def select_old_servers(nodes: Mapping[str, frozenset[str]], ids: Mapping[str, int]) -> tuple[OldMachine, ...]:
-    """Return an old Hetzner server for each node in the backup, control plane and workers, matched by name.
+    """Return the machines to fence: each node, with the id of the Hetzner server that has its name, if there is one.
 
     Nodes report their own addresses. Matching by address would let a compromised node have any server in the project
     powered off.

@@ -1,4 +1,9 @@
-"""Control of the power of Hetzner servers and of the targets of load balancers, for drills."""
+"""Control of the power of Hetzner servers and of the targets of load balancers, for drills.
+
+``drkit.providers.power_control.PowerControl`` describes the methods. A drill uses them to inject a fault, and to
+*revert* it: to power the server on, or to make it a target again. ``revert_script`` gives the same revert as a shell
+script, which a timer on another machine runs if drkit dies during the drill.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,8 @@
 """Reading a Hetzner Cloud project, and selecting the resources that belong to a cluster.
 
+A backup stores the selection in the source ``topology``, from which a restore plans its new machines. The audit and
+``drkit init`` read the project too.
+
 Resources stay raw API documents (https://docs.hetzner.cloud/), because library models drop unknown fields.
 """
 
@@ -55,7 +58,7 @@ def is_default_endpoint() -> bool:
 
 
 def read_project(token: str, endpoint: str) -> ProjectResources:
-    """Read all resources of a project. A read-only token is enough.
+    """Read all resources of a project. A read-only token is enough. drkit does not retry a failed request.
 
     Primary zones include their record sets under ``rrsets``.
 

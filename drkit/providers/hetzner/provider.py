@@ -1,4 +1,9 @@
-"""The ``hetzner`` provider, and the read-only preflight checks that ``drkit check`` also runs."""
+"""The ``hetzner`` provider, and the read-only preflight checks that ``drkit check`` also runs.
+
+``drkit.providers.base.Provider`` describes the methods. The checks run at the start of each attempt of a restore. Each
+``_check_`` function yields warnings, and raises if the restore cannot succeed. To *adopt* a resource is to use the one
+that exists under its name, instead of creating it.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +76,7 @@ class HetznerProvider:
         self._api = HetznerApi(token, endpoint, reporter, timeout=timeout, pause=pause)
         self._lookups = servers.SharedLookups()
         self._awaiting_host_key: dict[str, BoundServer] = {}
-        """The new Hetzner servers by name, until they have their own host keys. That saves two requests for each."""
+        """The new Hetzner servers by name, so that the two calls of ``store_host_keys`` for each need not fetch it."""
 
     def check(self, desired: DesiredResources) -> tuple[str, ...]:
         """Run the preflight checks. Project limits are not checked, because the API does not expose them."""
@@ -92,6 +97,7 @@ class HetznerProvider:
         with parsing_responses():
             self._lookups = servers.SharedLookups()  # earlier lookups may describe resources that are recreated now
 
+            # Before any new server exists, keep traffic away from it, and free what it takes over from an old one.
             load_balancer.exclude_new_servers(self._api, desired)
             old_servers.release_addresses(self._api, desired)
             old_servers.detach_volumes(self._api, desired)
@@ -112,7 +118,7 @@ class HetznerProvider:
             return firewall_rules.admit_new_servers(self._api, desired)
 
     def remove_own_firewall(self, desired: DesiredResources) -> None:
-        """Take drkit's own firewall off the nodes that inherited none. Members of an external etcd keep it."""
+        """Take off the firewall that drkit has created for nodes without one. Members of an external etcd keep it."""
         with parsing_responses():
             firewall_rules.remove_own_firewall(self._api, desired)
 
@@ -132,7 +138,7 @@ class HetznerProvider:
 
             updated = servers.store_host_keys(current, host_keys)
 
-        # A second key is the bootstrap key, which another call will remove.
+        # A second key is the temporary one from the server's first boot, which another call will remove.
         has_bootstrap_key = len(host_keys) > 1
         if has_bootstrap_key:
             self._awaiting_host_key[server.name] = updated

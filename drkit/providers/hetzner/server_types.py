@@ -1,4 +1,8 @@
-"""The server types, locations and images that Hetzner offers, and the order in which to try them."""
+"""The server types, locations and images that Hetzner offers, and the order in which to try them.
+
+A restore orders the type that the old node had, unless its target names another one. By then that type may be *sold
+out* for a while, or *retired* for good. The *alternatives* are the target's fallbacks for both cases.
+"""
 
 from __future__ import annotations
 

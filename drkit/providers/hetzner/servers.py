@@ -5,6 +5,9 @@ drkit works around three ways in which an order can fail:
 - The server type is sold out in the location. The other choices are tried, and then all again until the timeout.
 - Hetzner does not offer the type there. That choice is dropped.
 - Hetzner accepts the order, but the creation fails. The broken server is deleted and ordered again.
+
+``ensure_machine`` runs once for each new server, in parallel threads. It *adopts* a server that an earlier attempt of
+the same restore has created, and refuses any other one with that name.
 """
 
 from __future__ import annotations
@@ -194,7 +197,7 @@ def _try_candidates(api: HetznerApi, order: _ServerOrder, candidates: list[Serve
     """Order each candidate in turn until one is created. Remove from the list those that Hetzner does not offer.
 
     Raises:
-        NotReady: all remaining candidates are sold out.
+        NotReady: all remaining candidates are sold out. ``wait_for`` then calls this again with the same list.
     """
     name = order.spec.name
 
@@ -236,7 +239,8 @@ def _try_create(api: HetznerApi, order: _ServerOrder, choice: ServerChoice) -> b
     spec = order.spec
     servers = api.client.servers
 
-    # Until the server has generated its own host key, the bootstrap key is in both labels.
+    # drkit chooses the first SSH host key, so that it can verify the first connection; see first_boot. One label holds
+    # the current key and one this temporary key, so both are the same until the server generates its own.
     bootstrap_key = first_boot.generate_host_key()
     labels = order.labels | first_boot.host_key_labels((bootstrap_key.public, bootstrap_key.public))
 

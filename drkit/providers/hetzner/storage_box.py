@@ -1,5 +1,8 @@
 """A vault's Storage Box and its snapshots, through Hetzner's API (https://docs.hetzner.cloud/reference/hetzner).
 
+``drkit status`` and ``drkit check`` read its state here. ``drkit prune`` can take a snapshot before it deletes
+anything. The backups themselves go over SSH, and need no token.
+
 Every token of a project is valid for its Storage Boxes. A token that may write can lift the delete protection, and
 delete snapshots and the Storage Box itself.
 """
@@ -57,7 +60,7 @@ class StorageBox:
     delete_protection: bool
     has_snapshot_plan: bool
     snapshot_limit: int | None
-    """The number of manual snapshots that it can hold."""
+    """The number of manual snapshots that it can hold, or None if the API states no limit."""
     capacity: int
     used: int
     used_by_snapshots: int
@@ -145,7 +148,7 @@ def require_storage_box(api: HetznerApi, url: str, setting: str) -> StorageBox:
 
 
 def vault_names(config: Config) -> list[str]:
-    """Return the names of the vaults that are on Storage Boxes, without those that drkit derives from another vault."""
+    """Return the names of the vaults that are on Storage Boxes, without the one that drkit adds for the WAL."""
     return [name for name in config.vaults if name not in config.derived_vaults and _is_on_storage_box(config, name)]
 
 
@@ -270,7 +273,8 @@ def _rotate_snapshots(api: HetznerApi, box: StorageBox, owner: str, now: datetim
     if is_at_limit and oldest_first:
         recent = [snapshot for snapshot in oldest_first if _age(snapshot, now) < _RECENT_SNAPSHOT_AGE]
         if len(recent) > 1:
-            # Many runs in a row must not push out the state from before the first of them, so the newest one goes.
+            # Prune has run several times within a day. Always deleting the oldest snapshot would soon lose the state
+            # from before the first of these runs, so the newest one goes.
             expendable = oldest_first.pop()
         else:
             expendable = oldest_first.pop(0)
