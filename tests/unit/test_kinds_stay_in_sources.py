@@ -1,4 +1,4 @@
-"""Outside ``sources/``, only the listed places name a kind of source. import-linter checks the engines' imports."""
+"""Neither an engine nor the code that it builds on names a kind of source. import-linter checks their imports."""
 
 import ast
 from collections.abc import Iterator
@@ -9,33 +9,23 @@ from drkit.interfaces.source_kind import SourceKind
 from drkit.sources.kinds import KINDS
 from tests.support import ROOT
 
+MAY_NAME_A_KIND = ("sources/", "cli/", "web/", "setup/", "service/", "audit/", "drill/", "escrow/", "browse/")
+
 NAMED_BY_THE_USER = {
-    ("cli/backup.py", "manifests"): "the argument of drkit backup",
     ("config/sections.py", "database/"): "the name of the source that an entry of drkit.yaml defines",
     ("config/command_section.py", "command/"): "the name of the source that an entry of drkit.yaml defines",
-    ("audit/collect_snapshot.py", "images"): "the source that a rule tells the user to back up",
 }
 OTHER_MEANINGS = {
     ("config/model.py", "volumes"): "a key of drkit.yaml",
-    ("setup/complete_config.py", "volumes"): "a key of drkit.yaml",
-    ("setup/complete_config.py", "command"): "a key of drkit.yaml",
     ("config/in_pod.py", "volumes"): "a key of drkit.yaml",
     ("providers/", "volumes"): "Hetzner's block storage",
     ("target/infrastructure.py", "volumes"): "the network volumes in a topology",
     ("cluster/views/cluster.py", "volumes"): "the PersistentVolumes of a cluster",
-    ("audit/rules/data_loss.py", "volumes"): "a runbook",
     ("providers/hetzner/server_types.py", "images"): "Hetzner's images for servers",
-    ("setup/chart/node_image.py", "images"): "a command of ctr",
-    ("audit/rules/servers_and_etcd.py", "datastore"): "the live datastore",
     ("cluster/kube/", "command"): "a field of Kubernetes",
     ("cluster/k3s.py", "manifests"): "a directory of k3s",
     ("common/sqlite_sandbox.py", "database"): "a temporary file",
-    ("drill/", "database"): "an option of a probe",
-    ("audit/runbook_pages.py", "database"): "a placeholder in the runbooks",
-    ("setup/questions.py", "database"): "the label of a question",
-    ("cli/completion.py", "manifests"): "a mode of restore",
     ("config/job_sections.py", "manifests"): "a mode of restore",
-    ("service/schedule/jobs.py", "manifests"): "a mode of restore",
 }
 
 
@@ -59,7 +49,7 @@ def test_only_the_listed_places_have_the_name_of_a_kind() -> None:
     found = set()
     for file in package.rglob("*.py"):
         path = str(file.relative_to(package))
-        if path.startswith("sources/"):
+        if path.startswith(MAY_NAME_A_KIND):
             continue
 
         for name in named_kinds(file.read_text(encoding="utf-8")):

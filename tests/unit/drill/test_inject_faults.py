@@ -296,6 +296,20 @@ def test_lost_revert_response_is_not_mistaken_for_early_end(tmp_path: Path) -> N
     assert reverts == [("reverted by an earlier attempt whose response was lost", False)]
 
 
+def test_record_says_that_a_fault_had_ended_before_its_revert(tmp_path: Path) -> None:
+    class EndedEarly(FakeFault):
+        def revert(self) -> None:
+            return None
+
+    recorder = Recorder(tmp_path / "record", 0.0)
+    injector = FaultInjector([EndedEarly()], [INJECTION], recorder, no_node_problems)
+    injector.start()
+    wait_until_done(injector)
+
+    phases = [entry for entry in read_record(tmp_path / "record") if isinstance(entry, FaultPhase)]
+    assert [entry.found_nothing for entry in phases if entry.phase == "reverted"] == [True]
+
+
 def test_failed_revert_is_reported(tmp_path: Path) -> None:
     recorder = Recorder(tmp_path / "record", 0.0)
     injector = FaultInjector([FakeFault(failing_step="revert")], [INJECTION], recorder, no_node_problems)
