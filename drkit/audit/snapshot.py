@@ -1,7 +1,10 @@
 """The snapshot of a cluster that an audit evaluates. Of a Secret, it keeps only the dates of a certificate.
 
 ``collect_snapshot.py`` fills it, and the rules read nothing else. A field that could not be read keeps its empty
-default, so only ``unknown`` distinguishes "there is none" from "not known".
+default. To distinguish "there is none" from "not known", look up the field's *part*, such as ``ETCD``, in ``unknown``.
+
+``configured_args`` and the two firewall fields belong to no part. A k3s server that could not be read counts as having
+neither arguments nor a firewall. Its failure is in ``limitations``, unless it is the reason for an unknown part.
 """
 
 from __future__ import annotations
@@ -21,16 +24,16 @@ from drkit.common.values import Ref
 from drkit.config.image_section import ImagesConfig
 from drkit.providers.power_control import BalancerCheck
 
-# Optional parts of a snapshot. A rule that needs an unavailable part is reported as not checked.
-PROVIDER: Final = "provider"
-BALANCER: Final = "balancer"
-BACKUPS: Final = "backups"
-ETCD: Final = "etcd"
-CERTIFICATES: Final = "certificates"
-INGRESS_CERTIFICATES: Final = "served"
-REPLICATION: Final = "replication"
-DATASTORE: Final = "datastore type"
-PATCHES: Final = "patches"
+# The optional parts, each with the fields that it fills. A rule that needs an unknown part is reported as not checked.
+PROVIDER: Final = "provider"  # hetzner
+BALANCER: Final = "balancer"  # balancer_checks
+BACKUPS: Final = "backups"  # sources and saved_images
+ETCD: Final = "etcd"  # etcd
+CERTIFICATES: Final = "certificates"  # certificates from files of the k3s servers
+INGRESS_CERTIFICATES: Final = "served"  # certificates from Secrets
+REPLICATION: Final = "replication"  # replication
+DATASTORE: Final = "datastore type"  # datastore
+PATCHES: Final = "patches"  # patches
 
 
 @dataclass(frozen=True)

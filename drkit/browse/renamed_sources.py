@@ -28,6 +28,7 @@ def current_names(points: Sequence[Point]) -> dict[str, str]:
         uses = Counter(in_point.values())
         ambiguous |= {original for original, count in uses.items() if count > 1}
 
+    # The names are in the order of their points, so the first one for each original is the newest.
     newest: dict[str, str] = {}
     for name, original in originals.items():
         if original not in ambiguous:

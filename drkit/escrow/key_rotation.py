@@ -5,6 +5,9 @@ same new secret when it is run again.
 
 A passphrase is replaced only after the new one has opened every vault, so one of the two files always works. The old
 public signing key is added to ``trusted_keys`` before the new one is installed, so all signatures stay valid.
+
+A passphrase only encrypts Borg's key. That key stays the same, and no data is encrypted again. After either rotation,
+the user has to export a new escrow bundle.
 """
 
 from __future__ import annotations

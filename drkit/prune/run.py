@@ -286,6 +286,7 @@ def _remove_points(
     if not archives:
         return
 
+    # The next backup cleans up after this machine's crashed runs. Here, an unsealed point is judged only by its age.
     orphans = orphaned_archives(site.slug, archives, crashed=(), now=now)
     to_delete = deletion_order(site.slug, archives, points) + exclude_retained(orphans, survey.checks[name])
 

@@ -208,7 +208,8 @@ def find_restore_blocker(state: OldClusterState, *, may_switch_off: bool, must_b
 
     Args:
         may_switch_off: the user allows drkit to power off the old machines.
-        must_be_off: the old cluster has to be off before the new one starts.
+        must_be_off: powering them off later would be too late. This is so if the new cluster's cloud controller takes
+            over the load balancer as soon as it starts, and the fence comes only after that.
     """
     unfenceable = unfenceable_endpoints(state.responding, state.servers)
     if unfenceable:
@@ -233,7 +234,11 @@ def find_restore_blocker(state: OldClusterState, *, may_switch_off: bool, must_b
 
 
 def _missing_evidence(state: OldClusterState) -> str:
-    """Return why the old cluster's silence does not show that it is dead; empty if it does."""
+    """Return why the old cluster's silence does not show that it is dead; empty if it does.
+
+    If the provider knows every old machine, its report is enough. Otherwise, no node that it does not know may be
+    inconclusive, and there must be at least one conclusive endpoint or reused address.
+    """
     # A machine that is off but does not exist is known to be deleted.
     known_to_provider = {server.name for server in state.servers if server.exists or server.off}
     if known_to_provider and len(known_to_provider) == len(state.servers):
@@ -256,6 +261,8 @@ def _missing_evidence(state: OldClusterState) -> str:
 
 def find_cutover_blocker(state: OldClusterState, fenced: Collection[str]) -> Blocker | None:
     """Return a blocker if the old cluster shows signs of life after fencing.
+
+    For a machine that the provider knows, the power state decides, even if something answers at its address.
 
     Args:
         fenced: the names of the machines that fencing left powered off.

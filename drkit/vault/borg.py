@@ -150,6 +150,7 @@ class BorgVault:
             key_file=repository.key_file,
         )
         self._writers = borg_locks.WriterSignal(self.paths.cache)
+        """Raised around each write, so that idle readers on this machine give way."""
         self._ssh = shared_connection(repository.url, repository.ssh) if repository.url.startswith("ssh://") else None
 
         # The Borg processes that were started early: writers by archive, and readers by archive and path.

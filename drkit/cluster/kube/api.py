@@ -277,7 +277,7 @@ class Operation:
     Attributes:
         description: the object's kind and name, for messages.
         content: the object to apply, or the merge patch.
-        uid: if set, a newer object with the same name is left unchanged.
+        uid: if set, a patch or a deletion leaves a newer object with the same name unchanged. ``apply`` ignores it.
         kind: the kind that ``description`` names, for a caller that tolerates the refusal of some kinds.
     """
 

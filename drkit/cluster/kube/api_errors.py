@@ -59,7 +59,10 @@ def may_replace(kind: Resource) -> bool:
 
 
 def is_transient(error: KubeRefused) -> bool:
-    """Return whether a retry may succeed, for example once a dependency or a webhook backend exists."""
+    """Return whether a retry may succeed, for example once a dependency or a webhook backend exists.
+
+    Every 409 counts. After a server-side apply, test ``is_conflict`` first, because a retry does not resolve that.
+    """
     if error.status == HTTPStatus.FORBIDDEN:
         return _TRANSIENT_DENIAL.search(error.server_message) is not None
     if error.status >= HTTPStatus.INTERNAL_SERVER_ERROR:

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 _Model = TypeVar("_Model")
 _DIRECT_TARGET_TYPES = frozenset({"server", "ip"})
 
-# The parts of the script with which another machine can revert a fault.
+# The parts of the script with which another machine can revert a fault. It runs as the body of a shell function.
 # The token is read from the file "header", so it never appears in the process list.
 _REQUEST_FUNCTION = """
 request() {
@@ -44,6 +44,7 @@ request() {
 """
 
 # A pending action may be the power-off itself, so the status "running" counts only after all actions have finished.
+# The first request looks for running actions, and the second for a running server.
 _POWER_ON_SCRIPT = """
 for _ in 1 2 3 4 5 6 7 8 9 10 11 12; do
     request {url}'/actions?status=running'

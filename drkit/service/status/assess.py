@@ -1,6 +1,6 @@
 """Derive the findings and the verdict from the facts, without any I/O.
 
-The verdict is that of the worst finding: "would be lost" with a loss, "at risk" with a risk, and otherwise "safe". So
+The verdict is that of the worst finding: "would be lost" for ``CRITICAL``, "at risk" for ``ERROR``, and else "safe". So
 every verdict but "safe" has a reason, and a command that fixes it.
 """
 
@@ -40,7 +40,10 @@ from drkit.service.status.verification import (
 def assess_status(facts: StatusFacts) -> ClusterStatus:
     """Return the verdict with its findings, worst first, and the facts that reports and metrics show."""
     sources = assess_sources(facts)
-    findings = _rank(_check_subjects(facts, select_judgeable_sources(facts, sources)))
+
+    # A source whose backups may be in an unreachable vault is not called lost. That vault has a finding instead.
+    judgeable = select_judgeable_sources(facts, sources)
+    findings = _rank(_check_subjects(facts, judgeable))
 
     return ClusterStatus(
         **dict(facts.status, sources=sources),
@@ -104,9 +107,9 @@ def _check_subjects(facts: StatusFacts, sources: Sequence[AssessedSource]) -> It
         yield from check_escrow_facts(facts.escrow)
     yield from check_onsite_vaults(facts.onsite_vaults)
     yield from check_scheduler(facts.scheduler)
-    yield from facts.one_account
+    yield from facts.one_account  # backups that would be lost with the nodes' Hetzner account
     yield from check_copies(facts.copies, facts.now)
-    yield from facts.deliveries
+    yield from facts.deliveries  # reasons why a failure might not reach the user
     yield from check_unread_archives(facts.vaults)
     yield from check_storage_boxes(facts.vaults)
 

@@ -22,7 +22,11 @@ from drkit.target.machines import CreatedMachine
 
 
 def find_stale_settings(config: Config, file: Path, history: RestoreHistory) -> Iterator[Finding]:
-    """Yield a warning for each setting to review. ``config`` is the configuration after the switch."""
+    """Yield a warning for each setting to review. ``config`` is the configuration after the switch.
+
+    Raises:
+        DrkitError: a token cannot be read, or the Hetzner API does not list its project.
+    """
     moved_names = [moved.entry.name for moved in find_moved_databases(config, history)]
     if moved_names:
         yield _warning(

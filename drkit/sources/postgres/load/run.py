@@ -7,6 +7,18 @@ A dump is a list of *entries*: one for each table, index, function and so on, an
 may refuse an entry although the object worked on the source. So the errors of each section pass through a series of
 *remedies*. A remedy looks for one cause, repeats the entries that it can help, and returns the errors that remain. Only
 those that remain at the end are reported.
+
+An *obstacle* is a constraint or generated column that keeps a table or its rows from loading. A remedy removes it, and
+tries to add it again afterwards.
+
+``DumpLoad`` decides what runs when, and leaves three things to others:
+
+- ``EntryAdapter`` rewrites an entry for the target, for example with another search path or higher limits.
+- ``EntryRunner`` chooses the user. Loading rows runs the code of their owner, which must not get a superuser's
+  privileges. So a temporary role may own and fill the tables. ``table_session`` and ``table_program`` act as that role
+  if there is one, and ``runs_with_tables`` says whether an entry is for them.
+- ``SchemaPrivileges`` grants what the owners need on schemas before the dump's own privileges are restored. What it
+  *lends*, it revokes again.
 """
 
 from __future__ import annotations
@@ -92,7 +104,10 @@ _RELOAD_HINT = "extract the dump (drkit extract --output DIR), then load these r
 
 
 def _is_event_trigger(entry: TocEntry) -> bool:
-    """Return whether the entry must come last. A trigger that is enabled ALWAYS fires even in a neutralized session."""
+    """Return whether the entry is an event trigger, or its comment or label.
+
+    These come last, because a trigger that is enabled ALWAYS would fire on the load's own statements.
+    """
     is_label = entry.kind in ("COMMENT", "SECURITY LABEL") and entry.tag.startswith(b"EVENT TRIGGER ")
     return is_label or entry.kind == "EVENT TRIGGER"
 
@@ -216,7 +231,7 @@ class DumpLoad:
             jobs = min(jobs, free_connections - 1)  # pg_restore has a connection besides those of its jobs
             self._fill_tables(jobs=jobs)
             self._create_indexes_and_rest(jobs=jobs)
-            self._report(self._runner.finish())
+            self._report(self._runner.finish())  # all objects have their real owners from here on
 
         self._runner = direct_runner
         self._schemas.revoke_lent()
@@ -241,6 +256,8 @@ class DumpLoad:
 
         errors = self._repeat_with_path(errors)
         errors = self._replace_missing_locales(errors)
+
+        # Giving up a generated column loses its values, so that is tried only for what is still refused.
         errors = self._recreate_refused_tables(errors, generated=False)
         errors = self._recreate_refused_tables(errors, generated=True)
 
@@ -259,7 +276,7 @@ class DumpLoad:
 
         # A domain's check may read a table that is loaded later. Repeating the rows comes before removing the check,
         # which cannot be added again if an array uses the domain.
-        errors = self._repeat_early(errors, _violates_domain)
+        errors = self._repeat_premature(errors, _violates_domain)
         errors = self._omit_empty_extension_tables(errors)
         errors = self._reload_refused_rows(errors)
         errors = self._reload_after_indexes(errors)
@@ -331,8 +348,12 @@ class DumpLoad:
         return [entry for entry in entries if entry.kind not in _PRIVILEGES and not _is_event_trigger(entry)]
 
     def _adapt(self, entry: TocEntry) -> TocEntry:
-        # Freezing truncates the table. After a refusal, a table of that name may be one that this load did not create.
-        return self._runner.protect(self._adapter.adapt(entry, freeze=not self.result.refused))
+        # For COPY FREEZE, the table is truncated first. That is unsafe after a refusal, when a table of that name may
+        # be one that this load did not create.
+        adapted = self._adapter.adapt(entry, freeze=not self.result.refused)
+
+        # An owner's code in an earlier entry must not change how this one is parsed.
+        return self._runner.protect(adapted)
 
     def _run(self, entries: Sequence[TocEntry]) -> list[RestoreError]:
         """Restore the entries in one job, and return the errors. Repeat those that need a higher session limit."""
@@ -446,11 +467,13 @@ class DumpLoad:
 
         return remaining
 
-    def _repeat_early(self, errors: list[RestoreError], is_early: Callable[[RestoreError], bool]) -> list[RestoreError]:
-        """Repeat the entries whose error ``is_early``: they ran before something that they need was restored."""
-        early = [error for error in errors if error.entry_id and is_early(error)]
-        other_errors = [error for error in errors if error not in early]
-        return other_errors + self._run(self._refused_entries(early))
+    def _repeat_premature(
+        self, errors: list[RestoreError], matches: Callable[[RestoreError], bool]
+    ) -> list[RestoreError]:
+        """Repeat the entries whose error ``matches``: they ran before something that they need was restored."""
+        premature = [error for error in errors if error.entry_id and matches(error)]
+        other_errors = [error for error in errors if error not in premature]
+        return other_errors + self._run(self._refused_entries(premature))
 
     def _repeat_all(self, errors: list[RestoreError]) -> list[RestoreError]:
         return self._repeat(self._refused_entries(errors), errors)
@@ -549,7 +572,7 @@ class DumpLoad:
     def _refresh_refused_views(self, errors: list[RestoreError]) -> list[RestoreError]:
         """Repeat what ran too early: pg_dump does not see that a function reads a materialized view."""
         while True:
-            remaining = self._repeat_early(errors, _reads_empty_view)
+            remaining = self._repeat_premature(errors, _reads_empty_view)
             if len(remaining) >= len(errors):
                 return remaining
             errors = remaining
@@ -607,7 +630,7 @@ class DumpLoad:
         refused_ids = {error.entry_id for error in self._run(indexes)}
         self._early_ids = {entry.id for entry in indexes} - refused_ids
 
-        return self._repeat_early(errors, _names_missing_relation)
+        return self._repeat_premature(errors, _names_missing_relation)
 
     def _load_accepted_rows(self, errors: list[RestoreError]) -> list[RestoreError]:
         """Load refused tables without the rows that PostgreSQL rejects."""

@@ -104,6 +104,14 @@ class RecoverFromWal(RecoveryStep):
 
 
 def _start_recovery(context: RestoreContext) -> PointInTimeRecovery:
+    """Return a recovery that knows which losses the user has accepted.
+
+    That depends on how ``--allow-data-loss`` was given:
+
+    - With ``--resume``, which sets ``accept_failures``, it covers the losses that earlier attempts have reported.
+    - If the plan has losses of its own, the option was meant for those, and covers none here.
+    - Otherwise it covers the first losses that the recovery finds.
+    """
     reported_losses = None
     if context.request.accept_failures:
         # Only the newest restore can be resumed before its recovery is done, so this is its journal.
@@ -242,6 +250,7 @@ class PointInTimeRecovery:
         if not losses:
             return
 
+        # A single loss has one id, such as dropped/database/shop. Only a refusal has several.
         were_reported = all(self._reported_losses.intersection(loss.loss_ids) for loss in losses)
         if not (self._accepts_any or were_reported):
             raise self._refusal(losses)

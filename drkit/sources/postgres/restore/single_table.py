@@ -226,6 +226,7 @@ def _insert_sql(columns: Mapping[str, _Column], *, alias: str, condition: str) -
     )
 
     # Like COPY, the cast of an entire row uses the types' input functions. "offset 0" converts each row only once.
+    # The line break after the condition ends any "--" comment in it.
     return f"""insert into {_NEW_TABLE_VIEW} select * from (
         select {values} from (
             select (fields).* from (select row(t.*)::text::{_ROW_TYPE} as fields from {_TEMP_TABLE} t offset 0) as typed
@@ -241,7 +242,11 @@ def _count_check_sql(expected: int) -> str:
 
 
 def _ownership_sql(new: str, owner: str) -> str:
-    """Return the statements that give the new table to the original's owner, and to no other role."""
+    """Return the statements that give the new table to the original's owner, and to no other role.
+
+    They revoke what default privileges have granted. If the owner no longer exists, or drkit's user may not give it the
+    table, that user keeps the table.
+    """
     body = f"""declare grantee text; begin
         for grantee in select distinct case a.grantee when 0 then 'public' else a.grantee::regrole::text end
                 from pg_class, aclexplode(relacl) a where oid = {quote_literal(new)}::regclass and a.grantee <> relowner

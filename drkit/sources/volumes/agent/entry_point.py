@@ -1,4 +1,8 @@
-"""The agent's start: read one request, check Borg, do the task in the volume, and report the outcome."""
+"""The agent's start: read one request, check Borg, do the task in the volume, and report the outcome.
+
+The *agent* is the program that drkit sends to a volume's node, to run Borg there. Its ``Controller`` is the connection
+to drkit over stdin and stdout. A failure is sent as an outcome too, and the exit status is 0 all the same.
+"""
 
 from __future__ import annotations
 
@@ -77,15 +81,17 @@ def _run_task(request: Request, controller: Controller) -> Fields:
     os.chdir(directory)
     os.umask(0o077)
 
-    task = resolve_name(f"{__package__}.{request.task}")
+    task = resolve_name(f"{__package__}.{request.task}")  # the request names it as MODULE:FUNCTION
     with tempfile.TemporaryDirectory(prefix="drkit-") as scratch:
         repository = VolumeRepository(RepositoryAccess(**request.access), controller, Path(scratch))
+
+        # A concurrent compaction may remove a file of the repository that the task is about to read.
         return repository.repeat_after_compaction(partial(task, repository, **request.arguments))
 
 
 def _stop(*_: object) -> None:
     begin_stopping()
-    raise SystemExit(STOPPED)
+    raise SystemExit(STOPPED)  # a message, which _describe_exit distinguishes from an exit status
 
 
 def _describe_exit(error: SystemExit) -> Outcome:
