@@ -141,6 +141,9 @@ class Attempt:
 
     def _context(self, plan: RestorePlan) -> RestoreContext:
         context = self._backups.context(plan, self._stack, restore_id=self._earlier.restore_id)
+
+        # What earlier attempts did, by step id. A stopped step was killed, interrupted or stalled. The results also
+        # include this attempt's recovery.
         context.started = frozenset(self._earlier.steps)
         context.results = self._history.results
         context.stopped = self._earlier.stopped

@@ -7,7 +7,14 @@ save itself needs some of them, so there is a second round after it:
 - If any data can be found only through its running pods, all workloads run until the second round.
 
 With ``--no-save``, there is only the second round. A resumed undo saves its unfinished sources again, because they may
-have changed since the last attempt.
+have changed since the last attempt. Each save is a point of its own, and ``LiveData.revert`` names only this attempt's.
+
+The applications start again even if a step fails, because a source is replaced entirely or not at all. If drkit is
+killed, they stay stopped until the command is repeated: each has a note in the cluster of the sources that it awaits.
+``sources/k3s/restore/live_workloads.py`` stops and starts them.
+
+Some applications are not stopped at all, so their writes during the undo can be lost. That is so for single files, and
+for a database inside the application's own pod.
 """
 
 from __future__ import annotations
@@ -102,6 +109,7 @@ class LiveData:
                 raise
 
     def _stop_writers(self, context: RestoreContext, stack: ExitStack, *, saved: bool) -> None:
+        """Run one round: the second if ``saved``, else the first. The workloads start again when ``stack`` closes."""
         for step in context.plan.steps:
             call = unrecorded_call(step, context)
             stack.enter_context(step.stop_writers(call, self._sources, saved=saved))

@@ -72,6 +72,7 @@ def _involves_cluster(config: Config, request: RestoreRequest, kinds: Iterable[s
     if target.databases_only:
         return False
 
+    # Only a target that lists database servers and no nodes leaves a choice: its provider may or may not be needed.
     has_nodes = isinstance(target, LiveTarget) or target.servers or target.agents
     if has_nodes or not target.databases or request.has_cluster_options:
         return True

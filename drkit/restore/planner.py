@@ -175,6 +175,7 @@ def complete_draft(draft: PlanDraft) -> RestorePlan:
         if draft.mode.is_rebuild or name in selected_kinds:
             kind.restorer.plan(draft)
 
+    # A kind that was not selected may have work too, such as stopping the workloads that use the restored data.
     if draft.mode is RestoreMode.PARTIAL:
         for kind in KINDS.values():
             kind.restorer.complete_partial(draft)

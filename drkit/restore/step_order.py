@@ -53,9 +53,10 @@ def order_steps(draft: PlanDraft) -> tuple[Step, ...]:
     data = graph.add(phases[RestorePhase.OLD_STORAGE_DATA], after=data, always=fenced)
     data = graph.add(phases[RestorePhase.APPLICATION_DATA], after=data, always=fenced, awaits=background)
 
+    # Each step of BACKGROUND_RESUME already needs the load of its own volume, so that phase has no ``after``.
     running = graph.add(phases[RestorePhase.EARLY_RESUME], after=data, always=fenced)
-    loaded = graph.add(phases[RestorePhase.BACKGROUND_RESUME], always=running + fenced)
-    resumed = graph.add(phases[RestorePhase.RESUME], after=running + background + loaded, always=fenced)
+    released = graph.add(phases[RestorePhase.BACKGROUND_RESUME], always=running + fenced)
+    resumed = graph.add(phases[RestorePhase.RESUME], after=running + background + released, always=fenced)
 
     verified = graph.add(phases[RestorePhase.FINAL_STATE], after=resumed)
     connected = graph.add([CheckPodNetwork()] if draft.mode.is_rebuild else (), after=running, awaits=resumed)

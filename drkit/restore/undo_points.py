@@ -44,7 +44,7 @@ def choose_points(backups: Backups, request: RestoreRequest) -> RestoreRequest:
 def _with_newest_points(backups: Backups, request: RestoreRequest) -> RestoreRequest:
     """Take objects and files from the newest backup that has them, and name the data that existed at that time."""
     taken = dict(request.take)
-    last_seen = None
+    last_seen = None  # the point that has the named items; None if the request names only entire sources
 
     for source in sources_with_items(request):
         (newest,) = backups.select(request, [source]).chosen

@@ -127,7 +127,11 @@ def selects_table(site: Site, request: RestoreRequest) -> bool:
 
 
 def _compare_with_live(preparation: Preparation) -> tuple[RestorePlan, UndoPreview]:
-    """Return the plan and its changes. If what the data belongs to was deleted too, the plan grows to include it."""
+    """Return the plan and its changes.
+
+    A source may need an object that was deleted with it, as a volume needs its claim. If the request is for one entire
+    source, the plan grows to include that object. Otherwise ``AlsoDeleted`` asks the user to name it.
+    """
     backups = preparation.backups
     request = preparation.request
     plan = preparation.plan
