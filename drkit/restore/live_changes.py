@@ -15,6 +15,9 @@ killed, they stay stopped until the command is repeated: each has a note in the 
 
 Some applications are not stopped at all, so their writes during the undo can be lost. That is so for single files, and
 for a database inside the application's own pod.
+
+The clients of an existing PostgreSQL database are not stopped either. The restored database is swapped in, and the
+previous one stays under another name. It has the writes that came after the save.
 """
 
 from __future__ import annotations
@@ -94,25 +97,25 @@ class LiveData:
             if self._sources and not context.request.no_save:
                 try:
                     if not self._needs_pods:
-                        self._stop_writers(context, stack, saved=False)
+                        self._stop_writers(context, stack, before_save=True)
                     self._save(context)
                 except KeyboardInterrupt:
                     process.stop_all()
                     raise Interrupted("interrupted; no data was changed", "run the command again") from None
 
             try:
-                self._stop_writers(context, stack, saved=True)  # those that the first round has left running
+                self._stop_writers(context, stack, before_save=False)  # those that the first round has left running
                 yield
             except DrkitError as error:
                 if self.revert:
                     error.add_hint(f"to revert: {self.revert}")
                 raise
 
-    def _stop_writers(self, context: RestoreContext, stack: ExitStack, *, saved: bool) -> None:
-        """Run one round: the second if ``saved``, else the first. The workloads start again when ``stack`` closes."""
+    def _stop_writers(self, context: RestoreContext, stack: ExitStack, *, before_save: bool) -> None:
+        """Run the first or the second round. The workloads start again when ``stack`` closes."""
         for step in context.plan.steps:
             call = unrecorded_call(step, context)
-            stack.enter_context(step.stop_writers(call, self._sources, saved=saved))
+            stack.enter_context(step.stop_writers(call, self._sources, before_save=before_save))
 
     def _save(self, context: RestoreContext) -> None:
         try:
@@ -134,7 +137,7 @@ class LiveData:
 
     def _create_point(self, context: RestoreContext) -> str:
         discovery = start_discovery(self._site.config)
-        if discovery.api and context.plan.pending.offline_sources:
+        if discovery.api and context.plan.pending.offline_sources:  # the sources whose workloads are stopped
             # The account for backups may not start the pod that mounts the volume of a stopped application.
             discovery = replace(discovery, api=context.shared(AdminApi).reader())
 

@@ -87,6 +87,7 @@ def _first_with_items(backups: Backups, request: RestoreRequest, choices: Sequen
         elif not all(contents.values()):  # each value has the names in one selected namespace or directory
             empty_choices.append(choice)
         else:
+            # ``contents`` is empty if no namespace or directory is selected. There is nothing to compare then.
             if previous and contents and not request.at:
                 _warn_of_deleted(backups, request, contents, previous)
             return choice
@@ -125,6 +126,9 @@ def _with_named_point(backups: Backups, request: RestoreRequest) -> RestoreReque
     """Return the request for ``--point``. Data that the point does not have comes from other points, as of its time.
 
     This is needed for a namespace, whose databases are usually backed up in other points than its objects.
+
+    Naming a point that an earlier undo has saved makes the request a *revert*. It reads only that point, and also
+    deletes the files that were added since.
     """
     point = backups.catalog.find(request.point)
     stored = [source.name for source in point.stored_sources]

@@ -99,9 +99,9 @@ def undo(site: Site, request: RestoreRequest, approve: Callable[[UndoPreview], N
         live_data = LiveData(site, preview.changes)
         report = attempt.execute(plan, live_data.protect)
 
-    # The lost data is in its place again, so the backups that reported its loss need no more attention.
+    # If a backup has reported the loss as shrinkage, this takes another backup. If that has the data, the alarm ends.
     if report.verified and not request.new_name:
-        settle_shrinkage(site, _with_undone_losses(backups, plan), reporter)
+        settle_shrinkage(site, _points_with_undone_shrinkage(backups, plan), reporter)
 
     removals = tuple(removal_commands(preview.changes))
     return UndoResult(**dict(preview), report=report, revert=live_data.revert, remove=removals)
@@ -188,7 +188,7 @@ def _start_of_interrupted_undos(backups: Backups, target: str) -> datetime | Non
     return min((start for start in starts if start), default=None)
 
 
-def _with_undone_losses(backups: Backups, plan: RestorePlan) -> list[Point]:
+def _points_with_undone_shrinkage(backups: Backups, plan: RestorePlan) -> list[Point]:
     """Return the points that report the shrinkage of a source which the plan takes from an earlier time."""
     return [
         point

@@ -156,10 +156,16 @@ class Step(Value):
         """Look at the live target, and return what the step would change in an undo. Raise what would stop it."""
         return [PlannedChange(f"replace {self.source}", overwrites=self.source)] if self.loads_source else []
 
-    def stop_writers(self, call: StepCall, sources: Collection[str], *, saved: bool) -> AbstractContextManager[None]:  # noqa: ARG002 - for subclasses
+    def stop_writers(
+        self,
+        call: StepCall,  # noqa: ARG002 - for subclasses
+        sources: Collection[str],  # noqa: ARG002 - for subclasses
+        *,
+        before_save: bool,  # noqa: ARG002 - for subclasses
+    ) -> AbstractContextManager[None]:
         """Keep applications from writing to the sources that an undo overwrites, for the duration of the block.
 
-        The undo calls this before it saves the live data, and again afterwards with ``saved``.
+        The undo may call this with ``before_save`` before it saves the live data. It always calls it before the steps.
         """
         return nullcontext()
 

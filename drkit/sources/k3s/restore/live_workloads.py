@@ -57,12 +57,12 @@ class SuspendDataUsers(Step):
                 yield PlannedChange(f"stop {kind} {namespace}/{name} until the data is restored")
 
     @contextmanager
-    def stop_writers(self, call: StepCall, sources: Collection[str], *, saved: bool) -> Iterator[None]:
-        """Stop the writers of ``sources`` during the block. ``saved`` is false while the save is still to come."""
+    def stop_writers(self, call: StepCall, sources: Collection[str], *, before_save: bool) -> Iterator[None]:
+        """Stop the writers of ``sources`` during the block. With ``before_save``, skip those that the save needs."""
         api = admin_api(call)
         unusable = _unusable_data(call.context, missing_clusters=())
         locations = {source: location for source, location in unusable.items() if source in sources}
-        writers = _find_writers(api, call.context, locations, saved=saved)
+        writers = _find_writers(api, call.context, locations, before_save=before_save)
 
         # A workload that was waiting for data before the block must not start just because the block ends.
         already_withheld = cluster_api.find_withheld(api)
@@ -144,12 +144,12 @@ def _unusable_data(context: RestoreContext, missing_clusters: Collection[Ref]) -
 
 
 def _find_writers(
-    api: KubeApi, context: RestoreContext, locations: Mapping[str, DataLocation], *, saved: bool = True
+    api: KubeApi, context: RestoreContext, locations: Mapping[str, DataLocation], *, before_save: bool = False
 ) -> dict[ObjectIdentity, set[str]]:
     """Return the workloads to stop, each with the sources that it has to await.
 
     A workload that *gets a dump* has its data dumped and loaded by commands in its own pod, as MySQL does. So it
-    has to run until its live data is ``saved``. After that it awaits only its other sources, never the dump.
+    has to run until its live data is saved. After that it awaits only its other sources, never the dump.
     """
     pending = context.plan.pending
     users = cluster_api.find_data_users(api, locations, incomplete=bool(context.plan.namespaces))
@@ -158,7 +158,7 @@ def _find_writers(
     for workload, sources in users.items():
         _, namespace, name = workload
         gets_dump = Ref(namespace, name) in pending.workloads
-        if gets_dump and not saved:
+        if gets_dump and before_save:
             continue
 
         awaited = sources.difference(pending.dumps) if gets_dump else sources
