@@ -3,7 +3,12 @@
 The owner of a database is untrusted, and can *store* settings for all of its sessions with ``ALTER DATABASE … SET``,
 such as a role, a search path or a timeout. So each program overrides them with *start-up options* in ``PGOPTIONS``.
 
-The subclass ``PodDatabase`` adds ``pg_dump`` and ``pg_restore``.
+There are two groups of overrides. ``SAFE_SETTINGS`` keep the meaning of statements. ``startup_options`` turns off what
+could end a session, and depends on the major version of PostgreSQL, which refuses an option that it does not know.
+
+A program in a pod outlives its connection. ``terminate_on_eof`` makes it end when drkit disconnects.
+
+The subclass in ``sources/postgres/client/pod_access.py`` adds ``pg_dump`` and ``pg_restore``.
 """
 
 from __future__ import annotations
@@ -84,6 +89,7 @@ class PodClient:
         """Start a program in the pod that prints a query's result once a second, or an empty line if the query fails.
 
         Each query has a connection of its own: an open session would delay the PostgreSQL server's smart shutdown.
+        No password is sent, so this is only for a client without ``login``.
         """
         loop = 'while :; do psql -XqtAw -c "$1" || echo; sleep 1 || exit; done'
         argv = self._client_command("sh", "-c", loop, "poll", query, options="-c search_path=")
@@ -105,7 +111,7 @@ class PodClient:
 
         try:
             session.execute("set search_path = ''; set timezone = 'UTC'")
-            session.execute(OVERRIDE_STORED_SETTINGS)
+            session.execute(OVERRIDE_STORED_SETTINGS)  # covers the options that an unknown version has left out
             session.execute(_ENABLE_CONNECTION_CHECK)
         except StatementFailed as error:
             session.close()

@@ -217,7 +217,7 @@ def test_a_cluster_has_the_databases_of_its_time(history: ServerHistory, monkeyp
     ContinuousWal(history.archive).back_up()
     for at, names in ((before, ["postgres", "shop"]), (None, ["blog", "postgres"])):
         with recovery(history, at=at) as step:
-            ((*databases, roles),) = (point.sources for point in step.recover(physical=True))
+            ((*databases, roles),) = (point.sources for point in step.recover(keep_files=True))
         assert [entry.name for entry in databases if entry.ok] == [f"database/space/main/{name}" for name in names]
         assert (roles.name, Path(roles.details["physical"]["file"]).exists()) == ("globals/space/main", True)
     with recovery(history, only=("database/space/main/shop",)) as step, pytest.raises(DrkitError, match="was dropped"):

@@ -44,12 +44,12 @@ def target(lab_directory: Path) -> Iterator[CaseServer]:
         yield server
 
 
-def restore_roles(source: CaseServer, target: CaseServer, *, is_new: bool) -> list[str]:
+def restore_roles(source: CaseServer, target: CaseServer, *, is_new_server: bool) -> list[str]:
     warnings: list[str] = []
     script = roles.dump_globals(source.postgres.dsn(NAME), ()).sql.decode()
     pod = target.access("pod")
     assert isinstance(pod, PodDatabase)
-    create_roles(FixedDestination(pod), script, None, warn=warnings.append, is_new=is_new)
+    create_roles(FixedDestination(pod), script, None, warn=warnings.append, is_new_server=is_new_server)
     return warnings
 
 
@@ -58,15 +58,15 @@ def test_roles_of_a_new_cluster_keep_only_the_passwords_that_the_operator_set(
 ) -> None:
     before = passwords(target)
     for _ in range(2):
-        assert restore_roles(source, target, is_new=True) == []
+        assert restore_roles(source, target, is_new_server=True) == []
         assert target.sql(DEFINITIONS) == source.sql(DEFINITIONS)
     assert passwords(target)["shop"] == before["shop"] != passwords(source)["shop"]
     assert passwords(target)["reporter"] == passwords(source)["reporter"]
-    assert restore_roles(source, target, is_new=False) == []
+    assert restore_roles(source, target, is_new_server=False) == []
 
 
 def test_roles_of_a_server_in_use_are_compared_but_not_redefined(source: CaseServer, target: CaseServer) -> None:
-    _, reporter, shop = restore_roles(source, target, is_new=False)
+    _, reporter, shop = restore_roles(source, target, is_new_server=False)
     assert "differs from the backup: group pg_read_all_data, setting search_path;" in reporter
     assert "backup: attribute connlimit, attribute createdb, group pg_monitor, setting app.key;" in shop
     assert ("shop", False, -1, None, ["staff"]) in target.sql(DEFINITIONS)

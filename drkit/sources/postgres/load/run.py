@@ -6,7 +6,7 @@ copy is written to disk.
 A dump is a list of *entries*: one for each table, index, function and so on, and one for each table's rows. PostgreSQL
 may refuse an entry although the object worked on the source. So the errors of each section pass through a series of
 *remedies*. A remedy looks for one cause, repeats the entries that it can help, and returns the errors that remain. Only
-those that remain at the end are reported.
+those that remain at the end reach ``_settle_errors``, which reports them.
 
 An *obstacle* is a constraint or generated column that keeps a table or its rows from loading. A remedy removes it, and
 tries to add it again afterwards.
@@ -162,12 +162,13 @@ class DumpLoad:
 
         self._toc = dump.toc
         self._entries = {entry.id: entry for entry in dump.toc.entries}
-        self._tables = {split_identifiers(name): name for name in details.tables}
+        self._recorded_tables = {split_identifiers(name): name for name in details.tables}
+        """The name of each table as the descriptor spells it, by (schema, table)."""
 
         self.result = LoadResult()
         self._adapter = EntryAdapter(dump.toc, session, details, self.result.warnings)
         self._schemas = SchemaPrivileges(session, dump.toc, details)
-        self._early_ids: set[int] = set()
+        self._early_index_ids: set[int] = set()
         """The indexes and constraints that were created before their section."""
 
         self._needs_load_role = needs_load_role(dump.toc, session)
@@ -184,6 +185,9 @@ class DumpLoad:
             self._dump.verify()
 
         self._schemas.prepare()
+
+        # The default privileges of the target would add grants to the new objects, so they are suspended meanwhile.
+        # The numbers give the added entries distinct ids.
         defaults = DefaultPrivileges(self._session)
         entries = [
             statement_entry(self._toc, 1, _as_script(defaults.suspend_statements)),
@@ -231,14 +235,14 @@ class DumpLoad:
             jobs = min(jobs, free_connections - 1)  # pg_restore has a connection besides those of its jobs
             self._fill_tables(jobs=jobs)
             self._create_indexes_and_rest(jobs=jobs)
-            self._report(self._runner.finish())  # all objects have their real owners from here on
+            self._settle_errors(self._runner.finish())  # all objects have their real owners from here on
 
         self._runner = direct_runner
         self._schemas.revoke_lent()
         self.result.warnings += self._schemas.describe_differences()
 
         event_triggers = [entry for entry in self._toc.entries if _is_event_trigger(entry)]
-        self._report(self._run(event_triggers))
+        self._settle_errors(self._run(event_triggers))
 
     def _create_tables(self) -> None:
         self._schemas.prepare()
@@ -258,10 +262,10 @@ class DumpLoad:
         errors = self._replace_missing_locales(errors)
 
         # Giving up a generated column loses its values, so that is tried only for what is still refused.
-        errors = self._recreate_refused_tables(errors, generated=False)
-        errors = self._recreate_refused_tables(errors, generated=True)
+        errors = self._recreate_refused_tables(errors, give_up_generated=False)
+        errors = self._recreate_refused_tables(errors, give_up_generated=True)
 
-        self._report(errors)
+        self._settle_errors(errors)
         self._report_differences()
 
     def _fill_tables(self, *, jobs: int) -> None:
@@ -278,11 +282,11 @@ class DumpLoad:
         # which cannot be added again if an array uses the domain.
         errors = self._repeat_premature(errors, _violates_domain)
         errors = self._omit_empty_extension_tables(errors)
-        errors = self._reload_refused_rows(errors)
+        errors = self._reload_without_obstacles(errors)
         errors = self._reload_after_indexes(errors)
         errors = self._load_accepted_rows(errors)
 
-        self._report(errors)
+        self._settle_errors(errors)
         self._dump.verify()
 
     def _create_indexes_and_rest(self, *, jobs: int) -> None:
@@ -298,8 +302,8 @@ class DumpLoad:
         errors = self._refresh_refused_views(errors)
         errors = self._split_refused_grants(errors)
 
-        self._report(errors)
-        self._validate_early_constraints()
+        self._settle_errors(errors)
+        self._validate_premature_constraints()
 
     def drop_objects(self, *, since: int) -> None:
         """Drop the dump's objects and all large objects, to revert a load that has failed or was interrupted.
@@ -344,7 +348,8 @@ class DumpLoad:
 
     def _section(self, section: int) -> list[TocEntry]:
         """Return the entries of a section, except those that are restored earlier or later."""
-        entries = (entry for entry in self._toc.entries if entry.section == section and entry.id not in self._early_ids)
+        in_section = (entry for entry in self._toc.entries if entry.section == section)
+        entries = (entry for entry in in_section if entry.id not in self._early_index_ids)
         return [entry for entry in entries if entry.kind not in _PRIVILEGES and not _is_event_trigger(entry)]
 
     def _adapt(self, entry: TocEntry) -> TocEntry:
@@ -388,7 +393,10 @@ class DumpLoad:
         return raised
 
     def _run_in_parallel(self, entries: list[TocEntry], kinds: Sequence[str], jobs: int) -> list[TocEntry]:
-        """Restore the entries of these kinds, and return all entries that remain, including the refused ones."""
+        """Restore the entries of these kinds in parallel, and return all entries that the caller still has to run.
+
+        Those include the refused ones. If there is only one job or one such entry, nothing is restored here.
+        """
         ids = {entry.id for entry in entries if entry.kind in kinds and self._runner.runs_with_tables(entry)}
         parallel_entries = [self._adapt(entry) for entry in entries if entry.id in ids]
         if min(jobs, len(parallel_entries)) <= 1:
@@ -425,7 +433,7 @@ class DumpLoad:
         """Omit the errors about an extension's table that the user may not write, if the dump has no rows for it."""
         denied = [entry for entry, error in self._with_entries(errors) if _is_denied(error)]
         of_extensions = [
-            entry for entry in denied if entry.kind == TABLE_DATA and self._toc.name(entry) not in self._tables
+            entry for entry in denied if entry.kind == TABLE_DATA and self._toc.name(entry) not in self._recorded_tables
         ]
         if not of_extensions:
             return errors
@@ -462,7 +470,9 @@ class DumpLoad:
         for error in errors:
             if error.entry_id is not None or error.statement in refused_again:
                 continue
-            if not error.statement or try_statement(self._runner.table_session(), error.statement):  # refused again
+
+            # try_statement returns the reason for a refusal, and an empty string on success.
+            if not error.statement or try_statement(self._runner.table_session(), error.statement):
                 remaining.append(error)
 
         return remaining
@@ -478,11 +488,11 @@ class DumpLoad:
     def _repeat_all(self, errors: list[RestoreError]) -> list[RestoreError]:
         return self._repeat(self._refused_entries(errors), errors)
 
-    def _validate_early_constraints(self) -> None:
-        """Validate the constraints that read a materialized view or needed a privilege before those were restored."""
+    def _validate_premature_constraints(self) -> None:
+        """Validate the constraints that were added as NOT VALID because a view was empty or a privilege missing."""
         for item in list(self.result.refused):
-            was_early = _NOT_POPULATED in item.reason or item.reason.startswith(DENIAL_PREFIXES)
-            if not (was_early and item.awaits_validation):
+            was_premature = _NOT_POPULATED in item.reason or item.reason.startswith(DENIAL_PREFIXES)
+            if not (was_premature and item.awaits_validation):
                 continue
 
             refusal = try_statement(self._runner.table_session(), item.statement)
@@ -532,21 +542,21 @@ class DumpLoad:
             elif reason := try_statement(self._session, statement):
                 self.result.refused.append(RefusedObject(what=what, reason=reason, statement=f"{statement};"))
 
-    def _recreate_refused_tables(self, errors: list[RestoreError], *, generated: bool) -> list[RestoreError]:
+    def _recreate_refused_tables(self, errors: list[RestoreError], *, give_up_generated: bool) -> list[RestoreError]:
         """Create refused tables and domains without their expressions, and add those one by one, to save the rows.
 
         Args:
-            generated: also turn generated columns into ordinary ones, which loses their values.
+            give_up_generated: also turn generated columns into ordinary ones, which loses their values.
         """
         entries = []
         detached: list[tuple[TocEntry, DetachedPart]] = []
         for entry in self._refused_entries(errors):
-            definition, parts = split_expressions(self._toc.text(entry.definition), generated=generated)
+            definition, parts = split_expressions(self._toc.text(entry.definition), generated=give_up_generated)
             entries.append(replace(entry, definition=self._toc.encode(definition)) if parts else entry)
             detached += [(entry, part) for part in parts]
 
         has_generated_column = any(part.is_generated_column for _, part in detached)
-        if not detached or (generated and not has_generated_column):
+        if not detached or (give_up_generated and not has_generated_column):
             return errors
 
         _log.info("adding %d parts of tables and domains one by one: their definitions were refused", len(detached))
@@ -581,7 +591,7 @@ class DumpLoad:
         if refused := restore_obstacle(self._runner.table_session(), obstacle, self._adapter.settings(entry)):
             self.result.refused.append(refused)
 
-    def _reload_refused_rows(self, errors: list[RestoreError]) -> list[RestoreError]:
+    def _reload_without_obstacles(self, errors: list[RestoreError]) -> list[RestoreError]:
         """Reload refused tables without the definitions that rejected their rows.
 
         Each round removes constraints and tries again. Only after a round without progress are generated columns given
@@ -628,12 +638,15 @@ class DumpLoad:
 
         indexes = [entry for entry in self._section(POST_DATA) if entry.kind in ("INDEX", "CONSTRAINT")]
         refused_ids = {error.entry_id for error in self._run(indexes)}
-        self._early_ids = {entry.id for entry in indexes} - refused_ids
+        self._early_index_ids = {entry.id for entry in indexes} - refused_ids
 
         return self._repeat_premature(errors, _names_missing_relation)
 
     def _load_accepted_rows(self, errors: list[RestoreError]) -> list[RestoreError]:
-        """Load refused tables without the rows that PostgreSQL rejects."""
+        """Load refused tables without the rows that PostgreSQL rejects, and report what is left out.
+
+        The search for those rows is limited. If there are very many, valid rows near them are left out too.
+        """
         remaining = []
         for error in errors:
             entry = self._entry(error)
@@ -648,12 +661,12 @@ class DumpLoad:
 
         return remaining
 
-    # Reporting.
+    # Reporting what no remedy has fixed.
 
     def _report_rows(self, entry: TocEntry, reason: str, lost: Sequence[range]) -> None:
         count = sum(map(len, lost))
         schema, table = self._toc.name(entry)
-        if recorded_name := self._tables.get((schema, table)):
+        if recorded_name := self._recorded_tables.get((schema, table)):
             self.result.missing[recorded_name] = count
 
         lines = join_truncated([_describe_lines(span) for span in lost], _MAX_LISTED_LINES)
@@ -676,14 +689,14 @@ class DumpLoad:
                 name = quote_identifier(self._toc.text(entry.tag))
                 self.result.warnings.append(_DISABLED_SUBSCRIPTION.format(name=name))
 
-    def _report(self, errors: Sequence[RestoreError]) -> None:
+    def _settle_errors(self, errors: Sequence[RestoreError]) -> None:
         """Add the errors to ``result``. A refused foreign key or check is also created as NOT VALID, if possible."""
         follows_refusal = False
 
         for error in errors:
             entry = self._entry(error)
             if entry is not None:
-                self._report_entry(entry, error.reason)
+                self._settle_entry(entry, error.reason)
             elif follows_refusal and " OWNER TO " in error.statement:
                 # pg_restore has tried to give the refused object its owner. The user must repeat both statements.
                 last = self.result.refused.pop()
@@ -695,7 +708,7 @@ class DumpLoad:
 
             follows_refusal = entry is not None and entry.kind != "COMMENT"
 
-    def _report_entry(self, entry: TocEntry, reason: str) -> None:
+    def _settle_entry(self, entry: TocEntry, reason: str) -> None:
         if entry.kind == "COMMENT":
             self.result.warnings.append(f"skipped the comment on {self._toc.text(entry.tag)}: {reason}")
             return
@@ -733,6 +746,7 @@ class DumpLoad:
         )
 
     def _record_missing(self, entry: TocEntry, row_counts: dict[str, int]) -> None:
+        """Let the comparison with the backup allow for a refused table or sequence. A sequence counts as 0 rows."""
         for name, rows in row_counts.items():
             if split_identifiers(name) == self._toc.name(entry):
                 self.result.missing[name] = rows

@@ -115,10 +115,10 @@ class CreateRoles(_ServerStep):
     def run(self, call: StepCall) -> StepResult:
         context = call.context
         servers = self._servers(call)
-        is_new = self.cluster in recreated_clusters(context)
+        is_new_server = self.cluster in recreated_clusters(context)
 
         needed = None  # stands for all roles
-        if not (self.all_roles or is_new):
+        if not (self.all_roles or is_new_server):
             sources = (context.sources[load.source] for load in planned_loads(context.plan, self.cluster))
             needed = {role for source in sources for role in DumpDetails.of(source).roles}
             if not any(missing_roles(server, needed) for server in servers):
@@ -133,7 +133,7 @@ class CreateRoles(_ServerStep):
 
         created = []
         for server in servers:
-            created += create_roles(server, script, needed, on_refusal, call.warn, is_new=is_new)
+            created += create_roles(server, script, needed, on_refusal, call.warn, is_new_server=is_new_server)
 
         return StepResult(roles_created=tuple(created))
 

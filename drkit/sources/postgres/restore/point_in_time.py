@@ -5,8 +5,11 @@ recovery point on this machine. Whatever would give less than the user has asked
 are collected, not raised, until ``PointInTimeRecovery._settle`` either raises them all or finds them accepted.
 
 The unit of recovery is a *subject*: a database with a connection string, or a CloudNativePG cluster. Subjects that need
-the same base backup and time share one scratch server. A database that had been dropped by the requested time becomes
-a new subject, which another round recovers to the time when it was last seen.
+the same base backup and time share one scratch server.
+
+A database may have been dropped by the requested time. If ``--only`` or ``drkit.yaml`` names it, that is a loss. It
+then becomes a new subject, which another round recovers to the time when it was last seen. If only its cluster was
+requested, the new point leaves it out.
 
 In the WAL archive, a *stream* is one PostgreSQL server with its standbys. A *mark* records its position in the WAL and
 its databases at one time. A *window* is the period to which one base backup, ``window.record``, can be recovered.
@@ -86,7 +89,7 @@ class RecoverFromWal(RecoveryStep):
         recovery = _start_recovery(context)
 
         try:
-            points = recovery.recover(physical=self.keep_files)
+            points = recovery.recover(keep_files=self.keep_files)
         except DrkitError as error:
             if context.restore_id:  # a run without an id has no journal, and cannot be resumed
                 again = "again " if context.request.allow_data_loss else ""
@@ -108,7 +111,7 @@ def _start_recovery(context: RestoreContext) -> PointInTimeRecovery:
 
     That depends on how ``--allow-data-loss`` was given:
 
-    - With ``--resume``, which sets ``accept_failures``, it covers the losses that earlier attempts have reported.
+    - Together with ``--resume``, it sets ``accept_failures``, and covers the losses that earlier attempts reported.
     - If the plan has losses of its own, the option was meant for those, and covers none here.
     - Otherwise it covers the first losses that the recovery finds.
     """
@@ -195,7 +198,7 @@ class PointInTimeRecovery:
         if self._request.at:
             wait_for_archivers(self._archive, self._request.at)
 
-        subjects = self._choose()
+        subjects = self._choose_subjects()
         self._settle()
 
         for subject in subjects:
@@ -207,20 +210,20 @@ class PointInTimeRecovery:
 
         return [subject.describe() for subject in subjects] + self.warnings
 
-    def recover(self, *, physical: bool = False) -> list[Descriptor]:
-        """Recover the selected sources. With ``physical``, also keep the files of CloudNativePG clusters.
+    def recover(self, *, keep_files: bool = False) -> list[Descriptor]:
+        """Recover the selected sources. With ``keep_files``, also keep the files of CloudNativePG clusters.
 
         Raises:
             DrkitError: there is a loss that the user has not accepted. The hint names the choices.
         """
         wait_for_archivers(self._archive, self._request.at or datetime.now(UTC))
-        subjects = self._choose()
+        subjects = self._choose_subjects()
         self._settle()
 
         points = []
         while subjects:
             for group in _group_by_server(subjects):
-                if point := self._recover_server(group, physical=physical):
+                if point := self._recover_server(group, keep_files=keep_files):
                     points.append(point)
             self._settle()
 
@@ -270,12 +273,12 @@ class PointInTimeRecovery:
             error.hint = f"the copy may have the missing WAL: --from-vault {copies[0]}\n{error.hint}"
         return error
 
-    def _choose(self) -> list[_Subject]:
+    def _choose_subjects(self) -> list[_Subject]:
         """Return the subjects that can be recovered, and record the losses that are known beforehand."""
         listing = WalListing()
         listing_error = None
         try:
-            listing = self._list()
+            listing = self._list_wal()
         except DrkitError as error:
             listing_error = error
 
@@ -304,12 +307,12 @@ class PointInTimeRecovery:
 
         This also records the source's losses. ``entry`` is None if ``drkit.yaml`` no longer lists the source.
         """
-        required, takes_all = self._select(history, entry)
+        required, takes_all = self._requested_sources(history, entry)
         if not (required or takes_all):
             return None
 
         at = self._request.at
-        dump = self._find_dump(history, required, takes_all=takes_all)
+        dump = self._choose_fallback(history, required, takes_all=takes_all)
         choice = choose_recovery(history, self._archive.config, at, dump)
 
         is_still_archived = entry is not None and entry.continuous
@@ -331,13 +334,13 @@ class PointInTimeRecovery:
             self.omitted.append(history.source)
         return None
 
-    def _list(self) -> WalListing:
+    def _list_wal(self) -> WalListing:
         copy = self._archive.config.copies.get(self._request.from_vault)
         if self._request.from_vault and not (copy and copy.wal):
             raise PreflightFailed("--from-vault restores dumps only", "to use the archived WAL, omit that option")
         return self._stack.enter_context(audit_with_spools(self._archive, datetime.now(UTC)))
 
-    def _select(self, history: SourceHistory, entry: Database | None) -> tuple[list[str], bool]:
+    def _requested_sources(self, history: SourceHistory, entry: Database | None) -> tuple[list[str], bool]:
         """Return the sources that must exist, and whether all others of a cluster are requested as well."""
         only = self._request.only
         candidates = self._candidate_sources(history)
@@ -367,7 +370,9 @@ class PointInTimeRecovery:
 
         return candidates
 
-    def _find_dump(self, history: SourceHistory, required: Sequence[str], *, takes_all: bool) -> DumpChoice | None:
+    def _choose_fallback(
+        self, history: SourceHistory, required: Sequence[str], *, takes_all: bool
+    ) -> DumpChoice | None:
         """Return the oldest of the dumps that would be restored without the WAL, or None if a database has none."""
         names = set(required)
 
@@ -412,7 +417,7 @@ class PointInTimeRecovery:
 
         return dump
 
-    def _recover_server(self, subjects: Sequence[_Subject], *, physical: bool) -> Descriptor | None:
+    def _recover_server(self, subjects: Sequence[_Subject], *, keep_files: bool) -> Descriptor | None:
         """Recover the subjects of one server into a point. Return None if no database was recovered."""
         first = subjects[0]
         errors: list[DrkitError] = []
@@ -420,7 +425,7 @@ class PointInTimeRecovery:
         for window in first.choice.windows[:_MAX_BASE_BACKUPS_TRIED]:
             try:
                 with recover(self._archive, window, first.time) as server:
-                    point = self._create_point(server, window.record.stream, subjects, physical=physical)
+                    point = self._create_point(server, window.record.stream, subjects, keep_files=keep_files)
             except Exception as error:  # noqa: BLE001 - one server must not cost the others their recovery
                 errors.append(_as_failure(error))
                 continue
@@ -444,7 +449,7 @@ class PointInTimeRecovery:
             self.omitted.append(source)
 
     def _create_point(
-        self, server: RecoveredServer, stream: str, subjects: Sequence[_Subject], *, physical: bool
+        self, server: RecoveredServer, stream: str, subjects: Sequence[_Subject], *, keep_files: bool
     ) -> Descriptor:
         """Dump the roles and databases of a recovered server into a new point on this machine."""
         point = archive_names.new_point_id(server.time)
@@ -455,7 +460,7 @@ class PointInTimeRecovery:
         self.warnings += GlobalsDetails.of(roles).warnings
 
         files = ServerFiles()
-        wants_clone = physical and subjects[0].takes_all
+        wants_clone = keep_files and subjects[0].takes_all
         if wants_clone and server.can_be_cloned:
             files = recovered_dumps.export_files(server, directory)
         elif wants_clone:
@@ -488,7 +493,7 @@ class PointInTimeRecovery:
         names = list(subject.required)
         if subject.takes_all:
             prefix = f"{subject.history.source}/"
-            names += [prefix + name for name in recovered_dumps.open_databases(server)]
+            names += [prefix + name for name in recovered_dumps.list_open_databases(server)]
             names += [name for name, dump in self._dumps.items() if name.startswith(prefix) and dump.time > server.time]
 
         return list(dict.fromkeys(names))
@@ -541,12 +546,12 @@ class PointInTimeRecovery:
     def _handle_absence(self, subject: _Subject, source: str, *, database: str, time: datetime) -> None:
         """Report a database that the recovered server does not have. If it once existed, add it to the next round."""
         dump = self._dumps.get(source)
-        existed = last_existence(subject.history, database, time)
-        self._report_absence(refuse_absence(source, time, existed, dump))
+        last_seen = last_existence(subject.history, database, time)
+        self._report_absence(refuse_absence(source, time, last_seen, dump))
 
-        if existed:
-            choice = RecoveryChoice(windows=windows_for(subject.history.windows, existed))
-            self._dropped.append(replace(subject, choice=choice, at=existed, required=[source], takes_all=False))
+        if last_seen:
+            choice = RecoveryChoice(windows=windows_for(subject.history.windows, last_seen))
+            self._dropped.append(replace(subject, choice=choice, at=last_seen, required=[source], takes_all=False))
         elif dump is None:
             self.omitted.append(source)
 
@@ -563,7 +568,10 @@ def _group_by_server(subjects: Sequence[_Subject]) -> list[list[_Subject]]:
 
 
 def _placeholder(source: str) -> SourceEntry:
-    """Return a failed entry, which has only a database's name and traits. A restore takes it from another point."""
+    """Return a failed entry, which has only a database's name and traits. A restore takes it from another point.
+
+    It also lets ``is_selected``, which needs an entry, test a name.
+    """
     return SourceEntry(name=source, kind="database", traits=DATABASE_TRAITS, vault=RECOVERED, status=FAILED)
 
 

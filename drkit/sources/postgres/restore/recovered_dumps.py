@@ -47,7 +47,7 @@ def reopen_databases(server: RecoveredServer) -> None:
         final_backup.reopen_all(session)
 
 
-def open_databases(server: RecoveredServer) -> list[str]:
+def list_open_databases(server: RecoveredServer) -> list[str]:
     """Return the names of the databases that accept connections, which a backup of the entire server would dump."""
     with server.scratch.dsn(server.login).connect() as session:
         return [name for name, is_open in session.execute(LIST_DATABASES) if is_open]

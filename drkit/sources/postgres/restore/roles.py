@@ -6,7 +6,8 @@ from it. What happens to an existing role depends on the PostgreSQL server:
 - If the restore has created the server, the CloudNativePG operator may have created some roles first. They get the
   attributes, settings and groups of the backup, but keep a password that they already have.
 - If the server is in use, the role is not redefined, and a warning says how it differs from the backup. It does join
-  those of its former groups that the restore creates.
+  those of its former groups that the restore creates. There is no warning about its password, nor about settings and
+  groups that it has gained since the backup.
 """
 
 from __future__ import annotations
@@ -59,24 +60,26 @@ def create_roles(
     on_refusal: Callable[[RefusedObject], None] | None = None,
     warn: Callable[[str], None] = lambda _: None,
     *,
-    is_new: bool = False,
+    is_new_server: bool = False,
 ) -> list[str]:
     """Create the missing roles of a globals script and return their names.
 
     Args:
         only: the roles to create, or None for all.
-        on_refusal: receives each refused statement. Without it, one refusal fails the step and no role is created.
+        on_refusal: receives each refused statement. Without it, a refusal raises ``RestoreFailed``, and no role is
+            created.
         warn: receives a message for each existing role that has joined a group, or differs from the backup.
-        is_new: this restore has created the server. All existing roles are then redefined, whatever ``only`` says.
+        is_new_server: this restore has created the server. Each role of the script that exists already is then
+            redefined, whatever ``only`` says.
     """
     names = None if only is None else set(only)
 
     def attempt(server: DatabaseServer, _: int) -> tuple[_DefinedRoles, list[str]]:
         with maintenance_session(server) as session:
-            differences = [] if is_new else _describe_differences(session, script, names)
+            differences = [] if is_new_server else _describe_differences(session, script, names)
 
             session.execute("begin")
-            defined = _define_roles(session, script, names, is_new=is_new)
+            defined = _define_roles(session, script, names, is_new_server=is_new_server)
             require_complete(server, defined.refused, strict=on_refusal is None)
             session.execute("commit")
             wait_for_replicas(session)
@@ -85,7 +88,7 @@ def create_roles(
 
     defined, differences = retry_on_failover(destination, attempt)
 
-    if not is_new:
+    if not is_new_server:
         for warning in (*roles.describe_joined_groups(defined.executed), *differences):
             warn(warning)
 
@@ -96,7 +99,7 @@ def create_roles(
     return roles.created_roles(defined.executed)
 
 
-def _define_roles(session: SqlSession, script: str, only: set[str] | None, *, is_new: bool) -> _DefinedRoles:
+def _define_roles(session: SqlSession, script: str, only: set[str] | None, *, is_new_server: bool) -> _DefinedRoles:
     """Run the role statements in the open transaction.
 
     After a refusal, start over a few times: the CloudNativePG operator may be changing the same roles concurrently.
@@ -109,7 +112,7 @@ def _define_roles(session: SqlSession, script: str, only: set[str] | None, *, is
 
         existing = _list_roles(session)
         statements = roles.missing_role_statements(script, existing, only)
-        if is_new:
+        if is_new_server:
             with_password = {name for (name,) in session.execute(_WITH_PASSWORD)}
             statements += roles.existing_role_statements(script, existing, names=existing, keep_passwords=with_password)
 
@@ -126,7 +129,10 @@ def _define_roles(session: SqlSession, script: str, only: set[str] | None, *, is
 
 
 def _describe_differences(session: SqlSession, script: str, only: set[str] | None) -> list[str]:
-    """Name what the backup would change in existing roles, by a trial that is rolled back. Values may be secret."""
+    """Name what the backup would change in existing roles, by a trial that is rolled back.
+
+    The warnings quote no values, which may be secret.
+    """
     existing = _list_roles(session)
     names = existing if only is None else existing & only
 

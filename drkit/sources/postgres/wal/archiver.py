@@ -151,8 +151,13 @@ class WalArchiver:
         If the PostgreSQL server is lost, what it has sent is stored before the error is raised. If the vault fails,
         the receiver keeps running.
 
+        Args:
+            even_if_idle: without it, a batch with no commit may be skipped (see ``IDLE_BATCHES``). Its mark then waits
+                for a later batch, and ``last_attempt`` stays as it is.
+
         Returns:
             False if the call should be repeated at once: the receiver is still catching up, or the chain has ended.
+            True if the batch was stored, or skipped as idle.
         """
         started = datetime.now(UTC)
 
@@ -200,7 +205,7 @@ class WalArchiver:
         except (SourceFailed, PreflightFailed):
             # This includes SourceInterrupted, WalDiverged and SlotDropped, but not an unreachable vault.
             self.close()
-            self.spool.drain()
+            self.spool.drain()  # stores what was received, and empties the spool
             raise
 
         return True
@@ -225,6 +230,7 @@ class WalArchiver:
         with primary.session() as session:
             primary.drop_slot_if_unsafe(session)  # the slot must not be able to fill the server's disk
 
+            # ``successor`` is a later timeline on which another host of the connection string runs, or 0.
             mark = primary.mark(session)
             another_host_was_promoted = mark.successor > last.successor
             if mark.identity != last.identity or another_host_was_promoted:
@@ -241,6 +247,7 @@ class WalArchiver:
                 interval=_POLL_SECONDS,
             )
 
+        # The position is None if no client is connected to the slot.
         if position is None or receiver.has_exited():
             raise self._explain_stop(receiver)
         receiver.add_mark(started, mark)
@@ -339,6 +346,7 @@ class WalArchiver:
 
         if chain is None or segment is None:
             chain = self.spool.chain(archive_names.new_point_id(datetime.now(UTC)), records=())
+            # The time of a mark lies between two positions, ``floor`` and ``lsn``. The chain has to cover both.
             segment = mark.segment_name(mark.floor // mark.segment_bytes)
             _log.info("starting chain %s of %s: there is none to continue", chain.name, self._stream.name)
         else:
@@ -375,6 +383,7 @@ class WalArchiver:
             _log.info("ending chain %s: drkit has restored %s since", chain.name, self._stream.name)
             return None, mark
 
+        # The last connection may have received WAL that contradicts the vault. This tells ``find_divergence`` so.
         mark = mark.replace(diverged=chain.name == self._diverged_chain)
         if reason := find_divergence(earlier, mark):
             self._archive.reporter.warn(f"{self._stream.name}: {reason}; a new chain starts; see: drkit status")
