@@ -3,8 +3,9 @@
 ``collect_snapshot.py`` fills it, and the rules read nothing else. A field that could not be read keeps its empty
 default. To distinguish "there is none" from "not known", look up the field's *part*, such as ``ETCD``, in ``unknown``.
 
-``configured_args`` and the two firewall fields belong to no part. A k3s server that could not be read counts as having
-neither arguments nor a firewall. Its failure is in ``limitations``, unless it is the reason for an unknown part.
+A known part may be incomplete. If one of three k3s servers cannot be read, ``etcd`` has the other two, and the failure
+is in ``limitations``. ``configured_args`` and the two firewall fields belong to no part, so that server counts as
+having neither arguments nor a firewall.
 """
 
 from __future__ import annotations
@@ -95,14 +96,15 @@ class AuditSnapshot(ClusterView):
         configured_args: the k3s arguments in the files of each k3s server, by node name.
         has_local_firewall: whether all k3s servers run hetzner-k3s's local firewall, which it installs on every node.
         has_ipv6_firewall: whether they also run the systemd unit that a restore adds to make it filter IPv6.
-        heartbeat: the seconds between two renewals of a kubelet's Lease. ``node-status-update-frequency`` does not
-            change them.
+        heartbeat: the seconds between two renewals of a kubelet's Lease. This is not measured: it is
+            ``failover.nodes.heartbeat`` from drkit.yaml, or else the default of Kubernetes.
+            ``node-status-update-frequency`` does not change it.
         datastore: the datastore type, such as ``sqlite``; empty if unknown.
         patches: the result of ``drkit harden --plan`` for each declared patch.
         sources: the names of the sources that are backed up.
         images: which container images backups save.
         saved_images: the full names of the images in the newest backup.
-        vault_locations: the provider or host of each vault and locked copy.
+        vault_locations: the provider or host of each vault and locked copy; ``here`` for a local directory.
         connections: the databases that are configured by a connection string.
         unknown: the optional parts that are unavailable, each with the reason.
         limitations: messages about gaps that did not cause a rule to be skipped.

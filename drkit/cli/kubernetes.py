@@ -3,6 +3,11 @@
 The Deployment runs ``serve``, and each CronJob runs ``job``. These pods share a state directory on one node. A drill
 may power that node off, so the job's first pod hands such drills over to a second pod on another node. That pod runs
 ``away-drills``, and sends the result to ``finish-drills`` in the Deployment's pod.
+
+Only the Deployment sends notifications and serves metrics. A ``spooling_context`` leaves the events of a job for it.
+
+``drkit status`` outside the cluster runs ``status`` in that pod too, because the history of the jobs is there.
+``helm uninstall`` runs ``uninstall`` before it deletes anything.
 """
 
 from __future__ import annotations
@@ -68,7 +73,7 @@ def push_image(config_file: ConfigOption = None, as_json: JsonOption = False) ->
 
 @handle_errors
 def serve(config_file: ConfigOption = None) -> None:
-    """Archive WAL, run the short jobs, and report on all jobs."""
+    """Archive WAL, run the jobs that have no CronJob, and report on all jobs."""
     from drkit.common.config_location import find_config
     from drkit.service.in_cluster.service_pod import run_service_pod
 
@@ -118,7 +123,7 @@ def finish_drills(config_file: ConfigOption = None) -> None:
 
 
 @handle_errors
-def status(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:  # noqa: ARG001 - formats errors
+def status(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:  # noqa: ARG001 - for handle_errors
     """Print the status for a machine outside the cluster."""
     from drkit.service.in_cluster.remote_history import StatusReply
     from drkit.service.status.run import read_status
@@ -128,6 +133,7 @@ def status(config_file: ConfigOption = None, as_json: JsonOption = False) -> Non
     if vault_error is not None:
         raise vault_error
 
+    # The JSON of a status leaves its recovery points out, so they are sent beside it.
     show_json(StatusReply(status=result, points=result.recovery_points))
 
 

@@ -8,7 +8,11 @@ The newest readable backup of a source is not the best one in these cases:
 - A newer backup existed, but is missing or unreadable.
 
 The catalog lists the points newest first, and a point's id starts with its time. A *recovered* point is in no vault:
-this restore has just built it from the archived WAL. Losses that the user has accepted are not reported.
+this restore has just built it from the archived WAL.
+
+The planner calls ``find_avoidable_losses`` for each source, and turns each finding into a warning. The finding also
+stops the restore, unless the source ``is_decided`` or the command does not ask before a loss, as in a rehearsal.
+Losses that the user has confirmed with ``drkit accept`` give no finding.
 """
 
 from __future__ import annotations
@@ -180,6 +184,6 @@ def _take_option(source: str, point: Point) -> str:
     return shlex.join(["--take", f"{source}={point.id}"])
 
 
-def _time(point: str) -> str:
-    time = point_time(point)
-    return format_timestamp(time) if time else point
+def _time(point_id: str) -> str:
+    time = point_time(point_id)
+    return format_timestamp(time) if time else point_id

@@ -6,8 +6,17 @@ health URLs. Any sign of life outweighs all silence. Silence alone proves nothin
 
 An endpoint is *fenceable* if it belongs to a machine that the provider can power off. The user has to stop all others.
 
+The provider describes each old machine with two flags:
+
+    exists  off
+    yes     no    running, or not certainly off
+    yes     yes   powered off
+    no      yes   deleted
+    no      no    unknown to this provider, so it may be running elsewhere
+
 ``drkit.restore.fencing`` collects the evidence with the probes here. It asks ``find_restore_blocker`` before a rebuild
-starts and before it powers anything off, and ``find_cutover_blocker`` before traffic moves.
+starts and before it powers anything off, and ``find_cutover_blocker`` before traffic moves. With ``--old-is-dead``,
+it asks neither.
 """
 
 from __future__ import annotations
@@ -92,7 +101,7 @@ class OldClusterState:
         responding: the endpoints that responded.
         servers: the old machines as their provider reports them.
         address_reused: whether a new machine has taken over an old address.
-        inconclusive: the endpoints at which a timeout proves nothing; see ``is_timeout_conclusive``.
+        inconclusive: the endpoints for which ``is_timeout_conclusive`` holds at none of their resolved addresses.
         serving: the health endpoints at which a cluster other than the new one responds.
     """
 
@@ -239,7 +248,6 @@ def _missing_evidence(state: OldClusterState) -> str:
     If the provider knows every old machine, its report is enough. Otherwise, no node that it does not know may be
     inconclusive, and there must be at least one conclusive endpoint or reused address.
     """
-    # A machine that is off but does not exist is known to be deleted.
     known_to_provider = {server.name for server in state.servers if server.exists or server.off}
     if known_to_provider and len(known_to_provider) == len(state.servers):
         return ""
@@ -331,6 +339,9 @@ def is_timeout_conclusive(host: str, routes: Iterable[Network], *, has_health_ur
 
     A private address needs a route to its network: the default route does not lead there. A public address may be
     behind a firewall that drops this machine's packets, so a timeout counts only if health URLs can contradict it.
+
+    Args:
+        host: one item from ``resolve_host``. A name gives False, so only its addresses decide.
     """
     try:
         address = ip_address(host)
