@@ -183,8 +183,9 @@ def _fail(error: DrkitError, *, as_json: bool) -> NoReturn:
 
 
 def _report_error(error: DrkitError, *, as_json: bool) -> None:
+    """Print an error. After a signal this may get only half a second, which is too short to import pydantic."""
     if as_json:
-        show_json(error_as_json(error))
+        _print_document(error_as_json(error))
     _print_error(error.message, error.hint, prefix="error: ", code=error.exit_code)
 
 
@@ -218,8 +219,11 @@ def show_json(result: object) -> None:
     """Print the command's result to stdout as JSON, with secrets masked."""
     from drkit.common.values import to_document
 
-    document = mask_document(to_document(result))
-    print(printable_json(document), flush=True)
+    _print_document(to_document(result))
+
+
+def _print_document(document: object) -> None:
+    print(printable_json(mask_document(document)), flush=True)
 
 
 def show_json_with_error(result: object, error: DrkitError | None) -> None:

@@ -53,6 +53,7 @@ def revert(**_):
             ready()
             print(input(), file=sys.stderr)
 
+sys.modules["pydantic"] = None  # on a busy machine, there is no time to import it before the deadline
 shutdown.start_watchdog()
 handle_errors(globals()[sys.argv[1]])(as_json=True)
 """
