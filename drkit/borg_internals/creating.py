@@ -87,7 +87,11 @@ class BorgCreate:
 
         def interrupt(*_: object) -> None:
             self._on_stop()
-            signal.raise_signal(signal.SIGINT)
+
+            # A lost connection sends SIGTERM twice, and the second can arrive while this handler is starting.
+            # On a second SIGINT, Borg may end without its checkpoint.
+            if not self.was_interrupted:
+                signal.raise_signal(signal.SIGINT)
 
         earlier_handler = signal.signal(signal.SIGTERM, interrupt)
         try:
