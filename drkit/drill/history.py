@@ -63,7 +63,8 @@ def run_name(scenario: str, started: datetime) -> str:
     return f"{started:%Y%m%dT%H%M%SZ}-{scenario}"
 
 
-def _scenario_of(run: str) -> str:
+def scenario_of(run: str) -> str:
+    """Return the second part of a run's name, which is ``TIME-SCENARIO``."""
     _, _, scenario = run.partition("-")
     return scenario
 
@@ -99,7 +100,7 @@ def reserve_run_name(scenario: str, clock: Clock) -> str:
 
 def _prune_records(scenario: str) -> None:
     """Remove old records and HTML reports. Verdicts are kept for the trend."""
-    records = [path for path in _list_records() if _scenario_of(path.stem) == scenario]
+    records = [path for path in _list_records() if scenario_of(path.stem) == scenario]
     retained = RETAINED_RUNS - 1  # the run that is starting adds one
 
     for record in records[:-retained]:
@@ -139,7 +140,7 @@ def newest_verdicts(cluster: str | None = None) -> dict[str, Verdict]:
     completed_scenarios: set[str] = set()
 
     for run in list_runs():
-        scenario = _scenario_of(run)
+        scenario = scenario_of(run)
         if scenario in completed_scenarios:
             continue
 

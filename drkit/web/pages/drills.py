@@ -110,10 +110,10 @@ def read_runs(cluster: str, runs: Sequence[str]) -> Iterator[Verdict]:
 
 
 def _list_runs_by_scenario() -> dict[str, list[str]]:
-    """Return the names of each scenario's runs, newest first. A name is ``TIME-SCENARIO``."""
+    """Return the names of each scenario's runs, newest first."""
     runs: dict[str, list[str]] = defaultdict(list)
     for run in history.list_runs():
-        _, _, scenario = run.partition("-")
+        scenario = history.scenario_of(run)
         runs[scenario].append(run)
 
     return runs

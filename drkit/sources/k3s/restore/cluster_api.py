@@ -38,7 +38,7 @@ from drkit.cluster.kube.api import (
 from drkit.common.errors import KubeRefused, KubeUnreachable, RestoreFailed
 from drkit.common.waiting import poll
 from drkit.sources.k3s.restore import stale_objects
-from drkit.sources.k3s.restore.stale_objects import CleanupPlan, CleanupRequest, ObjectsByKind
+from drkit.sources.k3s.restore.stale_objects import CleanupPlan, CleanupRequest, ObjectsByKind, describe_object, path_of
 from drkit.sources.objects.restore.field_managers import patch_keeping_managers
 from drkit.sources.objects.restore.suspend_workloads import (
     ObjectIdentity,
@@ -215,11 +215,11 @@ def suspend_until_restored(api: KubeApi, awaited: Mapping[ObjectIdentity, set[st
 
         patch = withhold_patch(workload, sources | awaited_sources(workload))
         try:
-            patch_keeping_managers(api, _path(kind, workload), workload, patch)
+            patch_keeping_managers(api, path_of(kind, workload), workload, patch)
         except KubeRefused as error:
             if error.status not in {*api_errors.DENIALS, HTTPStatus.NOT_FOUND}:
                 raise
-            _log.info("not suspending %s: the API server answers %s", _describe(kind, workload), error.status)
+            _log.info("not suspending %s: the API server answers %s", describe_object(kind, workload), error.status)
 
 
 def release_workloads(
@@ -240,15 +240,17 @@ def release_workloads(
             continue
 
         try:
-            patch_keeping_managers(api, _path(kind, workload), workload, patch)
+            patch_keeping_managers(api, path_of(kind, workload), workload, patch)
         except KubeRefused as error:
             refused.append(_refused_workload(kind, workload, patch, error.reason))
             continue
 
         if still_awaited:
-            _log.info("%s stays suspended: it awaits %s", _describe(kind, workload), ", ".join(sorted(still_awaited)))
+            _log.info(
+                "%s stays suspended: it awaits %s", describe_object(kind, workload), ", ".join(sorted(still_awaited))
+            )
         elif not is_deployment_replica_set(workload):
-            resumed.append(_describe(kind, workload))
+            resumed.append(describe_object(kind, workload))
 
     return ResumeOutcome(resumed, refused)
 
@@ -287,14 +289,14 @@ def _resume_once(api: KubeApi, resumed: list[str], withheld: Mapping[ObjectIdent
             continue
 
         try:
-            exists = patch_if_exists(api, _path(kind, workload), patch)
+            exists = patch_if_exists(api, path_of(kind, workload), patch)
         except KubeRefused as error:
             if error.status not in api_errors.DENIALS and _WEBHOOK_DOWN not in error.server_message:
                 raise
             refused.append(_refused_workload(kind, workload, patch, error.reason))
         else:
             if exists and not is_deployment_replica_set(workload):
-                resumed.append(_describe(kind, workload))
+                resumed.append(describe_object(kind, workload))
 
     return refused
 
@@ -313,7 +315,7 @@ def _refused_workload(kind: Resource, workload: Object, patch: Object, reason: s
     argv = ["kubectl", "patch", "-n", namespace, f"{kind.plural}.{kind.group}", name, "--type=merge", "-p"]
     command = shlex.join([*argv, json.dumps(patch)])
 
-    return RefusedWorkload(name=_describe(kind, workload), reason=reason, command=command)
+    return RefusedWorkload(name=describe_object(kind, workload), reason=reason, command=command)
 
 
 def set_labels(api: KubeApi, node: str, labels: Mapping[str, str]) -> None:
@@ -390,11 +392,3 @@ def _list_for_cleanup(api: KubeApi) -> ObjectsByKind:
 def _list_objects(api: KubeApi, kind: Resource) -> list[Object]:
     # List responses omit apiVersion and kind from their items.
     return [{"apiVersion": kind.api_version, "kind": kind.kind, **item} for item in list_if_served(api, kind.path)]
-
-
-def _describe(kind: Resource, obj: Object) -> str:
-    return f"{kind.kind} {fields.qualified_name(obj)}"
-
-
-def _path(kind: Resource, obj: Object) -> str:
-    return kind.object_path(*fields.namespaced_name(obj))

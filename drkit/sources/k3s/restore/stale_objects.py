@@ -305,7 +305,7 @@ def _unpack(packed: str) -> Any:
 def _record_restore(records: Collection[str], request: CleanupRequest) -> Iterator[Operation]:
     if RESTORE_RECORD not in records:
         record = build_restore_record(request.restore)
-        yield Operation("apply", RESTORE_RECORD_PATH, _describe(CONFIG_MAPS, record), record)
+        yield Operation("apply", RESTORE_RECORD_PATH, describe_object(CONFIG_MAPS, record), record)
 
 
 def _suspend_workloads(objects: ObjectsByKind, request: CleanupRequest) -> Iterator[Operation]:
@@ -339,7 +339,7 @@ def _record_objects(
         # The operation is named after the saved object. So if a claim's record is refused, the caller skips the
         # claim's later operations, and does not delete it.
         description = f"{obj['kind']} {fields.qualified_name(obj)}"
-        yield Operation("apply", _path(CONFIG_MAPS, record), description, record, kind=obj["kind"])
+        yield Operation("apply", path_of(CONFIG_MAPS, record), description, record, kind=obj["kind"])
 
 
 def _detach_claims(objects: ObjectsByKind, request: CleanupRequest, lost_claims: _Names) -> Iterator[Operation]:
@@ -387,7 +387,7 @@ def _recreate_objects(
             yield Operation("delete", CONFIG_MAPS.object_path(_KUBE_SYSTEM, record), f"ConfigMap {record}")
         else:
             kind = VOLUMES if obj["kind"] == VOLUMES.kind else CLAIMS
-            yield Operation("apply", _path(kind, obj), _describe(kind, obj), obj, kind=kind.kind)
+            yield Operation("apply", path_of(kind, obj), describe_object(kind, obj), obj, kind=kind.kind)
 
 
 def _delete_nodes(objects: ObjectsByKind, request: CleanupRequest) -> Iterator[Operation]:
@@ -420,7 +420,7 @@ def _warn_of_bare_pods(pods: Iterable[Object], request: CleanupRequest) -> Itera
 
         node = fields.text(pod, "spec", "nodeName")
         if node and _predates_backup(pod, request) and not is_managed and not has_ended:
-            yield f"{_describe(PODS, pod)} was lost with node {node} and has no controller: apply it again"
+            yield f"{describe_object(PODS, pod)} was lost with node {node} and has no controller: apply it again"
 
 
 def _warn_of_pinned_workloads(objects: ObjectsByKind, request: CleanupRequest) -> Iterator[str]:
@@ -432,7 +432,7 @@ def _warn_of_pinned_workloads(objects: ObjectsByKind, request: CleanupRequest) -
             selector = pod_spec(workload).get("nodeSelector") or {}
             node = selector.get(_HOSTNAME_LABEL)
             if node and node not in request.nodes and controller_identity(workload) is None:
-                yield f"{_describe(kind, workload)} is pinned to the missing node {node}: change its nodeSelector"
+                yield f"{describe_object(kind, workload)} is pinned to the missing node {node}: change its nodeSelector"
 
 
 def _warn_of_static_volumes(volumes: Iterable[Object], request: CleanupRequest) -> Iterator[str]:
@@ -443,7 +443,8 @@ def _warn_of_static_volumes(volumes: Iterable[Object], request: CleanupRequest) 
 
         has_successor = any(node in request.successors for node in nodes)
         if _is_lost(volume, request) and not has_successor:
-            yield f"{_describe(VOLUMES, volume)} was on the missing node {nodes[0]}: create it again for a new node"
+            name = describe_object(VOLUMES, volume)
+            yield f"{name} was on the missing node {nodes[0]}: create it again for a new node"
 
 
 def _is_terminating(obj: Object) -> bool:
@@ -462,17 +463,19 @@ def _parse_time(text: Any) -> datetime:
         return datetime.min.replace(tzinfo=UTC)
 
 
-def _describe(kind: Resource, obj: Object) -> str:
+def describe_object(kind: Resource, obj: Object) -> str:
+    """Return a name for messages, such as ``Deployment shop/web``."""
     return f"{kind.kind} {fields.qualified_name(obj)}"
 
 
-def _path(kind: Resource, obj: Object) -> str:
+def path_of(kind: Resource, obj: Object) -> str:
+    """Return the API path, such as ``/apis/apps/v1/namespaces/shop/deployments/web``."""
     return kind.object_path(*fields.namespaced_name(obj))
 
 
 def _patch(kind: Resource, obj: Object, patch: Object | None) -> Iterator[Operation]:
     if patch is not None:
-        yield Operation("patch", _path(kind, obj), _describe(kind, obj), patch, kind=kind.kind)
+        yield Operation("patch", path_of(kind, obj), describe_object(kind, obj), patch, kind=kind.kind)
 
 
 def _delete(kind: Resource, obj: Object) -> Iterator[Operation]:
@@ -481,7 +484,7 @@ def _delete(kind: Resource, obj: Object) -> Iterator[Operation]:
         yield from _patch(kind, obj, _NO_FINALIZERS)
 
     uid = obj["metadata"].get("uid", "")
-    yield Operation("delete", _path(kind, obj), _describe(kind, obj), uid=uid, kind=kind.kind)
+    yield Operation("delete", path_of(kind, obj), describe_object(kind, obj), uid=uid, kind=kind.kind)
 
 
 def _delete_stale(kind: Resource, candidates: Iterable[Object], request: CleanupRequest) -> Iterator[Operation]:
