@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import psycopg
 
@@ -60,6 +60,20 @@ _FEW_ROWS = 1000
 """Table size if no selected benchmark reads the databases."""
 
 
+class ObjectCounts(NamedTuple):
+    """Numbers of Kubernetes objects."""
+
+    for_comparison: int
+    for_memory: int
+
+
+class FileCounts(NamedTuple):
+    """Numbers of files of 2 kB in one volume, and of photos of 2 MB in the other."""
+
+    small_files: int
+    photos: int
+
+
 @dataclass(frozen=True)
 class Scale:
     """Data sizes and repetitions of a run. The field names are stored in the results."""
@@ -68,11 +82,10 @@ class Scale:
     rows: int
     """Rows in the large table of each of the two databases; 4.5 million give a dump of 0.45 GB."""
     archives: int
+    """Archives in the vault that is listed."""
     help_runs: int
-    objects: tuple[int, int]
-    """Number of Kubernetes objects for the comparison, and for the memory measurement."""
-    volume_files: tuple[int, int]
-    """Number of files of 2 kB in one volume, and of photos of 2 MB in the other."""
+    objects: ObjectCounts
+    volume_files: FileCounts
     probe_seconds: float
     idle_timeout: float
     """Maximum seconds to wait for an idle machine before each run."""
@@ -90,21 +103,22 @@ def _choose_scale(arguments: argparse.Namespace) -> Scale:
             rows=10_000,
             archives=6,
             help_runs=1,
-            objects=(500, 1000),
-            volume_files=(1000, 5),
+            objects=ObjectCounts(for_comparison=500, for_memory=1000),
+            volume_files=FileCounts(small_files=1000, photos=5),
             probe_seconds=3,
             kills=1,
             large_database_bytes=10**7,
             quick=True,
             idle_timeout=0 if idle_timeout is None else idle_timeout,
         )
+
     return Scale(
         rounds=arguments.rounds or 3,
         rows=4_500_000,
         archives=500,
         help_runs=10,
-        objects=(5_000, 20_000),
-        volume_files=(200_000, 1000),
+        objects=ObjectCounts(for_comparison=5_000, for_memory=20_000),
+        volume_files=FileCounts(small_files=200_000, photos=1000),
         probe_seconds=15,
         kills=arguments.rounds or 20,
         idle_timeout=20 if idle_timeout is None else idle_timeout,
@@ -123,6 +137,17 @@ def _parse_arguments() -> argparse.Namespace:
     return parser.parse_args()
 
 
+def _select_parts(arguments: argparse.Namespace) -> list[str]:
+    if arguments.only:
+        return [part for part in PARTS if part in arguments.only]
+
+    if arguments.quick:
+        print(f"skipping the parts that need a lab (select them with --only): {', '.join(LAB_PARTS)}")
+        return [part for part in PARTS if part not in LAB_PARTS]
+
+    return list(PARTS)
+
+
 def _run_benchmarks(
     testbed: Testbed, results: Results, scale: Scale, parts: Sequence[str], baseline: Path | None
 ) -> dict[str, str]:
@@ -132,6 +157,7 @@ def _run_benchmarks(
         if baseline is not None:
             database_restore.compare_versions(testbed, results, scale.rounds, baseline)
             return
+
         database_restore.measure(testbed, results, scale.rounds)
         point_in_time.measure_restore(testbed, results, scale.rounds)
 
@@ -151,6 +177,7 @@ def _run_benchmarks(
         "probes": lambda: probes.measure(testbed, results, scale.rounds, scale.probe_seconds),
         "large": lambda: large_database.measure(testbed, results, scale.large_database_bytes),
     }
+
     failed: dict[str, str] = {}
     for part in parts:
         try:
@@ -158,16 +185,38 @@ def _run_benchmarks(
         except (DrkitError, psycopg.Error, OSError, ValueError) as error:
             failed[part] = str(error)
             print(f"benchmark {part} failed: {error}", file=sys.stderr)
+
     return failed
 
 
+def _collect_figures(results: Results) -> list[Figure]:
+    return [
+        *database_backup.figures(results),
+        *database_restore.figures(results),
+        *point_in_time.figures(results),
+        *listings.figures(results),
+        *console_pages.figures(results),
+        *manifest_export.figures(results),
+        *manifest_apply.figures(results),
+        *volumes.figures(results),
+        *cluster_backup.figures(results),
+        *cluster_restore.figures(results),
+        *probes.figures(results),
+        *large_database.figures(results),
+    ]
+
+
 def _versions(testbed: Testbed, results: Results) -> dict[str, str]:
+    env = testbed.environment("manual")
+    *_, borg_version = run([borg(), "--version"], env).split()
+    _program, _product, pg_dump_version, *_ = run([testbed.client("pg_dump"), "--version"], env).split()
+
     return {
         **results.versions,
         "drkit": __version__,
-        "borg": run([borg(), "--version"], testbed.environment("manual")).split()[-1],
+        "borg": borg_version,
         "borgmatic": BORGMATIC_VERSION,
-        "pg_dump": run([testbed.client("pg_dump"), "--version"], testbed.environment("manual")).split()[2],
+        "pg_dump": pg_dump_version,
     }
 
 
@@ -190,44 +239,37 @@ def _interrupt(_signal: int, _frame: object) -> None:
 
 
 def main() -> int:
-    """Run the benchmark."""
+    """Run the selected benchmarks. Return 1 if one of them could not run."""
     signal.signal(signal.SIGTERM, _interrupt)
     arguments = _parse_arguments()
     scale = _choose_scale(arguments)
     started = datetime.now(UTC)
     results = Results()
     install_borgmatic()
-    skipped = LAB_PARTS if arguments.quick and not arguments.only else ()
-    if skipped:
-        print(f"skipping the parts that need a lab (select them with --only): {', '.join(skipped)}")
-    parts = [part for part in PARTS if part in (arguments.only or PARTS) and part not in skipped]
-    rows = scale.rows if {"backup", "restore"} & set(parts) else _FEW_ROWS
+
+    parts = _select_parts(arguments)
+    reads_databases = "backup" in parts or "restore" in parts
+    rows = scale.rows if reads_databases else _FEW_ROWS
     print(f"creating two databases of {rows} rows", flush=True)
+
     with start_testbed(rows, scale.idle_timeout) as testbed:
         failed = _run_benchmarks(testbed, results, scale, parts, arguments.baseline)
-        figures = [
-            *database_backup.figures(results),
-            *database_restore.figures(results),
-            *point_in_time.figures(results),
-            *listings.figures(results),
-            *console_pages.figures(results),
-            *manifest_export.figures(results),
-            *manifest_apply.figures(results),
-            *volumes.figures(results),
-            *cluster_backup.figures(results),
-            *cluster_restore.figures(results),
-            *probes.figures(results),
-            *large_database.figures(results),
-        ]
-        document = {**_build_report(testbed, results, figures, scale, started), "failed": sorted(failed)}
+        figures = _collect_figures(results)
+        document = _build_report(testbed, results, figures, scale, started)
+        document["failed"] = sorted(failed)
+
     print()
     print_table(figures)
     print(f"\nbackground load: {results.background_load():.2f} CPU cores")
+
     directory = ROOT / "build" / "bench" if arguments.quick else RESULTS
-    print(f"results saved to {save_report(document, started, directory)}")
+    saved = save_report(document, started, directory)
+    print(f"results saved to {saved}")
+
     if failed:
         print(f"FAILED: {', '.join(failed)}", file=sys.stderr)
-    return 1 if failed else 0
+        return 1
+    return 0
 
 
 if __name__ == "__main__":

@@ -6,6 +6,7 @@ The file has two lines for each object: its API path and the request body.
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -18,9 +19,14 @@ from drkit.common.errors import DrkitError
 _CONCURRENCY = 8
 
 
+def _is_namespace(path: bytes) -> bool:
+    return path.startswith(b"/api/v1/namespaces/") and path.count(b"/") == 4
+
+
 def main() -> None:
     """Apply all objects and print their number."""
-    access = load_kubeconfig(Path(sys.argv[1]))
+    kubeconfig, requests_file = map(Path, sys.argv[1:])
+    access = load_kubeconfig(kubeconfig)
     identity = CredentialProvider(access, SystemClock())
     headers = {"Content-Type": "application/apply-patch+yaml", **identity.headers()}
     url = urllib3.util.parse_url(access.server)
@@ -33,14 +39,18 @@ def main() -> None:
         if response.status != 201:
             raise DrkitError(f"{path.decode()}: {response.status} {response.data[:200]!r}")
 
-    lines = Path(sys.argv[2]).read_bytes().splitlines()
+    def send_all(paths: Sequence[bytes], bodies: Sequence[bytes]) -> None:
+        with ThreadPoolExecutor(_CONCURRENCY) as workers:
+            list(workers.map(send, paths, bodies))
+
+    lines = requests_file.read_bytes().splitlines()
     paths = lines[::2]
     bodies = lines[1::2]
-    # Namespaces first.
-    namespace_count = sum(path.startswith(b"/api/v1/namespaces/") and path.count(b"/") == 4 for path in paths)
-    for start, end in ((0, namespace_count), (namespace_count, len(paths))):
-        with ThreadPoolExecutor(_CONCURRENCY) as workers:
-            list(workers.map(send, paths[start:end], bodies[start:end]))
+
+    # The file starts with the namespaces, which must exist before their objects.
+    namespace_count = sum(1 for path in paths if _is_namespace(path))
+    send_all(paths[:namespace_count], bodies[:namespace_count])
+    send_all(paths[namespace_count:], bodies[namespace_count:])
     print(len(paths))
 
 

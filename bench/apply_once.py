@@ -16,10 +16,12 @@ from drkit.sources.objects.restore.selection import spool_objects
 
 def main() -> None:
     """Apply the objects and print their number."""
-    api = connect(load_kubeconfig(Path(sys.argv[1])), BULK_LIMITS)
-    details = ExportDetails.model_validate_json(Path(sys.argv[3]).read_text(encoding="utf-8"))
+    kubeconfig, archive_file, details_file = map(Path, sys.argv[1:])
+    api = connect(load_kubeconfig(kubeconfig), BULK_LIMITS)
+    details = ExportDetails.model_validate_json(details_file.read_text(encoding="utf-8"))
+
     with (
-        Path(sys.argv[2]).open("rb") as archive,
+        archive_file.open("rb") as archive,
         spool_objects(read_export.read_raw_objects(archive.read, details)) as objects,
     ):
         print(apply(api, objects).applied)

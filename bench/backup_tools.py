@@ -20,7 +20,7 @@ from drkit.vault.points.archive_names import slug
 BORGMATIC_VERSION = "2.1.10"
 ROOT = Path(__file__).parent.parent
 _VENV = ROOT / "build" / "bench-venv"
-_DEADLINE = 600.0
+_DEADLINE_SECONDS = 600.0
 _MIN_SIZE_RATIO = 0.98
 """The fraction of its expected size at which an archived dump counts as complete."""
 
@@ -30,8 +30,8 @@ def default_compression() -> str:
     return str(VaultConfig.model_fields["compression"].default)
 
 
-def run(argv: list[str], env: dict[str, str], deadline: float = _DEADLINE) -> str:
-    """Run a program without measuring it and return its stdout.
+def run(argv: list[str], env: dict[str, str], deadline: float = _DEADLINE_SECONDS) -> str:
+    """Run a program for at most ``deadline`` seconds without measuring it, and return its stdout.
 
     Raises:
         DrkitError: the program failed.
@@ -59,7 +59,7 @@ class Tool(Protocol):
         ...
 
     def check(self, expected_sizes: dict[str, int]) -> None:
-        """Raise ``DrkitError`` unless the newest backup contains every dump."""
+        """Raise ``DrkitError`` unless the newest backup contains every dump. The sizes are bytes by database."""
         ...
 
 
@@ -73,7 +73,7 @@ class Drkit:
 
     def reset(self) -> float:
         self.testbed.reset_tool(self.name)
-        self.environment()
+        self.environment()  # creates the home directory again
         return 0.0
 
     def environment(self) -> dict[str, str]:
@@ -87,6 +87,7 @@ class Drkit:
         file = self.testbed.home(self.name) / "drkit.json"
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(json.dumps(self._configuration()))  # JSON is YAML
+
         argv = [str(self.executable), *arguments, "--config", str(file)]
         return Program(argv, self.environment())
 
@@ -94,6 +95,7 @@ class Drkit:
         box = self.testbed.box
         ssh = {"key": str(box.key), "known_hosts": str(box.known_hosts)}
         spare = {"provider": "ssh", "databases": [{"name": DATABASES[0], "dsn": {"env": f"BENCH_{SPARE.upper()}"}}]}
+
         return {
             "cluster": {"name": "bench"},
             "vaults": {"databases": {"url": box.url(self.name), "passphrase": {"env": "BENCH_PASSPHRASE"}, "ssh": ssh}},
@@ -105,16 +107,24 @@ class Drkit:
         return self.testbed.meter.run([(self.program("backup", "--json"),)], self.testbed.directory)
 
     def check(self, expected_sizes: dict[str, int]) -> None:
-        listed = json.loads(run(list(self.program("points", "--json").argv), self.environment()))
-        newest = listed["points"][0]
-        sizes = {source["name"]: source["size"] for source in newest["sources"]}
-        _check_sizes({name: sizes.get(f"database/{name}", 0) for name in expected_sizes}, expected_sizes, self.name)
+        stored = {source["name"]: source["size"] for source in self._newest_sources()}
+        sizes = {name: stored.get(f"database/{name}", 0) for name in expected_sizes}
+        _check_sizes(sizes, expected_sizes, self.name)
 
     def extract_arguments(self, database: str) -> list[str]:
         """Return the arguments with which ``borg extract`` finds a database's newest dump."""
-        newest = json.loads(run(list(self.program("points", "--json").argv), self.environment()))["points"][0]
-        (dump,) = (source for source in newest["sources"] if source["name"] == f"database/{database}")
-        return [f"{self.testbed.box.url(self.name)}::{dump['archive']}", *filter(None, [dump["path"]])]
+        (dump,) = (source for source in self._newest_sources() if source["name"] == f"database/{database}")
+
+        arguments = [f"{self.testbed.box.url(self.name)}::{dump['archive']}"]
+        if dump["path"]:
+            arguments.append(dump["path"])
+        return arguments
+
+    def _newest_sources(self) -> list[dict[str, Any]]:
+        command = self.program("points", "--json")
+        listing = json.loads(run(list(command.argv), self.environment()))
+        sources: list[dict[str, Any]] = listing["points"][0]["sources"]
+        return sources
 
     def borg_environment(self) -> dict[str, str]:
         """Return the environment for running Borg directly on drkit's repository."""
@@ -147,6 +157,7 @@ class Borgmatic:
         file = self.testbed.home(self._directory) / "borgmatic.json"
         file.write_text(json.dumps(self._configuration()))
         file.chmod(0o600)
+
         return Program([str(_VENV / "bin" / "borgmatic"), "--config", str(file), *arguments], env)
 
     def _configuration(self) -> dict[str, Any]:
@@ -162,6 +173,7 @@ class Borgmatic:
             "pg_restore_command": testbed.client("pg_restore"),
             "psql_command": testbed.client("psql"),
         }
+
         return {
             "repositories": [{"path": testbed.box.url(self._directory)}],
             "local_path": borg(),
@@ -183,9 +195,16 @@ class Borgmatic:
         env = _borg_environment(self.testbed, self._directory)
         url = self.testbed.box.url(self._directory)
         newest = run([borg(), "list", "--last", "1", "--format", "{archive}", url], env)
-        lines = run([borg(), "list", "--format", "{size} {path}{NL}", f"{url}::{newest}"], env).splitlines()
-        sizes = {path.rpartition("/")[2]: int(size) for size, _, path in (line.partition(" ") for line in lines)}
-        _check_sizes({name: sizes.get(name, 0) for name in expected_sizes}, expected_sizes, self.name)
+        listing = run([borg(), "list", "--format", "{size} {path}{NL}", f"{url}::{newest}"], env)
+
+        stored = {}
+        for line in listing.splitlines():
+            size, _, path = line.partition(" ")
+            _, _, file_name = path.rpartition("/")
+            stored[file_name] = int(size)
+
+        sizes = {name: stored.get(name, 0) for name in expected_sizes}
+        _check_sizes(sizes, expected_sizes, self.name)
 
 
 @dataclass
@@ -215,8 +234,10 @@ class ShellPipeline:
     def _pipeline(self, database: str) -> Pipeline:
         env = _borg_environment(self.testbed, self._directory)
         archive = f"{self.testbed.box.url(self._directory)}::{database}"
+
         dump = Program([self.testbed.client("pg_dump"), "-Fc", "-Z0", database], {**env, **self.testbed.libpq()})
-        return dump, Program([borg(), "create", "--compression", self.compression, archive, "-"], env)
+        store = Program([borg(), "create", "--compression", self.compression, archive, "-"], env)
+        return dump, store
 
     def check(self, expected_sizes: dict[str, int]) -> None:
         """Do nothing: the exit statuses have been checked."""
@@ -260,6 +281,7 @@ def install_borgmatic() -> None:
         result = subprocess.run([str(python), "-c", version_script], check=False, capture_output=True, text=True)
         if result.stdout.strip() == BORGMATIC_VERSION:
             return
+
     print(f"installing borgmatic {BORGMATIC_VERSION} into build/{_VENV.name}", file=sys.stderr)
     subprocess.run([sys.executable, "-m", "venv", "--clear", str(_VENV)], check=True)
     subprocess.run([str(python), "-m", "pip", "install", "--quiet", f"borgmatic=={BORGMATIC_VERSION}"], check=True)

@@ -7,7 +7,7 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from bench.figures import MEGABYTES, Figure, Results
+from bench.figures import BYTES_PER_MEGABYTE, MEGABYTES, Figure, Results
 from bench.labs import DRKIT, temporary_lab
 from bench.meter import Program
 from bench.testbed import Testbed
@@ -27,15 +27,20 @@ def measure(testbed: Testbed, results: Results, rounds: int, baseline: Path | No
 
 
 def _measure_lab(testbed: Testbed, results: Results, rounds: int, baseline: Path | None, config: Path) -> None:
-    tools = [("drkit", DRKIT), *([(_BASELINE, str(baseline.absolute()))] if baseline else [])]
-    backups = [(tool, _prepare_backup(testbed, config, tool, program)) for tool, program in tools]
-    for case in (FIRST, *[AGAIN] * rounds):
+    executables = {"drkit": DRKIT}
+    if baseline:
+        executables[_BASELINE] = str(baseline.absolute())
+    backups = [(tool, _prepare_backup(testbed, config, tool, program)) for tool, program in executables.items()]
+
+    cases = [FIRST] + [AGAIN] * rounds
+    for case in cases:
         for tool, backup in backups:
             measured = testbed.meter.run([(backup,)], config.parent)
             if not json.loads(measured.output)["complete"]:
                 raise DrkitError("the recovery point is not complete")
             results.add(case, tool, measured)
-        backups.reverse()
+
+        backups.reverse()  # so that no tool always runs first
 
 
 def _prepare_backup(testbed: Testbed, lab_config: Path, tool: str, program: str) -> Program:
@@ -47,11 +52,14 @@ def _prepare_backup(testbed: Testbed, lab_config: Path, tool: str, program: str)
 
 def figures(results: Results) -> Sequence[Figure]:
     """Return the durations and the peak memory."""
-    peaks = [run.own_peak / 1e6 for run in results.runs(AGAIN, "drkit")]
-    return [
+    summary = [
         *results.ratio(FIRST, "drkit", _BASELINE, title="full cluster, first backup: drkit / baseline"),
         *results.ratio(AGAIN, "drkit", _BASELINE, title="full cluster, repeat backup: drkit / baseline"),
         *results.times(FIRST, "drkit", title="full cluster, first backup"),
         *results.times(AGAIN, "drkit", title="full cluster, repeat backup", target=_TARGET_SECONDS),
-        *([Figure("full cluster, repeat backup: peak memory", MEGABYTES, peaks)] if peaks else []),
     ]
+
+    peaks = [run.own_peak / BYTES_PER_MEGABYTE for run in results.runs(AGAIN, "drkit")]
+    if peaks:
+        summary.append(Figure("full cluster, repeat backup: peak memory", MEGABYTES, peaks))
+    return summary

@@ -24,6 +24,7 @@ def measure(testbed: Testbed, results: Results, rounds: int) -> None:
     """Rehearse a restore ``rounds`` times in both modes, each time in a new lab."""
     name = f"bench-{os.getpid()}"
     env = lab_environment(testbed)
+
     for _ in range(rounds):
         for mode in MODES:
             rehearsal = Program([DRKIT, "lab", "rehearse", "--name", name, "--mode", mode, "--json"], env)
@@ -34,16 +35,16 @@ def measure(testbed: Testbed, results: Results, rounds: int) -> None:
                     raise DrkitError(f"mode {mode}: the restored data does not match its fingerprints")
             finally:
                 run([DRKIT, "lab", "down", "--name", name], env)
+
             results.add(f"rehearsal, mode {mode}", "drkit", measured, mode=mode, rto_seconds=report["rto_seconds"])
 
 
 def figures(results: Results) -> Sequence[Figure]:
     """Return the recovery times, excluding the rehearsal's setup and cleanup."""
-    durations = {
-        mode: [record["rto_seconds"] for record in results.raw if record.get("mode") == mode] for mode in MODES
-    }
-    return [
-        Figure(f"cluster restore, mode {mode}: until healthy and verified", SECONDS, values, _TARGET_SECONDS)
-        for mode, values in durations.items()
-        if values
-    ]
+    summary = []
+    for mode in MODES:
+        durations = [record["rto_seconds"] for record in results.raw if record.get("mode") == mode]
+        if durations:
+            title = f"cluster restore, mode {mode}: until healthy and verified"
+            summary.append(Figure(title, SECONDS, durations, _TARGET_SECONDS))
+    return summary

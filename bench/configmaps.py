@@ -30,6 +30,7 @@ class ConfigMapGenerator:
             str(url.host), url.port, maxsize=_WRITERS, block=True, ssl_context=identity.ssl_context()
         )
         self._random = random.Random(7)
+
         for number in range(_NAMESPACES):
             self._post("/api/v1/namespaces", {"metadata": {"name": f"bench-{number}"}})
 

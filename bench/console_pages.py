@@ -29,6 +29,8 @@ from tests.support.console import read_link, write_drills
 CASE = "console"
 _TARGET_SECONDS = 0.2
 _REQUESTS = 20
+_HOURS_BETWEEN_BACKUPS = 6
+_HOURS_BETWEEN_VERIFICATIONS = 7 * 24
 _SCENARIOS = [f"scenario-{number}" for number in range(10)]
 _PAGES = {
     "overview": "/",
@@ -57,30 +59,48 @@ class _ManySources(Drkit):
 
 def measure(testbed: Testbed, results: Results, *, quick: bool) -> None:
     """Request each page repeatedly, once the worker has answered for it."""
-    names = [f"db-{number:03}" for number in range(2 if quick else 100)]  # each has its roles as a second source
-    drkit = _ManySources(testbed, CASE, names=names)
+    databases = 2 if quick else 100  # each has its roles as a second source
+    drkit = _ManySources(testbed, CASE, names=[f"db-{number:03}" for number in range(databases)])
     backup = drkit.program("backup", "--json")
-    print(f"backing up {2 * len(drkit.names)} sources", flush=True)
+    print(f"backing up {2 * databases} sources", flush=True)
     for _ in range(2):
         run(list(backup.argv), dict(backup.env))
+
     with patch.dict(os.environ, backup.env, clear=True):
         last_run = _write_history(drkit.names, days=3 if quick else 365)
+
+    requests = 1 if quick else _REQUESTS
     with _logged_in(drkit) as (origin, cookie):
         for title, path in _PAGES.items():
             url = origin + path.format(run=last_run)
-            if "working" in poll(lambda: _notices(url, cookie), until=lambda text: "working" not in text, seconds=600):  # noqa: B023 - called at once
+            if not _wait_for_answer(url, cookie):
                 raise DrkitError(f"the console has no answer for {path}")
-            for _ in range(1 if quick else _REQUESTS):
+
+            for _ in range(requests):
                 started = time.monotonic()
                 _notices(url, cookie)
-                results.raw.append({"case": CASE, "tool": title, "seconds": round(time.monotonic() - started, 4)})
+                seconds = time.monotonic() - started
+                results.raw.append({"case": CASE, "tool": title, "seconds": round(seconds, 4)})
+
+
+def _wait_for_answer(url: str, cookie: str) -> bool:
+    """Return whether the page stopped waiting for the console's worker in time."""
+
+    def is_answered(notices: str) -> bool:
+        return "working" not in notices
+
+    last_notices = poll(lambda: _notices(url, cookie), until=is_answered, seconds=600)
+    return is_answered(last_notices)
 
 
 def _write_history(names: Sequence[str], *, days: int) -> str:
+    """Record the backups, verifications and drills of the past days. Return the id of the last drill."""
     sources = tuple(f"{kind}/{name}" for name in names for kind in ("database", "globals"))
-    for hours in reversed(range(6, days * 24, 6)):
-        at = datetime.now(UTC) - timedelta(hours=hours)
-        record_event("bench", SourceEvent(at=at, backed_up=sources, verified=sources * (hours % 168 == 0)))
+    for hours_ago in reversed(range(_HOURS_BETWEEN_BACKUPS, days * 24, _HOURS_BETWEEN_BACKUPS)):
+        at = datetime.now(UTC) - timedelta(hours=hours_ago)
+        is_verified = hours_ago % _HOURS_BETWEEN_VERIFICATIONS == 0
+        record_event("bench", SourceEvent(at=at, backed_up=sources, verified=sources if is_verified else ()))
+
     return write_drills(drills_dir(), "bench", _SCENARIOS, days)
 
 
@@ -91,8 +111,10 @@ def _logged_in(drkit: Drkit) -> Iterator[tuple[str, str]]:
     with subprocess.Popen(web.argv, env=web.env, stdout=subprocess.PIPE, text=True) as child:
         try:
             link = read_link(child)
-            cookie = urllib3.request("GET", link, redirect=False).headers["Set-Cookie"].partition(";")[0]
-            yield link.partition("/login")[0], f"{cookie}; drkit-zone=Europe/Berlin"
+            login = urllib3.request("GET", link, redirect=False)
+            cookie, _, _attributes = login.headers["Set-Cookie"].partition(";")
+            origin, _, _ = link.partition("/login")
+            yield origin, f"{cookie}; drkit-zone=Europe/Berlin"
         finally:
             child.terminate()
 
@@ -100,7 +122,9 @@ def _logged_in(drkit: Drkit) -> Iterator[tuple[str, str]]:
 def _notices(url: str, cookie: str) -> str:
     """Request a page, and return the part of it that says whether it is waiting."""
     response = urllib3.request("GET", url, headers={"Cookie": cookie})
-    notices = response.data.decode().partition("<aside")[2].partition("</aside>")[0]
+    _, _, from_notices = response.data.decode().partition("<aside")
+    notices, _, _ = from_notices.partition("</aside>")
+
     if not notices or notices.count('role="alert"') > 1:
         raise DrkitError(f"the console has failed on {url}: {notices or response.status}")
     return notices
@@ -108,8 +132,9 @@ def _notices(url: str, cookie: str) -> str:
 
 def figures(results: Results) -> Sequence[Figure]:
     """Return the duration of each page."""
-    runs = [run for run in results.raw if run["case"] == CASE]
-    seconds = {title: [run["seconds"] for run in runs if run["tool"] == title] for title in _PAGES}
-    return [
-        Figure(f"console: {title}", SECONDS, values, _TARGET_SECONDS) for title, values in seconds.items() if values
-    ]
+    summary = []
+    for title in _PAGES:
+        seconds = [record["seconds"] for record in results.records(CASE, title)]
+        if seconds:
+            summary.append(Figure(f"console: {title}", SECONDS, seconds, _TARGET_SECONDS))
+    return summary

@@ -23,10 +23,12 @@ class CountingProxy:
     def __init__(self, target: int) -> None:
         self._target = target
         self._listener = socket.create_server(("127.0.0.1", 0))
-        self.port: int = self._listener.getsockname()[1]
+        _host, port = self._listener.getsockname()
+        self.port: int = port
         self.rate: float | None = None
         self._counts = Counter[str]()
         self._lock = threading.Lock()
+
         threading.Thread(target=self._accept, daemon=True).start()
 
     def take_counts(self) -> Counter[str]:
@@ -43,7 +45,8 @@ class CountingProxy:
     def _accept(self) -> None:
         with suppress(OSError):
             while True:
-                threading.Thread(target=self._serve, args=(self._listener.accept()[0],), daemon=True).start()
+                client, _address = self._listener.accept()
+                threading.Thread(target=self._serve, args=(client,), daemon=True).start()
 
     def _serve(self, client: socket.socket) -> None:
         with client, socket.create_connection(("127.0.0.1", self._target)) as server:
@@ -61,5 +64,6 @@ class CountingProxy:
                 if self.rate:
                     time.sleep(len(block) / self.rate)
                 destination.sendall(block)
+
         with suppress(OSError):
             destination.shutdown(socket.SHUT_WR)

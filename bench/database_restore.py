@@ -29,6 +29,7 @@ def measure(testbed: Testbed, results: Results, rounds: int) -> None:
     """Measure each restore method. All load the same database of 1 GB into a new or empty database."""
     testbed = replace(testbed, rows=testbed.rows * 3 // 2)
     create_accounts(testbed, _DATABASE, seed=0.1)
+
     drkit = Drkit(testbed)
     borgmatic = Borgmatic(testbed, default_compression())
     dump = testbed.directory / "one.dump"
@@ -36,6 +37,7 @@ def measure(testbed: Testbed, results: Results, rounds: int) -> None:
         tool.reset()
         tool.backup()
     dump_to_file(testbed, _DATABASE, dump)
+
     methods: dict[str, Callable[[], list[Pipeline]]] = {
         "drkit": lambda: _with_drkit(drkit),
         FROM_FILE: lambda: [(_pg_restore(testbed, "--jobs=2", str(dump)),)],
@@ -53,7 +55,9 @@ def compare_versions(testbed: Testbed, results: Results, rounds: int, baseline: 
     for tool in tools:
         tool.reset()
         tool.backup()
-    _measure_in_turns(testbed, results, rounds, {tool.name: partial(_with_drkit, tool) for tool in tools})
+
+    methods = {tool.name: partial(_with_drkit, tool) for tool in tools}
+    _measure_in_turns(testbed, results, rounds, methods)
 
 
 def _with_drkit(tool: Drkit) -> list[Pipeline]:
@@ -67,7 +71,9 @@ def _measure_in_turns(
     for number in range(1, rounds + 1):
         print(f"restore, round {number} of {rounds}", flush=True)
         for method in order:
-            _measure_restore(testbed, results, method, methods[method]())
+            jobs = methods[method]()
+            _measure_restore(testbed, results, method, jobs)
+
         order.reverse()  # a run is affected by the memory and disk state that the previous one leaves
 
 
@@ -78,11 +84,16 @@ def _measure_restore(testbed: Testbed, results: Results, method: str, jobs: Sequ
         testbed.recreate(_DATABASE)  # borgmatic restores into the original database
     else:
         testbed.recreate(SPARE)
+
     testbed.checkpoint()
     measured = testbed.meter.run(jobs, testbed.directory)
+
     steps = json.loads(measured.output)["steps"] if method == "drkit" else []
-    results.add(RESTORE, method, measured, **({"steps": steps} if steps else {}))
-    _check_row_count(testbed, _DATABASE if method == BORGMATIC else SPARE)
+    extra = {"steps": steps} if steps else {}
+    results.add(RESTORE, method, measured, **extra)
+
+    restored_database = _DATABASE if method == BORGMATIC else SPARE
+    _check_row_count(testbed, restored_database)
 
 
 def _pg_restore(testbed: Testbed, *arguments: str) -> Program:
@@ -104,7 +115,8 @@ def _from_vault(testbed: Testbed, drkit: Drkit) -> Pipeline:
 def _check_row_count(testbed: Testbed, database: str) -> None:
     with testbed.postgres.dsn(database).connect() as connection:
         row = connection.execute("select count(*) from accounts").fetchone()
-    if row is None or row[0] != testbed.rows:
+
+    if row != (testbed.rows,):
         raise DrkitError(f"{database} has {row} rows after the restore, expected {testbed.rows}")
 
 

@@ -12,7 +12,7 @@ from drkit.cluster.kube.kubeconfig import ApiAccess, load_kubeconfig
 from drkit.common.errors import DrkitError
 from drkit.sources.objects.source import ManifestsSource
 
-_BLOCK = 256 * 1024
+_BLOCK_BYTES = 256 * 1024
 
 
 def export(access: ApiAccess, into: Path) -> dict[str, Any]:
@@ -22,10 +22,11 @@ def export(access: ApiAccess, into: Path) -> dict[str, Any]:
         DrkitError: the export is incomplete.
     """
     with ManifestsSource(connect(access)).open() as stream, into.open("wb") as file:
-        while block := os.read(stream.fileno(), _BLOCK):
+        while block := os.read(stream.fileno(), _BLOCK_BYTES):
             file.write(block)
         stream.finish()
         details = stream.details()
+
     if details["unreadable"]:
         raise DrkitError(f"the export is incomplete: {details['unreadable']}")
     return details
@@ -33,7 +34,8 @@ def export(access: ApiAccess, into: Path) -> dict[str, Any]:
 
 def main() -> None:
     """Export the objects and print their number."""
-    details = export(load_kubeconfig(Path(sys.argv[1])), Path(sys.argv[2]))
+    kubeconfig, archive_file = map(Path, sys.argv[1:])
+    details = export(load_kubeconfig(kubeconfig), archive_file)
     print(sum(kind["listed"] for kind in details["kinds"].values()))
 
 

@@ -18,6 +18,7 @@ RESULTS = Path(__file__).parent / "results"
 SECONDS = " s"
 TIMES = "×"
 MEGABYTES = " MB"
+BYTES_PER_MEGABYTE = 1_000_000
 
 
 @dataclass(frozen=True)
@@ -35,7 +36,7 @@ class Figure:
 
     @property
     def verdict(self) -> str:
-        """Whether the median meets the target."""
+        """The table's word for whether the median meets the target, or "" without a target."""
         if self.target is None:
             return ""
         return "met" if self.median <= self.target else "NOT MET"
@@ -48,13 +49,14 @@ class Figure:
 
     def as_json(self) -> dict[str, Any]:
         values = [round(value, 4) for value in self.values]
-        spread = {"median": round(self.median, 4), "min": min(values), "max": max(values)}
         return {
             "title": self.title,
             "unit": self.unit.strip(),
-            **spread,
+            "median": round(self.median, 4),
+            "min": min(values),
+            "max": max(values),
             "target": self.target,
-            "met": self.verdict == "met" if self.target is not None else None,
+            "met": None if self.target is None else self.median <= self.target,
             "values": values,
         }
 
@@ -65,14 +67,15 @@ class Results:
 
     raw: list[dict[str, Any]] = field(default_factory=list)
     versions: dict[str, str] = field(default_factory=dict)
-    """Of the programs that only one benchmark uses."""
+    """The versions of the programs that only one benchmark uses."""
     _measurements: dict[tuple[str, str], list[Measurement]] = field(default_factory=dict)
 
     def add(self, case: str, tool: str, measured: Measurement, **extra: Any) -> None:
         """Record and print one measurement."""
-        self._measurements.setdefault((case, tool), []).append(measured)
-        number = len(self._measurements[case, tool])
-        self.raw.append({"case": case, "tool": tool, "round": number, **measured.as_json(), **extra})
+        runs = self._measurements.setdefault((case, tool), [])
+        runs.append(measured)
+        self.raw.append({"case": case, "tool": tool, "round": len(runs), **measured.as_json(), **extra})
+
         print(
             f"  {case:<20} {tool:<32} {measured.seconds:7.2f} s"
             f"  CPU time per core {measured.cpu_seconds_per_core:6.2f} s"
@@ -82,9 +85,18 @@ class Results:
 
     def background_load(self) -> float:
         """Return the average number of cores that unrelated processes used: a few hundredths when idle."""
-        seconds = [run.seconds for runs in self._measurements.values() for run in runs]
-        background = [run.background_cpu_seconds for runs in self._measurements.values() for run in runs]
-        return sum(background) / sum(seconds) if seconds else 0.0
+        all_runs = [run for runs in self._measurements.values() for run in runs]
+        if not all_runs:
+            return 0.0
+
+        return sum(run.background_cpu_seconds for run in all_runs) / sum(run.seconds for run in all_runs)
+
+    def records(self, case: str, tool: str | None = None) -> list[dict[str, Any]]:
+        """Return the raw records of a case, optionally only those of one tool."""
+        of_case = [record for record in self.raw if record["case"] == case]
+        if tool is None:
+            return of_case
+        return [record for record in of_case if record.get("tool") == tool]
 
     def seconds(self, case: str, tool: str) -> list[float]:
         """Return the duration of each round."""
@@ -108,16 +120,21 @@ class Results:
 
 def print_table(figures: Sequence[Figure]) -> None:
     """Print one line per figure."""
-    rows = [["FIGURE", "TARGET", "MEDIAN (MIN–MAX)", ""], *[figure.as_row() for figure in figures]]
-    widths = [max(len(row[column]) for row in rows) for column in range(4)]
+    header = ["FIGURE", "TARGET", "MEDIAN (MIN–MAX)", ""]
+    rows = [header, *[figure.as_row() for figure in figures]]
+    widths = [max(len(row[column]) for row in rows) for column in range(len(header))]
+
     for row in rows:
-        print("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())
+        cells = [cell.ljust(width) for cell, width in zip(row, widths, strict=True)]
+        print("  ".join(cells).rstrip())
 
 
 def describe_machine(versions: Mapping[str, str]) -> dict[str, Any]:
     """Return the hardware and software versions that affect results, without identifying the machine."""
     memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-    system = {"python": platform.python_version(), "linux": platform.release().partition("-")[0]}
+    kernel, _, _build = platform.release().partition("-")
+    system = {"python": platform.python_version(), "linux": kernel}
+
     return {
         "cores": os.cpu_count(),
         "memory_bytes": memory,

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from bench.backup_tools import Drkit
-from bench.figures import MEGABYTES, Figure, Results
+from bench.figures import BYTES_PER_MEGABYTE, MEGABYTES, Figure, Results
 from bench.testbed import DATABASES, SPARE, Testbed, create_accounts
 from drkit.common.errors import DrkitError
 
@@ -37,7 +37,7 @@ def measure(testbed: Testbed, results: Results, size: int) -> None:
     def run(stage: str, *arguments: str) -> Any:
         measured = testbed.meter.run([(drkit.program(*arguments, "--json"),)], testbed.directory)
         results.add(_CASE, stage, measured)
-        print(f"  {measured.total_peak / 1e6:.0f} MB", flush=True)
+        print(f"  {measured.total_peak / BYTES_PER_MEGABYTE:.0f} MB", flush=True)
         return json.loads(measured.output)
 
     run("backup", "backup")
@@ -81,7 +81,7 @@ def _require_rows(testbed: Testbed, database: str, expected: int) -> None:
 def figures(results: Results) -> Sequence[Figure]:
     """Return the peak memory of each stage that was measured."""
     return [
-        Figure(f"{_CASE}: memory of {stage}", MEGABYTES, [run.total_peak / 1e6], _TARGET_MEGABYTES)
+        Figure(f"{_CASE}: memory of {stage}", MEGABYTES, [run.total_peak / BYTES_PER_MEGABYTE], _TARGET_MEGABYTES)
         for stage in _STAGES
         for run in results.runs(_CASE, stage)
     ]

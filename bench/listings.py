@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import shutil
 from collections.abc import Sequence
 from pathlib import Path
@@ -31,7 +32,9 @@ class _LocalDrkit(Drkit):
         return self.testbed.directory / "points"
 
     def _configuration(self) -> dict[str, Any]:
-        vault = {"url": str(self.vault()), "passphrase": {"env": "BENCH_PASSPHRASE"}}
+        # Each descriptor names the retained points. A real vault does not get hundreds of them within minutes.
+        keep = {"within": 0, "manual": 0}
+        vault = {"url": str(self.vault()), "passphrase": {"env": "BENCH_PASSPHRASE"}, "keep": keep}
         databases = [{"name": TINY, "dsn": {"env": f"BENCH_{TINY.upper()}"}}]
         return {"cluster": {"name": "bench"}, "vaults": {"databases": vault}, "databases": databases}
 
@@ -42,20 +45,25 @@ def measure(testbed: Testbed, results: Results, rounds: int, archives: int) -> N
     Each listing is measured at least three times.
     """
     drkit = _LocalDrkit(testbed, "points")
-    points = -(-archives // _ARCHIVES_PER_POINT)
+    points = math.ceil(archives / _ARCHIVES_PER_POINT)
     _create_points(drkit, points)
+
     env = {**testbed.environment("borg-list"), "BORG_PASSPHRASE": PASSPHRASE}
-    borg_list = Program([borg(), "list", "--json", str(drkit.vault())], env)
-    drkit_points = drkit.program("points", "--json")
+    programs = {
+        "drkit": drkit.program("points", "--json"),
+        BORG: Program([borg(), "list", "--json", str(drkit.vault())], env),
+    }
+
     for case in (COLD, WARM):
         for _ in range(max(3, rounds)):
-            for tool, program in (("drkit", drkit_points), (BORG, borg_list)):
+            for tool, program in programs.items():
                 if case == COLD:
                     _remove_caches(testbed, "points", "borg-list")
+
                 measured = testbed.meter.run([(program,)], testbed.directory)
-                listed = json.loads(measured.output)
+                listing = json.loads(measured.output)
                 results.add(case, tool, measured)
-                _check_listing(len(listed["points" if tool == "drkit" else "archives"]), points, tool)
+                _check_listing(listing, points, tool)
 
 
 def _create_points(drkit: _LocalDrkit, points: int) -> None:
@@ -71,17 +79,26 @@ def _remove_caches(testbed: Testbed, *names: str) -> None:
             shutil.rmtree(cache, ignore_errors=True)
 
 
-def _check_listing(listed: int, points: int, tool: str) -> None:
-    if listed != (points if tool == "drkit" else points * _ARCHIVES_PER_POINT):
+def _check_listing(listing: dict[str, Any], points: int, tool: str) -> None:
+    if tool == "drkit":
+        listed = len(listing["points"])
+        expected = points
+    else:
+        listed = len(listing["archives"])
+        expected = points * _ARCHIVES_PER_POINT
+
+    if listed != expected:
         raise DrkitError(f"{tool} listed {listed} of {points} recovery points")
 
 
 def measure_help(testbed: Testbed, results: Results, times: int) -> None:
     """Measure the run time of ``drkit --help``."""
-    program = Drkit(testbed).program()
-    argv = [program.argv[0], "--help"]
+    drkit = Drkit(testbed)
+    program = Program([str(drkit.executable), "--help"], drkit.environment())
+
     for _ in range(times):
-        results.add(HELP, "drkit", testbed.meter.run([(Program(argv, program.env),)], testbed.directory))
+        measured = testbed.meter.run([(program,)], testbed.directory)
+        results.add(HELP, "drkit", measured)
 
 
 def figures(results: Results) -> Sequence[Figure]:

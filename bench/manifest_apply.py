@@ -13,7 +13,7 @@ from pathlib import Path
 from bench.backup_tools import ROOT
 from bench.configmaps import ConfigMapGenerator
 from bench.export_once import export
-from bench.figures import MEGABYTES, Figure, Results
+from bench.figures import BYTES_PER_MEGABYTE, MEGABYTES, Figure, Results
 from bench.labs import temporary_control_plane
 from bench.meter import Measurement, Program
 from bench.testbed import Testbed
@@ -45,30 +45,36 @@ class _ExportFiles:
         self.details = directory / "details.json"
         self.lines = directory / "lines"
         self.fifth = directory / "fifth.json"
+
         with temporary_control_plane() as plane:
             ConfigMapGenerator(plane.access).fill(range(count))
             details = export(plane.access, self.archive)
         self.details.write_text(json.dumps(details), encoding="utf-8")
+
         with self.archive.open("rb") as archive:
-            self._write(
-                list(
-                    read_export.restorable_objects(
-                        read_export.read_raw_objects(archive.read, ExportDetails.model_validate(details))
-                    )
-                )
-            )
+            raw_objects = read_export.read_raw_objects(archive.read, ExportDetails.model_validate(details))
+            exported = list(read_export.restorable_objects(raw_objects))
+        self._write(exported)
 
     def _write(self, exported: Sequence[TypedObject]) -> None:
-        namespaces = [(kind, obj) for kind, obj in exported if obj["metadata"]["name"].startswith(_NAMESPACE_PREFIX)]
-        objects = [
-            (kind, obj) for kind, obj in exported if obj["metadata"].get("namespace", "").startswith(_NAMESPACE_PREFIX)
-        ]
-        objects = [(kind, obj) for kind, obj in objects if kind.plural == "configmaps"]
+        """Write the generated objects for the bare requests, and a fifth of them for kubectl."""
+        namespaces = []
+        configmaps = []
+        for kind, obj in exported:
+            metadata = obj["metadata"]
+            if metadata["name"].startswith(_NAMESPACE_PREFIX):
+                namespaces.append((kind, obj))
+            if kind.plural == "configmaps" and metadata.get("namespace", "").startswith(_NAMESPACE_PREFIX):
+                configmaps.append((kind, obj))
+
         with self.lines.open("w", encoding="utf-8") as file:
-            for kind, obj in [*namespaces, *objects]:
+            for kind, obj in [*namespaces, *configmaps]:
                 metadata = obj["metadata"]
-                file.write(f"{kind.object_path(metadata.get('namespace', ''), metadata['name'])}\n{json.dumps(obj)}\n")
-        items = [obj for _, obj in [*namespaces, *objects[: self.count // _KUBECTL_DIVISOR]]]
+                path = kind.object_path(metadata.get("namespace", ""), metadata["name"])
+                file.write(f"{path}\n{json.dumps(obj)}\n")
+
+        for_kubectl = configmaps[: self.count // _KUBECTL_DIVISOR]
+        items = [obj for _, obj in [*namespaces, *for_kubectl]]
         self.fifth.write_text(json.dumps({"apiVersion": "v1", "kind": "List", "items": items}), encoding="utf-8")
 
 
@@ -82,7 +88,9 @@ def measure(testbed: Testbed, results: Results, rounds: int, count: int, large_c
         results.add(APPLY, "drkit", _apply_with_drkit(testbed, files))
         results.add(APPLY, BARE, _apply_with_raw_requests(testbed, files))
     results.add(FIFTH, KUBECTL, _apply_with_kubectl(testbed, files))
-    results.add(MANY, "drkit", _apply_with_drkit(testbed, _ExportFiles(testbed.directory / "apply-many", large_count)))
+
+    many_files = _ExportFiles(testbed.directory / "apply-many", large_count)
+    results.add(MANY, "drkit", _apply_with_drkit(testbed, many_files))
 
 
 def _apply_with_drkit(testbed: Testbed, files: _ExportFiles) -> Measurement:
@@ -90,6 +98,7 @@ def _apply_with_drkit(testbed: Testbed, files: _ExportFiles) -> Measurement:
         measured = _run_module(
             testbed, plane, "bench.apply_once", str(plane.kubeconfig), str(files.archive), str(files.details)
         )
+
     if int(measured.output) < files.count:
         raise DrkitError(f"drkit applied only {measured.output.strip()} of {files.count} objects")
     return measured
@@ -108,9 +117,8 @@ def _run_module(testbed: Testbed, plane: ControlPlane, *arguments: str) -> Measu
 def _apply_with_kubectl(testbed: Testbed, files: _ExportFiles) -> Measurement:
     with temporary_control_plane() as plane:
         argv = [str(plane.programs / "kubectl"), f"--kubeconfig={plane.kubeconfig}", "apply", "--server-side"]
-        return _run(
-            testbed, plane, Program([*argv, "-f", str(files.fifth)], testbed.environment("apply"), discard_stdout=True)
-        )
+        kubectl = Program([*argv, "-f", str(files.fifth)], testbed.environment("apply"), discard_stdout=True)
+        return _run(testbed, plane, kubectl)
 
 
 def _run(testbed: Testbed, plane: ControlPlane, program: Program) -> Measurement:
@@ -122,7 +130,8 @@ def figures(results: Results) -> Sequence[Figure]:
     summary = results.ratio(APPLY, "drkit", BARE, title=f"apply: drkit / {BARE}", target=_TARGET)
     for case, tool in ((APPLY, "drkit"), (APPLY, BARE), (FIFTH, KUBECTL), (MANY, "drkit")):
         summary += results.times(case, tool, title=f"{case}: {tool}")
-    peaks = [run.own_peak / 1e6 for run in results.runs(MANY, "drkit")]
+
+    peaks = [run.own_peak / BYTES_PER_MEGABYTE for run in results.runs(MANY, "drkit")]
     if peaks:
         summary.append(Figure("apply of many objects: peak memory", MEGABYTES, peaks, _TARGET_MEGABYTES))
     return summary

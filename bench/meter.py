@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, NamedTuple
 
 from bench.procfs import machine_cpu_seconds, peak_memory, process_tree, resident_memory, tree_cpu_seconds
 from drkit.common import process
@@ -40,6 +40,13 @@ Pipeline = tuple[Program, ...]
 """Programs connected by pipes."""
 
 
+class ChildMemory(NamedTuple):
+    """The peak memory of a descendant, with its program's name."""
+
+    name: str
+    peak_bytes: int
+
+
 @dataclass(frozen=True)
 class Measurement:
     """The resource usage of one run, in seconds and bytes. The field names are stored in the results."""
@@ -63,14 +70,16 @@ class Measurement:
         return sum(self.cpu_seconds.values()) / CORES
 
     @property
-    def largest_child(self) -> tuple[str, int]:
-        """The name and peak memory of the largest descendant."""
-        return max(self.peaks.items(), key=lambda item: item[1], default=("", 0))
+    def largest_child(self) -> ChildMemory:
+        """The descendant with the highest peak memory."""
+        children = [ChildMemory(name, peak) for name, peak in self.peaks.items()]
+        return max(children, key=lambda child: child.peak_bytes, default=ChildMemory("", 0))
 
     def as_json(self) -> dict[str, Any]:
         """Return all values except the program's output."""
         figures = asdict(self)
         del figures["output"]
+
         figures["seconds"] = round(self.seconds, 4)
         figures["background_cpu_seconds"] = round(self.background_cpu_seconds, 2)
         figures["cpu_seconds"] = {name: round(seconds, 2) for name, seconds in self.cpu_seconds.items()}
@@ -79,7 +88,7 @@ class Measurement:
 
 @dataclass
 class _MemorySampler:
-    """Peak memory of a process tree. The kernel tracks each peak, but only until the process exits."""
+    """Peak memory of a process tree in bytes. The kernel tracks each peak, but only until the process exits."""
 
     root: int
     own: int = 0
@@ -122,13 +131,12 @@ class Meter:
 
     def __init__(self, servers: Mapping[str, int], sessions: str, idle_timeout: float) -> None:
         self._servers = servers
-        self._sessions = servers[sessions]
+        self._sessions = sessions
         self._idle_timeout = idle_timeout
 
     def with_servers(self, servers: Mapping[str, int]) -> Meter:
         """Return a meter that also counts the CPU time of these servers."""
-        sessions = next(name for name, pid in self._servers.items() if pid == self._sessions)
-        return Meter({**self._servers, **servers}, sessions, self._idle_timeout)
+        return Meter({**self._servers, **servers}, self._sessions, self._idle_timeout)
 
     def run(self, jobs: Sequence[Pipeline], directory: Path) -> Measurement:
         """Run pipelines one after the other and measure them as one. Their output is buffered in ``directory``.
@@ -139,39 +147,43 @@ class Meter:
         self._wait_for_sessions()
         os.sync()
         self._wait_until_idle()
-        before = self._cpu_seconds()
-        machine = _external_cpu_seconds()
+
+        cpu_before = self._cpu_seconds()
+        external_before = _external_cpu_seconds()
         started = time.monotonic()
-        own_peak = 0
-        total_peak = 0
-        output = ""
-        peaks: dict[str, int] = {}
-        for job in jobs:
-            result = _run_pipeline(job, directory)
-            own_peak = max(own_peak, result.own)
-            total_peak = max(total_peak, result.total)
-            peaks.update({name: max(peak, peaks.get(name, 0)) for name, peak in result.peaks.items()})
-            output += result.output
+        results = [_run_pipeline(job, directory) for job in jobs]
         seconds = time.monotonic() - started
+
         self._wait_for_sessions()
-        after = self._cpu_seconds()
-        cpu_seconds = {name: after[name] - before[name] for name in after}
-        background = max(0.0, _external_cpu_seconds() - machine - sum(cpu_seconds.values()))
-        return Measurement(seconds, cpu_seconds, background, own_peak, peaks, output, total_peak)
+        cpu_seconds = self._cpu_seconds_since(cpu_before)
+        background = _background_cpu_seconds(external_before, cpu_seconds)
+
+        return Measurement(
+            seconds,
+            cpu_seconds,
+            background,
+            own_peak=max((result.own for result in results), default=0),
+            peaks=_highest_peaks(results),
+            output="".join(result.output for result in results),
+            total_peak=max((result.total for result in results), default=0),
+        )
 
     def measure_call(self, function: Callable[[], None]) -> Measurement:
         """Measure a function whose child processes exit before it returns. Memory is not measured."""
         self._wait_until_idle()
-        before = self._cpu_seconds()
-        machine = _external_cpu_seconds()
+
+        cpu_before = self._cpu_seconds()
+        external_before = _external_cpu_seconds()
         started = time.monotonic()
         function()
         seconds = time.monotonic() - started
-        after = self._cpu_seconds()
-        cpu_seconds = {name: after[name] - before[name] for name in after}
-        return Measurement(
-            seconds, cpu_seconds, max(0.0, _external_cpu_seconds() - machine - sum(cpu_seconds.values())), 0, {}
-        )
+
+        cpu_seconds = self._cpu_seconds_since(cpu_before)
+        background = _background_cpu_seconds(external_before, cpu_seconds)
+        return Measurement(seconds, cpu_seconds, background, own_peak=0, peaks={})
+
+    def _cpu_seconds_since(self, before: Mapping[str, float]) -> dict[str, float]:
+        return {name: seconds - before[name] for name, seconds in self._cpu_seconds().items()}
 
     def _cpu_seconds(self) -> dict[str, float]:
         usage = resource.getrusage(resource.RUSAGE_CHILDREN)
@@ -183,28 +195,47 @@ class Meter:
         while time.monotonic() < deadline:
             before = machine_cpu_seconds()
             time.sleep(_LOAD_SAMPLE_SECONDS)  # load can only be measured over an interval
-            if machine_cpu_seconds() - before <= _IDLE_CORES * _LOAD_SAMPLE_SECONDS:
+            busy_cores = (machine_cpu_seconds() - before) / _LOAD_SAMPLE_SECONDS
+            if busy_cores <= _IDLE_CORES:
                 return
 
     def _wait_for_sessions(self) -> None:
         """Wait for SSH sessions to end: borg serve exits shortly after its client."""
         deadline = time.monotonic() + _SESSION_EXIT_SECONDS
-        while len(process_tree(self._sessions)) > 1:
+        sshd = self._servers[self._sessions]
+        while len(process_tree(sshd)) > 1:
             if time.monotonic() > deadline:
                 raise DrkitError("timed out waiting for an sshd session to end")
             time.sleep(0.02)  # only the parent is notified when a process exits
 
 
 def _external_cpu_seconds() -> float:
+    """Return the CPU time that the machine has used outside this process."""
     return machine_cpu_seconds() - time.process_time()
+
+
+def _background_cpu_seconds(external_before: float, measured: Mapping[str, float]) -> float:
+    """Return the CPU time of unrelated processes since a reading of ``_external_cpu_seconds``."""
+    external = _external_cpu_seconds() - external_before
+    return max(0.0, external - sum(measured.values()))
 
 
 @dataclass(frozen=True)
 class _PipelineResult:
+    """The peak memory of one pipeline in bytes, as in ``Measurement``, and its stdout."""
+
     own: int
     total: int
     peaks: Mapping[str, int]
     output: str
+
+
+def _highest_peaks(results: Sequence[_PipelineResult]) -> dict[str, int]:
+    peaks: dict[str, int] = {}
+    for result in results:
+        for name, peak in result.peaks.items():
+            peaks[name] = max(peak, peaks.get(name, 0))
+    return peaks
 
 
 def _run_pipeline(job: Pipeline, directory: Path) -> _PipelineResult:
@@ -213,18 +244,19 @@ def _run_pipeline(job: Pipeline, directory: Path) -> _PipelineResult:
         try:
             for program in job:
                 children.append(_start(program, children, job, output, stderr))
+
             peaks = _MemorySampler(children[0].pid)
             with peaks.watching():
                 statuses = [child.wait() for child in children]
         finally:
             for child in children:
                 process.stop(child)
-        stderr.seek(0)
+
         if any(statuses):
-            raise DrkitError(
-                f"{_format_pipeline(job)} exited with "
-                f"{statuses}\n{process.tail(stderr.read().decode(errors='replace'))}"
-            )
+            stderr.seek(0)
+            reason = process.tail(stderr.read().decode(errors="replace"))
+            raise DrkitError(f"{_format_pipeline(job)} exited with {statuses}\n{reason}")
+
         output.seek(0)
         return _PipelineResult(peaks.own, peaks.total, peaks.children, output.read().decode(errors="replace"))
 
@@ -233,8 +265,15 @@ def _start(
     program: Program, upstream: Sequence[subprocess.Popen[bytes]], job: Pipeline, output: IO[bytes], stderr: IO[bytes]
 ) -> subprocess.Popen[bytes]:
     stdin = upstream[-1].stdout if upstream else None
-    last = subprocess.DEVNULL if program.discard_stdout else output
-    stdout = last if len(upstream) + 1 == len(job) else subprocess.PIPE
+    is_last = len(upstream) + 1 == len(job)
+    stdout: IO[bytes] | int
+    if not is_last:
+        stdout = subprocess.PIPE
+    elif program.discard_stdout:
+        stdout = subprocess.DEVNULL
+    else:
+        stdout = output
+
     child = process.spawn(
         program.argv,
         env=program.env,

@@ -13,7 +13,6 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
-from itertools import count
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
@@ -42,9 +41,9 @@ from drkit.drill.record import OK, ProbeResult, ProberUsage, Recorder, read_reco
 from drkit.drill.resolved_scenario import CONTROL, DNS, HTTP, KUBE_API, SQL_READ, SQL_WRITE, TCP, Probe
 
 CASE = "probes"
-_INTERVAL = 0.02
-_SQL_INTERVALS = {SQL_READ: 0.2, SQL_WRITE: 0.2}
-_TIMEOUT = 5.0
+_INTERVAL_SECONDS = 0.02
+_SQL_INTERVAL_SECONDS = 0.2
+_TIMEOUT_SECONDS = 5.0
 _TARGET_DELAY_MS = 10.0
 _TARGET_CORES = 0.5
 _MILLISECONDS = " ms"
@@ -71,6 +70,7 @@ def _serve_targets() -> Iterator[_Targets]:
             line = child.stdout.readline()
             if not line:
                 raise DrkitError("the probe targets failed to start")
+
             certificate = (Path(directory) / "certificate.pem").read_text(encoding="ascii")
             yield _Targets(child.pid, json.loads(line), certificate)
         finally:
@@ -96,27 +96,22 @@ def _configure_probes(testbed: Testbed, targets: _Targets) -> list[ConfiguredPro
         (SQL_WRITE, sql),
         (CONTROL, ControlRequest()),
     ]
-    numbers = count(1)
-    return [
-        ConfiguredProbe(
-            Probe(
-                name=f"{kind} {next(numbers)}",
-                kind=kind,
-                where=NAME,
-                every=_SQL_INTERVALS.get(kind, _INTERVAL),
-                timeout=_TIMEOUT,
-                window=None,
-            ),
-            request,
+
+    configured = []
+    for number, (kind, request) in enumerate(requests, 1):
+        every = _SQL_INTERVAL_SECONDS if kind in {SQL_READ, SQL_WRITE} else _INTERVAL_SECONDS
+        probe = Probe(
+            name=f"{kind} {number}", kind=kind, where=NAME, every=every, timeout=_TIMEOUT_SECONDS, window=None
         )
-        for kind, request in requests
-    ]
+        configured.append(ConfiguredProbe(probe, request))
+    return configured
 
 
 def measure(testbed: Testbed, results: Results, rounds: int, seconds: float) -> None:
     """Run the probes for ``seconds`` in each round."""
     testbed.recreate(DATABASE)
     testbed.execute(DATABASE, *SETUP_STATEMENTS)
+
     with _serve_targets() as targets:
         probes = _configure_probes(testbed, targets)
         meter = testbed.meter.with_servers({"targets": targets.pid})
@@ -135,35 +130,51 @@ def _run_probes(path: Path, probes: Sequence[ConfiguredProbe], seconds: float) -
 def _summarize_record(path: Path, probe_count: int) -> dict[str, float]:
     entries = list(read_record(path))
     requests = [entry for entry in entries if isinstance(entry, ProbeResult)]
-    usage = [entry for entry in entries if isinstance(entry, ProberUsage)][-1]
-    if len({entry.probe for entry in requests}) != probe_count:
+    usages = [entry for entry in entries if isinstance(entry, ProberUsage)]
+    usage = usages[-1]
+
+    sending = {entry.probe for entry in requests}
+    if len(sending) != probe_count:
         raise DrkitError("some probes sent no requests")
-    failing = {entry.probe for entry in requests} - {entry.probe for entry in requests if entry.outcome == OK}
+
+    succeeding = {entry.probe for entry in requests if entry.outcome == OK}
+    failing = sending - succeeding
     if failing:
         raise DrkitError(f"every request of these probes failed: {', '.join(sorted(failing))}")
+
     delays = sorted(entry.sent - entry.due for entry in requests)
-    latency = sorted(entry.at - entry.due for entry in requests)
+    latencies = sorted(entry.at - entry.due for entry in requests)
     return {
         "requests": len(requests),
         "not_ok": len([entry for entry in requests if entry.outcome != OK]),
-        "late_p50_ms": round(1000 * delays[len(delays) // 2], 3),
-        "late_p99_ms": round(1000 * delays[len(delays) * 99 // 100], 3),
-        "late_worst_ms": round(1000 * delays[-1], 3),
-        "latency_p50_ms": round(1000 * latency[len(latency) // 2], 3),
+        "late_p50_ms": _milliseconds(_percentile(delays, 50)),
+        "late_p99_ms": _milliseconds(_percentile(delays, 99)),
+        "late_worst_ms": _milliseconds(max(delays)),
+        "latency_p50_ms": _milliseconds(_percentile(latencies, 50)),
         "cores": round(usage.cpu_seconds / usage.wall_seconds, 3),
     }
 
 
+def _percentile(ascending: Sequence[float], percent: int) -> float:
+    return ascending[len(ascending) * percent // 100]
+
+
+def _milliseconds(seconds: float) -> float:
+    return round(1000 * seconds, 3)
+
+
 def figures(results: Results) -> Sequence[Figure]:
     """Return the scheduling delay and the CPU usage."""
-    rounds = [record for record in results.raw if record["case"] == CASE]
+    rounds = results.records(CASE)
     if not rounds:
         return []
-    title = f"probes: 10 targets, 50/s each (SQL: 5/s), {sum(record['not_ok'] for record in rounds)} failed"
+
+    def values(key: str) -> list[float]:
+        return [record[key] for record in rounds]
+
+    title = f"probes: 10 targets, 50/s each (SQL: 5/s), {sum(values('not_ok'))} failed"
     return [
-        Figure(
-            f"{title}: p99 send delay", _MILLISECONDS, [record["late_p99_ms"] for record in rounds], _TARGET_DELAY_MS
-        ),
-        Figure("probes: median send delay", _MILLISECONDS, [record["late_p50_ms"] for record in rounds]),
-        Figure("probes: CPU", " cores", [record["cores"] for record in rounds], _TARGET_CORES),
+        Figure(f"{title}: p99 send delay", _MILLISECONDS, values("late_p99_ms"), _TARGET_DELAY_MS),
+        Figure("probes: median send delay", _MILLISECONDS, values("late_p50_ms")),
+        Figure("probes: CPU", " cores", values("cores"), _TARGET_CORES),
     ]

@@ -7,7 +7,7 @@ from collections import defaultdict
 from dataclasses import dataclass
 from pathlib import Path
 
-_TICKS = os.sysconf("SC_CLK_TCK")
+_TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 
 
 @dataclass(frozen=True)
@@ -26,25 +26,28 @@ def _read_stat(pid: int) -> Process | None:
         text = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
     except (FileNotFoundError, ProcessLookupError):
         return None
+
     # The name is in parentheses and may contain any character, including parentheses.
     head, _, rest = text.rpartition(")")
+    _, _, name = head.partition("(")
+
     fields = rest.split()
-    ticks = sum(int(field) for field in fields[11:15])
-    return Process(pid, int(fields[1]), head.partition("(")[2], ticks / _TICKS)
+    parent = int(fields[1])
+    ticks = sum(int(field) for field in fields[11:15])  # utime, stime, cutime and cstime
+    return Process(pid, parent, name, ticks / _TICKS_PER_SECOND)
 
 
 def process_tree(root: int) -> list[Process]:
     """Return ``root`` followed by its descendants, or an empty list if ``root`` has exited."""
-    processes = [
-        process
-        for entry in Path("/proc").iterdir()
-        if entry.name.isdigit() and (process := _read_stat(int(entry.name)))
-    ]
+    pids = [int(entry.name) for entry in Path("/proc").iterdir() if entry.name.isdigit()]
+    processes = [process for pid in pids if (process := _read_stat(pid))]
+
     children = defaultdict(list)
     for process in processes:
         children[process.parent].append(process)
+
     members = [process for process in processes if process.pid == root]
-    for process in members:
+    for process in members:  # the loop also visits the members that it appends
         members += children[process.pid]
     return members
 
@@ -58,7 +61,7 @@ def machine_cpu_seconds() -> float:
     """Return the CPU time that all processes and the kernel have used since boot."""
     fields = Path("/proc/stat").read_text(encoding="ascii").split(maxsplit=8)[1:8]
     user, nice, system, _idle, _waiting, interrupts, soft_interrupts = map(int, fields)
-    return (user + nice + system + interrupts + soft_interrupts) / _TICKS
+    return (user + nice + system + interrupts + soft_interrupts) / _TICKS_PER_SECOND
 
 
 def peak_memory(pid: int) -> int:
@@ -77,9 +80,12 @@ def resident_memory(pid: int) -> int:
 
 def _memory_field(pid: int, label: str) -> int:
     try:
-        for line in Path(f"/proc/{pid}/status").read_text(encoding="utf-8", errors="replace").splitlines():
-            if line.startswith(label):
-                return int(line.split()[1]) * 1024
+        status = Path(f"/proc/{pid}/status").read_text(encoding="utf-8", errors="replace")
     except (FileNotFoundError, ProcessLookupError):
         return 0
+
+    for line in status.splitlines():
+        if line.startswith(label):
+            _label, kibibytes, _unit = line.split()
+            return int(kibibytes) * 1024
     return 0

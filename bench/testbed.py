@@ -55,6 +55,7 @@ class Testbed:
         """Return an environment that confines a tool's caches and state to its home directory."""
         home = self.home(name)
         (home / "tmp").mkdir(parents=True, exist_ok=True)
+
         common = process.clean_environment()
         return {
             "PATH": common["PATH"],
@@ -120,16 +121,22 @@ def start_testbed(rows: int, idle_timeout: float) -> Iterator[Testbed]:
         directory.chmod(0o711)  # the server may run as another user
         postgres = stack.enter_context(lab_postgres.server(directory, settings=SETTINGS))
         box = stack.enter_context(run_borg_server(directory))
+
         meter = Meter(_pids(directory, box), sessions="sshd", idle_timeout=idle_timeout)
         testbed = Testbed(directory, postgres, box, meter, rows)
         _create_databases(testbed)
         yield testbed
 
 
+def postmaster_pid(directory: Path) -> int:
+    """Return the process id of the lab's PostgreSQL server that was started in a directory."""
+    pid, *_ = (directory / "postgres" / "data" / "postmaster.pid").read_text(encoding="utf-8").split()
+    return int(pid)
+
+
 def _pids(directory: Path, box: BorgServer) -> Mapping[str, int]:
-    postmaster = (directory / "postgres" / "data" / "postmaster.pid").read_text(encoding="ascii").split()[0]
     sshd = (box.directory / "sshd.pid").read_text(encoding="ascii")
-    return {"postgresql": int(postmaster), "sshd": int(sshd)}
+    return {"postgresql": postmaster_pid(directory), "sshd": int(sshd)}
 
 
 def create_accounts(testbed: Testbed, database: str, *, seed: float) -> None:
@@ -151,6 +158,7 @@ def create_accounts(testbed: Testbed, database: str, *, seed: float) -> None:
 def _create_databases(testbed: Testbed) -> None:
     for number, database in enumerate(DATABASES, 1):
         create_accounts(testbed, database, seed=number / 10)
+
     testbed.recreate(TINY)
     testbed.execute(
         TINY, "create table notes (id integer primary key, note text)", "insert into notes values (1, 'one')"

@@ -24,6 +24,7 @@ NAMESPACE = "bench"
 STORED = "stored"
 THROUGH_DRKIT = "through_drkit"
 _SET_CHILD_SUBREAPER = 36
+"""``PR_SET_CHILD_SUBREAPER`` of prctl(2)."""
 _SFTP_SERVER = "/usr/lib/openssh/sftp-server"
 _HOST = "kubernetes.io/hostname"
 _NODES = api_resource("nodes", "Node", namespaced=False)
@@ -74,6 +75,7 @@ class VolumeSite:
         """Make these directories the cluster's only volumes, each on a node of its own."""
         for kind in (_NODES, _VOLUMES, _CLAIMS):
             self.api.objects[kind.path] = []
+
         for volume in volumes:
             name = volume.name
             claim = {"namespace": NAMESPACE, "name": volume.name}
@@ -81,6 +83,7 @@ class VolumeSite:
             term = {"matchExpressions": [{"key": _HOST, "operator": "In", "values": [name]}]}
             affinity = {"required": {"nodeSelectorTerms": [term]}}
             spec = {"hostPath": {"path": str(volume)}, "claimRef": claim, "nodeAffinity": affinity}
+
             self.api.add(_NODES, {"metadata": {"name": name, "labels": {_HOST: name}}, "spec": {}, "status": status})
             self.api.add(_VOLUMES, {"metadata": {"name": name}, "spec": spec})
             self.api.add(_CLAIMS, {"metadata": claim, "spec": {"volumeName": name}})
@@ -88,15 +91,24 @@ class VolumeSite:
     def measure(self, programs: Sequence[Program]) -> tuple[Measurement, dict[str, int]]:
         """Run programs one after the other, and return their measurement and the bytes that they moved."""
         for proxy in (self.to_box, self.to_nodes):
-            proxy.take_counts()
-        stored = self._stored_bytes()
-        reaped = _reaped_cpu_seconds()
+            proxy.take_counts()  # resets them
+        stored_before = self._stored_bytes()
+        reaped_before = _reaped_cpu_seconds()
+
         with _waiting_for_orphans():
             measured = self.testbed.meter.run([(program,) for program in programs], self.directory)
-        orphans = _reaped_cpu_seconds() - reaped - measured.cpu_seconds["programs"]
+        orphans = _reaped_cpu_seconds() - reaped_before - measured.cpu_seconds["programs"]
+
         box = self.to_box.take_counts()
         nodes = self.to_nodes.take_counts()
-        moved = {SENT: box[SENT], READ: box[READ], STORED: self._stored_bytes() - stored, THROUGH_DRKIT: nodes.total()}
+        moved = {
+            SENT: box[SENT],
+            READ: box[READ],
+            STORED: self._stored_bytes() - stored_before,
+            THROUGH_DRKIT: nodes.total(),
+        }
+
+        # The meter has counted the orphans as unrelated processes.
         background = max(0.0, measured.background_cpu_seconds - orphans)
         cpu_seconds = {**measured.cpu_seconds, "orphans": orphans}
         return replace(measured, cpu_seconds=cpu_seconds, background_cpu_seconds=background), moved
@@ -133,12 +145,21 @@ def open_volume_site(testbed: Testbed) -> Iterator[VolumeSite]:
     """Start the API and the proxies, and install the keys."""
     if os.geteuid() != 0:
         raise DrkitError("the nodes of this benchmark need mount namespaces", "run it as root")
+
     with ExitStack() as stack:
-        to_box, to_nodes = (stack.enter_context(closing(CountingProxy(testbed.box.port))) for _ in range(2))
-        site = VolumeSite(testbed, stack.enter_context(memory_api()), to_box, to_nodes)
-        site.api.resources += [_NODES, _VOLUMES, _CLAIMS, api_resource("pods", "Pod")]
-        site.api.resources += [api_resource("statefulsets", "StatefulSet", "apps")]
-        site.api.resources += [api_resource("leases", "Lease", "coordination.k8s.io")]
+        to_box = stack.enter_context(closing(CountingProxy(testbed.box.port)))
+        to_nodes = stack.enter_context(closing(CountingProxy(testbed.box.port)))
+        api = stack.enter_context(memory_api())
+        api.resources += [
+            _NODES,
+            _VOLUMES,
+            _CLAIMS,
+            api_resource("pods", "Pod"),
+            api_resource("statefulsets", "StatefulSet", "apps"),
+            api_resource("leases", "Lease", "coordination.k8s.io"),
+        ]
+
+        site = VolumeSite(testbed, api, to_box, to_nodes)
         (site.directory / "cache").mkdir(parents=True)
         site.storage.mkdir()
         _install_keys(site)
@@ -149,11 +170,18 @@ def _install_keys(site: VolumeSite) -> None:
     box = site.testbed.box
     shell = site.directory / "node_shell"
     shell.write_text(_NODE_SHELL.format(programs=Path(borg()).parent, cache=site.directory / "cache"))
-    serve = shlex.join([borg(), "serve", "--append-only", "--restrict-to-path", str(site.storage)])
-    with (box.directory / "authorized_keys").open("a") as lines:
-        for name, command in {"node": f"sh {shell}", "volume": serve, "sftp": _SFTP_SERVER}.items():
+
+    forced_commands = {
+        "node": f"sh {shell}",
+        "volume": shlex.join([borg(), "serve", "--append-only", "--restrict-to-path", str(site.storage)]),
+        "sftp": _SFTP_SERVER,
+    }
+    with (box.directory / "authorized_keys").open("a") as authorized_keys:
+        for name, command in forced_commands.items():
             generate_ssh_key(site.key(name))
-            lines.write(f'command="{command}" {site.key(name).with_suffix(".pub").read_text()}')
-    host_key = box.known_hosts.read_text().partition(" ")[2]
+            public_key = site.key(name).with_suffix(".pub").read_text()
+            authorized_keys.write(f'command="{command}" {public_key}')
+
+    _host, _, host_key = box.known_hosts.read_text().partition(" ")
     ports = box.port, site.to_box.port, site.to_nodes.port
     site.known_hosts.write_text("".join(f"[127.0.0.1]:{port} {host_key}" for port in ports))

@@ -28,8 +28,10 @@ def find_restic() -> str:
     """Return the restic on the PATH, or else install conda-forge's into ``build/``."""
     if found := shutil.which("restic") or shutil.which(str(_RESTIC)):
         return found
+
     if not shutil.which("micromamba"):
         raise DrkitError("neither restic nor micromamba is installed", "install one (Debian: restic)")
+
     prefix = ["--prefix", str(_RESTIC.parent.parent)]
     run(["micromamba", "create", "--yes", *prefix, "-c", "conda-forge", f"restic={_RESTIC_VERSION}"], dict(os.environ))
     return str(_RESTIC)
@@ -101,7 +103,8 @@ class Drkit(VolumeTool):
     def check_backup(self, measured: Measurement) -> None:
         sources = json.loads(measured.output)["point"]["sources"]
         volumes = [source for source in sources if source["name"].startswith("volumes/")]
-        if not volumes or any(source["status"] != "ok" or source["details"]["warnings"] for source in volumes):
+        has_problems = any(source["status"] != "ok" or source["details"]["warnings"] for source in volumes)
+        if not volumes or has_problems:
             raise DrkitError(f"drkit did not store the volumes on the direct route: {volumes}")
 
     def list_files(self) -> Program:
@@ -123,8 +126,11 @@ class Drkit(VolumeTool):
         }
         (directory / "kubeconfig").write_text(json.dumps(kubeconfig))
         (directory / "drkit.yaml").write_text(json.dumps(self._configuration(), default=str))
+
         argv = [*wrapper, str(Path(sys.executable).with_name("drkit")), *arguments]
-        return self._program(argv, directory, BENCH_PASSPHRASE=PASSPHRASE)
+
+        # The sources that need k3s always fail here. Waiting to retry them would be most of a backup's time.
+        return self._program(argv, directory, BENCH_PASSPHRASE=PASSPHRASE, DRKIT_RETRY_SECONDS="0")
 
     def _configuration(self) -> dict[str, Any]:
         site = self.site
@@ -134,6 +140,7 @@ class Drkit(VolumeTool):
         nodes = {"user": "root", "port": box.port, "key": site.key("node"), "known_hosts": site.known_hosts}
         ssh = {"key": box.key, "volume_key": site.key("volume"), "known_hosts": site.known_hosts}
         vault = {"url": site.url(self.repository), "passphrase": {"env": "BENCH_PASSPHRASE"}, "ssh": ssh}
+
         return {
             "cluster": {"name": "bench", "kubeconfig": site.directory / "kubeconfig", "ssh": {**nodes, "jump": jump}},
             "signing_key": {"file": site.testbed.home(self.repository) / "signing.key"},

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import hashlib
+import operator
 import os
 import random
 import shutil
 import time
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from bench.backup_tools import run
 from bench.counting_proxy import READ, SENT
-from bench.figures import MEGABYTES, SECONDS, TIMES, Figure, Results
+from bench.figures import BYTES_PER_MEGABYTE, MEGABYTES, SECONDS, TIMES, Figure, Results
 from bench.meter import Measurement, Program
 from bench.testbed import Testbed
 from bench.volume_site import STORED, THROUGH_DRKIT, VolumeSite, open_volume_site
@@ -29,9 +30,9 @@ RESTORE = "whole restore"
 _CASES = (FIRST, UNCHANGED, CHANGED, LISTING, ONE_FILE, RESTORE)
 _TOOLS = (Drkit, Borg, Restic)
 _TINY = "tiny"
+"""The tiny volume shows each tool's fixed start."""
 _FILES = "files"
 _PHOTOS = "photos"
-"""The tiny volume shows each tool's fixed start."""
 _THREE_NODES = "three nodes"
 _FILE_BYTES = 2_000
 _PHOTO_BYTES = 2_000_000
@@ -39,8 +40,10 @@ _FILES_PER_DIRECTORY = 100
 _NODE_BYTES_PER_SECOND = 4_000_000
 _SETTLE_SECONDS = 2.1
 """drkit does not trust the times of a file that has changed within two seconds of a backup."""
-_CPU = "CPU"
+_CPU_TARGETS = {UNCHANGED: 0.5, CHANGED: 1.2, FIRST: 1.1, RESTORE: 1.1}
+"""The highest ratio of drkit's CPU time to its peer's, by case."""
 _BYTE_TARGETS = ((CHANGED, SENT), (CHANGED, STORED), (LISTING, READ), (ONE_FILE, READ))
+"""The cases and quantities in which drkit's bytes are compared with Borg's."""
 
 
 @dataclass(frozen=True)
@@ -49,9 +52,10 @@ class Volume:
 
     path: Path
     files: int
-    size: int
+    file_bytes: int
 
     def file(self, number: int) -> str:
+        """Return a file's path relative to the volume."""
         return f"album{number // _FILES_PER_DIRECTORY:04}/file{number:06}"
 
     def write(self, numbers: Sequence[int]) -> None:
@@ -59,8 +63,13 @@ class Volume:
         for number in numbers:
             file = self.path / self.file(number)
             file.parent.mkdir(parents=True, exist_ok=True)
-            is_photo = self.size == _PHOTO_BYTES
-            file.write_bytes(os.urandom(self.size) if is_photo else os.urandom(self.size // 2).hex().encode())
+            file.write_bytes(self._random_content())
+
+    def _random_content(self) -> bytes:
+        is_photo = self.file_bytes == _PHOTO_BYTES
+        if is_photo:
+            return os.urandom(self.file_bytes)
+        return os.urandom(self.file_bytes // 2).hex().encode()
 
     def digest(self) -> bytes:
         hasher = hashlib.sha256()
@@ -71,21 +80,30 @@ class Volume:
 
 def measure(testbed: Testbed, results: Results, rounds: int, files: int, photos: int) -> None:
     """Measure each tool on each volume. Each round starts with empty repositories, and with another tool."""
-    results.versions[Restic.name] = run([find_restic(), "version"], testbed.environment("manual")).split()[1]
+    _program, version, *_ = run([find_restic(), "version"], testbed.environment("manual")).split()
+    results.versions[Restic.name] = version
+
     with open_volume_site(testbed) as site:
-        sizes = {_TINY: (10, _FILE_BYTES), _FILES: (files, _FILE_BYTES), _PHOTOS: (photos, _PHOTO_BYTES)}
-        volumes = [Volume(site.directory / name, *size) for name, size in sizes.items()]
-        on_nodes = [Volume(site.directory / f"node{number}", max(1, photos // 20), _PHOTO_BYTES) for number in range(3)]
+        volumes = [
+            Volume(site.directory / _TINY, 10, _FILE_BYTES),
+            Volume(site.directory / _FILES, files, _FILE_BYTES),
+            Volume(site.directory / _PHOTOS, photos, _PHOTO_BYTES),
+        ]
+        photos_per_node = max(1, photos // 20)
+        on_nodes = [Volume(site.directory / f"node{number}", photos_per_node, _PHOTO_BYTES) for number in range(3)]
         for volume in (*volumes, *on_nodes):
             volume.write(range(volume.files))
+
         for number in range(rounds):
             print(f"volumes, round {number + 1} of {rounds}", flush=True)
             first = number % len(_TOOLS)
+            order = (*_TOOLS[first:], *_TOOLS[:first])
             for volume in volumes:
-                tools = [tool(site, volume.path) for tool in (*_TOOLS[first:], *_TOOLS[:first])]
+                tools = [tool(site, volume.path) for tool in order]
                 site.place_volumes([volume.path])
                 _measure_backups(results, volume, tools)
                 _measure_restores(results, volume, tools)
+
             _measure_three_nodes(site, results, [volume.path for volume in on_nodes])
 
 
@@ -95,14 +113,24 @@ def _record(results: Results, case: str, tool: VolumeTool, *programs: Program) -
     return measured
 
 
+def _record_backup(results: Results, case: str, tool: VolumeTool, *preparations: Program) -> None:
+    """Measure a backup together with the commands that precede it, and check it."""
+    measured = _record(results, case, tool, *preparations, tool.back_up())
+    tool.check_backup(measured)
+
+
 def _measure_backups(results: Results, volume: Volume, tools: Sequence[VolumeTool]) -> None:
     time.sleep(_SETTLE_SECONDS)
-    for case in (FIRST, UNCHANGED, CHANGED):
-        if case == CHANGED:
-            volume.write(random.sample(range(volume.files), max(1, volume.files // 1000)))
-        for tool in tools:
-            programs = (*(tool.create() if case == FIRST else ()), tool.back_up())
-            tool.check_backup(_record(results, f"{volume.path.name}, {case}", tool, *programs))
+    for tool in tools:
+        _record_backup(results, f"{volume.path.name}, {FIRST}", tool, *tool.create())
+
+    for tool in tools:
+        _record_backup(results, f"{volume.path.name}, {UNCHANGED}", tool)
+
+    changed_files = max(1, volume.files // 1000)
+    volume.write(random.sample(range(volume.files), changed_files))
+    for tool in tools:
+        _record_backup(results, f"{volume.path.name}, {CHANGED}", tool)
 
 
 def _measure_restores(results: Results, volume: Volume, tools: Sequence[VolumeTool]) -> None:
@@ -111,15 +139,20 @@ def _measure_restores(results: Results, volume: Volume, tools: Sequence[VolumeTo
     digest = volume.digest()
     content = (volume.path / file).read_bytes()
     into = volume.path.with_name("extracted")
+
     for tool in tools:
-        listed = _record(results, f"{name}, {LISTING}", tool, tool.list_files()).output.count("/file")
+        listing = _record(results, f"{name}, {LISTING}", tool, tool.list_files())
+        listed = listing.output.count("/file")
+
         into.mkdir()
         _record(results, f"{name}, {ONE_FILE}", tool, tool.extract(file, into))
         extracted = [path.read_bytes() for path in into.rglob("*") if path.is_file()]
         shutil.rmtree(into)
+
         shutil.rmtree(volume.path)
         volume.path.mkdir()
         _record(results, f"{name}, {RESTORE}", tool, tool.restore())
+
         if listed < volume.files or extracted != [content] or volume.digest() != digest:
             raise DrkitError(f"{tool.name}: the listed or restored files differ from the volume {name}")
         tool.remove()
@@ -130,10 +163,15 @@ def _measure_three_nodes(site: VolumeSite, results: Results, volumes: Sequence[P
     site.place_volumes(volumes)
     drkit = Drkit(site, volumes[0])
     borgs = [Borg(site, volume) for volume in volumes]
+
     site.to_box.rate = _NODE_BYTES_PER_SECOND
-    drkit.check_backup(_record(results, _THREE_NODES, drkit, drkit.back_up()))
-    in_turn = [program for borg in borgs for program in (*borg.create(), borg.back_up())]
+    _record_backup(results, _THREE_NODES, drkit)
+
+    in_turn: list[Program] = []
+    for borg in borgs:
+        in_turn += [*borg.create(), borg.back_up()]
     _record(results, _THREE_NODES, borgs[0], *in_turn)
+
     site.to_box.rate = None
     for tool in (drkit, *borgs):
         tool.remove()
@@ -141,53 +179,88 @@ def _measure_three_nodes(site: VolumeSite, results: Results, volumes: Sequence[P
 
 def figures(results: Results) -> Sequence[Figure]:
     """Return the ratios that have targets, and then each tool's own figures."""
-    summary = [figure for volume in (_FILES, _PHOTOS) for figure in _ratios(results, volume)]
+    summary: list[Figure] = []
+    for volume in (_FILES, _PHOTOS):
+        summary += _cpu_ratios(results, volume)
+        summary += _byte_ratios(results, volume)
+        summary.append(_traffic_through_drkit(results, volume))
+
     title = "volumes on three nodes: time of drkit / Borg on one after the other"
     summary += results.ratio(_THREE_NODES, Drkit.name, Borg.name, title=title, target=0.5)
+
     for volume in (_TINY, _FILES, _PHOTOS):
-        for case, quantity in (*((case, _CPU) for case in _CASES), *_BYTE_TARGETS):
-            for tool in _TOOLS:
-                values = _values(results, volume, case, tool, quantity)
-                title = f"{volume}, {case}: {quantity}, {tool.name}"
-                summary.append(Figure(title, SECONDS if quantity == _CPU else MEGABYTES, values))
+        summary += _own_figures(results, volume)
+
     return [figure for figure in summary if figure.values]
 
 
-def _values(results: Results, volume: str, case: str, tool: type[VolumeTool], quantity: str) -> list[float]:
-    """Return the CPU seconds or the megabytes of each round."""
-    records = (
-        record for record in results.raw if (record["case"], record.get("tool")) == (f"{volume}, {case}", tool.name)
-    )
-    return [sum(record["cpu_seconds"].values()) if quantity == _CPU else record[quantity] / 1e6 for record in records]
+def _cpu_seconds(results: Results, volume: str, case: str, tool: type[VolumeTool]) -> list[float]:
+    """Return the CPU time of all processes in each round."""
+    records = results.records(f"{volume}, {case}", tool.name)
+    return [sum(record["cpu_seconds"].values()) for record in records]
 
 
-def _ratios(results: Results, volume: str) -> Iterator[Figure]:
-    def values(case: str, tool: type[VolumeTool], quantity: str = _CPU) -> list[float]:
-        return _values(results, volume, case, tool, quantity)
+def _megabytes(results: Results, volume: str, case: str, tool: type[VolumeTool], quantity: str) -> list[float]:
+    """Return how much was moved in each round. ``quantity`` is a key such as ``SENT``."""
+    records = results.records(f"{volume}, {case}", tool.name)
+    return [record[quantity] / BYTES_PER_MEGABYTE for record in records]
 
-    def ratio(title: str, ours: list[float], theirs: list[float], target: float | None) -> Figure:
-        return Figure(f"{volume}, {title}", TIMES, _by_round(lambda a, b: a / b, ours, theirs), target)
 
-    for case, target in {UNCHANGED: 0.5, CHANGED: 1.2, FIRST: 1.1, RESTORE: 1.1}.items():
-        peer = "Borg"
-        theirs = values(case, Borg)
-        if case == UNCHANGED:
-            peer = "the best peer"
-            theirs = _by_round(min, theirs, values(case, Restic))
-        # Borg's own start stays in both figures.
-        starts = (_values(results, _TINY, case, tool, _CPU) for tool in (Drkit, Borg))
-        after_start = _by_round(lambda total, ours, borgs: total - (ours - borgs), values(case, Drkit), *starts)
-        title = f"{case}: CPU, drkit / {peer}"
-        yield ratio(title, values(case, Drkit), theirs, None if case == CHANGED else target)
-        yield ratio(f"{title}, after the fixed start", after_start, theirs, target if case == CHANGED else None)
+def _own_figures(results: Results, volume: str) -> Iterator[Figure]:
+    for case in _CASES:
+        for tool in _TOOLS:
+            seconds = _cpu_seconds(results, volume, case, tool)
+            yield Figure(f"{volume}, {case}: CPU, {tool.name}", SECONDS, seconds)
+
     for case, quantity in _BYTE_TARGETS:
-        title = f"{case}: {quantity}, drkit / Borg"
-        yield ratio(title, values(case, Drkit, quantity), values(case, Borg, quantity), 1.2)
-    through_drkit = _by_round(
-        max, *(values(case, Drkit, THROUGH_DRKIT) for case in (FIRST, UNCHANGED, CHANGED, RESTORE))
-    )
-    yield Figure(f"{volume}: between drkit and the node, most of any backup or restore", MEGABYTES, through_drkit, 1)
+        for tool in _TOOLS:
+            megabytes = _megabytes(results, volume, case, tool, quantity)
+            yield Figure(f"{volume}, {case}: {quantity}, {tool.name}", MEGABYTES, megabytes)
+
+
+def _cpu_ratios(results: Results, volume: str) -> Iterator[Figure]:
+    for case, target in _CPU_TARGETS.items():
+        ours = _cpu_seconds(results, volume, case, Drkit)
+        theirs = _cpu_seconds(results, volume, case, Borg)
+        peer = "Borg"
+        if case == UNCHANGED:
+            theirs = _by_round(min, theirs, _cpu_seconds(results, volume, case, Restic))
+            peer = "the best peer"
+
+        # Borg's own start stays in both figures.
+        our_start = _cpu_seconds(results, _TINY, case, Drkit)
+        borgs_start = _cpu_seconds(results, _TINY, case, Borg)
+        extra_start = _by_round(operator.sub, our_start, borgs_start)
+        ours_after_start = _by_round(operator.sub, ours, extra_start)
+
+        title = f"{volume}, {case}: CPU, drkit / {peer}"
+        total = _ratio(title, ours, theirs)
+        after_start = _ratio(f"{title}, after the fixed start", ours_after_start, theirs)
+        if case == CHANGED:
+            yield total
+            yield replace(after_start, target=target)
+        else:
+            yield replace(total, target=target)
+            yield after_start
+
+
+def _byte_ratios(results: Results, volume: str) -> Iterator[Figure]:
+    for case, quantity in _BYTE_TARGETS:
+        ours = _megabytes(results, volume, case, Drkit, quantity)
+        theirs = _megabytes(results, volume, case, Borg, quantity)
+        yield _ratio(f"{volume}, {case}: {quantity}, drkit / Borg", ours, theirs, target=1.2)
+
+
+def _traffic_through_drkit(results: Results, volume: str) -> Figure:
+    by_case = [_megabytes(results, volume, case, Drkit, THROUGH_DRKIT) for case in (FIRST, UNCHANGED, CHANGED, RESTORE)]
+    title = f"{volume}: between drkit and the node, most of any backup or restore"
+    return Figure(title, MEGABYTES, _by_round(max, *by_case), target=1)
+
+
+def _ratio(title: str, ours: Sequence[float], theirs: Sequence[float], target: float | None = None) -> Figure:
+    return Figure(title, TIMES, _by_round(operator.truediv, ours, theirs), target)
 
 
 def _by_round(combine: Callable[..., float], *series: Sequence[float]) -> list[float]:
+    """Combine the values that the series have for the same round. Rounds that one series is missing are dropped."""
     return [combine(*values) for values in zip(*series, strict=False)]

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=scenario.schema.json
-title: k3s is restarted on a server
+title: k3s is restarted on a control plane node
 description: >-
   Containers keep running without k3s, so a few seconds of API downtime do not affect applications.
 suite: [nightly]

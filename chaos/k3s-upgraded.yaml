@@ -11,7 +11,7 @@ probes:
   - {kind: dns, window: 5s}
   - {kind: kube-api, window: 60s}
 faults:
-  # Servers first, as k3s requires. Each node gets 2 minutes, with a pause of 30 s between nodes.
+  # The k3s servers first, as k3s requires. Each node gets 2 minutes, with a pause of 30 s between nodes.
   - {fault: upgrade-k3s, on: {node: any, which: each}, after: 30s, duration: 2m}
 invariants: [no acknowledged write lost, one primary, patches kept]
 settle: 10m

@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=scenario.schema.json
 title: One agent cannot reach one of several API servers
 description: >-
-  After more than one failure in 10 s, the agent's local proxy must switch to another server.
+  After more than one failure in 10 s, the agent's local proxy must switch to another k3s server.
   Other clients must not be affected.
 suite: [three-servers]
 probes:

@@ -277,4 +277,6 @@ def _own_state(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
         patch.setenv("XDG_STATE_HOME", str(tmp_path_factory.mktemp("state")))
         patch.setenv("DRKIT_INSTALL_SERVICE", "0")
         patch.setenv("DRKIT_RETRY_SECONDS", "0")  # what a test breaks stays broken, unless it tests the retries
+        patch.setenv("HCLOUD_ENDPOINT", "http://127.0.0.1:1")  # a test without a stand-in must not reach Hetzner
+        patch.delenv("HETZNER_ENDPOINT", raising=False)
         yield

@@ -85,7 +85,7 @@ def _helmchart_example() -> str:
 
     return f"""\
 {_GENERATED} k3s installs the chart from this object: https://docs.k3s.io/helm
-# First: helm package cronjobs, and copy the result to /var/lib/rancher/k3s/server/static/charts/ on each server.
+# First: helm package cronjobs, and copy the result to /var/lib/rancher/k3s/server/static/charts/ on each k3s server.
 apiVersion: helm.cattle.io/v1
 kind: HelmChart
 metadata:

@@ -1,4 +1,4 @@
-# What `drkit init --kubernetes` writes for a cluster of three servers, with WAL archiving, a patch and drills added.
+# What `drkit init --kubernetes` writes for a cluster of three k3s servers, with WAL archiving, a patch and drills added.
 # The pods read each secret from the chart's Secrets, not from these files.
 cluster:
   name: docfast

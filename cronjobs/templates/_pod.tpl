@@ -150,7 +150,7 @@ volumes:
 {{- if $web.proxy }}{{ $web.port }}{{ end }}
 {{- end }}
 
-{{/* The pods share a state directory and its file locks, so they share a node. Only a server gets their keys. */}}
+{{/* The pods share a state directory and its file locks, so they share a node. Only a control plane node gets their keys. */}}
 {{- define "drkit.besideTheState" -}}
 nodeSelector:
   node-role.kubernetes.io/control-plane: "true"

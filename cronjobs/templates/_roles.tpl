@@ -13,7 +13,7 @@ Takes a list: the root, the role's name, its namespace or "" for a ClusterRole, 
     {{- $subjects = append $subjects (include "drkit.metadata" (list $root $name) | fromYaml).name }}
   {{- end }}
 {{- end }}
-{{- /* The colon keeps the names apart from those in drkit's rbac*.yaml, which a host installation may have applied. */}}
+{{- /* The colon keeps the names apart from those in drkit's rbac*.yaml, which drkit outside the cluster may have applied. */}}
 {{- $metadata := dict "name" (print "drkit:" $role) "labels" (dict "app.kubernetes.io/name" "drkit") }}
 {{- with $namespace }}{{ $_ := set $metadata "namespace" . }}{{ end }}
 {{- if $subjects -}}

@@ -280,7 +280,9 @@ def _accept_missing(site: Site, archives: Iterable[MissingArchive], reporter: Re
 
 def _histories(site: Site, reporter: Reporter, *, only: str = "") -> Iterator[_Loss]:
     """Yield the changed histories of all database servers, or that of ``only``."""
-    consequence = "this makes restores use the present server's data, and lets retention delete the earlier history"
+    consequence = (
+        "this makes restores use the present PostgreSQL server's data, and lets retention delete the earlier history"
+    )
 
     for continuous in continuous_archives(site, reporter):
         for name, message, accept in continuous.changed_histories():

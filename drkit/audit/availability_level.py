@@ -15,7 +15,7 @@ LEVEL_TITLES: Final = (
     "a single node",
     "one control plane, several workers",
     "one control plane, several workers, a separate datastore",
-    "three servers with embedded etcd",
+    "three k3s servers with embedded etcd",
     "dedicated etcd nodes",
 )
 _TOLERATED_FAILURES: Final = (
@@ -26,29 +26,29 @@ _TOLERATED_FAILURES: Final = (
     "the loss of any one node; the API server and etcd do not compete for resources",
 )
 _NEXT_STEPS: Final = (
-    ("add at least two workers, so that workloads can fail over", "taint the server to keep workloads off it"),
+    ("add at least two workers, so that workloads can fail over", "taint the k3s server to keep workloads off it"),
     (
         "move the datastore to its own machines: an external PostgreSQL, or etcd-only nodes",
-        "or go straight to level 3, as most small clusters do: add two servers with embedded etcd",
+        "or go straight to level 3, as most small clusters do: add two k3s servers with embedded etcd",
     ),
     (
-        "run three servers (always an odd number) with embedded etcd on different hosts",
-        "point agents and kubeconfigs at all servers: use a load balancer for the API, or round-robin DNS",
+        "run three k3s servers (always an odd number) with embedded etcd on different machines",
+        "point agents and kubeconfigs at all k3s servers: use a load balancer for the API, or round-robin DNS",
     ),
     (
         "run etcd on three dedicated machines (disable-apiserver, disable-controller-manager, disable-scheduler)",
         "run the control plane on at least two other machines (disable-etcd)",
-        "this only pays off under heavy API load; three servers tolerate the same failures",
+        "this only pays off under heavy API load; three k3s servers tolerate the same failures",
     ),
     (),
 )
 
-MULTI_SERVER_TITLE: Final = "several servers, a separate datastore"
+MULTI_SERVER_TITLE: Final = "several k3s servers, a separate datastore"
 """Title of the variant of level 2 that also tolerates the loss of a k3s server."""
 _MULTI_SERVER_TOLERATES: Final = "the loss of any one node, including a datastore node if the datastore is replicated"
 _MULTI_SERVER_NEXT_STEPS: Final = (
     "make the datastore highly available: use PostgreSQL with automatic failover, or three etcd members",
-    "or run three servers (always an odd number) with embedded etcd on different hosts",
+    "or run three k3s servers (always an odd number) with embedded etcd on different machines",
 )
 
 _MIN_HA_MEMBERS: Final = 3

@@ -127,7 +127,7 @@ def with_k3s_servers(snapshot: AuditSnapshot, cluster: ClusterConfig) -> AuditSn
 
     problems = [result.problem for result in results if result.problem]
     if missing := _missing_parts(snapshot):
-        return snapshot.with_unknown(missing, "; ".join(problems) or "no server was queried")
+        return snapshot.with_unknown(missing, "; ".join(problems) or "no k3s server was queried")
     return replace(snapshot, limitations=(*snapshot.limitations, *problems))
 
 

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from drkit.audit.history import PROVING_DRILLS, FixedFinding
 from drkit.audit.rules.base import RISKS, AuditFinding, Fix, shell_command
 from drkit.audit.run import AuditReport
-from drkit.audit.runbook_pages import load_pages, runbook_directory
+from drkit.audit.runbook_pages import load_pages
 from drkit.common.clock import format_timestamp
 from drkit.common.pages import PageFrame, render_page
 from drkit.common.text_format import printable, printable_json
@@ -33,7 +33,7 @@ def render_html(report: AuditReport, fixed: Sequence[FixedFinding] = (), frame: 
         frame: what the web console shows around a page. None gives a standalone page, which includes the runbooks
             that its findings refer to.
     """
-    pages = {page.path: page for page in load_pages(runbook_directory())}
+    pages = {page.path: page for page in load_pages()}
     runbooks = {finding.runbook: pages[finding.runbook] for finding in report.findings}
 
     return render_page(

@@ -20,8 +20,8 @@ from typing import Final
 
 from pydantic import Field
 
-import drkit
 from drkit.audit.rules import RULES
+from drkit.common.bundled_files import bundled_dir
 from drkit.common.clock import format_timestamp
 from drkit.common.config_location import find_config
 from drkit.common.errors import DrkitError, UsageError
@@ -113,7 +113,7 @@ class RunbookPage(Value):
     """A runbook page.
 
     Attributes:
-        situation: the page's name, such as ``every-server-lost`` or ``audit/timing``.
+        situation: the page's name, such as ``every-node-lost`` or ``audit/timing``.
         text: the Markdown below the title. Links to other pages are replaced by the command that prints them.
     """
 
@@ -162,20 +162,20 @@ class FilledPage(Value):
 
 def list_runbooks() -> RunbookList:
     """Return the runbooks that ship with drkit, with their example names. This needs no configuration."""
-    return RunbookList(situations=load_pages(runbook_directory()))
+    return RunbookList(situations=load_pages())
 
 
 def read_runbook(situation: str, config_file: Path | None) -> FilledPage:
     """Return a runbook with the user's names. If drkit.yaml or a vault is unavailable, the page has a note on that.
 
     Args:
-        situation: the name of a page, such as ``every-server-lost``, or the id of an audit rule.
+        situation: the name of a page, such as ``every-node-lost``, or the id of an audit rule.
         config_file: None to look for drkit.yaml in the default places.
 
     Raises:
         UsageError: no page matches.
     """
-    page = find_page(load_pages(runbook_directory()), situation)
+    page = find_page(load_pages(), situation)
 
     config = None
     try:
@@ -208,15 +208,9 @@ def _describe_catalog(catalog: Catalog) -> Iterator[str]:
     yield f"The newest recovery point is {point.id}, started at {format_timestamp(point.created)}{suffix}."
 
 
-def runbook_directory() -> Path:
-    """Return the runbook directory: inside the installed package, or next to it in a checkout."""
-    package = Path(drkit.__file__).parent
-    installed = package / DIRECTORY
-    return installed if installed.is_dir() else package.parent / DIRECTORY
-
-
-def load_pages(directory: Path) -> tuple[RunbookPage, ...]:
-    """Load all pages, sorted by directory and name, top-level pages first."""
+def load_pages() -> tuple[RunbookPage, ...]:
+    """Load the pages that ship with drkit, sorted by directory and name, top-level pages first."""
+    directory = bundled_dir(DIRECTORY)
     files = (path for path in directory.rglob("*.md") if path.name != _INDEX)
     sorted_files = sorted(files, key=lambda file: (file.parent, file.name))
     return tuple(_load_page(directory, file) for file in sorted_files)
@@ -249,7 +243,7 @@ def _link_as_text(link: re.Match[str], subdirectory: Path) -> str:
 
 
 def _situation_name(path: Path) -> str:
-    """Return the name of a page: ``audit/../every-server-lost.md`` gives ``every-server-lost``."""
+    """Return the name of a page: ``audit/../every-node-lost.md`` gives ``every-node-lost``."""
     return posixpath.normpath(f"/{path}").removeprefix("/").removesuffix(".md")
 
 

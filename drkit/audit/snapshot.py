@@ -4,8 +4,8 @@
 default. To distinguish "there is none" from "not known", look up the field's *part*, such as ``ETCD``, in ``unknown``.
 
 A known part may be incomplete. If one of three k3s servers cannot be read, ``etcd`` has the other two, and the failure
-is in ``limitations``. ``configured_args`` and the two firewall fields belong to no part, so that server counts as
-having neither arguments nor a firewall.
+is in ``limitations``. ``configured_args`` and the two firewall fields belong to no part. That k3s server then has no
+configured arguments, and both firewall fields are false for the entire cluster.
 """
 
 from __future__ import annotations

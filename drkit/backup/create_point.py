@@ -57,6 +57,20 @@ _NEXT_INTERIM_SECONDS = 86400.0
 """How long transfers may run until the first interim point, and from then until each further one."""
 
 
+@dataclass(frozen=True, kw_only=True)
+class ManualBackup:
+    """What the user has asked for in a backup by hand."""
+
+    keep: timedelta | None = None
+    """How long to keep the point. Default: each vault's ``keep.manual``."""
+    note: str = ""
+
+    def mark(self, draft: Descriptor) -> Descriptor:
+        """Return the descriptor as that of a point made by hand."""
+        keep_until = None if self.keep is None else draft.created + self.keep
+        return draft.replace(manual=True, keep_until=keep_until, note=self.note)
+
+
 @dataclass(frozen=True)
 class BackupOutcome:
     """The descriptor of a run, and the errors of the vaults in which it could not be sealed."""
@@ -87,6 +101,7 @@ def create_point(
     *,
     uncovered: Sequence[UncoveredVolume] = (),
     warnings: Sequence[str] = (),
+    manual: ManualBackup | None = None,
     before_undo: bool = False,
 ) -> BackupOutcome:
     """Store every source, and seal the recovery point.
@@ -94,6 +109,7 @@ def create_point(
     Args:
         uncovered: the volumes that no source backs up. The descriptor lists them.
         warnings: messages to report, and to keep in the descriptor.
+        manual: set if the user has started the backup by hand. It applies to interim points too.
         before_undo: whether the point saves what an undo is about to overwrite. Such a point is not compared with
             earlier ones, and no interim point precedes it.
 
@@ -107,7 +123,7 @@ def create_point(
 
     def seal_point(transfers: Transfers) -> BackupOutcome:
         by_vault = _sources_by_vault(sources, transfers)
-        return _store_and_seal(site, by_vault, clock, reporter, uncovered, warnings, before_undo=before_undo)
+        return _store_and_seal(site, by_vault, clock, reporter, uncovered, warnings, manual, before_undo=before_undo)
 
     with ExitStack() as stack:
         if any(isinstance(source, LinkedSource) for source in sources):
@@ -159,6 +175,7 @@ def _store_and_seal(
     reporter: Reporter,
     uncovered: Sequence[UncoveredVolume],
     warnings: Sequence[str],
+    manual: ManualBackup | None,
     *,
     before_undo: bool,
 ) -> BackupOutcome:
@@ -182,6 +199,9 @@ def _store_and_seal(
         with point.removed_if_interrupted(ready):
             entries = point.store_sources(ready, failed)
             draft = point.describe(entries, uncovered, before_undo=before_undo)
+            if manual is not None:
+                draft = manual.mark(draft)
+
             outcome = point.seal(draft, signer, ready)
 
         point.record_archives()

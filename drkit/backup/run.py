@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from pydantic import computed_field
 
-from drkit.backup.create_point import BackupOutcome, create_point
+from drkit.backup.create_point import BackupOutcome, ManualBackup, create_point
 from drkit.backup.source_history import SourceEvent, backup_event, record_event
 from drkit.browse.inspect_points import PublicDescriptor, public_descriptor
 from drkit.common.clock import SystemClock
@@ -57,6 +57,8 @@ class BackupRequest:
     """The group ``cluster`` or ``databases``, or a kind of source such as ``volumes``; empty for everything."""
     final: bool = False
     """Whether to make the sources read-only first, and leave them so."""
+    manual: ManualBackup | None = None
+    """Set if the user has started the backup by hand, and not a schedule or another command."""
 
 
 class BackupReport(Value):
@@ -122,7 +124,7 @@ def backup(site: Site, request: BackupRequest, confirm: Confirm, reporter: Repor
 
     with _read_only(available, reporter) if request.final else nullcontext():
         try:
-            report = _back_up_sources(site, sources, uncovered, reporter)
+            report = _back_up_sources(site, sources, uncovered, request.manual, reporter)
         except BackupFailed:
             # If a dump failed because its database was dropped, only the continuous archive gets the last writes.
             _back_up_streams(site, request, reporter)
@@ -154,7 +156,7 @@ def _select_scope(config: Config, available: Sequence[Source], scope: str) -> li
         hint = _ADD_KUBECONFIG + " for CloudNativePG, or databases: [{name: …, dsn: {env: …}}]"
         raise ConfigurationError(f"{problem} databases", hint)
     if scope == CLUSTER:
-        raise ConfigurationError(f"{problem} kubeconfig and no servers", _ADD_KUBECONFIG)
+        raise ConfigurationError(f"{problem} kubeconfig and no cluster.servers", _ADD_KUBECONFIG)
     raise ConfigurationError(f"{problem} kubeconfig", _ADD_KUBECONFIG)
 
 
@@ -190,7 +192,9 @@ def _read_only(sources: Sequence[Source], reporter: Reporter) -> Iterator[None]:
     reporter.note("the databases stay read-only; move them with drkit restore, or go back with drkit backup --reopen")
 
 
-def _back_up_sources(site: Site, sources: Sequence[Source], uncovered: _Uncovered, reporter: Reporter) -> BackupReport:
+def _back_up_sources(
+    site: Site, sources: Sequence[Source], uncovered: _Uncovered, manual: ManualBackup | None, reporter: Reporter
+) -> BackupReport:
     """Create a point, and add the outcome to this machine's history, even if nothing could be sealed."""
     if not sources:
         return BackupReport()
@@ -198,7 +202,9 @@ def _back_up_sources(site: Site, sources: Sequence[Source], uncovered: _Uncovere
     cluster = site.config.cluster.name
     clock = SystemClock()
     try:
-        outcome = create_point(site, sources, clock, reporter, uncovered=uncovered.volumes, warnings=uncovered.warnings)
+        outcome = create_point(
+            site, sources, clock, reporter, uncovered=uncovered.volumes, warnings=uncovered.warnings, manual=manual
+        )
     except DrkitError:
         failed = tuple(source.name for source in sources)
         record_event(cluster, SourceEvent(at=clock.now(), failed=failed))

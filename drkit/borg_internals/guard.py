@@ -195,9 +195,9 @@ def _read_without_lock_if_unwritable(repository_class: Any) -> None:
 
 
 def _free_space_after_failure(remote_class: Any, not_found: type[Exception]) -> None:
-    """Discard a transaction that has filled the server's disk, where no later Borg could even create its lock.
+    """Discard a transaction that has filled the vault's disk, where no later Borg could even create its lock.
 
-    The server removes uncommitted data when the next transaction begins, here by deleting an object that is missing.
+    Borg's server removes uncommitted data when the next transaction begins, here by deleting an object that is missing.
     """
     original = remote_class.__exit__
 

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from datetime import datetime
+
 from pydantic import Field
 
 from drkit.common.errors import WrongKey
 from drkit.common.progress import Reporter
 from drkit.common.values import Timestamp, Value
+from drkit.config.model import Config
 from drkit.interfaces.continuous_archive import ContinuousStatus
 from drkit.sources.kinds import kind_of, read_continuous_status
 from drkit.vault.copies.copied_vault import report_to
+from drkit.vault.points import retention
 from drkit.vault.points.catalog import open_descriptor
 from drkit.vault.points.descriptor import Descriptor, PointContents, Shrinkage, SourceEntry
 from drkit.vault.points.model import Point
@@ -42,6 +46,8 @@ class PointCondition(Value):
     """The missing sources that retention has removed."""
     incomplete_in: tuple[str, ...]
     """The vaults with a failed, partial or missing source."""
+    expires: Timestamp | None
+    """For a point made by hand, the time until which all its vaults keep it. Other rules may keep it for longer."""
 
 
 class ListedPoint(PointCondition):
@@ -56,6 +62,8 @@ class ListedPoint(PointCondition):
     intact: int
     size: int
     partly_verified: bool
+    manual: bool
+    note: str
 
 
 class PointList(Value):
@@ -91,7 +99,7 @@ def list_points(site: Site, reporter: Reporter, from_vault: str = "") -> PointLi
         reporter.warn(problem.message_with_hint)
 
     return PointList(
-        points=[_list_entry(point) for point in catalog.points],
+        points=[_list_entry(point, site.config) for point in catalog.points],
         problems=[problem.message for problem in catalog.problems],
         continuous=read_continuous_status(site.reading_from(vaults), reporter),
         wrong_key=any(isinstance(problem, WrongKey) for problem in catalog.problems),
@@ -114,7 +122,7 @@ def show_point(site: Site, name: str) -> ShownPoint:
             missing[descriptor.label(source)] = "removed by retention" if is_pruned else "archive MISSING or changed"
 
     # Both have the field ``complete``. The present condition replaces what was true when the point was sealed.
-    fields = dict(descriptor) | dict(_condition(point))
+    fields = dict(descriptor) | dict(_condition(point, site.config))
     return ShownPoint(**fields, missing_archives=missing)
 
 
@@ -139,12 +147,12 @@ def describe_state(point: Point) -> str:
     return ", ".join(["complete", *notes])
 
 
-def _list_entry(point: Point) -> ListedPoint:
+def _list_entry(point: Point, config: Config) -> ListedPoint:
     intact = point.complete_sources
     has_verified_source = bool(point.verification_times())
 
     return ListedPoint(
-        **dict(_condition(point)),
+        **dict(_condition(point, config)),
         id=point.id,
         cluster=point.summary.cluster,
         created=point.created,
@@ -154,10 +162,12 @@ def _list_entry(point: Point) -> ListedPoint:
         intact=len(intact),
         size=sum(source.size for source in intact),
         partly_verified=has_verified_source and not point.verified,
+        manual=point.summary.manual,
+        note=point.summary.note,
     )
 
 
-def _condition(point: Point) -> PointCondition:
+def _condition(point: Point, config: Config) -> PointCondition:
     verified = point.verified
     return PointCondition(
         complete=point.complete,
@@ -166,4 +176,12 @@ def _condition(point: Point) -> PointCondition:
         missing=point.missing_sources,
         removed=point.pruned_sources,
         incomplete_in=point.incomplete_in,
+        expires=_first_expiry(point, config),
     )
+
+
+def _first_expiry(point: Point, config: Config) -> datetime | None:
+    expiries = [
+        retention.manual_expiry(point, rules) for vault, rules in config.retention.items() if vault in point.vaults
+    ]
+    return min((expiry for expiry in expiries if expiry is not None), default=None)

@@ -77,17 +77,19 @@ def format_item(site: Site, point: str, name: str, reporter: Reporter, *, public
     """
     catalog = site.read_catalog()
     selector = resolve_selector(name, known_sources(catalog.points))
-    item = name if selector.item else selector.name
 
-    # All objects are in the source "manifests". source_selector reduces "manifests/shop/…" to that name.
+    # For an object, selector.name is its full name, "manifests/shop/…". Its source is "manifests".
     kind = find_kind(selector.name)
-    backup = find_backup(catalog, point, kind.restorer.source_selector(selector.name))
-    if not isinstance(kind, Manifests):
-        hint = f"extract it: drkit extract --only {backup.source.name} --output DIR"
-        raise UsageError(f"{item} cannot be printed", hint)
+    source = kind.restorer.source_selector(selector.name)
+    backup = find_backup(catalog, point, source)
 
-    text = read_backup(site, backup, partial(kind.format_item, name=item, public=public), reporter)
-    return PrintedItem(point=backup.point.id, name=item, text=text)
+    if not isinstance(kind, Manifests):
+        refused = name if selector.item else selector.name  # selector.name omits the file or table
+        hint = f"extract it: drkit extract --only {backup.source.name} --output DIR"
+        raise UsageError(f"{refused} cannot be printed", hint)
+
+    text = read_backup(site, backup, partial(kind.format_item, name=selector.name, public=public), reporter)
+    return PrintedItem(point=backup.point.id, name=selector.name, text=text)
 
 
 def find_backup(catalog: Catalog, point: str, source: str) -> SelectedSource:

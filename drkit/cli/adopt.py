@@ -26,7 +26,7 @@ def add_to(app: typer.Typer) -> None:
 def adopt(identity: IdentityOption = None, config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
     """Protect the restored cluster from this machine.
 
-    Points drkit.yaml at the servers of the last restore, takes a backup, exports an escrow bundle, starts the schedule
+    Points drkit.yaml at the nodes of the last restore, takes a backup, exports an escrow bundle, starts the schedule
     and verifies the backup. A restore that moves the traffic does this by itself. It is safe to repeat.
 
     Without a restore, this machine takes over the configured cluster, for example from an opened bundle.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
 from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -22,12 +23,16 @@ from drkit.cli.common import (
     reporter,
     show_json,
 )
+from drkit.common.clock import format_timestamp
 from drkit.common.errors import UsageError
 from drkit.common.text_format import format_size, printable
 
 if TYPE_CHECKING:
+    from drkit.backup.create_point import ManualBackup
     from drkit.backup.run import BackupReport
     from drkit.browse.inspect_points import PublicDescriptor
+
+_MAX_NOTE_LENGTH = 200
 
 
 class BackupScope(StrEnum):
@@ -46,6 +51,16 @@ def add_to(app: typer.Typer) -> None:
 @handle_errors
 def backup(
     what: Annotated[BackupScope | None, typer.Argument(help="Back up only this group. Default: everything.")] = None,
+    keep: Annotated[
+        str | None,
+        typer.Option(
+            "--keep", metavar="DURATION", help="Keep the point this long, such as 90d. Default: keep.manual, 14d."
+        ),
+    ] = None,
+    note: Annotated[str, typer.Option("--note", metavar="TEXT", help="Name the point in drkit points.")] = "",
+    scheduled: Annotated[
+        bool, typer.Option("--scheduled", help="For cron: do not keep the point as one made by hand.")
+    ] = False,
     final: Annotated[
         bool, typer.Option("--final", help="Before a move: make all databases read-only, so that no write is lost.")
     ] = False,
@@ -64,13 +79,19 @@ def backup(
     if (final and reopen) or has_wrong_scope:
         raise UsageError("expected either --final or --reopen, for everything or for databases")
 
+    describes_point = keep is not None or bool(note)
+    if describes_point and (scheduled or reopen):
+        raise UsageError("expected --keep and --note only for a backup by hand, without --scheduled or --reopen")
+
+    manual = None if scheduled else _manual_backup(keep, note)
+
     if reopen:
         _reopen(config_file, as_json=as_json)
         return
 
     # This machine files its records under cluster.name. Claiming the name keeps other configurations from using it.
     site = open_site(config_file, claim_name=True)
-    request = backup_run.BackupRequest(scope=what or "", final=final)
+    request = backup_run.BackupRequest(scope=what or "", final=final, manual=manual)
     with reporter() as progress:
         # A restore may have replaced the cluster that drkit.yaml still names. This is only a warning, because the old
         # nodes or other sources may still be in use.
@@ -85,6 +106,32 @@ def backup(
 
     if report.has_failures:
         raise typer.Exit(PARTIAL_FAILURE)
+
+
+def _manual_backup(keep: str | None, note: str) -> ManualBackup:
+    from drkit.backup.create_point import ManualBackup
+
+    if len(note) > _MAX_NOTE_LENGTH or not note.isprintable():
+        raise UsageError(
+            f"--note: expected one line of up to {_MAX_NOTE_LENGTH} characters, without control characters"
+        )
+
+    return ManualBackup(keep=None if keep is None else _parse_keep(keep), note=note)
+
+
+def _parse_keep(text: str) -> timedelta:
+    from drkit.config.sections import MIN_KEEP_SECONDS
+    from drkit.config.time_formats import parse_duration
+
+    refusal = f"--keep: expected hours or days from 1h to 366d, such as 90d, but found {text!r}"
+    try:
+        seconds = parse_duration(text)
+    except ValueError as error:
+        raise UsageError(refusal) from error
+
+    if seconds < MIN_KEEP_SECONDS:
+        raise UsageError(refusal)
+    return timedelta(seconds=round(seconds))
 
 
 def _reopen(config_file: Path | None, *, as_json: bool) -> None:
@@ -119,6 +166,8 @@ def _print_report(report: BackupReport, cluster: str) -> None:
         defects = ["INCOMPLETE"]
     condition = ", ".join(["sealed with a signature", *defects])
     print_line(f"recovery point {report.id}: {condition}")
+    if report.point.keep_until is not None:
+        print_line(f"kept at least until {format_timestamp(report.point.keep_until)}")
 
     for finding in report.shrinkage:
         print_line(f"warning: {finding.message}\nhint: {finding.hint}")

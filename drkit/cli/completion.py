@@ -78,9 +78,9 @@ def complete_scenarios(ctx: typer.Context) -> list[str]:
 
 def complete_runbooks() -> list[str]:
     """Return the names of the runbooks."""
-    from drkit.audit.runbook_pages import load_pages, runbook_directory
+    from drkit.audit.runbook_pages import load_pages
 
-    return _safe_names(page.situation for page in load_pages(runbook_directory()))
+    return _safe_names(page.situation for page in load_pages())
 
 
 def _safe_names(names: Iterable[str]) -> list[str]:

@@ -13,7 +13,7 @@ from drkit.common.errors import SourceFailed, UsageError
 
 _CONFIG_HELP = "Configuration file. Default: the existing one, or ~/.config/drkit/drkit.yaml."
 _DATABASE_HELP = "Back up one PostgreSQL database and no cluster. The connection string is read from $DATABASE_URL."
-_SPARE_HELP = "An existing host for a rebuild outside Hetzner. Repeat it for each node, servers first."
+_SPARE_HELP = "An existing machine for a rebuild outside Hetzner. Repeat it for each node, k3s servers first."
 _KUBERNETES_HELP = "Run the jobs inside the cluster: create the Secrets and values.yaml for the Helm chart."
 _KUBECONFIG_HELP = "Default: $KUBECONFIG, ~/.kube/config, /etc/rancher/k3s/k3s.yaml."
 

@@ -29,7 +29,7 @@ from drkit.common.clock import format_timestamp
 from drkit.common.text_format import printable, printable_message
 
 _BUNDLE_OPTION = typer.Option(
-    "--bundle", metavar="FILE", help="An exported bundle, or a text file typed from its paper copy."
+    "--bundle", metavar="FILE", help="An exported bundle, or a text file typed from its printout."
 )
 _IDENTITY_OPTION = typer.Option("--identity", metavar="FILE", help="A recipient's age identity or SSH private key.")
 
@@ -60,10 +60,10 @@ def export(
     output: Annotated[
         Path | None, typer.Option("--output", metavar="FILE", help="Default: CLUSTER.escrow.age, in this directory.")
     ] = None,
-    paper_copy: Annotated[
+    printout: Annotated[
         Path | None,
         typer.Option(
-            "--printable", metavar="FILE.html", help="Write a paper copy. Add --output to write the bundle too."
+            "--printable", metavar="FILE.html", help="Write a page to print. Add --output to write the bundle too."
         ),
     ] = None,
     config_file: ConfigOption = None,
@@ -78,10 +78,10 @@ def export(
     from drkit.vault.site import read_own_config
 
     config, file = read_own_config(config_file)
-    if output is None and paper_copy is None:
+    if output is None and printout is None:
         output = export_bundle.default_bundle_path(config)
 
-    result = export_bundle.export_escrow(config, file, output, paper_copy, SystemClock().now())
+    result = export_bundle.export_escrow(config, file, output, printout, SystemClock().now())
     share_keys(config_file)
 
     if as_json:

@@ -6,7 +6,7 @@ may power that node off, so the job's first pod hands such drills over to a seco
 
 Only the Deployment sends notifications and serves metrics. A ``spooling_context`` leaves the events of a job for it.
 
-``drkit status`` outside the cluster runs ``status`` in that pod too, because the history of the jobs is there.
+``drkit status`` outside the cluster runs ``status`` in the Deployment's pod, because the history of the jobs is there.
 ``helm uninstall`` runs ``uninstall`` before it deletes anything.
 """
 
@@ -52,8 +52,9 @@ def kubernetes() -> None:
 def push_image(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
     """Copy drkit's image to the nodes, without a registry.
 
-    Reads the output of `docker save` from stdin, and sets kubernetes.image. The vault keeps a copy, which `drkit init`
-    brings to new nodes, and a restore to the new cluster. In a clone, `make push-image` builds the image and runs this.
+    Reads the output of `docker save` from stdin, and sets kubernetes.image. The vault keeps the image too.
+    `drkit init` brings it to new nodes, and a restore to the new cluster. In a clone, `make push-image` builds the
+    image and runs this.
     """
     from drkit.common.errors import UsageError
     from drkit.setup.chart import node_image

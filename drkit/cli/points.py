@@ -100,6 +100,10 @@ def _print_list(listing: PointList) -> None:
     else:
         print_line("no recovery point yet; create one: drkit backup")
 
+    for point in listing.points:
+        if point.manual:
+            print_line(f"{point.id}: {_describe_manual(point)}")
+
     for status in listing.continuous:
         print_line(printable_message(f"{status.source}: {_describe_continuous_archive(status)}"))
 
@@ -114,6 +118,16 @@ def _format_row(point: ListedPoint) -> list[str]:
     intact = f"{point.intact} of {len(source_names)}"
 
     return [point.id, state, intact, format_size(point.size), _describe_verification(point), _describe_kinds(point)]
+
+
+def _describe_manual(point: ListedPoint | ShownPoint) -> str:
+    text = "made by hand"
+    if point.expires is not None:
+        text += f", kept at least until {format_timestamp(point.expires)}"
+    if point.note:
+        text += f": {printable(point.note)}"
+
+    return text
 
 
 def _describe_verification(point: ListedPoint) -> str:
@@ -206,6 +220,8 @@ def _print_point(point: ShownPoint) -> None:
     period = f"{format_timestamp(point.created)} to {format_timestamp(point.finished)}"
     print_line(f"{point.id} of {printable(point.cluster)}, {period}")
     print_line(point.state)
+    if point.manual:
+        print_line(_describe_manual(point))
 
     for warning in point.warnings:
         print_line(f"warning: {printable_message(warning)}")
@@ -249,7 +265,7 @@ def diff(
 ) -> None:
     """Show what changed between two recovery points.
 
-    Compares objects and their fields, tables and row counts, files, versions and servers.
+    Compares objects and their fields, tables and row counts, files, versions and machines.
     """
     from drkit.browse.diff_points import diff_points
     from drkit.vault.site import open_site

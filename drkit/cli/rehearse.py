@@ -1,6 +1,6 @@
 """``drkit rehearse``, which runs a rehearsal, and ``drkit rehearsals``, which manages those that were kept.
 
-A *rehearsal* is a restore beside the running cluster that gets no traffic. It uses the code of ``drkit restore``: a
+A *rehearsal* is a rebuild on other machines that gets no traffic. It uses the code of ``drkit restore``: a
 request with ``expires`` is a rehearsal. After that time, ``drkit rehearsals stop --expired`` removes it.
 """
 
@@ -32,7 +32,6 @@ from drkit.cli.restore_options import (
     ModeOption,
     NamespaceOption,
     OnlyOption,
-    PathOption,
     PlanOption,
     PointOption,
     StrictOption,
@@ -81,7 +80,6 @@ def rehearse(
         str, typer.Option(metavar="TIME", help="How long pods may take to become ready.")
     ] = _DEFAULT_UPGRADE_TIMEOUT,
     only: OnlyOption = None,
-    path: PathOption = None,
     point: PointOption = "latest",
     at: AtOption = "",
     from_vault: FromVaultOption = "",
@@ -96,13 +94,13 @@ def rehearse(
 ) -> None:
     """Try a restore, or an upgrade, beside production.
 
-    With --keep --to TARGET: restore without moving traffic, and keep the result until it expires. Continue an
-    interrupted one with: drkit restore --to TARGET --resume
+    With --keep --to TARGET: restore on other machines without moving traffic, and keep them until they expire.
+    Continue an interrupted one with: drkit restore --to TARGET --resume
 
-    With --k3s or --apply: restore on new servers, upgrade them under probes, compare, and remove them. The default
+    With --k3s or --apply: restore on new machines, upgrade them under probes, compare, and remove them. The default
     target is new-cluster.
     """
-    from drkit.steps.request import RestoreRequest, parse_paths
+    from drkit.steps.request import RestoreRequest
 
     is_upgrade = bool(k3s or file)
     if is_upgrade:
@@ -116,7 +114,6 @@ def rehearse(
         target=to or _DEFAULT_UPGRADE_TARGET,
         expires=_parse_expiry(lifetime),
         only=tuple(only or ()),
-        paths=parse_paths(path or ()),
         point=point,
         at=parse_restore_time(at),
         from_vault=from_vault,
@@ -230,7 +227,7 @@ def stop(
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Delete the servers or namespaces of rehearsals."""
+    """Delete the machines of rehearsals."""
     from drkit.common.config_location import find_config
     from drkit.config.loader import load_config
     from drkit.restore.rehearsals import stop_expired_rehearsals, stop_rehearsals

@@ -236,7 +236,7 @@ def teardown(
 ) -> None:
     """Delete what the last restore to a target created.
 
-    Servers that are in production are never deleted.
+    Machines that are in production are never deleted.
     """
     from drkit.cli.restore_output import reporting
     from drkit.restore.teardown import tear_down
@@ -254,7 +254,7 @@ def teardown(
         # If the deleted cluster was adopted, drkit.yaml still names it, and has to be rewritten.
         if revert_config(site.file, result.restore):
             progress.warn(
-                f"{site.file} names the old servers again, but the newest backups are of the deleted cluster:"
+                f"{site.file} names the old nodes again, but the newest backups are of the deleted cluster:"
                 " back up the old one, or restore with --at and a time before that restore"
             )
 

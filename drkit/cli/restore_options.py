@@ -97,18 +97,18 @@ VolumesOption = Annotated[
 ResumeOption = Annotated[bool, typer.Option("--resume", help="Continue the last restore to this target.")]
 GiveUpOption = Annotated[
     list[str] | None,
-    typer.Option(metavar="SOURCE", help="Go on without this source; its workloads stay suspended."),
+    typer.Option(metavar="SOURCE", help="Go on without this source; its pods do not start."),
 ]
 ReplaceOption = Annotated[
     bool,
-    typer.Option("--replace", help="Power off the old servers first, and give their names to the new ones."),
+    typer.Option("--replace", help="Power off the old machines first, and give their names to the new ones."),
 ]
 OldIsDeadOption = Annotated[
     bool,
     typer.Option("--old-is-dead", help="Skip checking and fencing the old cluster. Use only if it is gone for good."),
 ]
 SwitchOffOption = Annotated[
-    bool, typer.Option("--switch-off", help="Power off the remaining old servers once the data is restored.")
+    bool, typer.Option("--switch-off", help="Power off the remaining old machines once the data is restored.")
 ]
 EscrowOption = Annotated[
     Path | None, typer.Option(metavar="BUNDLE", help="Take drkit.yaml and all keys from this escrow bundle.")

@@ -55,7 +55,7 @@ def add_to(app: typer.Typer) -> None:
 def schedule() -> None:
     """Run backups, verification and drills on a schedule.
 
-    Also prunes and rehearses restores. Run the scheduler on a host outside the cluster.
+    Also prunes and rehearses restores. Run the scheduler on a machine outside the cluster.
     """
 
 

@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from drkit.steps.request import RestoreRequest
     from drkit.vault.site import Site
 
-_NO_CHANGE = "nothing differs from this backup; drkit find NAME shows earlier versions, and --at chooses one"
+_NO_CHANGE = "nothing to restore from this backup; drkit find NAME shows earlier versions, and --at chooses one"
 
 
 def add_to(app: typer.Typer) -> None:
@@ -78,13 +78,16 @@ def undo(
     from_vault: FromVaultOption = "",
     expect_point: ExpectPointOption = None,
     no_save: Annotated[bool, typer.Option("--no-save", help="Do not save what is overwritten.")] = False,
+    keep_added: Annotated[
+        bool, typer.Option("--keep-added", help="Keep the files and objects that were added since the backup.")
+    ] = False,
     allow_data_loss: AllowDataLossOption = False,
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Bring back a namespace, object, file, database or table.
 
-    Finds the newest backup that has it, shows what will change, asks, and saves what it overwrites.
+    Finds the newest backup that has it, shows what will change, asks, and saves what it overwrites or deletes.
     """
     from drkit.restore import undo_run
     from drkit.steps.request import RestoreRequest
@@ -101,6 +104,7 @@ def undo(
         new_name=new_name,
         where=where,
         no_save=no_save,
+        keep_added=keep_added,
         allow_data_loss=allow_data_loss,
     )
     site = open_site(config_file)

@@ -62,6 +62,18 @@ def check_health_url(check: HealthUrl, address: str) -> str:
     return f"{check.url} at {address} {answer.description}"
 
 
+def check_any_address(check: HealthUrl, addresses: Sequence[str]) -> str:
+    """Return the errors from all addresses, or an empty string if the URL is healthy at any of them."""
+    problems = []
+    for address in addresses:
+        problem = check_health_url(check, address)
+        if not problem:
+            return ""
+        problems.append(problem)
+
+    return "; ".join(problems) or f"{check.url}: no address to connect to"
+
+
 def describe_outage(check: HealthUrl, addresses: Sequence[str]) -> str:
     """Return the last unhealthy answer of the addresses, such as ``https://shop.example at 10.0.0.2 answers 503``.
 
@@ -92,7 +104,7 @@ def probe_health_urls(checks: Iterable[HealthUrl]) -> tuple[HealthEndpoint, ...]
     checks = list(checks)
     probes = []
     with ThreadPoolExecutor(_PARALLEL_REQUESTS, "health") as pool:
-        for check, addresses in zip(checks, pool.map(_resolve_url, checks), strict=True):
+        for check, addresses in zip(checks, pool.map(resolve_url, checks), strict=True):
             for address in addresses:
                 responds = pool.submit(_cluster_responds, check, address)
                 probes.append((HealthEndpoint(check.url, address), responds))
@@ -100,7 +112,8 @@ def probe_health_urls(checks: Iterable[HealthUrl]) -> tuple[HealthEndpoint, ...]
     return tuple(endpoint for endpoint, responds in probes if responds.result())
 
 
-def _resolve_url(check: HealthUrl) -> list[str]:
+def resolve_url(check: HealthUrl) -> list[str]:
+    """Return the addresses of the URL's host; none if its name cannot be resolved."""
     try:
         records = socket.getaddrinfo(urlsplit(check.url).hostname, None, type=socket.SOCK_STREAM)
     except _HTTP_ERRORS:

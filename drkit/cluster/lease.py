@@ -22,12 +22,13 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from datetime import datetime
 from http import HTTPStatus
 from secrets import token_hex
 from typing import Any
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import KubeApi, Object, get_if_exists
+from drkit.cluster.kube.api import KubeApi, Object, get_if_exists, list_items
 from drkit.common import process
 from drkit.common.clock import Clock, SystemClock
 from drkit.common.errors import ClusterBusy, DrkitError, KubeRefused
@@ -119,6 +120,20 @@ def read_holder(api: KubeApi) -> LeaseHolder | None:
         KubeRefused: access to the lease is denied.
     """
     return _parse_holder(get_if_exists(api, _PATH))
+
+
+def seems_held(api: KubeApi) -> bool:
+    """Return whether the lease was renewed recently, by this machine's clock. This needs only the permission to list.
+
+    Clocks differ, so the answer is good for a message. It must not decide who may change the cluster.
+    """
+    leases = [lease for lease in list_items(api, _COLLECTION_PATH) if fields.name(lease) == NAME]
+    holder = _parse_holder(leases[0]) if leases else None
+    if holder is None or not holder.renewed:
+        return False
+
+    silent_for = SystemClock().now() - datetime.fromisoformat(holder.renewed)
+    return silent_for.total_seconds() < DEFAULT_TIMING.duration
 
 
 class HeldLease:

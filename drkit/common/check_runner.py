@@ -24,7 +24,7 @@ UNTRUSTED_HOST_KEY = "untrusted-host-key"
 """The code of a check that met an unknown or changed host key."""
 
 _MAX_CONCURRENT = 12
-_TIMEOUT_HINT = "check the host, the network connection and this machine's load, then try again"
+_TIMEOUT_HINT = "check the remote machine, the network connection and this machine's load, then try again"
 
 _log = logging.getLogger(__name__)
 

@@ -125,6 +125,22 @@ class Stalled(SourceFailed):
     final = True
 
 
+class PodProgramFailed(SourceFailed):
+    """A program in a container failed, or its exit status is unknown.
+
+    Args:
+        summary: names the program and how it ended, in one line.
+        output: what was printed about the failure. It may quote secrets and rows.
+    """
+
+    def __init__(
+        self, message: str, hint: str = "", *, summary: str = "", output: str = "", transient: bool = False
+    ) -> None:
+        super().__init__(message, hint, transient=transient)
+        self.summary = summary
+        self.output = output
+
+
 class BackupFailed(DrkitError):
     """Every source failed, so the backup has created no recovery point."""
 

@@ -2,8 +2,7 @@
 
 A command reports its tasks, notes and warnings to a ``Reporter``. A service writes lines with a time to a ``Log``.
 
-Every JSON line has ``time`` (RFC 3339, UTC, milliseconds), ``level`` and ``message``. Callers add fields such as
-``job``, ``task``, ``seconds``, ``bytes``, ``code`` and ``hint``.
+Every JSON line has ``time`` (RFC 3339, UTC, milliseconds), ``level`` and ``message``. Callers add ``LogFields``.
 
 For ``--verbose``, modules log programs, requests and steps at INFO on ``logging.getLogger(__name__)``. The last lines
 are always buffered, and are saved for ``drkit support-bundle`` if the command fails. Loggers of libraries are left
@@ -25,7 +24,7 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import datetime
 from enum import StrEnum
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, NamedTuple, Protocol, Self
+from typing import IO, TYPE_CHECKING, Any, NamedTuple, Protocol, Self, TypedDict, Unpack, cast
 
 from drkit.common import state
 from drkit.common.clock import Clock, SystemClock, format_timestamp_ms
@@ -61,20 +60,39 @@ class LogLevel(StrEnum):
     ERROR = "error"
 
 
+class LogFields(TypedDict, total=False):
+    """The optional fields of a JSON log line. This is no ``Value``, because logging must not import pydantic."""
+
+    job: str | None
+    """The scheduled job that the line is about."""
+    event: object
+    """The event of that job, as JSON data."""
+
+    task: str
+    """The task whose progress is in ``seconds``, ``bytes`` and ``total_bytes``."""
+    seconds: float
+    bytes: int | None
+    total_bytes: int | None
+
+    code: int
+    """The exit code of an error."""
+    hint: str | None
+
+
 class LogLine(NamedTuple):
     """A parsed line of a JSON log."""
 
     level: LogLevel
     message: str
-    fields: dict[str, Any]
-    """All other fields except ``time``."""
+    fields: LogFields
+    """All other fields except ``time``. They are not validated, and unknown ones are kept."""
 
 
 class Log(Protocol):
     """A destination for log messages."""
 
-    def emit(self, level: LogLevel, message: str, **fields: Any) -> None:
-        """Write one line. ``fields`` must be JSON-serializable; None values are omitted."""
+    def emit(self, level: LogLevel, message: str, **fields: Unpack[LogFields]) -> None:
+        """Write one line. Fields that are None are omitted."""
         ...
 
 
@@ -116,7 +134,7 @@ def parse_log_line(text: str) -> LogLine:
 
     message = str(record.pop("message"))
     record.pop("time", None)
-    return LogLine(level, message, fields=record)
+    return LogLine(level, message, fields=cast("LogFields", record))
 
 
 class JsonLog:

@@ -24,9 +24,18 @@ _COMMAND_START = r"""
                   |schedule|status|support-bundle|verify|accept|extract|rehearse|rehearsals|teardown|web)\b
       | (?:kubectl|hcloud|etcdctl|etcdutl|ssh-keygen|ssh-add|systemctl|journalctl|sudo|chmod|usermod|rm|mv|pipx)[ ]
       | (?:age|df|docker|ssh)[ ]- | export[ ]\w+=
-      | drkit[ ](?:\w+[ ]){1,2}-- | (?<=run:[ ])\S | (?<=or:[ ])alter[ ] )
+      | drkit[ ](?:\w+[ ]){1,2}--
+      | (?<=:[ ]) (?: drkit[ ](?:adopt|copy)\b | docker[ ]pull[ ]
+                    | (?i: alter[ ](?:database|role|subscription)[ ] | create[ ]database[ ]
+                         | grant[ ]\w+[ ]to[ ] | select[ ]\w+[(] ) ) )
 """
-"""The first words of a command that a hint suggests."""
+"""The first words of a command that a hint suggests.
+
+This is the convention for commands in drkit's texts. A command is recognized by its own syntax, never by the words
+around it: it is in backticks, or starts in one of these ways and ends at ``, ``, ``; `` or the end of the line. The
+last group, mostly SQL, must follow a colon, because it also occurs in sentences.
+``drkit.common.config_option`` adds ``--config`` after the name of any drkit command, wherever that stands.
+"""
 _UNBREAKABLE = re.compile(
     rf"""
       [(]?{_COMMAND_START} (?: '[^']*' | "[^"]*" | (?![;,][ ]). )* [;,]?   # a command, up to the end of its clause

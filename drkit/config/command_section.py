@@ -46,7 +46,7 @@ class CommandSourceConfig(Model):
     password_file: str | None = Field(default=None, pattern=r"^/[^\x00]+$")
     """The file in the container that holds the password."""
     port: int | None = Field(default=None, ge=1, le=65535)
-    """The server's port, if drkit does not find it."""
+    """The database server's port, if drkit does not find it."""
     commands: CustomCommands | None = None
     optional: bool = False
     """If the workload is deleted, report that as shrinkage instead of failing every backup."""
@@ -81,7 +81,7 @@ class VerifyConfig(Model):
     """Settings for ``drkit verify --deep``."""
 
     bin_dirs: list[Path] = []
-    """Further directories to search for the servers and clients that load the dumps of ``command_sources``."""
+    """Further directories to search for the database servers and clients that load the dumps of ``command_sources``."""
     skip_restore: list[str] = []
     """Shell patterns for the sources whose restore you test yourself. They are only read, and ``status`` notes that."""
 

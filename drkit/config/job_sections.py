@@ -48,7 +48,7 @@ class RehearsalJob(JobConfig):
     to: str | None = None
     """The target for the newest recovery point. If unset, a disposable cluster is lost and restored instead."""
     lifetime: Seconds = Field(default=4 * 3600.0, ge=60)
-    """The time after which ``reap`` removes the rehearsal, to limit server costs."""
+    """The time after which ``reap`` removes the rehearsal, to limit the cost of its machines."""
 
     @model_validator(mode="after")
     def _reject_etcd_mode_on_target(self) -> Self:
@@ -81,7 +81,7 @@ class ScheduleConfig(Model):
     reap: JobConfig | None = JobConfig(cron="10 * * * *")
     """Removes expired rehearsals. Runs only if a target supports rehearsals."""
     check: JobConfig | None = JobConfig(cron="45 5 * * *")
-    """Checks that Hetzner can provide the targets' servers: types and images retire within three months."""
+    """Checks that Hetzner can provide the targets' machines: types and images retire within three months."""
     notify: JobConfig | None = JobConfig(cron="15 7 * * *")
     """Runs ``drkit notify``, if ``notify.urls`` is set. It reports the risks that fail no job, such as a new claim."""
     drills: DrillJob | None = None

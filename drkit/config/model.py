@@ -304,7 +304,7 @@ class Config(Model):
 
         target = rehearsal.to
         if target not in self.targets or not self.targets[target].supports_rehearsals:
-            raise ValueError(f"schedule.rehearsal.to: expected an entry of targets that has servers, not {target}")
+            raise ValueError(f"schedule.rehearsal.to: expected an entry of targets that has machines, not {target}")
 
         return self
 
@@ -312,7 +312,7 @@ class Config(Model):
     def _validate_watchdog(self) -> Self:
         jobs_run_in_pods = self.is_in_pod or self.kubernetes is not None
         if jobs_run_in_pods and self.drills.watchdog == LOCAL_WATCHDOG:
-            raise ValueError("drills.watchdog: expected a host; a local watchdog would stop with drkit's pod")
+            raise ValueError("drills.watchdog: expected another machine; a local watchdog would stop with drkit's pod")
         return self
 
     @model_validator(mode="after")

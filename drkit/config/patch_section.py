@@ -1,7 +1,7 @@
 """Models of ``patches`` in ``drkit.yaml``: changes that ``drkit harden`` maintains and a restore reapplies.
 
 A *manager* is a field manager of server-side apply: the program that Kubernetes has recorded as the owner of a field.
-An *AddOn* is a manifest file that k3s applies from its servers' disks, and that can thereby revert a patch.
+An *AddOn* is a manifest file that k3s applies from the control plane nodes' disks, and that can revert a patch.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class ObjectPatch(BaseModel):
     own: bool = False
     """Whether to take the object over from a k3s AddOn.
 
-    Every server then skips the AddOn's manifest and gets a replacement that contains the patched object.
+    Every k3s server then skips the AddOn's manifest and gets a replacement that contains the patched object.
     """
 
     @property

@@ -25,7 +25,7 @@ ENVIRONMENT_FILE = "/etc/drkit/environment"
 """The file from which the systemd service reads its environment variables."""
 _COMMAND_SECONDS = 60.0
 _LOST_CREDENTIAL_HINT = (
-    "restore your copy of the passphrase, or open your escrow bundle with drkit keys open: a new passphrase does not "
+    "restore the saved passphrase, or open your escrow bundle with drkit keys open: a new passphrase does not "
     "open existing backups. Only before the first backup, choose a random one (file mode 0600)"
 )
 

@@ -32,6 +32,8 @@ LIVE_TARGET = "here"
 """The built-in target: the cluster and the databases that are backed up."""
 LOCAL_WATCHDOG = "local"
 """The value of ``drills.watchdog`` that selects this machine."""
+MIN_KEEP_SECONDS = 3600.0
+"""The shortest time to keep a point for. ``90`` and ``6m`` are seconds and minutes, but would mean days and months."""
 
 _EXPECTED_VAULT_URL = "expected ssh://USER@HOST:PORT/./PATH or a local path"
 
@@ -61,7 +63,7 @@ class Secret(Model):
 
 
 class SshConfig(Model):
-    """SSH settings for a host. Unset values use OpenSSH's defaults."""
+    """SSH settings for a machine. Unset values use OpenSSH's defaults."""
 
     user: str | None = None
     """The user to log in as. drkit needs root on the nodes."""
@@ -91,7 +93,7 @@ class VaultSsh(Model):
 
 
 class Server(Model):
-    """A host that runs or will run k3s."""
+    """A machine that runs or will run k3s, or a member of an external etcd."""
 
     name: str
     """The node's name in Kubernetes."""
@@ -110,31 +112,35 @@ class ClusterConfig(Model):
     name: str = Field(default="cluster", min_length=1, max_length=63)
     """Identifies the cluster in recovery points, and confirms destructive commands."""
     kubeconfig: Literal["ssh", "in-cluster"] | Path | None = None
-    """A file, ``ssh`` for a server's admin account over SSH, or ``in-cluster`` for the pod's service account."""
+    """A file, ``ssh`` for a k3s server's admin account over SSH, or ``in-cluster`` for the pod's service account."""
     ssh: SshConfig = SshConfig()
     """The SSH login for all nodes."""
     servers: list[Server] = []
-    """The control-plane nodes. Other nodes are discovered through the API."""
+    """The nodes that run a k3s server, which form the control plane. Other nodes are discovered through the API."""
     agents: list[Server] = []
     """SSH addresses for workers whose Node reports only an address that this machine cannot reach."""
     etcd: list[Server] = []
-    """The hosts of an external etcd, so that a restore can set up new ones. They may be nodes."""
+    """The machines of an external etcd, so that a restore can set up new ones. They may be nodes."""
     token: Secret | None = None
-    """API token of the servers' Hetzner Cloud project. Read-only is enough."""
+    """API token of the nodes' Hetzner Cloud project. Read-only is enough."""
     vaults: VaultNames = [CLUSTER]
-    """Vaults for the datastore, server files, manifests and topology."""
+    """Vaults for the datastore, nodes' files, manifests and topology."""
     restored_by: str = ""
     """The restore that built the cluster. ``drkit adopt`` sets it, and then leaves this section alone."""
 
     @property
     def is_configured(self) -> bool:
-        """Whether drkit has access to a cluster, through its API or its servers."""
+        """Whether drkit has access to a cluster, through its API or SSH."""
         return self.kubeconfig is not None or bool(self.servers)
 
 
 class RetentionPolicy(Model):
-    """The number of recovery points to keep per period, as in ``borg prune``. Periods are in UTC."""
+    """Which recovery points to keep, as in ``borg prune``. Periods are in UTC, and ages count from the newest point."""
 
+    within: Seconds = 3 * 86400.0
+    """Every recovery point is kept for this time. 0 turns the rule off."""
+    manual: Seconds = 14 * 86400.0
+    """A point that you make with ``drkit backup`` is kept for this time, unless ``--keep`` gives another."""
     hourly: int = Field(default=0, ge=0)
     """The number of hours whose newest recovery point is kept."""
     daily: int = Field(default=7, ge=0)
@@ -146,10 +152,19 @@ class RetentionPolicy(Model):
     yearly: int = Field(default=0, ge=0)
     """The number of years whose newest recovery point is kept."""
 
+    @field_validator("within", "manual")
+    @classmethod
+    def _refuse_mistaken_unit(cls, seconds: float) -> float:
+        if 0 < seconds < MIN_KEEP_SECONDS:
+            raise ValueError("expected 0, or a duration of at least 1h, such as 3d")
+        return seconds
+
     @model_validator(mode="after")
     def _require_rule(self) -> Self:
         if not (self.hourly or self.daily or self.weekly or self.monthly or self.yearly):
-            raise ValueError("expected at least one rule that keeps something, such as {daily: 7, weekly: 4}")
+            raise ValueError(
+                "expected at least one rule that keeps something per period, such as {daily: 7, weekly: 4}"
+            )
         return self
 
 
@@ -168,17 +183,17 @@ class VaultConfig(Model):
     url: str
     """A directory, or ``ssh://USER@HOST:PORT/./PATH``."""
     passphrase: Secret
-    """Decrypts the repository. Keep a copy elsewhere: no backup can be opened without it."""
+    """Decrypts the repository. Keep it elsewhere too: no backup can be opened without it."""
     key_file: Path | None = None
     """Borg's key, for a repository created with ``--encryption keyfile…``."""
     ssh: VaultSsh = VaultSsh()
     storage_box: StorageBoxTokens = StorageBoxTokens()
     remote_path: str | None = None
-    """The Borg program on the remote host, such as ``borg-1.4``."""
+    """The Borg program on the remote machine, such as ``borg-1.4``."""
     offsite: bool = False
     """Tells ``drkit status`` that a vault on this machine survives the loss of what is backed up."""
     other_account: bool = False
-    """Tells ``drkit status`` that a Storage Box belongs to another Hetzner account than the servers."""
+    """Tells ``drkit status`` that a Storage Box belongs to another Hetzner account than the nodes."""
     schedule: Cron | None = None
     """When to back up, in cron's five fields. Only for the vaults ``cluster`` and ``databases``."""
     keep: RetentionPolicy = RetentionPolicy()
@@ -248,7 +263,7 @@ class DsnDatabase(Model):
     dsn: Secret
     """The connection string, such as ``postgresql://USER:PASSWORD@HOST/DATABASE``."""
     continuous: bool = False
-    """Also archive the WAL of the whole server, for recovery to any second. Needs the REPLICATION attribute."""
+    """Also archive the WAL of its PostgreSQL server, for recovery to any second. Needs the REPLICATION attribute."""
     vaults: VaultNames = [DATABASES]
     """The vaults that each store the dump. Not used in a restore target."""
     restored_by: str = ""
@@ -287,13 +302,13 @@ class DrillsConfig(Model):
     allow: list[str] = []
     """Scenario names. A disposable cluster allows all scenarios."""
     watchdog: str | None = None
-    """The host that reverts faults on nodes that are down and cannot run a timer. Reached with ``cluster.ssh``."""
+    """The machine that reverts faults on nodes that are down and cannot run a timer. Reached with ``cluster.ssh``."""
     hours: DayHours | None = None
     """When drills may start."""
     backup_limit: Seconds | None = None
     """Maximum age of the newest verified recovery point. Default: 26 hours, unlimited on a disposable cluster."""
     provider: Annotated[str, provider_validator("hetzner")] | None = None
-    """Controls server power and the load balancer: ``hetzner``, or a provider from another package."""
+    """Controls the machines' power and the load balancer: ``hetzner``, or a provider from another package."""
     token: Secret | None = None
     """Hetzner Cloud API token with write access."""
     address: str | None = Field(default=None, pattern=r"^[A-Za-z0-9][A-Za-z0-9.:-]*$")
@@ -318,7 +333,7 @@ class DrillsConfig(Model):
 
 
 class EscrowConfig(Model):
-    """The encrypted copy of all keys that ``drkit keys export`` writes."""
+    """The encrypted file with all keys that ``drkit keys export`` writes."""
 
     recipients: list[Annotated[str, Field(pattern=r"^(age1[0-9a-z]+|ssh-(ed25519|rsa) [A-Za-z0-9+/=]+( .*)?)$")]] = []
     """The age or SSH public keys whose owners can decrypt the bundle, as in ``age -r``."""
@@ -338,7 +353,7 @@ class NotifyConfig(Model):
 
 
 class ServerFilesConfig(Model):
-    """The files that are backed up from the servers."""
+    """The files that are backed up from the nodes, in the sources ``server-files``."""
 
     extra: list[Annotated[str, Field(pattern=r"^/[^\x00]+$")]] = []
     """Absolute paths to back up in addition to k3s's files. Directories are recursive."""
@@ -373,10 +388,10 @@ DownloadUrl = Annotated[str, Field(pattern=r"^https?://[^\s@]+$")]
 
 
 class K3sInstallation(Model):
-    """How k3s is installed on a new server."""
+    """How k3s is installed on a new machine."""
 
     installer: DownloadUrl | Path = Field(default="https://get.k3s.io", union_mode="left_to_right")
-    """k3s's ``install.sh``: a URL that the server downloads, or a file on this machine."""
+    """k3s's ``install.sh``: a URL that the new machine downloads, or a file on this machine."""
     mirror: DownloadUrl | None = None
     """Replaces ``https://github.com/k3s-io/k3s/releases/download``."""
     binary: Path | None = None
@@ -402,38 +417,38 @@ class TailscaleSetup(Model):
     api_token: Secret | None = None
     """An access token or OAuth secret that may read keys, so that ``--plan`` can ask whether an auth key works."""
     installer: DownloadUrl | Path = Field(default="https://tailscale.com/install.sh", union_mode="left_to_right")
-    """A URL that the server downloads, or a file on this machine."""
+    """A URL that the new machine downloads, or a file on this machine."""
 
 
 class Target(Model):
     """The cluster or databases that a restore builds or fills."""
 
     provider: Annotated[str, provider_validator(*BUILT_IN_PROVIDERS)] | None = None
-    """``hetzner`` creates servers; ``ssh`` uses existing ones. Other packages can add providers."""
+    """``hetzner`` creates Hetzner servers; ``ssh`` uses existing machines. Other packages can add providers."""
     token: Secret | None = None
     """A Read & Write token of the Hetzner project."""
     location: str | None = None
-    """The Hetzner location of the new servers, such as ``fsn1``. Default: that of the old servers."""
+    """The Hetzner location of the new machines, such as ``fsn1``. Default: that of the old machines."""
     server_type: str | None = None
-    """The Hetzner type of the new servers. Default: that of the old servers."""
+    """The Hetzner server type of the new machines. Default: that of the old machines."""
     image: str | None = None
-    """The operating system image of the new servers. Default: that of the old servers."""
+    """The operating system image of the new machines. Default: that of the old machines."""
     alternatives: list[AlternativeConfig] = []
     """Tried in order if the server type is sold out. All must have the same CPU architecture."""
     allow_other_architecture: bool = False
-    """Accepts servers with another CPU architecture than the backup's. Every image must exist for the new one."""
+    """Accepts machines with another CPU architecture than the backup's. Every image must exist for the new one."""
     servers: list[str | Server] = []
-    """The control-plane nodes: names of servers to create, or existing hosts with their addresses."""
+    """The nodes that will run a k3s server: names of machines to create, or existing ones with their addresses."""
     agents: list[str | Server] = []
     """The worker nodes, in the same form as ``servers``."""
     etcd: list[str | Server] = []
-    """The hosts for an external etcd, in the same form; a node's name puts a member there. Default: as backed up."""
+    """The machines for an external etcd, in the same form; a node's name puts a member there. Default: as backed up."""
     load_balancer: str | None = None
-    """The name of the load balancer that gets the new servers as targets."""
+    """The name of the load balancer that gets the new machines as targets."""
     network: str | None = None
-    """The name of the private network for the new servers."""
+    """The name of the private network for the new machines."""
     open_ports: list[Annotated[str, Field(pattern=r"^\d{1,5}(-\d{1,5})?/(tcp|udp)$")]] = []
-    """Further public ports, such as ``25/tcp``, in the firewall that drkit creates for servers that would have none."""
+    """Further public ports, such as ``25/tcp``, in the firewall that drkit creates for machines without one."""
     allow_no_firewall: bool = False
     """Accepts public Hetzner servers without a firewall. Their API, kubelet and etcd ports are then public."""
     dns: list[str | DnsName] = []
@@ -441,7 +456,7 @@ class Target(Model):
     no_traffic: bool = False
     """Tells ``drkit status`` that there is no traffic to move: none is public, or the cluster opens a tunnel."""
     ssh: SshConfig = SshConfig()
-    """The SSH login for the target's nodes. Default: ``cluster.ssh``, without its user and port for new servers."""
+    """The SSH login for the target's nodes. Default: ``cluster.ssh``, without its user and port for new machines."""
     k3s: K3sInstallation = K3sInstallation()
     tailscale: TailscaleSetup = TailscaleSetup()
     datastore_endpoint: Secret | None = None
@@ -458,7 +473,7 @@ class Target(Model):
 
     @property
     def supports_rehearsals(self) -> bool:
-        """Whether a rehearsal can leave machines or namespaces on this target."""
+        """Whether a rehearsal can run on this target."""
         has_machines = any(isinstance(server, Server) and server.address for server in self.servers)
         return self.creates_machines or has_machines
 
@@ -479,7 +494,7 @@ class LiveTarget(Target):
 
     @property
     def supports_rehearsals(self) -> bool:
-        return self.has_cluster
+        return False
 
 
 class PostgresqlConfig(Model):

@@ -18,20 +18,21 @@ from drkit.cluster.views.nodes import NodeView
 from drkit.cluster.views.pods import PodView
 from drkit.common.errors import PreflightFailed
 from drkit.common.text_format import join_host_port
+from drkit.common.values import Value
 from drkit.drill.probes.database import DATABASE
 from drkit.drill.refusals import UnresolvedScenario
-from drkit.drill.resolved_scenario import VIA_AFFECTED, Drill, Injection, Probe
+from drkit.drill.resolved_scenario import VIA_AFFECTED, Drill, Injection, Probe, ProbeOptions
 from drkit.drill.scenario_model import (
-    EACH_SERVER,
     FAULT_KINDS,
     NODE,
-    PEERS,
-    SERVERS,
+    ApiEndpoints,
+    ApiEndpointsByServer,
     DnsProbeSpec,
     FaultSpec,
     HttpProbeSpec,
     KubeApiProbeSpec,
     NodeSelector,
+    Peers,
     PodSelector,
     ProbeSpec,
     Scenario,
@@ -48,8 +49,8 @@ _SELECTOR_DESCRIPTIONS = {
     "worker": "a worker (no control plane)",
     "worker-with-primary": "a worker with the PostgreSQL primary",
     "with-primary": "the one with the PostgreSQL primary",
-    "control-plane": "a server (control plane)",
-    "etcd": "a server with an etcd member",
+    "control-plane": "a control plane node",
+    "etcd": "a node with an etcd member",
     "any": "in the cluster",
 }
 _EXTERNAL_ETCD_FAULTS = frozenset({"kill-process", "restart-service"})
@@ -138,7 +139,7 @@ def _select_nodes(label: str, fault: FaultSpec, selector: NodeSelector, snapshot
         )
 
     if selector.node == "etcd" and snapshot.external_etcd and fault.fault not in _EXTERNAL_ETCD_FAULTS:
-        raise PreflightFailed(f"{label}: the hosts of an external etcd take only kill-process and restart-service")
+        raise PreflightFailed(f"{label}: the machines of an external etcd take only kill-process and restart-service")
 
     candidates = [node for node in matching if selector.name is None or node.name == selector.name]
     eligible: list[NodeView] = []
@@ -192,7 +193,8 @@ def _matching_nodes(label: str, selector: NodeSelector, snapshot: ClusterSnapsho
             is_on_k3s_server = any(node.name == pod.node for node in k3s_servers)
             if selector.node == "worker-with-primary" and is_on_k3s_server:
                 raise PreflightFailed(
-                    f"{label}: expected the PostgreSQL primary on a worker; {pod.ref} runs on {pod.node}, a server",
+                    f"{label}: expected the PostgreSQL primary on a worker; {pod.ref} runs on {pod.node},"
+                    " a control plane node",
                     "`on: {node: with-primary}` selects the primary's node regardless of its role",
                 )
             return [node for node in nodes if node.name == pod.node]
@@ -230,20 +232,24 @@ def _ineligibility_reason(fault: FaultSpec, node: NodeView, snapshot: ClusterSna
 
 
 def _discover_options(label: str, fault: FaultSpec, node: NodeView, snapshot: ClusterSnapshot) -> dict[str, object]:
-    """Return the fault options that come from the cluster. ``drkit.drill.scenario_model`` has examples."""
-    options: dict[str, object] = {}
-    for key in FAULT_KINDS[fault.fault].discovered:
-        if key == PEERS:
-            peers = [peer for peer in _sorted_nodes(snapshot) if peer.name != node.name]
-            options[key] = [address for peer in peers for address in (*peer.ips, *peer.pod_ranges)]
-        elif key == SERVERS:
-            options[key] = _all_api_endpoints(snapshot)
-        elif key == EACH_SERVER:
-            options[key] = _api_endpoints_by_server(snapshot)
+    """Return the fault options that come from the cluster."""
+    model = FAULT_KINDS[fault.fault].discovered
+    if model is None:
+        return {}
 
-        if not options[key]:
-            missing = "other node" if key == PEERS else "API server"
-            raise PreflightFailed(f"{label}: {node.name} has no {missing} to be isolated from")
+    discovered: Value
+    if model is Peers:
+        peers = [peer for peer in _sorted_nodes(snapshot) if peer.name != node.name]
+        discovered = Peers(peers=[address for peer in peers for address in (*peer.ips, *peer.pod_ranges)])
+    elif model is ApiEndpoints:
+        discovered = ApiEndpoints(servers=_all_api_endpoints(snapshot))
+    else:
+        discovered = ApiEndpointsByServer(each_server=_api_endpoints_by_server(snapshot))
+
+    options = discovered.model_dump()
+    if not all(options.values()):
+        missing = "other node" if model is Peers else "API server"
+        raise PreflightFailed(f"{label}: {node.name} has no {missing} to be isolated from")
 
     return options
 
@@ -337,15 +343,6 @@ def _describe_selector(selector: PodSelector) -> str:
 def resolve_probes(spec: ProbeSpec, snapshot: ClusterSnapshot, affected_nodes: Collection[str]) -> list[Probe]:
     """Return one probe for each endpoint that a probe specification selects.
 
-    The resolved ``options`` depend on the kind:
-
-    - ``http``: ``url``, and optionally ``address`` (host:port) to override name resolution.
-    - ``tcp``: ``address``, and those of ``expect``, ``send``, ``proxy_protocol``, ``tls`` and ``is_health`` that apply.
-    - ``sql-read``, ``sql-write``: ``cluster`` and ``service`` (namespace/name), ``address`` (the Service's host:port),
-      ``database``, and ``via`` (``unaffected`` or ``affected``: the node to tunnel through).
-    - ``kube-api``: ``server``, such as ``https://10.0.0.2:6443``, and optionally ``via`` to force a tunnel.
-    - ``dns``: ``service``, ``address`` and ``host`` (the name to look up).
-
     Args:
         affected_nodes: the names of the nodes that the drill's faults target.
 
@@ -385,7 +382,7 @@ def with_unique_names(resolved: Iterable[Probe]) -> tuple[Probe, ...]:
 
 
 def _build_probe(
-    spec: ProbeSpec, options: Mapping[str, str], *, suffix: str, where: str, is_one_of_several: bool = False
+    spec: ProbeSpec, options: ProbeOptions, *, suffix: str, where: str, is_one_of_several: bool = False
 ) -> Probe:
     """Return a probe with the timing of its specification.
 
@@ -410,7 +407,7 @@ def _build_probe(
         timeout=spec.timeout,
         window=spec.window,
         session=spec.session,
-        options=dict(options),
+        options=options,
     )
 
 
@@ -435,12 +432,8 @@ def _http_probes(spec: HttpProbeSpec, snapshot: ClusterSnapshot) -> list[Probe]:
         if urls_per_host[parts.netloc] > 1:
             suffix += parts.path
 
-        options = {"url": url}
-        where = url
-        if spec.address:
-            options["address"] = spec.address
-            where = f"{url} at {spec.address}"
-
+        options = ProbeOptions(url=url, address=spec.address or "")
+        where = f"{url} at {spec.address}" if spec.address else url
         probes.append(_build_probe(spec, options, suffix=suffix, where=where, is_one_of_several=len(urls) > 1))
 
     return probes
@@ -460,11 +453,14 @@ def _tcp_health_probes(spec: HttpProbeSpec, snapshot: ClusterSnapshot) -> list[P
 
 
 def _tcp_probe(spec: TcpProbeSpec, *, is_health: bool = False) -> Probe:
-    settings = spec.model_dump(include={"address", "expect", "send", "proxy_protocol", "tls"})
-    options = {key: str(value) for key, value in settings.items() if value}
-    if is_health:
-        options["is_health"] = "True"
-
+    options = ProbeOptions(
+        address=spec.address,
+        expect=spec.expect,
+        send=spec.send,
+        proxy_protocol=spec.proxy_protocol,
+        tls=spec.tls or "",
+        is_health=is_health,
+    )
     return _build_probe(spec, options, suffix=spec.address, where=spec.address)
 
 
@@ -488,13 +484,13 @@ def _sql_probe(spec: SqlReadProbeSpec | SqlWriteProbeSpec, snapshot: ClusterSnap
         raise PreflightFailed(f"{label}: there is no service {ref}", f"kubectl get services -n {cluster.namespace}")
 
     port = service.cluster_ports[0]
-    options = {
-        "cluster": str(cluster.ref),
-        "service": str(service.ref),
-        "address": join_host_port(service.cluster_ip, port),
-        "database": DATABASE,
-        "via": spec.via,
-    }
+    options = ProbeOptions(
+        cluster=cluster.ref,
+        service=service.ref,
+        address=join_host_port(service.cluster_ip, port),
+        database=DATABASE,
+        via=spec.via,
+    )
     return _build_probe(spec, options, suffix=ref.name, where=f"{ref}:{port}/{DATABASE}")
 
 
@@ -511,15 +507,15 @@ def _kube_api_probes(spec: KubeApiProbeSpec, snapshot: ClusterSnapshot, affected
         affected = [node for node in snapshot.nodes if node.name in affected_nodes]
         affected_addresses = {address for node in affected for address in node.ips}
         urls = [f"https://{endpoint}" for endpoint in snapshot.api if _host_of(endpoint) not in affected_addresses]
-        hint = "`at: unaffected` needs a server that no fault of the scenario affects"
+        hint = "`at: unaffected` needs a k3s server that no fault of the scenario affects"
 
     if not urls:
-        raise PreflightFailed(f"probe kube-api: there is no server to probe ({spec.at})", hint)
+        raise PreflightFailed(f"probe kube-api: there is no API server to probe ({spec.at})", hint)
 
     return [
         _build_probe(
             spec,
-            {"server": url},
+            ProbeOptions(server=url),
             suffix=urlsplit(url).netloc,
             where=f"{url}/readyz",
             is_one_of_several=len(urls) > 1,
@@ -536,13 +532,13 @@ def _agent_proxy_probe(spec: KubeApiProbeSpec, snapshot: ClusterSnapshot, affect
 
     if len(snapshot.api) < _MIN_SERVERS_FOR_FAILOVER:
         raise PreflightFailed(
-            "probe kube-api (client): a worker's proxy needs several servers to fail over; there is one",
+            "probe kube-api (client): a worker's proxy needs several k3s servers to fail over; there is one",
             "this scenario is for larger clusters; `drkit drill list` shows the others",
         )
 
     worker = workers[0]
     url = f"https://127.0.0.1:{worker.client_port}"
-    options = {"server": url, "via": VIA_AFFECTED}
+    options = ProbeOptions(server=url, via=VIA_AFFECTED)
     return _build_probe(spec, options, suffix=f"by {worker.name}", where=f"{url}/readyz on {worker.name}")
 
 
@@ -555,7 +551,7 @@ def _dns_probe(spec: DnsProbeSpec, snapshot: ClusterSnapshot) -> Probe:
         )
 
     address = join_host_port(service.cluster_ip, _DNS_PORT)
-    options = {"service": str(service.ref), "address": address, "host": spec.host}
+    options = ProbeOptions(service=service.ref, address=address, host=spec.host)
     return _build_probe(spec, options, suffix=spec.host.rstrip("."), where=f"{spec.host} at {address}")
 
 

@@ -48,7 +48,17 @@ from drkit.drill.probes.prober_config import (
 )
 from drkit.drill.record import Recorder
 from drkit.drill.refusals import TUNNELED_KINDS
-from drkit.drill.resolved_scenario import CONTROL, DNS, HTTP, KUBE_API, SQL_KINDS, TCP, VIA_AFFECTED, Probe
+from drkit.drill.resolved_scenario import (
+    CONTROL,
+    DNS,
+    HTTP,
+    KUBE_API,
+    SQL_KINDS,
+    TCP,
+    VIA_AFFECTED,
+    Probe,
+    ProbeOptions,
+)
 from drkit.drill.snapshot import ClusterSnapshot
 from drkit.providers.base import TargetHealth
 
@@ -164,7 +174,7 @@ def _build_request(probe: Probe, context: ProbeContext, tunnels: TunnelPool) -> 
     options = probe.options
 
     if probe.kind == HTTP:
-        return HttpRequest(options["url"], connect=_http_address(options, context.ingress_address))
+        return HttpRequest(options.url, connect=_http_address(options, context.ingress_address))
     if probe.kind == TCP:
         return _tcp_request(options, context.ingress_address)
     if probe.kind in SQL_KINDS:
@@ -172,54 +182,54 @@ def _build_request(probe: Probe, context: ProbeContext, tunnels: TunnelPool) -> 
     if probe.kind == KUBE_API:
         return _api_request(options, context, tunnels)
     if probe.kind == DNS:
-        dns_server = _tunnel_to(options["address"], context.unaffected_nodes, tunnels)
-        return DnsRequest(dns_server, name=options["host"])
+        dns_server = _tunnel_to(options.address, context.unaffected_nodes, tunnels)
+        return DnsRequest(dns_server, name=options.host)
     if probe.kind == CONTROL:  # probes a local socket, to detect failures of this machine
         return ControlRequest()
 
     raise TypeError(f"no probe of kind {probe.kind}")
 
 
-def _http_address(options: Mapping[str, str], ingress_address: str) -> ProbeAddress | None:
+def _http_address(options: ProbeOptions, ingress_address: str) -> ProbeAddress | None:
     """Return the address that overrides the URL's host, or None to resolve that host."""
-    if "address" in options:
-        return _parse_address(options["address"])
+    if options.address:
+        return _parse_address(options.address)
     if not ingress_address:
         return None
 
-    url = urlsplit(options["url"])
+    url = urlsplit(options.url)
     return ProbeAddress(ingress_address, url.port or _DEFAULT_PORTS[url.scheme])
 
 
-def _tcp_request(options: Mapping[str, str], ingress_address: str) -> TcpRequest:
-    address = _parse_address(options["address"])
-    if ingress_address and "is_health" in options:
+def _tcp_request(options: ProbeOptions, ingress_address: str) -> TcpRequest:
+    address = _parse_address(options.address)
+    if ingress_address and options.is_health:
         address = ProbeAddress(ingress_address, address.port)
 
     return TcpRequest(
         address,
-        send=options.get("send", ""),
-        expect=options.get("expect", ""),
-        server_name=options.get("tls", ""),
-        proxy_protocol="proxy_protocol" in options,
+        send=options.send,
+        expect=options.expect,
+        server_name=options.tls,
+        proxy_protocol=options.proxy_protocol,
     )
 
 
 def _sql_request(probe: Probe, context: ProbeContext, tunnels: TunnelPool) -> SqlRequest:
-    nodes = context.affected_nodes if probe.options["via"] == VIA_AFFECTED else context.unaffected_nodes
-    address = _tunnel_to(probe.options["address"], nodes, tunnels)
+    nodes = context.affected_nodes if probe.options.via == VIA_AFFECTED else context.unaffected_nodes
+    address = _tunnel_to(probe.options.address, nodes, tunnels)
 
     # TLS is not verified: inside the cluster, PgBouncer and PostgreSQL use none, or certificates for internal names.
-    database = probe.options["database"]
+    database = probe.options.database
     password = context.passwords[probe.cluster]
     dsn = f"host={address.host} port={address.port} dbname={database} user={ROLE} password={password} sslmode=prefer"
 
     return SqlRequest(dsn, context.run, address)
 
 
-def _api_request(options: Mapping[str, str], context: ProbeContext, tunnels: TunnelPool) -> KubeApiRequest:
+def _api_request(options: ProbeOptions, context: ProbeContext, tunnels: TunnelPool) -> KubeApiRequest:
     """Connect directly if the API server is reachable and the probe asks for no tunnel, otherwise through a node."""
-    api_server = options["server"]
+    api_server = options.server
     url = urlsplit(api_server)
     host = url.hostname or ""
     port = url.port or _DEFAULT_PORTS[url.scheme]
@@ -227,7 +237,7 @@ def _api_request(options: Mapping[str, str], context: ProbeContext, tunnels: Tun
     # The certificate covers all of an API server's addresses, not only the one in the kubeconfig.
     access = replace(context.access, server=api_server)
 
-    if options.get("via") == VIA_AFFECTED:
+    if options.via == VIA_AFFECTED:
         return KubeApiRequest(access, _tunnel_to(f"{host}:{port}", context.affected_nodes, tunnels))
     if api_server == context.access.server:
         return KubeApiRequest(context.access)
@@ -282,7 +292,7 @@ def unreachable_services(
 
     with TunnelPool() as tunnels:
         for probe in probes:
-            nodes = affected_nodes if probe.options.get("via") == VIA_AFFECTED else unaffected_nodes
+            nodes = affected_nodes if probe.options.via == VIA_AFFECTED else unaffected_nodes
             if probe.kind not in TUNNELED_KINDS or not nodes or probe.service in messages:
                 continue
             if _is_reachable(probe, nodes, tunnels):
@@ -297,7 +307,7 @@ def unreachable_services(
 
 def _is_reachable(probe: Probe, nodes: Sequence[Node], tunnels: TunnelPool) -> bool:
     """Open a tunnel to a probe's Service, and return whether the Service answers several times in a row."""
-    target = _parse_address(probe.options["address"])
+    target = _parse_address(probe.options.address)
     tunnels.open(probe.name, nodes, target.host, target.port)
 
     local_address = tunnels.addresses[probe.name]
@@ -318,7 +328,7 @@ def _handshake_request(probe: Probe) -> bytes:
         return _POSTGRES_SSL_REQUEST
 
     # Over TCP, a DNS message starts with its length.
-    query = dns.message.make_query(probe.options["host"], "A").to_wire()
+    query = dns.message.make_query(probe.options.host, "A").to_wire()
     return len(query).to_bytes(2, "big") + query
 
 

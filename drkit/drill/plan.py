@@ -27,7 +27,7 @@ from drkit.drill.faults.base import Fault, FaultAssessment, FaultContext
 from drkit.drill.inject_faults import create_fault
 from drkit.drill.measurement import unreachable_services
 from drkit.drill.preconditions import (
-    affected_hosts,
+    affected_machines,
     collect_preconditions,
     find_local_node,
     find_mismatched_machines,
@@ -203,7 +203,7 @@ def _create_faults(
     cluster: DrillCluster, snapshot: ClusterSnapshot, drill: Drill, run: str, forced: Collection[str]
 ) -> tuple[Fault, ...]:
     # The watchdog reverts a fault if drkit dies, so it must not run on a target.
-    affected = affected_hosts(drill, cluster.config.drills.watchdog, snapshot.nodes)
+    affected = affected_machines(drill, cluster.config.drills.watchdog, snapshot.nodes)
     watchdog = cluster.watchdog.avoiding(affected) if cluster.watchdog else None
 
     context = FaultContext(
@@ -248,7 +248,7 @@ def _read_preconditions(
         assessments=assessments,
         problems=(*problems, *replication_problems(cluster.kube, snapshot)),
         nodes=tuple(cluster.nodes),
-        restores=(*running_restores(config.targets), *unfinished_restores(snapshot)),
+        restores=(*running_restores(config.targets), *unfinished_restores(cluster.kube)),
         local_node=find_local_node(cluster.nodes, snapshot.pods, cluster.own_pod),
         mismatched_machines=find_mismatched_machines(cluster.power, drill, assessments, snapshot.nodes),
         unreachable=unreachable_services(cluster.kube, snapshot, drill.probes, unaffected_nodes, affected_nodes),

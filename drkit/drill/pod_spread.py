@@ -35,10 +35,11 @@ _EVICTIONS_PER_POD = 2
 
 
 class _EvictionRound(NamedTuple):
-    """What one pass over the workloads found, and whether further passes would be of no use."""
+    """What one pass over the workloads found."""
 
     findings: list[Finding]
-    is_last: bool
+    needs_another: bool
+    """Whether a moved pod is not ready yet, or a workload that is spread worse than before has evictions left."""
 
 
 def read_spread(cluster: ClusterView) -> Spread:
@@ -82,22 +83,27 @@ def restore_spread(api: KubeApi, before: Spread, *, seconds: float = _SPREAD_SEC
         return []
 
     evictions: Counter[str] = Counter()
-    last_round = poll(lambda: _evict_once(api, before, evictions), until=lambda result: result.is_last, seconds=seconds)
+    last_round = poll(
+        lambda: _evict_once(api, before, evictions), until=lambda result: not result.needs_another, seconds=seconds
+    )
     return last_round.findings
 
 
 def _evict_once(api: KubeApi, before: Spread, evictions: Counter[str]) -> _EvictionRound:
-    """Evict at most one pod of each crowded workload, and count it in ``evictions``."""
+    """Evict at most one pod of each crowded workload, and count it in ``evictions``.
+
+    The findings describe the cluster before these evictions. So a workload's finding disappears only in a later round.
+    """
     cluster = ClusterView().read(api, [NodeView, DeploymentView, PodView])
     findings: list[Finding] = []
-    is_last = True
+    needs_another = False
 
     for workload, pods in _movable_workloads(cluster):
         name = workload.subject
         is_ready = len(pods) == workload.replicas and all(pod.ready for pod in pods)
         if evictions[name] > 0 and not is_ready:
             findings.append(Finding(subject=name, message=f"{name}: a pod that was moved is not ready"))
-            is_last = False
+            needs_another = True
             continue
 
         former_nodes = before.get(name, ())
@@ -107,11 +113,11 @@ def _evict_once(api: KubeApi, before: Spread, evictions: Counter[str]) -> _Evict
 
         findings.append(_describe_change(name, pods, former_nodes))
 
-        # Give up on this workload after enough attempts. The finding stays in the result.
-        if evictions[name] >= _EVICTIONS_PER_POD * len(former_nodes):
+        has_evictions_left = evictions[name] < _EVICTIONS_PER_POD * len(former_nodes)
+        if not has_evictions_left:
             continue
 
-        is_last = False
+        needs_another = True
         nodes_have_recovered = all(_has_recovered(node) for node in cluster.nodes if node.name in former_nodes)
         if not (is_ready and nodes_have_recovered):
             continue
@@ -121,7 +127,7 @@ def _evict_once(api: KubeApi, before: Spread, evictions: Counter[str]) -> _Evict
                 evictions[name] += 1
                 _log.info("evicted %s from %s: %s is less spread out than before", surplus.ref, surplus.node, name)
 
-    return _EvictionRound(findings, is_last=is_last)
+    return _EvictionRound(findings, needs_another=needs_another)
 
 
 def _movable_workloads(cluster: ClusterView) -> Iterator[tuple[WorkloadView, list[PodView]]]:

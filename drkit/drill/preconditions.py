@@ -12,7 +12,7 @@ from datetime import datetime
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 
 from drkit.cluster import lease
-from drkit.cluster.kube.api import SUSPENDED_ANNOTATION, KubeApi, KubeClient
+from drkit.cluster.kube.api import KubeApi, KubeClient
 from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.cluster.sql.pod_client import PodClient
@@ -22,7 +22,6 @@ from drkit.cluster.views.nodes import NodeView
 from drkit.cluster.views.pods import BudgetView, PodView
 from drkit.common.errors import DrkitError, SourceFailed
 from drkit.common.findings import Finding
-from drkit.common.text_format import first_lines
 from drkit.common.values import Ref
 from drkit.common.waiting import poll
 from drkit.config.sections import DrillsConfig
@@ -34,6 +33,7 @@ from drkit.drill.refusals import BackupAge, BudgetStatus, Preconditions
 from drkit.drill.resolved_scenario import Drill, RequestPath
 from drkit.drill.snapshot import ClusterSnapshot
 from drkit.providers.power_control import PowerControl
+from drkit.sources.objects.gate.admission_policy import read_gate
 from drkit.vault.points import selection
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.model import Point
@@ -178,15 +178,10 @@ def find_local_node(nodes: Mapping[str, Node], pods: Iterable[PodView], pod: str
     return next((candidate.node for candidate in pods if candidate.name == pod), "")
 
 
-def unfinished_restores(cluster: ClusterView) -> tuple[str, ...]:
-    """Return one message if a running or interrupted restore has suspended workloads or poolers, otherwise none."""
-    owners = (*cluster.poolers, *cluster.workloads)
-    suspended = [owner.subject for owner in owners if SUSPENDED_ANNOTATION in owner.annotations]
-    if not suspended:
-        return ()
-
-    names = ", ".join(first_lines(suspended, _MAX_LISTED))
-    return (f"suspended until the remaining data is restored: {names}",)
+def unfinished_restores(api: KubeApi) -> tuple[str, ...]:
+    """Return one message if a running or interrupted restore has closed the gate, otherwise none."""
+    gate = read_gate(api)
+    return () if gate is None or gate.is_open else (gate.describe(),)
 
 
 def find_missing_redundancy(cluster: ClusterView, paths: Collection[RequestPath]) -> tuple[str, ...]:
@@ -221,7 +216,7 @@ def asynchronous_clusters(cluster: ClusterView) -> dict[Ref, str]:
     return primary_nodes
 
 
-def affected_hosts(drill: Drill, watchdog: str | None, nodes: Iterable[NodeView]) -> frozenset[str]:
+def affected_machines(drill: Drill, watchdog: str | None, nodes: Iterable[NodeView]) -> frozenset[str]:
     """Return the names of the drill's targets, and also the host ``watchdog`` if that is the address of a target.
 
     The watchdog is the machine that reverts a fault if drkit dies, so it must not be any of these.

@@ -249,7 +249,7 @@ def _check_possible(faults: Sequence[_PlannedFault], facts: Preconditions) -> It
 
 def _check_same_machine(facts: Preconditions) -> Iterator[Finding]:
     for mismatch in facts.mismatched_machines:
-        yield Finding(code=OTHER_MACHINE, message=f"the server may belong to another cluster: {mismatch}")
+        yield Finding(code=OTHER_MACHINE, message=f"the machine may belong to another cluster: {mismatch}")
 
 
 def _check_exclusive(facts: Preconditions) -> Iterator[Finding]:
@@ -352,9 +352,7 @@ def _check_watchdog(faults: Sequence[_PlannedFault], facts: Preconditions) -> It
 def _check_probe_routes(drill: Drill, faults: Sequence[_PlannedFault], facts: Preconditions) -> Iterator[Finding]:
     """Require a working tunnel through an unaffected node for internal probes."""
     tunneled = [
-        probe.name
-        for probe in drill.probes
-        if probe.kind in TUNNELED_KINDS and probe.options.get("via") != VIA_AFFECTED
+        probe.name for probe in drill.probes if probe.kind in TUNNELED_KINDS and probe.options.via != VIA_AFFECTED
     ]
     disconnected = _affected_nodes(fault for fault in faults if fault.disconnects_nodes)
 

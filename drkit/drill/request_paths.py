@@ -54,7 +54,7 @@ def trace_request_path(
     if probe.kind == KUBE_API:
         return _api_path(snapshot, probe)
 
-    backend = find_backend(snapshot, probe.options["url"]) if probe.kind == HTTP else None
+    backend = find_backend(snapshot, probe.options.url) if probe.kind == HTTP else None
     backend_databases = _database_services(snapshot, backend, read_secret) if backend else set()
 
     services = set(backend_databases)
@@ -109,10 +109,10 @@ def find_backend(snapshot: ClusterView, url: str) -> WorkloadView | None:
 
 def _api_path(snapshot: ClusterSnapshot, probe: Probe) -> RequestPath:
     """Return the path of an API probe. An address that belongs to no node is taken for the load balancer's."""
-    url = urlsplit(probe.options["server"])
+    url = urlsplit(probe.options.server)
 
     # A probe with the option "via" goes through an SSH tunnel to a node.
-    is_direct = "via" in probe.options or any(url.hostname in node.ips for node in snapshot.nodes)
+    is_direct = bool(probe.options.via) or any(url.hostname in node.ips for node in snapshot.nodes)
     if is_direct or not url.port:
         return RequestPath(services=(API_SERVICE,))
 
@@ -124,7 +124,7 @@ def _balancer_port(snapshot: ClusterSnapshot, probe: Probe) -> int | None:
     if probe.kind not in {HTTP, TCP}:
         return None
 
-    url = urlsplit(probe.options.get("url") or f"tcp://{probe.options['address']}")
+    url = urlsplit(probe.options.url or f"tcp://{probe.options.address}")
     if url.port in snapshot.balancer_ports:
         return url.port
 

@@ -11,6 +11,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
+from pydantic import model_serializer
+
 from drkit.common.values import Ref, Value
 
 # The kinds of probes.
@@ -52,6 +54,45 @@ SINGLE_POD = "single pod"
 SINGLE_POD_LOST = "single pod lost"
 
 
+_NO_REF: Final = Ref("", "")
+
+
+class ProbeOptions(Value):
+    """What a probe requests. Each kind sets only its own fields."""
+
+    url: str = ""
+    """``http``: the page."""
+    cluster: Ref = _NO_REF
+    """SQL: the PostgreSQL cluster."""
+    service: Ref = _NO_REF
+    """SQL and ``dns``: the Service."""
+    address: str = ""
+    """The ``HOST:PORT`` to connect to. For ``http`` it is optional, and overrides name resolution."""
+
+    # For ``tcp``. The first four come from ``TcpProbeSpec``, which describes them.
+    expect: str = ""
+    send: str = ""
+    proxy_protocol: bool = False
+    tls: str = ""
+    is_health: bool = False
+    """Whether the probe comes from an entry under ``health:`` in drkit.yaml."""
+
+    database: str = ""
+    """SQL: the database to connect to."""
+    server: str = ""
+    """``kube-api``: the API server, such as ``https://10.0.0.2:6443``."""
+    via: str = ""
+    """The node to tunnel through: ``unaffected`` or ``affected``. For ``kube-api`` it is optional, and forces that."""
+    host: str = ""
+    """``dns``: the name to look up."""
+
+    @model_serializer
+    def _as_texts(self) -> dict[str, str]:
+        """Return the form that records have: only the fields that are set, each as a text."""
+        fields = type(self).model_fields
+        return {name: str(value) for name, value in self if value != fields[name].default}
+
+
 class Probe(Value):
     """An endpoint that is requested at a fixed rate.
 
@@ -64,7 +105,6 @@ class Probe(Value):
         window: the longest allowed outage in seconds; None if the probe is not judged.
         goal: the window in the scenario's file. ``window`` may instead come from drkit.yaml or from earlier runs.
         session: whether to use one long-lived connection in addition to new ones.
-        options: depend on the kind; see ``drkit.drill.choose_targets.resolve_probes``.
     """
 
     name: str
@@ -75,17 +115,17 @@ class Probe(Value):
     window: float | None
     goal: float | None = None
     session: bool = False
-    options: Mapping[str, str] = {}
+    options: ProbeOptions = ProbeOptions()
 
     @property
     def cluster(self) -> Ref:
         """The PostgreSQL cluster of an SQL probe. Its name is empty for other kinds."""
-        return Ref.parse(self.options.get("cluster", ""))
+        return self.options.cluster
 
     @property
     def service(self) -> Ref:
         """The Service of an SQL or DNS probe. Its name is empty for other kinds."""
-        return Ref.parse(self.options.get("service", ""))
+        return self.options.service
 
 
 CONTROL_PROBE = Probe(name="control", kind=CONTROL, where="this machine", every=0.2, timeout=1.0, window=None)

@@ -237,7 +237,7 @@ def _final_entries(cluster: DrillCluster, plan: DrillPlan, recorder: Recorder) -
 def _read_ledgers(cluster: DrillCluster, plan: DrillPlan, recorder: Recorder) -> Iterator[RecordEntry]:
     for probe in plan.drill.probes:
         if probe.kind == SQL_WRITE:
-            clients = _instance_clients(cluster, plan, probe.cluster, probe.options["database"])
+            clients = _instance_clients(cluster, plan, probe.cluster, probe.options.database)
             instances = [LedgerInstance(client.pod, client) for client in clients]
             yield from read_all_instances(recorder, plan.run, [probe.name], instances, timeout=_LEDGER_SECONDS)
 

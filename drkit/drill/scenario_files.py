@@ -12,16 +12,16 @@ import re
 from collections.abc import Iterable
 from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
-import drkit
 from drkit.common import yaml_validation
+from drkit.common.bundled_files import bundled_dir
 from drkit.common.errors import ConfigurationError, UsageError
 from drkit.drill.scenario_model import TAGS, Scenario
 
 _log = logging.getLogger(__name__)
 
-DIRECTORY = "chaos"
+DIRECTORY: Final = "chaos"
 SUFFIX = ".yaml"
 _NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 """Such as ``worker-down``: up to 63 characters, with hyphens only in the middle."""
@@ -48,20 +48,13 @@ class ScenarioFile:
     replaces: bool = False
 
 
-def bundled_dir() -> Path:
-    """Return the directory of the bundled scenarios, in an installation or a source checkout."""
-    package = Path(drkit.__file__).parent
-    installed = package / DIRECTORY
-    return installed if installed.is_dir() else package.parent / DIRECTORY
-
-
 def find_scenarios(config_file: Path | None) -> tuple[ScenarioFile, ...]:
     """Return the files of all scenarios, sorted by name, without reading them.
 
     Args:
         config_file: the user's scenarios are next to it, and override bundled ones. None for only the bundled ones.
     """
-    bundled = _files_by_name(bundled_dir())
+    bundled = _files_by_name(bundled_dir(DIRECTORY))
     scenarios = {name: ScenarioFile(name, file) for name, file in bundled.items()}
 
     if config_file is not None:

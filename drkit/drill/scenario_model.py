@@ -10,11 +10,8 @@ This scenario powers a worker off for two minutes, and allows the pages an outag
 
 When a drill is planned, each fault becomes one ``Injection`` for each node or pod that ``on`` selects.
 ``Injection.options`` has all fields of the kind's option model, with times in seconds and sizes in bytes.
-``drkit.drill.choose_targets`` adds the keys listed in ``FaultKind.discovered``:
-
-- ``peers``: the addresses and pod ranges of the other nodes: ``["10.0.0.3", "10.42.1.0/24"]``.
-- ``servers``: the API endpoints: ``["10.0.0.2:6443"]``.
-- ``each_server``: one list of API endpoints per k3s server.
+``drkit.drill.choose_targets`` adds the fields of ``FaultKind.discovered``, which it takes from the cluster.
+A fault reads its options back with the same models.
 
 The docstrings of the models and their fields are the descriptions in ``chaos/scenario.schema.json``.
 """
@@ -38,6 +35,7 @@ from pydantic import (
     model_validator,
 )
 
+from drkit.common.values import Value
 from drkit.config.health_section import HealthUrl
 from drkit.config.sections import Model
 from drkit.config.time_formats import DURATION_PATTERN, try_parse_duration
@@ -66,11 +64,6 @@ _SIZE_SCHEMA = {
 # The values of FaultKind.target_type.
 NODE = "node"
 POD = "pod"
-
-# The values in FaultKind.discovered.
-PEERS = "peers"
-SERVERS = "servers"
-EACH_SERVER = "each_server"
 
 MAX_PROBES = 20
 MAX_FAULTS = 10
@@ -174,6 +167,27 @@ class DeletePodOptions(FaultOptions):
     """The grace period in seconds. Defaults to the pod's own."""
 
 
+class Peers(Value):
+    """The discovered options of a fault that isolates a node from the other nodes."""
+
+    peers: list[str] = []
+    """Their addresses and pod ranges: ``["10.0.0.3", "10.42.1.0/24"]``."""
+
+
+class ApiEndpoints(Value):
+    """The discovered options of a fault that blocks all API servers."""
+
+    servers: list[str] = []
+    """Such as ``["10.0.0.2:6443"]``."""
+
+
+class ApiEndpointsByServer(Value):
+    """The discovered options of a fault that blocks one API server."""
+
+    each_server: list[list[str]]
+    """One list of API endpoints for each k3s server."""
+
+
 @dataclass(frozen=True)
 class FaultKind:
     """The definition of a fault kind.
@@ -181,22 +195,22 @@ class FaultKind:
     Attributes:
         target_type: ``node`` or ``pod``.
         options: the model of the options that a scenario can set.
-        discovered: the options that are filled in from the cluster.
+        discovered: the model of the options that are filled in from the cluster.
     """
 
     description: str
     target_type: str
     options: type[FaultOptions] = NoOptions
-    discovered: tuple[str, ...] = ()
+    discovered: type[Peers | ApiEndpoints | ApiEndpointsByServer] | None = None
 
 
 FAULT_KINDS: dict[str, FaultKind] = {
-    "power-off": FaultKind("power the server off, then on again", NODE),
+    "power-off": FaultKind("power the machine off, then on again", NODE),
     "detach": FaultKind("remove the node from the load balancer's targets", NODE),
-    "isolate": FaultKind("block traffic between the node and its peers", NODE, discovered=(PEERS,)),
-    "isolate-from-api": FaultKind("block traffic between the node and all API servers", NODE, discovered=(SERVERS,)),
+    "isolate": FaultKind("block traffic between the node and its peers", NODE, discovered=Peers),
+    "isolate-from-api": FaultKind("block traffic between the node and all API servers", NODE, discovered=ApiEndpoints),
     "block-client": FaultKind(
-        "block traffic between the node and its current API server", NODE, discovered=(EACH_SERVER,)
+        "block traffic between the node and its current API server", NODE, discovered=ApiEndpointsByServer
     ),
     "fill-disk": FaultKind("fill a file system on the node", NODE, FillDiskOptions),
     "kill-process": FaultKind("send a signal to a process on the node", NODE, KillProcessOptions),
@@ -338,7 +352,7 @@ class SqlWriteProbeSpec(SqlProbeSpec):
 class KubeApiProbeSpec(ProbeSpec):
     """The ``/readyz`` endpoint of the API.
 
-    ``at`` selects the ``kubeconfig`` server, ``each`` server, the ``unaffected`` servers, or the affected
+    ``at`` selects the API server of the ``kubeconfig``, ``each`` API server, the ``unaffected`` ones, or the affected
     worker's local proxy (``client``).
     """
 
@@ -365,8 +379,8 @@ class NodeSelector(ScenarioModel):
 
     - ``worker``: a node without the control plane, preferably without a PostgreSQL primary.
     - ``worker-with-primary``, ``with-primary``: the node of the PostgreSQL primary.
-    - ``control-plane``, ``etcd``: a server with that role, or a host in ``cluster.etcd``.
-    - ``any``: any node, servers first.
+    - ``control-plane``, ``etcd``: a node with that role, or a machine in ``cluster.etcd``.
+    - ``any``: any node, k3s servers first.
     """
 
     node: Literal["worker", "worker-with-primary", "with-primary", "control-plane", "etcd", "any"]

@@ -47,7 +47,7 @@ class TunnelNodes(NamedTuple):
 
     Attributes:
         reachable: the nodes that keep SSH during all faults. Those without a fault come first, then by role: k3s
-            servers before agents.
+            k3s servers before agents.
         affected: the nodes with a fault, for probes with ``via: affected``.
     """
 
@@ -198,7 +198,7 @@ def _api_access(config: Config, k3s_servers: Sequence[Node]) -> ApiAccess:
             url = f"https://127.0.0.1:{api_port(content)}"
             return kubeconfig.parse_remote_kubeconfig(Path(KUBECONFIG), content, url)
 
-    raise KubeUnreachable(f"no server has a {KUBECONFIG}", "see cluster.servers in drkit.yaml")
+    raise KubeUnreachable(f"no control plane node has a {KUBECONFIG}", "see cluster.servers in drkit.yaml")
 
 
 def _other_api_clients(access: ApiAccess, k3s_servers: Sequence[NodeView]) -> list[HttpApi]:

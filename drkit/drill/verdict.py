@@ -71,7 +71,7 @@ _SETTINGS = {
     REPLICATION: "spec.postgresql.synchronous",
     LEASE: "spec.primaryLease",
     RETURN: "readinessProbe",
-    NO_API: "an affinity that keeps CoreDNS and applications off the only server",
+    NO_API: "an affinity that keeps CoreDNS and applications off the only k3s server",
 }
 
 _POD_SETTINGS = _SETTINGS | {DETECTION: "readinessProbe and spec.failoverDelay"}
@@ -283,7 +283,7 @@ class Verdict(Value):
     @computed_field  # type: ignore[prop-decorator]
     @property
     def cause(self) -> str:
-        """The longest part of the worst outage, and the setting behind it; empty if there was no outage.
+        """The longest part of the worst outage, and the setting behind it; empty if no outage counts.
 
         An example is ``detection, 47.3 s; setting: node-monitor-grace-period``.
         """
@@ -312,8 +312,8 @@ def _worst_outage(all_series: Sequence[ProbeSeries]) -> Outage | None:
 
     Series without a window or a goal count only if there are no others.
     """
-    judged = [series for series in all_series if series.window is not None or series.goal is not None]
-    candidates = judged or all_series
+    with_limit = [series for series in all_series if series.window is not None or series.goal is not None]
+    candidates = with_limit or all_series
     with_outages = [series for series in candidates if series.outages]
     if not with_outages:
         return None

@@ -112,7 +112,7 @@ class KeyMaterial:
             if item.essential:
                 essential.append(item)
             else:
-                omitted.append(MissingItem(name=item.name, reason="not essential: omitted from the paper copy"))
+                omitted.append(MissingItem(name=item.name, reason="not essential: omitted from the printout"))
 
         return replace(self, items=tuple(essential), missing=(*self.missing, *omitted))
 
@@ -263,7 +263,9 @@ def unpack_bundle(packed: bytes) -> Bundle:
     try:
         return Bundle(BundleManifest.model_validate(document), files)
     except ValueError as error:
-        raise VerificationFailed(f"the bundle's {MANIFEST} is malformed", "use another copy of the bundle") from error
+        raise VerificationFailed(
+            f"the bundle's {MANIFEST} is malformed", "use the bundle from another place"
+        ) from error
 
 
 def _decompress(packed: bytes) -> bytes:
@@ -382,7 +384,7 @@ def decrypt(encrypted: bytes, identity: Identity) -> bytes:
             ) from error
 
         raise VerificationFailed(
-            f"the bundle is damaged or truncated: {error}", "use another copy of the bundle"
+            f"the bundle is damaged or truncated: {error}", "use the bundle from another place"
         ) from error
 
 
@@ -396,7 +398,7 @@ def _parse_ssh_key(identity: Identity) -> pyrage.ssh.Identity:
     try:
         return pyrage.ssh.Identity.from_buffer(identity.text)
     except pyrage.IdentityError as error:
-        hint = "if the key has a passphrase, remove it from a copy in memory: ssh-keygen -p -f /dev/shm/COPY"
+        hint = "if the key has a passphrase, copy the key to memory and remove it there: ssh-keygen -p -f /dev/shm/KEY"
         raise ConfigurationError(f"{identity.name}: {error}", hint) from None
 
 

@@ -40,7 +40,6 @@ from drkit.vault.points.signing import load_verifier
 SIGNING_KEY = "signing_key"
 TOKEN = "k3s-token"  # noqa: S105 - the name of an item
 
-_NOT_REQUESTED = "not requested"
 _IMPLICIT_SSH_KEY = "it is not set, so drkit uses ssh-agent or ~/.ssh; set it in drkit.yaml and export again"
 _VOLATILE_KEYS = ("known_hosts", "kubeconfig")
 """The files of these settings change often, which does not make the escrow outdated."""
@@ -80,9 +79,10 @@ def collect_key_material(config: Config, config_text: str) -> KeyMaterial:
 
 
 def collect_local_key_material(config: Config, config_text: str) -> KeyMaterial:
-    """Collect only the items that need no vault, node or command. List the others as missing.
+    """Collect only the items that need no vault, node or command, to compare them with those of an export.
 
-    The signing key and its public keys are always listed as missing, even if they were collected.
+    The Borg keys, the k3s token and the secrets from commands are skipped: they are in neither ``items`` nor
+    ``missing``. So the result shows which items were added or changed since an export, but not which were removed.
 
     Raises:
         ConfigurationError: a local key is invalid.
@@ -91,20 +91,15 @@ def collect_local_key_material(config: Config, config_text: str) -> KeyMaterial:
 
     for name, vault_config in config.vaults.items():
         collector.add_host_keys(str(name), vault_config)
-        collector.add_missing(f"vaults.{name}.borg-key", _NOT_REQUESTED)
 
     for reference in find_secret_references(config):
         is_borg_key = reference.config_path[-1] == "key_file"
         needs_command = isinstance(reference.value, Secret) and reference.value.command is not None
-        if is_borg_key or needs_command:
-            collector.add_missing(reference.name, _NOT_REQUESTED)
-        else:
+        if not (is_borg_key or needs_command):
             collector.add_reference(reference)
 
     if config.signing_key.command is None:
         collector.add_signing_key()
-    for item_name in (SIGNING_KEY, f"{SIGNING_KEY}.pub", TOKEN):
-        collector.add_missing(item_name, _NOT_REQUESTED)
 
     return collector.build_material(config_text)
 
@@ -199,7 +194,11 @@ class _Collector:
         self._vaults.append(escrowed)
 
     def add_reference(self, reference: SecretReference) -> None:
-        """Add what a setting refers to, unless the setting has an item already or is the signing key."""
+        """Add what a setting refers to, unless the setting has an item already or is the signing key.
+
+        Call ``add_host_keys`` and ``add_repository`` first. Their items take the place of a vault's ``known_hosts`` and
+        ``key_file``, and a change to them makes the bundle outdated.
+        """
         section = reference.config_path[0]
         is_collected = any(item.config_path == reference.config_path for item in self._items)
         if section == SIGNING_KEY or is_collected:
@@ -258,7 +257,7 @@ class _Collector:
             return
 
         if not token:
-            self.add_missing(TOKEN, "not found in any recovery point or on any server")
+            self.add_missing(TOKEN, "not found in any recovery point or on any control plane node")
             return
 
         register_secret(token)

@@ -28,7 +28,7 @@ from drkit.config.model import Config
 from drkit.escrow import bundle
 from drkit.escrow.bundle import KeyMaterial, ListedItem, MissingItem, fingerprint_items
 from drkit.escrow.collect_keys import collect_key_material
-from drkit.escrow.paper_copy import TRANSCRIPT_FILE, encode_paper_lines, render_paper_copy
+from drkit.escrow.printout import TRANSCRIPT_FILE, encode_paper_lines, render_printout
 from drkit.escrow.recovery_instructions import render_readme
 from drkit.vault.copies.stored import open_copies
 from drkit.vault.points import archive_names
@@ -160,7 +160,7 @@ def _write_printable(config: Config, complete: _EncryptedBundle, created: dateti
         _log.info("printing only the essential items: the complete bundle would take %d lines", line_count)
         printed = _encrypt_bundle(config, complete.material.essentials(), created)
 
-    page = render_paper_copy(printed.material, config.escrow.recipients, created, printed.armored)
+    page = render_printout(printed.material, config.escrow.recipients, created, printed.armored)
     _write(file, page, "--printable")
     return printed
 

@@ -27,7 +27,7 @@ from drkit.config import loader
 from drkit.config.model import Config
 from drkit.config.references import find_secret_references
 from drkit.config.sections import DnsName, Secret
-from drkit.escrow import bundle, paper_copy
+from drkit.escrow import bundle, printout
 from drkit.escrow.bundle import CONFIG, Bundle, Identity, fingerprint_items
 from drkit.escrow.collect_keys import collect_local_key_material
 from drkit.escrow.export_bundle import ExportRecord, keep_bundle, last_export, needed_to_restore
@@ -95,11 +95,11 @@ def read_encrypted_bundle(file: Path) -> bytes:
         return content
 
     transcript = content.decode(errors="replace")
-    if not paper_copy.is_paper_copy(transcript):
+    if not printout.is_printout(transcript):
         raise VerificationFailed(
-            f"{file} is not an escrow bundle", "expected a file from drkit keys export, or the lines of a paper copy"
+            f"{file} is not an escrow bundle", "expected a file from drkit keys export, or the lines of a printout"
         )
-    return paper_copy.decode_paper_lines(transcript).encode()
+    return printout.decode_paper_lines(transcript).encode()
 
 
 @contextmanager
@@ -139,7 +139,7 @@ def configured_commands(escrow: Bundle) -> tuple[str, ...]:
         if vault.passphrase.command is not None:
             raise VerificationFailed(
                 f"vaults.{vault_name}.passphrase is a command, not a file in the bundle; nothing was written",
-                "this bundle may be forged: use another copy. If it is yours and was exported incomplete,"
+                "this bundle may be forged: use another one. If it is yours and was exported incomplete,"
                 " extract it by hand: age --decrypt -i IDENTITY BUNDLE | tar -xz",
             )
 

@@ -97,7 +97,7 @@ def _vault_lines(vault: EscrowedVault) -> Iterator[str]:
         yield f"    Newest recovery point at export: {vault.newest_point}"
 
     if vault.encryption.startswith("repokey"):
-        yield "    The key is stored in the repository. If it is damaged, import the copy from this bundle:"
+        yield "    The key is stored in the repository. If it is damaged, import the one from this bundle:"
         yield f"       {_key_import_command(vault)}"
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import queue
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from typing import TYPE_CHECKING, NamedTuple, NoReturn, Protocol, runtime_checkable
@@ -143,6 +143,14 @@ class ContinuousArchive(Protocol):
 
     def changed_histories(self) -> Sequence[ChangedHistory]:
         """Return the database servers that do not continue their archived history."""
+        ...
+
+    def settle_undo(self, sources: Collection[str], *, into_new_servers: bool) -> None:
+        """Accept the changed history of each database server whose earlier sources are all among the restored ones.
+
+        Args:
+            into_new_servers: the servers may have been created so recently that the archive shows no change yet.
+        """
         ...
 
 

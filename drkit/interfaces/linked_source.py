@@ -80,7 +80,10 @@ class LinkedSource(ABC):
         """
 
     def open(self) -> AbstractContextManager[SourceStream]:
-        """Fail, because a source whose transfer has ended would have been replaced by a ``TransferredSource``."""
+        """Fail, because only an interim point opens a linked source itself, while its transfer is still running.
+
+        Afterwards, a ``TransferredSource`` takes its place, or a source that raises the transfer's error.
+        """
         raise SourceFailed("its transfer is still running", "a later recovery point will have it")
 
 

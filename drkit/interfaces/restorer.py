@@ -83,6 +83,10 @@ class Restorer:
         """Return the part of a value of ``--only`` that names the source, without the items that it selects inside."""
         return selector
 
+    def entire_namespace(self, selector: str) -> str:
+        """Return the namespace whose objects a value of ``--only`` selects in full, or an empty string."""
+        return ""
+
     def has_paths(self, selector: str) -> bool:
         """Return whether a value of ``--only`` names one source from which ``--path`` can select files."""
         return False

@@ -23,7 +23,7 @@ class DiscoveryCall:
     nodes: tuple[Node, ...] = ()
     servers: tuple[Node, ...] = ()
     """The nodes of the control plane."""
-    etcd_hosts: tuple[Node, ...] = ()
+    etcd_machines: tuple[Node, ...] = ()
     """The machines that run an external etcd. They may be nodes too."""
 
     def require_api(self, feature: str) -> KubeClient:
@@ -56,9 +56,9 @@ def start_discovery(config: Config, *, wait_for_api: bool = False) -> DiscoveryC
 
     # A machine that is both a node and a member of etcd gets only one connection.
     nodes_by_name = {node.name: node for node in nodes}
-    etcd_hosts = tuple(
+    etcd_machines = tuple(
         nodes_by_name.get(machine.name) or inventory.connect_machine(cluster, machine)
         for machine in inventory.etcd_machines(cluster)
     )
 
-    return DiscoveryCall(config, api=api, nodes=nodes, servers=servers, etcd_hosts=etcd_hosts)
+    return DiscoveryCall(config, api=api, nodes=nodes, servers=servers, etcd_machines=etcd_machines)

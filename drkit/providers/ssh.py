@@ -43,17 +43,19 @@ class SshProvider:
         if missing:
             raise PreflightFailed(
                 f"no address configured for {', '.join(missing)}",
-                "set an address for each server of the target: servers: [{name: s1, address: 198.51.100.7}]",
+                "set an address for each machine of the target: servers: [{name: s1, address: 198.51.100.7}]",
             )
 
         addresses = [self._addresses[machine.node_name] for machine in desired.servers]
         if len(set(addresses)) != len(addresses):
-            raise PreflightFailed("two servers of the target have the same address", "give each server its own address")
+            raise PreflightFailed(
+                "two machines of the target have the same address", "give each machine its own address"
+            )
 
         if desired.balancer is not None:
             raise PreflightFailed(
                 f"the provider ssh has no load balancer {desired.balancer.name}",
-                "remove load_balancer from the target, and route traffic to the servers by hand",
+                "remove load_balancer from the target, and route traffic to the machines by hand",
             )
 
         return ()

@@ -168,11 +168,17 @@ def _expired_continuous(site: Site, now: datetime, reporter: Reporter, *, update
 def _apply_retention(
     site: Site, vault: str, all_points: Sequence[Point], in_use: Collection[str], now: datetime
 ) -> PruneResult:
+    rules = site.config.retention[vault]
     points = [point for point in all_points if vault in point.vaults]
 
+    in_future = future_points(points, now)
+    plausible = [point for point in points if point.id not in in_future]
+
     kept = {point.id: _NEEDED_BY_RESTORE for point in points if point.id in in_use}
-    kept |= future_points(points, now)
-    kept |= retention.points_to_keep(points, site.config.retention[vault], vault)
+    kept |= in_future
+    # Ages count from the newest point, so one with a wrong date would make all others expire.
+    kept |= retention.kept_by_age(plausible, rules, vault)
+    kept |= retention.points_to_keep(points, rules, vault)
 
     removed = []
     for point in points:

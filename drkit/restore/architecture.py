@@ -92,7 +92,7 @@ def _compare(context: RestoreContext, architectures: Mapping[str, str]) -> None:
     if differences:
         section = f"targets.{context.plan.target}"
         choice = (
-            f"change {section}.server_type" if context.target.creates_machines else f"list other hosts in {section}"
+            f"change {section}.server_type" if context.target.creates_machines else f"list other machines in {section}"
         )
         raise PreflightFailed(
             "the target has another CPU architecture than the backup, so images may not start: "

@@ -52,12 +52,14 @@ class PlanAssessment:
 
     refusals: list[DrkitError] = field(default_factory=list)
     recoveries: list[str] = field(default_factory=list)
+    step_warnings: list[str] = field(default_factory=list)
+    """What the steps will warn about, as far as the backups show it."""
     unmoved_traffic: str = ""
     """Why a rebuild would not move the traffic. Empty if it would, or if the plan replaces no cluster."""
 
     @property
     def warnings(self) -> list[str]:
-        warnings = list(self.recoveries)
+        warnings = [*self.recoveries, *self.step_warnings]
         if self.unmoved_traffic:
             warnings.append(f"the traffic will not move: {self.unmoved_traffic}")
         return warnings
@@ -123,6 +125,10 @@ def _check_steps(backups: Backups, plan: RestorePlan) -> PlanAssessment:
         for step_class in step_classes(plan):
             with assessment.collecting():
                 context.sources.with_fallback(partial(step_class.check, context), backups.warnings.append)
+
+        for planned_step in plan.steps:
+            with assessment.collecting():
+                assessment.step_warnings += planned_step.preview_warnings(context)
 
         if plan.takes_over:
             assessment.unmoved_traffic = describe_unmoved_traffic(context)
@@ -191,7 +197,7 @@ def _missing_rebuild_target(config: Config) -> Finding:
     problem = f"there is no target {NEW_CLUSTER}"
     hint = "HCLOUD_TOKEN=… drkit init  # outside Hetzner: --spare ADDRESS"
     if NEW_CLUSTER in config.targets:
-        problem = f"the target {NEW_CLUSTER} has no spare servers"
+        problem = f"the target {NEW_CLUSTER} has no spare machines"
         hint = "drkit init --spare ADDRESS"
 
     message = f"{problem}: the cluster could not be rebuilt"
@@ -248,5 +254,5 @@ def _find_unfinished(config: Config, plan: RestorePlan) -> PreflightFailed | Non
 
     return _UnfinishedRestore(
         f"the {name} was interrupted, and its resources still exist",
-        f"continue it with --resume; or, if its servers are not in use, delete them: {teardown}",
+        f"continue it with --resume; or, if its machines are not in use, delete them: {teardown}",
     )

@@ -170,7 +170,7 @@ class Attempt:
     @contextmanager
     def _recording(self, plan: RestorePlan) -> Iterator[None]:
         """Record the plan and the start of the attempt. From here on, every error says how to resume."""
-        resume_hint = f"continue with: drkit restore --to {plan.target} --resume"
+        resume_hint = f"continue with: {plan.resume_command}"
         try:
             if not self._entries or self._history.plan.is_provisional:
                 self._record(PlanEntry(plan=plan))

@@ -47,9 +47,9 @@ def check_takeover(request: RestoreRequest, checks: Sequence[HealthUrl]) -> str:
         )
 
     if request.replace_servers:
-        action = "--replace powers off the old servers before anything is restored"
+        action = "--replace powers off the old machines before anything is restored"
     elif request.switch_off:
-        action = "--switch-off powers off the old servers once the data is restored"
+        action = "--switch-off powers off the old machines once the data is restored"
     elif serving:
         action = f"--old-is-dead moves traffic to the new cluster although {serving} answers"
     else:

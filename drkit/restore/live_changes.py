@@ -10,14 +10,14 @@ With ``--no-save``, there is only the second round. A resumed undo saves its unf
 have changed since the last attempt. Each save is a point of its own, and ``LiveData.revert`` names only this attempt's.
 
 The applications start again even if a step fails, because a source is replaced entirely or not at all. If drkit is
-killed, they stay stopped until the command is repeated: each has a note in the cluster of the sources that it awaits.
-``sources/k3s/restore/live_workloads.py`` stops and starts them.
+killed, they wait at the gate until the command is repeated, and ``drkit status`` says so.
+``sources/objects/gate/live_steps.py`` stops and starts them.
 
 Some applications are not stopped at all, so their writes during the undo can be lost. That is so for single files, and
 for a database inside the application's own pod.
 
-The clients of an existing PostgreSQL database are not stopped either. The restored database is swapped in, and the
-previous one stays under another name. It has the writes that came after the save.
+Clients outside the cluster cannot be stopped either. A restored PostgreSQL database is swapped in, and the previous one
+stays under another name. It has their writes from after the save.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ def list_changes(backups: Backups, plan: RestorePlan, done: Collection[str] = ()
 
 
 def removal_commands(changes: Sequence[PlannedChange]) -> Iterator[str]:
-    """Yield the commands that delete the created objects. drkit leaves that to the user: it can cost their data."""
+    """Yield the commands that delete the created objects. The revert of single objects or of data keeps them."""
     created = [change.creates for change in changes if change.creates]
     for namespace in sorted({item.namespace for item in created}):
         if Ref("", f"namespaces/{namespace}") in created:  # deleting the namespace deletes its objects

@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterable, Sequence
 from drkit.common.errors import NoSuchPoint, TargetNotEmpty, UsageError
 from drkit.config.model import Config
 from drkit.config.sections import LiveTarget
+from drkit.restore.request_checks import refuse_rehearsal
 from drkit.restore.resolve_request import source_selectors
 from drkit.sources.kinds import KINDS, find_kind
 from drkit.steps.request import RestoreMode, RestoreRequest
@@ -39,13 +40,14 @@ def choose_mode(config: Config, request: RestoreRequest, kinds: Collection[str])
     partly_selected = {source for source, selector in selectors if source != selector}
     possible = _possible_rebuilds(request, set(kinds) - partly_selected)
     if request.only and not possible:
+        refuse_rehearsal(request, "--only selects a subset of one")
         _check_partial_restore(kinds, request)
         return RestoreMode.PARTIAL
 
     if isinstance(request.target_in(config), LiveTarget):
         raise TargetNotEmpty(
             f"{request.target} is the live cluster, which a restore does not rebuild",
-            "restore a part of it with drkit undo NAME, or name a target with other servers",
+            "restore a part of it with drkit undo NAME, or name a target with other machines",
         )
 
     mode = _choose_rebuild(request, possible)

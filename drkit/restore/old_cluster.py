@@ -52,12 +52,12 @@ _CONNECT_SECONDS = 5.0
 
 
 OLD_IS_DEAD_HINT = (
-    "if the servers are lost for good, add --old-is-dead (they are not checked, so two clusters could write)"
+    "if the machines are lost for good, add --old-is-dead (they are not checked, so two clusters could write)"
 )
-POWER_OFF_HINT = f"power off the old servers; {OLD_IS_DEAD_HINT}"
+POWER_OFF_HINT = f"power off the old machines; {OLD_IS_DEAD_HINT}"
 SWITCH_OFF_HINT = (
-    "to test a restore next to the old cluster, use drkit rehearse --keep. To replace it, add --switch-off: its servers"
-    " are powered off once all data is restored, and writes since the backup remain only on their disks"
+    "to test a restore next to the old cluster, use drkit rehearse --keep. To replace it, add --switch-off:"
+    " its machines are powered off once all data is restored, and writes since the backup remain only on their disks"
 )
 
 
@@ -65,7 +65,7 @@ _SERVING_HINT = (
     "stop the cluster that answers; if the answer comes from a CDN, a maintenance page or the new cluster, add"
     " --old-is-dead"
 )
-_UNKNOWN_HINT = "check at their provider that the old servers are powered off or deleted, then add --old-is-dead"
+_UNKNOWN_HINT = "check at their provider that the old machines are powered off or deleted, then add --old-is-dead"
 
 Network = IPv4Network | IPv6Network
 _RTF_REJECT = 0x200
@@ -230,7 +230,7 @@ def find_restore_blocker(state: OldClusterState, *, may_switch_off: bool, must_b
         return Blocker(_describe_alive(state.responding, running), POWER_OFF_HINT)
     if is_alive and not may_switch_off:
         answers: tuple[OldEndpoint | HealthEndpoint, ...] = (*state.responding, *state.serving)
-        hint = SWITCH_OFF_HINT if answers else f"{SWITCH_OFF_HINT}. The old servers do not respond; {OLD_IS_DEAD_HINT}"
+        hint = SWITCH_OFF_HINT if answers else f"{SWITCH_OFF_HINT}. The old machines do not respond; {OLD_IS_DEAD_HINT}"
         return Blocker(_describe_alive(answers, running), hint)
 
     # Users get answers, but there is no running machine whose power drkit could cut.
@@ -245,8 +245,10 @@ def find_restore_blocker(state: OldClusterState, *, may_switch_off: bool, must_b
 def _missing_evidence(state: OldClusterState) -> str:
     """Return why the old cluster's silence does not show that it is dead; empty if it does.
 
-    If the provider knows every old machine, its report is enough. Otherwise, no node that it does not know may be
-    inconclusive, and there must be at least one conclusive endpoint or reused address.
+    If the provider knows every old machine, its report is enough. Otherwise the probes must meet two conditions:
+
+    - Each probe of a node that is unknown to the provider is conclusive.
+    - At least one probe is conclusive, or a new machine has taken over an old address.
     """
     known_to_provider = {server.name for server in state.servers if server.exists or server.off}
     if known_to_provider and len(known_to_provider) == len(state.servers):
@@ -264,25 +266,26 @@ def _missing_evidence(state: OldClusterState) -> str:
     conclusive = set(state.endpoints) - set(state.inconclusive)
     if state.address_reused or conclusive:
         return ""
-    return "its servers cannot be probed from here, and the target's provider or project does not know them"
+    return "its machines cannot be probed from here, and the target's provider or project does not know them"
 
 
 def find_cutover_blocker(state: OldClusterState, fenced: Collection[str]) -> Blocker | None:
     """Return a blocker if the old cluster shows signs of life after fencing.
 
-    For a machine that the provider knows, the power state decides, even if something answers at its address.
+    A machine that the provider knows blocks only if fencing left it powered off and it runs again. An answer at its
+    address does not count. Any other endpoint blocks if it responds, and so does a health URL.
 
     Args:
         fenced: the names of the machines that fencing left powered off.
     """
     off = {server.name for server in state.servers if server.off}
-    running = [server.name for server in state.servers if server.name in fenced and server.exists and not server.off]
+    restarted = [server.name for server in state.servers if server.name in fenced and server.exists and not server.off]
     responding = [
         endpoint for endpoint in unfenceable_endpoints(state.responding, state.servers) if endpoint.node not in off
     ]
 
-    if responding or running:
-        return Blocker(_describe_alive(responding, running), POWER_OFF_HINT)
+    if responding or restarted:
+        return Blocker(_describe_alive(responding, restarted), POWER_OFF_HINT)
     if state.serving:
         return Blocker(_describe_alive(state.serving), _SERVING_HINT)
     return None

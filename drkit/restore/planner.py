@@ -1,11 +1,16 @@
 """Turning a request into a plan: select the sources, ask each kind for its steps, order them, and name the losses.
 
 The planner changes nothing and does not contact the target. It raises an error only if there can be no plan. All that
-the user could accept is a finding in the plan, and ``drkit.restore.prepare`` decides whether the plan may go ahead.
+the user could accept is a finding in the plan. Two kinds of finding need ``--allow-data-loss``:
 
-Two kinds of finding need ``--allow-data-loss``. A *gap* means that requested backups cannot be used, because a point is
-incomplete or a vault is no longer configured. A *loss* means that the plan leaves data behind, as when a database
-shrank before its newest backup.
+- A *gap* means that requested backups cannot be used, because a point is incomplete or a vault is no longer configured.
+  ``prepare.py`` refuses it, so the plan is not even shown.
+- A *loss* means that the plan leaves data behind, as when a database shrank before its newest backup.
+  ``assess_plan.py`` refuses it before the plan runs.
+
+Three sets of backups occur here. The *requested* ones match the user's selection. The *available* ones also include
+those that a step may need, such as PostgreSQL's roles. The *used* ones are those that the finished plan reads.
+An *omitted* source is left out because later backups did not find it.
 """
 
 from __future__ import annotations
@@ -67,6 +72,7 @@ def build_plan(backups: Backups, request: RestoreRequest) -> RestorePlan:
         # The selection's warnings say what takes the place of the missing backups. The user accepts that too.
         findings += PlanCode.LOSS.findings(*selection.warnings)
 
+    # Unlike ``backups``, the selector's backups leave out the unconfigured vaults if those were in the way.
     for choice in used:
         _log.info("taking %s from point %s in vault %s", choice.source.name, choice.point.id, choice.source.vault)
         findings += _judge_choice(selector.backups, plan, choice, is_omitted=False)
@@ -110,21 +116,24 @@ def _select_and_plan(
     selection = selector.select()
     try:
         plan, used = _plan_steps(selector.backups, request, selection)
-        has_vault_gap = selector.note_unconfigured_vaults(used)
-        if not has_vault_gap:
+    except (ConfigurationError, PreflightFailed) as error:
+        if not selector.note_unconfigured_vaults(_possible_causes(error, selection)):
+            raise
+    else:
+        if not selector.note_unconfigured_vaults(used):
             return selection, plan, used
-    except ConfigurationError:  # planning reads some archives, such as the topology
-        has_vault_gap = selector.note_unconfigured_vaults(selection.available)
-        if not has_vault_gap:
-            raise
-    except PreflightFailed:  # the source that the target cannot accept may be in such a vault
-        has_vault_gap = selector.note_unconfigured_vaults(selection.requested)
-        if not has_vault_gap:
-            raise
 
     selection = selector.select_in_configured_vaults()
     plan, used = _plan_steps(selector.backups, request, selection)
     return selection, plan, used
+
+
+def _possible_causes(error: ConfigurationError | PreflightFailed, selection: Selection) -> Sequence[SelectedSource]:
+    """Return the backups that may explain a failure to plan, if their vault is no longer configured."""
+    if isinstance(error, ConfigurationError):
+        return selection.available  # planning also reads archives that were not requested, such as the topology
+
+    return selection.requested  # the target cannot accept one of these
 
 
 def _plan_steps(
@@ -221,7 +230,10 @@ def _require_runnable(draft: PlanDraft, steps: Sequence[Step]) -> None:
 
 
 def _judge_choice(backups: Backups, plan: RestorePlan, choice: SelectedSource, *, is_omitted: bool) -> list[Finding]:
-    """Return a warning if another point could give more of a source, and a loss too unless the user has decided."""
+    """Return a warning if another point could give more of a source, and a loss too unless the user has decided.
+
+    The user decides with ``--point``, or by naming the source in ``--take`` or ``--give-up``. ``--at`` does not count.
+    """
     name = choice.source.name
 
     # The sources that describe a cluster must agree, so they all follow the point of one of them: the anchor.

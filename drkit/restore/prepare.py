@@ -78,8 +78,10 @@ def build_first_plan(backups: Backups, request: RestoreRequest) -> RestorePlan:
 
 
 def _plan_with_recovery(backups: Backups, request: RestoreRequest) -> RestorePlan:
+    """Return the final plan, or a provisional one if a database must first be recovered from its WAL."""
     only_recovery = with_recovery(empty_plan(backups.config, request), backups.config)
-    if not only_recovery.steps:
+    needs_recovery = bool(only_recovery.steps)
+    if not needs_recovery:
         return plan_restore(backups, request)
     if not request.policies.keeps_journal:  # a table or an extraction overwrites nothing, so it needs no confirmation
         return only_recovery

@@ -105,7 +105,7 @@ class CreateMachine(Step):
         return machine_step_id(self.machine.name)
 
     def describe(self) -> str:
-        return self.title if self.exists else f"create or adopt the server; {self.title}"
+        return self.title if self.exists else f"create or adopt the machine; {self.title}"
 
     @classmethod
     def check(cls, context: RestoreContext) -> None:
@@ -188,8 +188,8 @@ def wait_for_ssh(node: Node) -> None:
         except (NodeUnreachable, DeadlineExceeded) as error:
             raise NotReady(f"{node.name} exists, but SSH login did not succeed: {error}") from error
 
-    hint = "check the server's console, then retry with --resume or start over after drkit teardown"
-    wait_for("the server to boot", log_in, seconds=BOOT_SECONDS, error=RestoreFailed, hint=hint)
+    hint = "check the machine's console, then retry with --resume or start over after drkit teardown"
+    wait_for("the machine to boot", log_in, seconds=BOOT_SECONDS, error=RestoreFailed, hint=hint)
 
 
 def wait_for_addresses(node: Node, role: Role, server: ProvisionedMachine) -> NewNode:
@@ -266,4 +266,6 @@ def api_reminders(mode: str, addresses: Sequence[str]) -> Iterator[Reminder]:
         yield Reminder("every kubeconfig, such as CI's", f"the cluster has new certificates, and its API is at {api}")
         yield Reminder("service account tokens used outside the cluster", "they are no longer valid")
     else:
-        yield Reminder("every kubeconfig, such as CI's, that contains an old server address", f"the API is at {api}")
+        yield Reminder(
+            "every kubeconfig, such as CI's, that contains the address of an old API server", f"the API is at {api}"
+        )

@@ -1,23 +1,18 @@
 """Listing and removing rehearsals: restores that run beside the live cluster, take no traffic, and expire.
 
-A rehearsal is either a cluster on other machines, or a set of namespaces in a running cluster. The journals on this
-machine show the rehearsals that were started here. Expired ones are also found at the provider or in the cluster, so
-any machine can *reap* (delete) them. A rehearsal cluster that shows signs of being in production is never deleted.
+A rehearsal is a cluster on other machines. The journals on this machine show the rehearsals that were started here.
+Expired ones are also found at the provider, so any machine can *reap* (delete) them. A rehearsal that shows signs of
+being in production is never deleted.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
 from datetime import datetime
 
 from pydantic import Field, computed_field
 
-from drkit.cluster.kube.api import KubeApi
-from drkit.cluster.kube.client import connect
-from drkit.cluster.kube.connect import connect_cluster
-from drkit.cluster.kube.transport import BULK_LIMITS
 from drkit.common.errors import DrkitError, ProviderFailed, TargetNotEmpty
 from drkit.common.progress import Reporter
 from drkit.common.values import Timestamp, Value
@@ -30,9 +25,6 @@ from drkit.restore.teardown import destroy_restore, read_points, require_unused
 from drkit.steps.restore_journal import record_status
 from drkit.steps.restore_summaries import RestoreSummary, RunStatus
 from drkit.steps.target_lock import lock_target
-from drkit.target.admin_api import find_existing_api_machine, open_api_access, uses_kubeconfig
-from drkit.target.machines import target_ssh_settings
-from drkit.target.rehearsal_namespaces import delete_namespaces, reap_namespaces
 from drkit.vault.site import Site
 
 _log = logging.getLogger(__name__)
@@ -115,15 +107,13 @@ def _remove_rehearsal(site: Site, target: str, summary: RestoreSummary, reporter
         require_unused(config, provider, summary.restore_id, lambda: read_points(site, reporter))
         return list(destroy_restore(config, provider, summary.restore_id))
 
-    removed: list[ResourceResult] = []
-    if summary.plan.namespaces:
-        with _connect(config, target) as api:
-            removed += delete_namespaces(api, summary.restore_id)
-    else:
-        reporter.warn(f"rehearsal {summary.restore_id} used your own hosts or databases: clear them yourself")
-
+    _warn_of_own_machines(summary, reporter)
     record_status(summary, RunStatus.REMOVED)
-    return removed
+    return []
+
+
+def _warn_of_own_machines(summary: RestoreSummary, reporter: Reporter) -> None:
+    reporter.warn(f"rehearsal {summary.restore_id} used your own machines or databases: clear them yourself")
 
 
 def stop_expired_rehearsals(config: Config, target: str, now: datetime, reporter: Reporter) -> StoppedRehearsals:
@@ -139,12 +129,7 @@ def stop_expired_rehearsals(config: Config, target: str, now: datetime, reporter
     failed = {}
     skipped = []
     exit_code = 0
-    for name in config.all_targets:
-        is_built_in = name not in config.targets  # the target that stands for the live cluster
-        if is_built_in and not _read_expired(config, name, now):
-            _log.info("skipping target %s: this machine knows of no expired rehearsal in the live cluster", name)
-            continue
-
+    for name in config.targets:
         try:
             reaped[name] = reap_target(config, name, now, reporter)
         except DrkitError as error:
@@ -164,21 +149,22 @@ def reap_target(config: Config, target: str, now: datetime, reporter: Reporter) 
 
     Raises:
         TargetNotEmpty: a restore to the target is running.
-        DrkitError: a request to the provider or the API server failed.
+        DrkitError: a request to the provider failed.
     """
     settings = get_target(config, target)
     if not settings.supports_rehearsals:
         return ()
 
     with lock_target(target):
+        removed: tuple[ResourceResult, ...] = ()
         if settings.creates_machines:
             removed = tuple(reap_restores(config, factory.create_provider(config, target, reporter), now))
-        else:
-            with _connect(config, target) as api:
-                removed = tuple(reap_namespaces(api, now))
 
         for summary in _read_expired(config, target, now):
+            if not settings.creates_machines:
+                _warn_of_own_machines(summary, reporter)
             record_status(summary, RunStatus.REMOVED)  # even if another machine deleted it
+
         return removed
 
 
@@ -214,17 +200,3 @@ def _read_active(config: Config, target: str = "") -> Iterator[tuple[RestoreSumm
 
 def _read_expired(config: Config, target: str, now: datetime) -> list[RestoreSummary]:
     return [summary for summary, expires in _read_active(config, target) if expires <= now]
-
-
-@contextmanager
-def _connect(config: Config, target: str) -> Iterator[KubeApi]:
-    settings = config.all_targets[target]
-    if uses_kubeconfig(settings) and (api := connect_cluster(config.cluster, BULK_LIMITS)):
-        yield api
-        return
-
-    ssh = target_ssh_settings(settings.ssh, config.cluster.ssh, creates_machines=False)
-    with ExitStack() as stack:
-        api_host = find_existing_api_machine(settings, target, ssh, stack)
-        access, _ = open_api_access(api_host, stack)
-        yield connect(access, BULK_LIMITS)

@@ -51,6 +51,9 @@ def manual_tasks(plan: RestorePlan, history: RestoreHistory) -> Iterator[Finding
     if records:
         yield Finding(severity=Severity.CRITICAL, message=f"set these DNS records: {'; '.join(records)}")
 
+    for step_result in history.results.values():
+        yield from step_result.tasks
+
     for reminder in _merge_reminders(history):
         yield Finding(severity=Severity.NOTE, message=f"update {reminder}")
 

@@ -6,7 +6,7 @@ import difflib
 
 from drkit.common.errors import ConfigurationError, UsageError
 from drkit.config.model import Config
-from drkit.config.sections import Target
+from drkit.config.sections import LiveTarget, Target
 from drkit.interfaces.restorer import TableRestorer
 from drkit.sources.kinds import find_kind
 from drkit.steps.base import RestorePlan
@@ -70,8 +70,20 @@ def _check_target(target: Target, request: RestoreRequest) -> None:
             f" {request.target} has only databases, so these options do not apply"
         )
 
+    if isinstance(target, LiveTarget):
+        refuse_rehearsal(request, f"{request.target} is the live cluster")
+
     if request.replace_servers and not target.creates_machines:
-        raise UsageError(f"--replace: target {request.target} uses existing servers, which keep their names")
+        raise UsageError(f"--replace: target {request.target} uses existing machines, which keep their names")
+
+
+def refuse_rehearsal(request: RestoreRequest, reason: str) -> None:
+    """Raise ``UsageError`` if the request is a rehearsal. ``reason`` says why it would not rebuild a cluster."""
+    if request.policies.isolates_workloads:
+        raise UsageError(
+            f"a rehearsal rebuilds a cluster on other machines, but {reason}",
+            "copy one application with: drkit restore --namespace OLD=NEW --only OLD --to here",
+        )
 
 
 def check_table_names(source: str, table: str, new_name: str) -> None:

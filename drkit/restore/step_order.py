@@ -1,7 +1,7 @@
 """The order of a restore: the phases that the kinds of source have filled, and the steps that belong to no kind.
 
 The order keeps three rules. A workload starts after its data. The old cluster is fenced before the new one takes its
-storage or resumes a workload. Traffic moves last. ``docs/design/restore.md`` has a diagram.
+storage or starts an application. Traffic moves last. ``docs/design/restore.md`` has a diagram.
 
 To *fence* the old cluster is to make sure that it is off. *Background data*, such as a large volume, may load for hours
 and holds back only the workloads that use it. Each result of ``graph.add`` holds the ids of the steps that end a phase.
@@ -34,7 +34,8 @@ def order_steps(draft: PlanDraft) -> tuple[Step, ...]:
     first_steps = provision_steps(draft) if draft.mode.is_rebuild else _connect_steps(draft)
     machines = graph.add(first_steps, after=fenced)
     nodes = graph.add(phases[RestorePhase.NODES], after=machines)
-    nodes = graph.add(phases[RestorePhase.SUSPEND], after=nodes)
+    nodes = graph.add(phases[RestorePhase.PAUSE], after=nodes)
+    nodes = graph.add(phases[RestorePhase.CLOSE_GATE], after=nodes)
     objects = graph.add(phases[RestorePhase.OBJECTS], after=nodes)
 
     background = graph.add(phases[RestorePhase.BACKGROUND_DATA], after=objects) if graph.has_background else ()
@@ -53,15 +54,15 @@ def order_steps(draft: PlanDraft) -> tuple[Step, ...]:
     data = graph.add(phases[RestorePhase.OLD_STORAGE_DATA], after=data, always=fenced)
     data = graph.add(phases[RestorePhase.APPLICATION_DATA], after=data, always=fenced, awaits=background)
 
-    # Each step of BACKGROUND_RESUME already needs the load of its own volume, so that phase has no ``after``.
-    running = graph.add(phases[RestorePhase.EARLY_RESUME], after=data, always=fenced)
-    released = graph.add(phases[RestorePhase.BACKGROUND_RESUME], always=running + fenced)
-    resumed = graph.add(phases[RestorePhase.RESUME], after=running + background + released, always=fenced)
+    # Each step of BACKGROUND_RELEASE already needs the load of its own volume, so that phase has no ``after``.
+    running = graph.add(phases[RestorePhase.EARLY_RELEASE], after=data, always=fenced)
+    with_volumes = graph.add(phases[RestorePhase.BACKGROUND_RELEASE], always=running + fenced)
+    released = graph.add(phases[RestorePhase.RELEASE], after=running + background + with_volumes, always=fenced)
 
-    verified = graph.add(phases[RestorePhase.FINAL_STATE], after=resumed)
-    connected = graph.add([CheckPodNetwork()] if draft.mode.is_rebuild else (), after=running, awaits=resumed)
+    verified = graph.add(phases[RestorePhase.FINAL_STATE], after=released)
+    connected = graph.add([CheckPodNetwork()] if draft.mode.is_rebuild else (), after=running, awaits=released)
     if takes_over:
-        serving = graph.add(traffic_steps(draft), after=connected, awaits=resumed)
+        serving = graph.add(traffic_steps(draft), after=connected, awaits=released)
         graph.add(dns_steps(draft), after=serving, awaits=verified)
 
     graph.add(phases[RestorePhase.HANDOVER], after=verified)

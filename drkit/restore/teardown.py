@@ -49,7 +49,7 @@ def tear_down(site: Site, target: str, confirm: Confirm, reporter: Reporter) -> 
         raise PreflightFailed(f"no restore to {target} was started on this machine, so its resources are unknown")
     if settings.servers and not settings.creates_machines:
         raise PreflightFailed(
-            f"the hosts of {target} are your own: drkit does not delete hosts that it did not create",
+            f"the machines of {target} are your own: drkit does not delete machines that it did not create",
             "reinstall them (or: k3s-uninstall.sh; rm /etc/rancher/node/password /etc/drkit/restore*), then"
             " restore; or continue with --resume",
         )
@@ -59,7 +59,7 @@ def tear_down(site: Site, target: str, confirm: Confirm, reporter: Reporter) -> 
     require_unused(config, provider, restore_id, lambda: read_points(site, reporter))
     if not (summary.expires or summary.removed):  # a rehearsal or a repeated teardown needs no confirmation
         confirm(
-            f"this deletes everything that restore {restore_id} created on {target}, including its servers and their"
+            f"this deletes everything that restore {restore_id} created on {target}, including its machines and their"
             " disks, and reverts its changes to DNS and load balancer"
         )
 
@@ -93,7 +93,7 @@ def read_points(site: Site, reporter: Reporter) -> Iterable[Point]:
     try:
         return site.read_catalog().points
     except DrkitError as error:
-        reporter.warn(f"could not check whether these servers have been backed up: {error.message}")
+        reporter.warn(f"could not check whether these machines have been backed up: {error.message}")
         return ()
 
 
@@ -131,14 +131,14 @@ def _signs_of_use(config: Config, restore_id: str, servers: Mapping[str, frozens
 
     # These two signs count even if no health URL answers: a production cluster that is down still has the newest data.
     if summary and summary.succeeded and not summary.expires:
-        yield "it finished, and its servers are running"
+        yield "it finished, and its machines are running"
     if summary and UpdateDns(names=()).id in summary.completed_steps:  # volumes may load for hours after that
-        yield "it has moved the traffic, and its servers are running"
+        yield "it has moved the traffic, and its machines are running"
 
     for server in config.cluster.servers:
         # Only a name with this restore's suffix counts. After --replace, the name may still mean the old machine.
         if server.name in servers and server.name.endswith(naming.short_id(restore_id)):
-            yield f"cluster.servers lists its server {server.name}"
+            yield f"cluster.servers lists its machine {server.name}"
 
     addresses = frozenset[str]().union(*servers.values())
     for answer in health_urls.probe_health_urls(config.health):
@@ -153,6 +153,6 @@ def _describe_backup_of(restore_id: str, machines: Collection[str], points: Iter
     for point in points:
         nodes = {kind_of(source).restorer.node_of(source) for source in point.sources}
         if started and point.created > started and nodes.intersection(machines):
-            return f"recovery point {point.id} is a backup of its servers"
+            return f"recovery point {point.id} is a backup of its machines"
 
     return ""

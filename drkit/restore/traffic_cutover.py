@@ -3,7 +3,7 @@
 Volumes may still be loading when these steps are due. The executor then asks each step for its ``reason_to_wait``, and
 starts it early if that is empty. Only the health URLs can tell whether the site works yet. Without one, traffic waits.
 
-A source is *given up* if the restore goes on without it. Its workloads stay suspended, so the site may stay unhealthy.
+A source is *given up* if the restore goes on without it. Its pods stay at the gate, so the site may stay unhealthy.
 """
 
 from __future__ import annotations
@@ -18,7 +18,6 @@ from drkit.common import process
 from drkit.common.errors import PreflightFailed, RestoreFailed
 from drkit.common.process import DeadlineExceeded
 from drkit.common.waiting import poll
-from drkit.config.health_section import HealthUrl
 from drkit.config.sections import DnsName
 from drkit.providers.base import CREATED, HEALTHY, DnsRecordSet, TargetHealth
 from drkit.providers.plugins import default_balancer
@@ -103,7 +102,7 @@ class MoveBalancer(CutoverStep):
         for floating in desired.floating_ips:
             # Hetzner routes the packets to the machine, but its OS accepts them only if the address is configured.
             call.warn(
-                f"the floating IP {floating.name} now points to {floating.server}: on that server, run as root"
+                f"the floating IP {floating.name} now points to {floating.server}: on that machine, run as root"
                 " ip address add ADDRESS/32 dev eth0, and add the address to the network configuration"
             )
         if balancer is None:  # the cluster has only Floating IPs
@@ -152,7 +151,7 @@ class CheckHealth(Step):
 
 def _find_problems(context: RestoreContext) -> list[str]:
     addresses = _ingress_addresses(context)
-    problems = [_check_any_address(check, addresses) for check in context.config.health]
+    problems = [health_urls.check_any_address(check, addresses) for check in context.config.health]
     return [problem for problem in problems if problem]
 
 
@@ -170,13 +169,13 @@ def _patience(call: StepCall) -> float:
 def _unless_data_is_given_up(call: StepCall) -> Iterator[None]:
     """Report a failed health check in the block as a partial restore, and go on, if the user has given up data.
 
-    Otherwise one workload that stays suspended would hold back the traffic of all others.
+    Otherwise one workload that waits for its data would hold back the traffic of all others.
     """
     try:
         yield
     except RestoreFailed as error:
         if _expects_outage(call):
-            call.partial(call.step.id, reason=error.message, retry="check again once the suspended workloads run")
+            call.partial(call.step.id, reason=error.message, retry="check again once the waiting pods run")
             return
 
         if call.context.given_up:
@@ -300,18 +299,6 @@ def _require_healthy_ports(
             f"load balancer {name}: no healthy target after {seconds:.0f} s: {', '.join(unhealthy)}",
             "check that the ingress controller runs on these nodes and passes the load balancer's health check",
         )
-
-
-def _check_any_address(check: HealthUrl, addresses: Sequence[str]) -> str:
-    """Return the errors from all addresses, or an empty string if the URL is healthy at any of them."""
-    problems = []
-    for address in addresses:
-        problem = health_urls.check_health_url(check, address)
-        if not problem:
-            return ""
-        problems.append(problem)
-
-    return "; ".join(problems) or f"{check.url}: no address to connect to"
 
 
 def _group_by_record_type(addresses: Sequence[str]) -> dict[str, tuple[str, ...]]:

@@ -5,8 +5,10 @@ The search has two parts:
 
 1. Objects and files come from the newest backup that has all the named ones.
 2. A namespace implies its volumes and databases, as prefixes such as ``volumes/wiki/``. A prefix does not select a
-   source that has been removed; only its full name does. So each source that existed when the namespace was last seen
-   is added by name. One that had been removed before then stays removed.
+   source that has been removed; only its full name does. So each source that existed when the namespace was last seen,
+   or later, is added by name. One that had been removed before then stays removed.
+
+Before that, a request without a time gets one if its namespace was lost and created again: see ``recreated_objects``.
 
 The result is an ordinary request, with the points in ``take`` and the names in ``only``. The planner needs to know
 nothing about the search.
@@ -16,8 +18,10 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from datetime import timedelta
 from itertools import zip_longest
 
+from drkit.common.clock import format_timestamp
 from drkit.common.errors import DrkitError, NoSuchPoint, SimilarNameExists
 from drkit.common.text_format import join_truncated
 from drkit.interfaces.restorer import Contents
@@ -36,9 +40,28 @@ _MAX_LISTED = 5
 def choose_points(backups: Backups, request: RestoreRequest) -> RestoreRequest:
     """Return a resolved request with the points that have what it names."""
     with backups.reporter.task("searching the backups"):
-        if request.point == LATEST:
-            return _with_newest_points(backups, request)
-        return _with_named_point(backups, request)
+        if request.point != LATEST:
+            return _with_named_point(backups, request)
+        return _with_newest_points(backups, _before_recreation(backups, request))
+
+
+def _before_recreation(backups: Backups, request: RestoreRequest) -> RestoreRequest:
+    """Give a request without a time the last moment before its namespace or Cluster was created again, if it was."""
+    is_in_cluster = backups.config.cluster.is_configured and not request.paths
+    if request.at or request.take or not is_in_cluster:
+        return request
+
+    from drkit.restore.recreated_objects import find_recreation  # noqa: PLC0415 - slow to import
+
+    recreation = find_recreation(backups, request)
+    if recreation is None:
+        return request
+
+    backups.warnings.append(
+        f"{recreation} was created again at {format_timestamp(recreation.created)}, so this is the last state before"
+        " its loss; --at chooses another"
+    )
+    return request.replace(at=recreation.created - timedelta(microseconds=1), is_before_loss=True)
 
 
 def _with_newest_points(backups: Backups, request: RestoreRequest) -> RestoreRequest:
@@ -46,7 +69,7 @@ def _with_newest_points(backups: Backups, request: RestoreRequest) -> RestoreReq
     taken = dict(request.take)
     last_seen = None  # the point that has the named items; None if the request names only entire sources
 
-    for source in sources_with_items(request):
+    for source in sources_with_items(request):  # at most one: the Kubernetes objects, or a volume
         (newest,) = backups.select(request, [source]).chosen
         candidates = [newest]
         if source not in taken:
@@ -57,10 +80,10 @@ def _with_newest_points(backups: Backups, request: RestoreRequest) -> RestoreReq
         _log.info("choosing point %s for %s: it is the newest with the named items", choice.point.id, source)
         last_seen = choice.point
 
-        # The planner refuses a source that shrank before its backup, unless ``take`` names the point. For Kubernetes
-        # objects, which have no ``paths``, even the newest point is therefore named: their source has all namespaces,
-        # and a loss in another one does not concern this undo.
-        if choice != newest or not request.paths:
+        # A source that shrank before its backup is refused, unless ``take`` names the point. For objects, even the
+        # newest point is therefore named: their source has all namespaces, and a loss in another one is irrelevant.
+        selects_objects = not request.paths
+        if choice != newest or selects_objects:
             taken[source] = choice.point.id
 
     return _with_full_names(backups, request.replace(take=tuple(taken.items())), last_seen)
@@ -144,8 +167,8 @@ def _with_named_point(backups: Backups, request: RestoreRequest) -> RestoreReque
 
     # Find the sources that existed at the point's time. If it has them all, the request stays with this point.
     at_its_time = _with_full_names(backups, request.replace(point=LATEST, at=point.created), point)
-    needs_other_points = set(at_its_time.only) - {*request.only, *stored}
-    if not needs_other_points:
+    implied_sources = set(at_its_time.only) - set(request.only)
+    if implied_sources.issubset(stored):
         return request.replace(only=at_its_time.only)
 
     # Otherwise the request selects by that time, and only the named objects and files are tied to the point.
@@ -153,30 +176,51 @@ def _with_named_point(backups: Backups, request: RestoreRequest) -> RestoreReque
 
 
 def _with_full_names(backups: Backups, request: RestoreRequest, last_seen: Point | None) -> RestoreRequest:
-    """Add the sources below each prefix that existed at ``last_seen``, by default the newest point with any of them."""
+    """Add the name of each source below a prefix to ``only``, unless it had been removed by ``last_seen``.
+
+    This chooses no points. Each source still comes from its newest backup that the request allows.
+
+    Args:
+        last_seen: the point that has the named items. With None, the newest point with any of these sources counts.
+    """
     prefixes = [selector for selector in request.only if selector.endswith("/")]
     if not prefixes:
         return request
 
     everything = backups.select(request, (), with_removed=True).chosen
-    candidates = [choice for choice in everything if is_selected(choice.source, prefixes)]
-    points = backups.catalog.points  # newest first
-    expected = expected_sources(backups.config)
-
-    names = []
-    for choice in candidates:
-        last_seen = last_seen or min((candidate.point for candidate in candidates), key=points.index)
-
-        # Later points may contain the mistake, so they have no say in whether the source was removed.
-        newest_relevant = min(points.index(last_seen), points.index(choice.point))
-        if is_removed(choice.source, points[newest_relevant:], expected):
-            _log.info("leaving out %s: it had been removed by point %s", choice.source.name, last_seen.id)
-        else:
-            names.append(choice.source.name)
+    below_prefixes = [choice for choice in everything if is_selected(choice.source, prefixes)]
+    names = _names_not_removed_by(backups, below_prefixes, last_seen)
 
     # A prefix stays beside its names, for the sources that only a recovery from the WAL finds.
     only = tuple(dict.fromkeys((*_without_unused_prefixes(request.only, names), *names)))
     return request.replace(only=only or request.only)
+
+
+def _names_not_removed_by(backups: Backups, choices: Sequence[SelectedSource], last_seen: Point | None) -> list[str]:
+    """Return the sources that still existed at ``last_seen``, or were backed up after it."""
+    if not choices:
+        return []
+
+    points = backups.catalog.points  # newest first
+    expected = expected_sources(backups.config)
+
+    def newest_of(*candidates: Point) -> Point:
+        return min(candidates, key=points.index)
+
+    last_seen = last_seen or newest_of(*(choice.point for choice in choices))
+
+    names = []
+    for choice in choices:
+        # Later points may contain the mistake, so they have no say in whether the source was removed.
+        cutoff = newest_of(last_seen, choice.point)
+        points_until_cutoff = points[points.index(cutoff) :]
+
+        if is_removed(choice.source, points_until_cutoff, expected):
+            _log.info("leaving out %s: it had been removed by point %s", choice.source.name, last_seen.id)
+        else:
+            names.append(choice.source.name)
+
+    return names
 
 
 def _without_unused_prefixes(selectors: Sequence[str], sources: Sequence[str]) -> tuple[str, ...]:

@@ -4,8 +4,8 @@ Two rules make it safe to run in production:
 
 1. Nothing changes that the user has not seen. The changes are listed again once the target is locked, and a new one
    needs a new approval.
-2. What is overwritten is first saved in a recovery point, unless ``--no-save`` is given. The result has the command
-   that brings it back.
+2. What is overwritten or deleted is first saved in a recovery point, unless ``--no-save`` is given. The result
+   has the command that brings it back.
 
 A single table needs neither rule, because it is created beside the live one in one transaction.
 
@@ -22,6 +22,7 @@ from datetime import datetime
 from itertools import takewhile
 
 from drkit.backup.settle_shrinkage import settle_shrinkage
+from drkit.common.errors import DrkitError
 from drkit.common.progress import Reporter
 from drkit.common.values import Value
 from drkit.interfaces.restorer import CreatedTable, RestoredTable
@@ -32,20 +33,24 @@ from drkit.restore.open_backups import Backups
 from drkit.restore.prepare import Preparation, build_first_plan, plan_restore, prepare, recovering
 from drkit.restore.previous_runs import read_previous
 from drkit.restore.report import RestoreReport
+from drkit.restore.resolve_request import sources_with_items
 from drkit.restore.undo_request import is_one_table
+from drkit.sources.kinds import continuous_archives
 from drkit.sources.selectors import known_sources, resolve_archived
 from drkit.steps.base import RestorePlan
 from drkit.steps.executor import run_without_journal
 from drkit.steps.plan_contents import PlannedChange, PlannedSource
 from drkit.steps.policies import Operation
-from drkit.steps.request import RestoreRequest
+from drkit.steps.request import LATEST, RestoreRequest
 from drkit.steps.restore_summaries import restore_time
-from drkit.target.live_objects import AlsoDeleted
+from drkit.target.live_objects import AlsoDeleted, MissingFromBackup
 from drkit.vault.points.archive_names import point_time
 from drkit.vault.points.model import Point
 from drkit.vault.site import Site
 
 _log = logging.getLogger(__name__)
+
+_CLUSTERS = "clusters.postgresql.cnpg.io/"
 
 
 class UndoPreview(Value):
@@ -99,12 +104,27 @@ def undo(site: Site, request: RestoreRequest, approve: Callable[[UndoPreview], N
         live_data = LiveData(site, preview.changes)
         report = attempt.execute(plan, live_data.protect)
 
-    # If a backup has reported the loss as shrinkage, this takes another backup. If that has the data, the alarm ends.
     if report.verified and not request.new_name:
-        settle_shrinkage(site, _points_with_undone_shrinkage(backups, plan), reporter)
+        _settle_alarms(site, backups, plan, preview)
 
     removals = tuple(removal_commands(preview.changes))
     return UndoResult(**dict(preview), report=report, revert=live_data.revert, remove=removals)
+
+
+def _settle_alarms(site: Site, backups: Backups, plan: RestorePlan, preview: UndoPreview) -> None:
+    """End the alarms about the loss that a verified undo has repaired, and prevent those about the undo itself."""
+    sources = {planned.source for planned in plan.sources}
+    creates_server = any(change.creates and change.creates.name.startswith(_CLUSTERS) for change in preview.changes)
+
+    try:
+        for archive in continuous_archives(site, backups.reporter):
+            archive.settle_undo(sources, into_new_servers=creates_server or plan.request.is_before_loss)
+    except DrkitError as error:
+        backups.reporter.warn(f"{error.message}; if drkit status reports a changed history, run drkit accept")
+
+    # Single files leave the rest of their source as it was, so they cannot make it shrink.
+    restored = {} if plan.request.paths else backups.archives(backups.planned(plan))
+    settle_shrinkage(site, backups.catalog, _points_with_undone_shrinkage(backups, plan), restored, backups.reporter)
 
 
 def preview_undo(site: Site, request: RestoreRequest, reporter: Reporter) -> UndoPreview:
@@ -130,7 +150,8 @@ def _compare_with_live(preparation: Preparation) -> tuple[RestorePlan, UndoPrevi
     """Return the plan and its changes.
 
     A source may need an object that was deleted with it, as a volume needs its claim. If the request is for one entire
-    source, the plan grows to include that object. Otherwise ``AlsoDeleted`` asks the user to name it.
+    source, the plan grows to include that object. Otherwise ``AlsoDeleted`` asks the user to name it. If the chosen
+    backup does not have such an object, the search starts again, for the last backup that has it.
     """
     backups = preparation.backups
     request = preparation.request
@@ -142,31 +163,41 @@ def _compare_with_live(preparation: Preparation) -> tuple[RestorePlan, UndoPrevi
         if request.paths or len(plan.sources) > 1:
             raise
         _log.info("also restoring %s: the requested data needs it, and it was deleted too", error.selector)
-        request = request.replace(only=(error.selector, *request.only))
+        selector = error.selector
+    except MissingFromBackup as error:
+        if request.point != LATEST or error.selector in request.only:
+            raise
+        _log.info("searching for %s: the data needs it, and the chosen backup does not have it", error.selector)
+        selector = error.selector
 
-    plan = build_first_plan(backups, request)
-    return plan, _preview(backups, plan)
+    request = request.replace(only=(selector, *request.only))
+    return _compare_with_live(Preparation(backups, request, build_first_plan(backups, request)))
 
 
 def _preview(backups: Backups, plan: RestorePlan) -> UndoPreview:
     """Compare the plan with the live cluster and return its changes, or raise the first reason to refuse it."""
     require_ready(backups, plan)
-    changes = list_changes(backups, plan)
+    lines = list_changes(backups, plan)
+    changes = tuple(line for line in lines if not line.is_warning)
 
     assessment = assess_plan(backups, plan)
     assessment.raise_first_refusal()
 
-    warnings = (*plan.warnings, *assessment.recoveries, *_describe_earlier_saves(backups, plan))
-    return UndoPreview(sources=plan.sources, changes=changes, warnings=warnings)
+    live_warnings = (line.description for line in lines if line.is_warning)
+    warnings = (*plan.warnings, *assessment.recoveries, *_describe_earlier_saves(backups, plan), *live_warnings)
+    return UndoPreview(sources=plan.sources, changes=changes, warnings=tuple(dict.fromkeys(warnings)))
 
 
 def _describe_earlier_saves(backups: Backups, plan: RestorePlan) -> Iterator[str]:
-    """Yield a warning for each point in which an earlier undo saved a newer state than this plan restores.
+    """Yield a warning for the last point in which an earlier undo saved a newer state than this plan restores.
 
     If that undo was interrupted, the live data may be half overwritten. Only its point then has the state from before.
     """
     interrupted_since = _start_of_interrupted_undos(backups, plan.target)
     saves = [point for point in backups.catalog.points if point.summary.before_undo]
+
+    # The saved objects are those of all namespaces, whichever one that undo was about.
+    needless = set() if plan.request.paths else set(sources_with_items(plan.request))
 
     for point in saves:
         from_earlier = _sources_from_before(plan, point)
@@ -177,8 +208,9 @@ def _describe_earlier_saves(backups: Backups, plan: RestorePlan) -> Iterator[str
         saved_at = point_time(point.id)
         if interrupted_since and (saved_at is None or saved_at >= interrupted_since):
             yield f"an earlier undo was interrupted; for the state from before it, revert with --point {point.id}"
-        else:
-            yield f"not used: the newer backup of {', '.join(newer)} that an earlier undo saved in point {point.id}"
+        elif unnamed := [source for source in newer if source not in needless]:
+            needless.update(unnamed)
+            yield f"not used: the newer backup of {', '.join(unnamed)} that an earlier undo saved in point {point.id}"
 
 
 def _start_of_interrupted_undos(backups: Backups, target: str) -> datetime | None:

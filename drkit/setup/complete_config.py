@@ -309,7 +309,7 @@ def add_read_token(file: Path, token: str) -> Iterator[str]:
 def _spare_settings(config: Config, nodes: Sequence[NodeView], addresses: Sequence[str]) -> Changes:
     """Return a target of existing machines. The addresses replace the k3s servers first, and then the agents."""
     if NEW_CLUSTER in config.targets and config.targets[NEW_CLUSTER].creates_machines:
-        raise UsageError(f"--spare: the target {NEW_CLUSTER} creates its own servers", "omit --spare")
+        raise UsageError(f"--spare: the target {NEW_CLUSTER} creates its own machines", "omit --spare")
 
     servers = [node.name for node in nodes if node.is_server]
     agents = [node.name for node in nodes if not node.is_server]
@@ -364,7 +364,9 @@ def _hetzner_settings(file: Path, name: str, token: str, nodes: Sequence[NodeVie
 def _require_project(variable: str, token: str, nodes: Sequence[NodeView], hosts: Sequence[str]) -> DiscoveredProject:
     matched = match_project(project.read_project(token, project.cloud_endpoint()), nodes, hosts)
     if matched is None:
-        raise ConfigurationError(f"{variable}: no server of its project belongs to the cluster", "check the token")
+        raise ConfigurationError(
+            f"{variable}: no Hetzner server of its project belongs to the cluster", "check the token"
+        )
     return matched
 
 

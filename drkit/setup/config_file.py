@@ -47,7 +47,7 @@ _TWO_BYTES = 0xFFFF
 _SURROGATES = range(0xD800, 0xE000)
 
 _CHANGE_VAULTS_NOTE = "CHANGE the addresses: a Storage Box's sub-account (ssh://USER@HOST:23/./DIR), or a directory."
-_CREDENTIALS_NOTE = "Each vault has its own credentials. The escrow bundle is their copy."
+_CREDENTIALS_NOTE = "Each vault has its own credentials. The escrow bundle contains them all."
 _AUTHORIZED_KEYS_NOTE = (
     "Add the lines of vault-keys.pub to .ssh/authorized_keys on the Storage Box. They restrict each key to"
     " `borg serve --append-only`. Do not use install-ssh-key: its block `---- BEGIN SSH2 PUBLIC KEY ----` lets the key"
@@ -119,7 +119,7 @@ def _cluster_section(discovery: DiscoveredCluster) -> Iterator[str]:
     if discovery.kubeconfig is not None:
         yield _line(f"  kubeconfig: {yaml_scalar(discovery.kubeconfig)}", "permissions: drkit/cluster/rbac*.yaml")
     else:
-        yield _disabled("  kubeconfig: kubeconfig", "a file, or `ssh` to use a server's admin account")
+        yield _disabled("  kubeconfig: kubeconfig", "a file, or `ssh` to use a k3s server's admin account")
 
     yield _line(f"  ssh: {_format_login(discovery.login)}", "root login for all nodes")
     yield from _node_entries(discovery)
@@ -174,7 +174,7 @@ def _vaults_section(discovery: DiscoveredCluster) -> Iterator[str]:
     settings = _vault_settings(base, "cluster")
     has_cluster = discovery.kubeconfig is not None or bool(discovery.machines)
     if has_cluster:
-        yield from _vault_entry("cluster", "datastore, servers' files, objects, topology", settings, remote=remote)
+        yield from _vault_entry("cluster", "datastore, nodes' files, objects, topology", settings, remote=remote)
     elif not discovery.database:
         yield _disabled("  cluster:", "needed once you set cluster.kubeconfig")
         for setting in settings:
@@ -188,7 +188,7 @@ def _vault_settings(base: str, name: str) -> dict[str, str]:
     settings = {
         f"url: {yaml_scalar(f'{base}/{name}')}": "a Borg repository; the first backup creates it",
         f"passphrase: {{file: {PASSPHRASE_FILE.format(vault=name)}}}": "decrypts the repository",
-        "keep: {daily: 7, weekly: 4}": "how many recovery points `drkit prune` keeps",
+        "keep: {within: 3d, daily: 7, weekly: 4}": "which recovery points `drkit prune` keeps",
         f'schedule: "{BACKUP_SCHEDULES[name]}"': "backup times for `drkit schedule run`, in UTC",
     }
 
@@ -263,17 +263,17 @@ def _drills_section(discovery: DiscoveredCluster) -> Iterator[str]:
 
     project = discovery.project
     if project is None:
-        yield _disabled("  provider: hetzner", "powers servers off and on; needs a token")
+        yield _disabled("  provider: hetzner", "powers machines off and on; needs a token")
         yield _disabled(f"  token: {_TOKEN}", "needs Read & Write")
     else:
-        yield _line("  provider: hetzner", "powers servers off and on")
+        yield _line("  provider: hetzner", "powers machines off and on")
         yield _line(f"  token: {_TOKEN}", "needs Read & Write")
         if project.balancer_address:
             yield _disabled(
                 f"  address: {yaml_scalar(project.balancer_address)}", "send HTTP probes here, bypassing DNS"
             )
 
-    yield _disabled("  watchdog: admin-host", "reverts faults on other hosts; `local` for this machine")
+    yield _disabled("  watchdog: admin-host", "reverts faults on other machines; `local` for this machine")
     yield _disabled("  hours: 01:00-05:00 Europe/Berlin", "when drills may start")
 
     clusters = [str(cluster) for cluster in discovery.postgres]
@@ -289,7 +289,7 @@ def _is_namespaced_name(name: str) -> bool:
 
 
 def _escrow_section() -> Iterator[str]:
-    yield _line("escrow:", "encrypted copy of all keys: `drkit keys export`")
+    yield _line("escrow:", "encrypted file with all keys: `drkit keys export`")
     yield _line("  recipients: []", "SSH or age public keys; keep private keys elsewhere")
 
 
@@ -316,7 +316,7 @@ def _targets_section(discovery: DiscoveredCluster) -> Iterator[str]:
 
     if discovery.project is None or not servers:
         yield _disabled("  new-cluster:", "any name: `drkit restore --to new-cluster`")
-        yield _disabled("    provider: ssh", "existing hosts; `hetzner` creates them and needs a token")
+        yield _disabled("    provider: ssh", "existing machines; `hetzner` creates them and needs a token")
         yield _disabled("    servers: [{name: k3s-1, address: 198.51.100.1}]", "control plane nodes")
         yield _disabled("    agents: []", "worker nodes")
         return
@@ -324,14 +324,14 @@ def _targets_section(discovery: DiscoveredCluster) -> Iterator[str]:
     yield _line("  new-cluster:", "any name: `drkit restore --to new-cluster`")
     yield from _hetzner_target(discovery.project, servers, agents)
     if not discovery.login.key:
-        yield _disabled("    ssh: {key: ~/.ssh/id_ed25519}", "CHANGE: required; the SSH key for new servers")
+        yield _disabled("    ssh: {key: ~/.ssh/id_ed25519}", "CHANGE: required; the SSH key for new machines")
 
 
 def _hetzner_target(project: DiscoveredProject, servers: list[str], agents: list[str]) -> Iterator[str]:
-    yield _line("    provider: hetzner", "creates servers, network, firewall and load balancer")
+    yield _line("    provider: hetzner", "creates machines, network, firewall and load balancer")
     yield _line(f"    token: {_TOKEN}", "needs Read & Write")
 
-    yield yaml_comment("Without the next four, the new servers are like those in the backup.", indent=4)
+    yield yaml_comment("Without the next four, the new machines are like those in the backup.", indent=4)
     yield _disabled(f"    server_type: {yaml_scalar(project.server_type)}", "one type for all")
     yield _disabled(f"    location: {yaml_scalar(project.location)}", "one location for all")
     yield _disabled(f"    servers: {_flow_list(servers)}", "control plane nodes")

@@ -213,7 +213,7 @@ def _find_api(options: InitOptions, search: _Search) -> tuple[Path | None, HttpA
     existing = [path for path in kubeconfig_candidates(options) if path.exists()]
     if not existing:
         searched = ", ".join(map(str, kubeconfig_candidates(options)))
-        hint = "copy /etc/rancher/k3s/k3s.yaml from a server, mode 0600, and put the server's address into it"
+        hint = "copy /etc/rancher/k3s/k3s.yaml from a control plane node, mode 0600, and put its address into it"
         search.missing.append(Finding(code=NO_NODES, subject="kubeconfig", message=f"looked for {searched}", hint=hint))
         return None, None
 
@@ -314,7 +314,7 @@ def _discover_project(options: InitOptions, nodes: Sequence[NodeView], search: _
     token = options.environment.get(TOKEN_VARIABLE, "")
     if not token:
         message = f"${TOKEN_VARIABLE} is not set"
-        hint = f"if the servers are at Hetzner: export {TOKEN_VARIABLE}=…, and run it again"
+        hint = f"if the nodes are at Hetzner: export {TOKEN_VARIABLE}=…, and run it again"
         search.missing.append(Finding(code=NO_TOKEN, subject=subject, message=message, hint=hint))
         return None
 
@@ -325,7 +325,7 @@ def _discover_project(options: InitOptions, nodes: Sequence[NodeView], search: _
 
     matched = match_project(resources, nodes)
     if matched is None:
-        message = "none of its servers belongs to the cluster"
+        message = "none of its Hetzner servers belongs to the cluster"
         search.missing.append(Finding(subject=subject, message=message, hint="check the token"))
     return matched
 

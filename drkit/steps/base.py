@@ -156,6 +156,10 @@ class Step(Value):
         """Look at the live target, and return what the step would change in an undo. Raise what would stop it."""
         return [PlannedChange(f"replace {self.source}", overwrites=self.source)] if self.loads_source else []
 
+    def preview_warnings(self, context: RestoreContext) -> Iterable[str]:  # noqa: ARG002 - for subclasses
+        """Return the warnings of ``run`` that follow from the backup alone, for ``--plan``."""
+        return ()
+
     def stop_writers(
         self,
         call: StepCall,  # noqa: ARG002 - for subclasses
@@ -295,6 +299,10 @@ class RestorePlan(Value):
         return tuple(dict.fromkeys((*self.machines, *self.etcd_members)))
 
     @property
+    def resume_command(self) -> str:
+        return f"drkit restore --to {self.target} --resume"
+
+    @property
     def takes_over(self) -> bool:
         """Whether the new cluster replaces the one that was backed up."""
         return self.mode.is_rebuild and self.policies.succeeds_old_cluster
@@ -400,14 +408,15 @@ class RestoreContext:
         steps = (step for step in self.plan.steps if step.id in unfinished)
         return {step.source: step.data_location(self) or DataLocation() for step in steps}
 
-    def retry_command(self, source: str) -> str:
-        """Return the command that restores one of the plan's sources into the cluster once it runs."""
+    def retry_command(self, source: str, *, selector: str = "") -> str:
+        """Return the command that restores one of the plan's sources, or the part ``selector``, into the cluster."""
         time_option = self._time_option(source)
+        selector = selector or source
         if self.policies.swaps_live_data:
-            return self._undo_command(source) + time_option
+            return self._undo_command(selector) + time_option
 
         renames = "".join(f" --namespace {old}={new}" for old, new in self.request.namespaces)
-        return f"drkit restore --to {self.plan.target}{time_option} --only {shlex.quote(source)}{renames}"
+        return f"drkit restore --to {self.plan.target}{time_option} --only {shlex.quote(selector)}{renames}"
 
     def _time_option(self, source: str) -> str:
         if self.sources[source].vault == RECOVERED:  # no vault lists such a point, so --point would not find it

@@ -7,7 +7,7 @@ A step that fails, or makes no progress, blocks only the steps that need it. The
 - without asking, if the target has refused what the data belongs to, such as the CloudNativePG Cluster of a database
   (``PrerequisiteRefused``), because every attempt would fail alike.
 
-The source's remaining steps are then skipped, its workloads stay suspended, and the restore exits with 3.
+The source's remaining steps are then skipped, its pods stay at the gate, and the restore exits with 3.
 The executor runs every step through ``run_or_give_up``, and each of its tries through ``run_with_deadline``.
 """
 

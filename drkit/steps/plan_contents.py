@@ -34,22 +34,15 @@ class PlannedMachine:
 
 @dataclass(kw_only=True)
 class PendingData:
-    """The data that is missing when a rebuilt cluster starts. Each restorer adds what its steps will fill.
-
-    The workloads that use any of it stay suspended until it is verified. The module
-    ``workloads_to_suspend`` finds them.
-    """
+    """The data that is missing when a rebuilt cluster starts. Each restorer adds what its steps will fill."""
 
     claims: list[Ref] = field(default_factory=list)
-    services: list[Ref] = field(default_factory=list)
     workloads: list[Ref] = field(default_factory=list)
     """The workloads that get a dump."""
-    dumps: list[str] = field(default_factory=list)
-    """The sources of those dumps."""
     clusters: list[Ref] = field(default_factory=list)
     """The CloudNativePG clusters that are recreated."""
     offline_sources: list[str] = field(default_factory=list)
-    """The sources whose running workloads an undo has to stop."""
+    """The volumes and dumps whose pods an undo stops before it saves them."""
     replaced_volumes: list[str] = field(default_factory=list)
     """The PersistentVolumes that are not restored, so that their claims get new ones."""
     reattached_volumes: list[int] = field(default_factory=list)
@@ -58,7 +51,7 @@ class PendingData:
 
 @dataclass(frozen=True, kw_only=True)
 class DataLocation:
-    """How workloads reach the data of one source. They stay suspended if the source is given up."""
+    """How pods reach the data of one source. They wait at the gate until it is loaded."""
 
     claims: tuple[Ref, ...] = ()
     hosts: tuple[str, ...] = ()
@@ -67,6 +60,18 @@ class DataLocation:
     """A CloudNativePG cluster."""
     database: str = ""
     """The name by which clients tell this data from the rest of the same database server."""
+    other_databases: tuple[str, ...] = ()
+    """The names of that rest."""
+    server: Ref | None = None
+    """The workload in whose pod a dump is loaded."""
+    clients: tuple[Ref, ...] = ()
+    """The workloads that were connected before an undo stopped them, each as its namespace and ``KIND/NAME``."""
+
+    @property
+    def namespace(self) -> str:
+        """The namespace that has the data; empty for an external database."""
+        objects = (self.server, self.cluster, *self.claims)
+        return next((ref.namespace for ref in objects if ref), "")
 
 
 @dataclass(frozen=True)
@@ -81,3 +86,5 @@ class PlannedChange:
     """That data cannot be found once its pods are stopped."""
     creates: Ref | None = None
     """The namespace of a new object, and its ``KIND/NAME`` for kubectl."""
+    is_warning: bool = False
+    """The line changes nothing. It names what the undo leaves as it is, or what the user has to do."""

@@ -11,7 +11,6 @@ from typing import Any, TypeVar, cast
 from drkit.cluster.topology import (
     ClusterTopology,
 )
-from drkit.common.errors import UsageError
 from drkit.common.findings import Finding
 from drkit.config.model import Config
 from drkit.config.sections import Target
@@ -33,12 +32,14 @@ class RestorePhase(Enum):
 
     NODES = auto()
     """Turn the new machines into a running cluster."""
-    SUSPEND = auto()
-    """In a running cluster, stop the workloads that must not run while their data is replaced."""
+    PAUSE = auto()
+    """In a running cluster, pause the controllers that would work against the restore."""
+    CLOSE_GATE = auto()
+    """In a running cluster, stop the pods that must not run while their data is replaced."""
     OBJECTS = auto()
-    """Apply Kubernetes objects. The workloads that need ``PendingData`` are suspended."""
+    """Apply Kubernetes objects. Their pods wait at the gate."""
     BACKGROUND_DATA = auto()
-    """In a rebuild, load and verify data that may take hours. Until ``RESUME``, only its users wait for it."""
+    """In a rebuild, load and verify data that may take hours. Until ``RELEASE``, only its users wait for it."""
     DATA = auto()
     """Load and verify data in the cluster."""
     EXTERNAL_DATA = auto()
@@ -53,12 +54,12 @@ class RestorePhase(Enum):
     """Load data into that storage."""
     APPLICATION_DATA = auto()
     """Load data through workloads that must not run beside the old cluster."""
-    EARLY_RESUME = auto()
-    """Resume the workloads that do not wait for ``BACKGROUND_DATA``. From here on, a healthy site gets its traffic."""
-    BACKGROUND_RESUME = auto()
-    """Resume further workloads, each step after the background load that it names."""
-    RESUME = auto()
-    """Resume all workloads that are still suspended."""
+    EARLY_RELEASE = auto()
+    """Start the pods that do not wait for ``BACKGROUND_DATA``. From here on, a healthy site gets its traffic."""
+    BACKGROUND_RELEASE = auto()
+    """Start further pods, each step after the background load that it names."""
+    RELEASE = auto()
+    """Start all pods that still wait at the gate."""
     FINAL_STATE = auto()
     """Complete the running cluster, and compare it with the backup. DNS waits for this, unless data is loading."""
     HANDOVER = auto()
@@ -93,7 +94,7 @@ class PlanDraft:
     namespaces: list[str] = field(default_factory=list)
     pending: PendingData = field(default_factory=PendingData)
     empty: list[str] = field(default_factory=list)
-    """The storage that has no backup, and is empty when its workloads resume."""
+    """The storage that has no backup, and is empty when its pods start."""
     overwrites: list[str] = field(default_factory=list)
     skipped: list[str] = field(default_factory=list)
     findings: list[Finding] = field(default_factory=list)
@@ -110,6 +111,16 @@ class PlanDraft:
     @property
     def all_machines(self) -> list[PlannedMachine]:
         return list(dict.fromkeys((*self.machines, *self.etcd_members)))
+
+    @property
+    def replaces_pod_data(self) -> bool:
+        """Whether the steps so far load an entire source in the cluster, under its own name.
+
+        Single files, and a database under another name, are restored while the application keeps its data.
+        """
+        phases = (steps for phase, steps in self.steps.items() if phase is not RestorePhase.EXTERNAL_DATA)
+        loads_into_cluster = any(step.loads_source for steps in phases for step in steps)
+        return loads_into_cluster and not self.request.paths and not self.request.new_name
 
     def of_kind(self, kind: str) -> list[SourceEntry]:
         """Return the available sources of one kind, sorted by name."""
@@ -150,11 +161,3 @@ class PlanDraft:
         if decide not in self._shared:
             self._shared[decide] = decide(self)
         return cast("T", self._shared[decide])
-
-    def require_own_namespace(self, namespace: str) -> None:
-        """Raise ``UsageError`` if a rehearsal would write to this namespace of the live cluster."""
-        is_renamed = namespace in dict(self.request.namespaces)
-        if self.policies.isolates_workloads and self.mode is RestoreMode.PARTIAL and not is_renamed:
-            raise UsageError(
-                f"a partial rehearsal runs in the live cluster and needs new namespaces: --namespace {namespace}=NEW"
-            )

@@ -87,7 +87,7 @@ class RestoreRequest(Value):
     accept_failures: bool = False
     """Go on without the data that an earlier attempt failed to restore: ``--resume --allow-data-loss``."""
     give_up: tuple[str, ...] = ()
-    """The sources to go on without. Unlike with ``only``, their workloads stay suspended."""
+    """The sources to go on without. Unlike with ``only``, their pods do not start."""
     strict: bool = False
     """Fail if a database server or the API server refuses any part of a source."""
     table: str = ""
@@ -98,12 +98,22 @@ class RestoreRequest(Value):
     """The name under which an undo restores its one database or table beside the live one."""
     no_save: bool = False
     """An undo does not save what it overwrites."""
+    keep_added: bool = False
+    """An undo keeps the files and objects that were added since the backup."""
     is_revert: bool = False
-    """An undo returns to what an earlier one has saved, so it also removes the files that were added since."""
+    """An undo returns to what an earlier one has saved, so it also deletes what was added below the named paths."""
+    is_before_loss: bool = False
+    """``at`` is not the user's: it is when a lost namespace or Cluster was created again. The WAL may end earlier."""
 
     @property
     def policies(self) -> Policies:
         return decide_policies(self.operation, expires=self.expires is not None)
+
+    @property
+    def deletes_added(self) -> bool:
+        """Whether what was added since the backup is deleted. drkit deletes only what it has saved."""
+        is_entire_source = not self.paths or self.is_revert
+        return self.policies.swaps_live_data and is_entire_source and not (self.keep_added or self.no_save)
 
     @property
     def has_plan_options(self) -> bool:

@@ -8,6 +8,7 @@ from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import PlainSerializer, PlainValidator
 
+from drkit.common.findings import Finding
 from drkit.common.redaction import mask_document
 from drkit.common.values import Value, from_document, to_document
 
@@ -31,6 +32,8 @@ class StepResult(Value):
     differing_objects: int = 0
     """The number of Kubernetes objects that differ from the backup."""
     roles_created: tuple[str, ...] = ()
+    tasks: tuple[Finding, ...] = ()
+    """What the step leaves to the user. The report lists it under "to do"."""
 
 
 class GivenUp(StepResult):

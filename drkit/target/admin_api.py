@@ -48,7 +48,7 @@ class ApiMachine:
     kubeconfig: str
     _: KW_ONLY
     direct: bool = False
-    """Whether ``address`` is known to lead to this server from here. Otherwise only SSH is used: the live cluster may
+    """Whether ``address`` is known to lead to this node from here. Otherwise only SSH is used: the live cluster may
     have the same address, and after an etcd restore it also has the same CA, so TLS cannot tell the two apart."""
 
 
@@ -200,7 +200,7 @@ def find_existing_api_machine(settings: Target, target: str, ssh: SshConfig, sta
             return ApiMachine(node, server.address, KUBECONFIG, direct=not ssh.jump)
 
     raise PreflightFailed(
-        f"no server address configured for target {target}",
+        f"no address of a k3s server is configured for target {target}",
         f"add it: targets: {{{target}: {{servers: [{{name: k3s-1, address: 198.51.100.7}}]}}}}",
     )
 

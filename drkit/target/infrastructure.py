@@ -140,6 +140,6 @@ def provider_name(name: str, target: Target) -> str:
         return SSH
 
     raise ConfigurationError(
-        f"targets.{name}.provider: expected hetzner or ssh; or the address of every server",
+        f"targets.{name}.provider: expected hetzner or ssh; or the address of every machine",
         f"add it: targets: {{{name}: {{provider: hetzner}}}}",
     )

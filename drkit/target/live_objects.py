@@ -31,6 +31,18 @@ class AlsoDeleted(PreflightFailed):
         self.selector = selector
 
 
+class MissingFromBackup(PreflightFailed):
+    """A source cannot be restored, because the chosen backup of the objects does not have one that it needs.
+
+    Attributes:
+        selector: the argument of ``drkit undo`` for that object. An undo catches the error, and searches for it.
+    """
+
+    def __init__(self, message: str, hint: str = "", *, selector: str = "") -> None:
+        super().__init__(message, hint)
+        self.selector = selector
+
+
 class LiveObjects:
     """The cluster as a restore will find it, once the namespaces that are being deleted are gone.
 

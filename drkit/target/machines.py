@@ -241,7 +241,7 @@ def authorized_key(section: str, ssh: SshConfig) -> str:
     if ssh.key is None:
         _, _, target = section.partition(".")
         raise ConfigurationError(
-            f"{section}.ssh.key: expected the key to log in to new servers with",
+            f"{section}.ssh.key: expected the key to log in to new machines with",
             f"add it: targets: {{{target}: {{ssh: {{key: ~/.ssh/id_ed25519}}}}}}",
         )
 

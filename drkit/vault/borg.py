@@ -440,7 +440,7 @@ class BorgVault:
         _log.info("borg check of vault %s:\n%s", self.name, log)
         raise errors.VerificationFailed(
             f"{self._label} is damaged: borg check found errors\n{borg_command.summarize_log(log)}",
-            "keep a copy of it, restore what you need, then read: borg check --help (--repair)",
+            "copy it to a safe place, restore what you need, then read: borg check --help (--repair)",
         )
 
     def info(self) -> RepositoryInfo:

@@ -33,7 +33,7 @@ MAX_ARCHIVES_PER_CALL = 400
 
 WARNING_STATUSES = range(100, 128)
 GENERIC_ERROR_STATUS = 2
-DAMAGE_HINT = "keep a copy of the vault, then: drkit runbook verification-failed"
+DAMAGE_HINT = "copy the vault to a safe place, then: drkit runbook verification-failed"
 UNSUPPORTED_BORG_HINT = "install the version of borgbackup that drkit's requirements.lock names, or upgrade drkit"
 
 _SHA256_FLAGS = frozenset({"sha_ni", "sha2"})
@@ -67,7 +67,7 @@ class Repository:
 
     Attributes:
         url: ``ssh://…`` or a local path.
-        remote_path: the name of Borg's program on the vault's host; None for ``borg``.
+        remote_path: the name of Borg's program on the vault's machine; None for ``borg``.
         compression: as for Borg's option, such as ``zstd,3``.
         lock_wait: the seconds for which Borg waits for the repository's lock.
         key_file: the Borg key, if the repository does not hold it.
@@ -356,7 +356,7 @@ _RULES = (
     _Rule(
         errors.VaultUnreachable,
         "refused the login",
-        "check the vault's ssh.key and the server's authorized_keys",
+        "check the vault's ssh.key and authorized_keys on its machine",
         patterns=(r"Permission denied \(", "Too many authentication failures"),
         final=True,  # SSH servers block an address after several failed logins
     ),
@@ -378,7 +378,7 @@ _RULES = (
     _Rule(
         errors.VaultUnreachable,
         "is outside the paths that the SSH key may use",
-        "compare the key's line in the server's authorized_keys with the one that drkit init has written",
+        "compare the key's line in the remote authorized_keys with the one that drkit init has written",
         statuses=frozenset({83}),
         final=True,
     ),

@@ -134,7 +134,7 @@ def _wait_for_port(web_process: subprocess.Popen[bytes]) -> int:
     if web_process.returncode == CANNOT_LISTEN:
         hint = "choose another port with --port"
     else:
-        hint = "drkit status --html FILE needs no server"
+        hint = "drkit status --html FILE needs no web server"
     raise PreflightFailed(line or "the web process has failed to start", hint)
 
 

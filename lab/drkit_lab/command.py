@@ -236,7 +236,7 @@ def lose(
     if as_json:
         show_json({"name": name, "deleted": deleted})
     else:
-        print_lines([f"lab {name}: deleted {', '.join(deleted) or 'nothing'}", "next: drkit runbook every-server-lost"])
+        print_lines([f"lab {name}: deleted {', '.join(deleted) or 'nothing'}", "next: drkit runbook every-node-lost"])
 
 
 class RehearsalDrill(StrEnum):

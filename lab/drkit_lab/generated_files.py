@@ -194,7 +194,7 @@ def _restore_target_lines(topology: LabTopology) -> list[str]:
 
 def _drill_lines(topology: LabTopology) -> list[str]:
     lines = [
-        "# The lab allows every drill. Its names do not resolve on the host, so probes use the load balancer.",
+        "# The lab allows every drill. Its names do not resolve on this machine, so probes use the load balancer.",
         "drills:",
         "  provider: lab",
         "  watchdog: local",

@@ -113,13 +113,13 @@ class LabSpec:
 
         if not 1 <= self.servers <= MAX_SERVERS or not 0 <= self.agents <= MAX_AGENTS:
             raise UsageError(
-                f"cannot create a lab with {self.servers} servers and {self.agents} agents",
-                f"use 1 to {MAX_SERVERS} servers and 0 to {MAX_AGENTS} agents",
+                f"cannot create a lab with {self.servers} k3s servers and {self.agents} agents",
+                f"use 1 to {MAX_SERVERS} k3s servers and 0 to {MAX_AGENTS} agents",
             )
 
         if self.datastore is LabDatastore.SQLITE and self.servers > 1:
             raise UsageError(
-                "the SQLite datastore supports only one server",
+                "the SQLite datastore supports only one k3s server",
                 "use --servers 1 or --datastore etcd",
             )
 
@@ -137,7 +137,7 @@ class LabSpec:
         else:
             k3s = f"the custom k3s {self.k3s}"
 
-        description = f"{self.servers} servers, {self.agents} agents, {self.datastore}, and {k3s}"
+        description = f"{self.servers} k3s servers, {self.agents} agents, {self.datastore}, and {k3s}"
         if self.disk:
             description += f", each node with a disk of {self.disk} GiB"
 

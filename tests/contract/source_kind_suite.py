@@ -200,6 +200,7 @@ class SourceKindSuite:
     ) -> None:
         if KINDS[kind].restorer.needs_rebuild or KINDS[kind].restorer.rebuilds:
             not_applicable("there is no cluster without it")
+
         (entry,) = (
             entry for entry in world.back_up(world.sources(name, NEIGHBOR)).descriptor.sources if entry.name == name
         )
@@ -212,11 +213,13 @@ class SourceKindSuite:
         if entry.linked:
             monkeypatch.setattr(world.vaults[entry.vault], "linked", hang)
         world.neighbor.unlink()
+
         request = RestoreRequest(target="new" if KINDS[kind].needs_cluster else "spare")
         with pytest.raises(RestoreFailed, match="no progress") as stopped:
             restore(world.site, request.replace(only=(name, NEIGHBOR)), print, PlainReporter())
         assert world.neighbor.read_text() == "content\n"
         assert "--resume --allow-data-loss" in stopped.value.hint
+
         report = resume(world.site, request.replace(allow_data_loss=True), print, PlainReporter())
         assert report.finished
         assert [name in item.what for item in report.partial] == [True]
@@ -225,6 +228,7 @@ class SourceKindSuite:
 
     def test_source_is_safe_only_once_it_was_restored(self, world: EveryKind, name: str, kind: str) -> None:
         world.back_up(world.sources(name, NEIGHBOR))
+
         for reason, fault in VERIFY_FAULTS.items():
             with failing_verification(kind, name, fault):
                 report, verified, findings = verify_deeply(world)
@@ -236,6 +240,7 @@ class SourceKindSuite:
             assert (risk.severity, risk.message) == (Severity.ERROR, report.error.message)
             assert risk.hint.endswith(report.error.hint)
             assert " ".join(shlex.split(risk.hint, comments=True)) in {"drkit check", "drkit verify --deep"}
+
         report, verified, findings = verify_deeply(world)
         assert (report.verified, verified) == (True, {name, NEIGHBOR})
         assert not [subject for subject in findings if "verification" in subject]

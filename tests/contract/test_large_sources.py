@@ -16,12 +16,11 @@ from drkit.restore.run import restore
 from drkit.restore.undo_run import undo
 from drkit.sources.kinds import KINDS
 from drkit.steps.request import RestoreRequest
-from drkit.target.admin_api import AdminApi
 from drkit.vault.site import open_site
 from drkit.verify.run import VerifyRequest, verify
 from drkit_lab.postgres import LabPostgres
 from tests.support.every_kind import EveryKind, every_kind
-from tests.support.kube.api_server import DEPLOYMENTS, NAMESPACES
+from tests.support.kube.api_server import DEPLOYMENTS, GATE_KINDS, NAMESPACES
 from tests.support.site import PASSPHRASE
 from tests.support.sizes import beyond_buffers, beyond_output_limits, incompressible
 from tests.support.source_contents import WITHOUT_BULK, LiveContent, content_of
@@ -37,12 +36,14 @@ def world(
     with every_kind(tmp_path, postgres, live, live) as created:
         monkeypatch.setenv("UNUSED", PASSPHRASE)
         monkeypatch.setattr(live_changes, "start_discovery", lambda _: created.discovery)
-        monkeypatch.setattr(AdminApi, "reader", lambda _: created.pod)
         created.site = open_site(created.site.file)
 
         api = created.pod.memory
+        api.resources += GATE_KINDS
         api.add(NAMESPACES, {"metadata": {"name": "shop"}}, {"metadata": {"name": "docfast"}})
-        api.add(DEPLOYMENTS, {"metadata": {"namespace": "shop", "name": "db"}, "spec": {"replicas": 1}})
+        metadata = {"namespace": "shop", "name": "db"}
+        status = {"updatedReplicas": 1, "availableReplicas": 1}
+        api.add(DEPLOYMENTS, {"metadata": metadata, "spec": {"replicas": 1}, "status": status})
         (node,) = api.objects[NODES.path]
         node["status"] = {"addresses": [{"type": "InternalIP", "address": "127.0.0.1"}]}
         yield created

@@ -11,20 +11,20 @@ import pytest
 
 from drkit.cluster.kube import access_review
 from drkit.cluster.kube.access_review import ApiPermission
-from drkit.cluster.kube.api import DRKIT_LABELS, Object, Resource
+from drkit.cluster.kube.api import DRKIT_LABELS, Object
 from drkit.cluster.kube.client import connect
 from drkit.common.check_runner import run_check
 from drkit.config.model import Config
 from drkit.config.web_section import WebConfig
 from drkit.setup.chart.secrets import GROUPS
 from drkit.setup.checks.permissions import permission_checks
-from drkit.sources.objects.restore import suspend_workloads
+from drkit.sources.objects.gate.model import Gate, GateStage, Passes
 from drkit.sources.objects.restore.isolation import RehearsalFilter, find_backup_secrets
-from drkit.sources.objects.restore.workloads_to_suspend import workloads_to_suspend
 from drkit.web.server.settings import ServerSettings
 from tests.support.chart import COMPONENTS, EVERY_OPTION, REQUIRED, USER, Installation, Values, render
 from tests.support.kube.api_permissions import covers
 from tests.support.kube.api_server import NAMESPACES, memory_api, resource
+from tests.support.kube.gate_objects import decide
 from tests.support.kube.proxies import PROXIES
 
 OWN = EVERY_OPTION["kubernetes"]["namespace"]
@@ -46,6 +46,7 @@ def test_pods_meet_the_restricted_pod_security_standard() -> None:
         assert not {"hostNetwork", "hostPID", "hostIPC", "shareProcessNamespace", "initContainers"} & spec.keys()
         kinds = {kind for volume in spec["volumes"] for kind in volume} - {"name"}
         assert kinds <= {"configMap", "projected", "persistentVolumeClaim", "emptyDir"}
+
         for container in spec["containers"]:
             assert container["securityContext"] == {
                 "allowPrivilegeEscalation": False,
@@ -55,6 +56,7 @@ def test_pods_meet_the_restricted_pod_security_standard() -> None:
             assert container["resources"]["requests"].keys() == {"cpu", "memory"}
             assert container["resources"]["limits"]["memory"]
             assert not any("hostPort" in port for port in container.get("ports", ()))
+
         assert spec["automountServiceAccountToken"] is (component not in WITHOUT_API)
 
 
@@ -103,16 +105,19 @@ def test_network_policies_admit_only_scrapes_and_the_needed_ports() -> None:
     configured = {6432, 9091}
     web = {80, 443, 8443}
     ssh = {2222}
+
     expected = dict.fromkeys(COMPONENTS, vaults | api | configured | web | ssh)
     expected["service"] = expected["service"] | {25, 465, 587}
     expected |= {"backup-databases": vaults | api | configured, "prune": vaults | web}
     expected |= dict.fromkeys(("copy", "verify", "verify-deep"), vaults)
     for component in ("service", "copy", "verify", "verify-deep", "check"):
         expected[component] = expected[component] | {443, 9000, 3128}  # the buckets, and HTTPS_PROXY
+
     release = render()
     ports = {}
     policies = release.of_kind("NetworkPolicy")
     del policies["volume"]
+
     for component, policy in policies.items():
         spec = policy["spec"]
         selector = spec["podSelector"]["matchLabels"].items()
@@ -122,9 +127,11 @@ def test_network_policies_admit_only_scrapes_and_the_needed_ports() -> None:
         assert spec["policyTypes"] == ["Ingress", "Egress"]
         assert all(rule["ports"] for rule in spec["egress"])  # an empty list would allow all
         ports[component] = {port["port"] for rule in spec["egress"] for port in rule["ports"]}
+
         monitoring = {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "prometheus"}}}
         scrapes = [{"from": [monitoring], "ports": [{"port": 9090}]}]
         assert spec.get("ingress") == (scrapes if component == "service" else None)
+
     assert ports == expected
 
 
@@ -268,10 +275,12 @@ def _installed(values: Values) -> list[Object]:
     """Return what a backup of the cluster has of drkit: no hooks, but the Secrets and the ReplicaSet."""
     release = render(values)
     objects = [obj for obj in release.objects if "helm.sh/hook" not in obj["metadata"].get("annotations", {})]
+
     metadata: Object = {"namespace": "drkit", "labels": dict(DRKIT_LABELS)}
     objects += (
         {"apiVersion": "v1", "kind": "Secret", "metadata": {**metadata, "name": f"drkit-{group}"}} for group in GROUPS
     )
+
     owner = {"apiVersion": "apps/v1", "kind": "Deployment", "name": "drkit", "controller": True}
     metadata = {
         **release.pods["service"]["metadata"],
@@ -292,19 +301,13 @@ def test_rehearsal_has_no_secret_and_no_running_pod_of_drkit(schedule: dict[str,
     assert {obj["spec"]["suspend"] for obj in admitted if obj["kind"] == "CronJob"} == {True}
 
 
-def test_rebuild_suspends_drkit_until_the_data_is_restored() -> None:
+@pytest.mark.parametrize("stage", [GateStage.REBUILDING, GateStage.LOADING])
+def test_rebuild_holds_drkit_until_the_data_is_restored(stage: GateStage) -> None:
     objects = _installed({**REQUIRED, "schedule": {"drills": "0 1 * * *"}})
-    kinds = {"Cluster", "Pooler", "ConfigMap", *(obj["kind"] for obj in objects)}
-    by_resource: dict[Resource, list[Object]] = {
-        resource(kind.lower(), kind): [obj for obj in objects if obj["kind"] == kind] for kind in kinds
-    }
-    selection = workloads_to_suspend(by_resource, (), ())
-    assert sorted(map(str, selection.workloads)) == sorted(
-        str(obj) for obj in objects if obj["kind"] in {"CronJob", "Deployment"}
-    )
-    assert [obj["metadata"]["name"] for obj in selection.replica_sets] == ["drkit-1"]
-    for workload in selection.workloads:
-        suspended = suspend_workloads.suspend(workload)
-        assert suspended["spec"].get("suspend") or suspended["spec"]["replicas"] == 0
-        resume = suspend_workloads.resume_patch(suspended) or {}
-        assert suspend_workloads.apply_merge_patch(suspended, resume)["spec"] == workload["spec"]
+    for obj in objects:
+        obj["metadata"]["namespace"] = "drkit"
+
+    gate = decide(Gate(stage=stage), *objects)
+
+    assert gate.closes("drkit")
+    assert gate.passes == Passes()

@@ -269,12 +269,14 @@ def test_index_added_to_a_materialized_view_gains_no_privileges(attacker: Attack
             if current_user <> 'mallory' then perform public.trap(); end if;
             return 0;
         end $$""")
+
     with closing(dump.start_dump(route(name), checksums=False)) as running:
         attacker.run(name, "create index on stored ((id + climb()))")
         while os.read(running.fileno(), 65536):
             pass
         running.finish()
         digest = running.details()["fingerprint"]["materialized_views"]["public.stored"]
+
     assert (digest is None) == ("archivist" in running.access.display_name)
     assert attacker.triggered_traps() == []
 

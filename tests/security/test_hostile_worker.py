@@ -120,6 +120,7 @@ def test_crafted_archive_writes_nothing_outside_its_directory(site: VolumeSite) 
         "replaced": [("a", tarfile.DIRTYPE, ""), ("a", tarfile.SYMTYPE, str(outside)), ("a/file", tarfile.REGTYPE, "")],
         "link": [("a", tarfile.SYMTYPE, str(outside)), ("b", tarfile.LNKTYPE, "a/secret")],
     }
+
     for name, members in attacks.items():
         content = io.BytesIO()
         with tarfile.open(fileobj=content, mode="w") as archive:
@@ -131,9 +132,11 @@ def test_crafted_archive_writes_nothing_outside_its_directory(site: VolumeSite) 
         borg(site.repository, "import-tar", f"::{name}", "-", stdin=content.getvalue())
         assert entry.linked
         linked = entry.linked.replace(archive=name, archive_id=site.repository.archives()[-1].archive_id)
+
         (output := site.directory / name).mkdir()
         with pytest.raises(VerificationFailed, match="unsafe entry"), PlainReporter().task(name) as task:
             unpack_files(site.site.vaults["cluster"], entry.replace(linked=linked), ["."], output, task)
+
     assert [(path.name, path.stat().st_nlink) for path in outside.iterdir()] == [("secret", 1)]
 
 

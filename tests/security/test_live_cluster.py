@@ -130,15 +130,18 @@ def test_the_new_api_is_reached_through_ssh(started_restore: Restore, tmp_path: 
         host = stack.enter_context(shell_host())
         node = SshNode("new-1", "127.0.0.1", host_ssh_settings(host))
         stack.callback(node.close)
+
         machines = started_restore.context.shared(TargetMachines)
         machines.ssh = SshConfig(jump="bastion", known_hosts=host.known_hosts) if jump else SshConfig(port=2222)
         started_restore.set_address("k3s-mgr", "127.0.0.2")
         started_restore.results["files k3s-mgr"] = ConfiguredApi(
             kubeconfig=str(kubeconfig(tmp_path, f"https://127.0.0.1:{port}"))
         )
+
         route = replace(AdminApi(started_restore.context)._locate(), node=node)
         server = urlsplit(open_api_access(route, stack)[0].server)
         stack.enter_context(socket.create_connection((server.hostname, server.port or 0)))
+
         assert select.select([new, live], [], [], 60)[0] == [new]
 
 

@@ -64,11 +64,13 @@ def test_running_backup_exposes_nothing(site: Site, borg_server: BorgServer, sma
     directories = [site.path / name for name in ("tmp", "state/drkit", "cache/drkit")]
     for directory in directories[1:]:
         directory.mkdir(mode=0o755, parents=True)
+
     waiting = "select from pg_locks where not granted"
     with site.connect(small_database) as blocker, blocker.transaction():
         blocker.execute("lock table customer")
         backup = site.start("backup")
         until(lambda: blocker.execute(waiting).rowcount > 0, 100)
+
         (control,) = (site.path / "tmp").glob("*/ssh")
         assert "Permission denied" in attack('stat "$1" 2>&1', control)
         assert attack(LIST_ACCESSIBLE, *directories) == ""
@@ -76,6 +78,7 @@ def test_running_backup_exposes_nothing(site: Site, borg_server: BorgServer, sma
             pid for file in Path(f"/proc/{backup.pid}/task").glob("*/children") for pid in file.read_text().split()
         ]
         processes = attack("for pid; do cat /proc/$pid/{cmdline,environ}; done", backup.pid, *children)
+
     assert finish(backup).status == 0
     assert str(control) in processes
     assert PASSPHRASE not in processes

@@ -14,7 +14,7 @@ import yaml
 
 from drkit.cluster.kube import access_review
 from drkit.cluster.kube.access_review import ApiPermission
-from drkit.cluster.kube.api import SUSPENDED_ANNOTATION, KubeClient, Object
+from drkit.cluster.kube.api import KubeClient, Object
 from drkit.cluster.kube.client import connect
 from drkit.common.check_runner import run_check
 from drkit.common.errors import ConfigurationError, SourceFailed, VerificationFailed, WrongKey
@@ -26,7 +26,6 @@ from drkit.config.sections import Secret
 from drkit.setup.chart.values import add_chart_settings
 from drkit.setup.checks.permissions import permission_checks
 from drkit.sources.kinds import database_kinds, find_kind
-from drkit.sources.objects.restore.suspend_workloads import suspend
 from drkit.sources.postgres import cnpg_databases
 from drkit.sources.volumes import claims
 from drkit.vault.borg import open_vaults
@@ -206,15 +205,6 @@ def test_claim_cannot_name_a_foreign_volume(owner: Object | None) -> None:
         claims.locate_volume(key, {key: volume_objects.claim(*key, "pv")}, {"pv": volume})
 
 
-@pytest.mark.parametrize(
-    "forged", [{"annotations": []}, {"annotations": {}}, {"annotations": "present", "suspend": []}]
-)
-def test_forged_annotation_does_not_stop_a_restore(forged: Object) -> None:
-    """A workload with a malformed annotation of drkit is suspended like any other."""
-    job = {"kind": "CronJob", "metadata": {"annotations": {SUSPENDED_ANNOTATION: json.dumps(forged)}}, "spec": {}}
-    assert suspend(job)["spec"] == {"suspend": True}
-
-
 class TwoTenants:
     """An API with two CloudNativePG clusters: a real PostgreSQL, and a pod in which one program is a script."""
 
@@ -260,13 +250,16 @@ def test_hostile_pod_does_not_stop_other_backups(
     monkeypatch.setattr("drkit.cluster.sql.session.MAX_OUTPUT_BYTES", 1_000_000)
     monkeypatch.setattr("drkit.sources.postgres.role_script.MAX_SCRIPT_BYTES", 100_000)
     monkeypatch.setattr("drkit.sources.postgres.role_script.MAX_SECONDS", 5)
+
     site.write(
         {},
         extra_yaml=f"  - {{cnpg: attacker/db, databases: []}}\n  - {{cnpg: victim/db, databases: [{small_database}]}}",
     )
     config = load_config(site.config)
     sources = cnpg_databases.cnpg_sources(config, cast("KubeClient", TwoTenants(site, program, script)))
+
     sealed = run_backup(config, open_vaults(config), sources).descriptor
+
     assert {source.name for source in sealed.sources if source.ok} == {
         f"database/victim/db/{small_database}",
         "globals/victim/db",

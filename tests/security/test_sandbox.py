@@ -217,9 +217,11 @@ def test_dump_cannot_use_a_shared_ssh_connection(
         f"echo {_destroy_request(borg_server.storage / 'shop')} | base64 -d | {shlex.join(ssh)} borg serve >/dev/null"
     )
     hostile = database(_hostile_table(f"copy (select where false) to program {quote_literal(f'{attack}; true')}"))
+
     keys = f", ssh: {{key: {borg_server.key}, known_hosts: {borg_server.known_hosts}}}"
     site.write({"shop": hostile}, url=borg_server.url("shop"), vault=keys)
     site.run("backup")
+
     with subprocess.Popen(
         [*ssh, "-MN", "-i", borg_server.key, "-o", f"UserKnownHostsFile={borg_server.known_hosts}"]
     ) as master:
@@ -229,6 +231,7 @@ def test_dump_cannot_use_a_shared_ssh_connection(
                 site.wrapper = _wrapper(host)
                 assert site.run("verify", "latest", "--deep", "--json").json()["checked"]
                 assert (borg_server.storage / "shop").exists(), host
+
             subprocess.run(["sh", "-c", attack], check=True, timeout=60)
             assert not (borg_server.storage / "shop").exists()
         finally:

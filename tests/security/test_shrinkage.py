@@ -13,6 +13,7 @@ from tests.support.http_sink import sink
 from tests.support.runbooks import ALERTS, pages
 from tests.support.security.simulation import Simulation, rows
 from tests.support.site import Site
+from tests.support.vault.retention import KEEP_ONE_DAY
 
 
 def _volume(files: int, size: int) -> dict[str, Any]:
@@ -136,7 +137,7 @@ def test_truncated_table_from_warning_to_acceptance(site: Site, small_database: 
     """The backup's output, the scheduler's message, status, metrics and prune agree, with real PostgreSQL and Borg."""
     with sink() as receiver:
         site.environment["NOTIFY_URL"] = f"json://{receiver.address}/"
-        settings = ', schedule: "0 3 * * *", keep: {daily: 1, weekly: 0}'
+        settings = f', schedule: "0 3 * * *", {KEEP_ONE_DAY}'
         site.write({"shop": small_database}, vault=settings, extra_yaml="notify: {urls: [{env: NOTIFY_URL}]}")
         good = site.run("backup", "--json").json()["id"]
         with site.connect(small_database) as connection:

@@ -108,7 +108,9 @@ def test_copied_credentials_are_reported_as_shared(
         "ssh": {"key": "copy", "known_hosts": str(account.known_hosts)},
     }
     site.config.write_text(yaml.safe_dump(config))
+
     result = run_check(site.path)["shared credentials"]
+
     assert result["severity"] == "warning"
     assert result["message"].splitlines() == [
         "vaults cluster and databases share the same passphrase",
@@ -143,6 +145,7 @@ def test_snapshot_survives_what_append_only_allows(
     configure(site, account, small_database)
     site.run("backup")
     snapshot = account.snapshot("nightly")
+
     site.environment = {
         "BORG_RSH": shlex.join(client("ssh", account.key, account.port)),
         "BORG_DELETE_I_KNOW_WHAT_I_AM_DOING": "YES",
@@ -152,6 +155,7 @@ def test_snapshot_survives_what_append_only_allows(
     site.borg("key", "change-passphrase", account.url("db"))
     site.environment = {}
     site.run("verify", expect=12)
+
     shutil.copyfile(snapshot / "db/config", account.storage / "db/config")
     site.run("verify", "latest")
 

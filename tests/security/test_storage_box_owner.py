@@ -106,6 +106,7 @@ def original(postgres: LabPostgres, lab_directory: Path) -> Iterator[TwoVaultBac
     directory = Path(tempfile.mkdtemp(prefix="owner-", dir=lab_directory))
     site = Site(directory / "site", postgres, forked=True)
     site.path.mkdir()
+
     with site.connect("postgres") as server, run_borg_server(directory) as box:
         server.execute(f"create database {DATABASE}")
         with site.connect(DATABASE) as connection:
@@ -115,12 +116,15 @@ def original(postgres: LabPostgres, lab_directory: Path) -> Iterator[TwoVaultBac
         site.write(
             {"shop": DATABASE}, targets={"shop": TARGET}, url=box.url("db"), vault=options, other_vaults=other_vaults
         )
+
         older = back_up_while_writing(site)
         copy_over(box.storage / "db", directory / "snapshot")
         newest = back_up_while_writing(site)
         assert rows(newest, "databases") != rows(newest, "offsite")
+
         copy_over(box.storage / "db", directory / "saved-repository")
         copy_over(site.path, directory / "saved-site")
+
         yield TwoVaultBackups(site, box.storage / "db", directory / "snapshot", older, newest)
         server.execute(f"drop database {DATABASE} with (force)")
 

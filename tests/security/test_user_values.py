@@ -76,6 +76,7 @@ def test_settings_and_comments_are_restored_but_never_shown(
             comment on database {source} is '{VALUE}'""")
     site.write({"shop": source}, targets={"shop": target})
     blank = replace(site, environment=dict.fromkeys(("XDG_STATE_HOME", "XDG_CACHE_HOME"), f"{site.path}/blank"))
+
     results = [
         site.run("backup", "--json"),
         site.run("points", "show", "--json"),
@@ -83,10 +84,12 @@ def test_settings_and_comments_are_restored_but_never_shown(
         blank.run("restore", "--to", "spare", "--resume", "--allow-data-loss", "--json", expect=3),
         blank.run("support-bundle"),
     ]
+
     assert [result for result in results if VALUE in result.out + result.err] == []
     assert files_with_value(site) == []
     for refusal in ("CREATE USER MAPPING", "CREATE FUNCTION", "for type integer", "a function raised"):
         assert refusal in (site.path / "drkit-support.txt").read_text()
+
     with site.connect(target) as connection:
         restored = connection.execute("""select current_setting('app.jwt'), current_setting('app.own'),
             shobj_description(oid, 'pg_database') from pg_database where datname = current_database()""")
@@ -119,6 +122,7 @@ def test_jobs_notifications_and_plans_have_no_values(
         connection.execute(f"alter database {source} set app.jwt = '{VALUE}'")
     notify = "notify: {urls: [{env: NOTIFY_URL}], ping: {verify-deep: {env: PING_URL}}}"
     site.write({"shop": source}, targets={"shop": absent_database()}, vault=", schedule: 0 3 * * *", extra_yaml=notify)
+
     with sink() as receiver:
         site.environment |= {"NOTIFY_URL": f"json://{receiver.address}/", "PING_URL": f"http://{receiver.address}/ping"}
         results = [
@@ -127,6 +131,7 @@ def test_jobs_notifications_and_plans_have_no_values(
             site.run("restore", "--to", "spare", "--plan", "--json", "--verbose"),
             site.run("support-bundle"),
         ]
+
     assert "does not exist" in results[1].err
     assert {request.path for request in receiver.sent if "does not exist" in request.body} == {"/", "/ping/fail"}
     assert VALUE not in f"{results}{receiver.sent}"
@@ -205,6 +210,7 @@ def test_errors_of_statements_keep_names_but_no_values(server: CaseServer, route
         "select '4111111111111111'::int": "value <hidden> is out of range for type integer",
         f"select '{VALUE}' from absent": 'relation "absent" does not exist',
     }
+
     session = server.access(route).connect()
     for statement, reason in reasons.items():
         with pytest.raises(StatementFailed) as failure:

@@ -233,6 +233,7 @@ def test_first_visitor_of_a_container_logs_in_with_an_earlier_link(mailbox: Mail
         "web": {"port": port},
         "has_own_container": True,
     }
+
     with subprocess.Popen([sys.executable, "-I", "-m", "drkit.web.server", json.dumps(settings)]) as server:
         try:
             until(lambda: f":{port:04X} 00000000:0000 0A" in Path("/proc/net/tcp").read_text())
@@ -241,6 +242,7 @@ def test_first_visitor_of_a_container_logs_in_with_an_earlier_link(mailbox: Mail
             assert [urllib3.request("GET", url, redirect=False, timeout=60).status for url in urls] == [303, 401]
         finally:
             server.terminate()
+
     assert server.returncode == 0
 
 

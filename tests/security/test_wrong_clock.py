@@ -35,6 +35,17 @@ def test_latest_backup_is_restored_during_and_after_a_clock_jump(simulation: Sim
     assert simulation.backup(DATA).descriptor.created == simulation.clock.now()
 
 
+def test_point_dated_in_the_future_does_not_expire_recent_points(simulation: Simulation) -> None:
+    recent = {simulation.backup(DATA).descriptor.id for _ in range(3)}
+    simulation.clock.advance(days=3650)
+    simulation.backup(DATA)
+    simulation.clock.advance(days=-3650)
+
+    simulation.prune()
+
+    assert recent < set(simulation.ids())
+
+
 def test_database_key_cannot_reorder_backups_of_the_cluster(simulation: Simulation, tmp_path: Path) -> None:
     """A thief of the delegated key must not make a point of the cluster rank as older than it is."""
     newest = simulation.nights({"topology": {}}, 2)[-1]

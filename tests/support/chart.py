@@ -245,18 +245,22 @@ class Installation:
         monkeypatch.setattr(
             "drkit.escrow.bundle._fingerprint", lambda _, item: sha256(item.fingerprint_input).hexdigest()
         )
+
         self.directory = directory
         self.values = values
+
         self.file = directory / "drkit.yaml"
         self.file.write_text(json.dumps(values, ensure_ascii=False))
         self.config = load_config(self.file)
         self.signer = signing.load_or_create_signer(self.config, may_create=True)
+
         hosts = ("[box.example]:23", "far.example", "[192.0.2.1]:2222", "[10.0.0.2]:2222", "10.0.0.2", "10.0.0.3")
         (directory / "known_hosts").write_text("".join(f"{host} {HOST_KEY}\n" for host in hosts))
         for reference in find_secret_references(self.config):
             file = reference.value.file if isinstance(reference.value, Secret) else reference.value
             if file and not file.exists():
                 file.write_text(f"secret of {file.name}\n")
+
         self._export_escrow()
 
     def _export_escrow(self) -> None:
@@ -275,8 +279,10 @@ class Installation:
         file = self.directory / "pods" / component / "drkit.yaml"
         (file.parent / KEYS_DIRECTORY).mkdir(parents=True, exist_ok=True)
         file.write_text(release.of_kind("ConfigMap")["service"]["data"]["drkit.yaml"])
+
         for name in release.secrets(component):
-            for key, content in groups[name.rpartition("-")[2]].items():
+            _, _, group = name.rpartition("-")
+            for key, content in groups[group].items():
                 (file.parent / KEYS_DIRECTORY / key).write_bytes(content)
         return file
 

@@ -8,7 +8,9 @@ from typing import Any
 def parse(command: Any, words: list[str]) -> None:
     """Parse a command line, descending into subcommands. Usage errors propagate."""
     subcommands = getattr(command, "commands", {})
-    if len(words) > 1 and words[1] in subcommands:
-        parse(subcommands[words[1]], words[1:])
-    elif len(words) > 1 or not subcommands:  # a group may be mentioned without a subcommand
-        command.make_context(words[0], words[1:])
+    name, *arguments = words
+
+    if arguments and arguments[0] in subcommands:
+        parse(subcommands[arguments[0]], arguments)
+    elif arguments or not subcommands:  # a group may be mentioned without a subcommand
+        command.make_context(name, arguments)

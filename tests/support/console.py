@@ -48,6 +48,7 @@ def running_console(site: Site) -> Iterator[Console]:
     finally:
         child.terminate()
         result = finish(child)
+
     assert (result.status, "Traceback" in result.err) == (0, False), result.err
 
 
@@ -83,6 +84,7 @@ def write_drills(directory: Path, cluster: str, scenarios: list[str], nights: in
     """Store the example's verdicts for each night until now. Return the last run, which also has a record."""
     directory.mkdir(parents=True, exist_ok=True)
     verdicts = cycle(example.nightly_verdicts())
+
     run = ""
     for night in reversed(range(nights)):
         started = datetime.now(UTC) - timedelta(days=night, minutes=1)
@@ -92,5 +94,6 @@ def write_drills(directory: Path, cluster: str, scenarios: list[str], nights: in
                 run=run, scenario=scenario, cluster=cluster, started=started, title=title or verdict.title
             )
             (directory / f"{run}{history.VERDICT_SUFFIX}").write_text(stored.model_dump_json())
+
     record_journal(directory / f"{run}{history.RECORD_SUFFIX}").extend(example.entries())
     return run

@@ -119,8 +119,10 @@ class EveryKind:
             "command_sources": [{"workload": "shop/db", "preset": "sqlite", "path": f"{self.directory}/app.db"}],
             "targets": {"new": target, "spare": {"databases": target["databases"]}},
         }
+
         for name, text in {"live": live, "spare": spare, "drkit.yaml": json.dumps(settings)}.items():
             (self.directory / name).write_text(text)
+
         config = load_config(self.directory / "drkit.yaml")
         load_or_create_signer(config, may_create=True)
         return Site(config, cast("Any", self.vaults), load_verifier(config), self.directory / "drkit.yaml")
@@ -142,8 +144,10 @@ def create_node(directory: Path) -> DirectoryNode:
         f"{SERVER}/token": TOKEN,
         f"{SERVER}/db/state.db": "",
     }
+
     node = DirectoryNode(directory / "k3s-w1", files)
     shutil.copy("/bin/sleep", node.path("/srv/bin/etcd"))
+
     server = K3sServerInspection(K3sSettings(), has_etcd=False, has_sqlite=True, version="", token=TOKEN)
     with closing(sqlite3.connect(node.path(f"{SERVER}/db/state.db"))) as database, database:
         database.execute(TABLE)
@@ -156,6 +160,7 @@ def every_kind(directory: Path, postgres: LabPostgres, live: str, spare: str) ->
     with pytest.MonkeyPatch.context() as patch, command_pod(directory) as pod:
         patch.setitem(KINDS, Notes.name, Notes(directory / "notes"))
         patch.setattr(AdminApi, "api", lambda *_: pod)
+        patch.setattr(AdminApi, "reader", lambda *_: pod)
         patch.setenv("PATH", f"{directory}/bin:{os.environ['PATH']}")  # the k3s of the target
         for variable in ("XDG_STATE_HOME", "XDG_CACHE_HOME"):
             patch.setenv(variable, str(directory / variable))

@@ -30,12 +30,14 @@ def run_forked(argv: list[str], *, cwd: Path, env: dict[str, str], deadline: flo
     """Return the command's exit status, standard output and standard error."""
     modules = [module.name for module in pkgutil.walk_packages(drkit.__path__, "drkit.")]
     _CONTEXT.set_forkserver_preload([__name__, *(name for name in modules if name.startswith(_PRELOADED_PACKAGES))])
+
     with tempfile.TemporaryDirectory() as directory:
         out = Path(directory, "out")
         err = Path(directory, "err")
         child = _CONTEXT.Process(target=_run, args=(argv, cwd, env, out, err))
         child.start()
         child.join(deadline)
+
         if child.exitcode is None:
             child.kill()
             raise AssertionError(f"did not end within {deadline} s\n{out.read_text()}\n{err.read_text()}")

@@ -63,6 +63,7 @@ class Reader:
             (self.home / name).parent.mkdir(exist_ok=True)
             (self.home / name).touch(0o600)
             (self.home / name).write_bytes(Path(source).read_bytes())
+
         server = next(node["container"] for node in lab["nodes"] if node["name"] == "server-1")
         # The guides name manifests by their path in drkit's repository, which the container does not have.
         repository = shlex.quote(str(ROOT))
@@ -77,10 +78,12 @@ kubectl() {{
         """Start a script that continues after a failure, as an interactive shell does, and records the exit status."""
         (self.home / self._failures).write_text("")
         prelude = f"{self.functions}\nset -o pipefail; trap 'echo $? >> ~/{self._failures}' ERR\n"
+
         env = {name: value for name, value in os.environ.items() if name.startswith(("DOCKER_", "DRKIT_LAB", "LANG"))}
         env["DRKIT_INSTALL_SERVICE"] = "0"
         env["DRKIT_RETRY_SECONDS"] = "0"
         env |= {"HOME": str(self.home), "PATH": f"{Path(DRKIT).parent}:{os.environ['PATH']}", **self.environment}
+
         return subprocess.Popen(
             ["bash", "-c", prelude + script],
             cwd=self.home,

@@ -46,7 +46,7 @@ def follow_hint(typed: Sequence[str], output: str) -> list[str]:
     Args:
         typed: the arguments that have failed. A mistyped name must be the last one.
     """
-    hint = output.partition("hint: ")[2]
+    _error, _, hint = output.partition("hint: ")
     command, _ = find_command(typed)
     assert loose_options(hint) <= options_of(command), f"{typed[0]} does not have an option of this hint: {hint}"
 

@@ -53,6 +53,7 @@ def self_contained(html: str) -> Page:
     page = Page()
     page.feed(html)
     page.close()
+
     assert page.open == []
     assert "script" not in page.tags
     assert not [value for name, value in page.attributes if name in {"src", "href", "action"} or name.startswith("on")]
@@ -67,6 +68,7 @@ def evaluate_in_browser(html: str, script: str, width: int, scratch: Path) -> di
     tail += 'document.getElementById("measured").textContent = JSON.stringify(value);\n</script></body>'
     file = scratch / "page.html"
     file.write_text(re.sub(r"<meta http-equiv[^>]*>", "", html).replace("</body>", tail), encoding="utf-8")
+
     dumped = _run_browser(scratch, width, "--dump-dom", file.as_uri())
     match = re.search(r'<pre id="measured">(\{.*?\})</pre>', dumped)
     assert match is not None, dumped[-2000:]
@@ -78,5 +80,6 @@ def _run_browser(scratch: Path, width: int, *arguments: str) -> str:
     browser = next(filter(None, map(shutil.which, _BROWSERS)))
     argv = [browser, "--headless", "--disable-gpu", f"--window-size={width},2000", f"--user-data-dir={scratch}/profile"]
     argv += ["--disable-background-networking", "--disable-component-update", "--host-resolver-rules=MAP * ~NOTFOUND"]
-    argv += ["--no-sandbox"] if os.geteuid() == 0 else []
+    if os.geteuid() == 0:
+        argv.append("--no-sandbox")
     return subprocess.run([*argv, *arguments], capture_output=True, text=True, timeout=240, check=True).stdout

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import threading
+import time
 from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -15,6 +16,7 @@ from urllib.parse import quote, quote_plus
 
 from tests.support.processes import command_line, descendants, environment
 from tests.support.site import DRKIT, CommandResult, Site, finish
+from tests.support.waiting import pause_after_polling
 
 _SECONDS = 900.0
 _POLL_SECONDS = 0.03
@@ -65,21 +67,26 @@ class LeakDetector:
             finally:
                 done.set()
             monitor.result()
+
         label = f"{len(self.captured)}: drkit {' '.join(words)}"
         self.captured |= {f"{label}: stdout": result.out.encode(), f"{label}: stderr": result.err.encode()}
         assert result.status == expect, f"{label}: {result.status}\n{result.out}\n{result.err}"
         return result
 
     def _monitor(self, pid: int, done: threading.Event) -> None:
-        while not done.wait(_POLL_SECONDS):
+        while not done.is_set():
+            cpu_before = time.thread_time()
             for process_id in [pid, *descendants(pid)]:
                 self._capture_process(process_id)
             with suppress(OSError):  # a file may be deleted between listing and reading
                 self._capture_temp_files()
 
+            pause_after_polling(cpu_before, _POLL_SECONDS)
+
     def _capture_temp_files(self) -> None:
-        for directory in self.temp_directory.iterdir():
-            for file in directory.iterdir() if directory.is_dir() else [directory]:
+        for entry in self.temp_directory.iterdir():
+            files = entry.iterdir() if entry.is_dir() else [entry]
+            for file in files:
                 if file.is_file():
                     with file.open("rb") as opened:
                         self._add(f"{file}, for a while", opened.read(_TEMP_FILE_BYTES))

@@ -76,9 +76,12 @@ def write_containerd(directory: Path, blobs: ImageBlobs, images: Mapping[str, De
     (directory / "k3s").chmod(0o755)
     for digest, content in blobs.contents.items():
         (state / "blobs" / digest).write_bytes(content)
+
     rows = ["REF TYPE DIGEST SIZE PLATFORMS LABELS"]
     for name, image in images.items():
-        labels = "io.cri-containerd.image=managed" + (",io.cri-containerd.pinned=pinned" if name == pinned else "")
+        labels = "io.cri-containerd.image=managed"
+        if name == pinned:
+            labels += ",io.cri-containerd.pinned=pinned"
         rows.append(f"{name} {image['mediaType']} {image['digest']} 1.0 KiB linux/amd64 {labels}")
     (state / "images").write_text("\n".join(rows) + "\n")
     return state

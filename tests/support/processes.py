@@ -46,9 +46,13 @@ def environment(pid: int) -> str:
 def is_alive(pid: int) -> bool:
     """Return whether the process exists and is not a zombie."""
     try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
+        stat = Path(f"/proc/{pid}/stat").read_text()
     except OSError:
         return False
+
+    _, _, after_name = stat.rpartition(")")
+    state, *_ = after_name.split()
+    return state != "Z"
 
 
 def find_descendant(pid: int, program: str) -> int | None:

@@ -65,6 +65,7 @@ def _running(name: str, directory: Path, *options: str) -> Iterator[str]:
             stdout=log,
             stderr=log,
         )
+
     try:
         until(lambda: child.poll() is not None or _is_ready(address), every=0.05)
         assert child.poll() is None, (directory / f"{name}.log").read_text()

@@ -18,7 +18,8 @@ class ResourceUsage(NamedTuple):
 
 def current_usage() -> ResourceUsage:
     """Return the current resource usage of this process."""
-    pages = int(Path("/proc/self/statm").read_text().split()[1])
+    _size, resident, *_ = Path("/proc/self/statm").read_text().split()
+    pages = int(resident)
     return ResourceUsage(
         pages * resource.getpagesize(), len(list(Path("/proc/self/fd").iterdir())), threading.active_count()
     )

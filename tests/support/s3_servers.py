@@ -89,6 +89,7 @@ class S3Bucket:
         """Do all that an attacker with the keys can do, and check that an ordinary listing is empty afterwards."""
         with suppress(ClientError):
             self.call("put_bucket_versioning", VersioningConfiguration={"Status": "Suspended"})
+
         for item in self.versions():
             version = {"Key": item["Key"], "VersionId": item["VersionId"]}
             shorter = {"Mode": "GOVERNANCE", "RetainUntilDate": item["LastModified"]}
@@ -100,8 +101,10 @@ class S3Bucket:
             for operation, arguments in attempts:
                 with suppress(ClientError):
                     self.call(operation, **arguments)
+
             self.call("put_object", Key=item["Key"], Body=b"pay to get it back")
             self.call("delete_object", Key=item["Key"])
+
         with suppress(ClientError):
             self.call("delete_bucket")
         assert "Contents" not in self.call("list_objects_v2")
@@ -129,9 +132,11 @@ def seaweedfs() -> Iterator[S3Server]:
     server = S3Server(free_port(), secrets.token_hex(10), secrets.token_hex(20), free_port())
     keys = {"accessKey": server.access_key, "secretKey": server.secret_key}
     identity = {"name": "owner", "credentials": [keys], "actions": ["Admin", "Read", "Write", "List"]}
+
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
         (directory / "s3.json").write_text(json.dumps({"identities": [identity]}))
+
         ports = [f"{part}.port{kind}" for part in ("master", "volume", "filer") for kind in ("", ".grpc")]
         options = {port: str(free_port()) for port in (*ports, "s3.port.grpc")}
         options |= {"s3.port": str(server.port), "s3.port.iceberg": "0", "s3.config": "s3.json", "dir": name}
@@ -139,6 +144,7 @@ def seaweedfs() -> Iterator[S3Server]:
         options |= {"ip": "127.0.0.1", "ip.bind": "127.0.0.1", "master.peers": "none", "master.telemetry": "false"}
         options |= {"volume.max": "1000", "volume.minFreeSpace": "0", "master.volumeSizeLimitMB": "256"}
         options |= {"filer.localSocket": "filer.sock", "s3.localSocket": "s3.sock"}
+
         with _serve([weed, "server", "-s3", *(f"-{key}={value}" for key, value in options.items())], directory):
             until(lambda: _is_writable(server))
             yield server

@@ -77,14 +77,17 @@ class Site:
             extra_yaml: extra top-level keys in YAML.
         """
         (self.path / "passphrase").write_text(PASSPHRASE + "\n")
+
         lines = ["cluster: {name: shop}", "vaults:"]
         lines += [f"  databases: {{url: {json.dumps(url)}, passphrase: {{file: passphrase}}, lock_wait: 2{vault}}}"]
         for name, address in (other_vaults or {}).items():
             lines += [f"  {name}: {{url: {json.dumps(address)}, passphrase: {{file: passphrase}}, lock_wait: 2}}"]
+
         vault_list = f", vaults: [{', '.join(['databases', *other_vaults])}]" if other_vaults else ""
         lines += ["databases:", *self._database_lines("  ", "from", databases, vault_list)]
         if targets is not None:
             lines += ["targets:", "  spare:", "    databases:", *self._database_lines("      ", "to", targets)]
+
         self.config.write_text("\n".join([*lines, extra_yaml, ""]), encoding="utf-8")
 
     def _database_lines(
@@ -159,6 +162,7 @@ class Site:
         env = {**self.env(), "BORG_PASSPHRASE": PASSPHRASE, "BORG_EXIT_CODES": "modern", "BORG_REPO": str(self.vault)}
         env |= {"BORG_RELOCATED_REPO_ACCESS_IS_OK": "yes", "BORG_BASE_DIR": str(self.path / "other-borg")}
         env["BORG_SELFTEST"] = "disabled"
+
         completed = subprocess.run(
             [BORG, *arguments], env=env, cwd=self.path, capture_output=True, text=True, timeout=_DEADLINE, check=False
         )

@@ -7,9 +7,9 @@ PYTEST_DONT_REWRITE: ``conftest.py`` imports this module before it registers it.
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Collection, Generator, Iterable
 from pathlib import Path
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import pytest
 
@@ -19,6 +19,14 @@ _NOT_APPLICABLE = "not applicable: "
 
 def stage_of(item: pytest.Item) -> str:
     return next((marker.name for marker in item.iter_markers() if marker.name in STAGES), "quick")
+
+
+def variants(values: Iterable[Any], *, in_ci: Collection[Any]) -> list[Any]:
+    """Return the values of a test's parameter. All but those in ``in_ci`` belong to the stage ``hours``."""
+    values = list(values)
+    assert all(value in values for value in in_ci)
+
+    return [value if value in in_ci else pytest.param(value, marks=pytest.mark.hours) for value in values]
 
 
 def not_applicable(reason: str) -> NoReturn:

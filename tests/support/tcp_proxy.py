@@ -20,7 +20,9 @@ class CuttingProxy:
     def __init__(self, target: int, port: int = 0) -> None:
         self.target = target
         self._listener = socket.create_server(("127.0.0.1", port))
-        self.port: int = self._listener.getsockname()[1]
+        _host, bound_port = self._listener.getsockname()
+        self.port: int = bound_port
+
         self.limit: int | None = None
         self._forwarded = 0
         self._counts_upstream = True
@@ -28,6 +30,7 @@ class CuttingProxy:
         self.on_limit: Callable[[], object] | None = None
         """Called once instead of dropping the connection, which waits meanwhile."""
         self.cuts = 0
+
         threading.Thread(target=self._accept, daemon=True).start()
 
     def write_known_hosts(self, original: Path, directory: Path) -> Path:
@@ -76,12 +79,15 @@ class CuttingProxy:
                     if self.limit is not None and self._forwarded > self.limit and self.on_limit:
                         self.limit = None
                         self.on_limit()
+
                     if self.limit is not None and self._forwarded > self.limit:
                         self.cuts += 1
                         if self._is_cut_once:
                             self.heal()
                         break
+
                 destination.sendall(block)
+
         for end in (source, destination):
             with suppress(OSError):
                 end.shutdown(socket.SHUT_RDWR)

@@ -20,6 +20,7 @@ def converse(argv: Sequence[str], answers: Answers, env: Mapping[str, str] | Non
     screen = ""
     pending = ""
     remaining = list(answers)
+
     with (
         subprocess.Popen(argv, env=env, stdin=device, stdout=device, stderr=device, start_new_session=True) as child,
         os.fdopen(terminal, "r+b", buffering=0) as stream,
@@ -31,9 +32,16 @@ def converse(argv: Sequence[str], answers: Answers, env: Mapping[str, str] | Non
             print(block, end="", flush=True)  # noqa: T201 - shown if the test fails
             screen = screen + block
             pending = pending + block
-            if remaining and remaining[0][0] in pending and pending.endswith(": "):
-                stream.write(f"{remaining.pop(0)[1]}\n".encode())
-                pending = ""
+
+            if remaining:
+                question, answer = remaining[0]
+                is_asked = question in pending and pending.endswith(": ")
+                if is_asked:
+                    del remaining[0]
+                    stream.write(f"{answer}\n".encode())
+                    pending = ""
+
         child.kill()
+
     assert not remaining, f"not asked: {remaining[0][0]}\n{screen}"
     return child.returncode, screen.replace("\r\n", "\n")

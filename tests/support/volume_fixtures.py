@@ -59,6 +59,7 @@ def direct(over_ssh: VolumeSite, borg_server: BorgServer, proxy: CuttingProxy) -
     serve = [find_borg(), "serve", "--append-only", "--restrict-to-path", f"{borg_server.storage}/vault-volumes"]
     with (borg_server.directory / "authorized_keys").open("a") as lines:
         lines.write(f'restrict,command="{shlex.join(serve)}" {key.with_suffix(".pub").read_text()}')
+
     known_hosts = proxy.write_known_hosts(borg_server.known_hosts, over_ssh.directory)
     ssh = {"key": borg_server.key, "known_hosts": known_hosts, "volume_key": key}
     over_ssh.configure({"url": borg_server.url("vault", proxy.port), "ssh": ssh})

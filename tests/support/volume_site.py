@@ -59,7 +59,7 @@ def volume(name: str, path: Path) -> Object:
         "spec": {
             "hostPath": {"path": str(path)},
             "nodeAffinity": affinity,
-            "claimRef": {"namespace": NAME[0], "name": NAME[1]},
+            "claimRef": {"namespace": NAME.namespace, "name": NAME.name},
         },
     }
 
@@ -72,7 +72,7 @@ class Cluster:
         self.path = directory / "volume"
         api.resources += [CLAIMS, VOLUMES, NODES]
         api.add(NODES, {"metadata": {"name": "k3s-w1", "labels": {HOST: "host-of-w1"}}, "spec": {}})
-        self.claim: Object = {"metadata": {"namespace": NAME[0], "name": NAME[1]}, "spec": {}}
+        self.claim: Object = {"metadata": {"namespace": NAME.namespace, "name": NAME.name}, "spec": {}}
         api.add(CLAIMS, self.claim)
         api.add(VOLUMES)
         api.on_request = lambda _: self._provision()
@@ -190,7 +190,10 @@ def contents(root: Path) -> dict[str, object]:
 def snapshot(root: Path) -> dict[str, object]:
     """Return all that a restore must keep of each entry. Of a large file, that is its end and its holes."""
     found: dict[str, object] = {}
-    for path in (path for path in (root, *root.rglob("*")) if not path.is_socket()):
+    for path in (root, *root.rglob("*")):
+        if path.is_socket():
+            continue
+
         status = path.lstat()
         content = b""
         if path.is_symlink():
@@ -199,6 +202,7 @@ def snapshot(root: Path) -> dict[str, object]:
             with path.open("rb") as file:
                 file.seek(max(0, status.st_size - 1_000_000))
                 content = file.read() + b"%d %d" % (status.st_nlink, status.st_blocks < 20_000)
+
         attributes = {name: os.getxattr(path, name) for name in os.listxattr(path, follow_symlinks=False)}
         metadata = status.st_mode, status.st_uid, status.st_gid, status.st_mtime_ns
         found[str(path.relative_to(root))] = (*metadata, content, attributes)
@@ -210,34 +214,42 @@ def create_unusual_files(directory: Path) -> None:
     (directory / "two\nlines").write_bytes(b"x" * 300_000)
     os.chown(directory / "two\nlines", 1234, 5678)
     (directory / os.fsdecode(b"\xff\xfe not UTF-8")).write_text("bytes")
+
     plain = directory / "plain"
     plain.write_text("content")
     plain.chmod(0o4750)
     os.setxattr(plain, "user.note", b"v\n\x00\xff")
     os.utime(plain, ns=(1, 1_600_000_000_123_456_789))
     os.link(plain, directory / "one more name")
+
     (directory / "link").symlink_to("/etc/shadow")
     (directory / "dangling").symlink_to("nowhere\nat all")
+
     with (directory / "Löcher").open("wb") as file:
         file.seek(1 << 31)
         file.write(b"end")
         file.seek(5_000_000)
         file.write(b"middle")
+
     deep = directory / ("d" * 200) / ("e" * 200)
     deep.mkdir(parents=True)
     (deep / ("f" * 200)).write_text("deep")
     deep.parent.chmod(0o1777)
+
     for name, seconds in (("from 1960", -315_000_000), ("from 2200", 7_258_000_000)):
         (directory / name).touch()
         os.utime(directory / name, (0, seconds))
+
     entries = (1, 7, -1), (2, 7, 4321), (4, 5, -1), (16, 7, -1), (32, 0, -1)  # as in linux/posix_acl_xattr.h
     acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
     os.setxattr(deep, "system.posix_acl_access", acl)
     os.setxattr(deep, "system.posix_acl_default", acl)
+
     (directory / "-rf").mkdir(mode=0o711)
     os.mkfifo(directory / "pipe", 0o620)
     with socket.socket(socket.AF_UNIX) as listener:
         directory_fd = os.open(directory, os.O_RDONLY)
         listener.bind(f"/proc/self/fd/{directory_fd}/socket")
         os.close(directory_fd)
+
     directory.chmod(0o2770)

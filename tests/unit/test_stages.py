@@ -74,6 +74,7 @@ def test_teardown(cleanup): ...
 def test_killed(): FIXED or os.kill(os.getpid(), 9)
 """
     options = ("--passed=passed", workers, "--max-worker-restart=0")
+
     assert run_pytest(tmp_path, f"FIXED = False{source}", *options)[0] != 0
     assert run_pytest(tmp_path, f"FIXED = True{source}", *options) == (0, ["failed", "skipped", "teardown", "killed"])
     assert run_pytest(tmp_path, f"FIXED = True{source}", *options) == (0, [])

@@ -119,12 +119,18 @@ class FailoverDrills:
         """Stall the primary's node, or another if there is no database. Return None if that gave no result."""
         [(file, scenario)] = load_scenarios([find_scenario(STALL, self.cluster.config_file)])
 
-        changes: dict[str, object] = {"options": StallOptions(seconds=seconds)}
+        changes: dict[str, object] = {}
         if not PostgresView.read_all(self.cluster.kube):
             has_agents = len(self.cluster.nodes) > len(self.cluster.k3s_servers)
             changes["on"] = NodeSelector(node="worker" if has_agents else "any")
 
-        faults = [fault.model_copy(update=changes) for fault in scenario.faults]
+        faults = []
+        for fault in scenario.faults:
+            # The user's own version of the scenario may have other faults, which keep their options.
+            is_stall = isinstance(fault.options, StallOptions)
+            options = StallOptions(seconds=seconds) if is_stall else fault.options
+            faults.append(fault.model_copy(update={**changes, "options": options}))
+
         adapted = scenario.model_copy(update={"faults": faults})
 
         verdicts = self._repeat(file, adapted, runs=1, reused=[])

@@ -117,7 +117,7 @@ def _in_pod_template(**pod_spec: Any) -> Object:
 
 
 def _only_server(snapshot: AuditSnapshot) -> NodeView | None:
-    """Return the k3s server of a cluster with one server and several agents; None for any other cluster."""
+    """Return the node of the only k3s server, if the cluster has several agents; otherwise None."""
     if len(snapshot.servers) == 1 and len(snapshot.agents) > 1:
         return snapshot.servers[0]
     return None
@@ -145,7 +145,7 @@ def _place_dns(snapshot: AuditSnapshot, dns: WorkloadView) -> Iterator[Tuning]:
         target=dns,
         spec=spec,
         change=change,
-        shortens="failed lookups while the only server is down",
+        shortens="failed lookups while the only k3s server is down",
         price="no DNS without agents",
     )
 
@@ -410,7 +410,7 @@ def _move_to_server(operator: WorkloadView, server: NodeView) -> Tuning:
     return Tuning(
         target=operator,
         spec={"replicas": 1, **template},
-        change="one pod on the server, so that a lost agent needs no leader election",
+        change="one pod on the k3s server, so that a lost agent needs no leader election",
         shortens=PROMOTION,
         price="no failover while that pod restarts",
     )

@@ -144,7 +144,7 @@ def _require_suitable(cluster: DrillCluster, snapshot: AuditSnapshot) -> None:
     if len(usable_nodes) <= 1:
         raise PreflightFailed("a failover needs two nodes that accept workloads", "add an agent")
 
-    if restores := unfinished_restores(snapshot):
+    if restores := unfinished_restores(cluster.kube):
         raise PreflightFailed(f"a restore is in progress: {restores[0]}", "finish it first")
 
     require_configurable(cluster, snapshot.nodes)
@@ -305,7 +305,7 @@ def _find_limits(
         grace = _TIMING_WITH_DEFAULT_HEARTBEAT.grace
         yield f"k3s before 1.32 reads no kubelet drop-ins, so the shortest grace period is {grace} s"
     if len(snapshot.servers) > 1 and section.nodes:
-        yield "the last servers restart under the short grace period, which may move their pods and a primary"
+        yield "the last k3s servers restart under the short grace period, which may move their pods and a primary"
     if section.balancer is None:
         yield "no load balancer is changed: drills.provider is not set, or has none with these nodes as targets"
 

@@ -1,7 +1,7 @@
 """``drkit harden --failover`` and ``drkit harden --revert``.
 
 ``preview_failover`` chooses a profile, and returns its plan for the user to confirm. ``harden_failover`` then measures
-the outage with drills, applies the profile if the outage is longer than the goal, and measures again.
+the outage with drills, applies the profile if a drill misses the goal, and measures again.
 
 Two things are written before the cluster changes: the old values to a ``RevertRecord``, and the new ones to the section
 ``failover`` of drkit.yaml. After a crash, ``drkit harden`` can therefore complete the changes, and ``--revert`` can
@@ -10,7 +10,9 @@ revert them.
 Terms:
 
 - A *profile* is a set of timeouts. Its *price* is that a node which only stalls may count as lost.
-- The *goal* is the longest outage that the user accepts. A *verdict* is the result of one run of a drill.
+- The *goal* is the longest outage of a probed HTTP URL that the user accepts. Writes to PostgreSQL may fail for five
+  seconds more. A drill *misses* the goal if over a fifth of its runs exceed these limits.
+- A *verdict* is the result of one run of a drill.
 - The *baseline* holds the outages by which nightly drills are judged. New settings need a new one.
 - The *diffs* are changes that the user must make, because a tool such as Helm owns the objects.
 """
@@ -124,7 +126,7 @@ def open_cluster(config_file: Path | None, reporter: Reporter) -> DrillCluster:
 def preview_failover(cluster: DrillCluster, request: FailoverRequest) -> FailoverReport:
     """Choose a profile by the last drills, and return its plan. Nothing is changed, and no drill is run.
 
-    The report has no changes if recent runs of all scenarios meet the goal.
+    The report has no changes if every scenario has a recent run, and no drill misses the goal.
 
     Raises:
         UsageError: a check in ``request.forced`` is unknown or cannot be overridden.
@@ -139,6 +141,7 @@ def preview_failover(cluster: DrillCluster, request: FailoverRequest) -> Failove
     current_profile = declared.profile if declared else ""
     report = FailoverReport(cluster=cluster.name, goal=request.goal, profile=current_profile, before=_as_runs(verdicts))
 
+    # Planned runs that are still missing count as good, so that an interrupted series can be continued.
     missed_goal = bool(too_slow(report.before, request.goal, planned=request.runs))
     has_all_scenarios = {verdict.scenario for verdict in verdicts} == set(SCENARIOS)
     if has_all_scenarios and not missed_goal:
@@ -172,6 +175,10 @@ def harden_failover(
 ) -> FailoverReport:
     """Measure, apply the previewed profile if the goal is missed, measure again, and accept the new baseline.
 
+    In the result, ``after`` has the runs with the settings that are now in effect, even if nothing was applied.
+    ``before`` has those from before the first hardening, and is empty if there was none. If the request is for no
+    drills, the result is the preview, with ``applied`` filled in.
+
     Args:
         preview: the result of ``preview_failover``, which the user has confirmed.
 
@@ -182,27 +189,26 @@ def harden_failover(
     if not request.runs:
         applied = False
         if preview.changes:
-            applied = _apply_profile(cluster, preview, reporter)
+            applied = _apply_profile(cluster, preview.profile, preview.before, reporter)
         return preview.replace(applied=applied)
 
     drills = FailoverDrills(cluster, request.forced, reporter)
-    verdicts = _measure_before(drills, request, preview)
-    report = preview.replace(before=_as_runs(verdicts))
+    current_runs = _as_runs(_measure_before(drills, request, preview))
 
-    if not too_slow(report.before, request.goal):
+    applied = False
+    if not too_slow(current_runs, request.goal):
         _log.info("changing no setting: the drills meet the goal of %g s", request.goal)
-    elif report.changes:
+    elif preview.changes:
         drills.rest()
-        applied = _apply_profile(cluster, report, reporter)
-        report = report.replace(applied=applied)
+        applied = _apply_profile(cluster, preview.profile, current_runs, reporter)
 
-    if report.applied:
+    if applied:
         # The drills must see the settings that drkit.yaml declares now.
         drills.cluster = replace(cluster, config=load_config(cluster.config_file))
-        verdicts = drills.measure(request.runs, reuse=False)
+        current_runs = _as_runs(drills.measure(request.runs, reuse=False))
 
-    report = _complete_report(drills, report.replace(after=_as_runs(verdicts)))
-    if report.applied or report.outcome == PASSED:
+    report = _complete_report(drills, preview.replace(applied=applied, after=current_runs))
+    if applied or report.outcome == PASSED:
         _accept_baselines(report.cluster, request.runs)
 
     picture = _write_picture(report)
@@ -228,21 +234,23 @@ def _measure_before(drills: FailoverDrills, request: FailoverRequest, preview: F
     return verdicts
 
 
-def _apply_profile(cluster: DrillCluster, report: FailoverReport, reporter: Reporter) -> bool:
-    """Plan the report's profile again, since drills may have run after the preview, and apply it.
+def _apply_profile(
+    cluster: DrillCluster, profile_name: str, runs_before: tuple[FailoverRun, ...], reporter: Reporter
+) -> bool:
+    """Plan the profile again, since drills may have run after the preview, and apply it.
 
-    Return whether anything changed.
+    Return whether anything changed. Only the first hardening stores ``runs_before`` in the ``RevertRecord``.
     """
     with _locked(cluster, reporter):
         _require_ready(cluster)
 
-        profile = next(profile for profile in PROFILES if profile.name == report.profile)
+        profile = next(profile for profile in PROFILES if profile.name == profile_name)
         plan = plan_failover(cluster, profile)
         if not plan.steps:
             _log.info("changing no setting: profile %s has no step left that can be applied", profile.name)
             return False
 
-        _execute_plan(cluster, plan, report.before, reporter)
+        _execute_plan(cluster, plan, runs_before, reporter)
 
     return True
 

@@ -91,7 +91,7 @@ def _check_saved_image(
         reason = "the newest backup does not have it"
         fix = Fix("back the cluster up; a warning says why an image is not saved", commands=("drkit backup cluster",))
     elif container.image_pull_policy == "Always":
-        reason = "with imagePullPolicy: Always the saved copy is not used"
+        reason = "with imagePullPolicy: Always the saved image is not used"
         policy = {pod_field: [{"name": container.name, "imagePullPolicy": "IfNotPresent"}]}
         fix = pod_fix(workload, "use the image on the node, and give each release a tag of its own", policy)
     else:

@@ -47,7 +47,7 @@ def _check_long_grace_period(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
     yield AuditFinding(
         subject="kube-controller-manager",
         message=f"a lost node is detected after {shortest:.0f} to {longest:.0f} s ({grace.origin})",
-        fix=_grace_period_fix("shorten the grace period on the servers, but not below twice the heartbeat of 10 s"),
+        fix=_grace_period_fix("shorten the grace period on the k3s servers, but not below twice the heartbeat of 10 s"),
         seconds=longest,
     )
 

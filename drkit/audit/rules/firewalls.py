@@ -77,7 +77,7 @@ def _check_no_firewall(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
             )
         elif _has_unfiltered_ipv6(snapshot, server):
             message = "hetzner-k3s's local firewall filters only IPv4: every listening port is exposed over IPv6"
-            fix = Fix("filter IPv6 on the node with ip6tables, or remove the server's IPv6 address")
+            fix = Fix("filter IPv6 on the node with ip6tables, or remove its IPv6 address")
         else:
             continue
 
@@ -149,7 +149,8 @@ def _check_network_capacity(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
 
         yield AuditFinding(
             subject=f"network {fields.text(network, 'name')}",
-            message=f"{count} of at most 100 servers and load balancers are attached: a restored cluster may not fit",
+            message=f"{count} of at most 100 Hetzner servers and load balancers are attached:"
+            " a restored cluster may not fit",
             fix=Fix("use a second network, or connect nodes with wireguard-native"),
         )
 
@@ -340,7 +341,7 @@ RULES: Final = (
     AuditRule(
         id="no-firewall",
         risk=HIGH,
-        title="A server has no firewall",
+        title="A Hetzner server has no firewall",
         runbook=_RUNBOOK,
         check=_check_no_firewall,
         needs=(PROVIDER,),

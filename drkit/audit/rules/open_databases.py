@@ -99,7 +99,7 @@ def _find_opening(snapshot: AuditSnapshot, database: _Database, pod: PodView) ->
             return _Opening(f"{policy.subject} admits all pods", fix)
 
     if _ignores_policies(snapshot):
-        advice = "remove disable-network-policy from each server's configuration, and restart k3s"
+        advice = "remove disable-network-policy from each k3s server's configuration, and restart k3s"
         fix = Fix(advice, commands=("systemctl restart k3s",))
         return _Opening("k3s enforces no NetworkPolicy", fix)
 

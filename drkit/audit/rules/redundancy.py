@@ -304,7 +304,7 @@ def _check_dns_on_only_server(snapshot: AuditSnapshot) -> Iterator[AuditFinding]
         patch = {"affinity": {"nodeAffinity": agent_only_affinity(workload.raw_pod_spec)}}
         yield AuditFinding(
             subject=workload.subject,
-            message=f"{nodes.count(server)} of {len(nodes)} pods on {server}, the only server: while it is down,"
+            message=f"{nodes.count(server)} of {len(nodes)} pods on {server}, the only k3s server: while it is down,"
             " endpoints are not updated and that share of DNS lookups fails",
             fix=pod_fix(workload, "add a node affinity that keeps its pods on agents", patch),
             lasting=True,
@@ -360,14 +360,14 @@ PLACEMENT_RULES: Final = (
     AuditRule(
         id="server-takes-workloads",
         risk=LOW,
-        title="A server accepts workloads",
+        title="A k3s server accepts workloads",
         runbook=_PLACEMENT_RUNBOOK,
         check=_check_workloads_on_servers,
     ),
     AuditRule(
         id="dns-on-only-server",
         risk=HIGH,
-        title="CoreDNS runs on the only server",
+        title="CoreDNS runs on the only k3s server",
         runbook=_PLACEMENT_RUNBOOK,
         check=_check_dns_on_only_server,
     ),

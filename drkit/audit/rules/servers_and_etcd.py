@@ -52,12 +52,12 @@ def _check_single_server(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
         return
 
     advice = (
-        "add two servers that are configured to join this one; this requires embedded etcd "
+        "add two k3s servers that are configured to join this one; this requires embedded etcd "
         "(cluster-init) or an external datastore"
     )
     yield AuditFinding(
         subject=snapshot.servers[0].subject,
-        message="the only server: while it is down, the API is unavailable"
+        message="the only k3s server: while it is down, the API is unavailable"
         " and nothing is scheduled, replaced or promoted",
         fix=Fix(advice, patch=_join_config(snapshot), patch_kind="k3s"),
         lasting=True,
@@ -70,7 +70,7 @@ def _check_even_members(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
         return
 
     tolerated = (count - 1) // 2
-    advice = "add a server that is configured to join the others, or remove one"
+    advice = "add a k3s server that is configured to join the others, or remove one"
     yield AuditFinding(
         subject="etcd",
         message=f"{count} members tolerate the loss of {tolerated}, the same as {count - 1}, but fail more often",
@@ -88,7 +88,7 @@ def _join_config(snapshot: AuditSnapshot) -> dict[str, str]:
             token = f"<content of {_server_directory(snapshot, node.name)}/token>"
             return {"server": f"https://{endpoint}", "token": token}
 
-    return {"server": "https://<a server>:<its API port>", "token": "<its server token>"}
+    return {"server": "https://<a k3s server>:<its API port>", "token": "<its server token>"}
 
 
 def _server_directory(snapshot: AuditSnapshot, node_name: str) -> str:
@@ -113,7 +113,7 @@ def _check_quorum_margin(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
     yield AuditFinding(
         subject="etcd",
         message=f"{', '.join(unready)} is down: one more failure loses the quorum and stops the cluster",
-        fix=Fix("repair the node, or delete it and join a replacement server", commands=commands),
+        fix=Fix("repair the node, or delete it and join a new k3s server", commands=commands),
         lasting=True,
     )
 
@@ -142,8 +142,8 @@ def _check_single_location(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
 
     yield AuditFinding(
         subject="control plane",
-        message=f"all {len(nodes)} servers are in {locations.pop()}: an outage there stops the cluster",
-        fix=Fix("spread the servers over the locations of one network zone; until then, keep a backup elsewhere"),
+        message=f"all {len(nodes)} k3s servers are in {locations.pop()}: an outage there stops the cluster",
+        fix=Fix("spread the k3s servers over the locations of one network zone; until then, keep a backup elsewhere"),
         data="everything since the last backup, if the location is lost permanently",
     )
 
@@ -174,9 +174,9 @@ def _check_placement_group(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
 
     yield AuditFinding(
         subject="control plane",
-        message="servers without a placement group of type spread may run on one host and fail together",
+        message="k3s servers without a placement group of type spread may share hardware and fail together",
         fix=Fix(
-            "add all servers to one placement group; this requires powering them off, so do one at a time "
+            "add all Hetzner servers to one placement group; this requires powering them off, so do one at a time "
             "and wait until each is Ready again",
             commands=(" && ".join(_placement_group_commands(colocated)),),
         ),
@@ -221,7 +221,7 @@ def _check_sqlite(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
     advice = "move to embedded etcd with cluster-init, or make sure that drkit's backups run"
     yield AuditFinding(
         subject="datastore",
-        message="SQLite: k3s takes no snapshots of it, and no second server can join",
+        message="SQLite: k3s takes no snapshots of it, and no second k3s server can join",
         fix=Fix(advice, patch={"cluster-init": True}, patch_kind="k3s"),
         data="everything since drkit's last backup",
     )
@@ -238,7 +238,7 @@ def _check_version_skew(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
             yield AuditFinding(
                 subject=node.subject,
                 message=f"{node.version} is {problem}, which is v{major}.{minor}",
-                fix=Fix("upgrade servers first, one minor version at a time, then agents"),
+                fix=Fix("upgrade k3s servers first, one minor version at a time, then agents"),
             )
 
 
@@ -250,7 +250,7 @@ def _describe_skew(node: NodeView, *, server_major: int, server_minor: int) -> s
 
     major, minor, _ = version
     if node.is_server:
-        return "more than one minor version ahead of another server" if minor > server_minor + 1 else ""
+        return "more than one minor version ahead of another k3s server" if minor > server_minor + 1 else ""
 
     if (major, minor) > (server_major, server_minor):
         return "newer than the API server"
@@ -263,7 +263,7 @@ SERVER_RULES: Final = (
     AuditRule(
         id="one-server",
         risk=HIGH,
-        title="There is one control-plane server",
+        title="There is one k3s server",
         runbook=_SERVER_RUNBOOK,
         check=_check_single_server,
     ),
@@ -291,14 +291,14 @@ SERVER_RULES: Final = (
     AuditRule(
         id="servers-in-one-place",
         risk=LOW,
-        title="All servers are in one location",
+        title="All k3s servers are in one location",
         runbook=_SERVER_RUNBOOK,
         check=_check_single_location,
     ),
     AuditRule(
         id="servers-may-share-a-host",
         risk=MEDIUM,
-        title="Servers may share a host",
+        title="The k3s servers may share a physical machine",
         runbook=_SERVER_RUNBOOK,
         check=_check_placement_group,
         needs=(PROVIDER,),

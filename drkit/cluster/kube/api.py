@@ -23,8 +23,10 @@ FIELD_MANAGER = "drkit"
 RBAC_DIRECTORY: Final = Path(__file__).parent.parent
 """Where the ``rbac*.yaml`` files are installed, so that a hint works from any directory."""
 
-SUSPENDED_ANNOTATION: Final = "drkit.dev/suspended"
-"""Marks a workload or pooler that a restore has suspended."""
+GATE_NAME: Final = "drkit-gate"
+"""The admission policy, and its binding, with which a restore keeps pods from starting."""
+REQUIRED_LABEL: Final = "drkit.dev/required"
+"""A pod with this label passes the gate. drkit sets it, and so can the user, on a pod that the restore needs."""
 DRKIT_LABELS: Final = {"app.kubernetes.io/name": "drkit"}
 """The label on all of drkit's objects."""
 
@@ -81,6 +83,14 @@ class Discovery:
     """The error message for each unavailable group version, such as ``metrics.k8s.io/v1beta1``."""
 
 
+CONNECTION_LOST = "the connection was lost"
+"""Marks the error of a ``PodProcess`` whose connection broke.
+
+``indicates_server_loss`` searches for this constant along with PostgreSQL's own phrases. A field would not do, because
+the message is passed on in errors of other classes.
+"""
+
+
 class PodProcess(Protocol):
     """A program running in a container."""
 
@@ -104,7 +114,8 @@ class PodProcess(Protocol):
         """Check that the program succeeded and that all of its output arrived.
 
         Raises:
-            SourceFailed: the program failed or its exit status is unknown. The message includes the end of stderr.
+            PodProgramFailed: the program failed or its exit status is unknown. The message includes the end of stderr.
+            SourceInterrupted: the output was truncated.
         """
         ...
 

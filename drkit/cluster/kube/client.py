@@ -97,6 +97,10 @@ class HttpApi:
         """Return the address and credentials for opening a streaming connection."""
         return self._transport.connection()
 
+    def close(self) -> None:
+        """Close the idle connections, and the SSH tunnel if there is one."""
+        self._transport.close()
+
     def get(self, path: str) -> Object:
         return self._get_json(path)
 
@@ -325,7 +329,7 @@ class HttpApi:
     def _raise_malformed(self, path: str) -> NoReturn:
         raise KubeUnreachable(
             f"{self.server} did not return a valid Kubernetes API response: {_without_query(path)}",
-            "check the server address in cluster.kubeconfig",
+            "check the API server's address in cluster.kubeconfig",
         )
 
     def _too_large_error(self, path: str) -> DrkitError:

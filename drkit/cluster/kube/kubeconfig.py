@@ -142,10 +142,10 @@ def describe_local_actions(path: Path, content: bytes) -> list[str]:
         return []
 
     users = [fields.mapping(entry, "user") for entry in fields.items(document, "users")]
-    actions = [f"sends {user['tokenFile']} to its server" for user in users if user.get("tokenFile")]
+    actions = [f"sends {user['tokenFile']} to its API server" for user in users if user.get("tokenFile")]
 
     for user in users:
-        with suppress(ConfigurationError):  # an invalid plugin is never run
+        with suppress(ConfigurationError):  # the user has no plugin, or an invalid one, which is never run
             plugin = _parse_plugin(path, user.get("exec"))
             variables = [f"{name}=..." for name in plugin.environment]
             actions.append(shlex.join([*variables, *plugin.argv]))
@@ -197,7 +197,7 @@ def _require_inline_credentials(path: Path, cluster: Mapping[str, Any], user: Ma
     forbidden = [key for key in _LOCAL_PATH_KEYS if cluster.get(key) or user.get(key)]
     if forbidden:
         raise ConfigurationError(
-            f"{path} on the server: {', '.join(forbidden)}: expected inline credentials, as k3s writes them",
+            f"{path} on the node: {', '.join(forbidden)}: expected inline credentials, as k3s writes them",
             "find out why the file was changed: it would run a program or read a file on this machine",
         )
 
@@ -208,7 +208,8 @@ def _read_file(path: Path) -> bytes:
             return file.read(_MAX_FILE_BYTES + 1)  # the extra byte shows that a file is too large
     except FileNotFoundError as error:
         raise ConfigurationError(
-            f"cluster.kubeconfig: {path} not found", "copy /etc/rancher/k3s/k3s.yaml from a server, mode 0600"
+            f"cluster.kubeconfig: {path} not found",
+            "copy /etc/rancher/k3s/k3s.yaml from a control plane node, mode 0600",
         ) from error
     except OSError as error:
         raise ConfigurationError(f"cluster.kubeconfig: {path} cannot be read: {error.strerror}") from error
@@ -254,7 +255,7 @@ def _parse_server_url(path: Path, cluster: Mapping[str, Any]) -> str:
 
     if cluster.get("insecure-skip-tls-verify"):
         raise ConfigurationError(
-            f"{path}: clusters: insecure-skip-tls-verify: drkit does not connect to unverified servers",
+            f"{path}: clusters: insecure-skip-tls-verify: drkit does not connect to unverified API servers",
             "set certificate-authority instead (k3s: /var/lib/rancher/k3s/server/tls/server-ca.crt)",
         )
     if cluster.get("proxy-url"):

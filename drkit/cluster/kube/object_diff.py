@@ -190,3 +190,14 @@ def _format_value(segments: Sequence[str], value: Any) -> str:
     if len(text) > MAX_VALUE_LENGTH:
         return text[: MAX_VALUE_LENGTH - 1] + "…"
     return text
+
+
+def replacing_patch(current: Any, desired: Any) -> Any:
+    """Return the merge patch that turns one value into another.
+
+    A merge patch removes a key only if it names the key. So from ``{"a": 1}`` to ``{"b": 2}``, the patch is
+    ``{"a": None, "b": 2}``.
+    """
+    if not isinstance(current, dict) or not isinstance(desired, dict):
+        return desired
+    return {key: replacing_patch(current.get(key), desired.get(key)) for key in current | desired}

@@ -30,12 +30,12 @@ from importlib.resources.abc import Traversable
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from urllib.parse import urlencode
 
-from drkit.cluster.kube.api import rbac_hint
+from drkit.cluster.kube.api import CONNECTION_LOST, rbac_hint
 from drkit.cluster.kube.kubeconfig import UNAUTHORIZED_HINT
 from drkit.cluster.kube.shared_socket import SharedSocket
 from drkit.cluster.kube.transport import ApiEndpoint, host_and_port, open_socket, request_backoff
 from drkit.common import process
-from drkit.common.errors import KubeRefused, KubeUnreachable, SourceFailed, SourceInterrupted
+from drkit.common.errors import KubeRefused, KubeUnreachable, PodProgramFailed, SourceFailed, SourceInterrupted
 from drkit.common.retries import if_transient, retry
 from drkit.common.streams import widen_pipe, write_all
 
@@ -173,7 +173,7 @@ class WebSocketProcess:
         Raises:
             SourceInterrupted: the program succeeded but its output was truncated, which happens on busy nodes
                 (github.com/kubernetes/kubernetes/issues/124571).
-            SourceFailed: the program failed, or its exit status is unknown.
+            PodProgramFailed: the program failed, or its exit status is unknown.
         """
         self._receiver.join()
         if self._failure:
@@ -182,11 +182,7 @@ class WebSocketProcess:
             result = parse_exec_status(self._status)
 
         if result.error:
-            message = f"{self._label}: {result.error}"
-            stderr = process.tail(b"".join(self._stderr).decode(errors="replace"))
-            if stderr:
-                message += f"\n{stderr}"
-            raise SourceFailed(message, transient=result.transient)
+            raise self._exit_error(result)
 
         if not self._output.complete:
             raise SourceInterrupted(f"{self._label}: its output was truncated in transit")
@@ -202,13 +198,23 @@ class WebSocketProcess:
         self.abort()
         self._receiver.join()
 
+    def _exit_error(self, result: ExecResult) -> PodProgramFailed:
+        # The container runtime's reason may have further lines. They are no safer to show than stderr.
+        reason, *output_lines = result.error.split("\n")
+        if stderr := process.tail(b"".join(self._stderr).decode(errors="replace")):
+            output_lines.append(stderr)
+
+        summary = f"{self._label}: {reason}"
+        message = "\n".join([summary, *output_lines])
+        return PodProgramFailed(message, summary=summary, output="\n".join(output_lines), transient=result.transient)
+
     def _send(self, message: bytes) -> None:
         from websockets.exceptions import ConnectionClosed  # noqa: PLC0415 - slow import
 
         try:
             self._websocket.send(message)
         except (ConnectionClosed, OSError) as error:
-            raise SourceFailed(f"{self._label}: the connection was lost: {error}", transient=True) from error
+            raise SourceFailed(f"{self._label}: {CONNECTION_LOST}: {error}", transient=True) from error
 
     def _keep_alive(self) -> None:
         """Send pings, because load balancers and firewalls drop idle connections."""
@@ -226,7 +232,7 @@ class WebSocketProcess:
                     self._handle_message(self._websocket.recv(), pipe.fileno())
         except ConnectionClosed as error:
             if not self._status:
-                self._failure = f"the connection was lost: {error}"
+                self._failure = f"{CONNECTION_LOST}: {error}"
                 self._disconnected = True
         except OSError as error:  # the reader closed the pipe
             self._failure = f"cannot forward its output: {error.strerror}"

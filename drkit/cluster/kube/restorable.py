@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from drkit.cluster import k3s
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import DRKIT_LABELS, Object, Resource
+from drkit.cluster.kube.api import DRKIT_LABELS, GATE_NAME, Object, Resource
 
 
 class SkipRule(StrEnum):
@@ -381,6 +381,10 @@ def _is_kubernetes_service(metadata: Mapping[str, Any]) -> bool:
     return metadata.get("namespace") == "default" and metadata.get("name") == "kubernetes"
 
 
+def _skip_gate(_: Object, metadata: Mapping[str, Any]) -> str:
+    return SkipRule.CLUSTER_GENERATED if metadata.get("name") == GATE_NAME else ""
+
+
 def _skip_api_service(_: Object, metadata: Mapping[str, Any]) -> str:
     automanaged = "kube-aggregator.kubernetes.io/automanaged" in fields.mapping(metadata, "labels")
     return SkipRule.CLUSTER_GENERATED if automanaged else ""
@@ -431,6 +435,8 @@ _SKIP_RULES: Final[Mapping[tuple[str, str], Callable[[Object, Mapping[str, Any]]
     ("", "endpoints"): _skip_endpoints,
     ("", "services"): _skip_service,
     ("", "persistentvolumes"): _skip_volume,
+    ("admissionregistration.k8s.io", "validatingadmissionpolicies"): _skip_gate,
+    ("admissionregistration.k8s.io", "validatingadmissionpolicybindings"): _skip_gate,
     ("apiextensions.k8s.io", "customresourcedefinitions"): _skip_definition,
     ("apiregistration.k8s.io", "apiservices"): _skip_api_service,
     ("apps", "daemonsets"): _skip_daemon_set,

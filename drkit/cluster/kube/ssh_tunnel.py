@@ -130,7 +130,7 @@ class SshTransport:
                 errors.append(str(error))
 
         raise KubeUnreachable(
-            "\n".join(["cannot reach the API through SSH on any server:", *errors]),
+            "\n".join(["cannot reach the API through SSH on any control plane node:", *errors]),
             "check cluster.servers and cluster.ssh, then run: drkit check",
         )
 

@@ -31,14 +31,17 @@ identify() {
     echo "$1 $3"
 }
 
-# Succeed if $1 is a running child of $2. Set $state and $ignores_term.
+# Succeed if $1 is a running child of $2. Set $state, $blocks_term and $ignores_term.
 # Checking the parent rules out an unrelated process that has reused the id.
 is_running() {
     read -r stat <"/proc/$1/stat" || return
     set -- "$2" ${stat##*) }
 
-    # $1 is now the expected parent, $3 the real one, and $32 the mask of ignored signals. Bit 14 is TERM.
-    state=$2 ignores_term=$((${32:-0} >> 14 & 1))
+    # $1 is now the expected parent, and $3 the real one.
+    # $31 and $32 are the masks of the blocked and of the ignored signals. Bit 14 is TERM.
+    state=$2
+    blocks_term=$((${31:-0} >> 14 & 1))
+    ignores_term=$((${32:-0} >> 14 & 1))
     [ "$3" = "$1" ] && [ "$state" != Z ]
 }
 
@@ -55,6 +58,7 @@ has_children() {
 }
 
 is_suspended() { ! is_running "$@" || [ "$state" = T ] || [ "$state" = t ]; }
+accepts_term() { ! is_running "$@" || [ "$blocks_term" = 0 ]; }
 has_exited() { ! is_running "$@"; }
 
 # Wait up to five seconds for a condition.
@@ -67,7 +71,7 @@ await() {
 }
 
 # Stop the descendants of the suspended process $1, a child of $2, and then send it TERM.
-# Without a subreaper, $1 must first reap its children. This then fails, so that stop lets it run and tries again.
+# Without a subreaper, $1 must first reap its children, or finish a fork. This then fails, so that stop tries again.
 terminate() {
     # A script ignores TERM while it cleans up, so leave it and its children alone.
     is_running "$@" && [ "$ignores_term" = 0 ] || return 0
@@ -76,6 +80,11 @@ terminate() {
         for child in $children; do stop "$child" "$1"; done
         # Programs ignore URG by default. A script that waits for its children can trap it, to start no further one.
         [ "$is_subreaper" ] || { kill -s URG "$1"; return 1; }
+    elif [ "$blocks_term" = 1 ] && [ -z "$is_subreaper" ]; then
+        # A shell blocks TERM while it forks, so TERM would end it just after it has started a child.
+        # A program that keeps TERM blocked handles the signal itself.
+        kill -s CONT "$1"
+        await accepts_term "$@" && return 1
     fi
 
     kill -s TERM "$1"

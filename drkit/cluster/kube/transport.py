@@ -352,7 +352,7 @@ class HttpTransport:
         reason = _failure_reason(error)
 
         if isinstance(error, SSLError):
-            hint = "check certificate-authority in cluster.kubeconfig and the names in the server's certificate"
+            hint = "check certificate-authority in cluster.kubeconfig and the names in the API server's certificate"
         elif isinstance(error, NewConnectionError):
             hint = "check that k3s is running and that the address in cluster.kubeconfig is reachable from here"
         else:

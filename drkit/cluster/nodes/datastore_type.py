@@ -134,6 +134,6 @@ def require_bootstrap_key(keys: tuple[str, ...], server: K3sServerInspection) ->
     """Raise ``SourceFailed`` unless a snapshot's ``keys`` include the bootstrap data for the k3s server's token."""
     if server.bootstrap_key not in keys:
         raise SourceFailed(
-            "the datastore has no bootstrap data for the server's token, so the backup could not be restored",
+            "the datastore has no bootstrap data for the k3s server's token, so the backup could not be restored",
             f"compare {server.settings.server_directory}/token with the token that k3s runs with",
         )

@@ -293,7 +293,7 @@ def inspect_machine(node: Node) -> MachineFacts:
         raise SourceFailed(f"{node.name}: {error}") from error
 
     if result.status != 0:
-        raise SourceFailed(f"{node.name}: cannot inspect the host: {tail(result.stderr)}")
+        raise SourceFailed(f"{node.name}: cannot inspect the machine: {tail(result.stderr)}")
 
     try:
         outputs = result.stdout.decode(errors="replace").split("\0")[:-1]
@@ -310,7 +310,7 @@ def inspect_machine(node: Node) -> MachineFacts:
             "routes": parse_routes(json.loads(routes)),
         }
     except (ValueError, KeyError, TypeError, AttributeError) as error:
-        raise SourceFailed(f"{node.name}: cannot parse the host information: {error!r}") from error
+        raise SourceFailed(f"{node.name}: cannot parse the machine's description: {error!r}") from error
 
 
 def parse_os_release(os_release: str) -> dict[str, str]:

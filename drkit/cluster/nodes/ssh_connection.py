@@ -244,7 +244,7 @@ def _exchange_keys(
     options.ciphers = _CIPHERS
     options.digests = [name for name in options.digests if "sha2" in name]
 
-    # A host has keys of several types. List the types of the trusted keys first, so that it offers one of those.
+    # An SSH server has keys of several types. List the types of the trusted keys first, so that it offers one of those.
     trusted_types = tuple("rsa-sha2" if key.kind == "ssh-rsa" else key.kind for key in trusted)
     options.key_types = sorted(options.key_types, key=lambda name: not name.startswith(trusted_types))
 

@@ -17,7 +17,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from drkit.cluster.kube.api import PodProcess
+from drkit.cluster.kube.api import CONNECTION_LOST, PodProcess
 from drkit.cluster.sql.redaction import public_messages, public_reason
 from drkit.common import watchdog
 from drkit.common.errors import SourceFailed
@@ -61,7 +61,7 @@ MAX_OUTPUT_BYTES = 128 * 1024 * 1024
 
 # Client errors, in the C locale, that indicate a shutdown, restart or failover of the PostgreSQL server.
 _SERVER_LOST = re.compile(
-    r"terminating connection|server closed the connection|connection to server was lost|the connection was lost"
+    r"terminating connection|server closed the connection|connection to server was lost"
     r"|is shutting down|is starting up|in recovery mode|conflict with recovery|invalid snapshot identifier"
     r"|in a read-only transaction"  # the server was demoted, or its role is undecided
     r"|connection to server on socket \S+ failed: (No such file or directory|Connection refused)"
@@ -205,7 +205,7 @@ class ManagedSession(SqlSession, Protocol):
 
 def indicates_server_loss(message: str) -> bool:
     """Return whether an error message indicates a shutdown, restart or failover of the PostgreSQL server."""
-    return _SERVER_LOST.search(message) is not None
+    return CONNECTION_LOST in message or _SERVER_LOST.search(message) is not None
 
 
 def indicates_closed_port(message: str) -> bool:

@@ -143,7 +143,7 @@ class FaultContext:
         """Return the provider, or raise ``PreflightFailed`` if none is configured."""
         if self.power is None:
             raise PreflightFailed(
-                "no provider configured to control server power and the load balancer",
+                "no provider configured to control the machines' power and the load balancer",
                 "set drills: {provider: hetzner, token: …} in drkit.yaml, with a read-write token",
             )
         return self.power

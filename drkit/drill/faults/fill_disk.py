@@ -14,6 +14,7 @@ from typing import ClassVar
 from drkit.drill.faults import revert_timer
 from drkit.drill.faults.base import FaultContext, NodeFault
 from drkit.drill.resolved_scenario import Injection
+from drkit.drill.scenario_model import FillDiskOptions
 
 FILLER_SUFFIX = ".fill"
 
@@ -37,7 +38,7 @@ case $kind in
     *)
         source=$(df --output=source "$path" | tail -n 1)
         if systemd-detect-virt --quiet --container && [ "${source#/dev/loop}" = "$source" ]; then
-            echo "it is a container that shares the disk of $path with its host: give it a separate disk"
+            echo "it is a container that shares the disk of $path with its machine: give it a separate disk"
         fi
         ;;
 esac
@@ -78,8 +79,9 @@ class FillDisk(NodeFault):
 
     def __init__(self, injection: Injection, context: FaultContext, number: int) -> None:
         super().__init__(injection, context, number)
-        self._path = str(self.options["path"])
-        self._leave_bytes = int(self.options.get("leave_bytes", 0))
+        options = FillDiskOptions.model_validate(self.options)
+        self._path = options.path
+        self._leave_bytes = options.leave_bytes
         self._filler = f"{self._path.rstrip('/')}/{self.timer.unit}{FILLER_SUFFIX}"
 
     def find_obstacle(self) -> str:

@@ -32,6 +32,7 @@ from drkit.drill.faults import revert_timer
 from drkit.drill.faults.base import FaultAssessment, FaultContext
 from drkit.drill.faults.revert_timer import RevertTimer
 from drkit.drill.resolved_scenario import Injection
+from drkit.drill.scenario_model import DeletePodOptions
 
 _log = logging.getLogger(__name__)
 
@@ -143,7 +144,9 @@ class Cordon:
 def _choose_timer_node(context: FaultContext, target: str) -> str:
     """Return the k3s server that runs the revert timer. It is the target only if there is no other."""
     if not context.k3s_servers:
-        raise PreflightFailed("no server available to run the revert timer", "see cluster.servers in drkit.yaml")
+        raise PreflightFailed(
+            "no control plane node available to run the revert timer", "see cluster.servers in drkit.yaml"
+        )
 
     return next((server for server in context.k3s_servers if server != target), target)
 
@@ -241,8 +244,8 @@ class DeletePod:
         except ValueError as error:
             raise PreflightFailed(f"invalid pod name: {injection.target!r}", "use namespace/pod") from error
 
-        grace = injection.options.get("grace")
-        self._grace = None if grace is None else max(_MIN_GRACE_SECONDS, int(grace))
+        grace = DeletePodOptions.model_validate(injection.options).grace
+        self._grace = None if grace is None else max(_MIN_GRACE_SECONDS, grace)
 
         self._uid = ""
         """Set by ``prepare``. It tells the pod apart from a replacement with the same name."""

@@ -23,6 +23,7 @@ from typing import ClassVar, NamedTuple
 from drkit.drill.faults import revert_timer
 from drkit.drill.faults.base import FaultContext, NodeFault
 from drkit.drill.resolved_scenario import Injection
+from drkit.drill.scenario_model import ApiEndpoints, ApiEndpointsByServer, Peers
 
 TABLE_PREFIX = "drkit_drill_"
 SSH_PORT = 22
@@ -199,7 +200,7 @@ class Isolate(PacketDropFault):
     disrupts_ssh: ClassVar[bool] = True
 
     def rules(self) -> DropRules:
-        peers = [str(peer) for peer in self.options.get("peers", ())]
+        peers = Peers.model_validate(self.options).peers
         return DropRules(incoming=match_expressions("saddr", peers), outgoing=match_expressions("daddr", peers))
 
 
@@ -232,13 +233,14 @@ class IsolateFromApi(PacketDropFault):
         return DropRules(incoming=[*api_rules.incoming, *to_kubelet], outgoing=api_rules.outgoing)
 
     def _api_endpoints(self) -> list[HostPort]:
-        return [split_host_port(str(endpoint)) for endpoint in self.options.get("servers", ())]
+        options = ApiEndpoints.model_validate(self.options)
+        return [split_host_port(endpoint) for endpoint in options.servers]
 
 
 class BlockClient(PacketDropFault):
     """Drops traffic between a node and its current API server.
 
-    Options: ``each_server``, the API endpoints per server: ``[["10.0.0.2:6443", "192.0.2.7:6443"], …]``.
+    Options: ``each_server``, the API endpoints per k3s server: ``[["10.0.0.2:6443", "192.0.2.7:6443"], …]``.
     """
 
     required_programs: ClassVar[tuple[str, ...]] = ("nft", "ss")
@@ -260,7 +262,8 @@ class BlockClient(PacketDropFault):
         return _connection_rules(self._blocked_endpoints())
 
     def _blocked_endpoints(self) -> Sequence[HostPort]:
-        servers = [[split_host_port(endpoint) for endpoint in endpoints] for endpoints in self.options["each_server"]]
+        options = ApiEndpointsByServer.model_validate(self.options)
+        servers = [[split_host_port(endpoint) for endpoint in endpoints] for endpoints in options.each_server]
         return most_used_server(servers, self._remote_addresses)
 
 

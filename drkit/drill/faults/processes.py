@@ -17,6 +17,7 @@ from drkit.cluster.nodes.k3s_settings import read_k3s_settings
 from drkit.common.errors import FaultFailed
 from drkit.drill.faults.base import FaultContext, NodeFault
 from drkit.drill.resolved_scenario import Injection
+from drkit.drill.scenario_model import KillProcessOptions, RestartServiceOptions
 
 _STOP = "STOP"
 
@@ -110,8 +111,6 @@ _PROCESS_STATE_SCRIPT = """
 if [ "$(start_time "$1")" != "$2" ]; then echo exited; else sed 's/.*) //' "/proc/$1/stat" | cut -c1; fi
 """
 
-K3S = "k3s"
-
 _RESOLVE_UNIT_SCRIPT = """
 if [ "$1" = k3s ] && systemctl is-active --quiet k3s-agent; then echo k3s-agent; else echo "$1"; fi
 """
@@ -143,8 +142,9 @@ class KillProcess(NodeFault):
 
     def __init__(self, injection: Injection, context: FaultContext, number: int) -> None:
         super().__init__(injection, context, number)
-        self._program = str(self.options["process"])
-        self._signal = str(self.options.get("signal", "KILL"))
+        options = KillProcessOptions.model_validate(self.options)
+        self._program = options.process
+        self._signal = options.signal
         self._victim: _Process | None = None
 
     def find_obstacle(self) -> str:
@@ -201,7 +201,8 @@ class RestartService(NodeFault):
 
     def __init__(self, injection: Injection, context: FaultContext, number: int) -> None:
         super().__init__(injection, context, number)
-        self._requested_unit = str(self.options.get("unit", K3S)).removesuffix(".service")
+        options = RestartServiceOptions.model_validate(self.options)
+        self._requested_unit = options.unit.removesuffix(".service")
         self._unit = ""
         self._previous_invocation: str | None = None
         """The invocation id from before the restart; None until ``inject``."""

@@ -245,5 +245,5 @@ class RevertTimer:
         return _checked_output(self.node, result)
 
     def disarm(self) -> None:
-        """Remove the script and the timer without reverting."""
+        """Remove the script and the timer without reverting. A command that fails is ignored."""
         run_script(self.node, _DISARM_SCRIPT, self.directory, self.unit)

@@ -12,6 +12,7 @@ from __future__ import annotations
 from typing import ClassVar
 
 from drkit.drill.faults.base import NodeFault
+from drkit.drill.scenario_model import StallOptions
 
 _CGROUPS = r"kubepods|/k3s(-agent)?\.service"
 """Matches the control groups of pods and of k3s."""
@@ -52,7 +53,8 @@ class Stall(NodeFault):
         return _RESUME_SCRIPT
 
     def inject(self) -> str:
-        seconds = f"{self.options['seconds']:g}"
+        options = StallOptions.model_validate(self.options)
+        seconds = f"{options.seconds:g}"
         count = self.timer.run_guarded(_LIST_SCRIPT + STALL_SCRIPT, seconds, _CGROUPS)
         self._stopped_count = int(count) if count.isdecimal() else 0
 

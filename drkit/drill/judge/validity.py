@@ -359,7 +359,7 @@ def without_tunnel_failures(spec: ExpectedSeries, requests: Sequence[SentRequest
     If the probe deliberately passes through the faulted node, the tunnel is part of the measurement and all requests
     count.
     """
-    if spec.probe.options.get("via") == VIA_AFFECTED:
+    if spec.probe.options.via == VIA_AFFECTED:
         return requests
     return [request for request in requests if not request.tunnel_failed]
 

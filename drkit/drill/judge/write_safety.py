@@ -48,7 +48,7 @@ def check_ledgers(drill: Drill, grouped: GroupedEntries) -> list[LedgerCheck]:
     two primaries (a split brain) therefore combines all writes to a PostgreSQL cluster.
     """
     write_probes = [probe for probe in drill.probes if probe.kind == SQL_WRITE]
-    cluster_by_probe = {probe.name: probe.options.get("cluster", probe.name) for probe in write_probes}
+    cluster_by_probe = {probe.name: str(probe.cluster) or probe.name for probe in write_probes}
 
     acknowledged_by_cluster: dict[str, list[WriteAttempt]] = {}
     for name, cluster in cluster_by_probe.items():
@@ -233,7 +233,9 @@ def _check_single_primary(drill: Drill, ledger: WriteSummary) -> Iterator[Findin
         yield exceeded(message) if is_required else note(message)
 
     if is_required and not ledger.servers_known:
-        yield invalid(f"cannot rule out two primaries: no write of {ledger.probe} names the acknowledging server")
+        yield invalid(
+            f"cannot rule out two primaries: no write of {ledger.probe} names the acknowledging PostgreSQL server"
+        )
 
 
 def _note_anomalies(ledger: WriteSummary, failed_but_committed: int) -> Iterator[Finding]:

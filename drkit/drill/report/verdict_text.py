@@ -361,9 +361,9 @@ def _single_primary_requirement(verdict: Verdict) -> DrillRequirement:
 
     was_checked = bool(verdict.ledgers) and all(ledger.servers_known for ledger in verdict.ledgers)
     if not was_checked:
-        return DrillRequirement(ONE_PRIMARY, met=False, evidence="not checked: no write names its server")
+        return DrillRequirement(ONE_PRIMARY, met=False, evidence="not checked: no write names its PostgreSQL server")
 
-    return DrillRequirement(ONE_PRIMARY, met=True, evidence="no two servers acknowledged writes at once")
+    return DrillRequirement(ONE_PRIMARY, met=True, evidence="no two PostgreSQL servers acknowledged writes at once")
 
 
 def _patches_requirement(verdict: Verdict) -> DrillRequirement:

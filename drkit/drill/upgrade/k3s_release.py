@@ -84,7 +84,7 @@ def stage_release(node: Node, release: str | Path, mirror: str | None) -> str:
     result = node.run([_STAGED_BINARY, "--version"], deadline=_STAGING_SECONDS)
     version = _VERSION.search(result.stdout.decode(errors="replace"))
     if version is None:
-        raise PreflightFailed(f"{release} does not run on {node.name}", "use k3s for the servers' architecture")
+        raise PreflightFailed(f"{release} does not run on {node.name}", "use k3s for the nodes' architecture")
 
     return version.group()
 

@@ -103,7 +103,7 @@ def rehearse_upgrade(site: Site, request: UpgradeRequest, reporter: Reporter) ->
     """
     if not get_target(site.config, request.restore.target).creates_machines:
         raise UsageError(
-            f"--to {request.restore.target}: expected a target whose servers drkit creates and removes",
+            f"--to {request.restore.target}: expected a target whose machines drkit creates and removes",
             "HCLOUD_TOKEN=… drkit init adds one",
         )
 
@@ -151,7 +151,7 @@ def _removing_machines(site: Site, request: UpgradeRequest, reporter: Reporter) 
         except DrkitError as error:
             # A restore cannot be resumed once its machines are gone.
             if error.explains_resume and not request.keep:
-                error.hint = "run the command again; --keep leaves the servers for a closer look"
+                error.hint = "run the command again; --keep leaves the machines for a closer look"
             raise
         finally:
             leftovers.extend(_remove_machines(site, request, reporter))
@@ -163,17 +163,17 @@ def _remove_machines(site: Site, request: UpgradeRequest, reporter: Reporter) ->
     hint = f"drkit rehearsals stop --to {target}"
 
     if request.keep:
-        message = "the servers stay until they expire"
+        message = "the machines stay until they expire"
         return [Finding(severity=Severity.WARNING, code=NOT_REMOVED, message=message, hint=hint)]
 
     try:
         process.allow_spawning()  # an interruption forbids new child processes, but the machines must still go
-        with reporter.task("removing the servers"):
+        with reporter.task("removing the machines"):
             # The time of expiry distinguishes this rehearsal from others on the target.
             stop_rehearsals(site, target, reporter, expiring=request.restore.expires)
     except DrkitError as error:
         # Warn at once, because a rehearsal that has failed gives no report.
-        message = f"the servers still cost money: {error.message}"
+        message = f"the machines still cost money: {error.message}"
         reporter.warn(f"{message}; run: {hint}")
         return [Finding(code=NOT_REMOVED, message=message, hint=hint)]
 

@@ -88,8 +88,8 @@ _POLLS_PER_REPORT = 15
 
 _HINTS = {
     "unauthorized": "the token is wrong or was revoked: create one in the project (Security, API tokens)",
-    "token_readonly": "creating servers needs a token with read and write permission",
-    "forbidden": "creating servers needs a token with read and write permission",
+    "token_readonly": "creating Hetzner servers needs a token with read and write permission",
+    "forbidden": "creating Hetzner servers needs a token with read and write permission",
     "maintenance": "Hetzner is doing maintenance: see status.hetzner.com, and continue later with --resume",
     "protected": "the resource is protected: if the change is intended, disable the protection in the project",
     "resource_locked": "Hetzner has locked the resource: contact its support",

@@ -68,7 +68,7 @@ def require_attachable(api: HetznerApi, desired: DesiredResources) -> None:
 
         if volume.location not in new_locations:
             raise PreflightFailed(
-                f"Hetzner volume {volume_id} is in {volume.location}, where no new server is", use_backup
+                f"Hetzner volume {volume_id} is in {volume.location}, where no new machine is", use_backup
             )
 
         if volume.server is not None and volume.server not in new_ids:

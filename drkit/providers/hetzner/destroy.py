@@ -65,8 +65,8 @@ def destroy_restore(api: HetznerApi, restore_id: str) -> Iterator[ResourceResult
         # Hetzner servers cost money for as long as they exist, so they are removed in any case.
         yield from _clean_up_resources(api, restore_id)
         raise ProviderFailed(
-            f"removed the servers of restore {restore_id}, but could not revert its DNS records: {error.message}",
-            "run the command again: records may still point to the removed servers",
+            f"removed the machines of restore {restore_id}, but could not revert its DNS records: {error.message}",
+            "run the command again: records may still point to the removed machines",
             code=error.code,
         ) from error
 

@@ -155,7 +155,7 @@ def _desired_targets(api: HetznerApi, spec: DesiredLoadBalancer, desired: Desire
 
     missing = set(spec.targets) - {server.name for server in new_servers}
     if missing:
-        raise ProviderFailed(f"{spec.name}: target servers not found: {', '.join(sorted(missing))}")
+        raise ProviderFailed(f"{spec.name}: Hetzner servers for its targets not found: {', '.join(sorted(missing))}")
 
     selector = HetznerTarget("label_selector", spec.selector, spec.private)
     selected_ids: set[int | None] = set()

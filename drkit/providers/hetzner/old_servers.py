@@ -148,7 +148,7 @@ def _remove_leaving_servers(
     """Remove a target. If it is a label selector, first add the servers that stay as targets of their own."""
     for server in matched:
         if server.id in leaving_ids:
-            api.reporter.warn(f"removing the old server {server.name} from load balancer {balancer.name}")
+            api.reporter.warn(f"removing the old Hetzner server {server.name} from load balancer {balancer.name}")
         elif servers.has_public_address(server, "ipv4"):
             load_balancer.add_target(api, balancer, HetznerTarget("server", server.id, private=False))
 
@@ -176,7 +176,9 @@ def free_name(api: HetznerApi, desired: DesiredResources, name: str) -> None:
     if server is None or is_created_by(server, desired.restore_id):
         return
     if not is_old_server(server, desired):
-        raise ProviderFailed(f"server {name} exists and is not part of the old cluster", "rename it", code="taken")
+        raise ProviderFailed(
+            f"Hetzner server {name} exists and is not part of the old cluster", "rename it", code="taken"
+        )
 
     servers.power_off(api, server)
 

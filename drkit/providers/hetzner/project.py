@@ -36,9 +36,7 @@ COLLECTIONS = (
 
 _DEFAULT_ENDPOINT = "https://api.hetzner.cloud/v1"
 _ENDPOINT_VARIABLE = "HCLOUD_ENDPOINT"
-_TOKEN_HINT = (
-    "check cluster.token: it must be a token of the project that the servers are in; read permission is enough"  # noqa: S105 - not a secret
-)
+_TOKEN_HINT = "check cluster.token: it must be a token of the project that the nodes are in; read permission is enough"  # noqa: S105 - not a secret
 
 _VOLATILE_FIELDS = {
     "servers": ("status", "outgoing_traffic", "ingoing_traffic", "included_traffic", "rescue_enabled", "locked"),

@@ -207,7 +207,7 @@ def _note_full_placement_groups(api: HetznerApi, desired: DesiredResources) -> I
     for group in desired.placement_groups:
         chosen = group_name(api, desired, group)
         if chosen != group:
-            yield f"placement group {group} has no room for the new servers; they go into {chosen}"
+            yield f"placement group {group} has no room for the new machines; they go into {chosen}"
 
 
 def _note_other_restores(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:
@@ -379,7 +379,7 @@ def _check_internet_access(api: HetznerApi, desired: DesiredResources) -> Iterat
     if network is None or not network.nat_gateway:
         reason = "no route for 0.0.0.0/0 in a private network"
     elif not any(network.nat_gateway in servers.all_addresses(server) for server in running_servers):
-        reason = f"no server runs at its NAT gateway {network.nat_gateway}"
+        reason = f"no machine runs at its NAT gateway {network.nat_gateway}"
     else:
         return
 
@@ -398,7 +398,7 @@ def _check_ssh_access(api: HetznerApi, desired: DesiredResources) -> Iterator[st
         rules = (rule for name in server.firewalls for rule in rules_by_firewall[name])
         if not any(_allows_port(rule, port) for rule in rules):
             yield (
-                f"firewall {', '.join(server.firewalls)} blocks SSH port {port} of new servers:"
+                f"firewall {', '.join(server.firewalls)} blocks SSH port {port} of new machines:"
                 " open it, or set the target's ssh.port to an open port"
             )
 

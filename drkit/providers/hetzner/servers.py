@@ -128,7 +128,9 @@ def _adopt(api: HetznerApi, desired: DesiredResources, name: str) -> BoundServer
 
     if not is_created_by(existing, desired.restore_id):
         raise ProviderFailed(
-            f"server {name} exists and was not created by this restore", "rename it, or use --replace", code="taken"
+            f"Hetzner server {name} exists and was not created by this restore",
+            "rename it, or use --replace",
+            code="taken",
         )
 
     if _creation_failed(existing):
@@ -150,7 +152,7 @@ def _create(api: HetznerApi, lookups: SharedLookups, desired: DesiredResources, 
     # Even a short timeout leaves room for about ten rounds, unless that is faster than the API is polled.
     interval = min(_SOLD_OUT_RETRY_SECONDS, max(api.pause, api.timeout / 10))
     wait_for(
-        f"the server {spec.name}",
+        f"the Hetzner server {spec.name}",
         partial(_try_candidates, api, order, candidates),
         seconds=api.timeout,
         interval=interval,

@@ -75,7 +75,7 @@ def supervise_console(
         is_unexpected_error = level is LogLevel.ERROR and not stopping.is_set()
 
         if is_from_job or is_unexpected_error:
-            log.emit(level, message, **{"job": "console", **fields})
+            log.emit(level, message, **(progress.LogFields(job="console") | fields))
 
     def supervise() -> None:
         while not stopping.wait(_POLL_SECONDS):

@@ -23,7 +23,7 @@ from drkit.config.secrets import ENVIRONMENT_FILE
 from drkit.config.sections import Secret
 from drkit.providers.plugins import is_disposable
 from drkit.service.schedule.job_records import read_scheduler_facts
-from drkit.service.schedule.systemd_unit import generate_unit
+from drkit.service.schedule.systemd_unit import cluster_marker, generate_unit
 from drkit.vault.points.archive_names import slug
 
 _log = logging.getLogger(__name__)
@@ -106,7 +106,7 @@ def _install(config: Config, file: Path, reporter: Reporter | None) -> str:
 
     hint = _RETRY if _is_root() else f"on a terminal, where sudo can ask for your password: {_RETRY}"
     try:
-        name = _choose_unit_name(config, unit_text)
+        name = _choose_unit_name(config)
         result = _run_as_root(["sh", "-c", _INSTALL_SCRIPT, "sh", str(_UNITS), name], unit_text, reporter)
     except (OSError, process.DeadlineExceeded) as error:
         raise PreflightFailed(f"cannot install the service: {error}", hint) from error
@@ -151,15 +151,14 @@ def _secret_variables(config: Config) -> list[str]:
     return sorted(variables)
 
 
-def _choose_unit_name(config: Config, unit_text: str) -> str:
+def _choose_unit_name(config: Config) -> str:
     """Return ``drkit.service``, or ``drkit-CLUSTER.service`` if the former belongs to another cluster."""
     default_unit = _UNITS / "drkit.service"
     if not default_unit.exists():
         return default_unit.name
 
-    # A unit's description ends with the name of its cluster.
-    description = next(line for line in unit_text.splitlines() if line.startswith("Description="))
-    if description in default_unit.read_text(encoding="utf-8").splitlines():
+    installed_lines = default_unit.read_text(encoding="utf-8").splitlines()
+    if cluster_marker(config.cluster.name) in installed_lines:
         return default_unit.name
 
     _log.info("keeping %s: it does not belong to cluster %s", default_unit.name, config.cluster.name)

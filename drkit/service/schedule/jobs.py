@@ -167,7 +167,8 @@ def _full_backup_job(config: Config, file: Path) -> ScheduledJob | None:
     if main_backup is None:
         return None
 
-    return replace(main_backup, name=BACKUP, arguments=_command(file, "backup"), uses=frozenset(config.vaults))
+    arguments = _command(file, "backup", "--scheduled")
+    return replace(main_backup, name=BACKUP, arguments=arguments, uses=frozenset(config.vaults))
 
 
 def _backup_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
@@ -180,7 +181,7 @@ def _backup_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
             kind=BACKUP,
             times=CronSchedule(settings.schedule, config.schedule.time_zone),
             limit=config.schedule.limit,
-            arguments=_command(file, "backup", vault),
+            arguments=_command(file, "backup", vault, "--scheduled"),
             uses=frozenset(config.vaults_for_group(vault)),
         )
         if vault == CLUSTER:

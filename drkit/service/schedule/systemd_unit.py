@@ -97,6 +97,7 @@ def render_unit(cluster: str, installation: Installation, *, on_servers: bool, d
 # Changes to drkit.yaml are picked up automatically.
 [Unit]
 Description=drkit: scheduled backups and verification of {_escape_value(cluster)}
+{cluster_marker(cluster)}
 Wants=network-online.target
 After=network-online.target time-sync.target
 
@@ -145,6 +146,11 @@ UMask=0077
 [Install]
 WantedBy=multi-user.target
 """
+
+
+def cluster_marker(cluster: str) -> str:
+    """Return the line that marks a unit as the scheduler of this cluster. systemd ignores keys with ``X-``."""
+    return f"X-Drkit-Cluster={_escape_value(cluster)}"
 
 
 def _escape_value(value: str) -> str:

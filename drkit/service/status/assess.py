@@ -70,6 +70,9 @@ def assess_status(facts: StatusFacts) -> ClusterStatus:
 def add_local_facts(status: ClusterStatus, escrow: EscrowFacts, restores: Sequence[RestoreFacts]) -> ClusterStatus:
     """Complete the status from inside the cluster with what only this machine knows.
 
+    A local finding replaces the cluster's findings with the same subject. All others stay, even if this machine sees
+    nothing wrong with the escrow bundle.
+
     Args:
         escrow: counts only if this machine has exported a bundle.
         restores: the verified restores of everything that this machine has run.
@@ -89,6 +92,7 @@ def add_local_facts(status: ClusterStatus, escrow: EscrowFacts, restores: Sequen
 
 def _check_subjects(facts: StatusFacts, sources: Sequence[AssessedSource]) -> Iterator[Finding]:
     """Yield all findings, the most important subject first."""
+    yield from facts.live_cluster
     yield from check_adoption(facts)
     yield from check_vaults(facts)
     yield from check_sources(sources)

@@ -72,7 +72,7 @@ def _check_bundle(escrow: EscrowFacts) -> Iterator[Finding]:
     """Yield only the user's next step: export a complete bundle, then test it, then move it away."""
     if escrow.exported_at is None:
         message = (
-            "there is no escrow bundle (a copy of the keys): if this machine is lost, the vaults cannot be decrypted"
+            "there is no escrow bundle (a file with all keys): if this machine is lost, the vaults cannot be decrypted"
         )
         yield risk(ESCROW, message, "drkit init")
 

@@ -272,6 +272,8 @@ class StatusFacts:
     """Like ``restores``, but only the verified restores of everything. Their duration is the RTO."""
     unadopted: str = ""
     """The id of the restore that has replaced the configured cluster."""
+    live_cluster: tuple[Finding, ...] = ()
+    """What a restore has left waiting: pods at the gate, and deployments of Flux and Argo CD."""
 
     jobs: tuple[JobFacts, ...] = ()
     """Empty if no scheduler has run on this machine."""

@@ -14,6 +14,7 @@ from drkit.service.status.copies import read_copy_facts
 from drkit.service.status.drills import read_drill_facts
 from drkit.service.status.escrow import read_escrow_facts
 from drkit.service.status.facts import StatusFacts
+from drkit.service.status.live_cluster import read_live_findings
 from drkit.service.status.points import describe_points, read_regular_points
 from drkit.service.status.restores import read_full_restores, read_restores, read_unadopted_restore
 from drkit.service.status.storage_location import check_one_account, find_newest_archives, find_onsite_vaults
@@ -82,6 +83,7 @@ def gather_facts(site: Site, clock: Clock, reporter: Reporter, deliveries: Itera
         restores=read_restores(config),
         full_restores=read_full_restores(config),
         unadopted=read_unadopted_restore(config),
+        live_cluster=read_live_findings(config),
         # Whether it will stay that way.
         jobs=() if config.is_remote_control else job_records.read_job_facts(config, site.file, now),
         scheduler=job_records.read_scheduler_facts(config),

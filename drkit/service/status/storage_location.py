@@ -77,7 +77,7 @@ def _onsite_location(config: Config, vault: VaultConfig) -> str:
 
     for server in config.cluster.servers:
         if url.hostname in {server.name, server.address}:
-            return f"the cluster's server {server.name}"
+            return f"the cluster's node {server.name}"
     return ""
 
 
@@ -127,9 +127,7 @@ def check_one_account(config: Config, archives: Iterable[SourceEntry]) -> Iterat
     if not exposed:
         return
 
-    message = (
-        f"the servers and every backup of {join_truncated(exposed, _MAX_NAMED_SOURCES)} are in one Hetzner account"
-    )
+    message = f"the nodes and every backup of {join_truncated(exposed, _MAX_NAMED_SOURCES)} are in one Hetzner account"
     hint = "drkit runbook account-lost"
     if copies_outside:  # only volumes are exposed, which are copied only on request because of their cost
         yield note("one-account", message, hint)

@@ -31,14 +31,14 @@ def find_stale_settings(config: Config, file: Path, history: RestoreHistory) -> 
     if moved_names:
         yield _warning(
             f"backups still read {', '.join(moved_names)} at the old address",
-            "once your applications use the restored database, stop the old server; then: drkit adopt",
+            "once your applications use the restored database, stop the old PostgreSQL server; then: drkit adopt",
         )
 
     name = history.plan.target
     target = config.targets.get(name, Target())
     uses_existing_machines = bool(target.servers) and not target.creates_machines
     if target.datastore_endpoint or target.databases or uses_existing_machines:
-        yield _warning(f"targets.{name} is now in use", "give it unused servers or databases for the next disaster")
+        yield _warning(f"targets.{name} is now in use", "give it unused machines or databases for the next disaster")
 
     if history.plan.machines:  # empty if only databases were restored
         yield from _check_other_config(config, file, history)
@@ -50,7 +50,7 @@ def _check_other_config(config: Config, file: Path, history: RestoreHistory) -> 
     owner = find_name_owner(config.cluster.name, besides=file)
     if owner and owner.config.cluster.restored_by != history.restore_id:
         hint = f"drkit adopt --config {shlex.quote(str(owner.file))}"
-        yield _warning(f"{owner.file} still names the old servers", hint)
+        yield _warning(f"{owner.file} still names the old nodes", hint)
 
 
 def _check_tokens(config: Config, target: Target, history: RestoreHistory) -> Iterator[Finding]:
@@ -64,7 +64,7 @@ def _check_tokens(config: Config, target: Target, history: RestoreHistory) -> It
         if token and token != target.token:
             listed = project.read_project(secrets.fetch(token, key), project.cloud_endpoint())["servers"]
             if new_servers.isdisjoint(server["name"] for server in listed):
-                yield _warning(f"{key} does not see the new servers", "replace it with a token of their project")
+                yield _warning(f"{key} does not see the new nodes", "replace it with a token of their project")
 
 
 def _warning(message: str, hint: str) -> Finding:

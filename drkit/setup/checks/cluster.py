@@ -48,7 +48,7 @@ def cluster_access_checks(config: Config) -> list[CheckSpec]:
     for node in inventory.cluster_machines(config.cluster, api):
         checks.append(CheckSpec(f"node {node.name}", partial(_check_machine, config, node)))
     for machine in inventory.etcd_machines(config.cluster):
-        checks.append(CheckSpec(f"etcd host {machine.name}", partial(_check_machine, config, machine)))
+        checks.append(CheckSpec(f"etcd machine {machine.name}", partial(_check_machine, config, machine)))
 
     if api:
         checks += cnpg_checks(config, api)

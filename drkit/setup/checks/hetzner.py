@@ -1,4 +1,4 @@
-"""``drkit check`` for Hetzner resources: API tokens, restore targets, server availability and Storage Boxes.
+"""``drkit check`` for Hetzner resources: API tokens, restore targets, available server types and Storage Boxes.
 
 Each ``…_checks`` function returns checks that ``run.py`` runs in threads. A check fails by raising an error.
 
@@ -100,7 +100,7 @@ def availability_checks(config: Config) -> list[CheckSpec]:
     for name, target in config.targets.items():
         if target.provider == "hetzner":
             check = CheckSpec(
-                f"servers for target {name}",
+                f"machines for target {name}",
                 partial(_check_availability, config, name, topology),
                 timeout=_AVAILABILITY_SECONDS,
                 timeout_exit_code=PreflightFailed.exit_code,
@@ -259,7 +259,7 @@ def _check_target(config: Config, name: str, target: Target) -> Finding:
         hint = f"add them to targets.{name}, or set cluster: {{token: …}} before the next backup"
         return warning(message, hint)
 
-    return passed("an SSH key for new servers is configured")
+    return passed("an SSH key for new machines is configured")
 
 
 class _ConfiguredToken(NamedTuple):
@@ -272,7 +272,7 @@ class ProbedToken(NamedTuple):
     """A token that Hetzner's API accepts."""
 
     summary: str
-    """Such as ``valid: a project with 3 servers; read-only``."""
+    """Such as ``valid: a project with 3 Hetzner servers; read-only``."""
     may_write: bool
 
 
@@ -356,7 +356,7 @@ def probe_token(token: str, section: str, *, needs_write: bool) -> ProbedToken:
         raise PreflightFailed(f"{section}: unexpected response from Hetzner's API: {error!r}") from error
 
     access = "read and write access" if may_write else "read-only"
-    summary = f"valid: a project with {server_count} servers; {access}"
+    summary = f"valid: a project with {server_count} Hetzner servers; {access}"
     if needs_write and not may_write:
         raise PreflightFailed(f"{section}: {summary}", "use a token with the permission Read & Write")
 

@@ -174,7 +174,7 @@ def _allows_drills(config: Config) -> bool:
 def _check_excess(config: Config, api: KubeApi) -> Finding:
     """Warn of the dangerous permissions that the account has although this configuration does not need them."""
     if config.cluster.kubeconfig == "ssh":
-        return skipped("drkit uses the server's administrator account over SSH and stores no token")
+        return skipped("drkit uses the k3s server's administrator account over SSH and stores no token")
 
     hint = f"use an account with only the permissions that drkit needs; see {RBAC_DIRECTORY}/{READ_RBAC_FILE}"
     if is_allowed(api, _CLUSTER_ADMIN):

@@ -253,7 +253,7 @@ def trust_vault_host_keys(config: Config, fingerprint: str) -> list[str]:
         try:
             key = host_keys.trust_host_key(vault.url, vault.ssh, fingerprint)
         except HostKeyError as error:
-            last_error = error  # the vaults may be on different hosts
+            last_error = error  # the vaults may be on different machines
         else:
             accepted_lines.append(key.line)
 

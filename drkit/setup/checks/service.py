@@ -133,7 +133,7 @@ def _check_watchdog(config: Config) -> Finding:
         if not uses_provider:
             return skipped("not configured, and not needed without a provider")
         message = "not configured: drills that power off a node are refused"
-        return warning(message, "set drills.watchdog to a host with curl and systemd, or to `local`")
+        return warning(message, "set drills.watchdog to a machine with curl and systemd, or to `local`")
 
     if host == LOCAL_WATCHDOG:
         return passed("this machine")
@@ -152,5 +152,5 @@ def _check_watchdog(config: Config) -> Finding:
             watchdog.close()
 
     if problem:
-        raise PreflightFailed(f"watchdog {host}: {problem}", "fix this on the host, or choose another host")
+        raise PreflightFailed(f"watchdog {host}: {problem}", "fix this on that machine, or choose another one")
     return passed(f"{host}: reachable and able to revert faults")

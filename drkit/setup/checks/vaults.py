@@ -281,7 +281,7 @@ def _check_remote_borg(vault: VaultConfig, shell: str) -> str:
     match = _BORG_VERSION_OUTPUT.fullmatch(result.stdout.decode(errors="replace").strip())
     if result.status != 0 or match is None:
         raise VaultUnreachable(
-            f"{vault.url}: {program} --version failed on the remote host: {process.tail(result.stderr)}",
+            f"{vault.url}: {program} --version failed on the remote machine: {process.tail(result.stderr)}",
             "set remote_path to the remote Borg program (on a Storage Box: borg-1.4)",
         )
 
@@ -289,15 +289,15 @@ def _check_remote_borg(vault: VaultConfig, shell: str) -> str:
     major_minor = tuple(int(part) for part in version.split(".")[:2] if part.isdigit())
     if not _MIN_BORG_VERSION <= major_minor <= _MAX_BORG_VERSION:
         raise VaultUnreachable(
-            f"{vault.url}: the remote host has Borg {version}; expected 1.2 or 1.4",
+            f"{vault.url}: the remote machine has Borg {version}; expected 1.2 or 1.4",
             "set remote_path, for example to borg-1.4",
         )
 
-    return f"Borg {version} on the remote host"
+    return f"Borg {version} on the remote machine"
 
 
 def run_remote(vault: VaultConfig, argv: list[str], shell: str = "") -> process.Completed:
-    """Run a command on the vault's host with the key that backups use. A failed login has the status ``SSH_FAILED``.
+    """Run a command on the vault's machine with the key that backups use. A failed login has the status ``SSH_FAILED``.
 
     Args:
         shell: the ssh command of a shared connection. Without it, this is a new login.

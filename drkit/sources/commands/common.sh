@@ -16,6 +16,7 @@
 #   revert              loads the saved data from $dump after a failure, unless $unchanged is set; by default, restore
 #   commit              runs once drkit has confirmed the load
 #   restore_in_scratch  loads $dump for a deep verification; by default, restore
+#   set_passwords       gives the accounts of the image the passwords on stdin; see for_each_password in login.sh
 #   undo                cleans up on every exit
 set -ef
 work=

@@ -14,10 +14,10 @@ import logging
 
 from drkit.common.values import Ref
 from drkit.interfaces.restorer import Restorer
+from drkit.sources.commands.after_undo import CompleteDumpUndo
 from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.dump_step import LoadDump
 from drkit.sources.commands.presets import Preset, find_preset
-from drkit.sources.volumes.plan import require_rehearsal_workload
 from drkit.sources.volumes.survivors import OldVolumes
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.request import FROM_BACKUP
@@ -37,7 +37,6 @@ class DumpRestorer(Restorer):
     def plan(self, draft: PlanDraft) -> None:
         for source in sorted(draft.of_kind("command"), key=_stage):
             if source.name in draft.selected:
-                require_rehearsal_workload(draft, source)
                 _plan_dump(draft, source)
             elif draft.mode.is_rebuild:
                 draft.warn(f"{source.name} is skipped: its dump is not loaded")
@@ -99,12 +98,10 @@ def _choose_phase(draft: PlanDraft, source: SourceEntry, old_volumes: OldVolumes
 
 
 def _add_load(draft: PlanDraft, phase: RestorePhase, source: SourceEntry, workload: Ref) -> None:
-    """Add the step, and mark its data as pending, which keeps suspended clients from starting before it is loaded."""
+    """Add the step, and mark its data as pending."""
     details = CommandDetails.of(source)
     draft.pending.workloads.append(workload)
-    draft.pending.dumps.append(source.name)
     draft.pending.claims += [Ref(workload.namespace, name) for name in details.claims]
-    draft.pending.services += [Ref(workload.namespace, name) for name in details.services]
 
     if draft.policies.swaps_live_data:  # an undo, which has to stop the clients that are running
         draft.pending.offline_sources.append(source.name)
@@ -118,7 +115,9 @@ def _add_load(draft: PlanDraft, phase: RestorePhase, source: SourceEntry, worklo
         if load.workload == workload or _stage(draft.sources[load.source]) < _stage(source):
             prerequisites.append(load.id)
 
-    draft.add(phase, LoadDump(source=source.name, workload=workload), *prerequisites)
+    load_id = draft.add(phase, LoadDump(source=source.name, workload=workload), *prerequisites)
+    if draft.policies.swaps_live_data and _preset(source).password_variables:
+        draft.add(phase, CompleteDumpUndo(source=source.name, workload=workload), load_id)
 
 
 def _stage(source: SourceEntry) -> int:

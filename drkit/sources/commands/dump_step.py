@@ -3,18 +3,18 @@
 The workload is either the *original*, which runs in the live cluster and whose data is saved before the load, or one
 that a restore has created in a rebuilt cluster or in another namespace.
 
-A restore creates workloads *suspended*, without pods, so that no client sees an empty database. The mode ``PARTIAL``
+The pods of a restored workload wait at the gate, so that no client sees an empty database. The mode ``PARTIAL``
 restores into a running cluster, and ``plan.namespaces`` are the namespaces that get objects there.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import KubeClient, Object, get_if_exists
+from drkit.cluster.kube.api import KubeClient, get_if_exists
 from drkit.common.errors import PreflightFailed, PrerequisiteRefused, SourceFailed
 from drkit.common.text_format import join_truncated
 from drkit.common.values import Ref
@@ -22,11 +22,17 @@ from drkit.common.waiting import NotReady, poll, wait_for
 from drkit.config.command_section import CommandSourceConfig
 from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.script_report import compare_counts
-from drkit.sources.commands.workload_pod import SavePolicy, WorkloadPod, find_workload_pod
-from drkit.sources.objects.restore.field_managers import patch_keeping_managers
+from drkit.sources.commands.workload_pod import (
+    SavePolicy,
+    WorkloadPod,
+    find_workload_pod,
+    find_workloads,
+    workload_paths,
+)
+from drkit.sources.objects.gate.cluster_pods import expected_pods
+from drkit.sources.objects.gate.data_users import claims_of
+from drkit.sources.objects.gate.keeper import gatekeeper, is_server_held
 from drkit.sources.objects.restore.refused_objects import refusal_lookup
-from drkit.sources.objects.restore.suspend_workloads import awaited_sources, resume_patch
-from drkit.sources.objects.restore.workloads_to_suspend import find_volume_users
 from drkit.sources.volumes.steps import claim_path
 from drkit.steps.base import PARALLEL_LOADS, ConcurrencyLimit, RestoreContext, RestorePlan, Step, StepCall
 from drkit.steps.plan_contents import DataLocation, PlannedChange
@@ -38,7 +44,6 @@ from drkit.vault.points.archive_reader import stream_archive
 
 _log = logging.getLogger(__name__)
 
-_WORKLOAD_RESOURCES = ("deployments", "statefulsets", "daemonsets")
 _START_SECONDS = 600.0
 _START_POLL_SECONDS = 2.0
 _RECREATE_SECONDS = 20.0
@@ -54,7 +59,7 @@ class LoadedDump(StepResult):
 
 
 class LoadDump(Step):
-    """Starts a suspended workload ahead of its clients. The data of a running one is saved first."""
+    """Lets a workload through the gate ahead of its clients. The data of a running one is saved first."""
 
     action = "load-dump"
     title = "load the dump in a pod of {workload}"
@@ -74,6 +79,7 @@ class LoadDump(Step):
         return DataLocation(
             claims=tuple(Ref(namespace, name) for name in dump.claims),
             hosts=tuple(f"{namespace}/{name}" for name in dump.services),
+            server=self.workload,
         )
 
     def reason_to_wait(self, call: StepCall) -> str:
@@ -83,12 +89,13 @@ class LoadDump(Step):
         """
         api = admin_api(call)
         loading_claims = [claim for location in call.context.loading().values() for claim in location.claims]
-        workloads = list(self._find_workloads(partial(get_if_exists, api)))
+        workloads = find_workloads(self.workload, partial(get_if_exists, api))
+        pods = [pod for workload in workloads for pod in expected_pods(workload)]
         recorded_claims = self.data_location(call.context).claims
 
         for claim in loading_claims:
-            if workloads:
-                may_be_mounted = bool(find_volume_users(workloads, [claim]))
+            if pods:
+                may_be_mounted = any(claim in claims_of(pod) for pod in pods)
             else:
                 may_be_mounted = claim.namespace == self.workload.namespace
 
@@ -102,7 +109,7 @@ class LoadDump(Step):
         live = context.shared(LiveObjects)
         namespace = self.workload.namespace
 
-        workloads = list(self._find_workloads(partial(live.get, namespace)))
+        workloads = list(find_workloads(self.workload, partial(live.get, namespace)))
         if not workloads and namespace not in context.plan.namespaces:
             raise PreflightFailed(f"the workload {self.workload} was deleted too", f"drkit undo namespace/{namespace}")
 
@@ -114,9 +121,9 @@ class LoadDump(Step):
                 f"restore only the objects, which keeps that data: drkit undo manifests/{namespace}",
             )
 
-        # drkit records on a suspended workload which sources it awaits. One that awaits this dump needs no saving:
-        # either it is new, or an interrupted undo has saved its data already.
-        has_unsaved_data = any(self.source not in awaited_sources(workload) for workload in workloads)
+        # A workload that waits at the gate for this dump needs no saving: either it is new, or an interrupted undo
+        # has saved its data already.
+        has_unsaved_data = bool(workloads) and not is_server_held(live.api, self.workload, self.source)
         if has_unsaved_data:
             yield PlannedChange(f"replace the data of {self.workload} with {self.source}", overwrites=self.source)
         else:
@@ -139,7 +146,7 @@ class LoadDump(Step):
         entry = self._source_config(call)
         plan = call.context.plan
 
-        must_start = plan.mode.is_rebuild or bool(plan.namespaces) or self._is_suspended(api)
+        must_start = plan.mode.is_rebuild or bool(plan.namespaces) or is_server_held(api, self.workload, self.source)
         if must_start:
             pod = self._start_workload(api, entry, call)
         else:
@@ -165,19 +172,9 @@ class LoadDump(Step):
 
         return entry.model_copy(update={"workload": str(self.workload)})  # the namespace may be renamed
 
-    def _is_suspended(self, api: KubeClient) -> bool:
-        """Return whether the workload is still suspended, because an earlier restore has given up this dump."""
-        workloads = self._find_workloads(partial(get_if_exists, api))
-        return any(resume_patch(workload) for workload in workloads)
-
     def _start_workload(self, api: KubeClient, entry: CommandSourceConfig, call: StepCall) -> WorkloadPod:
-        """Resume the workload if it is suspended, and wait until its database is ready."""
-        for resource in _WORKLOAD_RESOURCES:
-            path = self._workload_path(resource)
-            workload = get_if_exists(api, path)
-            if workload and (patch := resume_patch(workload)):
-                patch_keeping_managers(api, path, workload, patch)
-
+        """Let the workload through the gate, and wait until its database is ready."""
+        gatekeeper(call).let_server_start(self.workload)
         self._require_not_refused(api, call)
 
         return wait_for(
@@ -193,7 +190,7 @@ class LoadDump(Step):
         namespace, name = self.workload
         claims = CommandDetails.of(call.source).claims
         paths = {f"persistentvolumeclaims/{claim}": claim_path(Ref(namespace, claim)) for claim in claims}
-        paths |= {f"{resource}.apps/{name}": self._workload_path(resource) for resource in _WORKLOAD_RESOURCES}
+        paths |= {f"{resource}.apps/{name}": path for resource, path in workload_paths(self.workload).items()}
 
         refusal_of = refusal_lookup(call.context)
         for label, path in paths.items():
@@ -215,15 +212,6 @@ class LoadDump(Step):
                 self._start_workload(pod.api, pod.entry, call)
             except SourceFailed as error:
                 call.warn(f"{call.source.name} is restored, but: {error.message}")
-
-    def _find_workloads(self, get_object: Callable[[str], Object | None]) -> Iterator[Object]:
-        """Yield each Deployment, StatefulSet and DaemonSet with the workload's name, as its kind is not recorded."""
-        for resource in _WORKLOAD_RESOURCES:
-            if workload := get_object(self._workload_path(resource)):
-                yield workload
-
-    def _workload_path(self, resource: str) -> str:
-        return f"/apis/apps/v1/namespaces/{self.workload.namespace}/{resource}/{self.workload.name}"
 
 
 def _find_ready_pod(api: KubeClient, entry: CommandSourceConfig) -> WorkloadPod:

@@ -62,3 +62,16 @@ login_failed() {
     printf '%s\n' "$reply" >&2
     fail "cannot log in: tried ${tried}each also with _FILE, $1; set user, password_env, password_file or port in its entry of command_sources" 126
 }
+
+# Read lines "VARIABLE IS_CHANGED PASSWORD" up to an empty one, and call "$1 VARIABLE" with $new_password for each.
+# Unless IS_CHANGED is yes, skip a password that the container has already. Report each variable on descriptor 3.
+for_each_password() {
+    while read -r line && [ "$line" ]; do
+        variable=${line%% *} line=${line#* }
+        new_password=${line#* }
+        [ "${line%% *}" = yes ] || [ "$new_password" != "$(first_variable "$variable")" ] || continue
+
+        "$1" "$variable"
+        echo "changed $variable" >&3
+    done
+}

@@ -279,3 +279,25 @@ describe() {
         "data_type IN ('enum', 'set') AND LOCATE('?', column_type)" \
         'LENGTH(CONVERT(n USING utf8mb4)) - LENGTH(CONVERT(n USING utf8)) > 0'
 }
+
+sql_literal() { printf "'%s'" "$(printf %s "$1" | sed -e 's/\\/\\\\/g' -e "s/'/''/g")"; }
+
+# Print a query that generates the statement for each host of the account.
+print_password_change() {
+    case $1 in
+    *_ROOT_PASSWORD) name=$(first_variable MARIADB_ROOT_USER MYSQL_ROOT_USER) && name=${name:-root} ;;
+    *) name=$(first_variable MARIADB_USER MYSQL_USER) ;;
+    esac
+
+    printf "SELECT CONCAT('ALTER USER ', QUOTE(user), '@', QUOTE(host), ' IDENTIFIED BY ', QUOTE(%s), ';')
+        FROM mysql.user WHERE user = %s AND user <> '';\n" "$(sql_literal "$new_password")" "$(sql_literal "$name")"
+}
+
+# One session runs all statements, because they may change the password that it has logged in with.
+set_passwords() {
+    exec 3>&1
+    queries=$(for_each_password print_password_change)
+
+    statements=$(printf '%s\n' "$queries" | sql 2>/dev/null) || fail "the account may not change passwords"
+    printf '%s\n' "$statements" | sql >/dev/null 2>&1 || fail "the server refused the passwords"
+}

@@ -136,3 +136,21 @@ SQL
         within "$database" sql -c "SELECT 'argument extension=' || extname FROM pg_extension WHERE extname <> 'plpgsql'"
     done
 }
+
+print_password_change() {
+    case $1 in
+    *_POSTGRES_PASSWORD | *_ADMIN_PASSWORD) role= ;;
+    *) role=$(first_variable POSTGRES_USER POSTGRESQL_USERNAME POSTGRESQL_USER POSTGRES_USERNAME) ;;
+    esac
+
+    printf "ALTER ROLE \"%s\" PASSWORD '%s';\n" \
+        "$(printf %s "${role:-postgres}" | sed 's/"/""/g')" "$(printf %s "$new_password" | sed "s/'/''/g")"
+}
+
+set_passwords() {
+    exec 3>&1
+    statements=$(for_each_password print_password_change)
+
+    [ "$is_admin" = off ] || PGOPTIONS="$PGOPTIONS -c log_statement=none -c log_min_duration_statement=-1 -c log_min_error_statement=panic"
+    printf '%s\n' "$statements" | sql --single-transaction -f - >/dev/null 2>&1 || fail "the server refused the passwords"
+}

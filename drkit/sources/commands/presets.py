@@ -59,6 +59,8 @@ class Preset:
         read: checks a dump, and counts its records.
         rewrite: changes a dump before it is stored.
         count_in_server: takes the counts from the output of ``probe``, if ``read`` cannot count.
+        password_variables: those from which the usual images take the passwords of the accounts that they create.
+        sets_passwords: the script has the function ``set_passwords``.
     """
 
     name: str
@@ -72,6 +74,8 @@ class Preset:
     read: DumpFormat = field(default=lambda _: {})
     rewrite: Callable[[io.BufferedReader], Iterator[bytes]] | None = None
     count_in_server: Callable[[bytes], dict[str, int]] | None = None
+    password_variables: tuple[str, ...] = ()
+    sets_passwords: bool = False
 
     @property
     def is_custom(self) -> bool:
@@ -168,6 +172,8 @@ _MYSQL = Preset(
     file_name="dump.sql",
     images=("mariadb", "mysql", "mysql-server", "percona-server"),
     read=read_mysql,
+    password_variables=("MARIADB_PASSWORD", "MARIADB_ROOT_PASSWORD", "MYSQL_PASSWORD", "MYSQL_ROOT_PASSWORD"),
+    sets_passwords=True,
 )
 _REDIS = Preset(
     name="redis",
@@ -186,6 +192,14 @@ PRESETS = {
         files_are_useless=True,
         socket=".s.PGSQL.5432",
         read=read_postgres,
+        password_variables=(
+            "POSTGRES_PASSWORD",
+            "POSTGRES_POSTGRES_PASSWORD",
+            "POSTGRESQL_PASSWORD",
+            "POSTGRESQL_POSTGRES_PASSWORD",
+            "POSTGRESQL_ADMIN_PASSWORD",
+        ),
+        sets_passwords=True,
     ),
     "mysql": _MYSQL,
     "mariadb": _MYSQL,
@@ -199,6 +213,7 @@ PRESETS = {
         exact=False,
         read=read_mongodb,
         rewrite=skip_view_changes,
+        password_variables=("MONGO_INITDB_ROOT_PASSWORD", "MONGODB_PASSWORD", "MONGODB_ROOT_PASSWORD"),
     ),
     "sqlite": Preset(name="sqlite", file_name="dump.sqlite", is_server=False, read=read_sqlite),
     None: CUSTOM_COMMANDS,

@@ -10,7 +10,7 @@ import hashlib
 import os
 import re
 import shlex
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple
@@ -18,9 +18,10 @@ from typing import Any, Literal, NamedTuple
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeClient, Object, PodProcess, list_if_served
 from drkit.cluster.kube.pod_exec import terminate_on_eof
-from drkit.common.errors import ConfigurationError, SourceFailed, VerificationFailed
+from drkit.common.errors import ConfigurationError, PodProgramFailed, SourceFailed, VerificationFailed
 from drkit.common.streams import FilteredStream, PipeReader, TeeReader, Write, background_stream
 from drkit.common.tar import TarInput
+from drkit.common.values import Ref
 from drkit.config.command_section import CommandSourceConfig
 from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.dump_readers import RewrittenDump, count_records
@@ -56,6 +57,21 @@ class DumpSummary(NamedTuple):
     def of(cls, stream: FilteredStream) -> DumpSummary:
         """Return the summary of a finished stream from ``WorkloadPod.dump``."""
         return cls(**stream.details())
+
+
+def workload_paths(workload: Ref) -> dict[str, str]:
+    """Return the API paths that a source's workload may have, by resource. A backup does not record its kind."""
+    return {
+        resource: f"/apis/apps/v1/namespaces/{workload.namespace}/{resource}/{workload.name}"
+        for resource in ("statefulsets", "deployments", "daemonsets")
+    }
+
+
+def find_workloads(workload: Ref, get_object: Callable[[str], Object | None]) -> Iterator[Object]:
+    """Yield each StatefulSet, Deployment and DaemonSet with the name of a source's workload."""
+    for path in workload_paths(workload).values():
+        if found := get_object(path):
+            yield found
 
 
 def find_workload_pod(api: KubeClient, entry: CommandSourceConfig) -> WorkloadPod:
@@ -291,7 +307,7 @@ class WorkloadPod:
         """
         arguments = self._replace_arguments(size, details, save)
         with self._call("replace", *arguments, stdin=True) as running:
-            _send_dump(running, send)
+            _send_input(running, send)
             report = _wait_until_loaded(running)
 
             try:
@@ -303,6 +319,19 @@ class WorkloadPod:
 
             running.write(b"commit\n")
             _drain_and_finish(running)
+
+    def set_passwords(self, passwords: Mapping[str, str], *, changed: Collection[str]) -> list[str]:
+        """Give passwords to the accounts that the image has created, and return the variables of those that got one.
+
+        Args:
+            passwords: by one of the preset's ``password_variables``. None may contain a line break.
+            changed: the variables whose password is set even if the container has that value.
+        """
+        lines = [f"{name} {'yes' if name in changed else 'no'} {password}\n" for name, password in passwords.items()]
+
+        with self._call("set_passwords", stdin=True) as running:
+            _send_input(running, lambda write: write("".join([*lines, "\n"]).encode()))
+            return ScriptReport(_drain_and_finish(running)).texts("changed")
 
     def _replace_arguments(self, size: int, details: CommandDetails, save: SavePolicy) -> list[str]:
         """Return the arguments of the function ``replace`` in ``replace.sh``."""
@@ -378,7 +407,7 @@ def _lower_counts(before: Mapping[str, int], after: Mapping[str, int]) -> dict[s
     return {table: min(count, before[table]) for table, count in after.items() if table in before}
 
 
-def _send_dump(running: PodProcess, send: Callable[[Write], None]) -> None:
+def _send_input(running: PodProcess, send: Callable[[Write], None]) -> None:
     try:
         send(running.write)
     except SourceFailed:
@@ -431,7 +460,6 @@ def _finish(running: PodProcess) -> None:
     """Raise ``SourceFailed`` if the command has failed, without the secrets and rows that its stderr may quote."""
     try:
         running.finish()
-    except SourceFailed as error:
-        outcome, _, stderr = error.message.partition("\n")
-        error.replace_message(f"{outcome}\n{public_command_output(stderr)}".rstrip())
+    except PodProgramFailed as error:
+        error.replace_message(f"{error.summary}\n{public_command_output(error.output)}".rstrip())
         raise

@@ -28,6 +28,7 @@ _CTR = ("k3s", "ctr")
 _COMMAND_SECONDS = 300.0
 _BLOCK_BYTES = 256 * 1024
 _MAX_DOCUMENTS = 32
+"""Limits the work that a hostile index can cause. Further documents of an image are left out without an error."""
 _MAX_DOCUMENT_BYTES = 4 * 1024 * 1024
 """The limit of the OCI distribution specification for a manifest."""
 _MIN_COLUMNS = 4

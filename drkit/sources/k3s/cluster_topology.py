@@ -85,7 +85,7 @@ class TopologySource:
         pod_ranges = {cidr for node in nodes for cidr in node["pod_cidrs"]}
         facts, errors = self._inspect_machines(pod_ranges)
         if errors and not facts and not nodes:
-            raise SourceFailed("no host is reachable: " + "; ".join(errors.values()))
+            raise SourceFailed("no machine is reachable: " + "; ".join(errors.values()))
 
         topology = ClusterTopology(format=FORMAT, nodes=nodes, hosts=facts, missing=errors)
         if volumes := self._network_volumes():

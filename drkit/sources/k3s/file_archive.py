@@ -27,30 +27,38 @@ _CHUNK_BYTES = 256 * 1024
 
 # Arguments: the number of required paths, these paths, and then the patterns.
 # POSIX sh has no arrays, so each loop takes arguments from the front of "$@" and appends its results to the end.
-# Files that disappear or grow during the run are not errors: tar uses each file's initial size.
-_SCRIPT = r"""
+# With an empty IFS, an unquoted pattern is expanded, but not split at spaces.
+# Afterwards, "$@" has the paths to archive, relative to /.
+_SELECT_PATHS = r"""
 export LC_ALL=C
-extra=$1
+required_left=$1
 shift
-count=$#
-while [ "$extra" -gt 0 ]; do
+arguments_left=$#
+while [ "$required_left" -gt 0 ]; do
     if ! [ -e "$1" ] && ! [ -L "$1" ]; then echo "server_files.extra: $1 not found" >&2; exit 1; fi
     if ! [ -r "$1" ]; then echo "server_files.extra: $1 cannot be read" >&2; exit 1; fi
     set -- "$@" "$1"
     if [ -L "$1" ]; then set -- "$@" "$(readlink -f "$1")"; fi
     shift
-    extra=$((extra - 1)) count=$((count - 1))
+    required_left=$((required_left - 1))
+    arguments_left=$((arguments_left - 1))
 done
 IFS=
-while [ "$count" -gt 0 ]; do
+while [ "$arguments_left" -gt 0 ]; do
     for file in $1; do if [ -e "$file" ] || [ -L "$file" ]; then set -- "$@" "$file"; fi; done
     shift
-    count=$((count - 1))
+    arguments_left=$((arguments_left - 1))
 done
 if [ "$#" -eq 0 ]; then echo 'no k3s files found' >&2; exit 1; fi
 cd / || exit 1
 for file; do set -- "$@" "./${file#/}"; shift; done
-if tar --version 2>/dev/null | grep -q GNU; then
+"""
+
+# The archive goes to stdout through file descriptor 3, while $messages captures the stderr of find, sort and tar.
+# The assignment needs its braces: without them, bash runs the command substitution before it opens that descriptor.
+# Files that disappear or grow during the run are not errors: tar uses each file's initial size.
+# tar exits with 1 or 2 for harmless and for real errors alike, so for these statuses its messages decide.
+_PACK_PATHS = r"""if tar --version 2>/dev/null | grep -q GNU; then
     pack() {
         tar --create --file=- --format=gnu --no-recursion --numeric-owner --hard-dereference --ignore-failed-read \
             --null --verbatim-files-from --files-from=-
@@ -59,8 +67,10 @@ else
     # busybox: fail if the names exceed one call, because two concatenated archives would be invalid
     pack() { xargs -0 -x -n 100000 -s 1000000 tar -c -f - --no-recursion; }
 fi
-messages=$( { find "$@" '(' -type f -o -type d -o -type l ')' -print0 | sort -zu | pack >&3; } 2>&1 ) 3>&1
+{ messages=$( { find "$@" '(' -type f -o -type d -o -type l ')' -print0 | sort -zu | pack >&3; } 2>&1 ); } 3>&1
 status=$?
+# xargs exits with 123 if tar has exited with an error
+if [ "$status" -eq 123 ]; then status=1; fi
 errors=$(printf '%s\n' "$messages" | grep -v -e '^$' -e 'No such file or directory$' -e 'file changed as we read it$' \
     -e 'File removed before we read it$' -e 'Exiting with failure status' -e 'error exit delayed')
 if [ "$errors" ] || [ "$status" -gt 2 ]; then printf '%s\n' "$errors" >&2; exit 1; fi
@@ -71,23 +81,26 @@ _ATTRIBUTE_LABELS = {"sha256": "content", "link": "link target"}
 _MAX_MANIFEST_BYTES = 64 * 1024 * 1024
 
 
-def archive_command(patterns: Sequence[str], extra: Sequence[str]) -> list[str]:
+def archive_command(patterns: Sequence[str], required: Sequence[str]) -> list[str]:
     """Return the command that writes a tar of a node's files to stdout.
 
     Args:
         patterns: absolute glob patterns, which need not match.
-        extra: absolute paths that must exist. Directories are included recursively.
+        required: absolute paths that must exist, such as those of ``server_files.extra``. Directories are included
+            recursively, and a link with its target.
     """
-    return ["sh", "-c", _SCRIPT, "sh", str(len(extra)), *extra, *dict.fromkeys(patterns)]
+    return ["sh", "-c", _SELECT_PATHS + _PACK_PATHS, "sh", str(len(required)), *required, *dict.fromkeys(patterns)]
 
 
 def repack(
-    source: TarInput, write: Callable[[bytes], object], extra_files: Sequence[tuple[TarEntry, bytes]] = ()
+    source: TarInput, write: Callable[[bytes], object], config_files: Sequence[tuple[TarEntry, bytes]] = ()
 ) -> dict[str, Any]:
     """Rewrite an archive with only names, modes, owners and contents.
 
-    ``extra_files`` are added unless the archive has them. They replace symbolic links on their paths: for the extra
-    file ``etc/certs/ca.crt``, a link at that path or at ``etc/certs`` is left out.
+    Args:
+        config_files: the configuration of k3s and the files that it refers to, which were read earlier by following
+            links. Each is added unless the archive has it. ``read_node_files`` skips symbolic links, so a link on
+            such a file's path is left out: for ``etc/certs/ca.crt``, a link at that path or at ``etc/certs``.
 
     Returns:
         The listing of the new archive.
@@ -99,11 +112,11 @@ def repack(
     listing = {}
 
     for entry, content in read_tar(source):
-        is_replaced = entry.kind is EntryType.SYMLINK and _is_on_path_of_any(entry, extra_files)
+        is_replaced = entry.kind is EntryType.SYMLINK and _is_on_path_of_any(entry, config_files)
         if not is_replaced:
             listing[_json_safe(entry.name)] = _copy_entry(entry, content, writer)
 
-    for entry, data in extra_files:
+    for entry, data in config_files:
         path = _json_safe(entry.name)
         if path not in listing:
             writer.add(entry, data)

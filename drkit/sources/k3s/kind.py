@@ -162,12 +162,12 @@ class EtcdMachines(_MachineFiles):
     traits = SourceTraits(removable=True, comes_and_goes=True, listed_with=("datastore",))
 
     def discover(self, call: DiscoveryCall) -> Sequence[Source]:
-        if not call.etcd_hosts:
+        if not call.etcd_machines:
             return ()
 
         from drkit.sources.k3s.etcd_hosts.source import EtcdMachineSource
 
-        return [EtcdMachineSource(machine, vaults=call.config.cluster.vaults) for machine in call.etcd_hosts]
+        return [EtcdMachineSource(machine, vaults=call.config.cluster.vaults) for machine in call.etcd_machines]
 
     def summarize(self, entry: SourceEntry) -> str:
         return f"etcd {EtcdMachineDetails.of(entry).version}"
@@ -192,7 +192,7 @@ class Topology(SourceKind[TopologyDetails]):
 
         from drkit.sources.k3s.cluster_topology import TopologySource, project_reader
 
-        machines = tuple(dict.fromkeys((*call.nodes, *call.etcd_hosts)))
+        machines = tuple(dict.fromkeys((*call.nodes, *call.etcd_machines)))
         etcd_addresses = [member.address for member in cluster.etcd if member.address]
         source = TopologySource(
             call.api, machines, project_reader(cluster), vaults=cluster.vaults, etcd_addresses=etcd_addresses

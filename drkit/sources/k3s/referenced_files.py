@@ -47,7 +47,7 @@ _GENERATED = re.compile(
     rf"|server/{k3s.PACKAGED_CHART}"
     r"|agent/((client|server|serving)-|[^/]*\.kubeconfig$|etc/kubelet\.conf\.d/(00-k3s-defaults|[12]0-cli-config))"
 )
-"""Below the data directory: k3s writes these itself, and refuses to start with stale copies of some."""
+"""Below the data directory: k3s writes these itself, and refuses to start if some are stale."""
 _PACKAGE_DIRECTORIES = ("/bin/", "/sbin/", "/usr/bin/", "/usr/sbin/", "/usr/lib/", "/usr/libexec/")
 _COMMAND_ARGUMENT = "argument"
 """The ``setting`` of a path that is only an argument of a command in the systemd unit."""
@@ -95,7 +95,7 @@ class FileReference:
         return _normalize(self.setting).endswith("resolvconf")
 
     @property
-    def is_host_specific(self) -> bool:
+    def is_machine_specific(self) -> bool:
         """Whether a file that the new machine already has at this path is more likely to work than the old one."""
         return self.is_resolver or self.setting == _COMMAND_ARGUMENT
 
@@ -163,7 +163,7 @@ def missing_file_warning(node: str, path: str) -> str:
     """Return the warning about a referenced file that is missing from a recovery point."""
     return (
         f"{node}: a setting names {path}, which is in no recovery point (not found, over 4 MiB, a service, or part of a"
-        " system package): provide it on the new server or in its image"
+        " system package): provide it on the new machine or in its image"
     )
 
 

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object, Resource
+from drkit.common.values import Ref
 
 TypedObject = tuple[Resource, Object]
 
@@ -36,7 +37,7 @@ class ApplyPhase(IntEnum):
     workloads, so that no controller can use that moment to start other pods.
     """
     NETWORK = 8
-    """DaemonSets on the host network, which may provide the pod network, as Canal does."""
+    """DaemonSets with ``hostNetwork``, which may provide the pod network, as Canal does."""
     OPERATORS = 9
     """Workloads that serve webhooks or manage custom resources. The next phase does not wait until they are ready."""
     WORKLOADS = 10
@@ -152,7 +153,7 @@ def detect_operators(objects: Iterable[TypedObject]) -> OperatorMatcher:
     accounts_by_role: dict[str, set[tuple[str, str]]] = {}
 
     for kind, obj in objects:
-        service_namespaces.update(backend_namespaces(kind, obj))
+        service_namespaces.update(service.namespace for service in backend_services(kind, obj))
         match kind.group, kind.plural:
             case "apiextensions.k8s.io", "customresourcedefinitions":
                 custom_groups.add(str(fields.at(obj, "spec", "group")))
@@ -171,8 +172,8 @@ def detect_operators(objects: Iterable[TypedObject]) -> OperatorMatcher:
     return OperatorMatcher(service_namespaces=frozenset(service_namespaces), accounts=frozenset(operator_accounts))
 
 
-def backend_namespaces(kind: Resource, obj: Object) -> Iterator[str]:
-    """Yield the namespaces of the services behind a webhook, a conversion or an aggregated API."""
+def backend_services(kind: Resource, obj: Object) -> Iterator[Ref]:
+    """Yield the Services behind a webhook, a conversion or an aggregated API."""
     services: list[Any] = []
     if (kind.group, kind.plural) in _WEBHOOKS:
         services = [fields.at(webhook, "clientConfig", "service") for webhook in fields.items(obj, "webhooks")]
@@ -184,7 +185,7 @@ def backend_namespaces(kind: Resource, obj: Object) -> Iterator[str]:
     for service in services:
         namespace = fields.at(service, "namespace")
         if isinstance(namespace, str):
-            yield namespace
+            yield Ref(namespace, fields.text(service, "name"))
 
 
 def _service_accounts(binding: Object) -> Iterator[tuple[str, str]]:

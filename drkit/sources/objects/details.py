@@ -45,10 +45,21 @@ class EarlierExport(Value):
     """Directories, such as ``apps/deployments``."""
 
 
+class AppliedRevision(Value):
+    """What a Kustomization, HelmRelease, Application or ApplicationSet had applied."""
+
+    reconciler: str
+    """Such as ``Kustomization flux-system/apps``."""
+    revision: str
+    """Such as ``main@sha1:4f2a…``, or the version of a chart. Empty if the object reported none."""
+    hold: str = ""
+    """Why an earlier restore had left it paused, if one had. The exported object is not paused."""
+
+
 class ExportDetails(Details):
     """The details of an export. The archive repeats them in its index."""
 
-    shown = ("format", "versions", "kinds")
+    shown = ("format", "versions", "kinds", "gitops")
     """The fields that may leave the vault unencrypted."""
 
     format: int = 0
@@ -57,5 +68,7 @@ class ExportDetails(Details):
     """For example ``{"kubernetes": "v1.34.4+k3s1"}``."""
     kinds: dict[str, ExportedKind] = {}
     """By directory, such as ``apps/deployments``."""
+    gitops: list[AppliedRevision] = []
+    """The state of Flux and Argo CD."""
     earlier: list[EarlierExport] = []
     """The older exports that supply the kinds which this one could not read. A restore sets it; no vault stores it."""

@@ -38,7 +38,9 @@ from drkit.common.streams import widen_pipe, write_all
 from drkit.common.tar import TarEntry, TarWriter
 from drkit.common.waiting import poll
 from drkit.common.yaml_writer import dump_yaml
-from drkit.sources.objects.details import ExportDetails, ExportedKind
+from drkit.sources.objects.details import AppliedRevision, ExportDetails, ExportedKind
+from drkit.sources.objects.gitops.pauses import read_pause, without_pause
+from drkit.sources.objects.gitops.reconcilers import find_reconcilers
 from drkit.sources.objects.spool import Spool, SpooledItem
 
 FORMAT: Final = 1
@@ -341,6 +343,8 @@ class KindListing:
     """For a list of CRDs: the version in which each one stores its objects, if it is served."""
     orphaned_apis: set[str] = field(default_factory=set)
     """For a list of APIServices: the ``GROUP/VERSION`` of each one whose Service no longer exists."""
+    revisions: list[AppliedRevision] = field(default_factory=list)
+    """For a list of objects with which Flux or Argo CD deploys: what each one has applied."""
     _digest: Any = field(default_factory=hashlib.sha256)
     _seen_keys: set[str] = field(default_factory=set)
 
@@ -369,6 +373,9 @@ class KindListing:
         for namespace, name, item in self._sort_items(page["items"]):
             # Lists of built-in kinds omit these keys. Merged twice, they come first and override those of the item.
             obj = {**type_meta, **item, **type_meta}
+            self._record_revision(obj)
+            obj = without_pause(obj)  # a restore of this backup must not pause Flux or Argo CD for good
+
             lines.append(_json_line(obj))
             self.listed += 1
             self._record_api_extension(name, obj)
@@ -400,6 +407,12 @@ class KindListing:
             by_key[key] = _ListItem(namespace, name, item)
 
         return [by_key[key] for key in sorted(by_key)]
+
+    def _record_revision(self, obj: Object) -> None:
+        for key, reconciler in find_reconcilers([obj]).items():
+            pause = read_pause(obj)
+            hold = pause.hold if pause else ""
+            self.revisions.append(AppliedRevision(reconciler=str(key), revision=reconciler.revision, hold=hold))
 
     def _record_api_extension(self, name: str, obj: Object) -> None:
         """Record what a CRD or an APIService reveals about other kinds."""
@@ -453,6 +466,9 @@ def build_details(
         unreadable={name: error for name, error in errors.items() if name not in removed_apis},
         warnings=[_describe_removed_api(name) for name in removed_apis],
     )
+    if revisions := [applied for listing in complete for applied in listing.revisions]:
+        details = details.replace(gitops=revisions)
+
     return details.document()
 
 

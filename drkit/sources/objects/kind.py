@@ -51,6 +51,11 @@ class Manifests(SourceKind[ExportDetails], BrowsableKind):
         kinds = self.details.of(entry).kinds
         return {"objects": {name: kind.objects for name, kind in kinds.items() if name not in _TRANSIENT_OBJECTS}}
 
+    def describe(self, entry: SourceEntry) -> Iterable[str]:
+        """Return the revisions that Flux and Argo CD had applied."""
+        revisions = self.details.of(entry).gitops
+        return [f"{applied.reconciler} had applied {applied.revision}" for applied in revisions if applied.revision]
+
     def verify(self, call: VerifyCall) -> Iterable[Finding]:
         from drkit.sources.objects.stored_export import verify_export
 

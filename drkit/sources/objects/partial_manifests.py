@@ -74,14 +74,14 @@ def _supplied_kinds(older: ExportDetails, newer_exports: Sequence[ExportDetails]
     directories = []
     for directory, kind in read_export.exported_kinds(older).items():
         has_objects = older.kinds[directory].listed > 0
-        failed_ever_since = all(directory not in newer.kinds and _has_failed(kind, newer) for newer in newer_exports)
+        failed_ever_since = all(directory not in newer.kinds and has_failed(kind, newer) for newer in newer_exports)
         if has_objects and failed_ever_since:
             directories.append(directory)
 
     return directories
 
 
-def _has_failed(kind: Resource, export: ExportDetails) -> bool:
+def has_failed(kind: Resource, export: ExportDetails) -> bool:
     """Return whether an export could not read the kind, or the kind's entire API group."""
     failures = {_group_and_plural(name) for name in export.unreadable}
     return (kind.group, kind.plural) in failures or (kind.group, "") in failures

@@ -62,7 +62,10 @@ def check_roles(call: VerifyCall, major: int) -> list[Finding]:
 
 
 def _new_problems(find_problems: Callable[[int], list[str]], *, current: int, upgraded: int) -> list[Finding]:
-    """Return the problems in the upgraded major version, except those that are found in the current one too."""
+    """Return the problems in the upgraded major version, except those that are found in the current one too.
+
+    A load that fails as a whole in the upgraded version is reported without that comparison.
+    """
     if upgraded < current:
         raise PreflightFailed(f"its dump needs PostgreSQL {current} or newer", "name a newer version with --postgres")
 

@@ -37,7 +37,7 @@ _PARAMETER_GRANT = re.compile(rf"\s*GRANT [A-Z, ]+ ON PARAMETER {_IDENTIFIER} TO
 _CREATOR_OPTIONS = " WITH ADMIN OPTION, INHERIT FALSE, SET FALSE"
 """Since version 16, the user who creates a role gets this membership, and cannot grant it again."""
 _GRANTED_BY = re.compile(rf"\s+GRANTED BY {_IDENTIFIER}\s*$")
-_PASSWORD = re.compile(r" PASSWORD +E?'(?:[^']|'')*'")
+_PASSWORD = re.compile(r" PASSWORD +E?'(?P<verifier>(?:[^']|'')*)'")
 _DEFAULT_ATTRIBUTE = re.compile(r" NO(SUPERUSER|CREATEROLE|CREATEDB|REPLICATION|BYPASSRLS)\b")
 """A new role has these anyway, and PostgreSQL lets only a role with the attribute mention it."""
 
@@ -248,6 +248,17 @@ def existing_role_statements(
             statements.append(statement)
 
     return statements
+
+
+def password_verifiers(sql: str) -> dict[str, str]:
+    """Return the hashed password of each role that has one in a script, by the role's name."""
+    verifiers = {}
+    for statement in split_statements(sql):
+        definition = _ROLE_STATEMENT.match(statement)
+        if definition and definition["rest"].startswith(" WITH ") and (clause := _PASSWORD.search(definition["rest"])):
+            verifiers[_unquote(definition["role"])] = clause["verifier"]
+
+    return verifiers
 
 
 def preloaded_libraries(statement: str) -> list[str]:

@@ -272,6 +272,8 @@ def build_mount_pod(claim: Object, preferred_node: str) -> Object:
 
     It has no ``fsGroup``, which would change the files' owners. It names the claim as its controller, so that a restore
     does not recreate it if a backup of the objects has caught it.
+
+    Only the container's mount is read-only. A restore writes through the kubelet's mount on the node.
     """
     namespace, name = claim_key(claim)
     owner = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "name": name, "uid": claim["metadata"]["uid"]}

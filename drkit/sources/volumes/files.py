@@ -72,11 +72,13 @@ class RestoredFiles(Value):
     Attributes:
         problems: the entries that the file system refused or changed, with the reasons.
         kept: the first entries that still differ from the backup, because they were not to be replaced.
+        deleted: the first entries that were deleted, because the backup does not have them.
     """
 
     files: int
     problems: list[str]
     kept: str = ""
+    deleted: str = ""
 
 
 class _UnpackedFiles(RestoredFiles):

@@ -85,7 +85,7 @@ class Volumes(SourceKind[VolumeDetails], LinkedKind, BrowsableKind):
     def verify(self, call: VerifyCall) -> Iterable[Finding]:
         if self.details.of(call.entry).has_postgres:
             raise CannotRestoreHere(
-                "it has the files of a running PostgreSQL server, and such a copy may not start",
+                "it has the files of a running PostgreSQL server, and such a backup may not start",
                 "add a dump (preset: postgres) to command_sources, then list the volume under verify.skip_restore",
             )
 

@@ -1,7 +1,7 @@
 """Planning the restore of volumes, and extracting their files.
 
-A claim that is filled or reattached becomes part of ``PendingData``. That is why a rebuild keeps its workloads
-suspended until it is ready.
+A claim that is filled or reattached becomes part of ``PendingData``. That is why a rebuild keeps its pods
+at the gate until it is ready.
 
 A *rebuild* creates a new cluster. A network volume that outlived the old one is either *reused* by its claim, or
 *replaced* by a new volume. A reused one is touched only in the ``OLD_STORAGE`` phases, when the old cluster is known to
@@ -14,13 +14,11 @@ import logging
 import re
 from collections.abc import Iterator, Mapping, Sequence
 
-from drkit.common.errors import UsageError
 from drkit.common.text_format import printable_name
 from drkit.common.values import Ref
 from drkit.interfaces.extraction import ExtractCall
 from drkit.interfaces.restorer import Contents, Restorer
-from drkit.sources.k3s.restore.early_resume import plan_early_resume
-from drkit.sources.objects.restore.backed_up_objects import selected_namespaces
+from drkit.sources.objects.gate.rebuild_steps import plan_early_release
 from drkit.sources.volumes.details import VolumeDetails
 from drkit.sources.volumes.files import is_within, list_volume_files, unpack_files
 from drkit.sources.volumes.steps import LoadVolume, MergeFiles, ReattachVolumes
@@ -47,7 +45,6 @@ class VolumeRestorer(Restorer):
         for source in smallest_first:
             claim = _subject_of(source)
             if source.name in draft.selected:
-                require_rehearsal_workload(draft, source)
                 _plan_files(draft, source, claim, old_volumes)
             elif draft.mode.is_rebuild and claim not in old_volumes.reused:
                 draft.warn(f"{source.name} is skipped: its volume will be empty")
@@ -75,15 +72,6 @@ class VolumeRestorer(Restorer):
 
         for problem in restored.problems:
             extraction.warn(f"{source.name}: {printable_name(problem)}")
-
-
-def require_rehearsal_workload(draft: PlanDraft, source: SourceEntry) -> None:
-    """Raise ``UsageError`` if a rehearsal in the live cluster would load a volume or dump into the live workload."""
-    _, namespace, *_ = source.name.split("/")
-
-    rehearses_in_live_cluster = draft.policies.isolates_workloads and not draft.mode.is_rebuild
-    if rehearses_in_live_cluster and namespace not in selected_namespaces(draft.request):
-        raise UsageError(f"a rehearsal of {source.name} needs its workload too: add --only manifests/{namespace}")
 
 
 def _plan_old_volumes(draft: PlanDraft, old_volumes: OldVolumes) -> None:
@@ -119,7 +107,7 @@ def _plan_files(draft: PlanDraft, source: SourceEntry, claim: Ref, old_volumes: 
         # A new volume may take hours to fill. The workloads that do not use it start without waiting for that.
         load = LoadVolume(source=source.name, claim=target_claim, survived=False)
         load_id = draft.add(RestorePhase.BACKGROUND_DATA, load)
-        plan_early_resume(draft, target_claim, load_id)
+        plan_early_release(draft, target_claim, load_id)
     elif draft.request.volumes == FROM_BACKUP:
         _log.info("merging %s into its old volume: nothing provisions a new one", source.name)
         _plan_merge(draft, RestorePhase.OLD_STORAGE_DATA, source, target_claim)

@@ -35,6 +35,7 @@ from drkit.steps.plan_contents import DataLocation, PlannedChange
 from drkit.steps.policies import ExistingData
 from drkit.steps.request import FROM_BACKUP, KEEP_EXISTING
 from drkit.steps.results import StepResult
+from drkit.steps.saved_state import saved_sources
 from drkit.target.admin_api import admin_api
 from drkit.target.cluster_nodes import connect_target_node
 from drkit.target.infrastructure import Infrastructure
@@ -222,8 +223,8 @@ class MergeFiles(_ClaimStep):
             yield PlannedChange(f"restore {files} into volume {self.claim}")
             return
 
-        # A revert takes back an earlier undo. With needs_pods, the files can be saved only while the pods still run.
-        effect = "added files are deleted" if context.request.is_revert else "added files stay"
+        # With needs_pods, the files can be saved only while the pods still run.
+        effect = "added files are deleted" if context.request.deletes_added else "added files stay"
         yield PlannedChange(
             f"overwrite {files} in volume {self.claim}; {effect}",
             overwrites=self.source,
@@ -243,11 +244,15 @@ class MergeFiles(_ClaimStep):
     def run(self, call: StepCall) -> StepResult:
         request = call.context.request
 
-        # Where a file differs, --volumes decides. A rehearsal and an undo always take the backup: the first has a
-        # namespace of its own, and the second has saved the volume.
+        # Where a file differs, --volumes decides. An undo always takes the backup, because it has saved the volume.
         # Without --volumes, `prefer` is empty, and the agent refuses to restore over a file that differs.
         is_protected = request.policies.existing_data is ExistingData.PROTECT
         prefer = request.volumes if is_protected else FROM_BACKUP
+
+        # What the save has left out or could not read must not be deleted.
+        saved = call.context.shared(saved_sources).get(self.source) if request.deletes_added else None
+        is_saved = saved is not None and saved.ok
+        unsaved_patterns = VolumeDetails.of(saved).exclude if saved else []
 
         with self.open_claim(call) as directory:
             restored = self.run_agent(
@@ -256,16 +261,25 @@ class MergeFiles(_ClaimStep):
                 "merge:merge",
                 RestoredFiles,
                 paths=spellings(self.paths or ["."]),
-                exclude=VolumeDetails.of(call.source).exclude,
+                exclude=[*VolumeDetails.of(call.source).exclude, *unsaved_patterns],
                 prefer=prefer,
-                exact=request.is_revert,
+                exact=is_saved,
             )
 
         self.report_problems(call, restored)
         call.note(f"{self.source}: files restored: {restored.files}")
 
+        if restored.deleted:
+            call.note(f"{self.source}: deleted what was added since the backup: {printable_name(restored.deleted)}")
+
         keeps_changed_files = prefer == KEEP_EXISTING
-        if restored.kept:
+        if restored.kept and saved and not is_saved:
+            call.partial(
+                f"the deletion of the files that were added to {self.source}",
+                reason=f"not all files could be saved; kept: {printable_name(restored.kept)}",
+                retry=call.context.retry_command(self.source),
+            )
+        elif restored.kept:
             change = "added or changed" if keeps_changed_files else "added"
             call.warn(f"{self.source}: kept what was {change} since the backup: {printable_name(restored.kept)}")
 

@@ -105,7 +105,7 @@ class OldVolumes:
                 return True
             raise PreflightFailed(
                 f"cannot tell whether {label} can be attached: the target's provider is not hetzner",
-                "if the hosts are in its project and location, detach it and add --volumes existing; "
+                "if the machines are in its project and location, detach it and add --volumes existing; "
                 + USE_BACKUP_HINT,
             )
 
@@ -118,14 +118,14 @@ class OldVolumes:
 
         if self._target.location not in {None, current.location}:  # None: the target configures no location
             raise PreflightFailed(
-                f"{label} is in {current.location}, and cannot be attached to servers in {self._target.location}",
+                f"{label} is in {current.location}, and cannot be attached to machines in {self._target.location}",
                 f"set the target's location to {current.location}; {USE_BACKUP_HINT}",
             )
 
         old_server_ids = {server["id"] for server in hetzner_resources(self._draft.topology, "servers")}
         if old_server_ids and current.server not in {None, *old_server_ids}:  # None: the volume is detached
             raise PreflightFailed(
-                f"{label} is attached to server {current.server}, which the backed-up cluster did not have",
+                f"{label} is attached to Hetzner server {current.server}, which the backed-up cluster did not have",
                 f"if nothing uses it, run hcloud volume detach {volume.handle}; {USE_BACKUP_HINT}",
             )
 

@@ -216,6 +216,12 @@ class PointContents(Value):
     """The point has what an undo was about to overwrite. It is no backup, and is restored only by its id."""
     restored_by: str = ""
     """The id of the restore that built the cluster, if one did. The id of a later restore sorts after it."""
+    manual: bool = False
+    """The user has run ``drkit backup``. Neither a schedule nor another command has made the point."""
+    keep_until: Timestamp | None = None
+    """The end of the time that the user gave with ``--keep``. It replaces the vaults' ``keep.manual``."""
+    note: str = ""
+    """The user's own words about the point."""
     format: int = FORMAT
 
     def label(self, source: SourceEntry) -> str:
@@ -261,6 +267,9 @@ class Descriptor(PointContents):
             follows=self.follows,
             before_undo=self.before_undo,
             restored_by=self.restored_by,
+            manual=self.manual,
+            keep_until=self.keep_until,
+            note=self.note,
         )
 
 
@@ -278,6 +287,9 @@ class Summary(Value):
     follows: tuple[str, ...] = ()
     before_undo: bool = False
     restored_by: str = ""
+    manual: bool = False
+    keep_until: Timestamp | None = None
+    note: str = ""
     delegated: bool = False
     """Whether it is signed with a delegated key, which has no authority over backups of the cluster. Set on reading."""
 
@@ -309,6 +321,45 @@ class Verification(Value):
         return index in self.sources
 
 
+# The following types are read before a document is known to be valid. They accept any value where a later check
+# has the better error: ``Verifier.check`` rejects a key or a signature of the wrong type, for example.
+
+
+class _Envelope(Value):
+    """The full text of a descriptor."""
+
+    descriptor: Any
+    key: Any
+    signature: Any
+
+
+class _UnverifiedSummary(Value):
+    """The field of a summary that names its signer."""
+
+    key: Any
+
+
+class _UnverifiedSources(Value):
+    """The field of a descriptor or a summary that decides whether a delegated key may sign it."""
+
+    sources: Any
+
+
+class _UnverifiedEntry(Value):
+    """The fields of a ``SourceEntry`` that decide whether a delegated key may sign it."""
+
+    name: str
+    kind: str
+    traits: SourceTraits
+    linked: Any = None
+
+
+class _VerificationSubject(Value):
+    """The field that ties a stored ``Verification`` to its recovery point."""
+
+    point: Any
+
+
 _Signed = TypeVar("_Signed", Descriptor, Summary)
 
 
@@ -322,8 +373,8 @@ def encode_descriptor(descriptor: Descriptor, signer: Signer) -> bytes:
     body = {**to_document(descriptor), "complete": descriptor.complete}
     signature = signer.sign(canonical_json(body))
 
-    envelope = {"descriptor": body, "key": signer.public, "signature": signature}
-    text = json.dumps(envelope, sort_keys=True, indent=1, ensure_ascii=False).encode() + b"\n"
+    envelope = _Envelope(descriptor=body, key=signer.public, signature=signature)
+    text = json.dumps(dict(envelope), sort_keys=True, indent=1, ensure_ascii=False).encode() + b"\n"
     if len(text) > MAX_DESCRIPTOR_BYTES:
         raise DescriptorTooLarge(len(descriptor.sources), in_summary=False)
 
@@ -341,15 +392,13 @@ def decode_descriptor(text: bytes, verifier: Verifier, expected_sha256: str) -> 
         raise VerificationFailed("a descriptor does not match its summary (SHA-256 differs)")
 
     try:
-        envelope = json.loads(text)
-        body = envelope["descriptor"]
-        key = envelope["key"]
-        signature = envelope["signature"]
-    except (ValueError, KeyError, TypeError, RecursionError) as error:
+        envelope = _Envelope.model_validate(json.loads(text))
+    except (ValueError, RecursionError) as error:
         raise VerificationFailed("a descriptor is malformed") from error
 
     # The signature covers the raw document, including any field that this version's model would drop.
-    verifier.check(canonical_json(body), key, signature, database_kinds=_database_kinds(body))
+    body = envelope.descriptor
+    verifier.check(canonical_json(body), envelope.key, envelope.signature, database_kinds=_database_kinds(body))
     return _parse(Descriptor, body)
 
 
@@ -380,8 +429,8 @@ def decode_summary(comment: str, verifier: Verifier) -> Summary:
     body, signature = _unpack_summary(comment)
     try:
         document = json.loads(body)
-        key = document["key"]
-    except (ValueError, KeyError, TypeError, RecursionError) as error:
+        key = _UnverifiedSummary.model_validate(document).key
+    except (ValueError, RecursionError) as error:
         raise VerificationFailed(_MALFORMED) from error
 
     verifier.check(body, key, signature, database_kinds=_database_kinds(document))
@@ -418,10 +467,10 @@ def decode_verification(point: str, comment: str, verifier: Verifier) -> Verific
     record = decode_record("verified", comment, verifier)
 
     try:
-        if record["point"] != point:
+        if _VerificationSubject.model_validate(record).point != point:
             raise VerificationFailed(f"the verification record does not belong to {point}")
         return Verification.model_validate(record)
-    except (KeyError, ValueError) as error:
+    except ValueError as error:
         raise VerificationFailed("the verification record is malformed") from error
 
 
@@ -460,31 +509,35 @@ def _database_kinds(document: Any) -> set[str] | None:
 
     The signature is not checked yet, so the document may have any shape.
     """
-    with suppress(KeyError, TypeError, AttributeError, ValueError):
-        entries = document["sources"]
+    with suppress(TypeError, ValueError):
+        sources = _UnverifiedSources.model_validate(document).sources
+        entries = [_UnverifiedEntry.model_validate(source) for source in sources]
         if all(_is_database(entry) for entry in entries):
-            return {entry["kind"] for entry in entries}
+            return {entry.kind for entry in entries}
 
     return None
 
 
-def _is_database(entry: Any) -> bool:
+def _is_database(entry: _UnverifiedEntry) -> bool:
     """Return whether an unverified entry is one that a delegated key may sign."""
-    traits = SourceTraits.model_validate(entry["traits"])
-    kind_in_name, _, _ = entry["name"].partition("/")
-    if kind_in_name != entry["kind"] or entry.get("linked"):
+    kind_in_name, _, _ = entry.name.partition("/")
+    if kind_in_name != entry.kind or entry.linked:
         return False
 
     # With other traits, a source that a thief of the key has planted could stay in every restore,
     # even after the thief has lost access.
+    traits = entry.traits
     return traits.group == DATABASES and traits.removable and not traits.usable_if_partial and not traits.listed_with
 
 
 def _parse(model: type[_Signed], document: dict[str, Any]) -> _Signed:
     name = model.__name__.lower()
-    if document.get("format") != FORMAT:
+
+    # The format is checked first, because a document of another format need not fit the model.
+    stored_format = document.get("format")
+    if stored_format != FORMAT:
         raise VerificationFailed(
-            f"a {name} has format {document.get('format')!r}; this version reads {FORMAT}",
+            f"a {name} has format {stored_format!r}; this version reads {FORMAT}",
             "read it with the version that wrote it; if that is an earlier one, give this one a new repository",
         )
 

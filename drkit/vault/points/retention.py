@@ -13,11 +13,13 @@ In this module, ``points`` are always newest first.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
-from datetime import datetime, timedelta
+from collections.abc import Iterator, Sequence
+from datetime import UTC, datetime, timedelta
 from itertools import groupby
 from typing import NamedTuple
 
+from drkit.common.clock import format_timestamp
+from drkit.common.text_format import format_age, printable
 from drkit.config.sections import SOURCE_GROUPS, RetentionPolicy
 from drkit.vault.points.descriptor import Shrinkage
 from drkit.vault.points.model import Point, regular_points, superseded_points
@@ -27,6 +29,7 @@ _KEEP_BEFORE_UNDO = timedelta(days=14)
 _KEEP_REPLACED_CLUSTER = timedelta(days=30)
 _MAX_PARTIAL_BACKUPS = 5
 """The limit for each source. Without one, an error whose text changes with every backup would keep every point."""
+_END_OF_TIME = datetime.max.replace(tzinfo=UTC)
 
 _PERIOD_FORMATS = {
     "hourly": "%Y-%m-%d %H",
@@ -35,7 +38,7 @@ _PERIOD_FORMATS = {
     "monthly": "%Y-%m",
     "yearly": "%Y",
 }
-"""For each rule of ``RetentionPolicy``, a format that gives the same text for all times in one period."""
+"""For each period of ``RetentionPolicy``, a format that gives the same text for all times in one period."""
 
 Reasons = dict[str, str]
 """Why each point is kept, by its id: ``{"20260301T030000Z-1a2b3c": "daily 1"}``."""
@@ -57,6 +60,9 @@ def points_to_keep(points: Sequence[Point], rules: RetentionPolicy, vault: str) 
     so that one cannot displace the other. If a period's newest point has no complete backup of a source, the period's
     newest point with one is kept too.
 
+    Recent points and those made by hand are kept in addition: see ``kept_by_age``. Unlike with Borg's
+    ``--keep-within``, they count for the periods too, so ``daily: 7`` reaches back seven days whatever ``within`` is.
+
     These points are always kept:
 
     - the newest complete point and the newest verified point;
@@ -73,6 +79,7 @@ def points_to_keep(points: Sequence[Point], rules: RetentionPolicy, vault: str) 
     backups = regular_points(points)
 
     main_reasons = _merge_first_reasons(
+        _made_by_hand(backups, rules, vault),
         _kept_by_rules(backups, rules, vault),
         _newest_complete(backups, vault),
         _newest_verified(backups, vault),
@@ -81,12 +88,65 @@ def points_to_keep(points: Sequence[Point], rules: RetentionPolicy, vault: str) 
 
     # `drkit prune` lists the points in this order. If a point is in several of these, it shows the last reason.
     return {
+        **_recent(backups, rules, vault),
         **_saved_by_undo(points, vault),
         **_last_of_replaced_clusters(backups, vault),
         **_needed_partial_backups(backups, vault),
         **main_reasons,
         **protected_points(backups, vault),
     }
+
+
+def kept_by_age(points: Sequence[Point], rules: RetentionPolicy, vault: str) -> Reasons:
+    """Return the reason for each point that is younger than ``within``, or was made by hand and has not expired."""
+    backups = regular_points(points)
+    return _recent(backups, rules, vault) | _made_by_hand(backups, rules, vault)
+
+
+def manual_expiry(point: Point, rules: RetentionPolicy) -> datetime | None:
+    """Return the time until which a point is kept because it was made by hand, or None for any other point."""
+    if not point.summary.manual:
+        return None
+    if point.summary.keep_until is not None:
+        return point.summary.keep_until
+
+    # A point may have any date, but the sum must not overflow.
+    return point.created + min(timedelta(seconds=rules.manual), _END_OF_TIME - point.created)
+
+
+def _recent(points: Sequence[Point], rules: RetentionPolicy, vault: str) -> Reasons:
+    within = timedelta(seconds=rules.within)
+    if not within:
+        return {}
+
+    recent = [point.id for point, newest in _with_newest_time(points, vault) if newest - point.created < within]
+    return dict.fromkeys(recent, f"within {format_age(rules.within)}")
+
+
+def _made_by_hand(points: Sequence[Point], rules: RetentionPolicy, vault: str) -> Reasons:
+    reasons: Reasons = {}
+    for point, newest in _with_newest_time(points, vault):
+        expiry = manual_expiry(point, rules)
+        if expiry is None or expiry <= max(newest, point.created):
+            continue
+
+        reason = f"made by hand, until {format_timestamp(expiry)}"
+        note = printable(point.summary.note)
+        reasons[point.id] = f"{reason}: {note}" if note else reason
+
+    return reasons
+
+
+def _with_newest_time(points: Sequence[Point], vault: str) -> Iterator[tuple[Point, datetime]]:
+    """Yield each point with the time from which its age is measured, once for each group that it has in the vault.
+
+    Each group has its own newest point. Otherwise a delegated key, which signs only databases, could make the backups
+    of the cluster expire with a false date.
+    """
+    for group in SOURCE_GROUPS:
+        in_group = [point for point in points if _has_tried(point, vault, group)]
+        for point in in_group:
+            yield point, in_group[0].created
 
 
 def _merge_first_reasons(*alternatives: Reasons) -> Reasons:
@@ -224,12 +284,15 @@ def _candidates(points: Sequence[Point], vault: str, group: str) -> list[_Candid
     """Return the points that have tried to store a source of the group in the vault, successfully or not."""
     candidates: list[_Candidate] = []
     for point in points:
-        has_tried = any(source.vault == vault and source.traits.group == group for source in point.summary.sources)
-        if has_tried:
+        if _has_tried(point, vault, group):
             complete = {source.name for source in point.entries_in(vault) if source.ok and source.traits.group == group}
             candidates.append(_Candidate(point.id, point.created, complete))
 
     return candidates
+
+
+def _has_tried(point: Point, vault: str, group: str) -> bool:
+    return any(source.vault == vault and source.traits.group == group for source in point.summary.sources)
 
 
 def _apply_rule(candidates: Sequence[_Candidate], rule: str, *, periods: int, reasons: Reasons) -> None:

@@ -28,6 +28,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 
 from drkit.common import state
 from drkit.common.errors import ConfigurationError, VerificationFailed, WrongKey
+from drkit.common.values import Value
 from drkit.config import secrets
 from drkit.config.model import Config
 
@@ -267,13 +268,21 @@ def _encode_public_key(key: Ed25519PublicKey) -> str:
     return _KEY_PREFIX + base64.b64encode(raw).decode()
 
 
+class _RecordEnvelope(Value):
+    """The signed body of a record. It is read before the signature is checked, so a field may have any type."""
+
+    kind: Any
+    key: Any
+    record: Any
+
+
 def encode_record(kind: RecordKind, record: Mapping[str, Any], signer: Signer) -> str:
     """Return the record as a signed archive comment: ``drkit1-KIND.BODY.SIGNATURE``.
 
     The body is JSON in URL-safe base64. It repeats the kind, so that the signature covers the kind too.
     """
-    envelope = {"kind": kind, "key": signer.public, "record": record}
-    body = json.dumps(envelope, sort_keys=True, separators=(",", ":")).encode()
+    envelope = _RecordEnvelope(kind=kind, key=signer.public, record=record)
+    body = json.dumps(dict(envelope), sort_keys=True, separators=(",", ":")).encode()
 
     packed = base64.urlsafe_b64encode(body).decode()
     return f"drkit1-{kind}.{packed}.{signer.sign(body)}"
@@ -290,19 +299,17 @@ def decode_record(kind: RecordKind, comment: str, verifier: Verifier) -> dict[st
         marker, packed, signature = comment.split(".")
         body = base64.urlsafe_b64decode(packed)
 
-        envelope = json.loads(body)
-        key = envelope["key"]
-        signed_kind = envelope["kind"]
-        record = dict(envelope["record"])
-    except (ValueError, KeyError, TypeError, RecursionError) as error:
+        envelope = _RecordEnvelope.model_validate(json.loads(body))
+        record = dict(envelope.record)
+    except (ValueError, TypeError, RecursionError) as error:
         raise VerificationFailed("the signed record is malformed") from error
 
     if kind == "wal":
-        verifier.check(body, key, signature, database_kinds=set())  # every delegated key may sign WAL
+        verifier.check(body, envelope.key, signature, database_kinds=set())  # every delegated key may sign WAL
     else:
-        verifier.check(body, key, signature)
+        verifier.check(body, envelope.key, signature)
 
-    if marker != f"drkit1-{kind}" or signed_kind != kind:
+    if marker != f"drkit1-{kind}" or envelope.kind != kind:
         raise VerificationFailed(f"the signed record is not of the kind {kind}")
 
     return record

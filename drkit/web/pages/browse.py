@@ -40,6 +40,7 @@ class PointChoice(Value):
     created: Timestamp
     state: str
     groups: str
+    note: str
 
 
 class PointChoices(Value):
@@ -59,7 +60,9 @@ class ListPoints(ConsoleRequest[PointChoices]):
         choices = []
         for point in catalog.points:
             groups = " and ".join(sorted({source.traits.group for source in point.sources}))
-            choices.append(PointChoice(id=point.id, created=point.created, state=describe_state(point), groups=groups))
+            state = describe_state(point)
+            note = point.summary.note
+            choices.append(PointChoice(id=point.id, created=point.created, state=state, groups=groups, note=note))
 
         return PointChoices(points=tuple(choices))
 

@@ -187,6 +187,8 @@ def _point_event(point: Point) -> TimeLineEvent:
     text = f"{point.id}: {describe_state(point)}"
     if is_verified:
         text += ", verified"
+    if point.summary.note:
+        text += f" ({point.summary.note})"
 
     if not (point.complete or point.partly_pruned):  # sources that retention has pruned are no failure
         mark = EventMark.BAD

@@ -16,7 +16,7 @@ import zoneinfo
 from pathlib import Path
 
 import drkit
-from drkit.audit.runbook_pages import runbook_directory
+from drkit.common.bundled_files import bundled_dir
 from drkit.common.sandbox.supervisor import allow_list, forbid_new_privileges, landlock_version, restrict_paths
 from drkit.common.seccomp import ALLOW, ERRNO, SeccompFilter
 from drkit.service.schedule.console_supervisor import ConsoleDirectory
@@ -41,7 +41,7 @@ def confine(directory: ConsoleDirectory, *, has_own_container: bool) -> None:
         deny_filter.add(ERRNO | errno.EPERM, call)
 
     # sys.path would allow too much. In a checkout it has the repository, where the user may keep drkit.yaml and keys.
-    code = [sysconfig.get_path("stdlib"), *site.getsitepackages(), Path(drkit.__file__).parent, runbook_directory()]
+    code = [sysconfig.get_path("stdlib"), *site.getsitepackages(), Path(drkit.__file__).parent, bundled_dir("runbooks")]
     readable = [*_LIBRARIES, *zoneinfo.TZPATH, *map(str, code), str(directory.answers)]
 
     forbid_new_privileges()

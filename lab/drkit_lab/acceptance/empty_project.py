@@ -88,9 +88,10 @@ class AcceptanceProject:
         total = _BILLED_HOURS * (machine_count * machine_price + balancer_price)
 
         return (
-            f"This creates {len(NODES)} servers of type {order.server_type} in {order.location} twice, and one load"
-            f" balancer. If each is billed for {_BILLED_HOURS} hours, they cost {total:.2f} in your account's currency,"
-            " with VAT. The servers' IPv4 addresses are extra. Everything is removed at the end."
+            f"This creates {len(NODES)} Hetzner servers of type {order.server_type} in {order.location} twice,"
+            f" and one load balancer. If each is billed for {_BILLED_HOURS} hours,"
+            f" they cost {total:.2f} in your account's currency,"
+            " with VAT. Their IPv4 addresses are extra. Everything is removed at the end."
         )
 
     def plan(self, order: ServerOrder, public_key: str) -> DesiredResources:

@@ -84,7 +84,7 @@ def rehearse(demo: ClusterDemo) -> None:
             raise StepFailed("the restored data does not match its fingerprints")
 
         demo.save_report(last_report_file.with_suffix(".html"), "restore.html")
-        step.result = f"same data on new servers after {report['rto_seconds']:.0f} s"
+        step.result = f"same data on new machines after {report['rto_seconds']:.0f} s"
 
 
 def keep_for_console(demo: ClusterDemo) -> None:

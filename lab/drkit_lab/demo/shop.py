@@ -174,7 +174,7 @@ def corrupt(demo: ShopDemo) -> None:
 
         # This overwrites drkit.yaml, because a second file could not use the same cluster name.
         demo.site.configure(str(scratch_vault))
-        demo.terminal.line("with drkit.yaml pointing to an intact copy of the vault:")
+        demo.terminal.line("with drkit.yaml pointing to a copied vault that is still intact:")
         demo.drkit("verify")
 
         file, position = _flip_byte(scratch_vault)

@@ -32,7 +32,7 @@ def in_days(days: float) -> datetime:
 
 
 def secret(certificate: bytes) -> dict[str, object]:
-    """Return the TLS Secret of the application's Ingress."""
+    """Return a TLS Secret with its private key, as an Ingress has one, and k3s in ``dynamic-cert.json``."""
     data = {"tls.crt": base64.b64encode(certificate).decode(), "tls.key": base64.b64encode(b"hidden").decode()}
     meta = {"namespace": "docfast", "name": "certificate"}
     return {"apiVersion": "v1", "kind": "Secret", "type": "kubernetes.io/tls", "metadata": meta, "data": data}
@@ -53,6 +53,7 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ClusterSit
                 [secret(Authority("web", in_days(900)).sign("docfast.example", in_days(9)))],
             ),
         )
+
         cluster.api.resources = [served for served, _ in kinds]
         for served, objects in kinds:
             cluster.api.add(served, *objects)
@@ -64,10 +65,12 @@ def tls_directory(tmp_path: Path) -> Path:
     """Create a k3s TLS directory with certificates and unrelated files."""
     directory = tmp_path / "server" / "tls"
     (directory / "etcd").mkdir(parents=True)
+
     root = Authority("root", in_days(100))
     server = Authority("k3s-server-ca", in_days(3000), root)
     etcd = Authority("etcd-server-ca", in_days(3600))
-    serving_secret = {"kind": "Secret", "data": {"tls.crt": base64.b64encode(server.sign("k3s", in_days(5))).decode()}}
+    serving_secret = secret(server.sign("k3s", in_days(5)))
+
     files = {
         # This CA is valid for years, but its root expires soon.
         "server-ca.crt": server.pem + root.pem,
@@ -91,9 +94,11 @@ def test_expiring_certificates_are_reported_with_their_location(site: ClusterSit
     paths = [*tls_directory.rglob("*.crt"), tls_directory / "dynamic-cert.json"]
     files = {str(path.relative_to(tls_directory.parent)): path.read_bytes() for path in paths}
     api = connect(site.api.access)
+
     snapshot = AuditSnapshot(taken=in_days(0), certificates=tuple(parse_certificates("k3s-mgr", files)))
     snapshot = _with_ingress_certificates(snapshot.read(api, [IngressView]), api)
     audit = evaluate_snapshot(snapshot, "docfast")
+
     expiring = {(finding.code, finding.subject) for finding in audit.findings if finding.code in FAMILY}
     assert expiring == {
         ("k3s-certificate-expiring", "k3s-mgr: tls/client-admin.crt"),
@@ -105,6 +110,7 @@ def test_expiring_certificates_are_reported_with_their_location(site: ClusterSit
     root = next(finding for finding in audit.findings if finding.code == "authority-expiring")
     assert root.message.endswith((", in 99 days", ", in 100 days"))
     assert not FAMILY & {rule.id for rule in audit.unchecked}
+
     assert "hidden" not in str(snapshot)
     assert base64.b64encode(b"hidden").decode() not in str(snapshot)
 

@@ -15,7 +15,7 @@ from drkit.cli.main import app
 from drkit.cluster.kube.client import connect
 from drkit.common.values import Ref
 from drkit.drill.request_paths import trace_request_paths
-from drkit.drill.resolved_scenario import Drill, Injection, Probe
+from drkit.drill.resolved_scenario import Drill, Injection, Probe, ProbeOptions
 from drkit.drill.snapshot import SNAPSHOT_VIEWS, ClusterSnapshot
 from tests.support.audit.reference_cluster import reference
 from tests.support.kube.api_server import resource
@@ -54,11 +54,13 @@ def test_database_dependency_is_read_from_a_secret(site: ClusterSite) -> None:
     )
     key = {"secretKeyRef": {"name": "database", "key": "uri"}}
     app["spec"]["template"]["spec"]["containers"][0]["env"] = [{"name": "URI", "valueFrom": key}]
+
     uri = base64.b64encode(b"postgresql://u:p@main-db-pooler.postgres/docfast").decode()
     meta = {"namespace": "docfast", "name": "database"}
     secrets = resource("secrets", "Secret")
     site.api.resources.append(secrets)
     site.api.add(secrets, {"apiVersion": "v1", "kind": "Secret", "metadata": meta, "data": {"uri": uri}})
+
     page = Probe(
         name="page",
         kind="http",
@@ -66,7 +68,7 @@ def test_database_dependency_is_read_from_a_secret(site: ClusterSite) -> None:
         every=0.2,
         timeout=2.0,
         window=15.0,
-        options={"url": "https://docfast.example/"},
+        options=ProbeOptions(url="https://docfast.example/"),
     )
     fault = Injection(fault="delete-pod", target="postgres/main-db-1", after=1.0, duration=60.0)
     drill = Drill(
@@ -78,8 +80,10 @@ def test_database_dependency_is_read_from_a_secret(site: ClusterSite) -> None:
         needed=5,
         settle_seconds=60.0,
     )
+
     api = connect(site.api.access)
     paths = trace_request_paths(api, ClusterSnapshot().read(api, SNAPSHOT_VIEWS), drill)
+
     assert paths["page"].databases == (Ref("postgres", "main-db"),)
     assert "u:p@" not in str(paths)
 
@@ -106,9 +110,11 @@ def test_command_audits_a_live_cluster_and_writes_all_formats(
         f"vaults: {{cluster: {{url: {tmp_path / 'vault'}, passphrase: {{env: DRKIT_TEST_PASSPHRASE}}}}}}\n"
     )
     monkeypatch.setenv("DRKIT_TEST_PASSPHRASE", "of the test")
+
     page = tmp_path / "audit.html"
     arguments = ["audit", "--json", "--config", str(config), "--html", str(page)]
     result = CliRunner().invoke(app, arguments)
+
     assert result.exit_code == 23, result.output
     document = json.loads(result.stdout)
     assert document["level"]["number"] == 1
@@ -117,9 +123,11 @@ def test_command_audits_a_live_cluster_and_writes_all_formats(
     assert "database-without-dump" not in {rule["id"] for rule in document["unchecked"]}
     assert {"etcd-near-quota", "no-firewall"} <= {rule["id"] for rule in document["unchecked"]}
     assert page.read_text().startswith("<!DOCTYPE html>")
+
     assert CliRunner().invoke(app, [*arguments, "--fail-on", "never"]).exit_code == 0
     text = CliRunner().invoke(app, ["audit", "--config", str(config)])
     assert "high availability level 1 of 4" in text.stdout
+
     assert CliRunner().invoke(app, ["audit", "--config", str(config), "--fail-on", "full-moon"]).exit_code == 2
     unwritable_args = ["audit", "--config", str(config), "--html", str(tmp_path / "no" / "page.html")]
     assert CliRunner().invoke(app, unwritable_args).exit_code == 2

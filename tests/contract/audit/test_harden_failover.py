@@ -123,12 +123,14 @@ def owner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Owner]:
         power = HetznerPower(hetzner.token, hetzner.endpoint, RecordingReporter())
         with hollow_cluster(tmp_path, {name: min(power.addresses(name)) for name in NAMES}) as cluster:
             deploy(cluster)
+
             monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
             monkeypatch.setenv("HCLOUD_TOKEN", hetzner.token)
             monkeypatch.setenv("HCLOUD_ENDPOINT", hetzner.endpoint)
             monkeypatch.setattr("drkit.drill.target_cluster.connect_machine", lambda _, node: cluster.nodes[node.name])
             monkeypatch.setattr("drkit.drill.target_cluster.is_port_open", lambda *_: False)
             monkeypatch.setattr(rollout, "STABLE_SECONDS", 0.4)
+
             user = Owner(cluster, power, tmp_path / "drkit.yaml")
             user.config.write_text(CONFIG % cluster.plane.running.kubeconfig)
             user.run("harden")

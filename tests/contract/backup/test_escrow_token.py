@@ -33,6 +33,7 @@ def seal(vault: MemoryVault, created: datetime, node: str, files: dict[str, str]
     for name, content in files.items():
         writer.add(TarEntry(name), content.encode())
     writer.close()
+
     point = builders.point_id(created)
     with stream(packed.getvalue()) as archive_stream:
         stored = vault.store(f"docfast.{point}.server-files-{node}", archive_stream, file_name="server-files.tar")
@@ -44,6 +45,7 @@ def seal(vault: MemoryVault, created: datetime, node: str, files: dict[str, str]
         size=stored.size,
         sha256=stored.sha256,
     )
+
     sealed = builders.descriptor(created, [entry])
     text = encode_descriptor(sealed, SIGNER)
     with stream(text) as archive_stream:

@@ -11,7 +11,7 @@ from drkit.cluster.k3s import CONFIG
 from drkit.cluster.nodes.datastore_type import inspect_k3s_server
 from drkit.common.errors import SourceFailed
 from drkit.sources.k3s.datastore.embedded import snapshot_embedded_etcd
-from drkit.sources.k3s.datastore.source import SNAPSHOT_SECONDS, K3sServerFailures
+from drkit.sources.k3s.datastore.source import SNAPSHOT_SECONDS, DatastoreSource, K3sServerFailures
 from tests.support.k3s.directory_node import DirectoryNode
 
 DATABASE = "/var/lib/rancher/k3s/server/db"
@@ -84,3 +84,20 @@ def test_a_snapshot_still_being_written_is_waited_for(tmp_path: Path) -> None:
 def test_a_timeout_without_a_snapshot_is_explained(tmp_path: Path) -> None:
     """The message names the limit, which is k3s's and cannot be configured."""
     assert "2 minutes" in refusal(tmp_path, TIMEOUT)
+
+
+def test_unhealthy_etcd_is_asked_again(tmp_path: Path) -> None:
+    """The first check of etcd's health fails, as during an election."""
+    k3s = """#!/bin/sh
+case "$*" in
+*readyz*) mkdir /run/asked 2>/dev/null && echo 'no leader' && exit 1 ;;
+*save*) echo 'the second attempt' && exit 1 ;;
+esac
+exit 0
+"""
+    files = {CONFIG: "", f"{DATABASE}/etcd/member/snap/db": "", "/srv/bin/k3s": k3s}
+    node = DirectoryNode(tmp_path, files | {"/srv/bin/curl": "#!/bin/sh\n"})
+    node.path("/srv/bin/awk").symlink_to(Path(shutil.which("awk") or "").resolve())
+
+    with pytest.raises(SourceFailed, match="the second attempt"), DatastoreSource((node,), "point").open():
+        pass

@@ -21,7 +21,6 @@ from drkit.common.errors import (
     VerificationFailed,
 )
 from drkit.common.streams import MemoryStream
-from drkit.config.sections import RetentionPolicy
 from drkit.vault.base import ArchiveInput, StoredArchive, VaultReader
 from drkit.vault.points.archive_names import DESCRIPTOR
 from drkit.vault.points.selection import select_newest
@@ -30,6 +29,7 @@ from drkit.vault.site import Site
 from drkit.verify.known_problems import known_problems
 from tests.support.vault.engines import run_backup, run_prune, start_verification
 from tests.support.vault.memory_vault import MemoryVault
+from tests.support.vault.retention import only_periods
 from tests.support.vault.several_vaults import BOTH, LARGE, Source, Vaults
 from tests.support.waiting import until
 
@@ -198,7 +198,7 @@ def test_point_is_incomplete_if_the_only_vault_of_a_source_is_lost(vaults: Vault
 
 def _keep_one(vaults: Vaults) -> None:
     last = {
-        name: vault.model_copy(update={"keep": RetentionPolicy(daily=1, weekly=0)})
+        name: vault.model_copy(update={"keep": only_periods(daily=1, weekly=0)})
         for name, vault in vaults.config.vaults.items()
     }
     vaults.config = vaults.config.model_copy(update={"vaults": last})

@@ -49,9 +49,11 @@ def test_memory_state_and_vault_stay_bounded(tmp_path: Path, monkeypatch: pytest
     vaults = {"cluster": MemoryVault("cluster")}
     clock = ManualClock(datetime(2026, 1, 1, 3, tzinfo=UTC))
     sources = [Source("topology", ("cluster",)), Source("datastore", ("cluster",), kind="datastore")]
+
     warm = current_usage()
     baseline = disk_usage(tmp_path)
     objects = live_objects()
+
     for night in range(NIGHTS):
         assert run_backup(config, vaults, sources, clock).descriptor.complete
         run_prune(config, vaults, clock)
@@ -60,6 +62,7 @@ def test_memory_state_and_vault_stay_bounded(tmp_path: Path, monkeypatch: pytest
             warm = current_usage()
             baseline = disk_usage(tmp_path)
             objects = live_objects()
+
     now = current_usage()
     (files, size) = disk_usage(tmp_path)
     assert live_objects() - objects < 3 * (NIGHTS - WARM_UP_NIGHTS)
@@ -68,6 +71,7 @@ def test_memory_state_and_vault_stay_bounded(tmp_path: Path, monkeypatch: pytest
     assert now.threads <= warm.threads
     assert files <= baseline[0]
     assert size < 1.01 * baseline[1]
+
     points = catalog.read_catalog(config.cluster.name, vaults, load_verifier(config)).points
     assert len(points) <= RETAINED_POINTS
     assert len(vaults["cluster"].archives()) == len(points) * 2, "one shared archive and one descriptor each"

@@ -10,7 +10,6 @@ import pytest
 from drkit.common.clock import SystemClock
 from drkit.common.errors import PreflightFailed
 from drkit.common.progress import PlainReporter
-from drkit.config.sections import RetentionPolicy
 from drkit.restore.extract_files import extract_sources
 from drkit.sources.objects import read_export
 from drkit.sources.objects.details import ExportDetails
@@ -25,6 +24,7 @@ from tests.support.kube.api_server import CONFIG_MAPS, resource
 from tests.support.kube.cluster_site import ClusterSite, cluster_site
 from tests.support.restore.step_runner import StepRunner, make_backups, make_plan
 from tests.support.vault.engines import start_verification
+from tests.support.vault.retention import only_periods
 
 
 @pytest.fixture
@@ -42,10 +42,12 @@ def test_partial_source_is_stored_reported_and_restorable_on_request(site: Clust
     (source,) = sealed.sources
     assert (source.status, sealed.complete) == (PARTIAL, False)
     assert "v1/secrets: " in source.error
+
     (point,) = site.points().points
     assert not point.complete
     with pytest.raises(PreflightFailed, match="manifests is partial"):
         select_point(point, allow_data_loss=False)
+
     (chosen,) = select_point(point, allow_data_loss=True).chosen
     with site.vault.open(chosen.source.archive) as archive:
         stream = ChecksumReader(archive, chosen.source)
@@ -75,7 +77,7 @@ def test_each_kind_comes_from_the_newest_backup_that_could_read_it(site: Cluster
     back_up("third")
     vaults = {"cluster": site.vault}
     catalog = site.points()
-    assert len(points_to_keep(catalog.points, RetentionPolicy(daily=1, weekly=0), "cluster")) == 3
+    assert len(points_to_keep(catalog.points, only_periods(daily=1, weekly=0), "cluster")) == 3
     status = assess_recoverability(site.config, catalog, SystemClock().now(), None)
     (manifests,) = (source for source in status.sources if source.source == "manifests")
     assert (manifests.point, manifests.result, manifests.recovery_points) == (catalog.points[0].id, PARTIAL, 1)

@@ -21,11 +21,12 @@ from drkit.service.status.model import (
 )
 from drkit.verify.known_problems import update_known_problems
 from tests.support.vault.engines import run_backup, run_prune, site_of, start_verification
+from tests.support.vault.retention import only_periods
 from tests.support.vault.several_vaults import Source, Vaults
 
 DAY = timedelta(days=1)
-SHORT = RetentionPolicy(daily=2, weekly=0)
-LONG = RetentionPolicy(daily=30, weekly=0)
+SHORT = only_periods(daily=2, weekly=0)
+LONG = only_periods(daily=30, weekly=0)
 
 
 class ManualClock:
@@ -107,7 +108,7 @@ def test_verifying_an_old_point_reports_no_damage(
 def test_longer_retention_does_not_report_pruned_points_as_missing(site: Site) -> None:
     site.back_up(6, Source("topology", vaults=("cluster",)), Source("globals/x", vaults=("offsite",), kind="globals"))
     site.prune()
-    site.set_retention(RetentionPolicy(daily=5, weekly=0), LONG)
+    site.set_retention(only_periods(daily=5, weekly=0), LONG)
     assert site.verify() == []
     site.prune()
     site.prune()
@@ -198,6 +199,7 @@ def test_status_distinguishes_pruned_from_missing_archives(site: Site) -> None:
 def test_status_reports_a_verification_failure_until_it_is_fixed(site: Site) -> None:
     site.back_up(1, Source("topology"))
     cluster = site.vaults.config.cluster.name
+
     update_known_problems(
         cluster,
         [Finding(subject="topology", message="it ends early")],
@@ -206,6 +208,7 @@ def test_status_reports_a_verification_failure_until_it_is_fixed(site: Site) -> 
     )
     [reported] = [finding.message for finding in site.status().findings if "verification failed" in finding.message]
     assert reported == "verification failed: topology: it ends early (found 2026-03-01T03:00:00Z)"
+
     update_known_problems(
         cluster,
         [Finding(severity=Severity.OK, subject="topology", message="intact")],

@@ -159,6 +159,7 @@ def test_no_secret_is_collected_without_an_export(machine: Installation, monkeyp
 def test_deployment_knows_whether_the_bundle_is_current(machine: Installation, change: str, problem: str) -> None:
     if change == "a key before the Secrets":
         (machine.directory / "cluster.passphrase").write_text("rotated")
+
     groups = machine.collect()
     values = dict(machine.values)
     match change:
@@ -170,6 +171,7 @@ def test_deployment_knows_whether_the_bundle_is_current(machine: Installation, c
             groups["cluster"]["vaults.cluster.passphrase"] = b"edited"
         case "the record":
             del groups["service"]["escrow.json"]
+
     file = machine.mount("service", groups, render(values))
     with as_component("service"):
         messages = [finding.message for finding in check_escrow_facts(read_escrow_facts(load_config(file), file))]

@@ -133,12 +133,14 @@ def test_only_a_killed_pod_is_repeated_and_never_a_drill() -> None:
 def test_settings_reach_the_objects() -> None:
     release = render()
     settings = EVERY_OPTION["kubernetes"]
+
     claim = release.of_kind("PersistentVolumeClaim")["state"]
     assert (claim["metadata"]["name"], claim["metadata"]["annotations"]["helm.sh/resource-policy"]) == (
         STATE_CLAIM,
         "keep",
     )
     assert (claim["spec"]["storageClassName"], claim["spec"]["resources"]["requests"]["storage"]) == ("fast", "3Gi")
+
     for component, pod in release.pods.items():
         container = pod["spec"]["containers"][0]
         assert (container["image"], container["imagePullPolicy"]) == (settings["image"], "IfNotPresent")
@@ -148,6 +150,7 @@ def test_settings_reach_the_objects() -> None:
         assert pod["spec"]["imagePullSecrets"] == [{"name": "registry"}]
         assert {"name": "tmp", "emptyDir": {"sizeLimit": "50Gi"}} in pod["spec"]["volumes"]
         assert all(name.startswith("keys-") for name in release.secrets(component))
+
     assert render(REQUIRED).pods["service"]["spec"]["containers"][0]["imagePullPolicy"] == "Never"
 
 

@@ -115,6 +115,7 @@ def test_namespaces_and_ports_that_helm_cannot_see_are_added(machine: Installati
     clusters = resource("clusters", "Cluster", "postgresql.cnpg.io")
     api.resources.append(clusters)
     api.add(clusters, {"metadata": {"name": "db", "namespace": "found"}})
+
     urls = {
         "ping": "https://ping.example:8443/a",
         "bot": "tgram://1:token/2",
@@ -125,8 +126,10 @@ def test_namespaces_and_ports_that_helm_cannot_see_are_added(machine: Installati
         (machine.directory / f"{name}.url").write_text(url)
     databases = [{"cnpg": "named/db"}, *({"name": name, "dsn": {"file": f"{name}.url"}} for name in "ab")]
     update_config(machine.file, {("databases",): databases, ("notify", "urls"): [{"file": "bot.url"}]})
+
     assert list(values.add_chart_settings(machine.file)) == ["the pods may read the databases in found, named"]
     assert list(values.add_chart_settings(machine.file)) == []
+
     settings = load_config(machine.file).kubernetes
     assert settings
     assert (settings.database_namespaces, settings.ports) == (["found", "named"], [5432, 6432, 8443])

@@ -91,7 +91,9 @@ def config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Config:
 @AS_ROOT
 def test_healthy_cluster_passes_and_is_not_modified(config: Config, api: MemoryApi, host: BorgServer) -> None:
     config.cluster(api, host)
+
     checks = config.check()
+
     assert checks["cluster API"]["severity"] == "ok"
     assert checks["node k3s-w1"]["severity"] == "ok"
     assert "clock is in sync" in checks["node k3s-w1"]["message"]
@@ -100,6 +102,7 @@ def test_healthy_cluster_passes_and_is_not_modified(config: Config, api: MemoryA
     assert checks["permissions to drill"]["severity"] == "skipped"
     assert "no repository yet" in checks["vault cluster"]["message"]
     assert "free" in checks["storage of vault cluster"]["message"]
+
     assert not (config.directory / "vault").exists()
     writes = {request.split("?")[0] for request in api.requests if not request.startswith("GET")}
     assert writes == {f"POST {access_review.ACCESS_REVIEW_PATH}"}
@@ -116,8 +119,10 @@ def test_selected_volumes_must_exist(config: Config, api: MemoryApi, host: BorgS
     api.add(CLAIMS, claim)
     api.add(VOLUMES)
     assert "no claim has these labels" in config.check(expect=3)["volumes"]["message"]
+
     claim["metadata"]["labels"]["backup"] = "files"
     assert "no selected claim has a volume yet" in config.check()["volumes"]["message"]
+
     claim["spec"]["volumeName"] = "pv-1"
     required = [{"key": "kubernetes.io/hostname", "operator": "In", "values": ["k3s-w1"]}]
     affinity = {"required": {"nodeSelectorTerms": [{"matchExpressions": required}]}}
@@ -148,11 +153,13 @@ def test_each_ssh_failure_has_its_own_hint(config: Config, api: MemoryApi, host:
     unknown = config.check(expect=3)["node k3s-w1"]
     assert "its host key is unknown" in unknown["message"]
     assert "compare the fingerprint" in unknown["hint"]
+
     name, kind, _ = host.known_hosts.read_text().split()
     other.write_text(f"{name} {kind} AAAAC3NzaC1lZDI1NTE5AAAAI{'A' * 43}\n")
     changed = config.check(expect=3)["node k3s-w1"]
     assert "its host key has changed" in changed["message"]
     assert "can be an attack" in changed["hint"]
+
     key = tmp_path / "another_key"
     key.write_text((host.directory / "host_key").read_text())
     key.chmod(0o600)
@@ -181,10 +188,12 @@ def test_read_only_token_suffices_for_backup_but_not_for_restore(
     config.document["targets"] = {
         name: {"provider": "hetzner", "token": {"env": name.upper()}} for name in ("reader", "writer", "wrong")
     }
+
     with hetzner_stub.serving({"servers": [{"name": "k3s-1"}]}) as provider:
         monkeypatch.setenv("HCLOUD_ENDPOINT", provider.endpoint)
         checks = config.check(expect=16)
-    assert checks["token cluster.token"]["message"] == "valid: a project with 1 servers; read-only"
+
+    assert checks["token cluster.token"]["message"] == "valid: a project with 1 Hetzner servers; read-only"
     assert checks["token targets.writer.token"]["severity"] == "ok"
     assert checks["token targets.reader.token"]["severity"] == "error"
     assert "Read & Write" in checks["token targets.reader.token"]["hint"]
@@ -192,7 +201,8 @@ def test_read_only_token_suffices_for_backup_but_not_for_restore(
     assert provider.project == {"servers": [{"name": "k3s-1"}]}
 
 
-def test_lab_token_is_not_sent_to_hetzner(config: Config) -> None:
+def test_lab_token_is_not_sent_to_hetzner(config: Config, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("HCLOUD_ENDPOINT")  # a stand-in would get the token; this one has no value that could be sent
     config.document["cluster"] = {"name": "lab"}
     config.document["drills"] = {"provider": "lab"}
     config.document["targets"] = {"new": {"provider": "hetzner", "token": {"env": "NOT_EVEN_READ"}}}

@@ -6,6 +6,7 @@ import json
 import re
 import shlex
 from collections.abc import Callable
+from datetime import datetime, timedelta
 
 import pytest
 from typer.testing import CliRunner, Result
@@ -14,6 +15,7 @@ from drkit.cli.main import app
 from drkit.config.loader import load_config
 from tests.support.site import DRKIT, Site
 from tests.support.terminal import Answers, converse
+from tests.support.vault.retention import KEEP_ONE_DAY
 
 pytestmark = pytest.mark.slow
 
@@ -182,4 +184,33 @@ def test_unused_vault_is_skipped_and_a_bad_passphrase_is_explained_once(
         output = drkit(command, expect=12).output
         assert " ".join(output.split()).count("rejected the passphrase") == 1, output
     passphrase.unlink()
-    assert "restore your copy of the passphrase" in drkit("points", expect=4).stderr
+    assert "restore the saved passphrase" in drkit("points", expect=4).stderr
+
+
+def test_default_retention_keeps_recent_points_and_those_made_by_hand(
+    site: Site, small_database: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("DATABASE_URL", site.postgres.address(small_database))
+    drkit(*WRITE_CONFIG)
+    drkit("backup", "--keep", "90d", "--note", "before the upgrade")
+    site.run("schedule", "once", "backup/databases")
+    drkit("backup")
+
+    by_hand, scheduled, pinned = site.points()
+    assert (scheduled["manual"], scheduled["expires"]) == (False, None)
+    for point, days in ((by_hand, 14), (pinned, 90)):
+        assert datetime.fromisoformat(point["expires"]) - datetime.fromisoformat(point["created"]) == timedelta(days)
+
+    listed = " ".join(drkit("points").stdout.split())
+    assert f"{pinned['id']}: made by hand, kept at least until {pinned['expires']}: before the upgrade" in listed
+    assert site.run("prune", "--json").json()["vaults"]["databases"]["removed"] == []
+
+    defaults = site.config.read_text()
+    site.config.write_text(defaults.replace("keep: {within: 3d, daily: 7, weekly: 4}", KEEP_ONE_DAY))
+    lowered = site.run("prune", "--json").json()["vaults"]["databases"]
+    assert lowered["removed"] == [scheduled["id"]]
+    assert lowered["kept"][pinned["id"]] == f"made by hand, until {pinned['expires']}: before the upgrade"
+
+    drkit("points", "drop", pinned["id"], "--confirm", "shop")
+    assert [point["id"] for point in site.points()] == [by_hand["id"]]
+    drkit("prune")

@@ -57,18 +57,21 @@ def test_quick_start_then_verification_and_escrow(
 def test_backups_move_to_a_storage_box_as_its_guide_says(site: Site, small_database: str, tmp_path: Path) -> None:
     site.environment["DATABASE_URL"] = site.postgres.address(small_database)
     assert "own disk" in site.run("init", "--database", "shop").out
+
     with run_storage_box(tmp_path) as box:
         account = f"{getpass.getuser()}@127.0.0.1:{box.port}"
         fingerprint = subprocess.check_output(["ssh-keygen", "-lf", box.known_hosts], text=True).split()[1]
         assert fingerprint in site.run("init", "--vault", f"ssh://{account}/./k3s", expect=10).err
         checks = site.run("check", "--json", expect=10).json()["checks"]
         assert [check["subject"] for check in checks if "host key" in check["message"].lower()] == ["vault databases"]
+
         page = fill_in(
             guide("storage-box"), {"u1-sub1@u1-sub1.your-storagebox.de:23": account, "FINGERPRINT": fingerprint}
         )
         # The account's first key stands in for its password.
         script = f"ssh-agent sh -ec 'ssh-add {box.full_key}; {page.blocks[0].text}'"
         output = site.run_block(replace(page.blocks[0], text=script)).out
+
         assert "own disk" not in output
         assert "the backup was restored in a test" in output
         assert (

@@ -48,6 +48,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryApi]:
     monkeypatch.setattr("drkit.cluster.nodes.inventory.is_local_address", lambda _: False)
     monkeypatch.delenv("HCLOUD_TOKEN", raising=False)
     monkeypatch.delenv("KUBECONFIG", raising=False)
+
     with memory_api() as api:
         api.resources += [NODES, INGRESSES, CLUSTERS, resource("pods", "Pod")]
         api.add(NODES, node("k3s-mgr", "127.0.0.1", server=True), node("k3s-w1", "localhost"))
@@ -63,6 +64,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryApi]:
                 "spec": {"rules": rules},
             },
         )
+
         yield api
 
 
@@ -88,18 +90,22 @@ def test_cluster_is_discovered_and_written_without_secrets(
         name: [] for name in ("networks", "firewalls", "load_balancers", "floating_ips", "primary_ips", "zones")
     }
     project |= {"servers": [SERVER], "placement_groups": [], "ssh_keys": [], "volumes": []}
+
     with hetzner_stub.serving(project) as provider:
         monkeypatch.setenv("HCLOUD_ENDPOINT", provider.endpoint)
         status, output = init(tmp_path, "--vault", str(tmp_path / "vault"), *ssh_options(host), "--json")
+
     assert status == 0, output
     document = json.loads(output)
     assert [machine["ssh_error"] for machine in document["found"]["machines"]] == ["", ""]
     assert [item["subject"] for item in document["found"]["missing"]] == []
+
     text = (tmp_path / "drkit.yaml").read_text()
     passphrase = (tmp_path / "cluster.passphrase").read_text().strip()
     for secret in (hetzner_stub.TOKEN, "of-the-test", passphrase):
         assert secret not in text
         assert secret not in output
+
     config = load_config(tmp_path / "drkit.yaml")
     assert [server.name for server in config.cluster.servers] == ["k3s-mgr"]
     assert config.targets["new-cluster"].provider == "hetzner"

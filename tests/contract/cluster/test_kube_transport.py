@@ -48,10 +48,12 @@ def kubeconfig(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     directory = tmp_path_factory.mktemp("tls")
     pair = directory / "pair.pem"
     pair.write_bytes(CERTIFICATE + KEY)
+
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=pair)
     context.verify_mode = ssl.CERT_REQUIRED
     context.verify_flags = ssl.VERIFY_DEFAULT
     context.load_cert_chain(pair)
+
     certificate, key = (base64.b64encode(pem).decode() for pem in (CERTIFICATE, KEY))
     with ThreadingHTTPServer(("127.0.0.1", 0), _Handler) as server:
         server.socket = context.wrap_socket(server.socket, server_side=True)
@@ -62,6 +64,7 @@ def kubeconfig(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
             f"clusters:\n- name: a\n  cluster:\n    server: https://127.0.0.1:{server.server_port}\n"
             f"    tls-server-name: admin\n    certificate-authority-data: {certificate}\n"
         )
+
         yield directory / "k3s.yaml"
         server.shutdown()
 

@@ -23,7 +23,8 @@ from drkit.cluster.kube import client, kubeconfig
 from drkit.cluster.kube.api import KubeClient, PodProcess
 from drkit.cluster.kube.pod_exec import PROTOCOLS, execute, parse_exec_status
 from drkit.cluster.kube.transport import ApiEndpoint
-from drkit.common.errors import KubeRefused, KubeUnreachable, SourceFailed, SourceInterrupted
+from drkit.cluster.sql.session import indicates_server_loss
+from drkit.common.errors import KubeRefused, KubeUnreachable, PodProgramFailed, SourceFailed, SourceInterrupted
 from tests.support.lab.cluster_queries import get_object
 from tests.support.waiting import until
 
@@ -138,7 +139,9 @@ def test_dropped_connection_fails_the_source() -> None:
         connection.send(b"\x01half")
         connection.socket.close()
 
-    assert "the connection was lost" in outcome(respond)
+    message = outcome(respond)
+    assert "the connection was lost" in message
+    assert indicates_server_loss(message)
 
 
 def test_error_includes_stderr() -> None:
@@ -148,6 +151,22 @@ def test_error_includes_stderr() -> None:
         connection.send(b"\x03" + json.dumps(FAILURE).encode())
 
     assert outcome(respond).endswith("it is full")
+
+
+def test_output_about_a_failure_is_separate_from_its_summary() -> None:
+    """Command sources hide this output. It includes the further lines of the container runtime's reason."""
+
+    def respond(connection: ServerConnection, _: bytes) -> None:
+        connection.send(b"\x02a row\n")
+        connection.send(b"\x03" + json.dumps({"status": "Failure", "message": "no start\nan argument"}).encode())
+
+    with serving(respond) as endpoint, execute(endpoint, "space", "pod", "container", ["program"]) as running:
+        read(running)
+        with pytest.raises(PodProgramFailed) as failure:
+            running.finish()
+
+    assert failure.value.summary.endswith("no start")
+    assert failure.value.output == "an argument\na row"
 
 
 def test_slow_reader_applies_backpressure() -> None:

@@ -8,7 +8,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -25,6 +25,17 @@ assert ctypes.CDLL(None).prctl(36, 1, 0, 0, 0) == 0
 status = subprocess.call(sys.argv[1:])
 print(f"status {status}, orphans", open(f"/proc/self/task/{os.getpid()}/children").read().split(), file=sys.stderr)
 """
+
+# Like bash, it blocks TERM while it forks. It stays at that moment until the supervisor has suspended and continued it.
+_FORKS_WITH_TERM_BLOCKED = """import os, signal
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM, signal.SIGCONT])
+print("about to fork", flush=True)
+signal.sigwait([signal.SIGCONT])
+child = os.posix_spawnp("sleep", ["sleep", "600"], os.environ, setsigmask=[])
+signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+os.waitpid(child, 0)
+"""
+
 SHELLS = ("dash", "bash", "busybox")
 with_perl = pytest.mark.parametrize("container", [f"{shell} perl" for shell in SHELLS], indirect=True)
 
@@ -48,7 +59,8 @@ class Container:
             try:
                 yield init
             finally:
-                if init.poll() is None:
+                # After a failure, the group can hold orphans that have outlived its leader.
+                with suppress(ProcessLookupError):
                     os.killpg(init.pid, signal.SIGKILL)
 
     def run(self, script: str) -> tuple[str, str]:
@@ -96,6 +108,16 @@ def test_output_and_status_are_passed_on(container: Container) -> None:
 )
 def test_interrupted_program_leaves_no_process(container: Container, script: str) -> None:
     assert "END" not in container.interrupt(["sh", "-c", script])
+
+
+def test_program_interrupted_while_it_forks_leaves_no_process(container: Container) -> None:
+    with container.start([sys.executable, "-S", "-c", _FORKS_WITH_TERM_BLOCKED]) as init:
+        assert init.stdout is not None
+        assert init.stdout.readline() == "about to fork\n"
+
+        _, errors = init.communicate(timeout=60)
+
+    assert errors.endswith("orphans []\n")
 
 
 def test_end_of_a_pipeline_does_not_commit_interrupted_input(container: Container) -> None:

@@ -130,12 +130,14 @@ def test_agent_signs_unless_another_key_is_configured(
     monkeypatch.setenv("HOME", str(tmp_path))
     for name in ("wrong", "locked"):
         generate_key(tmp_path / name, passphrase="secret" if name == "locked" else "")
+
     agent = process.spawn(["ssh-agent", "-D", "-a", str(address)])
     try:
         until(lambda: process.run(["ssh-add", str(tmp_path / "wrong"), str(host.key)], deadline=60).status == 0)
         subprocess.run(["ssh-keygen", "-q", "-p", "-N", "secret", "-f", host.key], check=True)
         for key in (None, host.key, host.key.with_suffix(".pub")):
             assert_login(host, key=key)
+
         assert "rejected the SSH key" in failure(new_node(host, key=tmp_path / "wrong")).message
         assert "encrypted" in failure(new_node(host, key=tmp_path / "locked")).message
         assert "No such file" in failure(new_node(host, key=tmp_path / "missing")).message
@@ -218,6 +220,7 @@ def test_shutdown_stops_commands_in_other_threads(node: SshNode) -> None:
     with ThreadPoolExecutor() as pool:
         running = pool.submit(node.run, ["sleep", mark], deadline=120)
         until(lambda: sleeping(node, mark))
+
         try:
             # Spare the child processes, which include sshd and the servers of other tests.
             with pytest.MonkeyPatch.context() as patch:
@@ -228,6 +231,7 @@ def test_shutdown_stops_commands_in_other_threads(node: SshNode) -> None:
                 node.run(["true"], deadline=30)
         finally:
             process.allow_spawning()
+
     until(lambda: not sleeping(node, mark))
 
 

@@ -90,6 +90,7 @@ class DrillCluster:
     def start(self, **times: str) -> subprocess.Popen[str]:
         """Start the drill in a child process."""
         self.write_scenario(**times)
+
         config = ["--config", str(self.directory / "drkit.yaml"), "--force", "backup-age", "--json"]
         return subprocess.Popen(
             [
@@ -153,12 +154,15 @@ def cluster(tmp_path: Path) -> Iterator[DrillCluster]:
             "drills: {allow: [page-lost]}\n"
             f"vaults: {{cluster: {{url: {tmp_path / 'vault'}, passphrase: {{file: {tmp_path / 'passphrase'}}}}}}}\n"
         )
+
         cluster = DrillCluster(kube, tmp_path)
         cluster.make_pod(0)
         owner = threading.Thread(target=cluster.run_controller)
         owner.start()
+
         with page(cluster) as cluster.url:
             yield cluster
+
         cluster.stopped.set()
         owner.join()
 

@@ -49,9 +49,11 @@ def test_commit_that_waits_is_recorded_while_no_slot_is_free(directory: Path) ->
         address = primary.address(DATABASE, user="client", password="client")
         client = stack.enter_context(closing(psycopg.connect(address)))
         recorder = record.Recorder(directory / "record", time.monotonic())
+
         client.pgconn.send_query(b"set synchronous_commit = on; create table written ()")
         with pytest.raises(psycopg.OperationalError, match="connection slots"):
             psycopg.connect(address)
+
         pod = LocalPod(primary, directory / "postgres")
         log = directory / "postgres" / "log"
         with sample_wait_events(recorder, [(Ref("postgres", "db"), PodDatabase(pod, "postgres", "db-2", "postgres"))]):
@@ -60,6 +62,7 @@ def test_commit_that_waits_is_recorded_while_no_slot_is_free(directory: Path) ->
             admin.execute("select pg_cancel_backend(pid) from pg_stat_activity where wait_event = 'SyncRep'")
             until(lambda: list(record.read_record(recorder.path)), 30, 0.1)
         until(lambda: not pod.find_leftovers(), 30, 0.1)
+
     (event,) = record.read_record(recorder.path)
     assert isinstance(event, record.ClusterEvent)
     details = event.details.model_dump()

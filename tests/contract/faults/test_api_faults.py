@@ -149,12 +149,14 @@ def test_unowned_or_missing_pod_is_refused(api: MemoryApi, context: FaultContext
         .prepare()
         .obstacle
     )
+
     missing = inject_faults.create_fault(
         Injection(fault="delete-pod", target="web/missing", after=0, duration=1), context
     )
     assert "no pod" in missing.prepare().obstacle
     with pytest.raises(PreflightFailed):
         missing.arm(LONG)
+
     with pytest.raises(PreflightFailed):
         inject_faults.create_fault(Injection(fault="delete-pod", target="no-namespace", after=0, duration=1), context)
 
@@ -174,13 +176,16 @@ def test_drain_cordons_and_evicts_and_revert_uncordons(api: MemoryApi, context: 
         fault.inject()
     assert pod_names(api) == {"a", "b", "d"}
     assert "unschedulable" not in stored_node(api)["spec"]
+
     fault.arm(LONG)
     assert fault.confirm() == ""
+
     assert "2 pods evicted" in fault.inject()
     assert stored_node(api)["spec"]["unschedulable"] is True
     assert stored_node(api)["metadata"]["annotations"] == {ANNOTATION: f"{RUN}-0"}
     assert pod_names(api) == {"d"}
     assert "2 pods have left" in fault.confirm()
+
     fault.revert()
     assert stored_node(api)["spec"] == {}
     assert stored_node(api)["metadata"]["annotations"] == {}

@@ -144,6 +144,7 @@ class ProviderFaultSuite(FaultSuite):
             "print(message.split()[1], flush=True)\n"
             "time.sleep(600)\n"
         )
+
         child = subprocess.Popen(
             [sys.executable, "-c", script, api.endpoint, self.kind, RUN],
             stdin=subprocess.PIPE,
@@ -157,10 +158,12 @@ class ProviderFaultSuite(FaultSuite):
         child.stdin.flush()
         watchdog = int(child.stdout.readline())
         assert has_effect()
+
         os.killpg(child.pid, signal.SIGKILL)
         child.communicate()
         assert not any(TOKEN in argument for argument in command_line(watchdog))
         assert TOKEN.encode() not in Path(f"/proc/{watchdog}/environ").read_bytes()
+
         until(lambda: not has_effect())
         until(lambda: not Path(f"/proc/{watchdog}").exists())
         assert leftover_notes() == ""

@@ -97,16 +97,19 @@ def test_server_ends_up_running_after_sigkill_at_any_point(tmp_path: Path, monke
         calls = int(run_until_killed(api, 0))
         assert not is_off(api)
         assert leftover_notes() == ""
+
     with ExitStack() as stack:
         moments = (0.02, 0.2, 0.35, 0.5, 0.6, 0.7, 0.8, 0.9, 0.98)
         projects = {moment: stack.enter_context(reference_cluster()) for moment in moments}
         for moment, api in projects.items():
             monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / str(moment)))
             run_until_killed(api, max(1, round(calls * moment)))
+
         for moment, api in projects.items():
             monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / str(moment)))
             until(lambda: not is_watched())
             assert not is_off(api), moment
+
             power = HetznerPower(api.token, api.endpoint, RecordingReporter(), timeout=20.0, pause=0.005)
             assert revert_leftovers(CLUSTER, [], power).failed == []
             assert leftover_notes() == "", "the next run finds nothing more to do"

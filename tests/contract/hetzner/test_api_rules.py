@@ -172,12 +172,14 @@ def test_ipv6_targets(api: HetznerStandIn, provider: HetznerProvider) -> None:
         target["use_private_ip"] = False
         target["server"]["ip"] = find_resource(api, "servers", name)["public_net"]["ipv6"]["ip"].replace("/64", "5")
     before = list(balancer["targets"])
+
     power = HetznerPower(api.token, api.endpoint, RecordingReporter(), pause=0.005)
     (attachment,) = power.attachments("k3s-w2")
     power.detach(attachment)
     assert balancer["targets"] == before[:1]
     power.attach(attachment)
     assert balancer["targets"] == before
+
     workers = run_restore_steps(provider, requested_resources(topology(api)))[1:]
     assert [target["server"]["ip"] for target in balancer["targets"]] == [server.public[1] for server in workers]
     provider.destroy(RESTORE)
@@ -280,8 +282,10 @@ def test_certificate_of_a_lost_load_balancer(api: HetznerStandIn, provider: Hetz
         protocol="https", http={"certificates": [certificate["id"]]}
     )
     desired = requested_resources(document)
+
     delete_resources(api, "load_balancers")
     provider.check(desired)
+
     api.project.resources["certificates"].clear()
     with pytest.raises(PreflightFailed, match=f"certificate {certificate['id']}"):
         provider.check(desired)

@@ -121,9 +121,11 @@ def test_storage_box_check(api: HetznerStandIn) -> None:
     box = storage_box.connect(api.token).client.storage_boxes.get_by_id(raw["id"])
     box.create_subaccount(home_directory="k3s", password="A-password-0f-the-test", access_settings=access)
     url = "ssh://u2-sub1@u2-sub1.your-storagebox.de:23/./drkit"
+
     assert run_check(hetzner.storage_box_checks(config(url, {}))[0]).severity == "skipped"
     check = hetzner.storage_box_checks(config(url, {}, cluster={"token": READER}))[0]
     assert run_check(check).severity == "ok"
+
     raw.update(snapshot_plan=None, protection={"delete": False})
     (account,) = api.project.subaccounts[raw["id"]].values()
     account["access_settings"].update(ssh_enabled=False, reachable_externally=False)
@@ -131,6 +133,7 @@ def test_storage_box_check(api: HetznerStandIn) -> None:
     assert result.severity == "warning"
     for message in ("no snapshot plan", "no delete protection", "SSH is disabled", "external reachability is off"):
         assert message in result.message
+
     assert "has no Storage Box" in run_check(hetzner.storage_box_checks(config())[0]).message
 
 

@@ -30,15 +30,18 @@ def test_host_that_is_down_during_the_backup_can_be_recreated(
     monkeypatch.setenv("HCLOUD_ENDPOINT", api.endpoint)
     monkeypatch.setenv("HCLOUD_TOKEN", api.token)
     config = make_config(cluster={"servers": [node], "etcd": [host], "token": {"env": "HCLOUD_TOKEN"}})
+
     with memory_api() as kube, socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         kube.resources.append(NODES)
         status = {"addresses": [{"type": "InternalIP", "address": node["address"]}]}
         kube.add(NODES, {"metadata": {"name": node["name"]}, "status": status})
+
         with closing(SshNode(host["name"], "127.0.0.1", SshConfig(port=unused.getsockname()[1]))) as down:
-            (source,) = Topology().discover(DiscoveryCall(config, connect(kube.access), etcd_hosts=(down,)))
+            (source,) = Topology().discover(DiscoveryCall(config, connect(kube.access), etcd_machines=(down,)))
             with source.open() as stream:
                 document = json.loads(os.read(stream.fileno(), 1024**2))
+
     desired = requested_resources(document, agents=[], etcd=[host["name"]])
     assert (desired.servers[1].server_type, desired.servers[1].firewalls) == ("cax11", ("k3s-fw",))
 
@@ -47,5 +50,5 @@ def test_host_with_the_address_of_a_node_is_that_node() -> None:
     """A restore would create a second server, with the node's labels, WireGuard key and Floating IP."""
     etcd = [{"name": "etcd-1", "address": "192.0.2.1"}, {"name": "etcd-2", "address": "192.0.2.2"}]
     call = start_discovery(make_config(cluster={"servers": [{"name": "s1", "address": "192.0.2.1"}], "etcd": etcd}))
-    assert [host.name for host in call.etcd_hosts] == ["s1", "etcd-2"]
-    assert call.etcd_hosts[0] is call.servers[0]
+    assert [host.name for host in call.etcd_machines] == ["s1", "etcd-2"]
+    assert call.etcd_machines[0] is call.servers[0]

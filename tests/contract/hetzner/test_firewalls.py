@@ -224,16 +224,19 @@ def test_own_firewall_stays_unless_the_local_one_can_take_over(
     monkeypatch.setattr(firewall_steps, "QUERY_SECONDS", 0)
     desired = requested_resources(without_firewall(api))
     servers = create_servers(provider, desired)
+
     runner = StepRunner(make_plan())
     node = NewNode("s1", "server", (internal or servers[0].address,))
     runner.add_machine(MACHINE, node, LocalNode("s1"))
     runner.results[machine_step_id("s1")] = CreatedMachine(server=replace(servers[0], host_keys=()), node=node)
     runner.share(Infrastructure, provider=provider, desired=desired)
+
     with hetzner_k3s.ip_query_server("127.0.0.1", "secret-token", lambda: [servers[0].address] * is_listed) as url:
         files = {path: NodeFile(text.encode()) for path, text in hetzner_k3s.firewall_files(url, token, "").items()}
         runner.share(NodeSetups, old_nodes=lambda: {"s1": OldNode("s1", files=files)}, addresses=dict)
         runner.run(QueryAddresses())
     assert [problem in reason and token not in reason for _, reason, _ in runner.unrestored] == [True] * bool(problem)
+
     runner.run(UpdateFirewalls())
     assert len(resources(api, "firewalls")) == 1 + bool(problem)
     assert not problem or admitted(api, servers[0].name, 6443) == dual_stack(servers)

@@ -59,15 +59,18 @@ def test_sshd_with_the_key_from_user_data_is_trusted(
     desired = requested_resources(create_old_cluster(api))
     provider.ensure_shared_resources(desired)
     server = provider.ensure_machine(desired, desired.servers[0].name)
+
     user_data = next(spec.user_data for spec in machines.specs.values() if spec.name == server.name)
     key = fresh_host.directory / "host_key"
     key.write_text(YAML(typ="safe").load(user_data)["ssh_keys"]["ed25519_private"])
     fresh_host.restart()
+
     pins = tmp_path / "known_hosts"
     write_known_hosts(pins, {"127.0.0.1": server.host_keys}, fresh_host.port, others=[])
     user = pwd.getpwuid(os.geteuid()).pw_name
     ssh = SshConfig(user=user, key=fresh_host.key, known_hosts=pins, port=fresh_host.port)
     node = SshNode(server.name, "127.0.0.1", ssh)
+
     try:
         assert node.run(["echo", "here"], deadline=30).stdout == b"here\n"
     finally:

@@ -22,6 +22,7 @@ from tests.support.hetzner.old_cluster import (
     requested_resources,
 )
 from tests.support.hetzner.restore_steps import TOKEN, hetzner, run_restore_steps
+from tests.support.stages import variants
 
 pytestmark = pytest.mark.slow
 
@@ -78,20 +79,26 @@ def replacing_old_servers(api: HetznerStandIn) -> DesiredResources:
     return requested_resources(create_old_cluster(api), replace=True)
 
 
-@pytest.mark.parametrize("make_desired", [beside_old_cluster, after_total_loss, replacing_old_servers])
+SITUATIONS = (beside_old_cluster, after_total_loss, replacing_old_servers)
+
+
+@pytest.mark.parametrize("make_desired", variants(SITUATIONS, in_ci=[replacing_old_servers]))
 def test_restore_and_destroy_can_be_rerun_after_a_kill_at_any_call(
     make_desired: Callable[[HetznerStandIn], DesiredResources],
 ) -> None:
     restored, destroyed, restore_calls, destroy_calls = run_uninterrupted(make_desired)
     assert restore_calls > 10
+
     for number in range(1, max(restore_calls, destroy_calls) + 1):
         with serve_api(MemoryBackend(), TOKEN) as api:
             desired = make_desired(api)
+
             if number <= restore_calls:
                 with killed_after(number), pytest.raises(Killed):
                     run_restore_steps(hetzner(api), desired)
             run_restore_steps(hetzner(api), desired)
             assert project_state(api) == restored, f"restore killed after call {number}"
+
             if number <= destroy_calls:
                 with killed_after(number), pytest.raises(Killed):
                     hetzner(api).destroy(RESTORE)
@@ -99,7 +106,7 @@ def test_restore_and_destroy_can_be_rerun_after_a_kill_at_any_call(
                 assert project_state(api) == destroyed, f"destroy killed after call {number}"
 
 
-@pytest.mark.parametrize("make_desired", [beside_old_cluster, after_total_loss, replacing_old_servers])
+@pytest.mark.parametrize("make_desired", variants(SITUATIONS, in_ci=[beside_old_cluster]))
 def test_destroy_cleans_up_a_restore_killed_at_any_call(
     make_desired: Callable[[HetznerStandIn], DesiredResources],
 ) -> None:
@@ -127,11 +134,13 @@ def test_destroy_keeps_resources_that_a_later_restore_uses(api: HetznerStandIn, 
     run_restore_steps(provider, first)
     run_restore_steps(provider, second)
     before = project_state(api)
+
     retained = {
         (resource.kind, resource.name)
         for resource in provider.destroy(first.restore_id)
         if resource.outcome == RETAINED
     }
+
     after = project_state(api)
     assert {"network", "load balancer", "record"} <= {kind for kind, _ in retained}
     assert after["balancers"]["k3s-lb"][0] == before["balancers"]["k3s-lb"][0]

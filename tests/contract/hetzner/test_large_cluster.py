@@ -83,6 +83,7 @@ def build_old_cluster(api: HetznerStandIn) -> dict[str, Any]:
             body = {"name": name, "server_type": "cx23", "image": "debian-13", "location": "nbg1"}
             labels = {"role": "master" if name in MASTERS else "worker"}
             server_handlers.create_server(api.project, {**body, "labels": labels})
+
         check = {"protocol": "tcp", "port": 80, "interval": 15, "timeout": 10, "retries": 3}
         service = {"protocol": "tcp", "listen_port": 80, "destination_port": 80, "proxyprotocol": False}
         balancer = {
@@ -94,6 +95,7 @@ def build_old_cluster(api: HetznerStandIn) -> dict[str, Any]:
         }
         resource_handlers.create_balancer(api.project, balancer)
         resource_handlers.add_zone(api.project, "shop.example")
+
     until(lambda: _is_idle(api))
     return {
         "nodes": nodes(names),

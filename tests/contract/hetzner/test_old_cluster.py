@@ -32,6 +32,7 @@ def test_existing_resources_are_adopted(
     document = create_old_cluster(api)
     before = document["hetzner"]["load_balancers"][0]
     desired = requested_resources(document)
+
     outcomes = {resource.name: resource.outcome for resource in provider.ensure_shared_resources(desired)}
     assert outcomes == {
         "k3s-net": ADOPTED,
@@ -39,6 +40,7 @@ def test_existing_resources_are_adopted(
         "k3s-spread": ADOPTED,
         f"drkit-{naming.short_id(RESTORE)}": CREATED,
     }
+
     for server in desired.servers:
         provider.ensure_machine(desired, server.name)
     balancer = provider.ensure_load_balancer(desired)
@@ -57,11 +59,13 @@ def test_missing_resources_are_recreated_identically(api: HetznerStandIn, provid
     document = create_old_cluster(api)
     before = project_state(api)
     delete_resources(api, "servers", "load_balancers", "firewalls", "placement_groups", "networks")
+
     desired = requested_resources(document)
     provider.ensure_shared_resources(desired)
     for planned in desired.servers:
         provider.ensure_machine(desired, planned.name)
     provider.ensure_load_balancer(desired)
+
     for collection, keys in (
         ("networks", ("name", "ip_range", "subnets", "routes")),
         ("firewalls", ("name", "rules")),
@@ -73,6 +77,7 @@ def test_missing_resources_are_recreated_identically(api: HetznerStandIn, provid
             assert {key: actual[old["name"]][key] for key in keys} == {key: old[key] for key in keys}
     # The old selector is reused, because it matches only this restore's servers.
     assert project_state(api)["balancers"]["k3s-lb"][0] == before["balancers"]["k3s-lb"][0]
+
     now = project_state(api)["servers"]
     for server in desired.servers:
         new = now[server.name]
@@ -207,16 +212,20 @@ def test_volume_is_taken_over_only_from_an_old_server_that_is_off(
     with api.project.lock:
         volume = api.project.add("volumes", {"name": "pvc-1"}, server=old["id"], location=old["location"])
     assert provider.list_volumes()[str(volume["id"])].server == old["id"]
+
     desired = replace(requested_resources(document), volumes=(volume["id"],))
     provider.ensure_shared_resources(desired)
-    with pytest.raises(PreflightFailed, match="where no new server is"):
+    with pytest.raises(PreflightFailed, match="where no new machine is"):
         provider.take_over_volumes(desired)
+
     provider.ensure_machine(desired, desired.servers[0].name)
     with pytest.raises(PreflightFailed, match="attached to k3s-w1"):
         provider.take_over_volumes(desired)
+
     provider.fence(replace(desired, volumes=()))
     provider.take_over_volumes(desired)
     assert volume["server"] is None
+
     volume["server"] = servers["shop"]["id"]
     with pytest.raises(PreflightFailed, match="attached to shop"):
         provider.take_over_volumes(desired)
@@ -230,14 +239,17 @@ def test_floating_ip_moves_to_the_new_server_and_destroy_reverts_it(
     holder = hcloud_client.servers.get_by_name("k3s-mgr")
     assert holder is not None
     hcloud_client.floating_ips.create("ipv4", name="entry", server=holder)
+
     desired = requested_resources(old_cluster.topology(api))
     provider.ensure_shared_resources(desired)
     servers = {server.name: provider.ensure_machine(desired, server.name) for server in desired.servers}
     provider.ensure_load_balancer(desired)
+
     entry = hcloud_client.floating_ips.get_by_name("entry")
     assert entry is not None
     assert entry.server is not None
     assert entry.server.name == next(name for name in servers if "mgr" in name)
+
     provider.destroy(RESTORE)
     entry.reload()
     assert entry.server.id == holder.id

@@ -74,16 +74,19 @@ def test_only_expired_rehearsals_are_removed(
     provider.ensure_shared_resources(permanent)
     provider.ensure_machine(permanent, permanent.servers[0].name)
     before = project_state(api)
+
     provision(provider, rehearsal(document, "second", NOW + timedelta(hours=1)))
     with_second = project_state(api)
     provision(provider, rehearsal(document, "first", NOW))
     assert provider.expired_rehearsals(NOW - timedelta(seconds=1)) == ()
     assert provider.expired_rehearsals(NOW) == ("first",)
+
     removed = {(resource.kind, resource.name) for resource in reap_restores(CONFIG, provider, NOW)}
     assert ("network", "net-first") in removed
     assert sum(kind == "server" for kind, _ in removed) == 3
     assert project_state(api) == with_second
     assert list(reap_restores(CONFIG, provider, NOW)) == []
+
     monkeypatch.setenv("HCLOUD_ENDPOINT", api.endpoint)
     monkeypatch.setenv("PROJECT", api.token)
     vault = {"url": "vault", "passphrase": {"env": "UNSET_VARIABLE"}}
@@ -98,6 +101,7 @@ def test_only_volumes_of_the_rehearsal_are_removed(api: HetznerStandIn, provider
     document = create_old_cluster(api)
     desired = rehearsal(document, "first", NOW)
     provision(provider, desired)
+
     marks = naming.mark_created("first", {"managed-by": "csi-driver"}, desired.expires)
     project = api.project
     with project.lock:
@@ -108,11 +112,13 @@ def test_only_volumes_of_the_rehearsal_are_removed(api: HetznerStandIn, provider
         project.add("volumes", {"name": "by-hand"}, server=new)
         project.add("volumes", {"name": "living"}, server=servers["k3s-w1"])
         project.add("volumes", {"name": "salvaged", "labels": marks}, server=servers["k3s-w1"])
+
     outcomes = {
         resource.name: resource.outcome
         for resource in reap_restores(CONFIG, provider, NOW)
         if resource.kind == "volume"
     }
+
     assert outcomes == {"used": REMOVED, "free": REMOVED, "by-hand": RETAINED, "salvaged": RETAINED}
     with project.lock:
         assert {volume["name"]: volume["server"] for volume in project.resources["volumes"].values()} == {

@@ -27,15 +27,18 @@ def machines(
     reporter = PlainReporter()
     paths = [os.environ.get(variable) for variable in (BINARY_VARIABLE, IMAGES_VARIABLE)]
     k3s = load_custom_k3s(*(Path(name) if name else None for name in paths))
+
     directory = Path(__file__).parent
     # The tests in shared/ run on etcd, and do not wait for kine to be compiled.
     kine = any(item.path.parent == directory for item in request.session.items)
     image = image_build.ensure_node(docker_engine, k3s, reporter, kine=kine)
+
     probe = GoModule("probe", (), parent_directory=directory)
     program = standin_build.compile_module(probe, reporter.note, lambda: ensure_base(docker_engine, reporter))["probe"]
     archive = tmp_path_factory.mktemp("probe") / "probe.tar"
     image_recipes.write_image_archive(
         image_recipes.StaticImage(PROBE, (("/probe", program),), ("/probe",)), archive, platform.machine()
     )
+
     with network(docker_engine) as subnet:
         yield Machines(docker_engine, subnet, image, image_build.k3s_capabilities(k3s), archive)

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from docker import DockerClient
 
+from drkit.cluster.kube import fields
 from drkit.common.errors import TargetNotEmpty, WrongKey
 from drkit.common.progress import PlainReporter
 from drkit.sources.k3s.restore import install_k3s
@@ -39,7 +40,7 @@ KILLS = {
     "first-start": (1.0,),
     "remove-stale-objects": (0.2, 0.4),
     "start": (0.5, 3.0),
-    "resume-workloads": (0.2,),
+    "open-gate": (0.2,),
 }
 """Seconds after which each step is killed. Unlisted steps are killed after 0.3 s."""
 
@@ -96,6 +97,7 @@ def test_cluster_is_restored_despite_a_kill_in_every_step(machines: Machines, lo
     server.start()
     agent.join(server, SECRET, node_label=["tier=worker"])
     until(lambda: server.ready_nodes() == {"srv1", "w1"}, what="the cluster")
+
     server.ok("k3s", "kubectl", "label", "node", "w1", "disk=fast", "node-role.kubernetes.io/worker=true")
     server.ok("k3s", "kubectl", "taint", "node", "w1", "kept=yes:PreferNoSchedule")
     server.write("/var/lib/rancher/k3s/server/manifests/mine.yaml", json.dumps(config_map("from-file")))
@@ -104,20 +106,24 @@ def test_cluster_is_restored_despite_a_kill_in_every_step(machines: Machines, lo
     until(lambda: server.kubectl("get", "configmap/from-file").succeeded, what="the deployed manifest")
     # The Job never finishes, so the snapshot captures it while it runs.
     until(lambda: count_ready_pods(server, "nightly"), what="the CronJob's first run")
+
     (tmp_path / "backup").mkdir()
     back_up(tmp_path / "backup", login, [server], [agent])
     run_in_parallel(Node.power_off, old)
+
     new = boot_machines(machines, login, "new1", "new2")
     work = plan_restore(tmp_path, old, new, 1)
     file = write_restore_file(work, tmp_path)
     first = new[0]
+
     for step in work.steps:
-        if step == "resume-workloads":
-            assert_suspended(first)
+        if step == "open-gate":
+            assert_held(first)
         for seconds in KILLS.get(step.partition(" ")[0], (0.3,)):
             run_and_kill(file, step, seconds)
         for _ in range(2):
             work.run(step)
+
     assert_resumed(first)
     machines.remove(*old, *new)
 
@@ -126,32 +132,33 @@ def config_map(name: str) -> dict[str, Any]:
     return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name, "namespace": "default"}, "data": {}}
 
 
-def assert_suspended(first: Node) -> None:
-    """Assert that database clients and Jobs are suspended while other workloads run."""
-    until(
-        lambda: [count_ready_pods(first, app) for app in ("static", "with-disk")] == [1, 1],
-        what="the workloads without a database",
-    )
-    users = [pod for pod in first.get("pods")["items"] if pod["metadata"]["name"].startswith(("with-", "nightly"))]
-    assert [pod["metadata"] for pod in users if "with-disk" not in pod["metadata"]["name"]] == []
-    assert [job["spec"]["suspend"] for job in first.get("jobs")["items"]] == [True]
+def assert_held(first: Node) -> None:
+    """Assert that the scheduler has tried the applications' pods, and that none of them is on a node."""
+
+    def find_denied() -> set[str]:
+        pods = first.get("pods")["items"]
+        return {fields.labels(pod).get("app", "") for pod in pods if "drkit-gate" in str(pod["status"])}
+
+    until(lambda: find_denied() >= {"static", "with-disk", "with-database"}, what="the denied pods")
+    assert [pod["metadata"] for pod in first.get("pods")["items"] if "nodeName" in pod["spec"]] == []
 
 
 def assert_resumed(first: Node) -> None:
     """Assert that the cluster is fully restored on its new machines."""
     until(lambda: count_ready_pods(first, "with-database") == 2, what="the application")
     until(lambda: count_ready_pods(first, "nightly"), what="the CronJob's run")
+
     nodes = {item["metadata"]["name"]: item for item in first.get("nodes")["items"]}
     assert set(nodes) == {"new1", "new2"}
     labels = nodes["new2"]["metadata"]["labels"]
     assert (labels["tier"], labels["disk"], labels["node-role.kubernetes.io/worker"]) == ("worker", "fast", "true")
     assert {"key": "kept", "value": "yes", "effect": "PreferNoSchedule"} in nodes["new2"]["spec"]["taints"]
     assert nodes["new1"]["spec"]["taints"][0]["key"] == "node-role.kubernetes.io/control-plane"
-    output = first.kubectl("get", "--all-namespaces", "deployments,cronjobs", "--output=json").output
-    assert "drkit.dev/suspended" not in output
+
     directory = "/var/lib/rancher/k3s/server/manifests"
-    assert not first.run("sh", "-c", f"ls {directory}/*.skip /etc/rancher/k3s/config.yaml.d/zzzzzzzz*").succeeded
+    assert not first.sh(f"find {directory} /etc/rancher/k3s -name '*.skip' -o -name 'zzzzzzzz*'")
     assert first.sh("cat /var/lib/rancher/k3s/server/token").endswith(f"::server:{SECRET}")
+
     # k3s watches the manifest again and deploys changes.
     first.write(f"{directory}/mine.yaml", json.dumps({**config_map("from-file"), "data": {"changed": "yes"}}))
     until(lambda: "changed" in first.get("configmap", "from-file").get("data", {}), what="the changed manifest")
@@ -170,11 +177,13 @@ def test_three_servers_are_restored_with_quorum_after_a_wrong_token(
     until(lambda: server.ready_nodes() == {node.name for node in old}, what="the cluster")
     until(lambda: len(server.get("nodes", "--selector=node-role.kubernetes.io/etcd=true")["items"]) == 3)
     server.apply(config_map("kept"))
+
     (tmp_path / "backup").mkdir()
     # A server that had joined the old cluster becomes the first server of the new one.
     ordered = [others[0], server, others[1]]
     back_up(tmp_path / "backup", login, ordered, [])
     run_in_parallel(Node.power_off, old)
+
     new = boot_machines(machines, login, "new1", "srv1", "srv2")
     work = plan_restore(tmp_path, ordered, new, 3)
     for step in work.steps:
@@ -182,12 +191,14 @@ def test_three_servers_are_restored_with_quorum_after_a_wrong_token(
             assert_wrong_token_is_refused(work, login, new[0])
         work.run(step)
     assert new[0].kubectl("get", "configmap/kept").succeeded
+
     # With three voting members, the cluster survives the loss of one.
     until(lambda: count_voting_members(new[0]) == 3, what="three voting members")
     new[0].power_off()
     until(
         lambda: new[1].kubectl("create", "configmap", "without-the-first").succeeded, what="a write without the first"
     )
+
     machines.remove(*old, *new)
 
 
@@ -216,15 +227,18 @@ def test_sqlite_is_restored_despite_a_kill_in_every_step(machines: Machines, log
     until(lambda: old.ready_nodes() == {"srv1"}, what="the cluster")
     old.apply(*workload())
     until(lambda: count_ready_pods(old, "with-database") == 2, what="the application")
+
     (tmp_path / "backup").mkdir()
     back_up(tmp_path / "backup", login, [old], [])
     old.power_off()
+
     (new,) = boot_machines(machines, login, "srv1")
     work = plan_restore(tmp_path, [old], [new], 1)
     file = write_restore_file(work, tmp_path)
     for step in work.steps:
         run_and_kill(file, step, 0.3)
         work.run(step)
+
     until(lambda: count_ready_pods(new, "with-database") == 2, what="the application")
     assert new.sh("head -c 15 /var/lib/rancher/k3s/server/db/state.db") == "SQLite format 3"
     assert_used_machine_is_refused(work, login, new)
@@ -253,16 +267,19 @@ def test_external_postgresql_is_restored_despite_interruptions(
         f"postgres://postgres:of-the-database@{machines.add_database(image, 'of-the-database')}:{DATABASE_PORT}/k3s"
         for _ in range(2)
     ]
+
     (old,) = boot_machines(machines, login, "srv1")
     old.configure(datastore_endpoint=endpoints[0], token=SECRET)
     old.start()
     until(lambda: old.ready_nodes() == {"srv1"}, what="the cluster")
     old.apply(config_map("kept"))
+
     for subdirectory in ("backup", "clients"):
         (tmp_path / subdirectory).mkdir()
     programs = postgres_clients.unpack(old.container, tmp_path / "clients")
     back_up(tmp_path / "backup", login, [old], [], (programs,))
     old.power_off()
+
     (new,) = boot_machines(machines, login, "new1")
     work = replace(plan_restore(tmp_path, [old], [new], 1), endpoint=endpoints[1], programs=str(programs))
     file = write_restore_file(work, tmp_path)
@@ -271,10 +288,13 @@ def test_external_postgresql_is_restored_despite_interruptions(
             run_and_kill(file, step, seconds)
         for _ in range(2):
             work.run(step)
+
     assert new.kubectl("get", "configmap/kept").succeeded
     assert {item["metadata"]["name"] for item in new.get("nodes")["items"]} == {"new1"}
+
     with login.host(new.name, new.address) as host:
         new.ok("rm", DONE_STAMP, STARTED_STAMP)
         with pytest.raises(TargetNotEmpty, match="holds a cluster's objects"):
             work.load(host)
+
     machines.remove(old, new)

@@ -38,6 +38,7 @@ def shared_machine(machines: Machines, tmp_path_factory: pytest.TempPathFactory)
     login = Login(tmp_path_factory.mktemp("install"))
     (node,) = machines.add("empty")
     login.prepare(node)
+
     version = node.ok("k3s", "--version").split()[2]
     docker("cp", f"{node.container}:{BINARY}", str(login.directory / "k3s"))
     node.write("/srv/install.sh", INSTALLER.read_text())
@@ -48,6 +49,7 @@ def shared_machine(machines: Machines, tmp_path_factory: pytest.TempPathFactory)
         " && systemd-run python3 -m http.server --bind 127.0.0.1 --directory /srv 8000"
     )
     until(lambda: node.run("curl", "-sf", URL).succeeded, what="the mirror")
+
     with login.host(node.name, node.address) as host:
         yield Server(node, host, version, login.directory / "k3s")
     machines.remove(node)

@@ -52,19 +52,23 @@ def test_an_installation_is_restored(name: str, machines: Machines, tmp_path: Pa
     nodes = boot_machines(machines, login, "srv1", "w1", "srv1", "w1")
     old = nodes[:2]
     new = nodes[2:]
+
     try:
         token = install(row, *old)
         old[0].ok("k3s", "kubectl", "create", "secret", "generic", "old", "--from-literal=key=in-plain-text")
+
         (tmp_path / "backup").mkdir()
         vault = back_up(tmp_path / "backup", login, old[:1], old[1:])
         encrypted = b"in-plain-text" not in read(vault, "datastore")
         assert encrypted == ("secrets-encryption" in row.settings)
+
         docker("cp", f"{old[0].container}:{BINARY}", str(tmp_path / "k3s"))
         run_in_parallel(Node.power_off, old)
         run_in_parallel(Node.uninstall, new)
         work = replace(plan_restore(tmp_path, old, new, 1), binary=str(tmp_path / "k3s"), fresh_token="fresh" * fresh)
         for step in work.steps:
             work.run(step)
+
         new[0].apply(DAEMON_SET)
         until(lambda: count_ready_pods(new[0], "everywhere") == 2, what="a pod on each node")
         assert (new[0].ok("cat", TOKEN) == token) == new[0].kubectl("get", "secret/old").succeeded == (not fresh)

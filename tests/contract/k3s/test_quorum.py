@@ -94,6 +94,7 @@ def test_servers_rejoin_after_a_reset_only_with_an_empty_database(servers: list[
     assert write_marker(first, "in-the-snapshot")
     first.ok("k3s", "etcd-snapshot", "save", "--name", "point")
     assert write_marker(first, "after-the-snapshot")
+
     run_in_parallel(Node.stop, servers)
     snapshot = first.sh("ls /var/lib/rancher/k3s/server/db/snapshots/point-*")
     result = first.ok("k3s", "server", "--cluster-reset", f"--cluster-reset-restore-path={snapshot}")
@@ -101,8 +102,10 @@ def test_servers_rejoin_after_a_reset_only_with_an_empty_database(servers: list[
     first.start()
     until(lambda: has_marker(first, "in-the-snapshot"), what="the restored objects")
     assert not has_marker(first, "after-the-snapshot")
+
     second.start()
     until(lambda: "not a member of the etcd cluster" in second.log(), what="the second server's refusal")
+
     for node in (second, third):
         node.stop()
         node.sh("rm -rf /var/lib/rancher/k3s/server/db")

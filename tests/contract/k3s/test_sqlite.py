@@ -73,15 +73,18 @@ def test_server_can_run_the_api_without_controllers_or_kubelet(server: Node) -> 
     server.configure(disable_scheduler=True, disable_controller_manager=True, disable_agent=True)
     server.ok("systemctl", "start", "k3s")
     before = heartbeat(server, "srv1")
+
     template = {"metadata": {"labels": {"app": "later"}}, "spec": {"containers": [container("later")]}}
     spec = {"replicas": 1, "selector": {"matchLabels": {"app": "later"}}, "template": template}
     server.apply({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "later"}, "spec": spec})
     server.apply({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "alone"}, "spec": template["spec"]})
+
     # By then a kubelet would have renewed its lease, and a controller or scheduler would have acted.
     until(lambda: k3s_uptime(server) > _HEARTBEAT_SECONDS, what="the time for a heartbeat")
     assert heartbeat(server, "srv1") == before
     assert not server.get("replicasets")["items"]
     assert "nodeName" not in server.get("pod", "alone")["spec"]
+
     server.stop()
     server.configure()
     server.start()

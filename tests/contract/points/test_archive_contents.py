@@ -70,6 +70,7 @@ def test_unchanged_cluster_has_no_differences(site: ClusterSite) -> None:
 
 def test_diff_shows_changed_fields_and_masks_secrets(site: ClusterSite) -> None:
     old = site.backup(topology=True)
+
     kinds = CONFIG_MAPS.path
     replace(site, kinds, "hours", config_map("hours", sunday="open", monday="open"))
     replace(site, kinds, "old", None)
@@ -79,6 +80,7 @@ def test_diff_shows_changed_fields_and_masks_secrets(site: ClusterSite) -> None:
     moved["metadata"]["annotations"] = {"k3s.io/node-env": "key"}
     replace(site, NODES.path, "w1", moved)
     replace(site, NODES.path, "w2", None)
+
     assert changes(site, old, site.backup(topology=True)) == [
         ("manifests", "configmaps shop/hours data.sunday", "changed", "<hidden>", "<hidden>"),
         ("manifests", "configmaps shop/new", "added", None, None),

@@ -51,6 +51,7 @@ def test_last_point_of_everything_that_was_deleted_is_found(world: EveryKind) ->
         if example.empty:
             example.empty()
     newest = world.back_up().descriptor.id
+
     assert history(world, "inv*ce") == {INVOICE: ["missing", good]}
     assert history(world, "shop/service/") == {"manifests/shop/Service/sql": ["missing", good]}
     assert history(world, "orders") == {
@@ -58,6 +59,7 @@ def test_last_point_of_everything_that_was_deleted_is_found(world: EveryKind) ->
         "database/shop:public.orders": ["missing", good],
     }
     assert history(world, "database/shop") == {"database/shop": [newest, good]}
+
     printed = CliRunner().invoke(app, ["find", "invoice"]).stdout
     assert printed.index(INVOICE) < printed.index("MISSING") < printed.index(good)
     assert CliRunner().invoke(app, ["find", "typo"]).exit_code == 15
@@ -114,11 +116,13 @@ def test_diff_names_the_files_of_a_volume(world: EveryKind) -> None:
     for name in ("same", "edited"):
         (directory / name).write_text("old")
     world.back_up(world.sources(source))
+
     (directory / "invoice").unlink()
     (directory / "edited").write_text("new")
     for number in range(22):
         (directory / f"{number:02}").touch()
     world.back_up(world.sources(source))
+
     changes = diff_points(world.site, "", "latest", PlainReporter()).changes
     assert [(change.change, change.item) for change in changes] == [
         ("changed", "files"),

@@ -31,16 +31,19 @@ def test_config_map_and_variable_are_rewritten_once() -> None:
     config_map, deployment = autoscaler_objects(OLD)
     variable = {"name": "HCLOUD_CLUSTER_CONFIG", "value": encode(autoscaler_config(OLD))}
     deployment["spec"]["template"]["spec"]["containers"][0]["env"].append(variable)
+
     with memory_api() as server:
         server.add(CONFIG_MAPS, config_map)
         server.add(DEPLOYMENTS, deployment)
         api = connect(server.access)
+
         for _ in range(2):
             (autoscaler,) = node_pools.find_autoscalers(api)
             assert readdress(api, autoscaler, REWRITE, "restore-1")
         data = api.get(CONFIG_MAPS.object_path("kube-system", "cluster-autoscaler-config"))["data"]
         (autoscaler,) = node_pools.find_autoscalers(api)
         assert not readdress(api, autoscaler, join_rewriter({"10.9.9.9": "10.0.0.4"}, {}), "restore-2")
+
     assert first_boot_script(data["config.json"]) == NEW
     assert first_boot_script(base64.b64decode(autoscaler.containers[0].env[1].value).decode()) == NEW
 

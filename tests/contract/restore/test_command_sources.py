@@ -16,16 +16,18 @@ from typing import Any, cast
 import pytest
 
 from drkit.backup.shrinkage import detect_shrinkage
+from drkit.cluster.kube.client import connect
 from drkit.common.errors import RestoreFailed, SourceFailed, VerificationFailed
 from drkit.config.model import Config
 from drkit.sources.commands.dump_step import LoadedDump
 from drkit.sources.commands.source import check_command
 from drkit.sources.commands.workload_pod import find_workload_pod
 from drkit.sources.kinds import kind_of
+from drkit.sources.objects.gate.admission_policy import read_gate, store_gate
+from drkit.sources.objects.gate.model import Gate, GateStage
 from drkit.sources.objects.restore.refused_objects import AppliedObjects
-from drkit.sources.objects.restore.suspend_workloads import suspend
 from drkit.vault.points.descriptor import SourceEntry
-from tests.support.kube.api_server import resource
+from tests.support.kube.api_server import GATE_KINDS
 from tests.support.kube.command_pod import PODS, CommandPod, command_pod
 from tests.support.restore.step_runner import MANIFESTS
 from tests.support.vault.verify_source import ContentReport, verify_source
@@ -43,12 +45,14 @@ def test_restore_command_sees_only_a_complete_and_intact_dump(pod: CommandPod, t
     old.write_bytes(os.urandom(1_000_000))
     entry = pod.back_up(commands={"backup": ["cat", str(old)], "restore": ["dd", f"of={new}"]})
     assert (entry.name, entry.details["claims"], entry.details["services"]) == ("command/shop/db", ["data"], ["sql"])
+
     with pytest.raises(VerificationFailed):
         pod.restore(entry.replace(sha256="0"))
     pod.cut_after = 600_000
     with pytest.raises(SourceFailed, match="connection was lost"):
         pod.restore(entry)
     assert not new.exists()
+
     pod.restore(entry)
     assert new.read_bytes() == old.read_bytes()
     assert "cannot verify" in pod.warnings[0]
@@ -98,15 +102,18 @@ def test_missing_rows_show_in_shrinkage_verification_and_restore(pod: CommandPod
     assert pod.restore(mismatched, allow_data_loss=True) == ["orders has 2 of 100 rows"]
 
 
-def test_suspended_application_is_started_loaded_and_restarted(pod: CommandPod, tmp_path: Path) -> None:
+def test_application_is_let_through_the_gate_loaded_and_restarted(pod: CommandPod, tmp_path: Path) -> None:
     entry = back_up_rows(pod, tmp_path / "db", 5)
-    deployments = resource("deployments", "Deployment", "apps")
     (tmp_path / "db").unlink()
-    workload = {"kind": "Deployment", "metadata": {"namespace": "shop", "name": "db"}, "spec": {"replicas": 1}}
-    pod.memory.resources.append(deployments)
-    pod.memory.add(deployments, suspend(workload))
+    api = connect(pod.memory.access)
+    pod.memory.resources += GATE_KINDS
+    store_gate(api, Gate(stage=GateStage.REBUILDING))
+
     assert not pod.restore(entry, MANIFESTS)
-    assert pod.memory.objects[deployments.path][0]["spec"] == {"replicas": 1}
+
+    gate = read_gate(api)
+    assert gate
+    assert not gate.holds(pod.pod)
     assert not pod.memory.objects[PODS.path]
 
 

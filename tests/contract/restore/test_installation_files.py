@@ -41,6 +41,7 @@ def test_files_and_settings_are_restored(name: str, datastore: str, tmp_path: Pa
     server = Host(name="mgr", address="10.0.0.2", token=PASSWORD, datastore=datastore)
     agent = Host(name="w1", address="10.0.0.3", token=PASSWORD, datastore=datastore, join=server.address)
     nodes = [backed_up(tmp_path, host, row.files(host)) for host in (server, agent)]
+
     for mode in MODES:
         result = simulate_restore(nodes, topology(nodes, networks=[NETWORK]), datastore, mode)
         settings = result.k3s_config("mgr")
@@ -48,11 +49,13 @@ def test_files_and_settings_are_restored(name: str, datastore: str, tmp_path: Pa
         assert settings.is_enabled("cluster-init") == (datastore == ETCD)
         assert settings.text("datastore-endpoint") == (ENDPOINT if (datastore, mode) == (POSTGRESQL, "etcd") else "")
         assert result.k3s_config("w1").text("server") == "https://10.0.0.11:6443"
+
         for host in (server, agent):
             assert result.k3s_config(host.name).text("node-name") == NEW[host.name]
             assert password(result, host.name) == (PASSWORD if mode == "etcd" else "a-fresh-token")
             for path in row.files(host).keys() & row.needs:
                 assert result.text(host.name, path) == row.files(host)[path]
+
             written = b"".join(file.content for file in result.rewritten[host.name].files.values()).decode()
             assert server.address not in written
             assert agent.address not in written

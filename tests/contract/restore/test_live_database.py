@@ -51,17 +51,20 @@ def test_failed_command_is_reverted(pod: CommandPod, entry: SourceEntry, data: P
 def test_pod_reverts_without_drkit_and_the_next_run_waits(pod: CommandPod, entry: SourceEntry, data: Path) -> None:
     data.with_name("on-backup").write_text(HANG)
     data.with_name("on-live").write_text("echo >>reverts; until [ -e go ]; do sleep 0.05; done")
+
     with ThreadPoolExecutor() as pool:
         try:
             first = pool.submit(pod.restore, entry)
             until(data.with_name("started").exists)
             pod.latest.abort()
             until(data.with_name("reverts").exists)
+
             data.with_name("on-backup").write_text("cp tmp/drkit-saved-* seen")
             second = pool.submit(pod.restore, entry)
             until(lambda: list(pod.scratch.glob("*/dump")))
         finally:
             data.with_name("go").touch()
+
         assert "the previous data is in place" in first.result()[0]
         assert not second.result()
     assert [data.with_name(name).read_text() for name in ("reverts", "seen", "data")] == ["\n", "live\n", "backup\n"]

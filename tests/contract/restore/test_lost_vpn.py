@@ -33,6 +33,7 @@ def test_vpn_that_is_not_restored_causes_a_warning(tmp_path: Path, address: str,
     runner.context.topology = as_topology(
         {"nodes": [{"name": "s1", "addresses": [{"type": "InternalIP", "address": address}]}]}
     )
+
     new = DirectoryNode(tmp_path / "new", {"/etc/drkit/restore.json": "{}"})
     runner.add_machine(MACHINE, NewNode("s1", "server", ("203.0.113.1",), interface="eth0"), new)
     runner.context.plan = runner.context.plan.replace(machines=(MACHINE, AGENT))
@@ -40,5 +41,6 @@ def test_vpn_that_is_not_restored_causes_a_warning(tmp_path: Path, address: str,
     runner.results[machine_step_id(AGENT.name)] = CreatedMachine(
         server=ProvisionedMachine("added", "added", ""), node=NewNode("added", "agent", ("203.0.113.2",))
     )
+
     runner.run(steps[0])
     assert [vpn in text for text in runner.texts("warning")] == [True] * bool(vpn)

@@ -125,15 +125,28 @@ def test_owner_that_is_being_deleted_gets_no_dependents(site: ClusterSite) -> No
     assert "ownerReferences" not in metadata_of(site.api, SECRETS)
 
 
-def test_renamed_copy_belongs_only_to_copies(site: ClusterSite) -> None:
-    """A cluster-scoped owner did not generate the copy and might prune it."""
+def test_renamed_object_belongs_only_to_renamed_owners(site: ClusterSite) -> None:
+    """A cluster-scoped owner did not generate the renamed object and might prune it."""
     add(site.api, SECRETS, "web", add(site.api, SEALED, "web"), {**add(site.api, BUNDLES, "ca"), "controller": False})
-    with restoring(site, "partial", only=("manifests/shop",), namespaces=(("shop", "copy"),)) as work:
+    with restoring(site, namespaces=(("shop", "store"),)) as work:
         work.run("apply")
     secret = metadata_of(site.api, SECRETS)
     owner = metadata_of(site.api, SEALED)
-    assert secret["namespace"] == owner["namespace"] == "copy"
+    assert secret["namespace"] == owner["namespace"] == "store"
     assert [reference["uid"] for reference in secret.get("ownerReferences", [])] == [owner["uid"]]
+
+
+def test_copy_does_not_wait_for_an_owner_that_is_left_out(site: ClusterSite) -> None:
+    add(site.api, SECRETS, "web", add(site.api, SEALED, "web"), {**add(site.api, BUNDLES, "ca"), "controller": False})
+    with restoring(site, "partial", only=("manifests/shop",), namespaces=(("shop", "copy"),)) as work:
+        work.run("apply")
+        work.run("owners")
+        changed, left_out = work.texts("warning")
+    assert changed.startswith("changed in the copy: Secret shop/web: its owner (SealedSecret, Bundle) is not copied")
+    assert left_out.startswith("not copied: SealedSecret shop/web: ")
+    secret = metadata_of(site.api, SECRETS)
+    assert (secret["namespace"], metadata_of(site.api, SEALED)["namespace"]) == ("copy", "shop")
+    assert "ownerReferences" not in secret
 
 
 def test_records_of_an_operators_work_are_left_to_the_operator(site: ClusterSite) -> None:

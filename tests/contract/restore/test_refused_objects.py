@@ -6,7 +6,6 @@ import pytest
 
 from drkit.common.errors import RestoreFailed
 from drkit.common.values import Ref
-from drkit.sources.objects.restore.isolation import RehearsalFilter
 from drkit.sources.postgres.restore.cnpg_step import RecreateCluster
 from drkit.sources.postgres.restore.database_steps import DatabaseStep, LoadDatabase
 from tests.support.kube.api_server import CONFIG_MAPS, resource
@@ -74,7 +73,7 @@ def test_refused_pooler_is_named_with_a_command_that_accepts_a_partial_export(
         site.api.fail("poolers/bad[?]", status=422, times=100, body=b'{"message": "invalid"}')
         work.run("apply")
         work.run(RecreateCluster(cluster=Ref("shop", "db")))
-        assert [pooler["spec"]["instances"] for pooler in site.api.objects[poolers.path]] == [0]
+        assert [pooler["metadata"]["name"] for pooler in site.api.objects[poolers.path]] == ["good"]
         work.run("objects")
     [(subject, reason, retry)] = work.unrestored
     assert (subject, reason) == ("Pooler shop/bad", "invalid")
@@ -91,12 +90,6 @@ def test_status_that_a_live_controller_wrote_is_kept(site: ClusterSite) -> None:
         work.run("apply")
     [restored] = site.api.objects[SEALED.path]
     assert (restored["spec"], restored["status"]) == ({"size": 1}, {"id": "new"})
-
-
-def test_rehearsal_does_not_share_an_external_address_with_the_live_service() -> None:
-    spec = {"type": "ClusterIP", "ports": [{"port": 80}]}
-    service = {"apiVersion": "v1", "kind": "Service", "spec": {**spec, "externalIPs": ["192.0.2.1"]}}
-    assert RehearsalFilter(in_live_cluster=True)(service) == {**service, "spec": spec}
 
 
 def _add_refused_cluster(site: ClusterSite) -> None:

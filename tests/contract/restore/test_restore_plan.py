@@ -54,7 +54,8 @@ def exported_objects() -> FakeSource:
     clusters = resource("clusters", "Cluster", "postgresql.cnpg.io")
     with memory_api() as api:
         api.resources.append(clusters)
-        api.add(clusters, {"metadata": {"namespace": "postgres", "name": "main-db"}, "spec": {"instances": 1}})
+        spec = {"instances": 1, "externalClusters": [{"name": "origin"}]}
+        api.add(clusters, {"metadata": {"namespace": "postgres", "name": "main-db"}, "spec": spec})
         exported = export(connect(api.access))
     return FakeSource("manifests", content=exported.archive, details=exported.details)
 
@@ -134,11 +135,14 @@ def test_plan_shows_sources_and_steps_and_is_deterministic(cli: RestoreCli) -> N
     assert {entry["source"] for entry in plan["sources"]} == {source.name for source in SOURCES} | {"manifests"}
     assert all(entry["age"] >= 0 for entry in plan["sources"])
     assert cli.plan("--to", "new-cluster")["steps"] == plan["steps"]
+
     fresh = cli.plan("--to", "new-cluster", "--mode", "manifests")
     assert "objects apply" in [step["id"] for step in fresh["steps"]]
+
     output = cli.run("--to", "new-cluster", "--plan", expect=16).stdout
     assert "server k3s-w1" in output
     assert "volume docfast/uploads has no backup" in output
+
     assert cli.plan("--to", "hosts")["steps"][0]["id"] == "server s1"
 
 
@@ -173,11 +177,18 @@ def test_example_targets_of_the_hints_lead_to_a_ready_plan(cli: RestoreCli, tmp_
 
 def test_only_plans_a_single_database_or_object(cli: RestoreCli) -> None:
     plan = cli.plan("--to", "new-cluster", "--only", "databases/docfast")
-    assert [step["action"] for step in plan["steps"]][:3] == ["check-api", "roles", "create"]
+    assert [step["action"] for step in plan["steps"]][:4] == ["check-api", "pause-gitops", "roles", "create"]
     cli.run("--to", "new-cluster", "--only", "manifests/nope/Deployment/typo", "--plan", expect=15)
     plan = cli.plan("--to", "new-cluster", "--only", "manifests/postgres/Cluster/main-db")
-    assert [step["id"] for step in plan["steps"]] == ["check-api", "objects apply", "owners", "field-managers"]
-    assert plan["steps"][1]["title"] == "apply postgres/Cluster/main-db"
+    assert [step["id"] for step in plan["steps"]] == [
+        "check-api",
+        "pause-gitops",
+        "objects apply",
+        "owners",
+        "field-managers",
+        "resume-gitops",
+    ]
+    assert plan["steps"][2]["title"] == "apply postgres/Cluster/main-db"
 
 
 def test_target_without_servers_gets_a_database_plan(cli: RestoreCli) -> None:
@@ -287,3 +298,11 @@ def test_destroy_refuses_existing_hosts_and_keeps_the_restore_resumable(cli: Res
 )
 def test_conflicting_options_are_usage_errors(cli: RestoreCli, arguments: tuple[str, ...]) -> None:
     assert cli.run(*arguments, expect=2).stderr.startswith("error: ")
+
+
+def test_plan_of_a_copy_names_what_differs_from_the_original(cli: RestoreCli) -> None:
+    result = cli.run(
+        "--to", "hosts", "--only", "manifests/postgres", "--namespace", "postgres=copy", "--plan", "--json"
+    )
+    [warning] = json.loads(result.stdout)["plan"]["warnings"]
+    assert warning.startswith("changed in the copy: Cluster postgres/main-db: ")

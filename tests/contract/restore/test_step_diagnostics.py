@@ -90,8 +90,10 @@ def test_workload_that_ignores_its_saved_image_gets_the_command_that_starts_it(a
         status = {"containerStatuses": [{"image": image, "state": {"waiting": {"reason": "ErrImagePull"}}}]}
         labels = {"labels": {"pod-template-hash": "5d8"}}
         api.put(stale_objects.PODS, {"metadata": metadata | labels, "spec": spec, "status": status})
+
     images = source("images", details={"saved": {"r.example/site:latest": ["amd64"]}})
     runner = StepRunner(PLAN, [images], api=connect(api.access))
+
     with pytest.raises(RestoreFailed) as excinfo:
         run_step(runner, 0, times_out=True)
     patch = '{"spec":{"template":{"spec":{"containers":[{"name":"app","imagePullPolicy":"IfNotPresent"}]}}}}'
@@ -100,6 +102,7 @@ def test_workload_that_ignores_its_saved_image_gets_the_command_that_starts_it(a
         f"kubectl -n shop patch 'statefulset/db; reboot' -p '{patch}' && kubectl -n shop delete pod/db-0",
     ]
     assert excinfo.value.hint.splitlines()[-2:] == sorted(commands)
+
     run_step(runner, 1)
     assert runner.texts("warning")[-1].splitlines()[1:] == sorted(commands)
 

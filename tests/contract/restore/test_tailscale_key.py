@@ -70,6 +70,7 @@ def plan_for(directory: Path, *logins: str, days_later: int = 0, **secrets: str)
     """Back up a node for each login, and plan two machines like the first and the last. An empty one has no backup."""
     vaults = {"cluster": MemoryVault("cluster")}
     sources: dict[str, SourceEntry] = {}
+
     for login in filter(None, logins):
         options = login if "," in login else f"{login},extraArgs=--advertise-tags=tag:k3s"
         config = {k3s.CONFIG: "vpn-auth-file: /srv/vpn\n", "/srv/vpn": f"name=tailscale,joinKey={options}\n"}
@@ -81,9 +82,11 @@ def plan_for(directory: Path, *logins: str, days_later: int = 0, **secrets: str)
             assert abs(datetime.now(UTC) - since) < timedelta(minutes=5)
             files = files.replace(details=details.replace(expiring_key_since=since - timedelta(days_later)).document())
         sources[login] = files
+
     for name, secret in secrets.items():
         (directory / name).write_text(secret)
     target = {"tailscale": {name: {"file": directory / name} for name in secrets}}
+
     machines = (PlannedMachine(name="a", role="server", old_node="s0"), PlannedMachine(name="b", role="agent"))
     names = (sources[login].name if login else "" for login in (logins[0], logins[-1]))
     steps = (WriteNodeFiles(machine=machine, source=name) for machine, name in zip(machines, names, strict=True))

@@ -265,7 +265,9 @@ def test_dns_records_are_journaled_before_they_are_changed(
     case = start_restore(api, tmp_path, port)
     old = old_cluster.project_state(api)["records"]["@.docfast.dev A"]
     case.results["balancer"] = MovedTraffic(addresses=("203.0.113.9",))
+
     first = case.run("dns")
+
     assert first.records == {
         "docfast.dev A": "changed",
         "shop.example.org A": "by hand",
@@ -275,6 +277,7 @@ def test_dns_records_are_journaled_before_they_are_changed(
     assert ("note", "update this DNS record manually: shop.example.org A 203.0.113.9") in case.messages
     assert (tmp_path / "calls").read_text() == "www.example.org A 203.0.113.9\n"
     assert old_cluster.project_state(api)["records"]["@.docfast.dev A"] == ["203.0.113.9"]
+
     assert case.run("dns") == first
 
 

@@ -110,14 +110,17 @@ def test_point_deleted_between_prunes_blocks_pruning_until_acknowledged(
     pods = Pods(tmp_path, monkeypatch, databases=[{"cnpg": "a/x", "databases": ["shop"]}])
     pods.back_up(CLUSTER)
     pods.prune()
+
     pods.clock.advance(days=1)
     stolen = pods.back_up(DATABASES)
     pods.steal(stolen)
     pods.clock.advance(days=1)
     pods.back_up(DATABASES)
+
     for _ in range(2):
         with pytest.raises(VerificationFailed, match=f"recovery point {stolen}: the archive .* is missing"):
             pods.prune()
+
     pods.prune(stolen)
     for _ in range(3):
         pods.prune()

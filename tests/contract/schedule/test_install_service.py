@@ -13,6 +13,7 @@ import pytest
 from drkit.common.findings import Finding
 from drkit.config.loader import load_config
 from drkit.service.schedule import install_service
+from drkit.service.schedule.systemd_unit import Installation, render_unit
 
 SYSTEMCTL = """#!/bin/sh
 cd "$(dirname "$0")" && [ "$1" = restart ] || exit 0
@@ -28,6 +29,7 @@ def units(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
         for file, text in {"systemctl": SYSTEMCTL, "sudo": '#!/bin/sh\nshift\nexec "$@"\n', "pids": ""}.items():
             (directory / file).write_text(text)
             (directory / file).chmod(0o755)
+
         for variable in ("XDG_STATE_HOME", "XDG_CACHE_HOME"):
             monkeypatch.setenv(variable, name)
         monkeypatch.setenv("PATH", name, prepend=":")
@@ -35,7 +37,9 @@ def units(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
         monkeypatch.setattr(install_service, "_UNITS", directory)
         monkeypatch.setattr(install_service, "_SYSTEMD_MARKER", directory)
         monkeypatch.setattr(install_service, "ENVIRONMENT_FILE", f"{name}/environment")
+
         yield directory
+
         for pid in (directory / "pids").read_text().split():
             os.kill(int(pid), signal.SIGKILL)
 
@@ -51,6 +55,14 @@ def test_service_is_started_once_beside_that_of_another_cluster(units: Path) -> 
     assert install(units).message == "the scheduler is running as drkit-shop.service"
     assert install(units).message == "the scheduler is running"
     assert (units / "drkit.service").read_text() == "Description=another\n"
+
+
+@pytest.mark.parametrize(("cluster", "name"), [("shop", "drkit.service"), ("shop-2", "drkit-shop.service")])
+def test_own_unit_is_recognized_whatever_its_description(units: Path, cluster: str, name: str) -> None:
+    installed = render_unit(cluster, Installation("root", ["drkit"], units, units), on_servers=False)
+    (units / "drkit.service").write_text(installed.replace("Description=", "Description=in other words, "))
+
+    assert install(units).message == f"the scheduler is running as {name}"
 
 
 @pytest.mark.parametrize(("secret", "reason"), [("env: BORG", "not have BORG"), ("file: /dev/shm/key", "in memory")])

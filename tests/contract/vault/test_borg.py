@@ -84,13 +84,16 @@ def test_lock_wait_extends_every_timeout(tmp_path: Path, monkeypatch: pytest.Mon
     for vault in vaults:
         vault.create()
     _fill(vaults[2], b"content")
+
     monkeypatch.setattr(BorgVault._call, "__defaults__", (1.0,))
     for module in (borg_extract, borg_create):
         monkeypatch.setattr(module, "STALL_SECONDS", 5.0)
+
     locks = [Path(vault.repository.url) / "lock.exclusive" for vault in vaults]
     for lock in locks:
         lock.mkdir()
         (lock / "elsewhere.1-0").touch()
+
     with ThreadPoolExecutor() as pool:
         calls = (
             pool.submit(vaults[0].archives),
@@ -101,6 +104,7 @@ def test_lock_wait_extends_every_timeout(tmp_path: Path, monkeypatch: pytest.Mon
         assert not any(call.done() for call in calls)
         for lock in locks:
             shutil.rmtree(lock)
+
     assert [call.result() for call in calls] == [(), None, b"content"]
 
 
@@ -123,6 +127,7 @@ def test_secrets_are_not_in_process_arguments_or_environment(
     read_fd, write_fd = os.pipe()
     transferring = threading.Event()
     seen: dict[int, bytes] = {}
+
     with os.fdopen(read_fd, "rb") as source, os.fdopen(write_fd, "wb") as sink:
         store_thread = threading.Thread(
             target=lambda: borg_vault.store(
@@ -134,12 +139,14 @@ def test_secrets_are_not_in_process_arguments_or_environment(
         )
         store_thread.start()
         assert transferring.wait(30)
+
         for program in _descendants(os.getpid()):
             for file in ("cmdline", "environ"):
                 with suppress(FileNotFoundError, ProcessLookupError):  # the process has exited
                     seen[program] = seen.get(program, b"") + Path(f"/proc/{program}/{file}").read_bytes()
         sink.close()
         store_thread.join(60)
+
     assert any(b"--content-from-command" in text for text in seen.values())
     for secret in (PASSPHRASE, "BORG_PASSPHRASE=", "BILLING_DSN"):
         assert not any(secret.encode() in text for text in seen.values()), secret

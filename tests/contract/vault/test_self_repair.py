@@ -22,6 +22,7 @@ pytestmark = pytest.mark.slow
 def small_disk(request: pytest.FixtureRequest, borg_server: BorgServer) -> Iterator[tuple[BorgVault, Path]]:
     if os.geteuid() != 0:
         pytest.skip("mounting a small file system needs root")
+
     disk = borg_server.storage / "disk"
     disk.mkdir()
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=6m", "none", disk], check=True)
@@ -29,6 +30,7 @@ def small_disk(request: pytest.FixtureRequest, borg_server: BorgServer) -> Itera
         local_repository(disk / "db") if request.param == "local" else remote_repository(borg_server, "disk/db")
     )
     vault = BorgVault("databases", repository, PASSPHRASE)
+
     try:
         vault.create()
         vault.store_files("first", {"file": b"content"})

@@ -33,14 +33,17 @@ def test_excluded_files_are_neither_stored_nor_watched_nor_deleted(site: VolumeS
         (site.root / name).parent.mkdir(parents=True, exist_ok=True)
         (site.root / name).write_text(text)
     settle(site.root)
+
     first = site.back_up(exclude=("*/previews", "**/*.tmp"))
     for name in left_out:
         (site.root / name).write_text("changed")
     assert site.back_up(exclude=("*/previews", "**/*.tmp")).linked == first.linked
     assert (first.details["files"], first.details["warnings"]) == (len(kept), [])
     assert list(kind_of(first).describe(first))[1] == "left out by CACHEDIR.TAG: tagged"
+
     site.merge()
     assert site.steps.texts("warning") == []
+
     site.lose_files()
     site.load()
     assert contents(site.root).keys() == kept.keys()

@@ -136,6 +136,7 @@ def test_long_transfer_blocks_neither_a_restore_nor_other_sources(
 ) -> None:
     (direct.root / "old").write_text("of yesterday")
     direct.back_up()
+
     fill(direct.root, 1, 20 * MB)
     is_held = threading.Event()
     may_continue = threading.Event()
@@ -146,6 +147,7 @@ def test_long_transfer_blocks_neither_a_restore_nor_other_sources(
         direct.cluster.source(direct.node),
         Source("globals/shop", vaults=("cluster",), kind="globals"),
     ]
+
     with ThreadPoolExecutor() as pool:
         running = pool.submit(backup.create_point, direct.site, sources, SystemClock(), PlainReporter())
         try:
@@ -153,12 +155,14 @@ def test_long_transfer_blocks_neither_a_restore_nor_other_sources(
             until(lambda: len(direct.site.read_catalog().points) == 2, 60)
             interim, old = direct.site.read_catalog().points
             assert [source.name for source in interim.complete_sources] == ["globals/shop"]
+
             request = RestoreRequest(only=(SOURCE,), point=old.id)
             (output,) = extract(direct.site, request, direct.directory / "out", PlainReporter()).files
             assert contents(Path(output)) == {"old": b"of yesterday"}
             assert not running.done()
         finally:
             may_continue.set()
+
     assert running.result().complete
 
 

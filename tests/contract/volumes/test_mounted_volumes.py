@@ -185,6 +185,7 @@ def live(node: KubeletNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     api = connect(node.cluster.api.access)
     monkeypatch.setattr("drkit.vault.site.open_site", lambda _: setup)
     monkeypatch.setattr("drkit.target.admin_api.AdminApi.api", lambda *_: api)
+    monkeypatch.setattr("drkit.target.admin_api.AdminApi.reader", lambda *_: api)
     monkeypatch.setattr("drkit.target.cluster_nodes.connect_node", lambda *_: node)
     return Live(node.cluster.path)
 
@@ -209,14 +210,17 @@ def test_changed_files_are_overwritten_only_on_request(live: Live) -> None:
     changed.write_text("edited")
     deleted.unlink()
     added.touch()
+
     assert "invoices/2026/1.pdf; nothing was changed" in live.restore(expect=14)
     assert "--confirm" in live.restore("--volumes", "backup", expect=2)
     assert not deleted.exists()
+
     report = live.restore("--volumes", "existing")
     assert (report["verified"], report["unverified"]) == (False, [SOURCE])
     for suffix in (".html", ".txt"):
         assert "; sources not verified: 1" in Path(report["report"]).with_suffix(suffix).read_text()
     assert (changed.read_text(), deleted.exists()) == ("edited", True)
+
     (warning,) = live.restore("--volumes", "backup", "--confirm", "cluster")["warnings"]
     assert "since the backup: invoices/new" in str(warning)
     assert (changed.read_text(), added.exists()) == ("invoices/2026/1.pdf", True)

@@ -21,6 +21,7 @@ from drkit.vault.borg import BorgVault
 from drkit.vault.points.archive_names import new_point_id
 from drkit.verify.run import VerifyRequest, verify
 from tests.support.clocks import ManualClock
+from tests.support.vault.retention import only_periods
 from tests.support.volume_site import SOURCE, VolumeSite, contents, settle
 
 NOW = datetime(2026, 3, 1, tzinfo=UTC)
@@ -38,7 +39,7 @@ def archives(site: VolumeSite) -> list[str]:
 
 @pytest.mark.slow
 def test_prune_keeps_an_archive_until_its_last_point_is_removed(site: VolumeSite) -> None:
-    site.configure({"keep": {"daily": 1, "weekly": 0}})
+    site.configure({"keep": only_periods(daily=1, weekly=0).model_dump()})
     clock = ManualClock(datetime.now(UTC) - 5 * DAY)
     for content in ("first", "second", None):
         if content:
@@ -46,13 +47,16 @@ def test_prune_keeps_an_archive_until_its_last_point_is_removed(site: VolumeSite
             settle(site.root)
         clock.moment += DAY
         site.back_up(clock)
+
     linked = site.entry.linked
     assert linked
     _, second = archives(site)
     assert linked.archive == second
+
     with unsealed_transfers(site.site):
         prune(site.site, SystemClock(), PlainReporter())
     assert len(archives(site)) == 2, "a running backup may refer to either"
+
     prune(site.site, ManualClock(datetime.now(UTC) + 7 * DAY), PlainReporter())
     assert (len(site.site.read_catalog().points), archives(site)) == (1, [second])
     assert not problems(site, deep=True)

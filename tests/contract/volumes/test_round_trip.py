@@ -18,6 +18,7 @@ from drkit.restore.extract_files import extract
 from drkit.sources.volumes import steps
 from drkit.steps.request import RestoreRequest
 from tests.support import ROOT
+from tests.support.stages import variants
 from tests.support.volume_site import SOURCE, VOLUMES, VolumeSite, contents, create_unusual_files, snapshot
 
 pytestmark = pytest.mark.slow
@@ -27,7 +28,7 @@ needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="changing file owners 
 
 
 @needs_root
-@pytest.mark.parametrize("route", ["site", "over_ssh", "relayed", "direct"])
+@pytest.mark.parametrize("route", variants(["site", "over_ssh", "relayed", "direct"], in_ci=["relayed", "direct"]))
 def test_volume_is_restored_with_links_holes_and_metadata(request: pytest.FixtureRequest, route: str) -> None:
     site: VolumeSite = request.getfixturevalue(route)
     create_unusual_files(site.root)

@@ -14,6 +14,7 @@ import pytest
 from drkit_lab.storage_box_server import BorgServer, run_borg_server
 from tests.support.runbooks import pages
 from tests.support.site import BORG, PASSPHRASE, Site
+from tests.support.vault.retention import KEEP_ONE_DAY
 
 pytestmark = pytest.mark.slow
 
@@ -94,9 +95,7 @@ def append_only(site: Site, small_database: str, lab_directory: Path) -> Iterato
     directory = Path(tempfile.mkdtemp(prefix="append-", dir=lab_directory))
     with run_borg_server(directory, append_only=True) as box:
         ssh = f"{{key: {box.key}, prune_key: {box.full_key}, known_hosts: {box.known_hosts}}}"
-        site.write(
-            {"shop": small_database}, url=box.url(REPOSITORY), vault=f", ssh: {ssh}, keep: {{daily: 1, weekly: 0}}"
-        )
+        site.write({"shop": small_database}, url=box.url(REPOSITORY), vault=f", ssh: {ssh}, {KEEP_ONE_DAY}")
         yield AppendOnlySite(site, box)
     shutil.rmtree(directory, ignore_errors=True)
 
@@ -117,16 +116,19 @@ def test_deleted_point_stops_prune_and_the_runbook_recovers_it(append_only: Appe
     point = append_only.backup()
     last = int((append_only.repository / "transactions").read_text().splitlines()[-1].split()[1].rstrip(","))
     archives = append_only.archives(point)
+
     append_only.delete(*archives)
     assert [point["id"] for point in append_only.site.points()] == [older]
     message = append_only.assert_prune_refuses()
     assert all(f"{name} is missing" in message for name in archives)
+
     for block in PAGE.blocks:
         append_only.run_block(block.text, last, block.status)
     shutil.rmtree(append_only.attacker_state)
     *recovered, record_of_verify = append_only.archives(point)
     assert recovered == archives
     assert ".verified-" in record_of_verify
+
     assert append_only.site.run("prune", "--json").json()["vaults"]["databases"]["removed"] == [older]
     append_only.site.run("verify", "--deep")
 

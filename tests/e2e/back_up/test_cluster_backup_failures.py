@@ -92,6 +92,7 @@ def test_storage_box_filling_up_leaves_earlier_points_intact(lab: Lab, site: Sit
     vault = f"url: {json.dumps(url)}, ssh: {keys}, remote_path: borg-1.4"
     configure(site, lab, vault)
     before = site.run("backup", "manifests", "--json").json()["point"]["id"]
+
     with connect_node(lab, "server-1") as server:
         shell(server, f"head -c 30000000 /dev/urandom >{LARGE}")
         try:
@@ -100,6 +101,7 @@ def test_storage_box_filling_up_leaves_earlier_points_intact(lab: Lab, site: Sit
         finally:
             shell(server, f"rm {LARGE}")
     assert "quota" in json.dumps(result.json()).lower() or "free space" in json.dumps(result.json()).lower()
+
     configure(site, lab, vault)
     points = site.points()
     assert before in {point["id"] for point in points if point["complete"]}

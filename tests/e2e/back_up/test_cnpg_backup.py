@@ -162,8 +162,10 @@ def test_unusual_names_encodings_and_large_objects_pass_deep_verification(
         shop.sql("postgres", f"create database {quoted} owner keeper encoding '{encoding}' {locale}")
         # A shared catalog stores the comment in the current database's encoding. The escape bypasses psql's own.
         shop.sql(name, f"comment on database {quoted} is U&'\\00FCber'", *TABLES)
+
     configure(cluster_site, shop, extra_yaml=f"postgresql: {{scratch_image: {json.dumps(shop.image)}}}")
     point = back_up(cluster_site)
+
     old = find_source(point, PREFIX + LATIN1_DATABASE)["details"]
     assert (old["encoding"], old["fingerprint"]["large_objects"]) == ("LATIN1", 7)
     assert "comment" not in old["properties"]
@@ -172,6 +174,7 @@ def test_unusual_names_encodings_and_large_objects_pass_deep_verification(
         == old["fingerprint"]["tables"].keys()
     )
     assert "everything is intact" in cluster_site.run("verify", "--deep").out
+
     for name in (UNUSUAL_DATABASE, LATIN1_DATABASE):
         quoted = '"' + name.replace('"', '""') + '"'
         shop.sql("postgres", f"drop database {quoted}")

@@ -11,6 +11,7 @@ import pytest
 from drkit.sources.postgres.restore.staging_database import staging_name
 from tests.support.processes import descendants, find_descendant, is_alive, stderr_so_far
 from tests.support.site import Site, finish
+from tests.support.stages import variants
 from tests.support.vault.remote_backups import LARGE_TABLE_SQL
 from tests.support.waiting import until
 
@@ -39,21 +40,24 @@ KILL_POINTS: dict[str, Callable[[Site, subprocess.Popen[str]], bool]] = {
 }
 
 
-@pytest.mark.parametrize("moment", KILL_POINTS)
+@pytest.mark.parametrize("moment", variants(KILL_POINTS, in_ci=["with data in the vault", "before the descriptor"]))
 def test_killed_backup_adds_no_point_and_the_next_run_cleans_up(
     site: Site, database: Callable[..., str], small_database: str, moment: str
 ) -> None:
     site.write({"first": small_database, "bulky": database(LARGE_TABLE_SQL)})
     site.run("backup")
     before = [point["id"] for point in site.points()]
+
     with site.connect("postgres"):
         child = site.start("backup")
         until(lambda: KILL_POINTS[moment](site, child) or child.poll() is not None)
         assert child.poll() is None, "the process exited before it could be killed"
         started = _kill(child)
     until(lambda: not any(is_alive(pid) for pid in started))
+
     assert [point["id"] for point in site.points()] == before
     site.run("verify")
+
     site.run("backup")
     points = site.points()
     assert len(points) == len(before) + 1
@@ -62,7 +66,7 @@ def test_killed_backup_adds_no_point_and_the_next_run_cleans_up(
     assert archived_ids == {point["id"] for point in points}, "the killed run left archives behind"
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.parametrize("number", variants([signal.SIGINT, signal.SIGTERM], in_ci=[signal.SIGTERM]))
 def test_interrupted_backup_exits_130_and_removes_its_archives(
     site: Site, database: Callable[..., str], small_database: str, number: signal.Signals
 ) -> None:
@@ -87,12 +91,14 @@ def test_killed_restore_publishes_nothing_and_the_next_run_completes(
     second = absent_database()
     site.write({"b": database(LARGE_TABLE_SQL)}, targets={"b": second})
     site.run("backup")
+
     child = site.start("restore", "--to", "spare")
     until(lambda: _is_loading(site, staging_name(second)) or child.poll() is not None)
     started = _kill(child)
     until(lambda: not any(is_alive(pid) for pid in started))
     assert not _exists(site, second)
     assert _exists(site, staging_name(second))
+
     report = site.run("restore", "--to", "spare", *option, "--json").json()
     assert report["verified"] is True
     assert [attempt["status"] for attempt in report["attempts"]] == [*(["killed"] if option else []), "finished"]
@@ -126,6 +132,7 @@ def test_database_created_during_the_restore_is_not_overwritten(
     target = absent_database()
     site.write({"b": database(LARGE_TABLE_SQL)}, targets={"b": target})
     site.run("backup")
+
     child = site.start("restore", "--to", "spare")
     until(lambda: _is_loading(site, staging_name(target)) or child.poll() is not None)
     with site.connect("postgres") as server:
@@ -133,6 +140,7 @@ def test_database_created_during_the_restore_is_not_overwritten(
     result = finish(child)
     assert result.status == 14, result
     assert staging_name(target) in result.err
+
     with site.connect("postgres") as server:
         server.execute(f"drop database {target}")
     site.run("restore", "--to", "spare", "--resume")
@@ -157,7 +165,7 @@ def _has_sessions(site: Site, database: str) -> bool:
     return row is not None and row[0] > 0
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.parametrize("number", variants([signal.SIGINT, signal.SIGTERM], in_ci=[signal.SIGINT]))
 def test_interrupted_restore_drops_the_staging_database_and_can_resume(
     site: Site, database: Callable[..., str], absent_database: Callable[..., str], number: signal.Signals
 ) -> None:

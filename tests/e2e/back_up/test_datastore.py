@@ -192,17 +192,20 @@ def test_snapshot_requires_a_quorum_and_waits_for_it(
     monkeypatch.setattr(ssh, "CONNECT_SECONDS", 3)
     monkeypatch.setattr(datastore, "ELECTION_SECONDS", 20)
     lost = [docker_engine.containers.get(node["container"]) for node in etcd_lab["nodes"][1:]]
+
     lost[0].kill()
     # If the leader was killed, wait for the election.
     until(lambda: kubectl(etcd_lab, "get", "--raw=/readyz/etcd").out == "ok", 120, every=1)
     with connect_node(etcd_lab, "server-2") as killed, connect_node(etcd_lab, "server-3") as paused:
         try:
             assert read_source(DatastoreSource((killed, first_server), "one-lost"))[1]["server"] == "server-1"
+
             lost[1].pause()
             with pytest.raises(SourceFailed) as excinfo:
                 read_source(DatastoreSource((killed, paused, first_server), "two-lost"))
             for fragment in ("server-2", "server-3", "is unreachable", "server-1: etcd is not healthy"):
                 assert fragment in excinfo.value.message.replace("server-1: sh ended with status 1\n", "server-1: ")
+
             # The quorum returns during the pause before the retry.
             monkeypatch.setattr(process, "pause", lambda _: unpause(lost[1]))
             assert read_source(DatastoreSource((first_server,), "found-again"))[1]["server"] == "server-1"
@@ -216,6 +219,7 @@ def test_snapshot_requires_a_quorum_and_waits_for_it(
                     every=1,
                 )
             until(lambda: is_listening(etcd_lab["nodes"][1]["address"], 22, b"SSH-"))
+
     assert find_leftovers(first_server) == []
 
 

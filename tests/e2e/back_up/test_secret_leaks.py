@@ -33,6 +33,7 @@ from tests.support.kube.kubeconfigs import kubeconfig
 from tests.support.leak_detector import LeakDetector, encoded_forms
 from tests.support.site import Site
 from tests.support.vault.engines import run_backup
+from tests.support.vault.retention import KEEP_ONE_DAY
 
 pytestmark = pytest.mark.slow
 
@@ -83,10 +84,12 @@ class Owner:
         self.box = borg_server
         self.receiver = receiver
         self.cluster = cluster
+
         key = pyrage.x25519.Identity.generate()
         self.recipient = str(key.to_public())
         self.identity = identity_directory / "identity"
         self.identity.write_text(f"{key}\n")
+
         self.ping, self.message = (secrets.token_urlsafe(24) for _ in range(2))
         password = secrets.token_hex(16)
         self.secrets = {
@@ -107,6 +110,7 @@ class Owner:
             "a value of a Secret": make_secret("application"),
             "its next value": make_secret("application, later"),
         }
+
         kubeconfig(site.path, cluster.url, self.secrets["the API's token"])
         cluster.resources.append(SECRETS)
         quoted = quote(self.secrets["a password of a service"], safe="")
@@ -131,8 +135,9 @@ class Owner:
         self.set_source_dsn(database, user, self.secrets["the database's password"])
         address = self.site.postgres.address(target, user=user, password=self.secrets["the database's password"])
         (self.site.path / "to.dsn").write_text(address)
+
         ssh = f"ssh: {{key: {self.box.key}, known_hosts: {self.box.known_hosts}}}"
-        vault = f"passphrase: {{file: passphrase}}, {ssh}, lock_wait: 2, keep: {{daily: 1, weekly: 0}}"
+        vault = f"passphrase: {{file: passphrase}}, {ssh}, lock_wait: 2, {KEEP_ONE_DAY}"
         lines = [
             "cluster:",
             "  name: shop",
@@ -213,14 +218,17 @@ def test_no_secret_leaks_to_output_files_notifications_or_processes(
         password = sql.Literal(owner.secrets["the database's password"])
         server.execute(sql.SQL("alter role {} password {}").format(sql.Identifier(user), password))
     owner.write(small_database, absent_database(), user)
+
     detector = LeakDetector(owner.site, owner.site.path / "tmp")
     _run_routine_commands(detector, owner, monkeypatch)
     _run_failing_commands(detector, owner, small_database, user)
+
     detector.capture_files(owner.site.path, owner.secret_files)
     detector.capture_files(owner.box.directory, owner.secret_files)
     for number, request in enumerate(owner.receiver.sent):
         detector.captured[f"message {number}"] = request.body.encode()
     assert not detector.find_leaks(owner.every_secret())
+
     detector.capture_files(owner.site.path, ())
     leaked = {leak.partition(":")[0] for leak in detector.find_leaks(owner.every_secret())}
     assert {"the passphrase", "the database's password", "the box's key", "the signing key"} <= leaked  # control case
@@ -235,15 +243,18 @@ def _run_routine_commands(detector: LeakDetector, owner: Owner, monkeypatch: pyt
         owner.set_application_secret(owner.secrets[value])
         detector.run("backup", "manifests")
     assert "shop" in detector.run("points", "diff").out
+
     detector.run("check", "--json", expect=3)
     detector.run("points", "show", "latest")
     detector.run("verify", "--deep")
     detector.run("restore", "--to", "spare", "--only", "database", "--plan", "--json")
     detector.run("restore", "--to", "spare", "--only", "database")
     detector.run("prune")
+
     exported = detector.run("keys", "export", "--output", "b.age", "--printable", "b.html", "--json").json()
     assert "k3s-token" in {item["name"] for item in exported["items"]}
     detector.run("keys", "check", "--bundle", "b.age", "--identity", str(owner.identity))
+
     detector.run("status", "--html", "status.html", expect=24)
     detector.run("status", "--json", expect=24)
     detector.run("metrics", "--textfile", "drkit.prom")
@@ -257,15 +268,18 @@ def _run_failing_commands(detector: LeakDetector, owner: Owner, database: str, u
     owner.set_source_dsn(database, user, wrong_password)
     detector.run("schedule", "once", "backup/databases", expect=3)
     detector.run("check", expect=3)
+
     broken = owner.secrets["a password in an address that is none"]
     (owner.site.path / "from.dsn").write_text(f"postgresql://{user}:{broken}@[::1/{database}")
     detector.run("backup", "databases", "--json", expect=3)
     owner.set_source_dsn(database, user, owner.secrets["the database's password"])
+
     owner.set_passphrase(owner.secrets["a wrong passphrase"])
     detector.run("backup", "databases", expect=12)
     detector.run("verify", "--json", expect=12)
     detector.run("keys", "export", "--output", "c.age", expect=12)
     owner.set_passphrase(owner.secrets["the passphrase"])
+
     owner.receiver.status = 500
     owner.box.stop()
     detector.run("schedule", "once", "backup/databases", expect=10)

@@ -85,11 +85,13 @@ def test_extra_paths_include_unusual_names_and_links_but_not_sockets(server: Ssh
     python3 -c 'import socket, sys; socket.socket(socket.AF_UNIX).bind(sys.argv[1])' "$1/deep/socket"
     """
     extra = shell(server, "mktemp -d /srv/extra.XXXXXX").strip()
+
     try:
         shell(server, script, extra)
         _, details = read_source(ServerFilesSource(server, (f"{extra}/deep", f"{extra}/link")))
     finally:
         shell(server, 'rm -r "$1"', extra)
+
     prefix = extra.lstrip("/")
     entries = {name.removeprefix(prefix): entry for name, entry in details["files"].items() if name.startswith(prefix)}
     assert set(entries) == {

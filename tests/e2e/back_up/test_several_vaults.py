@@ -10,6 +10,7 @@ import pytest
 from tests.support.site import Site
 from tests.support.vault import borg_segments
 from tests.support.vault.remote_backups import LARGE_TABLE_SQL
+from tests.support.vault.retention import KEEP_ONE_DAY
 
 pytestmark = pytest.mark.slow
 
@@ -30,16 +31,19 @@ def test_restore_uses_the_other_vault_when_one_is_deleted(two_vault_site: tuple[
     assert [(source["name"], source["vault"]) for source in backup["point"]["sources"]] == [
         (name, vault) for name in ("database/shop", "globals/shop") for vault in ("databases", "offsite")
     ]
+
     shutil.rmtree(site.path / lost)
     name, remaining = ("databases", "offsite") if lost == "vault" else ("offsite", "databases")
     (point,) = site.points()
     assert (point["complete"], point["missing"], point["incomplete_in"]) == (True, [], [name])
     assert f"complete, incomplete in vault {name}" in site.run("points").out
+
     result = site.run("verify", point["id"], expect=13)
     assert f"the archive of database/shop in vault {name} is missing" in result.out
     assert f"ok    database/shop in vault {remaining}" in result.out
     assert site.run("verify", expect=13).out.count("FAIL  ") == 1
     assert site.points()[0]["verified"]["level"] == "checksums"
+
     plan = site.run("restore", "--to", "spare", "--plan")
     assert (f"incomplete in vault {name}: database/shop" in plan.out + plan.err) == (lost == "vault")
     report = site.run("restore", "--to", "spare", "--json").json()
@@ -55,15 +59,18 @@ def test_backup_seals_in_the_remaining_vault_and_does_not_recreate_the_lost_one(
     site, _ = two_vault_site
     site.run("backup")
     shutil.rmtree(site.path / "offsite")
+
     result = site.run("backup", expect=3)
     assert "sealed with a signature, incomplete in vault offsite" in result.out
     assert "database/shop in vault offsite: " in result.err
     assert result.err.count("no longer exists") == 1
     assert not (site.path / "offsite").exists()
+
     newest = site.points()[0]
     assert (newest["complete"], newest["incomplete_in"]) == (True, ["offsite"])
     plan = site.run("restore", "--to", "spare", "--plan", "--json").json()["plan"]
     assert {entry["point"] for entry in plan["sources"]} == {newest["id"]}
+
     status = site.run("status", "--json", expect=24).json()
     assert status["verdict"] == "at risk"
     assert any(f"{newest['id']} is incomplete in vault offsite" in finding["message"] for finding in status["findings"])
@@ -91,7 +98,7 @@ def test_each_vault_is_pruned_independently(two_vault_site: tuple[Site, str], sm
     site.run("backup", expect=3)
     shutil.move(site.path / "away", site.path / "offsite")
     newest, first = (point["id"] for point in site.points())
-    site.write({"shop": small_database}, vault=", keep: {daily: 1, weekly: 0}", other_vaults={"offsite": "offsite"})
+    site.write({"shop": small_database}, vault=f", {KEEP_ONE_DAY}", other_vaults={"offsite": "offsite"})
     pruned = site.run("prune", "--json").json()["vaults"]
     assert (list(pruned["databases"]["kept"]), pruned["databases"]["removed"]) == ([newest], [first])
     assert (list(pruned["offsite"]["kept"]), pruned["offsite"]["removed"]) == ([first], [])

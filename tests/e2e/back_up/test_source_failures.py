@@ -14,6 +14,7 @@ from psycopg import sql
 from drkit_lab.ports import free_port
 from tests.support.processes import find_descendants, is_alive
 from tests.support.site import Site, finish
+from tests.support.stages import variants
 from tests.support.tcp_proxy import cutting_proxy
 from tests.support.vault.remote_backups import LARGE_TABLE_SQL
 from tests.support.waiting import until
@@ -96,7 +97,7 @@ def test_killed_pg_dump_leaves_no_archive_and_other_sources_are_sealed(
 
 
 @pytest.mark.parametrize("is_large", [pytest.param(False, marks=pytest.mark.hours), True], ids=["small", "large"])
-@pytest.mark.parametrize("staging", ["", "staging: dumps\n"], ids=["stream", "directory"])
+@pytest.mark.parametrize("staging", variants(["", "staging: dumps\n"], in_ci=[""]), ids=["stream", "directory"])
 def test_dump_is_repeated_after_its_server_restarted(
     site: Site, database: Callable[..., str], staging: str, *, is_large: bool
 ) -> None:
@@ -130,19 +131,22 @@ def test_wrong_port_is_reported_after_the_retries(site: Site, small_database: st
 def test_drop_table_waits_for_the_dump(site: Site, database: Callable[..., str]) -> None:
     name = database("create table doomed as select generate_series(1, 1000) as id; create table kept (id int)")
     site.write({"shop": name})
+
     with site.connect(name) as blocker, site.connect(name) as dropper:
         blocker.autocommit = False
         # Block pg_dump before its first lock, after drkit has taken its own locks.
         blocker.execute("lock table pg_catalog.pg_largeobject_metadata in access exclusive mode")
         child = site.start("backup", "--json")
-        until(lambda: _holds_lock(blocker, "doomed") or child.poll() is not None)
+        until(lambda: _holds_lock_while_blocked(blocker, "doomed") or child.poll() is not None)
         pending = _drop_in_background(dropper)
         blocker.rollback()
         result = finish(child)
         pending()
+
     assert result.status == 0, result.err
     tables = result.json()["point"]["sources"][0]["details"]["fingerprint"]["tables"]
-    assert tables.get("public.doomed", {"rows": 1000}) == {"rows": 1000}
+    assert tables["public.doomed"] == {"rows": 1000}
+
     site.run("verify", "--deep")
     with site.connect(name) as connection:
         assert connection.execute("select to_regclass('public.doomed')").fetchone() == (None,)
@@ -176,11 +180,15 @@ def _has_lock_waiter(connection: psycopg.Connection[tuple[object, ...]]) -> bool
     return row is not None and row[0] != 0
 
 
-def _holds_lock(connection: psycopg.Connection[tuple[object, ...]], table: str) -> bool:
+def _holds_lock_while_blocked(connection: psycopg.Connection[tuple[object, ...]], table: str) -> bool:
+    """Return whether the table is locked while the backup waits. A query for its size also locks it, but briefly."""
     row = connection.execute(
-        "select count(*) from pg_locks where relation = %s::regclass and granted", [table]
+        """select bool_or(relation = %s::regclass and granted)
+              and bool_or(relation = 'pg_largeobject_metadata'::regclass and not granted)
+             from pg_locks""",
+        [table],
     ).fetchone()
-    return row is not None and row[0] != 0
+    return row == (True,)
 
 
 def _drop_in_background(connection: psycopg.Connection[tuple[object, ...]]) -> Callable[[], None]:
@@ -198,6 +206,7 @@ def test_unusual_names_are_backed_up_verified_and_restored(
     name = database(name="data base/{now} \"x\" 'y' имя")
     target = absent_database("copy of /{now} \"x\" 'y' имя")
     roles = [f"role {unusual_name}".replace("\n", " ") for unusual_name in ODD_NAMES]
+
     try:
         with site.connect(name) as connection:
             for unusual_name, role in zip(ODD_NAMES, roles, strict=True):
@@ -214,14 +223,17 @@ def test_unusual_names_are_backed_up_verified_and_restored(
                     "alter table {s}.{t} owner to {r}",
                 ):
                     connection.execute(sql.SQL(statement).format(**identifiers))
+
         source = "odd/{now} name"
         site.write({source: name}, targets={source: target}, extra_yaml="fingerprints: content")
         site.run("backup")
         site.run("verify", "--deep")
+
         with site.connect("postgres") as server:
             server.execute(sql.SQL("drop database {} with (force)").format(sql.Identifier(name)))
             for role in roles:
                 server.execute(sql.SQL("drop role {}").format(sql.Identifier(role)))
+
         report = site.run("restore", "--to", "spare", "--json").json()
         assert sorted(report["roles_created"]) == sorted(roles)
         with site.connect(target) as connection:
@@ -236,6 +248,7 @@ def test_unusual_names_are_backed_up_verified_and_restored(
                 server.execute(sql.SQL("drop role if exists {}").format(sql.Identifier(role)))
 
 
+@pytest.mark.hours
 def test_unprivileged_user_backs_up_roles_without_passwords(site: Site, database: Callable[..., str]) -> None:
     name = database(
         "create table t (id int); create role plain login password 'plain-secret'; alter table t owner to plain"
@@ -243,6 +256,7 @@ def test_unprivileged_user_backs_up_roles_without_passwords(site: Site, database
     try:
         site.write({"shop": name})
         (site.path / "from-0.dsn").write_text(site.postgres.address(name, user="plain", password="plain-secret"))
+
         site.run("backup")
         details = {
             source["name"]: source["details"] for source in site.run("points", "show", "--json").json()["sources"]

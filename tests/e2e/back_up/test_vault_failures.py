@@ -14,8 +14,10 @@ import pytest
 from drkit_lab.ports import free_port
 from drkit_lab.storage_box_server import BorgServer, run_borg_server
 from tests.support.site import BORG, PASSPHRASE, Site, finish
+from tests.support.stages import variants
 from tests.support.tcp_proxy import cutting_proxy
 from tests.support.vault.remote_backups import LARGE_TABLE_SQL, ssh_options
+from tests.support.vault.retention import KEEP_ONE_DAY
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -122,6 +124,7 @@ def test_lost_connection_seals_nothing_and_the_next_backup_succeeds(
         site.write(
             {"bulky": bulky}, url=borg_server.url("db", port=proxy.port), vault=ssh_options(borg_server, known_hosts)
         )
+
         proxy.cut_after(3_000_000)
         result = site.run("backup", "--json", expect=10)
         assert proxy.cuts > 0
@@ -129,6 +132,7 @@ def test_lost_connection_seals_nothing_and_the_next_backup_succeeds(
         error = json.loads(result.out)["error"]
         assert "cannot be reached" in error["message"]
         assert error["transient"]  # the scheduler retries this error
+
         proxy.heal()
         assert site.points() == []
         site.run("backup")
@@ -136,6 +140,7 @@ def test_lost_connection_seals_nothing_and_the_next_backup_succeeds(
         assert len(site.points()) == 1
 
 
+@pytest.mark.hours
 def test_restore_retries_after_a_lost_connection(
     site: Site, database: Callable[..., str], absent_database: Callable[..., str], borg_server: BorgServer
 ) -> None:
@@ -150,11 +155,13 @@ def test_restore_retries_after_a_lost_connection(
             vault=vault,
         )
         site.run("backup")
+
         proxy.cut_after(3_000_000, downstream=True)
         restore_process = site.start("restore", "--to", "spare", "--json")
         until(lambda: proxy.cuts > 0 or restore_process.poll() is not None)
         proxy.heal()
         result = finish(restore_process)
+
     assert result.status == 0, result
     assert proxy.cuts > 0
     assert result.json()["verified"] is True
@@ -163,11 +170,13 @@ def test_restore_retries_after_a_lost_connection(
 def test_lock_of_a_running_process_exits_11_without_an_alert(site: Site, small_database: str) -> None:
     site.write({"shop": small_database})
     site.run("backup")
+
     environment = {**site.env(), "BORG_PASSPHRASE": PASSPHRASE, "BORG_BASE_DIR": str(site.path / "other-borg")}
     environment["BORG_RELOCATED_REPO_ACCESS_IS_OK"] = "yes"
     holder = subprocess.Popen([BORG, "with-lock", str(site.vault), "sleep", "600"], env=environment)
     try:
         until((site.vault / "lock.exclusive").exists)
+
         result = site.run("backup", expect=11)
         assert "lock" in result.err
         metrics = site.run("metrics").out
@@ -176,6 +185,7 @@ def test_lock_of_a_running_process_exits_11_without_an_alert(site: Site, small_d
     finally:
         holder.terminate()
         holder.wait()
+
     until(lambda: not (site.vault / "lock.exclusive").exists())
     site.run("backup")
 
@@ -231,6 +241,7 @@ def test_tampered_descriptor_is_neither_shown_nor_restored(site: Site, small_dat
 def test_tampered_summary_is_listed_as_a_problem_instead_of_a_point(site: Site, small_database: str) -> None:
     site.write({"shop": small_database})
     site.run("backup")
+
     name = next(name for name in site.archives() if name.endswith(".point"))
     comment = json.loads(site.borg("info", "--json", f"::{name}").out)["archives"][0]["comment"]
     text = site.borg("extract", "--stdout", f"::{name}").out
@@ -241,6 +252,7 @@ def test_tampered_summary_is_listed_as_a_problem_instead_of_a_point(site: Site, 
     site.borg(
         "create", "--comment", comment[:position] + other + comment[position + 1 :], f"::{name}", "descriptor.json"
     )
+
     listing = site.run("points", "--json").json()
     assert listing["points"] == []
     assert len(listing["problems"]) == 1
@@ -254,14 +266,17 @@ def test_deleted_archive_makes_the_point_incomplete_and_an_older_one_is_used(
     site.write({"shop": small_database}, targets={"shop": absent_database()})
     site.run("backup")
     site.run("backup")
+
     newest, older = site.points()
     victim = next(source["archive"] for source in newest["sources"] if source["name"] == "database/shop")
     site.borg("delete", f"::{victim}")
+
     newest, older = site.points()
     assert newest["complete"] is False
     assert newest["missing"] == ["database/shop", "globals/shop"]
     assert older["complete"] is True
     site.run("verify", expect=13)
+
     assert newest["id"] in site.run("restore", "--to", "spare", expect=16).err
     plan = site.run("restore", "--to", "spare", "--plan", "--json", "--allow-data-loss").json()["plan"]
     point_by_source = {entry["source"]: entry["point"] for entry in plan["sources"]}
@@ -281,7 +296,9 @@ def test_replaced_archive_makes_the_point_incomplete(site: Site, small_database:
     site.run("verify", expect=13)
 
 
-@pytest.mark.parametrize("command", [["verify"], ["verify", "latest"], ["verify", "--deep"]])
+@pytest.mark.parametrize(
+    "command", variants([["verify"], ["verify", "latest"], ["verify", "--deep"]], in_ci=[["verify"]])
+)
 def test_flipped_bit_fails_every_kind_of_verification(
     site: Site, database: Callable[..., str], command: list[str]
 ) -> None:
@@ -302,17 +319,20 @@ def test_points_stay_ordered_when_the_clock_goes_back(site: Site, small_database
     site.write({"shop": small_database})
     site.run("backup")
     first = site.points()[0]["id"]
+
     shifted = site.path / "shifted"
     shifted.mkdir()
     (shifted / "sitecustomize.py").write_text(_CLOCK_AN_HOUR_BACK)
     site.environment["PYTHONPATH"] = str(shifted)
     result = site.run("backup")
     assert "clock" in result.err
+
     del site.environment["PYTHONPATH"]
     points = site.points()
     assert points[1]["id"] == first
     assert len(points) == 2
     site.run("verify")
+
     site.run("backup")
     assert len(site.points()) == 3
     assert site.points()[0]["id"] not in {point["id"] for point in points}
@@ -332,7 +352,7 @@ datetime.datetime = Shifted
 
 @pytest.mark.hours
 def test_prune_uses_the_reserved_space(site: Site, small_database: str) -> None:
-    site.write({"shop": small_database}, vault=", keep: {daily: 1, weekly: 0}")
+    site.write({"shop": small_database}, vault=f", {KEEP_ONE_DAY}")
     site.run("backup")
     newest = site.run("backup", "--json").json()["id"]
     site.run("verify", "latest")

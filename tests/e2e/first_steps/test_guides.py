@@ -16,7 +16,6 @@ from typing import Any
 import pytest
 from docker import DockerClient
 
-from bench.failover import shorten_scenario
 from drkit.common.errors import NOT_SAFE
 from drkit.common.progress import PlainReporter
 from drkit_lab import running
@@ -26,6 +25,7 @@ from drkit_lab.image_recipes import POSTGRES, read_recipe
 from drkit_lab.packages import install_postgresql
 from drkit_lab.postgres import LabPostgres
 from drkit_lab.rehearse import destroy_nodes
+from drkit_lab.short_scenarios import shorten_scenario
 from drkit_lab.workload import artifacts
 from tests.support.guide_reader import Reader, fill_in
 from tests.support.lab.cluster_queries import cluster_status
@@ -156,6 +156,7 @@ def application(lab: Lab, image: str, name: str, script: str, *, claim: bool = F
     pod = {"containers": [container | probe | mount], "volumes": [{"name": "data", **volume}]}
     pod_settings = {"nodeSelector": {"kubernetes.io/hostname": "agent-1"}, "terminationGracePeriodSeconds": 0}
     template = {"metadata": {"labels": {"app": name}}, "spec": pod | pod_settings}
+
     metadata = {"namespace": namespace, "name": name, "labels": {"backup": "files"}}
     spec = {"selector": {"matchLabels": {"app": name}}, "template": template}
     objects = [{"apiVersion": "apps/v1", "kind": "Deployment", "metadata": metadata, "spec": spec}]
@@ -165,6 +166,7 @@ def application(lab: Lab, image: str, name: str, script: str, *, claim: bool = F
     if kubectl(lab, "get", "namespace", namespace).status:
         objects.insert(0, {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace}})
     manifests = json.dumps({"apiVersion": "v1", "kind": "List", "items": objects})
+
     try:
         created = kubectl(lab, "create", "-f", "-", stdin=manifests)
         assert created.status == 0, created.err
@@ -288,21 +290,26 @@ def test_restore(
     topology = running.require_lab(docker_engine, name)
     token = (files / HCLOUD_TOKEN).read_text().strip()
     images = workload_images(docker_engine, lab)
+
     monkeypatch.setenv("XDG_STATE_HOME", lab_user.env()["XDG_STATE_HOME"])
     with serve_lab_api(docker_engine, name, token, PlainReporter(), images=images) as api:
         old = RunbookLab(lab_user, lab, topology, docker_engine, api, files)
         old.write_documents(3)
+
         page = fill_in(guide("restore"), {"https://shop": "http://shop", "shop.example.org": old.host})
         reader.use_lab(lab)
         reader.environment |= {"HCLOUD_TOKEN": token, "HCLOUD_ENDPOINT": api.endpoint}
         reader.configure(cluster_section(lab, token={"env": "HCLOUD_TOKEN"}), page.settings[0])
         reader.run("drkit backup")
+
         destroy_nodes(docker_engine, topology, api)  # through the API, which would otherwise report them as running
         output = reader.run_example(page)
+
         (report,) = reader.home.rglob("reports/new-cluster/*.txt")
         assert "docfast: row counts of the restored tables match the backup" in report.read_text()
         assert "done: backed up as recovery point" in output
         # k3s reverts the workload's patch of CoreDNS, which the example does not declare.
         assert set(re.findall(r"(\S+) differs from the backup", output)) <= {"kube-system/coredns"}
         until(old.serves_all_documents, _SECONDS, 1)
+
     lab_user.run("down", name=name)

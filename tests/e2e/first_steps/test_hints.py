@@ -157,6 +157,7 @@ def test_hints_of_the_status_lead_to_safe(blank: Site) -> None:
     assert status.out.startswith("shop: SAFE")
 
 
+@pytest.mark.hours
 def test_owner_who_may_not_create_a_database(blank: Site) -> None:
     blank.run(*INIT, "--config-only")
     blank.run("backup")
@@ -180,6 +181,7 @@ def first_statement(error: str) -> str:
     return statement[0]
 
 
+@pytest.mark.hours
 @pytest.mark.parametrize("file", ["wrong-key", "wrong-key.pub"])
 def test_wrong_key_is_named_as_typed(shop: Site, tmp_path: Path, file: str) -> None:
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", tmp_path / "wrong-key"], check=True)
@@ -187,6 +189,7 @@ def test_wrong_key_is_named_as_typed(shop: Site, tmp_path: Path, file: str) -> N
     assert f"error: {tmp_path / file}" in error
 
 
+@pytest.mark.hours
 def test_restore_from_a_bundle_continues_after_ctrl_c(
     shop: Site, site: Site, absent_database: Callable[..., str]
 ) -> None:
@@ -210,6 +213,7 @@ def test_restore_from_a_bundle_continues_after_ctrl_c(
     assert count_orders(site, target) == 100
 
 
+@pytest.mark.hours
 def test_path_as_the_pod_sees_it(site: Site) -> None:
     with volume_site(site.path) as volume:
         site.environment |= {name: str(site.path / name) for name in ("XDG_STATE_HOME", "XDG_CACHE_HOME")}

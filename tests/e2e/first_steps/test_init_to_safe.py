@@ -112,7 +112,7 @@ def test_cluster_at_hetzner(
 @pytest.mark.hours
 def test_cluster_elsewhere_needs_hosts_and_a_way_to_move_the_traffic(cluster: Plane) -> None:
     assert "there is no target new-cluster" in drkit(*INIT[:-2]).stdout
-    assert "has no spare servers" in drkit(*INIT, "--spare", "127.0.0.1").stdout  # as after an adoption
+    assert "has no spare machines" in drkit(*INIT, "--spare", "127.0.0.1").stdout  # as after an adoption
     assert "would not move the traffic" in drkit("init", "--spare", "192.0.2.7").stdout
     assert "the traffic will not move" in drkit("restore", "--to", "new-cluster", "--plan").stdout
     drkit("init", "--dns-command", "true")

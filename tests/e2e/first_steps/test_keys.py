@@ -81,25 +81,30 @@ def test_new_machine_restores_with_only_the_bundle_and_identity(
     owner.site.write({"shop": small_database}, targets={"shop": target}, extra_yaml=owner.recipients)
     owner.site.run("backup")
     bundle = owner.export()
+
     blank = Site(tmp_path_factory.mktemp("blank"), postgres)
     mounted = tmp_path_factory.mktemp("mounted") / "vault"
     shutil.move(owner.site.vault, mounted)
     shutil.rmtree(owner.site.path)
     owner.site.path.mkdir()
     owner.site.vault.symlink_to(mounted)
+
     args = ("--bundle", str(bundle), "--identity", str(owner.identity), "--output", "escrow")
     blank.run("keys", "open", *args)
     directory = blank.path / "escrow"
     assert stat.S_IMODE(directory.stat().st_mode) == 0o700
     assert all(stat.S_IMODE(path.stat().st_mode) == 0o600 for path in directory.rglob("*") if path.is_file())
+
     config = ("--config", "escrow/drkit.yaml")
     assert len(blank.run("points", "list", "--json", *config).json()["points"]) == 1
     blank.run("extract", "--output", "files", *config)
     assert list((blank.path / "files").iterdir())
     assert blank.run("restore", "--to", "spare", "--only", "databases", "--json", *config).json()["verified"] is True
+
     blank.run("keys", "open", *args, expect=14)
 
 
+@pytest.mark.hours
 def test_one_command_restores_from_a_bundle(
     owner: Owner, small_database: str, absent_database: Callable[..., str], tmp_path_factory: pytest.TempPathFactory
 ) -> None:
@@ -109,13 +114,16 @@ def test_one_command_restores_from_a_bundle(
     restore = ("restore", "--escrow", str(owner.export()), "--to", "spare")
     (owner.site.path / "passphrase").unlink()
     blank = Site(tmp_path_factory.mktemp("blank"), owner.site.postgres, forked=True)
+
     assert "/opt/programs" in blank.run(*restore, expect=2).err
     assert blank.run(*restore, "--plan", "--confirm", "shop").err.startswith("opening ")
     assert not (blank.path / ".config").exists()
+
     assert blank.run(*restore, "--confirm", "shop", "--json").json()["verified"]
     blank.run("keys", "check")
     blank.run(*restore, expect=14)
     assert len(list(blank.path.rglob("drkit.yaml"))) == 1
+
     owner.identity.unlink()
     assert "--identity" in blank.run(*restore, expect=2).err
 
@@ -160,6 +168,7 @@ def test_bundle_from_before_a_passphrase_rotation_is_refused(owner: Owner, small
     assert "rejected the passphrase or key" in owner.check(bundle, expect=12)
 
 
+@pytest.mark.hours
 def test_bundle_includes_the_borg_key_file(owner: Owner, small_database: str) -> None:
     owner.site.write({"shop": small_database}, vault=", key_file: borg.key", extra_yaml=owner.recipients)
     env = {**owner.site.env(), "BORG_PASSPHRASE": PASSPHRASE, "BORG_KEY_FILE": str(owner.site.path / "borg.key")}
@@ -173,6 +182,7 @@ def test_bundle_includes_the_borg_key_file(owner: Owner, small_database: str) ->
     assert owner.site.run("points", "--json", "--config", "escrow/drkit.yaml").json()["points"]
 
 
+@pytest.mark.hours
 def test_ssh_private_key_works_as_an_identity(owner: Owner, small_database: str) -> None:
     key = owner.identity.with_name("drawer")
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(key)], check=True)
@@ -249,6 +259,7 @@ def test_key_commands_leak_no_secret_to_disk_or_the_process_list(owner: Owner, s
     before = {path for path in owner.site.path.rglob("*") if path.is_file()}
     dsn = (owner.site.path / "from-0.dsn").read_text()
     private = (owner.site.path / "signing.key").read_text().splitlines()[1]
+
     captured: list[str] = []
     for args in (
         ("keys", "export", "--output", "b.age", "--printable", "p.html"),
@@ -262,10 +273,12 @@ def test_key_commands_leak_no_secret_to_disk_or_the_process_list(owner: Owner, s
         out, err = child.communicate()
         assert child.returncode == 0, err
         captured += [out, err]
+
     new = (owner.site.path / "passphrase").read_text().strip()
     old_passphrase_file = owner.site.path / "passphrase.before"
     # The previous passphrase is kept in its own file, with the same permissions.
     assert old_passphrase_file.stat().st_mode == (owner.site.path / "passphrase").stat().st_mode
+
     files = {path for path in owner.site.path.rglob("*") if path.is_file()} - before - {old_passphrase_file}
     written = [path.read_bytes().decode(errors="replace") for path in files if path.is_relative_to(owner.site.path)]
     assert any("borg" in text for text in captured)
@@ -275,19 +288,22 @@ def test_key_commands_leak_no_secret_to_disk_or_the_process_list(owner: Owner, s
 
 
 @pytest.mark.hours
-def test_paper_copy_can_be_scanned_and_misread_lines_are_named(owner: Owner, small_database: str) -> None:
+def test_printout_can_be_scanned_and_misread_lines_are_named(owner: Owner, small_database: str) -> None:
     owner.site.write({"shop": small_database}, extra_yaml=owner.recipients)
     owner.site.run("backup")
     owner.site.run("keys", "export", "--printable", "page.html")
+
     page = (owner.site.path / "page.html").read_text()
     assert "<script" not in page
     assert PASSPHRASE not in page
     owner.check(owner.site.path / "page.html")
+
     lines = page.partition('<pre class="lines">')[2].partition("</pre>")[0].strip().splitlines()
     assert len(lines) < 120
     scanned = owner.identity.with_name("LINES.txt")
     scanned.write_text("\n".join(line.replace(" ", "   ") for line in lines))
     assert "descriptor is intact and signed" in owner.check(scanned)
+
     mistyped = list(lines)
     mistyped[4] = mistyped[4][:-6] + ("A" if mistyped[4][-7] != "A" else "B") + mistyped[4][-6:]
     del mistyped[9]
@@ -379,6 +395,7 @@ def test_rotation_refuses_unknown_vault_env_passphrase_and_missing_key(owner: Ow
     owner.site.run("keys", "rotate", "signing-key", expect=12)
 
 
+@pytest.mark.hours
 def test_failed_rotation_and_failed_export_leave_no_files(owner: Owner, small_database: str) -> None:
     owner.site.write({"shop": small_database}, extra_yaml=owner.recipients)
     owner.site.run("backup")
@@ -397,11 +414,13 @@ def test_signing_key_rotation_keeps_old_points_trusted_even_if_killed(
     owner.site.run("backup")
     before = owner.site.config.read_text()
     old = load_verifier(load_config(owner.site.config)).keys
+
     if step is not None:
         kill_rotation_at(owner.site, "signing-key", step)
         owner.site.run("verify")
         owner.site.run("backup")
         owner.site.run("verify")
+
     result = owner.site.run("keys", "rotate", "signing-key", "--json").json()
     config = load_config(owner.site.config)
     assert {result["old"]} == old
@@ -410,9 +429,11 @@ def test_signing_key_rotation_keeps_old_points_trusted_even_if_killed(
     assert signer.public == result["new"] not in old
     assert owner.site.config.read_text().startswith(before.rstrip())
     assert not (owner.site.path / "signing.key.next").exists()
+
     owner.site.run("backup")
     owner.site.run("verify")
     assert load_verifier(config).keys == {*old, result["new"]}
+
     point_ids = [point["id"] for point in owner.site.points()]
     owner.site.config.write_text(before)
     assert [point["id"] for point in owner.site.points()] == point_ids[:1]

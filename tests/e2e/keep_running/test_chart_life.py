@@ -22,10 +22,10 @@ import pytest
 import yaml
 from docker import DockerClient
 
+from drkit.common.bundled_files import bundled_dir
 from drkit.common.errors import NOT_SAFE
 from drkit.config.loader import edit_config
 from drkit.config.references import KeyPath
-from drkit.drill.scenario_files import bundled_dir
 from drkit.vault.points.archive_names import parse_archive_name
 from drkit_lab.image_build import concurrently
 from drkit_lab.packages import ensure_helm
@@ -209,11 +209,12 @@ def archive_the_wal(world: World, machine: AdminMachine) -> None:
 def turn_everything_on(world: World, machine: AdminMachine) -> None:
     """Add WAL archiving, a volume, a patch and drills, and let the CronJobs become due."""
     for name in DRILLS:
-        scenario = yaml.safe_load((bundled_dir() / f"{name}.yaml").read_text().replace(" on:", ' "on":'))
+        scenario = yaml.safe_load((bundled_dir("chaos") / f"{name}.yaml").read_text().replace(" on:", ' "on":'))
         scenario["faults"][0]["duration"] = 5
         machine.write(
             f".config/drkit/chaos/{name}.yaml", json.dumps(scenario | {"steady": {"for": 5}, "expect": []}).encode()
         )
+
     now = f"{datetime.now(UTC):%-M %-H} * * *"
     drills = {"allow": list(DRILLS), "watchdog": "server-1", "cooldown": 0}
     drills["address"] = world.lab["load_balancer"]["address"]
@@ -224,6 +225,7 @@ def turn_everything_on(world: World, machine: AdminMachine) -> None:
     changes[("patches",)] = [_PATCH]
     changes[("health",)] = [{"url": f"http://docfast.{world.topology.zone}/health"}]
     changes[("schedule",)] = {"harden": "* * * * *", "prune": now, "verify_deep": now, "drills": now}
+
     edit(machine, changes)
     upgrade(machine)
     world.inbox.sent.clear()

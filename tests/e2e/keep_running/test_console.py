@@ -96,6 +96,7 @@ def back_up_at(site: Site, moment: datetime) -> None:
     replace(site, wrapper=(sys.executable, "-c", _AT_ANOTHER_TIME, moment.astimezone(UTC).isoformat())).run("backup")
 
 
+@pytest.mark.hours
 def test_four_clicks_lead_to_the_command_that_restores_a_table(
     site: Site, shop: str, page: Page, zone: ZoneInfo
 ) -> None:
@@ -132,6 +133,7 @@ def test_four_clicks_lead_to_the_command_that_restores_a_table(
 def test_backup_is_started_by_the_scheduler_and_a_restore_is_followed_live(site: Site, page: Page) -> None:
     site.environment["PASSPHRASE"] = (site.path / "passphrase").read_text()
     site.config.write_text(site.config.read_text().replace("{file: passphrase}", "{env: PASSPHRASE}"))
+
     scheduler = site.start("schedule", "run")
     try:
         until(lambda: site.run("schedule", "show", "--json").json()["scheduler"]["running"], every=0.1)
@@ -139,12 +141,14 @@ def test_backup_is_started_by_the_scheduler_and_a_restore_is_followed_live(site:
             page.goto(console.link)
             page.get_by_role("button", name="Back up now").click()
             expect(page.get_by_role("row", name="backup/databases")).to_contain_text("recovery point")
+
             page.get_by_role("link", name="backup/databases").click()
             expect(page.locator(".log")).to_contain_text("database/shop")
             follow_a_restore(site, page, console)
     finally:
         scheduler.terminate()
         assert finish(scheduler).status == 0
+
     assert len(site.points()) == 1
 
 
@@ -188,6 +192,7 @@ def api(site: Site, shop: str) -> Iterator[MemoryApi]:
             "secrets": [{"apiVersion": "v1", "kind": "Secret", "metadata": meta, "data": {}}],
             "configmaps": [{"apiVersion": "v1", "kind": "ConfigMap", "metadata": meta, "data": {}}],
         }
+
         for name, objects in ((name, objects) for name, objects in kinds.items() if objects and "cnpg" not in name):
             (plural, _, group) = name.partition(".")
             version = objects[0]["apiVersion"].rpartition("/")[2]
@@ -196,6 +201,7 @@ def api(site: Site, shop: str) -> Iterator[MemoryApi]:
             )
             served.resources.append(kind)
             served.add(kind, *objects)
+
         cluster = f"cluster: {{name: shop, kubeconfig: {kubeconfig(site.path, served.url)}}}\nvaults:\n"
         cluster += "  cluster: {url: objects, passphrase: {file: passphrase}}"
         site.config.write_text(site.config.read_text().replace("cluster: {name: shop}\nvaults:", cluster))
@@ -208,8 +214,10 @@ def make_history(site: Site, api: MemoryApi) -> list[str]:
         api.objects["/api/v1/secrets"][0]["data"] = {"password": base64.b64encode(value.encode()).decode()}
         api.objects["/api/v1/configmaps"][0]["data"] = {"url": value}
         site.run("backup", "manifests")
+
     site.run("schedule", "once", "backup/databases")
     restore = site.run("restore", "--to", "spare", "--only", "database/shop", "--json").json()["restore"]
+
     (application,) = (
         item for item in api.objects["/apis/apps/v1/deployments"] if item["metadata"]["name"] == "docfast"
     )
@@ -217,6 +225,7 @@ def make_history(site: Site, api: MemoryApi) -> list[str]:
         application["spec"]["replicas"] = replicas
         site.run("audit", "--fail-on", "never")
     run = write_drills(site.path / "state/drkit/drills", "shop", ["worker-down"], 13, title=HOSTILE)
+
     name = HOSTILE.replace("/", "")
     pages: list[tuple[str, dict[str, str]]] = [
         *(
@@ -236,6 +245,7 @@ def make_history(site: Site, api: MemoryApi) -> list[str]:
         ("/jobs/log", {"job": "backup/databases"}),
         ("/runbooks/page", {"situation": "damaged-database"}),
     ]
+
     assert len({path for path, _ in pages}) == len(routes.deferred_functions) - 2  # not the form and the assets
     return [f"{path}?{urlencode(arguments)}" for path, arguments in pages]
 
@@ -243,6 +253,7 @@ def make_history(site: Site, api: MemoryApi) -> list[str]:
 def test_every_page_is_accessible_and_shows_names_as_text_and_no_values(site: Site, api: MemoryApi, page: Page) -> None:
     addresses = make_history(site, api)
     texts = {}
+
     with running_console(site) as console:
         page.goto(console.link)
         for address in addresses:  # the worker answers these while the browser checks the first pages
@@ -251,13 +262,16 @@ def test_every_page_is_accessible_and_shows_names_as_text_and_no_values(site: Si
             page.goto(console.origin + address)
             settle(page)
             texts[address] = page.locator("main").inner_text()
+
             assert page.locator("[role=alert]:visible").all_inner_texts() == [], address
             assert page.locator(".strip path").count() or "/drills/run" not in address
             assert page.locator("img, main script").count() == 0, address
             require_usable(page, [("light", 360), ("dark", 1920)] if number % 2 else [("dark", 360), ("light", 1920)])
+
     assert sum("<img src=x onerror=alert(1)>" in text for text in texts.values()) >= 9
     assert "password" in texts["/browse/diff?"]
     assert "no drill has run since then" in texts["/audit?"]
+
     answers = "".join(path.read_text() for path in (site.path / "cache/drkit/console").rglob("*.json"))
     for value in SECRET_VALUES:
         assert value not in answers
@@ -294,6 +308,7 @@ def require_every_field_is_escaped(path: Path, addresses: list[str]) -> None:
     app.testing = True
     client = app.test_client()
     client.get(f"/login?token={issue_token(directory)}")
+
     for file in directory.answers.glob("*.json"):
         document = json.loads(file.read_text())
         declared = KNOWN_REQUESTS[file.name.partition(".")[0]].result_type()
@@ -304,6 +319,7 @@ def require_every_field_is_escaped(path: Path, addresses: list[str]) -> None:
                 continue
             document = changed
         file.write_text(json.dumps(document))
+
     for address in addresses:
         response = client.get(address)
         parser = _Markup()

@@ -138,6 +138,7 @@ def test_every_dashboard_query_returns_data(tmp_path: Path, gateway: str) -> Non
         assert [title for title, query in sorted(queries) if not evaluate(query)] == []
 
 
+@pytest.mark.hours  # compiling the validator takes minutes
 @pytest.mark.docker  # without Go on this machine, a container compiles the validator
 @pytest.mark.parametrize(
     ("original", "replacement", "message"),

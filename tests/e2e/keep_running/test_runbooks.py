@@ -40,6 +40,7 @@ def runbook_lab(lab_user: LabUser, docker_engine: DockerClient) -> Iterator[Runb
     files = lab_user.home / "state/drkit/labs" / name
     archive = workload_images(docker_engine, lab)
     token = (files / HCLOUD_TOKEN).read_text().strip()
+
     with (
         pytest.MonkeyPatch.context() as patch,
         serve_lab_api(docker_engine, name, token, PlainReporter(), images=archive) as api,
@@ -47,13 +48,16 @@ def runbook_lab(lab_user: LabUser, docker_engine: DockerClient) -> Iterator[Runb
         patch.setenv("XDG_STATE_HOME", str(lab_user.home / "state"))
         assert locate_lab_files(name).directory == files
         runbook_lab = RunbookLab(lab_user, lab, running.require_lab(docker_engine, name), docker_engine, api, files)
+
         declare_coredns_patch(runbook_lab.config)
         runbook_lab.prepare()
         runbook_lab.write_documents(10)
         runbook_lab.backup()
+
         runbook_lab.last_good_time = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
         runbook_lab.kubectl("-n", "docfast", "create", "configmap", "later", "--from-literal=day=two")
         runbook_lab.point = runbook_lab.backup()["id"]
+
         yield runbook_lab
     lab_user.run("down", name=name)
 
@@ -80,7 +84,7 @@ def test_restore_into_another_namespace_leaves_live_objects_unchanged(runbook_la
     assert after["metadata"]["resourceVersion"] == before["metadata"]["resourceVersion"]
 
 
-def test_rehearsal_does_not_disturb_the_live_application(runbook_lab: RunbookLab) -> None:
+def test_copy_does_not_disturb_the_live_application(runbook_lab: RunbookLab) -> None:
     _, listing, _ = run_runbook(runbook_lab, "rehearse")
     assert "deployment.apps/docfast" in listing
     assert runbook_lab.serves_all_documents()
@@ -133,11 +137,13 @@ def test_points_are_recovered_from_the_bundle_after_losing_the_drkit_machine(run
     key = pyrage.x25519.Identity.generate()
     (runbook_lab.directory / "escrow-key").write_text(f"{key}\n")
     runbook_lab.config.write_text(f'{original}\nescrow: {{recipients: ["{key.to_public()}"]}}\n')
+
     exported = finish(runbook_lab.shell("drkit keys export --output escrow.age"))
     assert exported.status in {0, 3}, exported
     assert "NOT INCLUDED: k3s-token" not in exported.out
     existing_ids = {point["id"] for point in finish(runbook_lab.shell("drkit points --json")).json()["points"]}
     assert existing_ids
+
     runbook_lab.config.unlink()
     try:
         _, points = run_runbook(runbook_lab, "drkit-machine-lost")
@@ -192,16 +198,20 @@ def test_backup_succeeds_with_a_volume_that_no_source_covers(runbook_lab: Runboo
             "template": {"metadata": {"labels": labels}, "spec": pod},
         },
     }
+
     for obj in (claim, deployment):
         runbook_lab.kubectl("apply", "-f", "-", stdin=json.dumps(obj))
     runbook_lab.kubectl("-n", "docfast", "rollout", "status", "deployment", "cache", "--timeout=120s")
+
     # Use separate vaults, so that the other restores do not have to accept an empty volume.
     lines = [line for line in original.splitlines() if not line.startswith(("  cluster: {url", "  databases: {url"))]
     vaults = [f"  {name}: {{url: with-{name}, passphrase: {{file: passphrase}}}}" for name in ("cluster", "databases")]
     lines[lines.index("vaults:") + 1 : lines.index("vaults:") + 1] = vaults
     (runbook_lab.directory / "with-volume.yaml").write_text("\n".join([*lines, ""]))
+
     result = finish(runbook_lab.shell("XDG_STATE_HOME=$PWD/with-volume drkit backup --config with-volume.yaml --json"))
     assert result.status == 0, f"{result.out}\n{result.err}"
+
     for obj in (deployment, claim):
         runbook_lab.kubectl("delete", "-f", "-", stdin=json.dumps(obj))
 
@@ -209,7 +219,7 @@ def test_backup_succeeds_with_a_volume_that_no_source_covers(runbook_lab: Runboo
 def test_lost_cluster_is_restored_and_dns_can_be_reverted(runbook_lab: RunbookLab) -> None:
     runbook_lab.destroy_nodes()
     before = runbook_lab.dns_records()
-    (result,) = run_runbook(runbook_lab, "every-server-lost")
+    (result,) = run_runbook(runbook_lab, "every-node-lost")
     assert result.startswith("to do:")
     assert result.endswith("; Kubernetes objects and row counts match the backup\n")
     until(runbook_lab.serves_all_documents, 120, 1)
@@ -229,7 +239,7 @@ def test_restore_resumes_after_a_server_limit_and_a_kill(runbook_lab: RunbookLab
     stopped = finish(runbook_lab.shell(restore_block.text))
     assert (stopped.status, "server limit exceeded" in stopped.err) == (1, True), stopped
     runbook_lab.api.project.injected.limits = {}
-    runbook_lab.kill_during_step(runbook_lab.blocks("server-unavailable")[0], f"postgres {DATABASE}")
+    runbook_lab.kill_during_step(runbook_lab.blocks("machine-unavailable")[0], f"postgres {DATABASE}")
     run_runbook(runbook_lab, "restore-interrupted")
     until(runbook_lab.serves_all_documents, 120, 1)
 
@@ -243,7 +253,7 @@ def test_starting_again_removes_what_the_restore_created(runbook_lab: RunbookLab
 
 def test_cluster_is_restored_on_existing_hosts_behind_a_jump_host(runbook_lab: RunbookLab) -> None:
     """The two runbooks differ only in their configuration, so one restore tests the commands of both."""
-    assert runbook_lab.blocks("existing-servers") == runbook_lab.blocks("private-cluster")
+    assert runbook_lab.blocks("existing-machines") == runbook_lab.blocks("private-cluster")
     with runbook_lab.spare_target(jump_host="bastion") as addresses:
         run_runbook(runbook_lab, "private-cluster")
         until(lambda: runbook_lab.serves_all_documents(addresses[SPARES[1]]), 120, 1)

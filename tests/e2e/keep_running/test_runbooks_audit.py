@@ -15,12 +15,12 @@ from pathlib import Path
 import pytest
 from docker import DockerClient
 
-from bench.failover import shorten_scenario
 from drkit.cli.audit import FINDINGS_EXIT_CODE
 from drkit.common.progress import PlainReporter
 from drkit_lab import running
 from drkit_lab.generated_files import HCLOUD_TOKEN, locate_lab_files
 from drkit_lab.hetzner_api.container_backend import serve_lab_api
+from drkit_lab.short_scenarios import shorten_scenario
 from tests.support import ROOT
 from tests.support.lab.drill_runner import spread_pods
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, ssh
@@ -79,6 +79,7 @@ def runbook_lab(lab_user: LabUser, docker_engine: DockerClient) -> Iterator[Runb
     lab = lab_user.run("up", "--workload", "--json", name=name).json()
     files = lab_user.home / "state/drkit/labs" / name
     token = (files / HCLOUD_TOKEN).read_text().strip()
+
     with (
         pytest.MonkeyPatch.context() as patch,
         serve_lab_api(docker_engine, name, token, PlainReporter()) as api,
@@ -86,8 +87,10 @@ def runbook_lab(lab_user: LabUser, docker_engine: DockerClient) -> Iterator[Runb
         patch.setenv("XDG_STATE_HOME", str(lab_user.home / "state"))
         assert locate_lab_files(name).directory == files
         runbook_lab = RunbookLab(lab_user, lab, running.require_lab(docker_engine, name), docker_engine, api, files)
+
         runbook_lab.prepare()
         runbook_lab.backup()
+
         yield runbook_lab
     lab_user.run("down", name=name)
 

@@ -13,6 +13,7 @@ from tests.support.site import Site
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.hours
 def test_runbook_shows_the_newest_point_or_reports_that_it_is_unknown(site: Site, small_database: str) -> None:
     site.write({"shop": small_database})
     site.run("backup")
@@ -35,13 +36,16 @@ def test_runbook_identifies_the_damaged_point_and_restores_the_intact_one(
     site.write({"shop": small_database}, targets={"shop": target})
     site.run("backup")
     site.run("backup")
+
     newest, older = site.points()
     victim = next(source["archive"] for source in newest["sources"] if source["name"] == "database/shop")
     (site.path / "database.dump").write_bytes(b"PGDMP something else")
     site.borg("delete", f"::{victim}")
     site.borg("create", f"::{victim}", "database.dump")
+
     site.environment["VERIFIED_POINT"] = older["id"]
     verified, listing, restored = site.run_runbook(pages()["verification-failed"])
+
     assert f"FAIL  point {newest['id']}" in verified.out
     assert older["id"] in listing.out
     assert "; row counts match the backup" in restored.out
@@ -58,10 +62,12 @@ def test_missing_privilege_is_named_and_restore_succeeds_once_granted(
     site.run("backup")
     with site.connect("postgres") as server:
         server.execute("create role bare login password 'plain-secret'")
+
     try:
         (site.path / "to-0.dsn").write_text(site.postgres.address(target, user="bare", password="plain-secret"))
         refused, retry = pages()["missing-prerequisite"].blocks
         assert "may not create it" in site.run_block(refused).err
+
         with site.connect("postgres") as server:
             server.execute("alter role bare superuser")
         assert "; row counts match the backup" in site.run_block(retry).out
@@ -71,6 +77,7 @@ def test_missing_privilege_is_named_and_restore_succeeds_once_granted(
             server.execute("drop role bare")
 
 
+@pytest.mark.hours
 def test_external_database_is_restored_without_kubectl(
     site: Site, small_database: str, absent_database: Callable[..., str]
 ) -> None:

@@ -39,9 +39,11 @@ BACKUP_ONLY = "schedule: {notify: null, prune: null, verify: null, verify_deep: 
 def test_missed_backup_runs_once_and_is_reported(site: Site, small_database: str) -> None:
     site.write({"a": small_database}, vault=NIGHTLY, extra_yaml=BACKUP_ONLY)
     simulate_downtime(site)
+
     with running_scheduler(site) as child:
         until(lambda: json.loads(job_record_path(site).read_text())["last"] is not None)
         logs = stop_scheduler(child)
+
     (point,) = site.points()
     assert point["complete"]
     events = [line["event"] for line in logs if "event" in line]
@@ -51,12 +53,14 @@ def test_missed_backup_runs_once_and_is_reported(site: Site, small_database: str
     assert all({"time", "level", "message"} <= set(line) for line in logs)
     assert any(line.get("job") == BACKUP and "database/a: done" in line["message"] for line in logs)
     assert PASSPHRASE not in json.dumps(logs) + job_record_path(site).read_text()
+
     status = job_status(site)
     assert (status["health"], status["last"]["exit_code"], status["running_since"]) == ("ok", 0, None)
     assert status["next"] > format_timestamp(datetime.now(UTC))
     text = site.run("schedule", "show").out
     assert "SCHEDULER NOT RUNNING" in text
     assert f"done: recovery point {point['id']}" in text
+
     with running_scheduler(site) as child:
         stop_scheduler(child)
     assert len(site.points()) == 1
@@ -97,6 +101,7 @@ def test_storage_box_outage_sends_one_failure_and_one_recovery_message(
     assert len(site.points()) == 2
 
 
+@pytest.mark.hours
 def test_sigterm_rolls_back_the_backup_and_the_next_scheduler_repeats_it(
     site: Site, database: Callable[..., str], small_database: str
 ) -> None:
@@ -104,15 +109,18 @@ def test_sigterm_rolls_back_the_backup_and_the_next_scheduler_repeats_it(
     site.run("backup")
     before = site.archives()
     simulate_downtime(site)
+
     with running_scheduler(site) as child:
         until(lambda: find_descendant(child.pid, "pg_dump") is not None)
         started = descendants(child.pid)
         logs = stop_scheduler(child)
         assert not any(is_alive(pid) for pid in started)
+
     assert [line["event"]["change"] for line in logs if "event" in line] == ["missed", "interrupted"]
     assert site.archives() == before
     status = job_status(site)
     assert (status["last"]["outcome"], status["consecutive_failures"]) == ("interrupted", 0)
+
     with running_scheduler(site) as child:
         until(lambda: len(site.points()) == 2, every=0.5)
         until(lambda: json.loads(job_record_path(site).read_text())["running"] is None)
@@ -138,17 +146,20 @@ def test_backup_dies_with_the_scheduler_and_is_reported_and_repeated(site: Site,
     assert {name.split(".")[1] for name in site.archives()} == {point["id"]}
 
 
+@pytest.mark.hours
 def test_changed_configuration_is_reloaded_only_if_valid(site: Site, small_database: str) -> None:
     site.write({"a": small_database}, vault=NIGHTLY, extra_yaml=BACKUP_ONLY)
     with running_scheduler(site) as child:
         assert child.stderr is not None
         until(job_record_path(site).exists)
+
         valid = site.config.read_text()
         site.config.write_text(valid.replace("0 3 * * *", "0 3 * *"))
         lines = iter(child.stderr.readline, "")
         message = next(line for line in lines if "cannot be used" in line)
         assert "schedule" in message
         assert json.loads(job_record_path(site).read_text())["cron"] == "0 3 * * *"
+
         site.config.write_text(valid.replace("0 3 * * *", "30 4 1 1 *").replace("prune: null", 'prune: "0 1 1 1 *"'))
         assert "reloading" in next(line for line in lines if "cannot be used" not in line)
         assert "scheduled 2 jobs: backup/databases, prune" in next(lines)
@@ -188,12 +199,14 @@ def test_runbook_diagnoses_and_repeats_a_failed_job(site: Site, small_database: 
     valid = address.read_text()
     address.write_text("postgresql://nobody@127.0.0.1:1/nothing")
     simulate_downtime(site)
+
     with running_scheduler(site) as child:
         until(lambda: json.loads(job_record_path(site).read_text())["last"] is not None)
         logs = stop_scheduler(child)
     assert [line["event"]["change"] for line in logs if "event" in line] == ["missed", "failure"]
     status = job_status(site)
     assert (status["health"], status["last"]["exit_code"]) == ("failing", 3)
+
     address.write_text(valid)
     printed = [result.out for result in site.run_runbook(pages()["scheduled-job"])]
     assert "FAILED: every source failed" in printed[0]

@@ -27,7 +27,7 @@ OFFSITE = ", offsite: true"
 NOTIFY = f"notify: {{urls: [{{env: NOTIFY_URL}}], ping: {{backup: {{file: ping}}}}}}\n{ESCROW}"
 
 
-NO_ESCROW = "there is no escrow bundle (a copy of the keys): if this machine is lost, the vaults cannot be decrypted"
+NO_ESCROW = "there is no escrow bundle (a file with all keys): if this machine is lost, the vaults cannot be decrypted"
 
 
 @pytest.fixture
@@ -160,15 +160,18 @@ def test_rejected_test_notification_fails_without_leaking_the_url(
 def test_metrics_endpoint_refreshes_and_stops_on_sigterm(site: Site, small_database: str) -> None:
     site.write({"shop": small_database})
     site.run("backup")
+
     with site.start("metrics", "--serve", "0", "--every", "1") as served:
         assert served.stderr is not None
         port_match = re.search(r"port (\d+)", served.stderr.readline())
         assert port_match is not None
         address = f"http://127.0.0.1:{port_match[1]}/metrics"
         assert _sample_value(_scrape(address), "drkit_points") == 1
+
         site.run("backup")
         while _sample_value(_scrape(address), "drkit_points") != 2:  # bounded by the test's timeout
             pass
+
         served.send_signal(signal.SIGTERM)
         assert served.wait(30) == 130
     with pytest.raises(urllib3.exceptions.HTTPError):

@@ -23,6 +23,7 @@ def pod(node: str) -> dict[str, Any]:
     """Return a pod for ``node`` that can run Python."""
     volumes = [{"name": name, "hostPath": {"path": path}} for name, path in HOST_PATHS.items()]
     mounts = [{"name": name, "mountPath": f"/{name}", "readOnly": True} for name in HOST_PATHS]
+
     return {
         "apiVersion": "v1",
         "kind": "Pod",

@@ -285,6 +285,7 @@ def test_cluster_with_lost_volumes_is_not_reinitialized(cnpg_lab: Lab, image: st
         obj["spec"] = {**obj["spec"], "instances": 1, "bootstrap": {"initdb": {"database": "shop"}}}
     apply(cnpg_lab, lost)
     until(lambda: is_healthy(cnpg_lab, "lost", NAMESPACE, 1), 180, 0.5)
+
     before = {
         deployment["metadata"]["name"]: deployment["spec"]["replicas"]
         for deployment in list_objects(cnpg_lab, "deployments", "cnpg-system")
@@ -296,11 +297,13 @@ def test_cluster_with_lost_volumes_is_not_reinitialized(cnpg_lab: Lab, image: st
     finally:
         for name, replicas in before.items():
             kubectl(cnpg_lab, "scale", "deployment", "-n", "cnpg-system", f"--replicas={replicas}", name)
+
     object_list = json.dumps({"apiVersion": "v1", "kind": "List", "items": [fresh]})
     until(lambda: kubectl(cnpg_lab, "apply", "--server-side", "-f", "-", stdin=object_list).status == 0, 90, 0.5)
     until(lambda: is_healthy(cnpg_lab, "fresh", NAMESPACE, 1), 180, 0.5)
     assert not list_objects(cnpg_lab, "pvc", NAMESPACE, "cnpg.io/cluster=lost")
     assert not list_objects(cnpg_lab, "pods", NAMESPACE, "cnpg.io/cluster=lost")
+
     kubectl(cnpg_lab, "delete", CLUSTERS, "-n", NAMESPACE, "lost", "fresh")
 
 

@@ -89,7 +89,7 @@ def test_up_waits_for_a_heartbeat_from_a_restarted_node(
 
 def test_existing_lab_with_another_topology_is_refused(three_server_lab: Lab, lab_user: LabUser) -> None:
     result = lab_user.run("up", "--servers", "1", name=three_server_lab["name"], expect=14)
-    assert "3 servers" in result.err
+    assert "3 k3s servers" in result.err
 
 
 def test_missing_lab_is_reported_with_the_existing_ones(single_server_lab: Lab, lab_user: LabUser) -> None:

@@ -89,11 +89,14 @@ def test_every_built_in_kind_survives_export_delete_and_restore(api: HttpApi, sa
         sandbox.apply([definition])
         sandbox.kubectl("wait", "--for=condition=Established", f"crd/{definition['metadata']['name']}")
         sandbox.apply(objects)
+
         before = export(api)
         first = sandbox.files(before)
         assert _missing_kinds(before, first) == []
+
         sandbox.clear(all_objects)
         assert sandbox.files(export(api)) == {}
+
         _restore(api, before, first)
         second = sandbox.files(export(api))
     finally:
@@ -175,11 +178,13 @@ def test_unavailable_aggregated_api_is_reported_and_unserved_crd_is_not(api: Htt
     definition = sample_objects.definition(f"{sandbox.prefix}-none")
     for version in definition["spec"]["versions"]:
         version["served"] = False
+
     try:
         sandbox.apply([service, definition])
         until(lambda: f"{sandbox.prefix}.example.com/v1" in api.discover().failed, every=0.5)
         registration = f"/apis/apiregistration.k8s.io/v1/apiservices/{service['metadata']['name']}"
         until(lambda: "ServiceNotFound" in str(api.get(registration)), every=0.5)
+
         exported = export(api)
         assert exported.details["unreadable"] == {}
         (warning,) = exported.details["warnings"]
@@ -189,6 +194,7 @@ def test_unavailable_aggregated_api_is_reported_and_unserved_crd_is_not(api: Htt
         assert {service["metadata"]["name"], definition["metadata"]["name"]} <= names
     finally:
         sandbox.clear([service, definition])
+
     until(lambda: not api.discover().failed, every=0.5)
 
 
@@ -202,6 +208,7 @@ def test_large_objects_and_unusual_names_can_be_exported_and_applied(api: HttpAp
     ]
     namespace: Object = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": sandbox.namespace}}
     unusual_roles: list[Object] = [{**role, "metadata": {"name": name}} for name in names]
+
     try:
         for obj in unusual_roles:
             api.apply(_CLUSTER_ROLES.object_path("", obj["metadata"]["name"]), obj, dry_run=False)
@@ -216,6 +223,7 @@ def test_large_objects_and_unusual_names_can_be_exported_and_applied(api: HttpAp
             }
             path = f"/api/v1/namespaces/{sandbox.namespace}/configmaps/{name}"
             api.apply(path, {**large, "data": data}, dry_run=False)
+
         exported = export(api)
         assert exported.details["unreadable"] == {}
         created = [
@@ -225,6 +233,7 @@ def test_large_objects_and_unusual_names_can_be_exported_and_applied(api: HttpAp
         ]
         assert sorted(obj["metadata"]["name"] for obj in created if obj["kind"] == "ClusterRole") == sorted(names)
         assert len([obj for obj in created if len(str(obj)) > 1_000_000]) == 6
+
         dry_run = dry_run_objects(api, [(kind, obj) for kind, obj in exported.manifests if _in_sandbox(sandbox, obj)])
         assert (dry_run.refused, dry_run.skipped) == ((), ())
     finally:
@@ -253,6 +262,7 @@ def _copy_workload(exported: Exported, sandbox: Sandbox) -> list[tuple[Resource,
         metadata = obj["metadata"]
         if metadata.get("namespace") not in _SAMPLE or metadata["name"] in {"default", "main-db-replication"}:
             continue
+
         copy = {**obj, "metadata": {**metadata, "namespace": sandbox.namespace}}
         if kind.plural in {"clusters", "poolers"}:
             copy["spec"] = {**obj["spec"], "instances": 1}
@@ -261,6 +271,7 @@ def _copy_workload(exported: Exported, sandbox: Sandbox) -> list[tuple[Resource,
         if kind.plural == "ingresses":
             rules = [{**rule, "host": f"{sandbox.prefix}.test"} for rule in obj["spec"]["rules"]]
             copy["spec"] = {**{key: value for key, value in obj["spec"].items() if key != "tls"}, "rules": rules}
+
         copies.append((kind, copy))
     return copies
 

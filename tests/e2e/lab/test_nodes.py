@@ -84,10 +84,12 @@ def test_health_checks_remove_and_restore_a_target_with_hetzner_timing(lab: Lab,
     check = routing_config.HaproxyCheck(interval=3, timeout=1, retries=2)
     service = routing_config.HaproxyService(PORT, PORT, check)
     ssh(lab, "agent-1", f"systemd-run --unit=lab-test python3 -m http.server {PORT}")
+
     try:
         configure(balancer_container, routing_config.render_haproxy_config([service], {"agent-1": address}))
         until(lambda: is_up(balancer_container))
         until(lambda: containers.is_listening(lab["load_balancer"]["address"], PORT))
+
         blocked_at = time.monotonic()
         ssh(lab, "agent-1", f"iptables -I INPUT -p tcp --dport {PORT} -j DROP")
         until(lambda: not is_up(balancer_container))
@@ -95,6 +97,7 @@ def test_health_checks_remove_and_restore_a_target_with_hetzner_timing(lab: Lab,
         # At best the first failing check begins at once and the second an interval later; each waits for its time-out.
         earliest = check.interval * (check.retries - 1) + check.timeout
         assert earliest - 1 <= removed_at - blocked_at <= earliest + check.interval + 2
+
         ssh(lab, "agent-1", f"iptables -D INPUT -p tcp --dport {PORT} -j DROP")
         unblocked_at = time.monotonic()
         until(lambda: is_up(balancer_container))

@@ -155,6 +155,7 @@ def test_replaced_lab_node_is_renamed_and_destroy_restores_its_name(
     before = lab_inventory(docker_engine, topology)
     old = running.find_member(docker_engine, topology, "agent-1")
     assert old is not None
+
     try:
         server = provider.ensure_machine(desired, "agent-1")
         assert server == provider.ensure_machine(desired, "agent-1")
@@ -164,6 +165,7 @@ def test_replaced_lab_node_is_renamed_and_destroy_restores_its_name(
         assert str(old.name).endswith(naming.retired_name("agent-1", RESTORE))
     finally:
         provider.destroy(RESTORE)
+
     old.reload()
     running.power_on(old)
     assert lab_inventory(docker_engine, topology) == before
@@ -223,10 +225,12 @@ def test_hetzner_provider_recreates_servers_behind_the_old_load_balancer(
     project = read_project(TOKEN, cloud.endpoint)
     backed_up = select_cluster_resources(project, [node["name"] for node in private_lab["nodes"]], ())
     assert {server["name"] for server in backed_up["servers"]} == {"server-1", "agent-1"}
+
     settings = {"provider": "hetzner", "servers": ["server-1"], "agents": ["agent-1"], "load_balancer": "balancer"}
     target = Target.model_validate(settings)
     desired = plan_resources({"hetzner": backed_up}, target, RESTORE, [public_key(private_lab)], section="targets.new")
     provider = HetznerProvider(TOKEN, cloud.endpoint, RecordingReporter(), timeout=120, pause=0.2)
+
     try:
         servers = provision_and_check(provider, desired, private_lab, tmp_path, site)
         assert not any(server.has_bootstrap_key for server in servers.values())
@@ -234,6 +238,7 @@ def test_hetzner_provider_recreates_servers_behind_the_old_load_balancer(
         assert cloud.project.sync_errors == []
     finally:
         provider.destroy(RESTORE)
+
     cloud.project.close()
     assert lab_inventory(docker_engine, topology) == before
     until(lambda: resolve_name(private_lab, site) == private_lab["load_balancer"]["address"])
@@ -257,10 +262,12 @@ def test_additional_load_balancer_gets_its_own_container_and_address(
         ],
     }
     client = HetznerProvider(TOKEN, cloud.endpoint, RecordingReporter(), pause=0.1)._api
+
     client.wait_for_actions([client.post_raw("/load_balancers", body)])
     balancer = require_resource(client.client.load_balancers, str(body["name"]))
     address = public_addresses(balancer)[0]
     assert address != private_lab["load_balancer"]["address"]
     until(lambda: containers.is_listening(address, 80))
+
     client.delete(balancer)
     until(lambda: not containers.is_listening(address, 80))

@@ -137,9 +137,11 @@ def test_restore_killed_in_every_action_creates_each_server_once(owner: Owner, m
     assert status != 0
     assert "the old cluster is not dead" in output
     assert lab_inventory(owner.engine, owner.topology) == before
+
     old = [owner.engine.containers.get(node.name) for node in owner.topology.nodes]
     for container in old:
         container.kill()
+
     owner.kill_when(lambda: owner.has_reached("network"))
     owner.kill_when(lambda: owner.was_requested("POST", "/servers"))
     owner.kill_when(lambda: owner.was_requested("PUT", "/servers/"))
@@ -147,9 +149,11 @@ def test_restore_killed_in_every_action_creates_each_server_once(owner: Owner, m
     assert resolve_name(owner.lab, owner.hostname) == "192.0.2.7"
     owner.kill_when(lambda: owner.has_reached("balancer"))
     owner.kill_when(lambda: owner.has_reached("dns"))
+
     status, output = owner.finish()
     assert status == 0, output
     assert_provisioned(owner)
+
     monkeypatch.setenv("HCLOUD_ENDPOINT", owner.api.endpoint)
     monkeypatch.setenv("HCLOUD_TOKEN", TOKEN)
     restore = restore_id(owner)
@@ -169,11 +173,13 @@ def test_server_that_never_boots_is_named_and_resume_waits_again(owner: Owner) -
     dead = owner.find_replacement("server-1")
     assert dead is not None, owner.finish(child)
     dead.kill()  # the API still reports the server as running
+
     status, output = owner.finish(child)
     name = f"server-1-r{naming.short_id(restore_id(owner))}"
     assert status != 0
-    assert f"{BOOT_SECONDS} s waiting for the server to boot: {name} exists, but SSH login did not succeed" in output
+    assert f"{BOOT_SECONDS} s waiting for the machine to boot: {name} exists, but SSH login did not succeed" in output
     assert owner.has_reached("server agent-1", "done")
+
     running.power_on(dead)
     status, output = owner.finish()
     assert status == 0, output
@@ -193,14 +199,17 @@ def assert_provisioned(owner: Owner) -> None:
     suffix = f"-r{naming.short_id(restore)}"
     assert sorted(server["name"] for server in servers) == [f"agent-1{suffix}", f"server-1{suffix}"]
     assert all("drkit-bootstrap-key" not in server["labels"] for server in servers)
+
     states = containers.container_states(owner.engine, owner.topology.spec.name)
     assert sum(suffix in name for name in states) == 2
     agent = running.find_member(owner.engine, owner.topology, f"agent-1{suffix}")
     assert agent is not None
     status, mark = docker_engine.exec_in(agent, "cat", "/etc/drkit/restore.json")
     assert (status, restore in mark) == (0, True)
+
     until(lambda: fetch_page(owner.lab, "/health").strip() == PAGE, 60, 0.2)
     until(lambda: resolve_name(owner.lab, owner.hostname) == owner.lab["load_balancer"]["address"])
+
     report = (owner.directory / f"state/drkit/reports/{TARGET}/{restore}.txt").read_text()
     assert "192.0.2.7" in report
     assert f"update this DNS record manually: shop.example.org A {owner.lab['load_balancer']['address']}" in report

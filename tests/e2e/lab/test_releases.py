@@ -158,19 +158,23 @@ def test_real_lab_refuses_each_stand_in(
 ) -> None:
     monkeypatch.setenv(REAL_VARIABLE, "1")
     files = locate_lab_files(spec.name)
+
     with pytest.raises(PreflightFailed, match="for k3s: cannot pull"):
         lifecycle.up(docker_engine, spec, REPORTER)
     with pytest.raises(PreflightFailed, match="for k3s: the lab was created"):
         ensure_lab_node(docker_engine, spec, None, REPORTER)
     with pytest.raises(PreflightFailed, match="for CloudNativePG: cannot pull"):
         releases.choose_components(docker_engine, files, REPORTER)
+
     serve_failing_program(mirror, releases.CNPG, tmp_path)
     with pytest.raises(PreflightFailed, match="for CloudNativePG: cannot use its manifest"):
         releases.choose_components(docker_engine, files, REPORTER)
+
     files.create_missing()
     releases.record_components(files, releases.WorkloadComponents(operator=releases.RealOperator("", ""), traefik=None))
     with pytest.raises(PreflightFailed, match="for Traefik: the lab was created with it"):
         releases.choose_components(docker_engine, files, REPORTER)
+
     monkeypatch.setenv(releases.REGISTRY_VARIABLE, "none")
     with pytest.raises(PreflightFailed, match="for Traefik: DRKIT_LAB_REGISTRY is none"):
         releases.pull(docker_engine, releases.TRAEFIK, REPORTER)

@@ -36,7 +36,7 @@ def test_disaster_can_be_practiced(lab_user: LabUser) -> None:
     recipient = str(pyrage.x25519.Identity.generate().to_public())
     update_config(Path(lab["config"]), {("escrow", "recipients"): [recipient], ("schedule", "external"): True})
 
-    (restore,) = pages()["every-server-lost"].blocks
+    (restore,) = pages()["every-node-lost"].blocks
     (adopt,) = pages()["after-a-restore"].blocks
     try:
         until(lambda: request_document(*site, "letter", "before the loss").strip() == "letter", 120, 1)

@@ -76,14 +76,17 @@ def test_keys_allow_no_shell_sftp_or_forwarding(lab: Lab, key: str) -> None:
     user = lab["box"]["accounts"][0]["user"]
     known_hosts = lab["ssh"]["known_hosts"]
     destination = f"{user}@{lab['box']['address']}"
+
     for command in ([], ["id"], ["sh", "-c", "id"], ["cat", "/etc/passwd"]):
         result = run_ssh(lab["box"][key], known_hosts, destination, *command, port=lab["box"]["port"])
         assert "uid=" not in result.out
         assert "root:" not in result.out
+
     options = ("-o", "ExitOnForwardFailure=yes", "-W", f"{lab['dns']['address']}:53")
     result = run_ssh(lab["box"][key], known_hosts, destination, port=lab["box"]["port"], options=options)
     assert result.status != 0
     assert "forwarding" in result.err or "prohibited" in result.err
+
     argv = ["sftp", "-F", "none", "-b", "-", "-i", lab["box"][key], "-o", f"UserKnownHostsFile={known_hosts}"]
     for port in (lab["box"]["port"], 22):
         alias = f"-oHostKeyAlias=[{lab['box']['address']}]:{lab['box']['port']}"

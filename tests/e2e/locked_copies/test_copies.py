@@ -290,18 +290,22 @@ def test_verification_finds_what_the_provider_has_lost(site: Site, copied: tuple
 def test_a_killed_copy_continues_and_shows_no_secret(site: Site, copied: tuple[str, str], bucket: S3Bucket) -> None:
     point = site.run("backup", "--json").json()["id"]
     journals = site.path / "state/drkit/copies"
+
     child = site.start("copy")
     until(lambda: any(file.stat().st_size for file in journals.glob("*/*.upload")), every=0.001)
     child.kill()
     finish(child)
     (finished, *_) = (json.loads(line)["piece"] for line in next(journals.glob("*/*.upload")).read_text().splitlines())
+
     result = site.run("copy", "--verbose", "--debug")
     assert point in finished["key"]
     assert [item["VersionId"] for item in bucket.versions(finished["key"])] == [finished["version"]]
+
     secrets = (bucket.server.secret_key, (site.path / "copies.key").read_text().strip(), PASSPHRASE)
     files = [file for name in ("state", "cache") for file in (site.path / name).rglob("*") if file.is_file()]
     texts = [result.out, result.err, *(file.read_text(errors="replace") for file in files)]
     assert not any(secret in text for secret in secrets for text in texts)
+
     site.run("verify", "--deep", "--from-vault", "offsite")
 
 
@@ -331,12 +335,14 @@ def test_volumes_are_left_out_unless_requested_and_an_old_lock_is_replaced(
         (volume.root / "file").write_text("content")
         sources: list[Source] = [volume.cluster.source(volume.node), NoteSource("notes/list", volume.root / "file")]
         create_point(volume.site, sources, SystemClock(), PlainReporter())
+
         clock = ManualClock(datetime.now(UTC))
         for hours, is_sent in ((0, True), (1, False), (24, True)):
             clock.advance(hours=hours)
             (item,) = copy_backups(volume.site, CopyRequest(), clock, PlainReporter()).copies["offsite"].items
             assert bool(item.sent) is is_sent
         assert bucket.versions("volumes") == []
+
         shutil.rmtree(tmp_path / "vault")
         for vault in ("", "offsite"):
             point = volume.site.list_backups(vault).catalog.find("latest")
@@ -381,12 +387,15 @@ def test_every_kind_of_source_is_verified_from_the_copy_alone(
         copies = {"offsite": bucket.settings(tmp_path, volumes=True)}
         file.write_text(json.dumps({**json.loads(file.read_text()), "copies": copies}))
         site = open_site(file)
+
         create_point(site, world.sources(), SystemClock(), PlainReporter())
         copy_backups(site, CopyRequest(), SystemClock(), PlainReporter())
+
         for directory in ("cluster", "cluster-volumes", "databases", "XDG_STATE_HOME", "XDG_CACHE_HOME"):
             shutil.rmtree(tmp_path / directory)
         bucket.destroy()
         report = verify(site, VerifyRequest(deep=True, from_vault="offsite"), PlainReporter())
+
     assert report.failures == []
     assert {f"{example.source} in copy offsite" for example in world.examples.values()} <= {
         item.subject for item in report.findings if item.severity == "ok"

@@ -96,6 +96,7 @@ def machine(
     }
     for name, text in files.items():
         (tmp_path / name).write_text(text)
+
     monkeypatch.setattr("drkit.cluster.nodes.inventory.is_local_address", lambda _: False)
     machine = Machine(tmp_path / "drkit.yaml", " ".join(host.known_hosts.read_text().split()[1:3]), monkeypatch)
     machine.use_home(tmp_path)
@@ -132,6 +133,7 @@ def test_configuration_is_switched_once_and_can_be_reverted(machine: Machine) ->
     assert not revert_config(machine.file, RESTORE_ID)
 
 
+@pytest.mark.hours
 def test_kubeconfig_of_another_cluster_is_not_kept(machine: Machine, new_cluster: tuple[Plane, BorgServer]) -> None:
     shutil.copy(new_cluster[0].running.kubeconfig, "kubeconfig")
     switch_config(machine.file, machine.finish_restore(restore_id="another"))
@@ -168,6 +170,7 @@ def test_interrupted_adoption_is_completed_by_the_next(machine: Machine, fault: 
     assert "drkit adopt" not in Path(report["report"]).read_text()
 
 
+@pytest.mark.hours
 @pytest.mark.parametrize(
     ("results", "options", "expected"),
     [
@@ -197,6 +200,7 @@ def test_blank_machine_protects_the_new_cluster(
     bundle = Path("escrow.age").absolute()
     identity = Path("escrow-key").absolute()
     Path("passphrase").unlink()
+
     with TemporaryDirectory(dir="/var/tmp") as home, TemporaryDirectory(dir="/dev/shm") as memory:
         machine.use_home(Path(home))
         machine.finish_restore()
@@ -206,17 +210,21 @@ def test_blank_machine_protects_the_new_cluster(
             options = ["--config", f"{memory}/drkit.yaml"]
             drkit("keys", "check", *options)
             assert "in memory" in drkit("schedule", "install", "--print", *options).stderr
+
         report = json.loads(drkit("restore", "--to", "new", "--json", *options).stdout)
         shutil.rmtree(memory)
+
         move, hand_back = (task["message"] for task in report["todo"])
         assert move.startswith("test" if in_memory else "move")
         assert NEW in decrypt_bundle(Path(move.split()[4].rstrip(",")), read_identity(identity)).config
         assert f"Terraform again, hand it {NEW} (id 42)" in hand_back
         page = Path(report["report"]).read_text()
         assert page.index("Terraform") < page.index("measured RTO")
+
         drkit("keys", "check")
         status = json.loads(drkit("status", "--json", expect=24).stdout)  # the vaults are on this machine
         assert all(source["verified_at"] and not source["removed"] for source in status["sources"])
+
         diff = json.loads(drkit("points", "diff", "--json").stdout)
         assert f"server-files/{NEW}" in diff["compared"][0]["sources"]
         assert [change for change in diff["changes"] if change["item"] == "source"] == []
@@ -241,9 +249,11 @@ def test_old_bundle_restores_the_newest_backup_of_the_new_cluster(
         machine.file,
         {("targets", "hosts"): hosts, ("targets", "spare", "databases"): [{"name": "shop", "dsn": {"file": "spare"}}]},
     )
+
     old = json.loads(drkit("backup", "--json").stdout)["id"]
     drkit("keys", "export", "--output", "escrow.age")
     escrow = ("--escrow", str(Path("escrow.age").absolute()))
+
     with TemporaryDirectory(dir="/var/tmp") as home, pytest.MonkeyPatch.context() as patch:
         second = Machine(machine.file, machine.host_key, patch)
         second.use_home(Path(home))
@@ -252,11 +262,13 @@ def test_old_bundle_restores_the_newest_backup_of_the_new_cluster(
         with postgres.dsn(small_database).connect() as connection:
             connection.execute("create table since as select 'the first disaster'")
         newest = json.loads(drkit("backup", "--json").stdout)["id"]
+
     with TemporaryDirectory(dir="/var/tmp") as home:
         machine.use_home(Path(home))
         plan = drkit("restore", "--to", "hosts", "--plan", *escrow).stdout
         assert (newest in plan, old in plan, f"server-files/{NEW}" in plan) == (True, False, True)
         drkit("restore", "--to", "spare", *escrow)
+
     with postgres.dsn(spare).connect() as connection:
         assert connection.execute("table since").fetchall() == [("the first disaster",)]
 
@@ -273,6 +285,7 @@ def test_rehearsal_is_not_adopted(machine: Machine, new_cluster: tuple[Plane, Bo
     assert machine.file.read_text() == before
 
 
+@pytest.mark.hours
 def test_old_machine_that_still_backs_up_does_not_hide_the_new_cluster(machine: Machine) -> None:
     update_config(machine.file, {("cluster",): {"name": "shop"}, ("targets",): None})
     old = shutil.copy(machine.file, "old.yaml")

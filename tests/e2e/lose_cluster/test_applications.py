@@ -18,12 +18,17 @@ from tests.support.applications.as_process import create_database, run_process
 from tests.support.applications.judge import Judge
 from tests.support.lab.lab_commands import COLD_START_SECONDS
 from tests.support.site import Site
+from tests.support.stages import variants
 from tests.support.volume_site import volume_site
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(COLD_START_SECONDS)]
 
 
-@pytest.mark.parametrize("application", APPLICATIONS, ids=lambda application: application.name)
+# CI has a database and a volume. tests/e2e/undo/test_gate.py runs Prometheus there.
+IN_CI = [application for application in APPLICATIONS if application.name in {"miniflux", "gitea"}]
+
+
+@pytest.mark.parametrize("application", variants(APPLICATIONS, in_ci=IN_CI), ids=lambda application: application.name)
 def test_application_works_after_the_loss_of_its_data(
     application: Application, site: Site, tmp_path_factory: pytest.TempPathFactory
 ) -> None:

@@ -1,4 +1,4 @@
-"""The API steps of a cluster restore: apply, suspend, patch, resume and verify objects.
+"""The API steps of a cluster restore: close and open the gate, and apply, patch and verify objects.
 
 These tests use real API servers without nodes. See ``test_restore_cluster.py`` for restores with nodes.
 """
@@ -20,21 +20,22 @@ from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.cluster.nodes.inventory import LocalNode
-from drkit.common.errors import ClusterBusy, ConfigurationError, RestoreFailed, TargetNotEmpty
+from drkit.common.errors import ClusterBusy, ConfigurationError, KubeRefused, RestoreFailed, TargetNotEmpty
 from drkit.config.patch_section import ObjectPatch
+from drkit.sources.objects.gate.admission_policy import read_gate
 from drkit.sources.objects.restore.steps import reapply_patches
-from drkit.sources.objects.restore.suspend_workloads import suspend
 from drkit.target.admin_api import AdminApi, ApiMachine
 from tests.support.kube import sample_objects
+from tests.support.kube.gate_objects import held_in_cluster
 from tests.support.kube.manifest_export import Exported
 from tests.support.lab.planes import Plane, plane
 from tests.support.restore.api_steps import DEPLOYMENTS, RESTORE, deployment, step_runner
 from tests.support.restore.step_runner import StepRunner, make_plan
+from tests.support.waiting import until
 
 # Building the control plane needs the same tools as the lab.
 pytestmark = pytest.mark.slow
 
-CRON = "/apis/batch/v1/namespaces/shop/cronjobs/nightly"
 CLUSTERS = "/apis/postgresql.cnpg.io/v1/clusters"
 POOLERS = "/apis/postgresql.cnpg.io/v1/poolers"
 
@@ -45,6 +46,7 @@ def objects() -> list[Object]:
     cron = {"schedule": "0 3 * * *", "jobTemplate": {"spec": {"template": {"spec": job}}}}
     in_shop = {"namespace": "shop"}
     pooler = {"cluster": {"name": "db"}, "instances": 1, "type": "rw", "pgbouncer": {"poolMode": "session"}}
+
     return [
         {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop"}},
         deployment("web", 3, "postgres://app@db-rw/app"),
@@ -96,25 +98,51 @@ def replicas(cluster: Plane, namespace: str = "shop") -> dict[str, int]:
     return {obj["metadata"]["name"]: obj["spec"]["replicas"] for obj in listing}
 
 
-def test_database_clients_stay_suspended_until_released(exported: Exported, new_cluster: Plane) -> None:
+def assert_gate_denies_all_four_requests(cluster: Plane) -> None:
+    pods = "/api/v1/namespaces/shop/pods"
+    until(lambda: cluster.objects(pods), every=0.2)
+    name = cluster.objects(pods)[0]["metadata"]["name"]
+
+    with pytest.raises(KubeRefused, match="drkit-gate"):
+        cluster.api.create(f"{pods}/{name}/binding", {"metadata": {"name": name}, "target": {"name": "w1"}})
+
+    pinned = {"nodeName": "w1", "containers": [{"name": "app", "image": "app"}]}
+    with pytest.raises(KubeRefused, match="drkit-gate"):
+        cluster.api.create(pods, {"metadata": {"name": "pinned"}, "spec": pinned})
+
+    with pytest.raises(AssertionError, match="drkit-gate"):
+        cluster.kubectl("-n", "shop", "create", "job", "run", "--from=cronjob/nightly")
+
+    request = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+    cluster.api.create("/api/v1/namespaces/shop/persistentvolumeclaims", {"metadata": {"name": "a"}, "spec": request})
+    choose_node = ("-n", "shop", "annotate", "pvc/a", "volume.kubernetes.io/selected-node=w1")
+    with pytest.raises(AssertionError, match="drkit-gate"):
+        cluster.kubectl(*choose_node, "--as=system:kube-scheduler")
+    cluster.kubectl(*choose_node)
+
+
+def test_pods_wait_at_the_gate_and_their_workloads_are_unchanged(exported: Exported, new_cluster: Plane) -> None:
     with step_runner(exported, new_cluster) as runner:
+        runner.run("close-gate")
         first = runner.run("apply")
-        assert replicas(new_cluster) == {"web": 0, "static": 2}
-        assert new_cluster.api.get(CRON)["spec"]["suspend"] is True
+
+        assert replicas(new_cluster) == {"web": 3, "static": 2}
+        assert held_in_cluster(new_cluster.api) >= {"web", "static", "nightly"}
+        assert_gate_denies_all_four_requests(new_cluster)
         assert new_cluster.objects(CLUSTERS) == new_cluster.objects(POOLERS) == []
         assert first.excluded == 2
         assert new_cluster.api.get("/api/v1/namespaces/kube-system/configmaps/drkit-restore")["data"] == {
             "restore": RESTORE
         }
         assert runner.run("apply").applied == 0
+
         # The step that recreates the PostgreSQL cluster normally does this.
-        new_cluster.make([suspend(obj) for obj in objects() if obj["kind"] == "Pooler"])
-        assert [pooler["spec"]["instances"] for pooler in new_cluster.objects(POOLERS)] == [0]
-        released = ["CronJob shop/nightly", "Deployment shop/web", "Pooler shop/db-pooler"]
-        assert sorted(runner.run("resume-workloads").resumed) == released
-        assert [pooler["spec"]["instances"] for pooler in new_cluster.objects(POOLERS)] == [1]
-        assert replicas(new_cluster) == {"web": 3, "static": 2}
-        assert runner.run("resume-workloads").resumed == []
+        new_cluster.make([obj for obj in objects() if obj["kind"] == "Pooler"])
+
+        for _ in range(2):
+            runner.run("open-gate")
+            assert read_gate(new_cluster.api) is None
+
         compared = runner.run("objects")
         assert compared.objects["apps/deployments"] == 2
         assert runner.texts("warning") == []
@@ -127,7 +155,6 @@ def test_missing_object_is_named_and_changed_object_warns(
     monkeypatch.setattr("drkit.sources.objects.restore.steps._COMPLETE_SECONDS", 0.0)
     with step_runner(exported, new_cluster) as runner:
         runner.run("apply")
-        runner.run("resume-workloads")
         runner.run("objects")
         assert [subject for subject, _, _ in runner.unrestored] == ["Pooler shop/db-pooler"]
         new_cluster.make([obj for obj in objects() if obj["kind"] == "Pooler"])
@@ -160,13 +187,14 @@ def test_operators_are_awaited_and_reported_if_not_ready(new_cluster: Plane, mon
         old.make(operator())
         exported = old.export()
     monkeypatch.setattr("drkit.sources.objects.restore.steps._OPERATORS_SECONDS", 2.0)
+
     with step_runner(exported, new_cluster) as runner:
         runner.run("apply")
-        runner.run("resume-workloads")
         assert runner.run("objects").operators == ()
         (warning,) = runner.texts("warning")
         assert warning.startswith("Deployment shop/operator: operator is not ready: 0 of 1 pods are ready: ")
         assert warning.endswith(", after 2 s of waiting")
+
         monkeypatch.setattr("drkit.sources.objects.restore.steps._OPERATORS_SECONDS", 60.0)
         # Without nodes, a Deployment only becomes ready by scaling to zero.
         scaled = Timer(2.0, new_cluster.kubectl, ("scale", "deployment", "operator", "-n", "shop", "--replicas=0"))
@@ -189,15 +217,14 @@ def test_cluster_of_another_restore_is_refused(exported: Exported, new_cluster: 
 def test_namespace_is_restored_under_another_name(exported: Exported, new_cluster: Plane) -> None:
     with step_runner(exported, new_cluster, namespaces=(("shop", "store"),)) as runner:
         runner.run("apply")
-        assert replicas(new_cluster, "store") == {"web": 0, "static": 2}
-        assert "shop" not in {namespace["metadata"]["name"] for namespace in new_cluster.objects("/api/v1/namespaces")}
-        runner.run("resume-workloads")
         assert replicas(new_cluster, "store") == {"web": 3, "static": 2}
+        assert "shop" not in {namespace["metadata"]["name"] for namespace in new_cluster.objects("/api/v1/namespaces")}
 
 
 def test_declared_patches_are_idempotent_and_errors_name_their_index(exported: Exported, new_cluster: Plane) -> None:
     with step_runner(exported, new_cluster) as runner:
         runner.run("apply")
+
     patch = {
         "apiVersion": "apps/v1",
         "kind": "Deployment",
@@ -208,7 +235,9 @@ def test_declared_patches_are_idempotent_and_errors_name_their_index(exported: E
     for _ in range(2):
         assert reapply_patches(new_cluster.api, [declared]) == ["Deployment shop/static"]
     assert replicas(new_cluster)["static"] == 7
-    assert new_cluster.api.get(f"{DEPLOYMENTS}/static")["spec"]["template"]["spec"]["containers"][0]["image"]
+    (container,) = new_cluster.api.get(f"{DEPLOYMENTS}/static")["spec"]["template"]["spec"]["containers"]
+    assert container["image"] == "example.com/app:1"
+
     absent = ObjectPatch.model_validate({**patch, "metadata": {"namespace": "shop", "name": "absent"}})
     with pytest.raises(RestoreFailed, match=r"patches\[1\]: Deployment shop/absent: object not found"):
         reapply_patches(new_cluster.api, [declared, absent])
@@ -233,11 +262,13 @@ def test_restore_and_drill_exclude_each_other_on_a_live_cluster(new_cluster: Pla
     call = cast(
         "Any", SimpleNamespace(context=SimpleNamespace(restore_id="20260301T040000Z-abcdef"), note=notes.append)
     )
+
     with ExitStack() as stack, lease.acquire_lease(api, "drill worker-down"):
         live_cluster = connect_admin(route, stack, "partial")
         with pytest.raises(ClusterBusy, match="drill worker-down"):
             live_cluster.api(call)
         assert "drill worker-down" in notes[0]
+
     with ExitStack() as stack:
         live_cluster = connect_admin(route, stack, "partial")
         assert live_cluster.api(call) is live_cluster.api(call)

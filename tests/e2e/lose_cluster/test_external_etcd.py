@@ -16,8 +16,8 @@ import pytest
 from docker import DockerClient
 from ruamel.yaml import YAML
 
+from drkit.common.bundled_files import bundled_dir
 from drkit.config.loader import load_config, update_config
-from drkit.drill.scenario_files import bundled_dir
 from drkit_lab import containers
 from drkit_lab.generated_files import HCLOUD_TOKEN, TARGET, ContainerFile, LabFiles
 from drkit_lab.hetzner_api.container_backend import serve_lab_api
@@ -81,12 +81,14 @@ def start_etcd(cluster: SmallCluster, addresses: Mapping[str, str]) -> dict[str,
     names = ",".join(f"IP:{address}" for address in addresses.values())
     subprocess.run(["sh", "-ec", _CERTIFICATES, "sh", names], cwd=cluster.site.path, check=True, capture_output=True)
     pki = [ContainerFile(f"{PKI}/{name}", (cluster.site.path / name).read_text()) for name in ("ca.crt", "crt", "key")]
+
     members = ",".join(f"{name}=https://{address}:2380" for name, address in addresses.items())
     for name, address in addresses.items():
         host = find_container(cluster, name)
         unit = _UNIT.format(name=name, address=address, members=members, pki=PKI)
         containers.write_files(host, [*pki, ContainerFile("/etc/systemd/system/etcd.service", unit)])
         run_in(host, "cp /opt/etcd/usr/bin/etcd* /usr/bin && systemctl enable --now --no-block etcd")
+
     containers.write_files(find_container(cluster, "server-1"), pki)
     return {
         "cluster-init": None,
@@ -200,7 +202,7 @@ def test_etcd_hosts_are_created_adopted_and_drilled(lab_user: LabUser, docker_en
 
 
 def assert_member_is_killed(driller: DrillRunner, cluster: SmallCluster, member: str) -> None:
-    scenario = YAML(typ="safe").load(bundled_dir() / "etcd-member-killed.yaml")
+    scenario = YAML(typ="safe").load(bundled_dir("chaos") / "etcd-member-killed.yaml")
     scenario["faults"][0]["duration"] = "15s"
     driller.write_scenario("etcd-member-killed", json.dumps(scenario | {"steady": {"for": "3s"}}))
     run = partial(driller.run_command, "run", "etcd-member-killed", "--force", "not-redundant")

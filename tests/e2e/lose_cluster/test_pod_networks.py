@@ -89,14 +89,17 @@ def assert_vxlan_uses(restored: RestoredCluster, interface: str) -> None:
 def test_canal_follows_the_interface_and_a_broken_network_gets_no_traffic(cluster: SmallCluster) -> None:
     reinstall_k3s(cluster, {"server-1": {}, "agent-1": {}}, ("eth0", cluster.topology.nodes[0].address))
     lose(cluster)
+
     with on_spares(cluster, (SERVER,), (AGENT,), second_network=True) as restored:
         assert "was not checked" not in str(cluster.restore("--mode", "manifests"))
         assert_vxlan_uses(restored, "eth1")
+
     with on_spares(cluster, (SERVER,), (AGENT,), second_network=True) as restored:
         moved = cluster.site.path / "moved"
         add_to_target(cluster, dns=[{"name": "shop.example", "command": ["sh", "-c", f"touch {moved}"]}])
         (cluster.site.path / "sitecustomize.py").write_text(_SHORT_WAIT)
         cluster.site.environment["PYTHONPATH"] = str(cluster.site.path)
+
         for port, arguments, reason in (
             (8472, ("--mode", "etcd"), "no answer from the pod 10.42."),
             (53, ("--resume",), "cluster DNS does not resolve"),
@@ -104,6 +107,7 @@ def test_canal_follows_the_interface_and_a_broken_network_gets_no_traffic(cluste
             with dropping(cluster, port):
                 result = try_restore(cluster, *arguments)
             assert (result.status != 0, reason in result.err, moved.exists()) == (True, True, False), result
+
         report = cluster.restore("--resume")
         assert (moved.exists(), report["partial"]) == (True, [])
         assert_vxlan_uses(restored, "eth1")

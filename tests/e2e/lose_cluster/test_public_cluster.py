@@ -130,6 +130,7 @@ def _configure(cluster: SmallCluster) -> None:
     (path / "token").write_text(TOKEN)
     (path / "chaos").mkdir()
     (path / "chaos/mail-down.yaml").write_text(_SCENARIO)
+
     ssh = {"user": "root", "key": lab["ssh"]["key"], "known_hosts": lab["ssh"]["known_hosts"]}
     servers = [{"name": "server-1", "address": node_address(cluster, "server-1")}]
     config = {
@@ -208,18 +209,21 @@ def _restore(public: PublicCluster, mode: str) -> RestoredCluster:
     assert not [warning for warning in report["warnings"] if "cluster-autoscaler" in warning]
     assert len(public.addresses()) == 2
     assert not client(public.api).firewalls.get_all()
+
     restored = connect_restored(cluster, "server-1")
     assert [open_ports(address) for address in public.addresses()] == [{22}, {22}]
     assert open_ports_over_ipv6(cluster) == {22}
     assert restored.shell("systemctl", "stop", IPV6_UNIT).status == 0
     assert open_ports_over_ipv6(cluster) > {22}
     assert restored.shell("systemctl", "start", IPV6_UNIT).status == 0
+
     listening = restored.shell("ss", "-Hltn").out
     assert all(
         f"{restored.address}:{port}" in listening or f"*:{port}" in listening for port in (API, KUBELET, ETCD_PEER)
     )
     direct = HealthUrl(url=f"tcp://mail.example:{MAIL}", expect="220 ", proxy_protocol=True)
     assert check_health_url(direct, restored.address) == ""
+
     _scale_up(public, restored)
     return restored
 

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 from docker import DockerClient
 
+from drkit.cluster.views.pods import PodView
 from drkit_lab.postgres import LabPostgres
 from drkit_lab.workload.artifacts import SITES, SampleSite
 from tests.support.copied_site import add_copy
@@ -44,7 +45,7 @@ def lost_cluster(
 
 
 def assert_restored(lost_cluster: LostCluster, report: dict[str, Any]) -> None:
-    """Assert equal fingerprints, only new nodes, resumed workloads, applied patches and intact data."""
+    """Assert equal fingerprints, only new nodes, no gate, applied patches and intact data."""
     assert report["verified"] is True
     assert {step["status"] for step in report["steps"]} == {"done"}
     assert {node["metadata"]["name"] for node in lost_cluster.items("nodes")} == set(SPARES)
@@ -52,8 +53,7 @@ def assert_restored(lost_cluster: LostCluster, report: dict[str, Any]) -> None:
     assert "patches" in {step["id"] for step in report["steps"]}
     assert lost_cluster.is_patched()
     until(lost_cluster.serves_all_documents, 240, 1)
-    workloads = lost_cluster.kubectl("get", "deployments,statefulsets,cronjobs", "-A", "-o", "json").out
-    assert "drkit.dev/suspended" not in workloads
+    assert lost_cluster.items("validatingadmissionpolicies") == []
     assert_handed_over(lost_cluster)
 
 
@@ -117,7 +117,7 @@ def test_restore_survives_reboots_and_a_single_object_can_be_restored_later(lost
             "remove-stale-objects",
             f"postgres {DATABASE}",
             f"verify {DATABASE}/docfast",
-            "resume-workloads",
+            "open-gate",
             "objects",
         } <= steps
         assert lost_cluster.kubectl("delete", "configmap", "settings", "-n", "docfast").status == 0
@@ -144,15 +144,16 @@ def test_restore_from_a_locked_copy_survives_a_network_partition(
 def test_given_up_databases_come_back_with_the_printed_commands(
     lost_cluster: LostCluster, mode: str, sites: tuple[SampleSite, ...]
 ) -> None:
-    def suspended() -> set[str]:
-        return {obj["metadata"]["name"] for obj in lost_cluster.items("deployments") if not obj["spec"]["replicas"]}
+    def waiting() -> set[str]:
+        pods = map(PodView.of, lost_cluster.items("pods"))
+        return {pod.workload.removeprefix("Deployment/") for pod in pods if not pod.node}
 
     sources = [f"database/{DATABASE}/{site.database}" for site in sites]
     with lost_cluster.spares():
         options = (f"--give-up={source}" for source in sources)
         result = wait_for_command(lost_cluster.start("--mode", mode, "--old-is-dead", "--json", *options))
         assert result.status == 3, f"{result.out}\n{result.err}"
-        assert suspended() == {site.name for site in sites}
+        until(lambda: waiting() == {site.name for site in sites}, 120, 1)
         if SITES[0] not in sites:
             until(lost_cluster.serves_all_documents, 240, 1)
 
@@ -160,9 +161,9 @@ def test_given_up_databases_come_back_with_the_printed_commands(
         for source in sources:
             retried = wait_for_command(lost_cluster.site.start(*shlex.split(retries[source])[1:]))
             assert retried.status == 0, f"{retried.out}\n{retried.err}"
-        assert suspended() == set()
+        until(lambda: not waiting(), 120, 1)
         until(lost_cluster.serves_all_documents, 240, 1)
-        assert "drkit.dev/suspended" not in str(lost_cluster.items("deployments,statefulsets,cronjobs"))
+        assert lost_cluster.items("validatingadmissionpolicies") == []
         assert_handed_over(lost_cluster)
 
 
@@ -219,15 +220,17 @@ def steps_to_kill(mode: str) -> list[str]:
             f"datastore {first}",
             f"first-start {first}",
             "remove-stale-objects",
+            "close-gate",
             f"start {first}",
             f"join {second}",
         ]
     else:
         node_steps += [f"start {first}", f"join {second}", "objects apply"]
+
     return [
         *node_steps,
         f"postgres {DATABASE}",
         f"load {DATABASE}/docfast",
         f"rename-database {DATABASE}/docfast",
-        "resume-workloads",
+        "open-gate",
     ]

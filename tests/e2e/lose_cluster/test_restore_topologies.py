@@ -39,10 +39,13 @@ def test_sqlite_cluster_is_restored_with_the_lab_provider(
         name = f"shop.{cluster.topology.zone}"
         cluster.configure({"provider": "lab", "servers": ["new-1"], "agents": ["new-2"], "dns": [name]})
         cluster.populate(listeners=True)
+
         cluster.backup()
         cluster.destroy_nodes()
+
         report = cluster.restore("--mode", "etcd")
         assert {"network", "balancer", "dns"} <= {step["id"] for step in report["steps"]}
+
         restored = connect_restored(cluster, "new-1")
         restored.assert_healthy({node["metadata"]["name"] for node in restored.items("nodes")})
         assert not cluster.node_names & restored.ready_nodes()
@@ -87,6 +90,7 @@ def test_network_options_registries_and_labels_are_adapted_to_the_new_nodes(
     with small_cluster(lab_user, docker_engine, site, "--servers", "1", "--agents", "1") as cluster:
         cluster.configure({"provider": "ssh"})
         cluster.populate()
+
         old = {node["name"]: node["address"] for node in cluster.lab["nodes"]}
         for name, address in old.items():
             options = OPTIONS if name == "server-1" else "node-external-ip: {address}\n"
@@ -99,17 +103,21 @@ def test_network_options_registries_and_labels_are_adapted_to_the_new_nodes(
             )
         labels = ("pool=db", "node-role.kubernetes.io/worker=true")
         assert kubectl(cluster.lab, "label", "node", "agent-1", *labels).status == 0
+
         cluster.backup()
         cluster.destroy_nodes()
+
         with on_spares(cluster, ("spare-1",), ("spare-2",), second_network=True) as restored:
             cluster.restore("--mode", "etcd")
             restored.assert_healthy({"spare-1", "spare-2"})
+
             config = YAML(typ="safe").load(restored.shell("cat", CONFIG).out)
             assert config["flannel-iface"] == "eth1"
             assert (config["node-ip"], config["node-external-ip"]) == (restored.address, restored.address)
             assert (config["flannel-backend"], config["flannel-external-ip"]) == ("wireguard-native", True)
             assert config["embedded-registry"] is True
             assert restored.shell("cat", REGISTRIES).out == MIRRORS.format(address=restored.address)
+
             nodes = {node["metadata"]["name"]: node for node in restored.items("nodes")}
             internal = [
                 entry["address"] for entry in nodes["spare-1"]["status"]["addresses"] if entry["type"] == "InternalIP"
@@ -133,10 +141,12 @@ def test_replace_takes_over_names_and_traffic_and_destroy_reverts_it(
         target = {"provider": "hetzner", "token": {"file": "token"}, "dns": [f"shop.{cluster.topology.zone}"]}
         cluster.configure(target, "token: {file: token}")
         cluster.populate(listeners=True)
+
         with serve_lab_api(docker_engine, cluster.lab["name"], TOKEN, RecordingReporter()) as api:
             site.environment["HCLOUD_ENDPOINT"] = api.endpoint
             select_targets_by_label(api)
             cluster.backup()
+
             report = cluster.restore("--replace", "--mode", "etcd", "--confirm", cluster.lab["name"])
             steps = [step["id"] for step in report["steps"]]
             assert steps.index("fence") < steps.index("network")
@@ -145,6 +155,7 @@ def test_replace_takes_over_names_and_traffic_and_destroy_reverts_it(
                 server.name: server.status for server in servers(api) if server.name not in cluster.node_names
             }
             assert (len(old_servers), set(old_servers.values())) == (2, {"off"})
+
             # The old agent has the label too, and must not get traffic if it is powered on again.
             (balancer_target,) = list(balancer(api).targets or ())
             assert (balancer_target.type, balancer_target.server and balancer_target.server.name) == (
@@ -155,6 +166,7 @@ def test_replace_takes_over_names_and_traffic_and_destroy_reverts_it(
                 docker_engine.containers.get(cluster.topology.first(ContainerRole.BALANCER).name)
             ).targets
             assert list(backends.values()) == [node_address(cluster, "agent-1")]
+
             destroy = ("teardown", "--to", TARGET, "--confirm", cluster.lab["name"])
             assert wait_for_command(site.start(*destroy)).status == 14
             power_off(api)

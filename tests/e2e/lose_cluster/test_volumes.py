@@ -109,6 +109,7 @@ def render_config(lab: dict[str, Any], network: str) -> str:
     new = {"provider": "hetzner", "server_type": SERVER_TYPE, "image": IMAGE, "location": LOCATION, "network": network}
     targets = {mode: {**new, "ssh": ssh, "servers": [f"{mode}-1"], "agents": [f"{mode}-2"]} for mode in MODES}
     commands = {"backup": ["cat", "/tmp/state"], "restore": ["dd", "of=/tmp/state"]}
+
     config = {
         "cluster": {"name": "lab", "kubeconfig": lab["kubeconfig"], "token": {"env": "HCLOUD_TOKEN"}, **live, **vaults},
         "vaults": {
@@ -195,16 +196,19 @@ def scenario(
     (site.path / "passphrase").write_text(PASSPHRASE + "\n")
     site.config.write_text(render_config(lab, running_lab.require_lab(docker_engine, name).network))
     deploy(lab, docker_engine, site.path / "image.tar")
+
     with serve_lab_api(docker_engine, name, TOKEN, PlainReporter(), site.path / "image.tar") as api:
         site.environment.update(HCLOUD_ENDPOINT=api.endpoint, HCLOUD_TOKEN=TOKEN)
         scenario = Scenario(site, CsiController(name, api.project), hcloud.Client(TOKEN, api.endpoint, poll_interval=1))
         scenario.cloud.load_balancers.get_all()[0].delete()  # this cluster has no ingress
+
         old = Workloads(scenario.csi.connect("server-1"))
         with scenario.csi.serving("server-1"):
             old.populate()
             scenario.back_up(old)
             scenario.restore_into_running_cluster(old)
         scenario.lose_cluster(old)
+
         yield scenario
     lab_user.run("down", name=name)
 
@@ -224,7 +228,8 @@ def test_volumes_and_dumps_are_restored_before_their_workloads_resume(scenario: 
     assert {step["status"] for step in report["steps"]} == {"done"}
     order = [step["id"] for step in report["steps"]]
     for claim in CLAIMS.keys() - {"surviving"}:
-        assert order.index(f"load-volume files/{claim}") < order.index("resume-workloads")
+        assert order.index(f"load-volume files/{claim}") < order.index("open-gate")
+
     new = Workloads(scenario.csi.connect(f"{mode}-1"))
     new.scale("idle", 1)
     for claim in CLAIMS:
@@ -232,6 +237,7 @@ def test_volumes_and_dumps_are_restored_before_their_workloads_resume(scenario: 
     new.assert_databases()
     assert new.run("media", "cat /surviving/newer") == "after the backup"
     assert new.run("client", "cat /tmp/first /tmp/state").split() == ["full", "custom"]
+
     until(lambda: not new.pods("drkit-mount"), _SECONDS, 1)
     assert report["unverified"] == ["command/files/client"]
     assert not [warning for warning in map(str, report["warnings"]) if "empty" in warning or "differs" in warning]

@@ -48,22 +48,27 @@ def test_the_commands_recover_a_lost_server_to_a_time_and_to_its_last_write(shop
     assert site.run("backup", "--json").json()["continuous"]["shop"]["base_backup"]
     scheduler = site.start("schedule", "run")
     spool = WalSpool(replace(shop.archive, vaults=open_vaults(shop.archive.config)), "shop")
+
     try:
         before = spool.last_attempt.read()
         until(lambda: spool.last_attempt.read() != before, 120, 0.2)
         good = shop.write("good")
         shop.write("bad")
+
         result = " ".join(site.run("restore", "--to", "spare", "--at", good.isoformat()).out.split())
         assert result.endswith(f"; state of {format_timestamp(good)} from the WAL; row counts match the backup")
         assert shop.restored() == ["good"]
+
         site.run("undo", "database/shop:notes", "--as", "back", "--at", good.isoformat())
         assert shop.sql("select array_agg(note) from back") == ["good"]
+
         shop.write("last")
         lsn = shop.sql("select pg_current_wal_lsn()::text")
         until(lambda: shop.sql(f"select restart_lsn >= '{lsn}' from pg_replication_slots"), every=0.2)
     finally:
         scheduler.kill()
         finish(scheduler)
+
     shop.crash()
     assert site.run("restore", "--to", "spare", "--json").json()["verified"]
     assert shop.restored() == ["good", "bad", "last"]
@@ -78,25 +83,30 @@ def test_a_final_backup_is_monitored_verified_and_restored_on_another_machine(sh
     site.run("backup", "--final", "--confirm", "shop")
     with pytest.raises(psycopg.errors.ReadOnlySqlTransaction):
         shop.write("too late")
+
     assert "database/shop: recoverable to any second from" in site.run("points").out
     assert 'drkit_wal_healthy{cluster="shop",source="database/shop"} 1' in site.run("metrics").out
     assert "compared 1 of 1 tables of shop" in site.run("verify", "--deep").err
     checks = {check["subject"]: check["severity"] != "error" for check in site.run("check", "--json").json()["checks"]}
     assert checks["vault wal"]
     assert checks["continuous archiving of shop"]
+
     site.run("prune")
     keys = collect_key_material(shop.archive.config, site.config.read_text())
     assert "vaults.wal.borg-key" in {item.name for item in keys.items}
+
     for name in ("state", "cache"):
         shutil.rmtree(site.path / name)
     assert "shop: recovered to" in site.run("restore", "--to", "spare").err
     assert shop.restored() == ["last"]
+
     shutil.rmtree(site.path / "vault-wal")
     site.run("schedule", "wal-lag", expect=3)
     site.run("restore", "--to", "spare", "--at", datetime.now(UTC).isoformat(), expect=15)
     assert "no archived WAL" in site.run("restore", "--to", "spare", expect=15).err
     site.run("restore", "--to", "spare", "--allow-data-loss")
     assert shop.restored() == ["last"]
+
     site.run("backup", "--reopen")
     shop.write("open again")
 
@@ -146,6 +156,7 @@ def test_the_archiver_follows_a_changed_configuration_and_a_restore_does_not_for
     site.run("backup")
     attempt = WalSpool(replace(shop.archive, vaults=open_vaults(shop.archive.config)), "shop").last_attempt
     before = attempt.read()
+
     archiver = site.start("schedule", "run", "--only-wal")
     try:
         until(lambda: attempt.read() != before, 120, 0.2)
@@ -154,6 +165,7 @@ def test_the_archiver_follows_a_changed_configuration_and_a_restore_does_not_for
     finally:
         archiver.kill()
         finish(archiver)
+
     site.config.write_text(text.replace(", continuous: true", ""))
     assert "add continuous: true" in site.run("restore", "--to", "spare", expect=16).err
 
@@ -176,6 +188,7 @@ def test_a_killed_restore_resumes_with_the_data_that_it_recovered(shop: Shop) ->
     shop.write("after the dump")
     archive = replace(shop.archive, vaults=open_vaults(shop.archive.config))
     archive_now(archive, shop.stream)
+
     with shop.site.connect("postgres") as session, session.transaction():
         session.execute("lock table pg_database in share mode")  # blocks CREATE DATABASE
         restore = shop.site.start("restore", "--to", "spare")
@@ -187,11 +200,13 @@ def test_a_killed_restore_resumes_with_the_data_that_it_recovered(shop: Shop) ->
         restore.kill()
         finish(restore)
         session.execute("select pg_terminate_backend(pid) from pg_locks where not granted")
+
     shutil.rmtree(shop.site.path / "vault-wal")
     shop.site.run("restore", "--to", "spare", "--resume")
     assert shop.restored() == ["after the dump"]
 
 
+@pytest.mark.hours
 @pytest.mark.parametrize(
     "write", ["insert into notes (note) values ('forced')", "truncate notes", "select lo_from_bytea(0, 'forced')"]
 )
@@ -204,6 +219,7 @@ def test_a_write_during_a_final_backup_fails_it_and_reopens_the_database(shop: S
     shop.write("open again")
 
 
+@pytest.mark.hours
 def test_a_final_backup_by_a_read_only_role_stops_other_roles(shop: Shop) -> None:
     shop.sql("alter role current_user set default_transaction_read_only = on")
     with final_backup.read_only(discover_sources(start_discovery(shop.archive.config))):
@@ -213,6 +229,7 @@ def test_a_final_backup_by_a_read_only_role_stops_other_roles(shop: Shop) -> Non
         shop.write("after the final backup")
 
 
+@pytest.mark.hours
 def test_reopening_after_a_final_backup_keeps_the_users_read_only_setting(shop: Shop) -> None:
     shop.sql("alter database shop set default_transaction_read_only = on")
     with final_backup.read_only(sources := discover_sources(start_discovery(shop.archive.config))):
@@ -243,18 +260,21 @@ def test_recovery_follows_a_failover_to_a_standby_that_was_behind(shop: Shop) ->
     back_up_stream(shop.archive, shop.stream)
     shop.write("replicated")
     standby = shop.start_standby()
+
     with closing(WalArchiver(shop.archive, shop.stream)) as running:
         before = shop.write("lost in the failover", switch=True)
         until(running.store_batch)
         shop.crash()
         with pytest.raises(SourceFailed):
             running.store_batch()
+
         shop.server = standby
         shop.sql("select pg_promote()")
         (shop.site.path / "from-0.dsn").write_text(standby.address("shop"))
         after = shop.write("promoted")
         shop.write("last")
         until(running.store_batch)
+
     assert shop.recovered() == ["replicated", "promoted", "last"]
     assert shop.recovered(after) == ["replicated", "promoted"]
     assert shop.recovered(before) == ["replicated", "lost in the failover"]
@@ -268,6 +288,7 @@ def test_merging_and_pruning_keep_the_retained_times(shop: Shop, monkeypatch: py
     monkeypatch.setattr(wal_spool, "MERGE_BATCHES", 3)
     monkeypatch.setattr(WalArchive, "days", 1)
     old, new = (back_up_stream(shop.archive, shop.stream)[1] for _ in range(2))
+
     before = len(shop.records())
     times = []
     with closing(WalArchiver(shop.archive, shop.stream)) as running:
@@ -275,10 +296,12 @@ def test_merging_and_pruning_keep_the_retained_times(shop: Shop, monkeypatch: py
             times.append(shop.write(note, switch=note == "b"))
             until(running.store_batch)
     assert len(shop.records()) < before + 5
+
     assert not any(maintenance.plan_pruning(shop.archive, times[-1], update_state=True).values())
     later = times[-1] + timedelta(days=400)
     for vault, names in maintenance.plan_pruning(shop.archive, later, update_state=True).items():
         shop.archive.vaults[vault].delete(names)
+
     assert old != new
     assert [record for record in shop.records() if record.base] == [new]
     assert len(shop.archive.vaults["databases"].archives()) == 1
@@ -292,16 +315,19 @@ def test_changed_renamed_and_deleted_archives_are_noticed(shop: Shop) -> None:
     for note in "ab":
         shop.write(note, switch=True)
         archive_now(shop.archive, shop.stream)
+
     vault = shop.archive.vaults["wal"]
     last = shop.records()[-1]
     now = datetime.now(UTC)
     window = recovery_windows(shop.records())[0]
     comment = vault.comments([last.name])[last.name]
+
     vault.delete([last.name])
     with pytest.raises(VerificationFailed, match="missing"):
         maintenance.plan_pruning(shop.archive, now, update_state=True)
     with pytest.raises(VerificationFailed, match="recover"), recover(shop.archive, window, None):
         pass  # PostgreSQL itself promotes without an error
+
     comments = {
         last.name: comment,
         "shop.wal-copy": comment,
@@ -314,17 +340,20 @@ def test_changed_renamed_and_deleted_archives_are_noticed(shop: Shop) -> None:
     assert shop.archive.read().untrusted.keys() == {"shop.wal-copy", "shop.wal-forged"}
     with pytest.raises(VerificationFailed, match="checksum"):
         shop.recovered()
+
     shutil.rmtree(WalSpool(shop.archive, "shop").directory)  # it has an intact copy
     vault.delete(["shop.wal-copy", "shop.wal-forged"])
     for at in (None, window.end):
         with pytest.raises(VerificationFailed, match="nothing was changed"):
             shop.recovery(at=at).recover()
+
     accepted = shop.recovery(allow_data_loss=True)
     assert accepted.recover() == []
     assert "data may be missing" in accepted.warnings[-1]
     assert shop.recovery(only=("manifests",)).recover() == []
 
 
+@pytest.mark.hours
 def test_a_base_backup_that_hangs_is_ended(shop: Shop) -> None:
     config = shop.archive.config.model_copy(update={"stall_timeout": 1})
     vault = open_vaults(config)["databases"]
@@ -353,6 +382,7 @@ def test_a_base_backup_configures_nothing_and_cannot_leave_the_sandbox(shop: Sho
         session.execute(f"select pg_read_file('{shop.home.parent}/secret')")
 
 
+@pytest.mark.hours
 def test_recovery_prefers_the_clusters_image(shop: Shop, scratch_image: str) -> None:
     back_up_stream(shop.archive, shop.stream)
     window = recovery_windows(shop.records())[0]

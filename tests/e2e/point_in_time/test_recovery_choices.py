@@ -89,6 +89,7 @@ def test_a_database_that_was_recreated_names_the_last_state_of_the_earlier_one(h
     assert history.restored(datetime.fromisoformat(step.warnings[0].split("--at ")[1])) == [0, 1]
 
 
+@pytest.mark.hours
 def test_a_renamed_database_and_a_changed_configuration_keep_their_wal(history: ServerHistory) -> None:
     before = history.write(1)
     history.sql("alter database shop rename to store", database="postgres")
@@ -133,6 +134,24 @@ def test_a_server_that_comes_back_empty_is_restored_only_on_request(history: Ser
 
 
 @pytest.mark.hours
+def test_an_undo_reaches_the_lost_server_and_ends_the_alarm(history: ServerHistory) -> None:
+    history.write(1)
+    history.wait_for_receiver()
+    history.stop()
+    recreated = datetime.now(UTC)
+    until(lambda: datetime.now(UTC) > recreated + timedelta(seconds=1))  # the time of a dump has whole seconds
+    history.start(history.initdb())
+    history.create("shop")
+    history.back_up()
+    assert history.restored(recreated, is_before_loss=True) == [0, 1]
+
+    history.wal.settle_undo({"database/another"}, into_new_servers=True)
+    assert history.wal.changed_histories()
+    history.wal.settle_undo({"database/shop"}, into_new_servers=False)
+    assert not history.wal.changed_histories()
+
+
+@pytest.mark.hours
 @pytest.mark.parametrize(("saw_failover", "rows"), [(True, [0, 1]), (False, [0])])
 def test_an_old_primary_that_comes_back_is_an_alarm(
     history: ServerHistory, saw_failover: bool, rows: list[int]
@@ -158,6 +177,7 @@ def test_a_server_that_was_rolled_back_and_has_overtaken_the_archive_is_an_alarm
     assert history.restored(allow_data_loss=True) == [0, 2]
 
 
+@pytest.mark.hours
 def test_new_tablespaces_prepared_transactions_and_closed_databases_are_recovered(history: ServerHistory) -> None:
     history.run("mkdir", space := history.new_path())
     history.sql(f"create tablespace fast location '{space}'", "alter table items set tablespace fast")
@@ -176,16 +196,19 @@ def test_large_segments_missing_locales_and_the_other_cpu(
     blank.run("cp", "-rL", "/usr/lib/locale/C.utf8", locales / "xx_XX.utf8")
     blank.env = {**blank.env, "LOCPATH": str(locales)}
     blank.start(blank.initdb("--locale=xx_XX.utf8", "--wal-segsize=64"))
+
     blank.create("shop")
     blank.back_up()
     blank.write(1)
     blank.store_batch()
+
     other = "x86_64" if platform.machine() == "aarch64" else "aarch64"
     monkeypatch.setattr(platform, "machine", lambda: other)
     with recovery(blank) as step:
         details = step.recover()[0].sources[0].details
     assert details["fingerprint"]["tables"]["public.items"]["rows"] == 1
     assert (details["properties"]["collate"], details["session"]["lc_monetary"]) == ("xx_XX.utf8", "C")
+
     monkeypatch.setattr(platform, "machine", lambda: "s390x")
     assert "--point" in refusal(blank, "cannot be recovered on s390x").hint
 
@@ -210,20 +233,24 @@ def test_a_cluster_has_the_databases_of_its_time(history: ServerHistory, monkeyp
     history.kill_archiver()
     entries = [CnpgDatabase(cnpg="space/main", continuous=True)]
     history.archive = replace(history.archive, config=history.site.config.model_copy(update={"databases": entries}))
+
     ContinuousWal(history.archive).back_up()
     before = history.write(1)
     history.create("blog")
     history.sql("drop database shop", database="blog")
     ContinuousWal(history.archive).back_up()
+
     for at, names in ((before, ["postgres", "shop"]), (None, ["blog", "postgres"])):
         with recovery(history, at=at) as step:
             ((*databases, roles),) = (point.sources for point in step.recover(keep_files=True))
         assert [entry.name for entry in databases if entry.ok] == [f"database/space/main/{name}" for name in names]
         assert (roles.name, Path(roles.details["physical"]["file"]).exists()) == ("globals/space/main", True)
+
     with recovery(history, only=("database/space/main/shop",)) as step, pytest.raises(DrkitError, match="was dropped"):
         step.describe()
 
 
+@pytest.mark.hours
 def test_a_name_in_another_encoding_and_an_unknown_time_zone_stop_nothing(history: ServerHistory) -> None:
     history.sql("create database latin template template0 encoding 'LATIN1'")
     history.sql('create database "café"', database="latin")
@@ -245,6 +272,7 @@ def test_a_missing_secret_costs_only_its_own_stream(history: ServerHistory) -> N
     assert {name: bool(result.error) for name, result in history.wal.back_up().items()} == {"lost": True, "shop": False}
 
 
+@pytest.mark.hours
 def test_a_server_that_hangs_or_is_down_is_not_blamed_on_the_role(
     history: ServerHistory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -258,6 +286,7 @@ def test_a_server_that_hangs_or_is_down_is_not_blamed_on_the_role(
             history.stop()
 
 
+@pytest.mark.hours
 def test_an_idle_server_stores_few_and_small_batches(history: ServerHistory) -> None:
     history.write(1, padding=500_000)
     archiver = history.store_batch()
@@ -271,6 +300,7 @@ def test_an_idle_server_stores_few_and_small_batches(history: ServerHistory) -> 
     assert history.restored() == [0, 1, 2]
 
 
+@pytest.mark.hours
 def test_a_backup_without_any_dump_still_archives_the_wal(history: ServerHistory) -> None:
     history.kill_archiver()
     before = history.write(1)
@@ -281,6 +311,7 @@ def test_a_backup_without_any_dump_still_archives_the_wal(history: ServerHistory
     assert history.restored(before) == [0, 1]
 
 
+@pytest.mark.hours
 def test_a_bulk_load_with_minimal_wal_is_followed_by_a_base_backup(history: ServerHistory) -> None:
     history.kill_archiver()
     until(lambda: not history.sql("select active from pg_replication_slots"), every=0.05)
@@ -309,6 +340,7 @@ def test_a_damaged_batch_costs_only_the_commits_from_it_on(history: ServerHistor
     assert history.restored(offered_times(failure.value)[0]) == [0, 1]
 
 
+@pytest.mark.hours
 def test_a_prepared_transaction_does_not_block_the_verification(history: ServerHistory) -> None:
     history.sql("begin; truncate items; prepare transaction 'locking'")
     history.store_batch()
@@ -316,6 +348,7 @@ def test_a_prepared_transaction_does_not_block_the_verification(history: ServerH
     assert verify_time(history.archive, windows, windows[-1].end) == []
 
 
+@pytest.mark.hours
 def test_a_server_whose_clock_is_behind_is_not_restored_from_its_dump(
     history: ServerHistory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -326,6 +359,7 @@ def test_a_server_whose_clock_is_behind_is_not_restored_from_its_dump(
     assert history.restored() == [0, 1]
 
 
+@pytest.mark.hours
 def test_a_login_that_works_only_for_its_own_database_is_enough(history: ServerHistory) -> None:
     history.kill_archiver()
     (history.data / "pg_hba.conf").write_text("local shop,replication all trust\nlocal all all password\n")
@@ -335,6 +369,7 @@ def test_a_login_that_works_only_for_its_own_database_is_enough(history: ServerH
     assert not history.wal.back_up()["shop"].error
 
 
+@pytest.mark.hours
 def test_a_replay_that_hangs_has_a_deadline(history: ServerHistory, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ScratchSeed, "prepare", lambda *_: "exec sleep 600")
     monkeypatch.setattr(type(history.site.config), "stall_seconds", lambda *_: 1.0)

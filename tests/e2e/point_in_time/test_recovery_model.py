@@ -64,12 +64,14 @@ class RecoveryModel(RuleBasedStateMachine):
         self.files = files
         self.items = itertools.count(1)
         self.history = self.stack.enter_context(open_history(directory))
+
         self.databases = {"shop": Database(frozenset({"shop"}), (0,))}
         self.snapshot = (files, dict(self.databases))
         self.sources = ["shop"]
         self.old_primary: Path | None = None
         self.moments: list[Moment] = []
         self.unarchived: list[Moment] = []
+
         self.is_streaming = False
         self.has_base = True
         self.is_disturbed = False

@@ -70,6 +70,7 @@ def test_scheduler_drops_the_slot_when_archiving_is_turned_off(shop: Shop) -> No
     assert shop.sql("select slot_name from pg_replication_slots") == "standby"
 
 
+@pytest.mark.hours
 def test_slot_of_a_removed_entry_is_dropped_once_its_server_answers(
     shop: Shop, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -85,6 +86,7 @@ def test_slot_of_a_removed_entry_is_dropped_once_its_server_answers(
     assert shop.sql(_SLOTS) == 0
 
 
+@pytest.mark.hours
 def test_slot_that_is_not_found_is_not_reported_as_dropped(shop: Shop, capsys: pytest.CaptureFixture[str]) -> None:
     """In a pod, the key of a removed entry passes to the next entry, and so leads to another server."""
     archive_now(shop.archive, shop.stream)
@@ -103,6 +105,7 @@ def test_uninstalling_drops_the_slot_even_if_the_vault_is_lost(shop: Shop) -> No
         assert shop.sql(_SLOTS) == 0
 
 
+@pytest.mark.hours
 def test_a_wrong_clock_stops_the_archiving_but_keeps_the_slot(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     archive_now(shop.archive, shop.stream)
     until(lambda: not shop.sql("select active from pg_replication_slots"), every=0.1)
@@ -163,6 +166,7 @@ def test_growing_data_drops_the_slot_and_a_new_base_backup_follows(
     assert maintenance.continuous_status(shop.archive, datetime.now(UTC))[0].problem == ""
 
 
+@pytest.mark.hours
 def test_wal_that_the_slot_retains_already_needs_no_free_space(shop: Shop) -> None:
     with shop.stream.connect() as primary, primary.session() as session:
         tight = replace(primary, free_bytes=lambda: _NEEDED - 32 * 1024**2)
@@ -174,6 +178,7 @@ def test_wal_that_the_slot_retains_already_needs_no_free_space(shop: Shop) -> No
         tight.require_safe_settings(session)
 
 
+@pytest.mark.hours
 def test_the_free_space_is_read_in_the_pod(shop: Shop) -> None:
     pod = PodDatabase(LocalPod(shop.server, shop.home / "data"), "space", "pod", "postgres")
     assert free_wal_bytes(pod) == pytest.approx(shutil.disk_usage(shop.home).free, rel=0.1)

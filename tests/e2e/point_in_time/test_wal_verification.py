@@ -37,6 +37,7 @@ def test_a_recovery_is_compared_with_the_dump_except_for_concurrent_commits(shop
     too_early = shop.write("first")
     shop.write("second")
     details = shop.dump_details()
+
     shop.sql("begin", "delete from a", "savepoint s", "insert into b values (2)", "create table c ()", "commit")
     results = {
         too_early: (3, ["table public.notes has 1 rows, expected 2"]),
@@ -44,6 +45,7 @@ def test_a_recovery_is_compared_with_the_dump_except_for_concurrent_commits(shop
         datetime.now(UTC): (1, []),
     }
     archive_now(shop.archive, shop.stream)
+
     for at, expected in results.items():
         with (
             recover(shop.archive, recovery_windows(shop.records())[0], at) as server,
@@ -61,6 +63,7 @@ def _archive_writes(shop: Shop, notes: str) -> list[datetime]:
     return times
 
 
+@pytest.mark.hours
 def test_any_time_of_the_last_day_is_chosen_and_passes(shop: Shop) -> None:
     shop.sql("begin", "insert into notes (note) values ('aborted')", "rollback")
     _archive_writes(shop, "ab")
@@ -102,6 +105,7 @@ def test_a_lost_commit_is_found(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> 
     assert "are committed; on the primary" in problem
 
 
+@pytest.mark.hours
 def test_an_index_that_misses_rows_fails_the_verification(shop: Shop) -> None:
     ready = "update pg_index set indisready = {} where indexrelid = 'notes_pkey'::regclass"
     shop.sql(ready.format("false"), "insert into notes (note) values ('not indexed')", ready.format("true"))

@@ -25,6 +25,7 @@ def test_rehearsal_restores_the_application_and_reports_every_step(
         report: dict[str, Any] = lab_user.run("rehearse", "--mode", "etcd", "--json", name=name).json()
     finally:
         lab_user.run("down", name=name)
+
     assert report["verified"] is True
     assert not report["differing_objects"], report["warnings"]
     assert report["mode"] == "etcd"
@@ -34,6 +35,7 @@ def test_rehearsal_restores_the_application_and_reports_every_step(
     assert {"network", "server server-1", "balancer", "health", "dns"} <= {step["id"] for step in report["steps"]}
     assert {step["status"] for step in report["steps"]} == {"done"}
     assert "<html" in Path(report["report"]).read_text()[:500]
+
     assert containers.container_states(docker_engine, name) == {}
     record_testsuite_property("seconds of a restore", report["rto_seconds"])
 
@@ -51,4 +53,4 @@ def test_database_lost_to_the_minute(lab_user: LabUser) -> None:
     assert not report["differing_objects"], report["warnings"]
     assert report["writes"]["rpo_met"]
     assert report["writes"]["recovered"] > 0
-    assert "exact copy of the recovered server" in str(report["notes"])
+    assert "exact clone of the recovered server" in str(report["notes"])

@@ -103,14 +103,17 @@ def make_certificate(pod: CommandPod) -> str:
 def test_awkward_sql_server_comes_back(pod: CommandPod, tmp_path: Path, preset: str) -> None:
     sql = partial(run_sql, pod, preset)
     pod.env["MYSQL_ROOT_PASSWORD"] = PASSWORD
+
     with sql_server(pod, preset, tmp_path / "old"):
         sql(AWKWARD + STRICT)
         before = sql(STATE)
         entry = pod.back_up(preset=preset)
+
     assert "the view app.forgotten is left out" in str(entry.details["warnings"])
     assert "rounds `app`.`orders`.`weight`" in str(entry.details["warnings"])
     verified = pod.verify(entry)
     assert (verified.problems, verified.refused, verified.warnings) == ((), (), ())
+
     with sql_server(pod, preset, tmp_path / "new"):
         sql(STRICT)
         for attempt in range(2):
@@ -119,6 +122,7 @@ def test_awkward_sql_server_comes_back(pod: CommandPod, tmp_path: Path, preset: 
             assert not pod.restore(entry)
             assert sql(STATE) == before
             pod.run(preset, "-uapp", "-papp", "app", stdin="DELETE FROM people WHERE id = 1")
+
     assert "grant of `app`.`dropped`" in str(pod.warnings)
     assert "loses the values of `app`.`moods`.`mood`" in str(entry.details["warnings"])
 
@@ -127,11 +131,13 @@ def test_awkward_sql_server_comes_back(pod: CommandPod, tmp_path: Path, preset: 
 def test_refused_sql_items_are_named_and_the_rest_is_restored(pod: CommandPod, tmp_path: Path) -> None:
     sql = partial(run_sql, pod, "mariadb")
     pod.env["MYSQL_ROOT_PASSWORD"] = PASSWORD
+
     with sql_server(pod, "mariadb", tmp_path / "data"):
         sql("""CREATE DATABASE a; CREATE TABLE a.bad (n TINYINT) SELECT 1 n; CREATE TABLE a.t SELECT 'a' n;
             CREATE DATABASE b CHARACTER SET koi8r; CREATE TABLE b.t SELECT 'b' n;
             CREATE DATABASE c; CREATE TABLE c.t SELECT 'c' n""")
         entry = pod.edit_dump(pod.back_up(preset="mariadb"), {b"tinyint": b"hunter2", b"SET koi8r": b"SET other"})
+
         verified = pod.verify(entry)
         assert verified.problems == ("a.bad has none of 1 rows", "b.t has none of 1 rows")
         assert [item.partition(":")[0] for item in verified.refused] == [
@@ -139,12 +145,15 @@ def test_refused_sql_items_are_named_and_the_rest_is_restored(pod: CommandPod, t
             "database `b`",
             "table `t` in database `b`",
         ]
+
         use_busybox(pod)
         assert pod.restore(entry)[0].endswith("the previous data is in place")
         assert sql("SELECT * FROM a.bad, b.t") == "1\tb"
+
         sql("DROP DATABASE a; DROP DATABASE b; DROP DATABASE c")
         assert pod.restore(entry)[:-1] == [f"the server refused {item}" for item in verified.refused]
         assert sql("SELECT * FROM a.t, c.t") == "a\tc"
+
     assert "hunter2" not in str(verified)
 
 
@@ -158,6 +167,7 @@ def test_sql_credentials_are_found(pod: CommandPod, tmp_path: Path, preset: str)
             CREATE USER app IDENTIFIED BY 'app'; GRANT ALL ON app.* TO app; CREATE DEFINER = app VIEW app.v AS SELECT 1;
             CREATE USER admin IDENTIFIED BY 'admin'; GRANT ALL ON *.* TO admin""")
         plain = pod.env | {"MYSQL_USER": "app", "MYSQL_PASSWORD": "app"}
+
         for variables, settings in (
             ({"FILE__MYSQL_ROOT_PASSWORD": str(file), "MARIADB_ROOT_PASSWORD": "stale"}, {}),
             ({"MARIADB_ROOT_USER": "admin", "MARIADB_ROOT_PASSWORD": "admin"}, {}),
@@ -166,9 +176,11 @@ def test_sql_credentials_are_found(pod: CommandPod, tmp_path: Path, preset: str)
         ):
             pod.env = plain | variables
             assert pod.back_up(preset=preset, **settings).details["counts"] == {"app.t": 1, "other.t": 1}
+
         pod.env = plain | {"MYSQL_ROOT_PASSWORD": "stale"}
         with pytest.raises(SourceFailed, match=r"tried .*MYSQL_ROOT_PASSWORD.*password_env"):
             pod.back_up(preset=preset)
+
         pod.env = plain
         entry = pod.back_up(preset=preset)
         assert "only the databases of app@%" in entry.details["warnings"][0]
@@ -176,14 +188,17 @@ def test_sql_credentials_are_found(pod: CommandPod, tmp_path: Path, preset: str)
         sql("INSERT INTO app.t VALUES (2)")
         assert not pod.restore(entry)
         assert sql("SELECT * FROM app.t, app.v") == "1\t1"
+
         sql("CREATE USER echoed IDENTIFIED BY 'line\\n'; GRANT ALL ON *.* TO echoed")
         pod.env = plain | {"MYSQL_ROOT_USER": "echoed", "MYSQL_ROOT_PASSWORD": "line\n"}
         assert "other.t" in pod.back_up(preset=preset).details["counts"]
+
         pod.env = plain
         (tmp_path / ".my.cnf").write_text("[client]\nuser=admin\npassword=admin\n")
         assert "other.t" in pod.back_up(preset=preset).details["counts"]
 
 
+@pytest.mark.hours
 def test_mariadb_with_its_own_settings_is_dumped_and_verified(pod: CommandPod, tmp_path: Path) -> None:
     pod.env["MYSQL_ROOT_PASSWORD"] = PASSWORD
     with sql_server(pod, "mariadb", tmp_path / "data", "--lower-case-table-names=1", "--event-scheduler=DISABLED"):
@@ -203,18 +218,22 @@ def test_redis_acl_users_come_back(pod: CommandPod, tmp_path: Path, busybox: boo
     pod.env |= {"OWN": "line\n"}
     pod.pod["spec"]["containers"][0]["args"] = ["--requirepass", "$(OWN)"]
     (users := tmp_path / "users.acl").touch()
+
     with redis_server(pod, "--aclfile", str(users)) as client:
         pod.run(*client, "acl", "setuser", "default", ">line\n")
         acl = partial(pod.run, *client, "-a", "line\n", "acl")
         acl("setuser", "app", "on", ">pw", "~a\"'\\*", "+get", "(~b* +set)")
         acl("setuser", "kept", "on", ">old")
+
         entry = pod.back_up(preset="redis")
         assert pod.verify(entry) == ContentReport()
+
         acl("setuser", "kept", "resetpass", ">new")
         before = acl("list")
         acl("deluser", "app")
         if busybox:
             use_busybox(pod)
+
         assert not pod.restore(entry)
         assert acl("list") == before == users.read_text().strip()
 
@@ -222,11 +241,13 @@ def test_redis_acl_users_come_back(pod: CommandPod, tmp_path: Path, busybox: boo
 def test_redis_credentials_are_found(pod: CommandPod, tmp_path: Path) -> None:
     (tmp_path / "own.conf").write_text('# requirepass no\nrequirepass "s3cret"\n')
     container = pod.pod["spec"]["containers"][0]
+
     with redis_server(pod, "--requirepass", "s3cret"):
         use_busybox(pod)
         plain = pod.env
         with pytest.raises(SourceFailed, match=r"tried .*REDIS_PASSWORD.*password_env"):
             pod.back_up(preset="redis")
+
         for variables, arguments in (
             ({"REDIS_HOST_PASSWORD": "s3cret", "REDIS_PASSWORD": "stale"}, []),
             ({"REDIS_ARGS": "--requirepass s3cret --save 60 1"}, []),
@@ -240,6 +261,7 @@ def test_redis_credentials_are_found(pod: CommandPod, tmp_path: Path) -> None:
             assert "s3cret" not in str([pod.back_up(preset="redis").details, pod.commands])
 
 
+@pytest.mark.hours
 def test_redis_with_tls_and_an_acl_user_comes_back(pod: CommandPod, tmp_path: Path) -> None:
     key = make_certificate(pod)
     port = str(free_port())
@@ -249,22 +271,27 @@ def test_redis_with_tls_and_an_acl_user_comes_back(pod: CommandPod, tmp_path: Pa
     pod.pod["spec"]["containers"][0]["args"] = options
     pod.env |= {"REDIS_USERNAME": "app", "REDIS_PASSWORD": "pw"}
     cli = ("redis-cli", "-p", port, "--tls", "--insecure", "--user", "app", "--pass", "pw")
+
     with redis_server(pod, *options):
         pod.run(*cli, stdin="xadd jobs 1-1 k v\nxgroup create jobs workers 0\nselect 5\nset a 1\n")
         entry = pod.back_up(preset="redis")
+
         pod.run(*cli, "flushall")
         use_busybox(pod)
+
         assert not pod.restore(entry)
         assert "workers" in pod.run(*cli, "xinfo", "groups", "jobs")
         assert pod.run(*cli, "-n", "5", "get", "a") == "1"
 
 
+@pytest.mark.hours
 @pytest.mark.parametrize("place", ["file", pytest.param("flags", marks=pytest.mark.hours)])
 def test_mongodb_that_requires_tls_comes_back(pod: CommandPod, tmp_path: Path, place: str) -> None:
     key = make_certificate(pod)
     data = tmp_path / "data"
     with mongo_server(pod, data, replica_set=False) as login:
         pod.run("mongoimport", *login, "--writeConcern={w:1,j:true}", stdin='{"_id":1}')
+
     tls = f"  tls:\n    mode: requireTLS\n    certificateKeyFile: {key} # own\n    CAFile: {key}\n"
     (config := tmp_path / "mongod.yaml").write_text(f"net:\n  port: {pod.env['MONGODB_PORT_NUMBER']}\n{tls}")
     if place == "file":
@@ -274,14 +301,17 @@ def test_mongodb_that_requires_tls_comes_back(pod: CommandPod, tmp_path: Path, p
         pod.env["MONGODB_EXTRA_FLAGS"] = f"--tlsCertificateKeyFile={key}"
     login += ["--ssl", "--tlsInsecure", f"--sslPEMKeyFile={key}"]
     options = [f"--dbpath={data}", f"--config={config}", "--auth", "--nounixsocket"]
+
     with server(pod, "Waiting for connections", "mongod", *options):
         entry = pod.back_up(preset="mongodb")
         pod.run("mongoimport", *login, "--drop")
         use_busybox(pod)
+
         assert not pod.restore(entry)
         assert pod.run("mongoexport", *login) == '{"_id":1}'
 
 
+@pytest.mark.hours
 def test_mongodb_view_in_the_oplog_does_not_stop_the_restore(pod: CommandPod, tmp_path: Path) -> None:
     """The oplog of a dump starts with the last write before it."""
     (tmp_path / "views").mkdir()
@@ -297,6 +327,7 @@ def test_mongodb_view_in_the_oplog_does_not_stop_the_restore(pod: CommandPod, tm
         assert pod.run("mongoexport", *login[:-1], "-creport") == '{"_id":1}'
 
 
+@pytest.mark.hours
 def test_mongodb_collection_that_the_oplog_drops_is_not_expected(pod: CommandPod, tmp_path: Path) -> None:
     with mongo_server(pod, tmp_path / "data", replica_set=True) as login:
         pod.run("mongoimport", *login, stdin="{}")
@@ -323,13 +354,16 @@ def test_refused_mongodb_items_are_named_and_the_rest_is_restored(pod: CommandPo
         "validated": '{"options": {"validator": {"newer": {"$exists": true}}}}',
     }.items():
         (tmp_path / f"schema/{name}.metadata.json").write_text(metadata)
+
     with mongo_server(pod, tmp_path / "old", replica_set=False) as login:
         pod.run("mongorestore", *login[:-1], f"{tmp_path}/schema")
         for name in ("indexed", "validated"):
             pod.run("mongoimport", *login[:-1], f"-c{name}", "--bypassDocumentValidation", stdin='{"n":1}{"n":1}')
         entry = pod.edit_dump(pod.back_up(preset="mongodb"), {b"sparse": b"unique", b"fr_CA": b"xx_XX"})
+
     refused = pod.verify(entry).refused
     assert [item.partition(":")[0] for item in refused] == ["collection shop.odd", "indexes of shop.indexed"]
+
     with mongo_server(pod, tmp_path / "new", replica_set=False):
         assert pod.restore(entry)[:2] == [f"the server refused {item}" for item in refused]
         assert pod.result.records == 4
@@ -342,14 +376,17 @@ def test_sqlite_with_old_rows_and_another_page_size_comes_back(pod: CommandPod, 
         app.executescript("""PRAGMA page_size = 1024; CREATE TABLE t (a, b); INSERT INTO t VALUES (NULL, -1);
             PRAGMA writable_schema = ON;
             UPDATE sqlite_master SET sql = 'CREATE TABLE t (a NOT NULL, b CHECK (b > 0))'""")
+
     entry = pod.back_up(preset="sqlite", path=str(path))
     assert pod.verify(entry) == ContentReport()
+
     path.unlink()
     with closing(sqlite3.connect(path)) as app:
         app.executescript("PRAGMA journal_mode = WAL; CREATE TABLE t (a, b)")
         if not in_use:
             app.close()
         assert not pod.restore(entry)
+
     with closing(sqlite3.connect(path)) as app:
         assert app.execute("SELECT * FROM t").fetchall() == [(None, -1)]
 

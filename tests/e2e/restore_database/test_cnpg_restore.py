@@ -92,6 +92,7 @@ def main_db(workload: Lab) -> Iterator[PostgresPair]:
     assert cluster is not None
     pair = PostgresPair(workload, NAMESPACE, cluster["spec"]["imageName"], NAME)
     pair.wait_until_in_sync()
+
     pair.sql("postgres", f"create role reader login password '{READER_PASSWORD}'")
     for name, encoding in ((UNUSUAL_DATABASE, "UTF8"), (LATIN1_DATABASE, "LATIN1"), (LARGE_DATABASE, "UTF8")):
         locale = "template template0 lc_collate 'C' lc_ctype 'C'"
@@ -105,7 +106,9 @@ def main_db(workload: Lab) -> Iterator[PostgresPair]:
     )
     pair.sql(LATIN1_DATABASE, f"alter database {quote_identifier(LATIN1_DATABASE)} set work_mem = '7MB'")
     pair.sql(LARGE_DATABASE, BULK, "create index on bulk (t)")
+
     yield pair
+
     for name in (UNUSUAL_DATABASE, LATIN1_DATABASE, LARGE_DATABASE):
         pair.sql("postgres", f"drop database if exists {quote_identifier(name)}")
     pair.sql("postgres", "drop role if exists reader")
@@ -203,17 +206,22 @@ def test_killed_load_leaves_nothing_in_the_pod_and_leaks_no_secret(step_runner: 
     pair = step_runner.pair
     pair.sql("postgres", f"drop database {LARGE_DATABASE}")
     step_runner.run("create", LARGE_DATABASE)
+
     child = step_runner.start("load", LARGE_DATABASE)
     until(step_runner.is_loading_rows, _STEP_SECONDS, 0.05)
     lines = pair.processes(pair.primary)
     started = descendants(child.pid)
     child.kill()
     child.communicate()
+
     until(lambda: not [line for line in pair.processes(pair.primary) if "pg_restore" in line or "psql" in line], 60)
     command = ["exec", "-n", NAMESPACE, pair.primary, "-c", "postgres", "--", "ls", "/controller/run"]
-    assert "drkit" not in kubectl(pair.lab, *command).out
+    listing = kubectl(pair.lab, *command)
+    assert listing.status == 0, listing.err
+    assert "drkit" not in listing.out
     assert started
     assert not [line for line in lines if PASSPHRASE in line]
+
     step_runner.run("resumed", "load", LARGE_DATABASE)
     for step in ("analyze", "verify", "rename-database", "settings"):
         step_runner.run(step, LARGE_DATABASE)

@@ -29,6 +29,7 @@ from tests.support.kube.database_servers import (
     use_programs,
 )
 from tests.support.restore.step_runner import MANIFESTS
+from tests.support.stages import variants
 from tests.support.vault.verify_source import ContentReport
 from tests.support.waiting import until
 
@@ -75,17 +76,21 @@ def fail_verification(pod: CommandPod, entry: SourceEntry) -> None:
 def test_sql(pod: CommandPod, tmp_path: Path, preset: str) -> None:
     root = (preset, "-uroot", f"-p{PASSWORD}", "--default-character-set=utf8mb4", "-N")
     read = (preset, "-uapp", "-papp", "my shop", "-e", "SET ROLE reader; SELECT * FROM recent; CALL total()")
+
     with sql_server(pod, preset, tmp_path / "old"):
         pod.run(*root, stdin=SHOP)
         before = pod.run(*read)
         with pytest.raises(SourceFailed, match="Access denied"):
             pod.back_up(preset=preset)
+
         (tmp_path / "password").write_text(PASSWORD + "\n")
         pod.env[f"{preset.upper()}_ROOT_PASSWORD_FILE"] = str(tmp_path / "password")
         entry = pod.back_up(preset=preset)
+
     assert entry.details["counts"] == {"my shop.orders": 3, "my shop.log (1)": 0}
     assert pod.verify(entry) == ContentReport()
     assert_truncation_is_detected(pod, "mysql")
+
     with sql_server(pod, preset, tmp_path / "new"):
         for _ in range(2):
             assert not pod.restore(entry, MANIFESTS)
@@ -154,11 +159,13 @@ def test_key_value_store(pod: CommandPod, tmp_path: Path, preset: str, version: 
     cli = (f"{preset}-cli", "-p", port, "-a", PASSWORD)
     start = ["Ready to accept", f"{preset}-server", "--bind", "127.0.0.1", "--port", port, "--dir", str(tmp_path)]
     start += ["--requirepass", PASSWORD, "--repl-diskless-sync-delay", "0"]
+
     with server(pod, *start):
         pod.run(*cli, stdin="set a 1\nset session x ex 86400\nselect 3\nrpush queue x y\n")
         entry = pod.back_up(preset=preset)
     assert entry.details["counts"] == {"db0": 1, "db3": 1}
     assert pod.verify(entry) == ContentReport()
+
     start += ["--appendonly", "yes", *(["--masterauth", PASSWORD] if preset == "redis" else [])]
     with server(pod, *start):
         pod.run(*cli, "set", "stale", "1")
@@ -166,6 +173,7 @@ def test_key_value_store(pod: CommandPod, tmp_path: Path, preset: str, version: 
         assert pod.run(*cli, "keys", "*") == "stale"
         assert not pod.restore(entry, MANIFESTS)
         assert pod.run(*cli, "set", "writable", "1") == "OK"
+
     with server(pod, *start):
         assert pod.run(*cli, stdin="get a\nexists stale\nselect 3\nlrange queue 0 -1\n").split() == [
             "1",
@@ -178,21 +186,24 @@ def test_key_value_store(pod: CommandPod, tmp_path: Path, preset: str, version: 
     assert not pod.warnings
 
 
-@pytest.mark.parametrize("replica_set", [False, True])
+@pytest.mark.parametrize("replica_set", variants([False, True], in_ci=[True]))
 def test_mongodb(pod: CommandPod, tmp_path: Path, replica_set: bool) -> None:
     with mongo_server(pod, tmp_path / "old", replica_set=replica_set) as login:
         pod.run("mongofiles", *login[:-1], "put", __file__)  # creates indexes
         pod.run("mongoimport", *login, stdin="\n".join(json.dumps({"_id": n, "note": "🙂"}) for n in range(500)))
         before = pod.run("mongoexport", *login, "--sort={_id:1}")
         entry = pod.back_up(preset="mongodb")
+
     assert entry.details["counts"] == {"shop.orders": 500, "shop.fs.files": 1, "shop.fs.chunks": 1}
     assert entry.details["oplog"] == replica_set
     assert pod.verify(entry) == ContentReport()
     assert_truncation_is_detected(pod, "mongodb")
+
     with mongo_server(pod, tmp_path / "new", replica_set=replica_set) as login:
         for _ in range(2):
             assert not pod.restore(entry, MANIFESTS)
             assert pod.run("mongoexport", *login, "--sort={_id:1}") == before
+
         pod.run("mongoimport", *login, "--drop", stdin='{"_id":"newer"}')
         fail_verification(pod, entry)
         assert pod.run("mongoexport", *login) == '{"_id":"newer"}'

@@ -66,7 +66,12 @@ def deploy(cluster: Plane, image: str) -> None:
     (settings := Path("k3s-w1/etc/rancher/k3s")).mkdir(parents=True, exist_ok=True)
     (settings / "k3s.yaml").write_text(cluster.running.kubeconfig.read_text())
     add_claim(cluster, "data", Path("/srv/data"))
-    container = {"name": "db", "image": image, "volumeMounts": [{"name": "data", "mountPath": "/var/lib/data"}]}
+    container: dict[str, object] = {
+        "name": "db",
+        "image": image,
+        "volumeMounts": [{"name": "data", "mountPath": "/var/lib/data"}],
+    }
+    container["env"] = [{"name": "POSTGRES_PASSWORD", "valueFrom": {"secretKeyRef": {"name": "db", "key": "password"}}}]
     pod = {"containers": [container], "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]}
     labels = {"app": "db"}
     spec = {"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}}
@@ -85,6 +90,31 @@ def kill_undo(cluster: Plane, pod: CommandPod, function: str) -> None:
     result = subprocess.run(argv, env=env, input=json.dumps(pod.env), capture_output=True, text=True, check=False)
     assert result.returncode == -signal.SIGKILL, result.stderr
     cluster.api.patch(LEASE, {"spec": {"leaseDurationSeconds": 1}})  # the next undo would wait for a minute
+
+
+@pytest.mark.parametrize("image", ["postgres"])
+def test_password_goes_back_with_its_secret(
+    sql: Callable[[str], str], cluster: Plane, pod: CommandPod, image: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PATH", pod.env["PATH"].partition(":")[0], prepend=":")
+    sql("create table note as select 'good' as body")
+    cluster.kubectl("create", "secret", "generic", "db", f"--from-literal=password={PASSWORD}")
+    deploy(cluster, image)
+    drkit(*INIT, "--spare", "192.0.2.7", "--dns-command", "true")
+
+    sql("create database later; alter role app password 'rotated'")
+    run_psql(pod, "create table added as select 1", database="later", password="rotated")
+    cluster.kubectl("patch", "secret", "db", "-p", '{"stringData": {"password": "rotated"}}')
+    assert "Secret default/db has changed since the dump" in drkit(*UNDO, "--plan").output
+
+    result = json.loads(drkit(*UNDO, "default/secret/db", "--json").stdout)
+    assert sql("table note") == "good"
+    assert result["warnings"] == []
+    assert "kept what was added since the backup: later" in str(result["report"]["warnings"])
+
+    revert = result["revert"].replace("***", "secret")  # that word is a passphrase in this test, so it is masked
+    drkit(*shlex.split(revert)[1:], "--confirm", "k3s")
+    assert run_psql(pod, "table note", password="rotated") == "good"
 
 
 @pytest.mark.parametrize("image", ["postgres", "mariadb"])

@@ -33,6 +33,7 @@ from tests.support.postgres.dump_routes import (
     verify_deep,
 )
 from tests.support.postgres.standby import standby
+from tests.support.stages import variants
 
 pytestmark = pytest.mark.slow
 
@@ -79,7 +80,11 @@ def test_case_is_restored_by_the_other_routes(
     assert_restored(case, old_server, new_server, tmp_path, route=route, exists=exists)
 
 
-@pytest.mark.parametrize("case", sorted(set(cases_for(versions.DEFAULT)) - {"many_large_objects"}))
+_VERIFIED_CASES = sorted(set(cases_for(versions.DEFAULT)) - {"many_large_objects"})
+
+
+# The scratch server is loaded by the same code as a target, where CI restores every case.
+@pytest.mark.parametrize("case", variants(_VERIFIED_CASES, in_ci=_VERIFIED_CASES[::6]))
 def test_deep_verification(old_server: CaseServer, tmp_path: Path, case: str) -> None:
     assert_verified(case, old_server, tmp_path)
 
@@ -157,6 +162,7 @@ def bound_extension(old_server: CaseServer) -> Iterator[str]:
     name = f"drkit_test_{old_server.postgres.port}"
     control = directory / f"{name}.control"
     script = directory / f"{name}--1.sql"
+
     try:
         script.write_text(f"""do $$ begin
             if current_database() <> '{NAME}' then raise 'can only create extension in database {NAME}'; end if; end $$;
@@ -164,6 +170,7 @@ def bound_extension(old_server: CaseServer) -> Iterator[str]:
     except OSError:
         pytest.skip("PostgreSQL's extension directory is not writable")
     control.write_text("default_version = '1'\n")
+
     yield name
     control.unlink()
     script.unlink()

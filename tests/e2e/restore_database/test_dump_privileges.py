@@ -84,10 +84,13 @@ def test_administrator_who_is_no_superuser_restores_the_owners(
         create table invoice (id serial primary key); create table shared.note ()""",
         "owner shop",
     )
+
     backup = back_up(source.access(), tmp_path)
     access = target.access(user="admin")
+
     assert backup.restore(access).refused == []
     assert load_and_verify.restore_properties(backup.target(access)) == []
+
     owners = "select tableowner from pg_tables where tablename in ('feed', 'invoice', 'note') order by tablename"
     assert target.sql(owners) == [("etl",), ("shop",), ("shop",)]
     assert target.sql(SCHEMAS) == source.sql(SCHEMAS)

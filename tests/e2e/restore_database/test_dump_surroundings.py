@@ -204,12 +204,15 @@ def test_role_that_may_only_create_roles_restores_logins_and_privileges(
     )
     backup = back_up(source.access(), tmp_path)
     access = target.access(user="shop")
+
     backup.entry.details["roles"].remove("absent")
     target.sql("alter role shop createdb createrole; grant pg_read_all_settings to shop with admin option", "postgres")
     create_roles(source, backup, access)
     target.sql("alter role shop connection limit 4", "postgres")
+
     refused = backup.restore(access).refused
     assert [item.statement for item in refused] == ["GRANT SELECT ON TABLE public.a TO absent;"]
+
     with closing(target.access(user="clerk").connect()) as session:
         query = "select count(*), pg_has_role('pg_read_all_settings', 'usage') from public.a"
         assert session.execute(query).fetchall() == [(0, True)]

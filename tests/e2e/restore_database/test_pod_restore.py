@@ -84,10 +84,12 @@ def test_staged_and_in_place_restores_reproduce_the_database(
 ) -> None:
     complex_database = database(COMPLEX_SCHEMA)
     unusual_name = absent_database("""Größe "a=b" :c %s \\d""")
+
     for target_name in (unusual_name, database()):
         restore = prepare_restore(local_pod, complex_database, target_name)
         target_database.check_database(restore.target_database, must_be_empty=True)
         assert roles.missing_roles(restore.target_database.destination, restore.entry.details["roles"]) == set()
+
         assert load_and_verify.create_database(restore.target_database).warnings == []
         restore.load()
         load_and_verify.analyze_database(restore.target_database)
@@ -95,10 +97,12 @@ def test_staged_and_in_place_restores_reproduce_the_database(
         load_and_verify.rename_database(restore.target_database)
         load_and_verify.rename_database(restore.target_database)
         assert load_and_verify.restore_properties(restore.target_database) == []
+
         assert dump_to_vault(local_pod, target_name)[1].details["fingerprint"] == restore.entry.details["fingerprint"]
         assert restore.sql(
             target_name, "select count(*) from pg_class where relkind = 'i' and relnamespace > 16000"
         ) == restore.sql(complex_database, "select count(*) from pg_class where relkind = 'i' and relnamespace > 16000")
+
     until(lambda: not local_pod.find_leftovers())
 
 
@@ -172,16 +176,19 @@ def test_lost_connection_leaves_no_partial_load_and_can_be_resumed(
     target_name = database() if in_place else absent_database()
     restore = prepare_restore(local_pod, database(LARGE_TABLE_SQL), target_name)
     load_and_verify.create_database(restore.target_database)
+
     local_pod.cut_after = restore.entry.size // 2
     with pytest.raises(RestoreFailed, match="the connection was lost") as excinfo:
         restore.load()
     assert excinfo.value.transient
+
     until(lambda: not local_pod.find_leftovers())
     until(lambda: not has_sessions(restore))
     if in_place:
         assert restore.sql(target_name, "select to_regclass('public.bulky')") is None
     else:
         assert not database_exists(restore, target_name)
+
     restore.load(resumed=True)
     load_and_verify.verify_database(restore.target_database)
 
@@ -226,9 +233,11 @@ def test_missing_roles_are_created_and_existing_roles_are_unchanged(local_pod: L
         f"CREATE ROLE {existing_role};\nALTER ROLE {existing_role} WITH LOGIN;\nGRANT {existing_role} TO {new_role};\n"
     )
     restore.sql("postgres", f"create role {existing_role} nologin")
+
     try:
         assert roles.create_roles(restore.target_database.destination, script, None) == [names[0]]
         assert roles.create_roles(restore.target_database.destination, script, None) == []
+
         stored = "select rolpassword from pg_authid where rolname = 'pod role ''ä'' \"x\"'"
         assert restore.sql("postgres", stored) == VERIFIER
         assert restore.sql("postgres", "select rolcanlogin from pg_roles where rolname = 'pod_there'") is False
@@ -256,10 +265,12 @@ def test_database_name_need_not_be_representable_in_its_encoding(
     target_name = absent_database("Œuvre 2")
     locale = "template template0 lc_collate 'C' lc_ctype 'C'"
     server = PodDatabase(local_pod, "space", "pod", source_name)
+
     with target_database.maintenance_session(server) as session:
         session.execute("create role painter")
         session.execute(f"create database {quote_identifier(source_name)} owner painter encoding 'LATIN1' {locale}")
         session.execute(f"alter database {quote_identifier(source_name)} set work_mem = '7MB'")
+
     try:
         restored = prepare_restore(local_pod, source_name, target_name)
         load_and_verify.create_database(restored.target_database)

@@ -97,9 +97,11 @@ def test_refused_table_is_named_and_never_replaces_live_data(pod: CommandPod, po
         entry = pod.edit_dump(pod.back_up(preset="postgres"), {b"line text": b"line text default missing()"})
         run_psql(pod, "insert into a values ('newer'); alter role app connection limit 50")
         live = dump_all(pod)
+
         (reason,) = pod.restore(entry)
         assert "refused TABLE public.a in postgres: SQLSTATE 42883" in reason
         assert (dump_all(pod), run_psql(pod, DATABASES)) == (live, "postgres template1")
+
         assert "postgres.public.a has none of 1 rows" in pod.restore(entry, REBUILD)
         assert run_psql(pod, "select n, to_regrole('injected') from b") == "1|"
         assert "the check b_check of b is NOT VALID" in pod.warnings[-1]
@@ -110,15 +112,18 @@ def test_bitnami(pod: CommandPod, postgres: LabPostgres, *, has_superuser: bool)
     with postgres_server(pod, postgres.bin_dir, superuser="postgres", local="md5") as directory:
         run_psql(pod, "create user app createdb password 'old'; create database shop owner app", user="postgres")
         run_psql(pod, "create extension citext; create table t as select 1", "shop", password="old")
+
         pod.env |= {"POSTGRES_PASSWORD": "old", "POSTGRES_POSTGRES_PASSWORD": "wrong"}
         with pytest.raises(SourceFailed, match="cannot log in"):
             pod.back_up(preset="postgres")
+
         del pod.env["POSTGRES_POSTGRES_PASSWORD"]
         if has_superuser:
             pod.env["POSTGRES_POSTGRES_PASSWORD_FILE"] = str(directory / "password")
         entry = pod.back_up(preset="postgres")
         assert ("only the databases of app" in str(entry.details)) != has_superuser
         assert has_superuser or pod.verify(entry) == ContentReport()
+
         run_psql(pod, "insert into t values (2); alter role app password 'new'", "shop", password="old")
         pod.env["POSTGRES_PASSWORD"] = "new"
         assert pod.restore(entry) == []

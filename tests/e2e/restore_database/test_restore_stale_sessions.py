@@ -125,19 +125,20 @@ def test_sessions_of_another_restore_are_named_and_not_terminated(
     existing = database()
     load_and_verify.create_database(resumed_restore.target_database(name))
     staging = staging_name(name)
-    pid = {
-        target: (session := resumed_restore.open_stale_session(target, OTHER_RESTORE, TAKE_LOCK))
-        .execute("select pg_backend_pid()")
-        .fetchone()
-        for target in (staging, existing)
+    sessions = {
+        target: resumed_restore.open_stale_session(target, OTHER_RESTORE, TAKE_LOCK) for target in (staging, existing)
     }
+    pid = {target: session.execute("select pg_backend_pid()").fetchone() for target, session in sessions.items()}
+
     for target, locked in ((name, staging), (existing, existing)):
         with pytest.raises(TargetNotEmpty, match="is being restored by another drkit") as refused:
             resumed_restore.load(target)
         row = pid[locked]
         assert row is not None
         assert f"in {locked} are {row[0]} ({OTHER_RESTORE})" in refused.value.hint
-    assert session.execute("select 1").fetchone() == (1,)
+    for session in sessions.values():
+        assert session.execute("select 1").fetchone() == (1,)
+
     resumed_restore.stack.close()
     for target in (name, existing):
         resumed_restore.load(target)

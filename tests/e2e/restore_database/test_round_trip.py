@@ -12,6 +12,7 @@ import pytest
 from drkit.cluster.sql.connection import libpq_environment
 from tests.support.postgres.schemas import COMPLEX_SCHEMA
 from tests.support.site import Site
+from tests.support.vault.retention import KEEP_ONE_DAY
 
 pytestmark = pytest.mark.slow
 
@@ -161,14 +162,18 @@ def test_missing_roles_are_created_and_existing_roles_are_unchanged(
     """
     source = database(script)
     target = absent_database()
+
     try:
         site.write({"shop": source}, targets={"shop": target})
         site.run("backup")
+
         with site.connect("postgres") as server:
             server.execute(f'drop database "{source}"')
             server.execute("drop role clerk; drop role staff; alter role keeper connection limit 7")
+
         report = site.run("restore", "--to", "spare", "--only", "databases", "--json").json()
         assert sorted(report["roles_created"]) == ["clerk", "staff"]
+
         with site.postgres.dsn(target, user="clerk", password="clerk-secret").connect() as connection:
             assert connection.execute("select count(*) from t").fetchone() == (0,)
             assert connection.execute("select pg_has_role('clerk', 'staff', 'member')").fetchone() == (True,)
@@ -181,7 +186,7 @@ def test_missing_roles_are_created_and_existing_roles_are_unchanged(
 
 
 def test_prune_keeps_the_newest_daily_and_newest_verified_points(site: Site, small_database: str) -> None:
-    site.write({"shop": small_database}, vault=", keep: {daily: 1, weekly: 0}")
+    site.write({"shop": small_database}, vault=f", {KEEP_ONE_DAY}")
     site.run("backup")
     site.run("verify", "latest")
     site.run("backup")
@@ -200,6 +205,7 @@ def test_database_owner_privileges_settings_and_comment_are_restored(
 ) -> None:
     source = database("create role lodger login; create table t (id int)")
     target = absent_database()
+
     try:
         with site.connect(source) as connection:
             connection.execute(
@@ -212,9 +218,11 @@ def test_database_owner_privileges_settings_and_comment_are_restored(
                     comment on database {source} is 'it''s a shop'"""
             )
         site.write({"shop": source}, targets={"shop": target})
+
         site.run("backup")
         site.run("verify", "--deep")
         assert site.run("restore", "--to", "spare", "--only", "database/shop", "--json").json()["warnings"] == []
+
         with site.connect(target) as connection:
             connection.execute("reset all")
             settings = connection.execute(
@@ -227,9 +235,13 @@ def test_database_owner_privileges_settings_and_comment_are_restored(
                      from pg_database where datname = current_database()"""
             ).fetchone()
             assert row == ("lodger", 17, "it's a shop", False)
+
         with site.postgres.dsn(target, user="postgres").connect() as connection:
-            rows = connection.execute("select setconfig from pg_db_role_setting where setrole <> 0").fetchall()
-            assert (["work_mem=7MB"],) in rows
+            rows = connection.execute(
+                """select setconfig from pg_db_role_setting join pg_database on pg_database.oid = setdatabase
+                    where setrole <> 0 and datname = current_database()"""
+            ).fetchall()
+            assert rows == [(["work_mem=7MB"],)]
     finally:
         with site.connect("postgres") as server:
             for name in (source, target):

@@ -40,14 +40,17 @@ def back_up_one_record(pod: CommandPod, preset: str) -> SourceEntry:
     if preset == "sqlite":
         pod.run("python3", "-c", f"import sqlite3; sqlite3.connect('{data}').execute('CREATE TABLE t AS SELECT 1')")
         return pod.back_up(preset=preset, path=str(data))
+
     if preset == "redis":
         with redis_server(pod) as cli:
             pod.run(*cli, "set", "key", "content")
             return pod.back_up(preset=preset)
+
     if preset == "mongodb":
         with mongo_server(pod, data, replica_set=False) as login:
             pod.run("mongoimport", *login, stdin="{}")
             return pod.back_up(preset=preset)
+
     pod.env["MYSQL_ROOT_PASSWORD"] = PASSWORD
     with sql_server(pod, preset, data):
         run_sql(pod, preset, "CREATE DATABASE app; CREATE TABLE app.t SELECT 1 n")
@@ -73,6 +76,7 @@ def test_dump_reaches_no_file_and_no_network(
     outside.chmod(0o777)
     (outside / "secret").write_text("1")
     (outside / "secret").chmod(0o666)
+
     with socket.create_server(("127.0.0.1", 0)) as listener:
         attack = f"""DELETE FROM app.t; SELECT 1 INTO OUTFILE '{outside}/planted'; system touch {outside}/planted;
             LOAD DATA INFILE '{outside}/secret' INTO TABLE app.t;
@@ -81,6 +85,7 @@ def test_dump_reaches_no_file_and_no_network(
             CREATE TABLE app.f ENGINE = FEDERATED CONNECTION = 'mysql://u@127.0.0.1:{listener.getsockname()[1]}/a/b';\n"""
         attack = re.sub(r"\n +", "\n", attack)  # the client opens a local file only if LOAD starts the statement
         entry = pod.edit_dump(back_up_one_record(pod, "mariadb"), {b"-- end": f"{attack}-- end".encode()})
+
         assert pod.verify(entry).problems == ("app.t has 0 of 1 rows",)
         listener.settimeout(0)
         with pytest.raises(BlockingIOError):
@@ -142,12 +147,14 @@ def test_small_disk_is_not_blamed_on_postgresql(
     """The disk is too small for an empty server, for the database, and for what its load writes."""
     if os.geteuid() != 0:
         pytest.skip("needs root")
+
     script = """create table t as select g, repeat('x', 1500) from generate_series(1, 20000) g;
         create table n as select 1 as n;
         create materialized view grown as select repeat('x', 1500) from n, generate_series(1, n);
         update n set n = 100000"""
     site.write({"shop": database(script)})
     site.run("backup")
+
     (small := lab_directory / f"small-{megabytes}").mkdir()
     mount = f'mount -t tmpfs -o size={megabytes}m none {small} && TMPDIR={small} exec "$@"'
     site.wrapper = ("unshare", "--mount", "sh", "-c", mount, "sh")

@@ -119,21 +119,25 @@ def servers(
 ) -> Iterator[Servers]:
     """Start the servers, fill them and back them up."""
     servers = Servers(lab, Site(tmp_path_factory.mktemp("pid-1"), postgres))
+
     image = build_image(docker_engine)
     archive = servers.site.path / "image.tar"
     subprocess.run(["docker", "save", "--output", str(archive), image], check=True)
     [node] = [node for node in running_lab.require_lab(docker_engine, lab["name"]).nodes if node.name.endswith(NODE)]
     _import_archive(node.name, archive)
     archive.unlink()
+
     objects = "\n".join(json.dumps(stateful_set(name, image)) for name in SERVERS)
     servers.kubectl("create", "namespace", NAMESPACE)
     try:
         servers.kubectl("create", "-f", "-", stdin=objects)
         until(lambda: servers.kubectl("get", "pods").count("1/1") == len(SERVERS), 180, 1)
+
         for name in POSTGRES_PODS:
             servers.sql(name, "create table pages as select 7; create unlogged table sessions as select 1")
         servers.run("mariadb", "mariadb", "-e", "create database shop; create table shop.orders as select 7")
         servers.run("redis", "redis-cli", "set", "cart", "7")
+
         write_config(lab, servers.site)
         servers.site.run("backup", "cluster")
         yield servers
@@ -184,13 +188,16 @@ def test_programs_for_cloudnativepg_leave_postgres_alone(servers: Servers, name:
     kube = client.connect(kubeconfig.load_kubeconfig(Path(servers.lab["kubeconfig"])))
     database = PodDatabase(kube, NAMESPACE, f"{name}-0", "postgres")
     database.connect().close()
+
     with database.dump(0, ["--table=public.pages"]) as running:
         dump = read(running)
         running.finish()
     for as_file in (False, True):
         assert database.pg_restore(0).run(["--clean"], [dump], len(dump), as_file=as_file)[0] == 0
+
     with database.poll("select 1") as running:
         assert read(running, 1) == b"1"
+
     relay = terminate_on_eof(["bash", "-c", _RELAY_SCRIPT])
     for is_closed_by_server in (False, True):
         with kube.execute(NAMESPACE, database.pod, "postgres", relay, stdin=True) as running:
@@ -199,4 +206,5 @@ def test_programs_for_cloudnativepg_leave_postgres_alone(servers: Servers, name:
             if is_closed_by_server:
                 running.write(bytes(4))
                 assert read(running) == b""
+
     servers.assert_unharmed(name)

@@ -40,6 +40,7 @@ def test_broken_database_is_given_up(site: Site, database: Callable[..., str], s
     assert "\N{REPLACEMENT CHARACTER}" not in out
 
 
+@pytest.mark.hours
 @pytest.mark.parametrize(
     "option", ["--give-up=database/blog", pytest.param("--allow-data-loss", marks=pytest.mark.hours)]
 )
@@ -88,21 +89,26 @@ def test_missing_secret_fails_only_its_database(
 ) -> None:
     site.write({"blog": database(ROWS), "shop": database(ROWS)}, targets=spare)
     site.run("backup")
+
     secret = site.path / "from-0.dsn"
     hidden = secret.rename(site.path / "hidden")
     assert "databases.blog.dsn" in site.run("backup", expect=3).err
     assert {source["name"] for source in site.points()[0]["sources"] if source["status"] != "ok"} == {"database/blog"}
     assert "may still be read-only" in site.run("backup", "--reopen", expect=3).err
+
     hidden.rename(secret)
     site.run("backup")
+
     (site.path / "to-0.dsn").rename(hidden)
     assert "databases.blog.dsn" in site.run("restore", "--to", "spare", expect=4).err
     (item,) = site.run("restore", "--to", "spare", "--give-up=database/blog", "--json", expect=3).json()["partial"]
+
     hidden.rename(site.path / "to-0.dsn")
     site.run(*item["retry"].split()[1:])
     assert [count(site, name) for name in spare.values()] == [100, 100]
 
 
+@pytest.mark.hours
 def test_oversized_source_fails_alone(site: Site, database: Callable[..., str]) -> None:
     large = database("create table item as select repeat('x', 100000) from generate_series(1, 1000)")
     site.write({"blog": large, "shop": database(ROWS)}, extra_yaml="max_source_gb: 0.01")

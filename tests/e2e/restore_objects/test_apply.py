@@ -66,12 +66,14 @@ def test_restored_cluster_exports_identically_and_a_second_run_is_a_no_op(
         first = apply(new_cluster.api, objects)
         assert first.applied > 50
         assert first.replaced == ()
+
         reexported = new_cluster.export()
         assert sorted(object_files(reexported)) == sorted(object_files(exported))
         different = [
             path for path, content in object_files(exported).items() if object_files(reexported)[path] != content
         ]
         assert different == []
+
         second = apply(new_cluster.api, objects)
         comparison = verify_objects(new_cluster.api, objects)
     assert comparison.equal
@@ -95,6 +97,7 @@ def test_killed_run_is_completed_by_the_next(
         str(new_cluster.running.kubeconfig),
         str(tmp_path),
     ]
+
     with subprocess.Popen(argv, stdout=subprocess.PIPE, text=True) as child:
         assert child.stdout is not None
         for line in child.stdout:
@@ -102,6 +105,7 @@ def test_killed_run_is_completed_by_the_next(
                 child.send_signal(signal.SIGKILL)
                 break
     assert child.returncode == -signal.SIGKILL
+
     with load_objects(exported) as objects:
         apply(new_cluster.api, objects)
     assert object_files(new_cluster.export()) == object_files(exported)
@@ -135,6 +139,7 @@ def test_apply_continues_after_an_api_server_crash(exported: Exported, new_clust
 def test_sample_workload_is_restored_identically(new_cluster: Plane) -> None:
     images = dict.fromkeys((POSTGRES, artifacts.CNPG, artifacts.INGRESS, artifacts.APP), "lab/a:17")
     lab = plan_topology(LabSpec("x", 1, 2), IPv4Network("10.211.7.0/24"))
+
     with plane() as old:
         for text in (
             artifacts.read_crds(),
@@ -152,6 +157,7 @@ def test_sample_workload_is_restored_identically(new_cluster: Plane) -> None:
         "Ingress",
         "Template",
     }
+
     with load_objects(sample) as objects:
         apply(new_cluster.api, objects)
         assert verify_objects(new_cluster.api, objects).equal
@@ -195,9 +201,11 @@ def test_namespace_is_restored_under_another_name(exported: Exported, new_cluste
         parse_selector(f"manifests/-/CustomResourceDefinition/{definition}"),
     ]
     renamed = rename_in_objects(select_objects(exported.restorable, selectors), {f"{PREFIX}-in": "copy"})
+
     with spool_objects(renamed) as objects:
         result = apply(new_cluster.api, objects)
         assert verify_objects(new_cluster.api, objects).equal
+
     reexported = new_cluster.export()
     copied = [path for path in object_files(reexported) if "/namespaces/copy/" in path]
     assert len(copied) == len([path for path in object_files(exported) if f"/namespaces/{PREFIX}-in/" in path])

@@ -81,10 +81,13 @@ def test_immutable_fields_are_named_without_their_values(new_cluster: Plane) -> 
         namespaced_object("v1", "pods", "Pod", "pod", spec=pod("private-2")["spec"]),
         namespaced_object("v1", "configmaps", "ConfigMap", "other", data={"a": "b"}),
     ]
+
     restore_objects(new_cluster, SHOP, *old)
     assert restore_objects(new_cluster, SHOP, *old).replaced == ()
+
     with pytest.raises(RestoreFailed) as excinfo:
         restore_objects(new_cluster, SHOP, *desired)
+
     message = excinfo.value.message
     for name, field in [
         ("Job shop/job", "spec.template.spec.containers[name=main].env[name=PASSWORD].value"),
@@ -142,6 +145,7 @@ def test_fields_of_other_managers_are_taken_over_and_reported(new_cluster: Plane
 def test_cluster_managed_objects_are_reported_and_left_unchanged(new_cluster: Plane) -> None:
     deployed = namespaced_object("v1", "configmaps", "ConfigMap", "coredns", data={"version": "new"})[1]
     new_cluster.make([NAMESPACE, deployed], "deploy@server-1")
+
     rbac = "rbac.authorization.k8s.io/v1"
     view = cluster_object(
         rbac, "clusterroles", "ClusterRole", "view", rules=[{"verbs": ["get"], "nonResourceURLs": ["/x"]}]
@@ -156,12 +160,14 @@ def test_cluster_managed_objects_are_reported_and_left_unchanged(new_cluster: Pl
     )
     binding[1]["metadata"]["annotations"] = {"rbac.authorization.kubernetes.io/autoupdate": "false"}
     before = new_cluster.api.get("/apis/rbac.authorization.k8s.io/v1/clusterroles/view")["rules"]
+
     result = restore_objects(
         new_cluster,
         view,
         binding,
         namespaced_object("v1", "configmaps", "ConfigMap", "coredns", data={"version": "old"}),
     )
+
     assert {(note.name, note.reason) for note in result.skipped} == {
         ("ClusterRole view", "managed by the API server"),
         ("ConfigMap shop/coredns", "managed by k3s"),
@@ -197,6 +203,7 @@ def test_rejected_objects_are_named_and_a_second_run_continues(new_cluster: Plan
         namespaced_object("example.com/v1", "things", "Thing", "thing"),
         (CONFIG_MAPS, {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a", "namespace": "nowhere"}}),
     ]
+
     with pytest.raises(RestoreFailed) as excinfo:
         restore_objects(new_cluster, *valid, *bad)
     message = excinfo.value.message
@@ -212,6 +219,7 @@ def test_rejected_objects_are_named_and_a_second_run_continues(new_cluster: Plan
             fragments,
             message,
         )
+
     result = restore_objects(new_cluster, *valid)
     assert (result.applied, result.equal) == (0, 3)
 

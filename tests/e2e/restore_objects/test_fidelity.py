@@ -56,6 +56,7 @@ def add_workloads(old_cluster: Plane) -> None:
     create(old_cluster, f"{SHOP}/configmaps", "of-deployment", owned_by(web), data={"a": "b"})
     create(old_cluster, f"{SHOP}/configmaps", "many-keys", data={f"key-{number:070}": "x" for number in range(12_000)})
     create(old_cluster, f"{SHOP}/pods", "root", spec={"containers": [CONTAINER]})
+
     classes = "/apis/scheduling.k8s.io/v1/priorityclasses"
     create(old_cluster, classes, "removed", value=5)
     account = {"annotations": {"kubernetes.io/service-account.name": "default"}}
@@ -70,9 +71,11 @@ def add_workloads(old_cluster: Plane) -> None:
     until(lambda: "token" in old_cluster.api.get(f"{SHOP}/secrets/token")["data"], every=0.2)
     create(old_cluster, f"{SHOP}/pods", "urgent", spec={"containers": [CONTAINER], "priorityClassName": "removed"})
     old_cluster.api.delete(f"{classes}/removed")
+
     old_cluster.api.patch(
         ADMINS, {"subjects": [*old_cluster.api.get(ADMINS)["subjects"], {"kind": "User", "name": "ada"}]}
     )
+
     create(old_cluster, f"{SHOP}/configmaps", "leaving", {"finalizers": ["example.com/wait"]})
     old_cluster.api.delete(f"{SHOP}/configmaps/leaving")
 
@@ -92,6 +95,7 @@ def add_addresses(old_cluster: Plane) -> None:
     ]
     create(old_cluster, SERVICES, "shared", spec={"type": "NodePort", "ports": shared[:1]})
     old_cluster.api.patch(f"{SERVICES}/shared", {"spec": {"ports": shared}})
+
     create(old_cluster, SERVICES, "chosen", spec={"clusterIP": "10.43.0.53", "ports": PORTS})
     fixed_addresses = {
         "clusterIP": "10.43.0.54",
@@ -105,6 +109,7 @@ def add_addresses(old_cluster: Plane) -> None:
         spec={"type": "LoadBalancer", "externalTrafficPolicy": "Local", **fixed_addresses},
     )
     create(old_cluster, SERVICES, "assigned", spec={"type": "NodePort", "ports": PORTS})
+
     label = {"labels": {"endpoints.kubernetes.io/managed-by": "endpoint-controller"}}
     create(
         old_cluster,
@@ -113,6 +118,7 @@ def add_addresses(old_cluster: Plane) -> None:
         label,
         subsets=[{"addresses": [{"ip": "192.0.2.7"}], "ports": PORTS}],
     )
+
     backend = {"defaultBackend": {"service": {"name": "chosen", "port": {"number": 80}}}}
     create(old_cluster, INGRESSES, "classless", spec=backend)
     create(old_cluster, INGRESSES, "two-classes", {"annotations": {"kubernetes.io/ingress.class": "a"}}, spec=backend)
@@ -136,10 +142,13 @@ def add_custom_resources(old_cluster: Plane) -> Object:
             spec={"a": None},
             status={"id": 7},
         )
+
     owner = old_cluster.api.patch(f"{CUSTOM}/licenses/a/status", {"status": {"id": 8}})
     create(old_cluster, DEPLOYMENTS, "of-operator", owned_by(owner), spec=deployment("of-operator"))
+
     stricter = {**with_status, "schema": {"openAPIV3Schema": {**ANY_OBJECT, "required": ["seats"]}}}
     old_cluster.api.patch(f"{DEFINITIONS}/licenses.example.com", {"spec": {"versions": [stricter]}})
+
     webhook = {"conversionReviewVersions": ["v1"], "clientConfig": {"url": "https://127.0.0.1:1"}}
     versions = [version, {**version, "name": "v2", "storage": False}]
     conversion = {"strategy": "Webhook", "webhook": webhook}
@@ -164,10 +173,12 @@ def add_later_policies(old_cluster: Plane) -> None:
     create(
         old_cluster, f"{SHOP}/resourcequotas", "small", spec={"hard": {"count/deployments.apps": "1", "services": "1"}}
     )
+
     limits = [{"type": "PersistentVolumeClaim", "max": {"storage": "1Gi"}}, {"type": "Container", "max": {"cpu": "1"}}]
     for namespace in ("shop", "default"):
         create(old_cluster, f"/api/v1/namespaces/{namespace}/limitranges", "small", spec={"limits": limits})
     create(old_cluster, DEPLOYMENTS.replace("shop", "default"), "defaulted", spec=deployment("defaulted"))
+
     default = {
         "annotations": {f"{kind}class.kubernetes.io/is-default-class": "true" for kind in ("storage", "ingress")}
     }
@@ -264,6 +275,7 @@ def test_comparison_reports_exactly_the_unrestorable_fields(exported: Exported, 
     with spool_objects(exported.restorable) as objects:
         apply(new_cluster.api, objects)  # as --resume does
         comparison = verify_objects(new_cluster.api, objects)
+
     assert comparison.complete
     omitted = [name for kind in comparison.kinds for name in kind.omitted]
     assert [re.sub(r"\(pods .* violates PodSecurity.*", "(Pod Security)", name) for name in omitted] == [

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -12,12 +11,11 @@ import pytest
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object, get_if_exists
 from drkit.common.errors import KubeRefused
-from drkit.sources.k3s.restore.cluster_api import resume_workloads
 from drkit.sources.objects.restore.apply import apply
 from drkit.sources.objects.restore.isolation import RehearsalFilter
+from drkit.sources.objects.restore.namespace_copy import CopyFilter
 from drkit.sources.objects.restore.rename_namespaces import rename_in_objects
 from drkit.sources.objects.restore.selection import parse_selector, select_objects, spool_objects
-from drkit.sources.objects.restore.suspend_workloads import suspend
 from drkit.sources.objects.restore.verification import verify_objects
 from tests.support.kube.live_objects import (
     ANY_OBJECT,
@@ -85,6 +83,7 @@ def add_workloads(cluster: Plane) -> None:
         changed = cluster.api.patch(f"{path}/stuck", {"spec": {"template": {"spec": {"hostname": "broken"}}}})
         await_field(cluster, f"{path}/stuck", "status.observedGeneration", changed["metadata"]["generation"])
     cluster.api.delete(f"{SHOP}/serviceaccounts/removed")
+
     claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
     scratch = {"name": "scratch", "ephemeral": {"volumeClaimTemplate": {"spec": claim}}}
     driver = create(cluster, f"{SHOP}/pods", "driver", spec={"containers": [CONTAINER], "volumes": [scratch]})
@@ -234,15 +233,16 @@ def test_finished_job_does_not_run_again(new_cluster: Plane) -> None:
     require_finished(new_cluster, "shop")
 
 
-def test_rehearsal_gets_no_snapshot_and_runs_no_finished_job(exported: Exported, new_cluster: Plane) -> None:
+def test_copy_gets_no_snapshot_and_runs_no_finished_job(exported: Exported, new_cluster: Plane) -> None:
     selectors = [
         parse_selector(f"manifests/{name}") for name in ("-/Namespace/shop", "shop/Job", "shop/VolumeSnapshot")
     ]
     selected = list(select_objects(exported.restorable, selectors))
     done = next(obj for _, obj in selected if fields.name(obj) == "done")
     del done["status"]["conditions"][:-1]  # as Kubernetes 1.30 recorded it
-    with spool_objects(rename_in_objects(selected, {"shop": "copy"})) as objects:
-        apply(new_cluster.api, objects, RehearsalFilter(in_live_cluster=True), in_use=True)
+    names = {"shop": "copy"}
+    with spool_objects(rename_in_objects(CopyFilter(names)(selected), names)) as objects:
+        apply(new_cluster.api, objects, in_use=True)
     require_finished(new_cluster, "copy")
     assert not new_cluster.objects(SNAPSHOTS.replace("shop", "copy"))
     snapshots = [obj for obj in exported.raw if obj["kind"].startswith("VolumeSnapshot")]
@@ -279,27 +279,11 @@ def denying_updates(cluster: Plane, name: str) -> Iterator[None]:
     cluster.api.delete(f"{BINDINGS}/{name}")
 
 
-def resume_is_denied(cluster: Plane, command: str) -> bool:
-    try:
-        cluster.kubectl(*shlex.split(command)[1:])
-    except AssertionError:
-        return True
-    return False
-
-
-def test_younger_policy_waits_for_the_workloads_and_does_not_stop_their_resumption(new_cluster: Plane) -> None:
-    for name in ("denied", "later"):
-        metadata = {"name": name, "namespace": "shop"}
-        new_cluster.api.create(
-            DEPLOYMENTS, suspend({"kind": "Deployment", "metadata": metadata, "spec": deployment(name)})
-        )
+def test_younger_policy_waits_for_the_workloads(new_cluster: Plane) -> None:
+    create(new_cluster, DEPLOYMENTS, "denied", spec=deployment("denied"))
     with denying_updates(new_cluster, "denied"):
-        resumed, (refused,) = resume_workloads(new_cluster.api)
         backup = new_cluster.export()
-    assert (resumed, refused.name) == (["Deployment shop/later"], "Deployment shop/denied")
-    assert "too old" in refused.reason
-    until(lambda: not resume_is_denied(new_cluster, refused.command), every=0.2)
-    assert new_cluster.api.get(f"{DEPLOYMENTS}/denied")["spec"]["replicas"] == 1
+
     with spool_objects(backup.restorable) as objects:
         policies = replace(objects, entries=[entry for entry in objects.entries if "Admission" in entry.kind.kind])
         apply(new_cluster.api, policies, defer_limits=True)

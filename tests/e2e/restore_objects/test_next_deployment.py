@@ -14,19 +14,15 @@ import pytest
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
 from drkit.common.values import Ref
-from drkit.sources.k3s.restore.cluster_api import release_workloads, withhold_workloads
-from drkit.sources.k3s.restore.node_steps import ResumeWorkloads
 from drkit.sources.objects.restore import handover_steps
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects
 from drkit.sources.objects.restore.handover_steps import AwaitWorkloadReplicas, ReturnFields
 from drkit.sources.objects.restore.steps import ApplyManifests, VerifyObjects
-from drkit.sources.objects.restore.suspend_workloads import suspend_patch
 from drkit.sources.postgres.restore import cnpg_handover
 from drkit.sources.postgres.restore.cnpg_clone import cloning_replacement
 from drkit.sources.postgres.restore.cnpg_handover import AwaitDatabaseReplicas, RestoreBootstrap
 from drkit.sources.postgres.restore.cnpg_spec import build_replacement
 from drkit.sources.postgres.restore.database_steps import CreatedCluster
-from drkit.steps.plan_contents import DataLocation
 from drkit_lab import packages
 from tests.support.kube.manifest_export import Exported
 from tests.support.lab.planes import Plane, plane
@@ -123,15 +119,18 @@ def new_cluster(exported: Exported) -> Iterator[Plane]:
     """Restore in mode ``manifests``. No operator runs, so the fixture creates the Clusters, as clones."""
     with plane() as cluster, step_runner(exported, cluster) as runner:
         runner.run(ApplyManifests())
+
         for tool in TOOLS:
             name = Ref("shop", tool)
             original = runner.context.shared(BackedUpObjects).find_cnpg_cluster(name)
             clone = cloning_replacement(name, build_replacement(original, [], {}, RESTORE))
             cluster.api.apply(f"{CLUSTERS}/{tool}", clone.cluster, dry_run=False)
             runner.results[tool] = CreatedCluster(cluster=name, cloned=True)
+
         with pytest.raises(AssertionError, match="Only one bootstrap method"):
             cluster.kubectl("apply", "-f", "-", stdin=json.dumps(manifests("client-side", 1)[1]))
-        for step in (RestoreBootstrap(), ResumeWorkloads(), VerifyObjects(), ReturnFields()):
+
+        for step in (RestoreBootstrap(), VerifyObjects(), ReturnFields()):
             runner.run(step)
             runner.run(step, is_retry=True)
         assert runner.texts("warning") == []
@@ -141,31 +140,6 @@ def new_cluster(exported: Exported) -> Iterator[Plane]:
 @pytest.mark.parametrize("tool", TOOLS)
 def test_upgrade_after_the_objects_were_applied(new_cluster: Plane, tool: str) -> None:
     assert_upgrades(new_cluster, tool)
-
-
-@pytest.mark.parametrize("tool", TOOLS)
-def test_upgrade_after_a_workload_was_only_suspended(old_cluster: Plane, exported: Exported, tool: str) -> None:
-    """Mode ``etcd`` applies nothing, but it changes the replicas."""
-    path = f"{DEPLOYMENTS}/{tool}"
-    old_cluster.api.patch(path, suspend_patch(old_cluster.api.get(path)) or {})
-    with step_runner(exported, old_cluster) as runner:
-        runner.run(ResumeWorkloads())
-        runner.run(ReturnFields())
-    assert_upgrades(old_cluster, tool)
-
-
-def test_upgrade_after_given_up_sources_were_restored(old_cluster: Plane, exported: Exported) -> None:
-    api = old_cluster.api
-    sources = ("database/a", "database/b")
-    deploy(old_cluster, "helm", 1)
-    withhold_workloads(api, dict.fromkeys(sources, DataLocation(cluster=Ref("shop", "helm"))), sources)
-    with step_runner(exported, old_cluster) as runner:
-        runner.run(ReturnFields())
-    for source, replicas in (("database/other", 0), ("database/a", 0), ("database/b", 2)):
-        assert release_workloads(api, {source}) == (["Deployment shop/helm"] if replicas else [], [])
-        assert api.get(f"{DEPLOYMENTS}/helm")["spec"]["replicas"] == replicas
-    assert "drkit" not in json.dumps(api.get(f"{DEPLOYMENTS}/helm"))
-    assert_upgrades(old_cluster, "helm")
 
 
 def test_managers_are_the_original_ones_unless_another_has_taken_a_field(

@@ -38,18 +38,22 @@ def test_volume_is_recorded_and_replaced_and_its_temporary_pod_is_never_restored
         cluster.kubectl("create", "-f", "-", stdin=f"---{OBJECTS}")
         until(lambda: cluster.api.get(CLAIM)["status"]["phase"] == "Bound", every=0.2)
         until(lambda: cluster.objects("/api/v1/namespaces/shop/serviceaccounts"), every=0.2)
+
         claim = cluster.api.get(CLAIM)
         (volume,) = claims.find_network_volumes(cluster.objects(claims.VOLUMES), [claim])
         assert volume == claims.NetworkVolume(name="pv", claim="shop/data", driver="csi.hetzner.cloud", handle="7")
+
         for node in ("", "k3s-w1"):
             cluster.api.create("/api/v1/namespaces/shop/pods", build_mount_pod(claim, node))
         exported = cluster.export()
+
     with plane() as new, spool_objects(exported.restorable) as objects:
         replaced = partial(stale_objects.without_volumes, names={"pv"})
         apply(new.api, objects, replaced)
         assert not new.objects(claims.VOLUMES)
         assert not new.objects("/api/v1/pods")
         assert "volumeName" not in new.api.get(CLAIM)["spec"]
+
         new.kubectl("create", "-f", "-", stdin=OBJECTS.split("---")[1].replace("name: pv,", "name: replacement,"))
         until(lambda: new.api.get(CLAIM)["status"]["phase"] == "Bound", every=0.2)
         comparison = verify_objects(new.api, objects, transform=replaced)

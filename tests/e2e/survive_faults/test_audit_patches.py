@@ -188,9 +188,11 @@ def test_declared_patch_is_applied_once_and_resolves_the_finding(cluster: Plane,
         )
         for finding in findings_with_patches(case)
     ]
+
     assert [(result.state, result.reason) for result in apply_declared_patches(cluster.api, declared)] == [
         (APPLIED, "")
     ] * len(declared)
+
     assert [(result.state, result.reason) for result in check_patches(cluster.api, declared)] == [
         (UNCHANGED, "")
     ] * len(declared)

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from bench.failover import shorten_scenario
+from drkit_lab.short_scenarios import shorten_scenario
 from tests.support.lab.cluster_queries import cluster_status, list_objects
 from tests.support.lab.drill_runner import EXCEEDED, INVALID, PASSED, WRITES_LOST, DrillRunner, Lab
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, kubectl, ssh
@@ -190,7 +190,9 @@ invariants: [no acknowledged write lost]
 settle: 5m
 """,
     )
+
     status, verdict = runner.run("split")
+
     assert status == WRITES_LOST, verdict["reasons"]
     (ledger,) = verdict["ledgers"]
     assert ledger["lost"]
@@ -207,6 +209,7 @@ probes: [{kind: kube-api, window: 2s, timeout: 10s, session: false}]
 faults: [{fault: cordon, on: {node: worker}, duration: 10s}]
 """,
     )
+
     child = runner.start_until_fault("harmless")
     prober = find_process(child.pid, "drkit.drill.probes")
     os.kill(prober, signal.SIGSTOP)
@@ -216,6 +219,7 @@ faults: [{fault: cordon, on: {node: worker}, duration: 10s}]
             child.wait(3.0)
     finally:
         os.kill(prober, signal.SIGCONT)
+
     result = finish(child, COLD_START_SECONDS)
     assert result.status == INVALID, result.out
     assert "late" in " ".join(result.json()["verdicts"][0]["reasons"])
@@ -244,14 +248,17 @@ faults:
   - {{fault: isolate, on: {{node: worker, name: agent-1}}, duration: 10s}}
 """,
     )
+
     fake = base64.b64encode(_NO_OP_NFT.encode()).decode()
     nft = "/usr/sbin/nft"
     install = f"mv {nft} {nft}.real && echo {fake} | base64 -d >{nft} && chmod 755 {nft}"
     assert ssh(runner.lab, "agent-1", install).status == 0
+
     try:
         status, verdict = runner.run("idle")
     finally:
         assert ssh(runner.lab, "agent-1", "mv /usr/sbin/nft.real /usr/sbin/nft").status == 0
+
     assert status == INVALID
     assert "confirmed" in " ".join(verdict["reasons"])
 
@@ -270,9 +277,11 @@ faults:
   - {{fault: power-off, on: {{node: worker, name: agent-2}}, duration: 5s}}
 """,
     )
+
     child = runner.start_until_fault("killed")
     child.kill()
     finish(child)
+
     runner.wait_until_healthy()
     undone = runner.run_command("revert")
     assert undone.status == 0, undone.err

@@ -47,6 +47,10 @@ patches:
   spec:
     template: {{spec: {{containers: [{{name: coredns, readinessProbe: {{periodSeconds: {DECLARED_PERIOD}}}}}]}}}}
 """
+HARDEN_EVERY_MINUTE = """
+schedule: {harden: "* * * * *", prune: null, verify: null, verify_deep: null, reap: null, check: null}
+"""
+"""``reap`` would keep the cluster to itself while it waits for Hetzner's API, which does not run in these tests."""
 EMPTY_PATCH = "{apiVersion: apps/v1, kind: Deployment, metadata: {namespace: kube-system, name: coredns}}\n"
 
 
@@ -161,7 +165,7 @@ def test_patch_reverted_by_an_upgrade_is_detected_and_reapplied(hardener: Harden
     assert [field["path"].rpartition(".")[2] for field in planned["change"]["fields"]] == ["periodSeconds"]
     assert hardener.period() == PACKAGED_PERIOD
 
-    hardener.declare(f'{PATCH}schedule: {{harden: "* * * * *", prune: null, verify: null, verify_deep: null}}\n')
+    hardener.declare(PATCH + HARDEN_EVERY_MINUTE)
     with hardener.scheduler():
         until(lambda: hardener.period() == DECLARED_PERIOD, 180, every=1)
     assert hardener.run("--plan")[0] == 0
@@ -176,9 +180,11 @@ def test_owned_addon_survives_an_upgrade(hardener: Hardener) -> None:
     assert files == {"coredns.yaml.skip", "drkit-coredns.yaml"}
     addon = f"{ADDONS}/drkit-coredns"
     until(lambda: kubectl(hardener.lab, "get", "--raw", addon).status == 0, 60, every=1)
+
     hardener.upgrade()
     # The newly packaged version is reported but not adopted. A deleted Deployment is recreated as declared.
     until(lambda: any("has changed: to adopt it" in patch["note"] for patch in hardener.run("--plan")[1]), 180, every=1)
+
     assert_ok(kubectl(hardener.lab, "delete", "deployment", "coredns", "-n", "kube-system"))
     hardener.restart()
     until(hardener.has_coredns, 180, every=1)
@@ -201,7 +207,9 @@ def test_drill_reports_whether_patches_survive_an_upgrade(hardener: Hardener, ow
     assert_ok(
         kubectl(hardener.lab, "rollout", "status", "deployment", "coredns", "-n", "kube-system", "--timeout=110s")
     )
+
     status, verdict = hardener.drill()
+
     assert "confirmed" not in " ".join(verdict["reasons"])
     reasons = [reason for reason in verdict["reasons"] if "patches" in reason]
     patches = verdict["patches"]

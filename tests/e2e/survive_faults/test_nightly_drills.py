@@ -11,9 +11,9 @@ from typing import Any
 import pyrage
 import pytest
 
-from bench.failover import shorten_scenario
 from drkit.config.loader import load_config, update_config
 from drkit.drill.scenario_files import load_suite
+from drkit_lab.short_scenarios import shorten_scenario
 from tests.support.http_sink import sink
 from tests.support.lab.cluster_queries import cluster_status, list_objects, psql
 from tests.support.lab.drill_runner import EXCEEDED, Lab
@@ -57,12 +57,14 @@ class Owner:
         for name, text in secrets.items():
             file(name).touch(0o600)
             file(name).write_text(text)
+
         settings = {
             "escrow": {"recipients": [str(identity.to_public())]},
             "schedule": {"external": True},
             "notify": {"urls": [{"file": "notify"}], "ping": {"backup": {"file": "ping"}}},
         }
         update_config(self.config, {(key,): value for key, value in settings.items()})
+
         self.run("notify", "--test")
         self.run("backup")
         self.run("verify", "--deep")

@@ -57,14 +57,17 @@ def test_scheduled_drill_reaches_a_verdict_and_failed_rehearsal_is_reported(site
         api.resources = [NAMESPACES, NODES, PODS, leases]
         api.add(NAMESPACES, {"metadata": {"name": "kube-system", "uid": "the-cluster"}})
         api.add(PODS, pod("first"))
+
         site.write({"shop": small_database}, extra_yaml=JOBS)
         cluster_config = f"{{name: shop, kubeconfig: {kubeconfig(site.path, api.url)}}}"
         site.config.write_text(site.config.read_text().replace("{name: shop}", cluster_config, 1))
         (site.path / "chaos").mkdir()
         (site.path / "chaos/shop-pod-deleted.yaml").write_text(SCENARIO % page.address)
+
         site.run("backup", "databases")
         site.run("verify", "latest")
         simulate_downtime(site, DRILLS, REHEARSAL)
+
         with running_scheduler(site) as child:
             until(lambda: not api.objects[PODS.path], seconds=120)
             page.status = 503
@@ -77,6 +80,7 @@ def test_scheduled_drill_reaches_a_verdict_and_failed_rehearsal_is_reported(site
                 120,
             )
             logs = stop_scheduler(child)
+
     drill, rehearsal = (job_status(site, job)["last"] for job in (DRILLS, REHEARSAL))
     [file] = (site.path / "state/drkit/drills").glob("*.verdict.json")
     verdict = json.loads(file.read_text())
@@ -84,6 +88,7 @@ def test_scheduled_drill_reaches_a_verdict_and_failed_rehearsal_is_reported(site
     assert drill["exit_code"] == verdict["exit_code"]
     assert f"suite own: {verdict['outcome']}, 1 drills" in drill["summary"]
     assert verdict["series"][0]["failed"] >= 3
+
     assert rehearsal["exit_code"] == 16
     assert "Docker" in rehearsal["summary"]
     changes = {line["job"]: line["event"]["change"] for line in logs if "event" in line}

@@ -26,7 +26,7 @@ UNDO = ("undo", "database/shop", "--confirm", "shop")
 @pytest.fixture
 def shop(tmp_path: Path, lab_directory: Path) -> Iterator[Site]:
     """Yield a site whose table was changed after the backup."""
-    with start_server(lab_directory) as server:
+    with start_server(lab_directory, wal_level="logical") as server:
         site = Site(tmp_path, server.postgres, forked=True)
         query(site, "create role app login password 'secret-of-app'", "postgres")
         query(site, "create database shop owner app", "postgres")
@@ -46,13 +46,20 @@ def query(site: Site, statement: str = "table note", database: str = "shop") -> 
 
 
 def test_database_is_swapped_under_clients_and_swapped_back(shop: Site) -> None:
-    assert "replace database shop" in shop.run("undo", "database/shop", expect=2).err
+    query(shop, "select pg_create_logical_replication_slot('reporting', 'pgoutput')")
+    with shop.connect("shop") as client:
+        client.execute("set application_name = 'web'")
+        preview = shop.run("undo", "database/shop", expect=2).err
+    for line in ("replace database shop", "connected to shop: postgres", "replication slot reporting will stay"):
+        assert line in preview
+
     seen = set[object]()
     stop = threading.Event()
 
     def reconnect_at_once() -> None:
         while not stop.is_set():
             with suppress(psycopg.OperationalError), shop.connect("shop") as session:
+                session.execute("set application_name = 'web'")
                 while not stop.is_set():
                     seen.update(session.execute("select body, current_setting('work_mem') from note, pg_sleep(0.02)"))
 
@@ -64,7 +71,9 @@ def test_database_is_swapped_under_clients_and_swapped_back(shop: Site) -> None:
             stop.set()
     assert [client.exception() for client in clients] == [None] * 3
     assert seen == {("oops", "7MB"), ("good", "7MB")}
-    assert "warning" not in output
+    clients_warning, slot_warning = re.findall("warning: .*", output)
+    assert re.search("restart these clients of shop, .*: postgres.* from 127.0.0.1", clients_warning)
+    assert "replication slot reporting belongs to drkit_before_" in slot_warning
     assert query(shop, database=re.findall(r"drkit_before_\w+", output)[0]) == "oops"
 
     saved, backup = shop.points()
@@ -86,6 +95,16 @@ def test_only_an_undo_ends_the_alarm_about_lost_rows(shop: Site) -> None:
     shop.run(*UNDO, "--point", good["id"], "--as", "copy")
     assert shop.run("accept", "--json").json()["losses"]
     shop.run(*UNDO, "--point", good["id"])
+    assert not shop.run("accept", "--json").json()["losses"]
+
+
+@pytest.mark.hours
+def test_undo_to_a_smaller_state_raises_no_alarm(shop: Site) -> None:
+    (good,) = shop.points()
+    query(shop, "insert into note select 'spam' from generate_series(1, 100)")
+    shop.run("backup")
+    shop.run(*UNDO, "--point", good["id"])
+    shop.run("backup")
     assert not shop.run("accept", "--json").json()["losses"]
 
 
@@ -121,10 +140,13 @@ def test_staging_keeps_its_owner_and_settings(shop: Site) -> None:
         select lo_create(7)""",
     )
     shop.run("backup")
+
     query(shop, "create role tester", "postgres")
     query(shop, "create database staging owner tester", "postgres")
     query(shop, "revoke connect on database staging from public; alter database staging set app.mail = 'off'")
+
     assert "warning" not in shop.run(*UNDO, "--as", "staging").out
+
     query(
         shop,
         'set role tester; insert into "a b".t default values; drop view v; drop domain d; drop function f',

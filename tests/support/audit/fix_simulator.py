@@ -68,6 +68,7 @@ def _apply(snapshot: SampleCluster, patch: Mapping[str, Any]) -> SampleCluster:
     if old is None:
         assert patch["kind"] == "PodDisruptionBudget", f"{patch} targets a missing object"
         return replace(snapshot, listed={**snapshot.listed, kind: (*snapshot.objects(kind), dict(patch))})
+
     assert old["apiVersion"] == patch["apiVersion"]
     old.update(merge(old, patch))
     reschedule(snapshot, old)
@@ -79,19 +80,31 @@ def reschedule(snapshot: SampleCluster, owner: dict[str, Any]) -> None:
     label = {"Cluster": "cnpg.io/cluster", "Pooler": "cnpg.io/poolerName"}.get(owner["kind"])
     labels = {label: owner["metadata"]["name"]} if label else owner["spec"].get("selector", {}).get("matchLabels", {})
     spread = "opologyKey" in json.dumps(owner) or owner["spec"].get("affinity", {}).get("enablePodAntiAffinity")
+    if not spread or not labels:
+        return
+
     pods = [
         pod
         for pod in snapshot.objects("pods")
         if labels.items() <= pod["metadata"]["labels"].items()
         and pod["metadata"]["namespace"] == owner["metadata"]["namespace"]
-        and (
-            label is None
-            or pod["metadata"]["labels"].get("cnpg.io/podRole", "pooler") != "pooler"
-            or label.endswith("Name")
-        )
     ]
-    for number, pod in enumerate(pods if spread and labels else []):
+    if owner["kind"] == "Cluster":  # the pods of its poolers have the cluster's label too
+        pods = [pod for pod in pods if pod["metadata"]["labels"].get("cnpg.io/podRole", "pooler") != "pooler"]
+
+    for number, pod in enumerate(pods):
         pod["spec"]["nodeName"] = _AGENTS[number % len(_AGENTS)]
+
+
+def _as_flags(keys: Mapping[str, Any]) -> list[str]:
+    """Return the k3s flags for configuration keys. A list repeats its flag."""
+    flags = []
+    for key, value in keys.items():
+        if isinstance(value, list):
+            flags += [f"--{key}={item}" for item in value]
+        else:
+            flags.append(f"--{key}={value}")
+    return flags
 
 
 def _configure_k3s(snapshot: SampleCluster, keys: Mapping[str, Any]) -> SampleCluster:
@@ -100,11 +113,13 @@ def _configure_k3s(snapshot: SampleCluster, keys: Mapping[str, Any]) -> SampleCl
         annotations = node["metadata"].get("annotations", {})
         args = json.loads(annotations.get("k3s.io/node-args", "[]"))
         if args[:1] == ["server"]:
-            values = [
-                (key, item) for key, value in keys.items() for item in (value if isinstance(value, list) else [value])
-            ]
-            annotations["k3s.io/node-args"] = json.dumps(["server", *(f"--{key}={value}" for key, value in values)])
-    quota = next((int(arg.partition("=")[2]) for arg in keys.get("etcd-arg", ())), 0)
+            annotations["k3s.io/node-args"] = json.dumps(["server", *_as_flags(keys)])
+
+    quota = 0
+    if etcd_args := keys.get("etcd-arg"):
+        _name, _, value = etcd_args[0].partition("=")
+        quota = int(value)
+
     return replace(
         snapshot,
         datastore="embedded-etcd" if keys.get("cluster-init") else snapshot.datastore,
@@ -115,15 +130,24 @@ def _configure_k3s(snapshot: SampleCluster, keys: Mapping[str, Any]) -> SampleCl
 def _configure_drkit(snapshot: SampleCluster, keys: Mapping[str, Any]) -> SampleCluster:
     """Simulate a backup with these ``drkit.yaml`` keys."""
     dumps = (f"command/{entry['workload']}" for entry in keys.get("command_sources", ()))
-    hosts = (vault["url"].rpartition("@")[2].partition("/")[0] for vault in keys.get("vaults", {}).values())
+    hosts = []
+    for vault in keys.get("vaults", {}).values():
+        _login, _, location = vault["url"].rpartition("@")
+        host, _, _path = location.partition("/")
+        hosts.append(host)
+
     return replace(snapshot, sources=(*snapshot.sources, *dumps), vault_locations=(*snapshot.vault_locations, *hosts))
 
 
 def _run(snapshot: SampleCluster, line: str) -> SampleCluster:
     """Simulate a shell command, optionally fed by ``printf`` through a pipe."""
     words = shlex.split(line)
-    stdin = words[2] if words[:2] == ["printf", "%s"] else ""
-    words = words[words.index("|") + 1 :] if "|" in words else words
+    stdin = ""
+    if words[:2] == ["printf", "%s"]:
+        _program, _format, stdin, *_ = words
+    if "|" in words:
+        words = words[words.index("|") + 1 :]
+
     flags: dict[str, str] = {}
     positional: list[str] = []
     rest = iter(words)
@@ -131,9 +155,13 @@ def _run(snapshot: SampleCluster, line: str) -> SampleCluster:
         if not word.startswith("--"):
             positional.append(word)
         elif "=" in word:
-            flags[word.partition("=")[0]] = word.partition("=")[2]
+            flag, _, value = word.partition("=")
+            flags[flag] = value
+        elif word in _SWITCHES:
+            flags[word] = ""
         else:
-            flags[word] = "" if word in _SWITCHES else next(rest)
+            flags[word] = next(rest)
+
     for verb, handler in _VERBS.items():
         if positional[: len(verb)] == list(verb):
             return handler(snapshot, positional[len(verb) :], defaultdict(str, flags, given=stdin)) or snapshot
@@ -240,11 +268,14 @@ def _apply_policy(snapshot: SampleCluster, _: list[str], flags: Mapping[str, str
     return replace(snapshot, listed={**snapshot.listed, POLICIES: policies})
 
 
-def _taint(snapshot: SampleCluster, names: list[str], _: Mapping[str, str]) -> None:
-    key, rest = names[1].split("=")
-    node = _find_object(snapshot.objects("nodes"), "", names[0])
+def _taint(snapshot: SampleCluster, names: list[str], _flags: Mapping[str, str]) -> None:
+    node_name, taint, *_ = names
+    key, rest = taint.split("=")
+    value, _separator, effect = rest.partition(":")
+
+    node = _find_object(snapshot.objects("nodes"), "", node_name)
     assert node is not None
-    node["spec"]["taints"] = [{"key": key, "value": rest.partition(":")[0], "effect": rest.partition(":")[2]}]
+    node["spec"]["taints"] = [{"key": key, "value": value, "effect": effect}]
 
 
 def _back_up_cluster(snapshot: SampleCluster, _names: list[str], _flags: Mapping[str, str]) -> SampleCluster:

@@ -25,6 +25,7 @@ def deployment(namespace: str, name: str, **spec: Any) -> Object:
         "managedFields": [{"manager": "k3s"}],
     }
     status = {"replicas": 1}
+
     return {
         "apiVersion": "apps/v1",
         "kind": "Deployment",

@@ -32,6 +32,7 @@ def node(name: str, address: str, *, server: bool = False, etcd: bool = False, a
         labels |= {"node-role.kubernetes.io/control-plane": "true", "node-role.kubernetes.io/master": "true"}
     if etcd:
         labels["node-role.kubernetes.io/etcd"] = "true"
+
     default = '["server"]' if server else '["agent"]'
     return {
         "apiVersion": "v1",
@@ -85,6 +86,7 @@ def workload(kind: str, namespace: str, name: str, replicas: int = 2, **pod: Any
         },
         "resources": {"requests": {"cpu": "10m", "memory": "32Mi"}},
     }
+
     spec = {
         "containers": [container],
         "restartPolicy": "Always",
@@ -104,6 +106,7 @@ def workload(kind: str, namespace: str, name: str, replicas: int = 2, **pod: Any
             }
         },
     } | pod
+
     counts = {"desiredNumberScheduled": replicas} if kind == "DaemonSet" else {"replicas": replicas}
     return {
         "apiVersion": "apps/v1",
@@ -232,16 +235,20 @@ def pooler(namespace: str = "postgres", name: str = "main-db-pooler", **paramete
 def reference() -> Objects:
     """Return the objects of the three-node reference cluster."""
     app = workload("Deployment", "docfast", "docfast")
+
     dns = workload("Deployment", "kube-system", "coredns", 3)
     dns["spec"]["template"]["metadata"]["labels"] |= {"k8s-app": "kube-dns"}
+
     operator = workload("Deployment", "cnpg-system", "cnpg-controller-manager")
     operator["metadata"]["labels"]["app.kubernetes.io/name"] = "cloudnative-pg"
     operator["spec"]["template"]["spec"]["containers"][0] |= {
         "image": "ghcr.io/cloudnative-pg/cloudnative-pg:1.25.1",
         "args": ["controller", "--leader-elect", "--webhook-port=9443"],
     }
+
     traefik = workload("DaemonSet", "kube-system", "traefik")
     traefik["spec"]["template"]["metadata"]["labels"]["app.kubernetes.io/name"] = "traefik"
+
     pooled = {"cnpg.io/poolerName": "main-db-pooler", "cnpg.io/cluster": "main-db", "cnpg.io/podRole": "pooler"}
     return {
         "nodes": [
@@ -285,6 +292,7 @@ def hetzner() -> dict[str, list[dict[str, Any]]]:
         }
         for number, name in enumerate((*SERVERS, *AGENTS), 2)
     ]
+
     check = {"protocol": "tcp", "port": 443, "interval": 15, "timeout": 10, "retries": 3}
     balancer = {
         "id": 31,
@@ -304,12 +312,14 @@ def hetzner() -> dict[str, list[dict[str, Any]]]:
             for port in (80, 443)
         ],
     }
+
     zone = {
         "id": 5,
         "name": "docfast.example",
         "ttl": 3600,
         "rrsets": [{"name": "@", "type": "A", "ttl": 300, "records": [{"value": "203.0.113.9"}]}],
     }
+
     return {"servers": servers, "load_balancers": [balancer], "zones": [zone], "firewalls": [], "networks": []}
 
 
@@ -396,6 +406,7 @@ def _harden_objects(by_kind: Objects) -> None:
     for name, address in (("k3s-s1", "10.0.0.5"), ("k3s-s2", "10.0.0.6")):
         by_kind["nodes"].append(node(name, address, server=True, etcd=True, args=quick))
     by_kind["nodes"][0] = node("k3s-mgr", "10.0.0.2", server=True, etcd=True, args=quick)
+
     app, dns, operator = by_kind["deployments.apps"]
     labels = dns["spec"]["template"]["metadata"]["labels"]
     dns["spec"]["selector"]["matchLabels"] = {"k8s-app": "kube-dns"}
@@ -403,18 +414,23 @@ def _harden_objects(by_kind: Objects) -> None:
     by_kind["pods"] += [
         pod("kube-system", f"coredns-{node_name}", node_name, labels) for node_name in ("k3s-mgr", "k3s-w1", "k3s-w2")
     ]
+
     operator["spec"]["template"]["spec"]["containers"][0]["image"] = "ghcr.io/cloudnative-pg/cloudnative-pg:1.27.1"
     by_kind["poddisruptionbudgets.policy"] += [
         budget("kube-system", "coredns", "coredns"),
         budget("cnpg-system", "operator", "cnpg-controller-manager"),
     ]
+
     by_kind["poolers.postgresql.cnpg.io"] = [pooler(server_login_retry="1", server_connect_timeout="3")]
+
     by_kind["persistentvolumes"] = [volume("pvc-1", "postgres", "main-db-1")]
     by_kind["persistentvolumeclaims"] = [claim("postgres", "main-db-1", "pvc-1", **{"cnpg.io/cluster": "main-db"})]
+
     by_kind["helmchartconfigs.helm.cattle.io"] = []
     clients = {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "docfast"}}}
     by_kind[POLICIES] = [network_policy({"from": [clients, {"podSelector": {}}]}, {"ports": [{"port": 9187}]})]
     by_kind[PLANS] = [upgrade_plan(1)]
+
     by_kind["configmaps"] = [
         {
             "apiVersion": "v1",
@@ -423,6 +439,7 @@ def _harden_objects(by_kind: Objects) -> None:
             "data": {"title": "DocFast", "tokenizer": "simple", "password_file": "/run/secrets/password"},
         }
     ]
+
     assert app["spec"]["replicas"] == 2
 
 
@@ -431,6 +448,7 @@ def _harden_project(project: dict[str, list[dict[str, Any]]]) -> None:
     for balancer in project["load_balancers"]:
         for listener in balancer["services"]:
             listener["health_check"] |= {"interval": 3, "timeout": 1, "retries": 3}
+
     template = project["servers"][0]
     for number, name in ((5, "k3s-s1"), (6, "k3s-s2")):
         private = [{"network": 7, "ip": f"10.0.0.{number}"}]
@@ -439,8 +457,10 @@ def _harden_project(project: dict[str, list[dict[str, Any]]]) -> None:
         project["servers"].append(
             {**template, "id": number, "name": name, "private_net": private, "public_net": public, "location": location}
         )
+
     for server in project["servers"]:
         server["placement_group"] = {"id": 1, "name": "servers", "type": "spread"}
+
     project["firewalls"] = [
         {
             "id": 1,

@@ -90,13 +90,25 @@ def _outcome(probe: Probe, number: int, due: float) -> str:
     return UNKNOWN if probe is WRITE and due < first + 1 else FAILED
 
 
+def _latency_seconds(number: int, *, session: bool) -> float:
+    """Return a latency that looks random, but is the same in every run."""
+    base = 0.004 if session else 0.011
+    jitter = 0.0007 * ((number * 7919) % 17)
+    spike = 0.2 if number % 211 == 70 else 0
+    return base + jitter + spike
+
+
 def probe_requests(probe: Probe, *, session: bool = False) -> Iterator[ProbeResult]:
     for number in range(round(LENGTH / probe.every)):
         due = round(number * probe.every, 6)
         outcome = _outcome(probe, number, due)
-        latency = (0.004 if session else 0.011) + 0.0007 * ((number * 7919) % 17) + (0.2 if number % 211 == 70 else 0)
-        latency = 2.0 if outcome != OK else latency
-        error = "" if outcome == OK else "timeout" if number % 5 else "refused"
+        if outcome == OK:
+            latency = _latency_seconds(number, session=session)
+            error = ""
+        else:
+            latency = 2.0
+            error = "timeout" if number % 5 else "refused"
+
         yield ProbeResult(
             round(due + latency, 6), probe.name, number, due, due + 0.0004, outcome, session=session, message=error
         )
@@ -121,6 +133,7 @@ def events() -> list[ClusterEvent]:
         (107.0, record.TARGET_HEALTHY, "k3s-w2:443", {}),
         (112.4, record.POD_READY, "postgres/main-db-1", {"node": "k3s-w2"}),
     ]
+
     return [
         ClusterEvent(at, event_kind, subject, EventDetails.model_validate(details))
         for at, event_kind, subject, details in timeline
@@ -147,6 +160,7 @@ def _series(probe: Probe, *, session: bool = False) -> ProbeSeries:
     requests = list(probe_requests(probe, session=session))
     outages = _outages(probe, requests)
     longest = outages[0].seconds if outages else 0.0
+
     return ProbeSeries(
         probe=probe.name,
         kind=probe.kind,
@@ -169,12 +183,14 @@ def _series(probe: Probe, *, session: bool = False) -> ProbeSeries:
 def _outages(probe: Probe, requests: list[ProbeResult]) -> tuple[Outage, ...]:
     if probe.name not in _OUTAGES:
         return ()
+
     first, end = _OUTAGES[probe.name]
     within = [request for request in requests if first - 1e-6 <= request.due < end - 1e-6]
     failed = [request for request in within if request.outcome != OK]
     failures = len(failed)
     sent = len(within)
     flapped = len(within) - len(failed)
+
     return (
         Outage(
             first_failure=first,
@@ -219,6 +235,7 @@ def passed() -> Verdict:
     """Return a verdict with all windows met and no lost writes."""
     series = (_series(PAGE), _series(WRITE), _series(WRITE, session=True), _series(API), _series(CONTROL))
     writes = [request for session in (False, True) for request in probe_requests(WRITE, session=session)]
+
     return Verdict(
         run=RUN,
         scenario=SCENARIO,
@@ -287,6 +304,7 @@ def nightly_verdicts() -> list[Verdict]:
     """Return 13 verdicts that include a tightened window, an invalid run and exceeded windows."""
     lengths = (12.1, 13.4, 11.8, 14.2, 12.9, 31.0, 12.2, 13.8, 12.4, 14.9, 12.0, 13.1, 12.7)
     verdicts = []
+
     for night, seconds in enumerate(lengths):
         verdict = invalid() if night == 8 else passed()
         series = list(verdict.series)
@@ -297,10 +315,13 @@ def nightly_verdicts() -> list[Verdict]:
             series[index] = series[index].replace(
                 outages=(outage,), longest=outage.seconds, window=window, beyond=excess
             )
+
         worst = max(measured.beyond or 0.0 for measured in series[:2])
         outcome = EXCEEDED if worst > 0 and verdict.outcome == PASSED else verdict.outcome
+
         day = f"202611{night + 10:02}T024500Z"
         run = f"{day}-{SCENARIO}"
         started = parse_timestamp(f"2026-11-{night + 10:02}T02:45:00.000Z")
         verdicts.append(verdict.replace(run=run, started=started, outcome=outcome, series=tuple(series)))
+
     return verdicts

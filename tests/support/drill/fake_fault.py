@@ -47,5 +47,6 @@ class FakeFault:
     def revert(self) -> str | None:
         if self.failing_step == "revert":
             raise NodeUnreachable("gone")
-        self.on = self.armed = False
+        self.on = False
+        self.armed = False
         return "off"

@@ -46,7 +46,7 @@ class Target:
         self._server = await asyncio.start_server(
             self._accept, "127.0.0.1", self.port, ssl=None if self.mode == SILENT else self._context
         )
-        self.port = self._server.sockets[0].getsockname()[1]
+        _host, self.port = self._server.sockets[0].getsockname()
 
     async def stop(self) -> None:
         """Stop listening and abort all connections."""
@@ -67,6 +67,7 @@ class Target:
         self._open.add(writer)
         task = cast("asyncio.Task[None]", asyncio.current_task())
         self._tasks.add(task)
+
         try:
             if self.mode == SILENT:
                 while await reader.read(1024):
@@ -115,7 +116,13 @@ async def echo(mode: str, reader: asyncio.StreamReader, writer: asyncio.StreamWr
     """Echo each line. The error response is a long run of other bytes without a newline."""
     while True:
         line = await reader.readuntil(b"\n")
-        writer.write(b"x" * 100_000 if mode == ERROR else line[:-3] if mode == TRUNCATED else line)
+        if mode == ERROR:
+            writer.write(b"x" * 100_000)
+        elif mode == TRUNCATED:
+            writer.write(line[:-3])
+        else:
+            writer.write(line)
+
         await writer.drain()
         if mode == TRUNCATED:
             return
@@ -152,11 +159,13 @@ async def postgresql(
     (size,) = struct.unpack(">I", await reader.readexactly(4))
     await reader.readexactly(size - 4)
     writer.write(_message(b"R", struct.pack(">I", 0)) + _message(b"Z", b"I"))
+
     while True:
         kind, size = struct.unpack(">cI", await reader.readexactly(5))
         await reader.readexactly(size - 4)
         if kind == b"X" or mode == TRUNCATED:
             return
+
         if mode == ERROR:
             writer.write(_message(b"E", error) + _message(b"Z", b"I"))
         else:
@@ -164,6 +173,7 @@ async def postgresql(
             count = struct.pack(">H", len(values))
             text_column = b"column\0" + struct.pack(">IHIhiH", 0, 0, 25, -1, -1, 0)
             row = count + b"".join(struct.pack(">I", len(value)) + value for value in values)
+
             writer.write(_message(b"T", count + text_column * len(values)))
             writer.write(_message(b"D", row) + _message(b"C", b"SELECT 1\0") + _message(b"Z", b"I"))
 

@@ -123,6 +123,7 @@ async def run_probes(
     recorder = _LoopRecorder(path, asyncio.get_running_loop().time())
     run = ProbeRun(recorder)
     writer = RecordWriter(recorder, run.errors.append)
+
     probes = {
         name: Probe(name=name, kind="of a test", where=name, every=every, timeout=timeout, window=None, session=session)
         for name in kinds
@@ -132,6 +133,7 @@ async def run_probes(
         SeriesRunner(timetable, kinds[timetable.probe], timeout, recorder, writer, run.errors.append, lambda: None)
         for timetable in build_timetables(specs, recorder.at() + 0.01)
     ]
+
     for runner in series:
         runner.start()
     try:
@@ -139,4 +141,5 @@ async def run_probes(
     finally:
         await asyncio.gather(*(runner.stop() for runner in series))
         writer.close()
+
     assert not run.errors

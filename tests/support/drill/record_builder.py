@@ -145,9 +145,11 @@ class RecordBuilder:
                 session=session,
             )
         )
-        for long_lived in (False, True) if session else (False,):
-            for number in range(int(self.stopped_at / every)):
-                self.requests.append(self._request(self.probes[-1], number, outages, session=long_lived))
+
+        numbers = range(int(self.stopped_at / every))
+        self.requests += [self._request(self.probes[-1], number, outages, session=False) for number in numbers]
+        if session:
+            self.requests += [self._request(self.probes[-1], number, outages, session=True) for number in numbers]
         return self
 
     def _request(
@@ -157,17 +159,23 @@ class RecordBuilder:
         sent = round(due + 0.0004, 6)
         since = round(due - self.fault_at, 6)
         outage = next(((start, seconds) for start, seconds in outages if start <= since < start + seconds), None)
-        row = 2 * number + session if probe.kind == SQL_WRITE and probe.session else number
+
         if outage is not None:
-            unknown = probe.kind == SQL_WRITE and since >= outage[0] + 0.9 * outage[1]
+            start, seconds = outage
+            unknown = probe.kind == SQL_WRITE and since >= start + 0.9 * seconds
             outcome = record.UNKNOWN if unknown else record.FAILED
             result = ProbeResult(
                 due + probe.timeout, probe.name, number, due, sent, outcome, session=session, message="timeout"
             )
         else:
             result = ProbeResult(round(due + LATENCY, 6), probe.name, number, due, sent, record.OK, session=session)
+
         if probe.kind == SQL_WRITE:
+            row = number
+            if probe.session:  # new connections write the even rows, and the long-lived one writes the odd rows
+                row = 2 * number + 1 if session else 2 * number
             result = replace(result, row=row)
+
         if probe.kind in {SQL_READ, SQL_WRITE} and result.outcome == record.OK:
             promoted = since >= self.promoted_at
             result = replace(result, server=NEW_SERVER if promoted else OLD_SERVER, timeline=2 if promoted else 1)
@@ -175,11 +183,13 @@ class RecordBuilder:
 
     def promotion(self, started: float, finished: float) -> Self:
         """Add a failover. SQL probes that are added later reach the new primary from ``finished`` on."""
-        details = {"from": OLD_PRIMARY.split("/")[1], "to": NEW_PRIMARY.split("/")[1]}
+        _, old_pod = OLD_PRIMARY.split("/")
+        _, new_pod = NEW_PRIMARY.split("/")
+        details = {"from": old_pod, "to": new_pod}
+
         self.promoted_at = finished
-        return self.event(started, record.FAILING_OVER, "postgres/main-db", **details).event(
-            finished, record.NEW_PRIMARY, "postgres/main-db", **details
-        )
+        self.event(started, record.FAILING_OVER, "postgres/main-db", **details)
+        return self.event(finished, record.NEW_PRIMARY, "postgres/main-db", **details)
 
     def event(self, after: float, kind: str, subject: str, *, stamp: str = "", **details: str) -> Self:
         """Add a cluster event, observed ``after`` seconds after the fault."""
@@ -255,6 +265,7 @@ class RecordBuilder:
             caveats=self.caveats,
             paths={probe.name: PATHS[probe.kind] for probe in self.probes if probe.kind in PATHS},
         )
+
         control = [
             self._request(CONTROL_PROBE, number, (), session=False)
             for number in range(round(self.stopped_at / CONTROL_PROBE.every))
@@ -301,10 +312,12 @@ def ranges(rows: Sequence[int]) -> tuple[tuple[int, int], ...]:
     """Compact sorted numbers into closed ranges."""
     spans: list[tuple[int, int]] = []
     for row in rows:
-        if spans and row == spans[-1][1] + 1:
-            spans[-1] = (spans[-1][0], row)
-        else:
-            spans.append((row, row))
+        if spans:
+            first, last = spans[-1]
+            if row == last + 1:
+                spans[-1] = (first, row)
+                continue
+        spans.append((row, row))
     return tuple(spans)
 
 

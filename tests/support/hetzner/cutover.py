@@ -50,18 +50,23 @@ class Restore(StepRunner):
 def start_restore(api: HetznerStandIn, tmp_path: Path, port: int, name: str = "k3s-mgr") -> Restore:
     """Return a restore whose servers are already created."""
     document = create_old_cluster(api)
+
     (tmp_path / "id.pub").write_text(f"{old_cluster.KEY}\n")
     (tmp_path / "drkit.yaml").write_text(CONFIG.replace("NAME", name).replace("PORT", str(port)))
     config = load_config(tmp_path / "drkit.yaml")
+
     case = Restore(
         machine_plan(config, "new", *old_cluster.NODES, switch_off=True), config=config, restore_id="restore-1"
     )
     shared = case.shared
+
     # Use this topology as if it came from the backup.
     case.context.topology = as_topology(document)
+
     shared.provider = fast_provider(api)
     shared.desired = old_cluster.requested_resources(document, restore_id="restore-1")
     shared.provider.ensure_shared_resources(shared.desired)
+
     for machine in old_cluster.NODES:
         server = shared.ensure_machine(machine)
         node = NewNode(server.name, "server", server.private, server.public)

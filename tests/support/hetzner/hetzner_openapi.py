@@ -59,7 +59,8 @@ def recorded() -> Iterator[list[Exchange]]:
     def record_response(handler: Any) -> Any:
         # Watchdogs use curl. Other clients are tests, which also send invalid requests.
         from_drkit = handler.headers.get("User-Agent", "").startswith(("drkit", "curl"))
-        exchange = pending[handler] = Exchange(method=handler.command, url=handler.path, from_drkit=from_drkit)
+        exchange = Exchange(method=handler.command, url=handler.path, from_drkit=from_drkit)
+        pending[handler] = exchange
         try:
             exchange.status, exchange.answer = dispatch(handler)
         except ErrorResponse as refused:
@@ -81,10 +82,12 @@ def violations(exchange: Exchange) -> list[str]:
     path = urlsplit(exchange.url).path.removeprefix("/v1")
     if _NOT_COVERED.fullmatch(path):
         return []
+
     template = _template(path)
     operation = _paths().get(template, {}).get(exchange.method.lower())
     if operation is None or operation.get("deprecated"):
         return [f"{exchange.method} {template}: unknown or deprecated operation"]
+
     problems = list(_response_violations(exchange, operation["responses"])) if exchange.status else []
     if exchange.from_drkit and (exchange.method, path, exchange.body) != _PERMISSION_PROBE:
         problems += _request_violations(exchange, operation)
@@ -99,6 +102,7 @@ def _request_violations(exchange: Exchange, operation: Any) -> Iterator[str]:
             continue
         schema = schemas[name].get("items", schemas[name])
         yield from _errors(name, schema, text if schema["type"] == "string" else json.loads(text))
+
     if "requestBody" in operation:
         schema = _schema(operation["requestBody"])
         schema["unevaluatedProperties"] = False  # the API refuses unknown fields
@@ -157,18 +161,23 @@ def _updated(schema: dict[str, Any]) -> dict[str, Any]:
     number = {"type": "integer"}
     if not isinstance(required, list):
         return schema
+
     if "deprecated" in required:  # 2026-11-02: replaced by `deprecation`
         required.remove("deprecated")
         properties["deprecated"] = False
         properties.setdefault(
             "deprecation", {"type": ["object", "null"], "required": ["announced", "unavailable_after"]}
         )
+
     if schema.get("title") == "PrimaryIP":  # 2026-08-01 and 2026-10-05
         properties["assignee_type"]["enum"] += ["unassigned", "load_balancer"]
+
     if schema.get("title") == "CreateLoadBalancerRequest":  # 2026-10-05
         properties["public_net"] = {"properties": {"ipv4": number, "ipv6": number}, "additionalProperties": False}
+
     if "server" in required and {"linux_device", "automount"} & properties.keys():  # volumes, 2027-10-27
         required.remove("server")
         properties["assignee"] = {"properties": {"id": number, "type": {"const": "server"}}, "required": ["id", "type"]}
         schema["anyOf"] = [{"required": ["server"]}, {"required": ["assignee"]}]
+
     return schema

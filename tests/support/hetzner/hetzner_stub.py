@@ -31,7 +31,7 @@ class Api(ThreadingHTTPServer):
     @property
     def endpoint(self) -> str:
         """The endpoint URL for ``hcloud``."""
-        return f"http://127.0.0.1:{self.server_address[1]}/v1"
+        return f"http://127.0.0.1:{self.server_port}/v1"
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -54,17 +54,20 @@ class _Handler(BaseHTTPRequestHandler):
         self.server.post_count += 1
         if self.headers["Authorization"] == f"Bearer {READ_ONLY_TOKEN}":
             self._send_error(403, "forbidden")
+        elif self.headers["Authorization"]:
+            self._send_error(422, "invalid_input")
         else:
-            self._send_error(*((422, "invalid_input") if self.headers["Authorization"] else (401, "unauthorized")))
+            self._send_error(401, "unauthorized")
 
     def _send_page(self, path: str, query: dict[str, int]) -> None:
         _, collection, *rest = path.split("/")
         listed: list[dict[str, Any]] = self.server.project[collection]
         key = collection
         if rest:
-            zone = next(item for item in listed if str(item["id"]) == rest[0])
+            zone_id, key, *_ = rest
+            zone = next(item for item in listed if str(item["id"]) == zone_id)
             listed = zone["rrsets"]
-            key = rest[1]
+
         page = query["page"]
         size = query["per_page"]
         next_page = page + 1 if page * size < len(listed) else None

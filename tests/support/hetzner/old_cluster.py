@@ -81,6 +81,7 @@ def create_old_cluster(api: HetznerStandIn, *, by_label: bool = True) -> dict[st
     firewall = cloud.firewalls.create("k3s-fw", [rule]).firewall
     key = cloud.ssh_keys.create("admin", OTHER_KEY)
     group = cloud.placement_groups.create("k3s-spread", "spread").placement_group
+
     servers = {}
     for name in NODES:
         created = cloud.servers.create(
@@ -97,7 +98,9 @@ def create_old_cluster(api: HetznerStandIn, *, by_label: bool = True) -> dict[st
         for action in (created.action, *created.next_actions):
             action.wait_until_finished()
         servers[name] = created.server
+
     cloud.servers.create("shop", ServerType(name="cx23"), Image(name="debian-13"), location=Location(name="nbg1"))
+
     check = LoadBalancerHealthCheck("tcp", 80, 15, 10, 3)
     services = [LoadBalancerService("tcp", port, port, proxyprotocol=True, health_check=check) for port in (80, 443)]
     if by_label:
@@ -105,6 +108,7 @@ def create_old_cluster(api: HetznerStandIn, *, by_label: bool = True) -> dict[st
         targets = [LoadBalancerTarget("label_selector", label_selector=selector, use_private_ip=True)]
     else:
         targets = [LoadBalancerTarget("server", server=servers[name], use_private_ip=True) for name in WORKERS]
+
     balancer = cloud.load_balancers.create(
         "k3s-lb",
         LoadBalancerType(name="lb11"),
@@ -114,11 +118,13 @@ def create_old_cluster(api: HetznerStandIn, *, by_label: bool = True) -> dict[st
         network=network,
     )
     balancer.action.wait_until_finished()
+
     zone = cloud.zones.create(name="docfast.dev", mode="primary").zone
     address = str(not_none(balancer.load_balancer.public_net).ipv4.ip)
     cloud.zones.create_rrset(
         Zone(id=zone.id), name="@", type="A", records=[ZoneRecord(address)]
     ).action.wait_until_finished()
+
     return topology(api)
 
 
@@ -183,6 +189,7 @@ def project_state(api: HetznerStandIn) -> dict[str, Any]:
             collection: {number: resource["name"] for number, resource in resources.items()}
             for collection, resources in project.resources.items()
         }
+
         servers = {
             server["name"]: {
                 "status": server["status"],
@@ -195,6 +202,7 @@ def project_state(api: HetznerStandIn) -> dict[str, Any]:
             }
             for server in project.resources["servers"].values()
         }
+
         balancers = {
             balancer["name"]: (
                 balancer["public_net"]["ipv4"]["ip"]
@@ -203,16 +211,19 @@ def project_state(api: HetznerStandIn) -> dict[str, Any]:
             )
             for balancer in project.resources["load_balancers"].values()
         }
+
         records = {
             f"{rrset['name']}.{names['zones'][zone]} {rrset['type']}": [entry["value"] for entry in rrset["records"]]
             for zone, sets in project.rrsets.items()
             for rrset in sets.values()
         }
+
         others = {
             collection: sorted(names[collection].values())
             for collection in ("networks", "firewalls", "ssh_keys", "placement_groups", "floating_ips")
         }
         addresses = len(project.resources["primary_ips"])
+
     return {"servers": servers, "balancers": balancers, "records": records, "addresses": addresses, **others}
 
 

@@ -49,6 +49,7 @@ class Machine:
         )
         done = {"server k3s-w1": CreatedMachine(server=server, node=NewNode(NEW, "server", server.private))}
         others = {str(number): item for number, item in enumerate(results or [MovedTraffic(addresses=("192.0.2.9",))])}
+
         journal = write_journal(
             machine_plan(load_config(self.file), "new", "k3s-w1", **options).replace(steps=(CreateNetwork(),)),
             AttemptEntry(at=NOON),
@@ -58,6 +59,7 @@ class Machine:
             StatusEntry(status=RunStatus.FINISHED),
             restore_id=restore_id,
         )
+
         history = read_history(journal.path)
         self.patch.setattr("drkit.restore.run.restore", lambda *_: build_report(history.plan, history))
         return history

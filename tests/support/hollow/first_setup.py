@@ -38,11 +38,13 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Plane]:
     machine.use_home(tmp_path)
     machine.use_directory_node()
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", "key"], check=True)
+
     with plane() as running, sink() as receiver:
         metadata = {"name": "k3s-w1", "labels": {"node-role.kubernetes.io/control-plane": "true"}}
         status = {"addresses": [{"type": "InternalIP", "address": "127.0.0.1"}]}
         running.api.create("/api/v1/nodes", {"metadata": metadata, "status": status})
         running.kubectl("create", "ingress", "web", "--rule=localhost/=web:80")
+
         monkeypatch.setenv("KUBECONFIG", str(running.running.kubeconfig))
         monkeypatch.setenv("NOTIFY_URL", f"json://{receiver.address}/message")
         monkeypatch.setenv("PING_URL", f"http://{receiver.address}/ping")

@@ -97,12 +97,17 @@ class _DatabaseWriter:
     def _tree(self, elements: Sequence[tuple[int, bytes, bytes]]) -> int:
         size = self._shape.leaf_elements
         leaves = [elements[at : at + size] for at in range(0, len(elements), size)] or [[]]
+
         order = list(range(len(leaves)))
         self._random.shuffle(order)
         placed = {index: self._place(lambda number, i=index: _leaf(number, leaves[i])) for index in order}
         if len(leaves) == 1:
             return placed[0]
-        children = [(leaves[index][0][1], placed[index]) for index in range(len(leaves))]
+
+        children = []
+        for index, leaf in enumerate(leaves):
+            _flags, first_key, _value = leaf[0]
+            children.append((first_key, placed[index]))
         return self._place(lambda number: _branch(number, children))
 
     def _place(self, make: object) -> int:

@@ -108,6 +108,7 @@ def autoscaler_objects(script: str, namespace: str = "kube-system") -> list[dict
     }
     volume = {"name": "cluster-config", "configMap": {"name": "cluster-autoscaler-config"}}
     template = {"metadata": {"labels": labels}, "spec": {"containers": [container], "volumes": [volume]}}
+
     return [
         {
             "apiVersion": "v1",

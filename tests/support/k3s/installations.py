@@ -12,7 +12,10 @@ from dataclasses import dataclass, field
 
 CONFIG = "/etc/rancher/k3s/config.yaml"
 ENDPOINT = "postgres://k3s:secret@db.example:5432/k3s"
-ETCD, SQLITE, POSTGRESQL = DATASTORES = ("embedded-etcd", "sqlite", "postgresql")
+ETCD = "embedded-etcd"
+SQLITE = "sqlite"
+POSTGRESQL = "postgresql"
+DATASTORES = (ETCD, SQLITE, POSTGRESQL)
 _USERS = "/var/lib/rancher/k3s/server/cred/users.csv"
 _RESOLVER = "nameserver 127.0.0.53\n"
 
@@ -51,7 +54,8 @@ class Host:
 
 def _service(host: Host, flags: str = "", **environment: str) -> Files:
     """Return the unit and the environment file in the form that ``install.sh`` writes."""
-    role, name = ("agent", "k3s-agent") if host.join else ("server", "k3s")
+    role = "agent" if host.join else "server"
+    name = "k3s-agent" if host.join else "k3s"
     path = f"/etc/systemd/system/{name}.service"
     arguments = "".join(f"\t'{flag}' \\\n" for flag in flags.split())
     unit = (
@@ -104,6 +108,7 @@ def _hetzner_k3s(host: Host) -> Files:
         f" --flannel-iface=enp7s0 --node-ip={host.address} --node-external-ip={host.address}"
     )
     environment = {"K3S_TOKEN": host.token}
+
     if host.join:
         environment["K3S_URL"] = host.url
     else:
@@ -119,6 +124,7 @@ def _hetzner_k3s(host: Host) -> Files:
             flags += " --etcd-expose-metrics=true --cluster-init"
         else:
             environment["K3S_DATASTORE_ENDPOINT"] = ENDPOINT
+
     files = {"/etc/k8s-resolv.conf": _RESOLVER, "/etc/rancher/k3s/registries.yaml": 'mirrors:\n  "*":\n'}
     return {**_service(host, flags, **environment), **files}
 
@@ -135,6 +141,7 @@ def _kube_hetzner(host: Host) -> Files:
         "node-taint": [],
         "selinux": True,
     }
+
     files = _service(host)
     if not host.join:
         path = "/etc/rancher/k3s/authentication_config.yaml"
@@ -147,6 +154,7 @@ def _kube_hetzner(host: Host) -> Files:
             "advertise-address": host.address,
             "tls-san": [host.address],
         }
+
     # Terraform's yamlencode quotes the keys.
     return {**files, CONFIG: _yaml({f'"{key}"': value for key, value in settings.items()})}
 

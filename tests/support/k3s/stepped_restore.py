@@ -45,6 +45,10 @@ from drkit.sources.k3s.restore.node_replacement import (
 from drkit.sources.k3s.restore.rewrite_config import NodeSetup, rewrite_node_config
 from drkit.sources.k3s.restore.stale_objects import CleanupRequest
 from drkit.sources.k3s.server_files import ServerFilesSource
+from drkit.sources.objects.gate.admission_policy import remove_gate, store_gate, wait_until_enforced
+from drkit.sources.objects.gate.cluster_pods import ClusterPods
+from drkit.sources.objects.gate.model import Gate, GateStage
+from drkit.sources.objects.gate.passes import PodVerdicts
 from drkit.target.admin_api import read_admin_access
 from drkit.target.machines import NewNode
 from drkit.vault.points.descriptor import SourceEntry
@@ -97,6 +101,7 @@ def back_up(
     vault = MemoryVault("cluster")
     entries: dict[str, Any] = {}
     hosts = [SshNode(node.name, node.address, login.ssh) for node in (*servers, *agents)]
+
     try:
         access = read_admin_access(hosts[0], "/etc/rancher/k3s/k3s.yaml", f"https://{servers[0].address}:6443")
         sources: list[Source] = [
@@ -109,6 +114,7 @@ def back_up(
     finally:
         for host in hosts:
             host.close()
+
     (directory / "descriptor.json").write_text(json.dumps(entries))
     (directory / "vault.pickle").write_bytes(pickle.dumps(vault))
     return vault
@@ -169,9 +175,11 @@ class SteppedRestore:
         for name in self.machines:
             with self._vault.open(self._entries[f"server-files/{name}"].archive) as reader:
                 old_nodes[name] = find_old_node(topology, name, read_node_files(reader))
+
         servers = [old_nodes[name] for name, replacement in self.replacements.items() if replacement.role == "server"]
         details = self.archive.source.details
         token = self.fresh_token or find_cluster_token(servers, details["bootstrap"])
+
         pairs = tuple((old_nodes[name], replacement) for name, replacement in self.replacements.items())
         return RebuildSettings(
             pairs,
@@ -210,8 +218,8 @@ class SteppedRestore:
         names = [replacement.name for replacement in self.replacements.values()]
         per_machine = [f"{step} {name}" for step in ("mark", "k3s", "files") for name in names]
         last = [f"join {replacement.name}" for replacement in self.others]
-        datastore = [] if self.fresh_token else ["datastore", "first-start", "remove-stale-objects"]
-        return [*per_machine, *datastore, "start", *last, "ready", "resume-workloads"]
+        datastore = [] if self.fresh_token else ["datastore", "first-start", "remove-stale-objects", "close-gate"]
+        return [*per_machine, *datastore, "start", *last, "ready", "open-gate"]
 
     def run(self, step: str) -> None:
         verb, _, name = step.partition(" ")
@@ -248,15 +256,22 @@ class SteppedRestore:
         for name, node_files in self.files.items():
             cluster_api.set_labels(api, name, node_files.labels)
 
+    def close_gate(self, host: Host) -> None:
+        api = self.access(host)
+        gate = PodVerdicts(Gate(stage=GateStage.REBUILDING), ClusterPods(api)).updated_gate()
+
+        store_gate(api, gate)
+        wait_until_enforced(api, gate)
+
     def release(self, host: Host) -> None:
-        """Resume the suspended workloads and manifests."""
-        assert not cluster_api.resume_workloads(self.access(host))[1]
+        """Open the gate, and enable the manifests."""
+        remove_gate(self.access(host))
         install_k3s.remove_skip_files(host, self.files[self.first.name].settings, SKIP_FILE_CONTENT)
 
     @property
     def cleanup_request(self) -> CleanupRequest:
         assert self.archive.source.ended
-        return CleanupRequest(self.restore, self.archive.source.ended, hosts=(DATABASE,))
+        return CleanupRequest(self.restore, self.archive.source.ended)
 
     @property
     def version(self) -> str:
@@ -275,10 +290,11 @@ _STEPS: dict[str, Callable[[SteppedRestore, NewNode, Host], object]] = {
     "remove-stale-objects": lambda work, _, host: cluster_api.remove_stale_objects(
         work.access(host), work.cleanup_request
     ),
+    "close-gate": lambda work, _, host: work.close_gate(host),
     "start": lambda work, replacement, host: start_all_components(host, work.files[replacement.name].settings),
     "join": lambda _, replacement, host: install_k3s.enable_k3s(host, replacement.role),
     "ready": lambda work, _, host: work.ready(host),
-    "resume-workloads": lambda work, _, host: work.release(host),
+    "open-gate": lambda work, _, host: work.release(host),
 }
 
 

@@ -40,6 +40,7 @@ class FieldOwnership:
         owned = {name: set(leaves) for name, leaves in self.owned.get(key, {}).items()}
         desired = dict(_leaves(applied))
         current = dict(_leaves(live)) if live else {}
+
         changed = {leaf for leaf, value in desired.items() if leaf not in current or current[leaf] != value}
         conflicts = {name: changed & leaves for name, leaves in owned.items() if name != manager and changed & leaves}
         if conflicts and not force:
@@ -48,11 +49,13 @@ class FieldOwnership:
                 for name, leaves in conflicts.items()
                 for leaf in sorted(leaves)
             ]
+
         result = deepcopy(live) if live else {}
         for leaf in owned.get(manager, set()) - set(desired):
             if not any(leaf in leaves for name, leaves in owned.items() if name != manager):
                 _remove(result, leaf)
         _merge(result, deepcopy(applied))
+
         if persist:
             for name, leaves in conflicts.items():
                 owned[name] -= leaves

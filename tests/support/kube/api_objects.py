@@ -94,6 +94,7 @@ class MemoryObjects:
         applied: Object = yaml.load(body, yaml.CSafeLoader)
         if key_of(applied) != key:
             return 400, JSON, failure(400, "the name of the object does not match the name on the URL")
+
         current = next((stored for stored in self.objects[kind.path] if key_of(stored) == key), None)
         if self.fields is not None:
             manager = query["fieldManager"]
@@ -102,9 +103,11 @@ class MemoryObjects:
             if isinstance(merged, list):
                 return 409, JSON, {**failure(409, "Apply failed with conflicts"), "details": {"causes": merged}}
             applied = merged
+
         applied["metadata"]["uid"] = current["metadata"].get("uid") if current else str(uuid4())
         if current and "resourceVersion" in current["metadata"]:
             applied["metadata"]["resourceVersion"] = current["metadata"]["resourceVersion"]
+
         if query.get("dryRun") != "All" and applied != current:  # a no-op keeps the resource version
             self._store(kind.path, applied)
         return 200 if current else 201, JSON, applied
@@ -125,6 +128,7 @@ class MemoryObjects:
             return 409, JSON, failure(409, "the object has been modified")
         if change.get("metadata", {}).get("uid") not in {None, current["metadata"].get("uid")}:
             return 409, JSON, failure(409, "Precondition failed: UID in precondition")
+
         merge(current, change)
         self._record_change(kind.path, "MODIFIED", current)
         return 200, JSON, current

@@ -26,9 +26,15 @@ def required_permission(method: str, target: str) -> ApiPermission:
     match = _PATH.fullmatch(path)
     if namespace is None and match is None:
         return ApiPermission(method.lower(), path=path)
+
     name = namespace["name"] if namespace else (match and match["name"])
-    watches = "watch=true" in query or "watch=1" in query
-    verb = _VERBS.get(method) or ("watch" if watches else "get" if name else "list")
+    if method in _VERBS:
+        verb = _VERBS[method]
+    elif "watch=true" in query or "watch=1" in query:
+        verb = "watch"
+    else:
+        verb = "get" if name else "list"
+
     if namespace or match is None:
         return ApiPermission(verb, "", "namespaces")
     part = f"/{match['part']}" if match["part"] else ""

@@ -25,7 +25,9 @@ from tests.support.kube.api_objects import APPLY, JSON, MemoryObjects, failure, 
 from tests.support.kube.kubernetes_schemas import violations
 
 LIST_VERBS = frozenset({"get", "list", "create", "patch", "delete"})
-_OBJECT = re.compile(r"(/api/v1|/apis/[^/]+/[^/]+)(?:/namespaces/([^/]+))?/([^/]+)(?:/([^/]+))?")
+_OBJECT = re.compile(
+    r"(?P<root>/api/v1|/apis/[^/]+/[^/]+)(?:/namespaces/(?P<namespace>[^/]+))?/(?P<plural>[^/]+)(?:/(?P<name>[^/]+))?"
+)
 
 
 def resource(plural: str, kind: str, group: str = "", version: str = "v1", *, namespaced: bool = True) -> Resource:
@@ -36,6 +38,13 @@ def resource(plural: str, kind: str, group: str = "", version: str = "v1", *, na
 CONFIG_MAPS = resource("configmaps", "ConfigMap")
 NAMESPACES = resource("namespaces", "Namespace", namespaced=False)
 DEPLOYMENTS = resource("deployments", "Deployment", "apps")
+
+_ADMISSION = "admissionregistration.k8s.io"
+ADMISSION_POLICIES = resource("validatingadmissionpolicies", "ValidatingAdmissionPolicy", _ADMISSION, namespaced=False)
+GATE_KINDS = (
+    ADMISSION_POLICIES,
+    resource("validatingadmissionpolicybindings", "ValidatingAdmissionPolicyBinding", _ADMISSION, namespaced=False),
+)
 
 
 @dataclass
@@ -65,12 +74,15 @@ class MemoryApi(MemoryObjects):
         """Names of pods that a disruption budget protects from eviction."""
         self.formats: tuple[str, ...] = ("v2", "v2beta1")
         """Supported versions of aggregated discovery; empty to imitate an old server."""
+
         self.faults: list[Fault] = []
         self.requests: list[str] = []
         self.headers: list[dict[str, str]] = []
+
         self.granted: tuple[access_review.ApiPermission, ...] | None = None
         """The client's permissions; None allows everything. Access reviews are always allowed."""
         self.ignores_limit = False
+
         self.responsive = threading.Event()
         """Clear this event to stall all responses and watches."""
         self.responsive.set()
@@ -78,6 +90,7 @@ class MemoryApi(MemoryObjects):
         """Set to end all watches."""
         self.watches: set[socket.socket] = set()
         """Connections of the open watches."""
+
         self.on_request: Callable[[str], None] = lambda _: None
         self.url = ""
         self.violations: list[str] = []
@@ -104,18 +117,26 @@ class MemoryApi(MemoryObjects):
         """Return the status, content type and document of the response."""
         if body:
             self._validate(method, urlsplit(target).path, body)
+
         if urlsplit(target).path == access_review.ACCESS_REVIEW_PATH and method == "POST":
             review = json.loads(body)
             allowed = self._is_allowed(api_permissions.reviewed_permission(review["spec"]))
             return 201, JSON, {**review, "status": {"allowed": allowed}}
+
         required = api_permissions.required_permission(method, target)
         if not self._is_allowed(required):
             return 403, JSON, failure(403, f"the user of the test cannot {required}")
         return self._dispatch(method, target, headers, body)
 
+    def _find_resource(self, match: re.Match[str] | None) -> Resource | None:
+        """Return the served resource that a match of ``_OBJECT`` names."""
+        if match is None:
+            return None
+        path = f"{match['root']}/{match['plural']}"
+        return next((served for served in self.resources if served.path == path), None)
+
     def _validate(self, method: str, path: str, body: bytes) -> None:
-        match = _OBJECT.fullmatch(path)
-        served = next((kind for kind in self.resources if match and kind.path == f"{match[1]}/{match[3]}"), None)
+        served = self._find_resource(_OBJECT.fullmatch(path))
         document = yaml.load(body, yaml.CSafeLoader)
         if served is not None:
             document = {"apiVersion": served.api_version, "kind": served.kind, **document}
@@ -127,23 +148,34 @@ class MemoryApi(MemoryObjects):
         parts = urlsplit(target)
         query = {name: values[-1] for name, values in parse_qs(parts.query).items()}
         path = parts.path
+
         if path in {"/api", "/apis"}:
             return self._roots(path, accept)
         if path == "/version":
             return 200, JSON, {"gitVersion": "v1.34.4+memory"}
+
         for name, message in self.stale.items():
             if path.startswith(f"/apis/{name}"):
                 return 503, JSON, failure(503, message)
+
         documents = {root: name for name in self._versions() for root in client.discovery_paths([name])}
         if path in documents:
             return 200, JSON, self._kinds(documents[path])
+
+        return self._handle_resource(method, path, query, headers.get("Content-Type", ""), body)
+
+    def _handle_resource(
+        self, method: str, path: str, query: dict[str, str], content_type: str, body: bytes
+    ) -> tuple[int, str, Any]:
         listed = self.parse_list_path(path)
         if listed is not None:
             return self.create(*listed, body) if method == "POST" else self._list(*listed, query)
-        kind = headers.get("Content-Type", "")
-        return (
-            self._evict(path, query, body) if method == "POST" else self._handle_object(method, path, query, kind, body)
-        )
+
+        if method == "POST" and path.endswith("/binding"):
+            return self._bind(json.loads(body)["metadata"]["name"])
+        if method == "POST":
+            return self._evict(path, query, body)
+        return self._handle_object(method, path, query, content_type, body)
 
     def _is_allowed(self, required: access_review.ApiPermission) -> bool:
         return self.granted is None or api_permissions.covers(self.granted, required)
@@ -151,10 +183,10 @@ class MemoryApi(MemoryObjects):
     def parse_list_path(self, path: str) -> tuple[str, str | None] | None:
         """Return the store key and namespace of a list path, or None for other paths."""
         match = _OBJECT.fullmatch(path)
-        if match is None or match[4] is not None:
+        served = self._find_resource(match)
+        if match is None or served is None or match["name"] is not None:
             return None
-        kind = f"{match[1]}/{match[3]}"
-        return (kind, match[2]) if kind in {served.path for served in self.resources} else None
+        return served.path, match["namespace"]
 
     def _versions(self) -> list[str]:
         return list(dict.fromkeys(served.api_version for served in self.resources))
@@ -163,13 +195,17 @@ class MemoryApi(MemoryObjects):
         discovery_format = next(
             (form for form in self.formats if f"v={form};as={client.AGGREGATED_DISCOVERY}" in accept), None
         )
+
         groups: dict[str, list[str]] = {}
         for name in [*self._versions(), *self.stale]:
             group, slash, version = name.rpartition("/")
-            if bool(slash) == (path == "/apis"):
+            root = "/apis" if slash else "/api"
+            if root == path:
                 groups.setdefault(group, []).append(version)
+
         if discovery_format is None:
             return 200, JSON, _old_root(path, groups)
+
         items = [
             {
                 "metadata": {"name": group},
@@ -235,24 +271,39 @@ class MemoryApi(MemoryObjects):
         self, method: str, path: str, query: dict[str, str], kind: str, body: bytes
     ) -> tuple[int, str, Any]:
         match = _OBJECT.fullmatch(path)
-        served = next(
-            (candidate for candidate in self.resources if match and candidate.path == f"{match[1]}/{match[3]}"), None
-        )
-        if match is None or served is None or match[4] is None:
+        served = self._find_resource(match)
+        if match is None or served is None or match["name"] is None:
             return 404, JSON, failure(404, "the server could not find the requested resource")
-        key = unquote(match[2] or ""), unquote(match[4])
+
+        namespace = unquote(match["namespace"] or "")
+        name = unquote(match["name"])
+        key = (namespace, name)
         existing = self.objects.setdefault(served.path, [])
         if method == "PATCH" and kind == APPLY:
             return self.apply(served, key, query, body)
+
         current = next((obj for obj in existing if key_of(obj) == key), None)
         if current is None:
-            return 404, JSON, failure(404, f'{served.plural} "{key[1]}" not found')
+            return 404, JSON, failure(404, f'{served.plural} "{name}" not found')
+
         if method == "GET":
             return 200, JSON, current
         return self.delete(served, current, body) if method == "DELETE" else self.merge_into(served, current, body)
 
+    def _bind(self, name: str) -> tuple[int, str, Any]:
+        """Refuse a binding. This server has no CEL: a policy denies the one pod that its conditions name in quotes."""
+        for policy in self.objects.get(ADMISSION_POLICIES.path, []):
+            if any(f"'{name}'" in condition["expression"] for condition in policy["spec"]["matchConditions"]):
+                return (
+                    422,
+                    JSON,
+                    failure(422, f"ValidatingAdmissionPolicy '{policy['metadata']['name']}' denied request"),
+                )
+
+        return 404, JSON, failure(404, f'pods "{name}" not found')
+
     def _evict(self, path: str, query: dict[str, str], body: bytes) -> tuple[int, str, Any]:
-        """Handle ``POST …/pods/NAME/eviction``, the only supported subresource."""
+        """Handle ``POST …/pods/NAME/eviction``."""
         eviction = json.loads(body)
         name = eviction["metadata"]["name"]
         if not path.endswith(f"/namespaces/{eviction['metadata']['namespace']}/pods/{name}/eviction"):
@@ -306,8 +357,10 @@ class _Handler(BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers.get("Content-Length") or 0))
         api.requests.append(f"{self.command} {self.path}")
         api.headers.append(dict(self.headers))
+
         api.on_request(self.path)
         api.responsive.wait()
+
         fault = next(
             (
                 candidate
@@ -322,6 +375,7 @@ class _Handler(BaseHTTPRequestHandler):
             content = fault.body or json.dumps(failure(fault.status, "injected failure")).encode()
             self._send(fault.status, {"Content-Type": JSON, **fault.headers}, content)
             return
+
         listed = api.parse_list_path(urlsplit(self.path).path)
         if (
             "watch=true" in self.path
@@ -330,8 +384,10 @@ class _Handler(BaseHTTPRequestHandler):
         ):
             self._watch(*listed)
             return
+
         with api.lock:
             status, kind, document = api.answer(self.command, self.path, dict(self.headers), body)
+
         content = json.dumps(document).encode()
         headers = {"Content-Type": kind}
         if "gzip" in self.headers.get("Accept-Encoding", ""):
@@ -343,16 +399,19 @@ class _Handler(BaseHTTPRequestHandler):
         """Stream one chunk per change until the client disconnects."""
         api = self.api
         version = int(parse_qs(urlsplit(self.path).query)["resourceVersion"][0])
+
         self.send_response(200)
         self.send_header("Content-Type", JSON)
         self.send_header("Transfer-Encoding", "chunked")
         self.end_headers()
         self.close_connection = True
+
         with api.lock:
             api.watches.add(self.connection)
         try:
             if version < api.compacted_version:
                 self._chunk({"type": "ERROR", "object": failure(410, "too old resource version")})
+
             while version >= api.compacted_version and not api.closed and not _is_disconnected(self.connection):
                 version, changes = api.changes_since(path, version)
                 api.responsive.wait()
@@ -390,7 +449,8 @@ def memory_api() -> Iterator[MemoryApi]:
     api = MemoryApi()
     server = _Server(("127.0.0.1", 0), type("Handler", (_Handler,), {"api": api}))
     server.daemon_threads = True
-    api.url = f"http://127.0.0.1:{server.server_address[1]}"
+    api.url = f"http://127.0.0.1:{server.server_port}"
+
     thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01}, daemon=True)
     thread.start()
     try:
@@ -401,4 +461,5 @@ def memory_api() -> Iterator[MemoryApi]:
         server.shutdown()
         server.server_close()
         thread.join()
+
     assert not api.violations, api.violations

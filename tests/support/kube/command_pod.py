@@ -30,6 +30,7 @@ from tests.support.waiting import until
 
 PODS = resource("pods", "Pod")
 SERVICES = resource("services", "Service")
+SECRETS = resource("secrets", "Secret")
 
 
 class CommandPod:
@@ -41,23 +42,27 @@ class CommandPod:
         self.scratch = directory / "tmp"
         self.scratch.mkdir()
         self.env = {"PATH": os.environ["PATH"], "TMPDIR": str(self.scratch), "HOME": str(directory)}
+
         self.cut_after: int | None = None
         self.cuts = 0
         self.commands: list[Sequence[str]] = []
         self.earlier_results: dict[str, Any] = {}
         self.warnings: list[str] = []
+
         owner = {"kind": "ReplicaSet", "name": "db-5f7", "controller": True}
         metadata = {"labels": {"app": "db", "pod-template-hash": "5f7"}, "ownerReferences": [owner], "uid": "1"}
         container = {"name": "db", "image": "db:1", "volumeMounts": [{"name": "data", "mountPath": str(directory)}]}
         self.pod: dict[str, Any] = {
             "metadata": {"namespace": "shop", "name": "db-5f7-x", **metadata},
             "spec": {
+                "nodeName": "k3s-w1",
                 "containers": [container],
                 "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}],
             },
             "status": {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]},
         }
-        memory.resources += [PODS, SERVICES]
+
+        memory.resources += [PODS, SERVICES, SECRETS]
         memory.add(PODS, self.pod)
         memory.add(SERVICES, {"metadata": {"namespace": "shop", "name": "sql"}, "spec": {"selector": {"app": "db"}}})
 
@@ -78,7 +83,8 @@ class CommandPod:
                 command, env=self.env, stdin=pipe, stdout=pipe, stderr=errors, start_new_session=True
             ) as child,
         ):
-            running = self.latest = LocalExecution(cast("Any", self), child, errors)
+            running = LocalExecution(cast("Any", self), child, errors)
+            self.latest = running
             try:
                 yield running
             finally:
@@ -130,9 +136,11 @@ class CommandPod:
         plan = make_plan(step, mode=mode, **options).replace(sources=sources, findings=PlanCode.LOSS.findings(*losses))
         if is_retry:
             plan = plan.replace(request=plan.request.resumed_with(plan.request))
+
         runner = StepRunner(plan, [entry], {"cluster": self.vault}, api=self)
         runner.results.update(self.earlier_results)
-        self.result: LoadedDump = runner.run(step, is_retry=is_retry)
+        with runner.context.stack:
+            self.result: LoadedDump = runner.run(step, is_retry=is_retry)
         self.warnings += runner.texts("warning")
         return [reason for _, reason, _ in runner.unrestored]
 

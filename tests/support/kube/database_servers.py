@@ -59,11 +59,15 @@ def sql_server(pod: CommandPod, preset: str, data: Path, *settings: str) -> Iter
         for library in root.glob("lib/*-linux-gnu/*.so.*"):  # a sandbox sees only the installation under usr
             with suppress(FileExistsError):
                 (root / "usr" / library.relative_to(root)).hardlink_to(library.resolve())
+
         pod.env["LD_LIBRARY_PATH"] = ":".join(map(str, root.glob("usr/lib/*-linux-gnu")))
         options.append(f"--basedir={root}/usr")
         pod.run("mariadb-install-db", *options, "--auth-root-authentication-method=normal", "--skip-test-db")
-    port = pod.env["MYSQL_PORT_NUMBER"] = str(free_port())
+
+    port = str(free_port())
+    pod.env["MYSQL_PORT_NUMBER"] = port
     pod.env["MYSQL_UNIX_PORT"] = str(pod.scratch / "s")
+
     with server(pod, "ready for connections", f"{preset}d", *options, "--bind-address=127.0.0.1", f"--port={port}"):
         quoted = PASSWORD.replace("'", "''")
         pod.run(preset, "-uroot", stdin=f"ALTER USER root@localhost IDENTIFIED BY '{quoted}'")
@@ -100,9 +104,11 @@ def mongo_server(pod: CommandPod, data: Path, *, replica_set: bool) -> Iterator[
         "MONGO_INITDB_ROOT_PASSWORD": PASSWORD,
         "MONGODB_PORT_NUMBER": str(port),
     }
+
     data.mkdir()
     (data / "key").touch(0o600)
     (data / "key").write_text("sharedkey")
+
     options = ["--replSet=rs", f"--keyFile={data}/key"] if replica_set else ["--auth"]
     with server(
         pod, "Waiting for connections", "mongod", f"--dbpath={data}", f"--port={port}", "--nounixsocket", *options
@@ -129,7 +135,8 @@ def run_sql(pod: CommandPod, preset: str, script: str) -> str:
 def redis_server(pod: CommandPod, *options: str) -> Iterator[tuple[str, ...]]:
     """Yield the command of its client."""
     use_programs(pod, ensure_conda_environment("redis-7.4", ["redis-server 7.4.*"]))
-    port = pod.env["REDIS_PORT_NUMBER"] = str(free_port())
+    port = str(free_port())
+    pod.env["REDIS_PORT_NUMBER"] = port
     defaults = ["--bind", "127.0.0.1", "--port", port, "--dir", pod.env["HOME"], "--repl-diskless-sync-delay", "0"]
     with server(pod, "Ready to", "redis-server", *defaults, *options):
         yield "redis-cli", "-p", port
@@ -147,9 +154,11 @@ def postgres_server(
         directory.chmod(0o777)
         (directory / "password").write_text(f"{PASSWORD}\n")
         (directory / "password").chmod(0o644)
+
         pod.env["PGDATA"] = f"{name}/data"
         initdb = ["initdb", "-N", "-U", superuser, "--pwfile=password", "--locale=C.UTF-8", f"--auth-local={local}"]
         subprocess.run([*initdb, "--auth-host=md5"], env=pod.env, user=user, cwd=name, check=True)
+
         argv = ["postgres", "-F", "-h", "127.0.0.1", "-k", name, "-p", str(free_port()), *options]
         with subprocess.Popen(argv, env=pod.env, user=user, cwd=name) as child:
             try:
@@ -165,6 +174,6 @@ def postgres_server(
 def run_psql(
     pod: CommandPod, script: str, database: str = "postgres", user: str = "app", password: str = PASSWORD
 ) -> str:
-    port = Path(pod.env["PGDATA"], "postmaster.pid").read_text().splitlines()[3]
+    _pid, _data, _started, port, *_ = Path(pod.env["PGDATA"], "postmaster.pid").read_text().splitlines()
     login = (f"PGPASSWORD={password}", f"PGDATABASE={database}", f"PGUSER={user}", f"PGPORT={port}", "PGHOST=127.0.0.1")
     return pod.run("env", *login, "psql", "-XAtq", "-vON_ERROR_STOP=1", stdin=script)

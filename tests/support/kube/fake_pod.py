@@ -10,7 +10,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from drkit.common.errors import SourceFailed
+from drkit.cluster.kube.api import CONNECTION_LOST
+from drkit.common.errors import PodProgramFailed, SourceFailed
 from drkit_lab.postgres import LabPostgres
 from tests.support.processes import command_line, is_alive
 
@@ -51,6 +52,7 @@ class LocalPod:
             "PGPASSWORD": self._postgres.password,
             "PGDATA": str(self._directory),
         }
+
         with tempfile.TemporaryFile() as errors:
             child = subprocess.Popen(
                 local_argv,
@@ -61,6 +63,7 @@ class LocalPod:
                 start_new_session=True,
             )
             self._sessions.append(child.pid)
+
             running = LocalExecution(self, child, errors)
             try:
                 yield running
@@ -104,12 +107,13 @@ class LocalExecution:
             self._pod.cuts += 1
             self._lost = True
             self.abort()
+
         assert self._child.stdin is not None
         try:
             self._child.stdin.write(data)
             self._child.stdin.flush()
         except (OSError, ValueError):
-            raise SourceFailed("the connection was lost") from None
+            raise SourceFailed(CONNECTION_LOST) from None
 
     def close_stdin(self) -> None:
         self.abort()
@@ -123,8 +127,9 @@ class LocalExecution:
     def finish(self) -> None:
         """Check the exit status, which never arrives after a lost connection."""
         if self._lost:
-            raise SourceFailed("the connection was lost", transient=True)
+            raise SourceFailed(CONNECTION_LOST, transient=True)
         if self._child.wait() != 0:
             self._errors.seek(0)
             stderr = self._errors.read().decode(errors="replace")
-            raise SourceFailed(f"it ended with status {self._child.returncode}\n{stderr}")
+            summary = f"it ended with status {self._child.returncode}"
+            raise PodProgramFailed(f"{summary}\n{stderr}", summary=summary, output=stderr)

@@ -59,6 +59,7 @@ def flaky_api(kubeconfig: Path, directory: Path) -> Iterator[FlakyApi]:
     """Run a proxy that uses the server and credentials of ``kubeconfig``."""
     upstream = HttpTransport(load_kubeconfig(kubeconfig), SystemClock()).connection()
     proxy = FlakyApi(directory / "stumbling.kubeconfig")
+
     with ThreadingHTTPServer(("127.0.0.1", 0), _handler(upstream, proxy)) as server:
         threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
         proxy.kubeconfig.write_text(
@@ -72,6 +73,7 @@ def flaky_api(kubeconfig: Path, directory: Path) -> Iterator[FlakyApi]:
                 }
             )
         )
+
         yield proxy
         server.shutdown()
 
@@ -86,10 +88,12 @@ def _handler(upstream: ApiEndpoint, proxy: FlakyApi) -> type[BaseHTTPRequestHand
                 refusal = {"kind": "Status", "status": "Failure", "reason": _REASONS[status], "code": status}
                 self._respond(status, [("Content-Type", "application/json")], json.dumps(refusal).encode())
                 return
+
             connection = HTTPSConnection(upstream.host, upstream.port, timeout=_SECONDS, context=upstream.context)
             request_headers = {name: self.headers[name] for name in _FORWARDED_HEADERS if self.headers[name]}
             connection.request("GET", upstream.prefix + self.path, headers={**upstream.headers, **request_headers})
             response = connection.getresponse()
+
             names = ("Content-Type", "Content-Encoding")
             response_headers = [(name, value) for name in names if (value := response.headers[name])]
             self._respond(response.status, response_headers, response.read())

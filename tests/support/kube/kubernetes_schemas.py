@@ -27,7 +27,9 @@ def _validator(api_version: str, kind: str) -> Draft202012Validator | None:
         for group_version_kind in definition.get("x-kubernetes-group-version-kind", ()):
             if group_version_kind == {"group": group, "version": version, "kind": kind}:
                 return Draft202012Validator({"$defs": _definitions(), "$ref": f"#/$defs/{name}"})
-            built_in |= group_version_kind["group"] == group
+            if group_version_kind["group"] == group:
+                built_in = True
+
     if built_in:
         return None
     return Draft202012Validator({"$defs": _definitions(), "properties": {"metadata": {"$ref": f"#/$defs/{_METADATA}"}}})

@@ -33,6 +33,7 @@ def put_foreign_lease(api_server: MemoryApi, **spec: Any) -> Object:
             **spec,
         },
     }
+
     api_server.put(LEASES, manifest)
     return manifest
 

@@ -55,6 +55,7 @@ def _namespaced_objects() -> list[tuple[str, str, dict[str, Any]]]:
         "resources": {"requests": {"storage": "1Mi"}},
         "storageClassName": "local-path",
     }
+
     return [
         ("v1", "ConfigMap", {"data": _TEXTS, "binaryData": {"binary": "AAEC/w=="}}),
         ("v1", "LimitRange", {"spec": {"limits": [{"type": "PersistentVolumeClaim", "max": {"storage": "1Gi"}}]}}),
@@ -183,6 +184,7 @@ def _cluster_scoped_objects(prefix: str, namespace: str) -> list[tuple[str, str,
         "rules": [rule],
     }
     subject = {"kind": "Group", "name": f"{prefix}:nobody", "apiGroup": "rbac.authorization.k8s.io"}
+
     return [
         (
             "v1",
@@ -286,6 +288,7 @@ def definition(prefix: str) -> Object:
         {"name": name, "served": True, "storage": name == "v1", "schema": {"openAPIV3Schema": schema}}
         for name in ("v1", "v1beta1")
     ]
+
     crd_names = definition_names(prefix)
     return {
         "apiVersion": "apiextensions.k8s.io/v1",

@@ -46,6 +46,7 @@ def build_admin_image(engine: DockerClient) -> str:
     """Install this checkout as the README says, and return the image's tag."""
     block = next(block for block in document("README.md").blocks if "pipx install" in block.text)
     packages, install = block.text.split("\n", 1)
+
     listing = ["git", "ls-files", "--cached", "--others", "--exclude-standard", *_PACKAGED]
     paths = subprocess.check_output(listing, cwd=ROOT, text=True).splitlines()
     files = (
@@ -55,6 +56,7 @@ def build_admin_image(engine: DockerClient) -> str:
         ContextFile("certificates.pem", Path(ssl.get_default_verify_paths().cafile).read_bytes()),
         *(ContextFile(path, (ROOT / path).read_bytes()) for path in paths if (ROOT / path).exists()),
     )
+
     node = read_recipe("node")
     return ensure_image(engine, ImageRecipe("admin-machine", node.tag, files, node), PlainReporter())
 
@@ -111,12 +113,14 @@ def boot_admin_machine(engine: DockerClient, lab: LabTopology, image: str, env: 
     address = running.find_free_address(engine, lab)
     spec = extra_container(lab, ContainerRole.SERVER, f"admin-{uuid.uuid4().hex[:6]}", address, "", {})
     container = containers.create_container(engine, lab, replace(spec, labels={LABEL: lab.spec.name}), image)
+
     variables = " ".join(f"{name}={value}" for name, value in env.items())
     settings = {
         "/etc/profile.d/lab.sh": f"export {variables}\n",
         "/etc/systemd/system.conf.d/lab.conf": f"[Manager]\nDefaultEnvironment={variables}\n",
     }
     containers.write_files(container, [ContainerFile(path, text) for path, text in settings.items()])
+
     container.start()
     running.wait_for_ssh(container, address)
     return AdminMachine(container)

@@ -57,6 +57,7 @@ def clean_machine(engine: DockerClient) -> Iterator[AdminMachine]:
         cgroupns="private",
         tmpfs={"/run": "exec", "/run/lock": ""},
     )
+
     machine = AdminMachine(container)
     try:
         until(lambda: container.exec_run("systemctl is-active multi-user.target").exit_code == 0, 300, 1)

@@ -91,12 +91,10 @@ class CsiController:
             annotations = fields.mapping(claim, "metadata", "annotations")
             name = f"pvc-{claim['metadata']['uid']}"
             is_requested = annotations.get("volume.kubernetes.io/storage-provisioner") == DRIVER
-            if (
-                is_requested
-                and SELECTED_NODE in annotations
-                and not (claim["spec"].get("volumeName") or name in volumes)
-            ):
+            is_provisioned = claim["spec"].get("volumeName") or name in volumes
+            if is_requested and SELECTED_NODE in annotations and not is_provisioned:
                 api.create(claims.VOLUMES, self._provision(name, claim, annotations[SELECTED_NODE]))
+
         for attachment in api.get(ATTACHMENTS)["items"]:
             handle = fields.text(
                 volumes, attachment["spec"]["source"]["persistentVolumeName"], "spec", "csi", "volumeHandle"
@@ -109,6 +107,7 @@ class CsiController:
         with self._project.lock:
             existing = next((volume for volume in self.volumes.values() if volume["name"] == name), None)
             volume = existing or self._project.add("volumes", {"name": name}, server=None, location=location)
+
         affinity = {"key": f"{DRIVER}/location", "operator": "In", "values": [location["name"]]}
         reference = {key: claim["metadata"][key] for key in ("namespace", "name", "uid")}
         return {
@@ -131,6 +130,7 @@ class CsiController:
         node = attachment["spec"]["nodeName"]
         volume = self.volumes[handle]
         server = self.servers()[node]["id"]
+
         if attachment["metadata"].get("deletionTimestamp"):
             if volume["server"] == server:
                 self.save(handle)
@@ -139,11 +139,14 @@ class CsiController:
             api.patch(path, {"metadata": {"finalizers": None}})
         elif not attachment["status"]["attached"] and volume["server"] in {None, server}:
             api.patch(path, {"metadata": {"finalizers": ["external-attacher/csi-hetzner-cloud"]}})
+
             # The real k3s has this image. Without it, the temporary pod would contact a registry.
             tag = f"k3s ctr images tag --force {PAUSE_IMAGE} {claim_access._IMAGE}"
             self._run(node, f"{{ [ -d {_DISKS} ] || {tag}; }} && mkdir -p {_DISKS}/{handle}/lost+found")
+
             if volume["server"] is None and handle in self._archives:
                 self._run(node, f"tar -x -C {_DISKS}", self._archives[handle])
+
             volume["server"] = server
             api.patch(f"{path}/status", {"status": {"attached": True}})
 

@@ -17,7 +17,9 @@ from drkit.common.errors import KubeRefused
 from tests.support.k3s.directory_node import DirectoryNode
 from tests.support.lab.planes import Plane, plane
 
-SERVER, *AGENTS = NAMES = ("k3s-mgr", "k3s-w1", "k3s-w2")
+SERVER = "k3s-mgr"
+AGENTS = ["k3s-w1", "k3s-w2"]
+NAMES = (SERVER, *AGENTS)
 _READY = {"conditions": [{"type": "Ready", "status": "True"}]}
 _SYSTEMCTL = """#!/bin/sh
 [ "$1" = restart ] || exit 0
@@ -35,10 +37,14 @@ class HollowCluster:
         self.nodes = {name: DirectoryNode(directory / name, {"/srv/bin/systemctl": _SYSTEMCTL}) for name in NAMES}
         self.stopped = threading.Event()
         self._renewed = dict.fromkeys(NAMES, 0.0)
+
         for name in NAMES:
             labels = {"kubernetes.io/hostname": name, "kubernetes.io/os": "linux"}
-            labels |= {CONTROL_PLANE_LABEL: "true"} if name == SERVER else {}
-            taints = [{"key": CONTROL_PLANE_LABEL, "value": "true", "effect": "NoSchedule"}] * (name == SERVER)
+            taints = []
+            if name == SERVER:
+                labels[CONTROL_PLANE_LABEL] = "true"
+                taints.append({"key": CONTROL_PLANE_LABEL, "value": "true", "effect": "NoSchedule"})
+
             status = {
                 **_READY,
                 "capacity": {"pods": "99", "cpu": "2", "memory": "4Gi"},
@@ -86,6 +92,7 @@ def hollow_cluster(directory: Path, addresses: dict[str, str]) -> Iterator[Hollo
         cluster = HollowCluster(running, directory, addresses)
         kubelets = threading.Thread(target=cluster.run_kubelets)
         program = str(running.running.programs / "kube-scheduler")
+
         with subprocess.Popen([program, *options], stderr=subprocess.DEVNULL) as scheduler:
             kubelets.start()
             try:

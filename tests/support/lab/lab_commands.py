@@ -70,6 +70,7 @@ def run_ssh(
 def kubectl(lab: dict[str, Any], *words: str, stdin: str | None = None, server: str = "server-1") -> CommandResult:
     """Run kubectl as the cluster administrator on a lab server."""
     container = next(node["container"] for node in lab["nodes"] if node["name"] == server)
-    argv = ["docker", "exec", *(["-i"] if stdin else []), container, "k3s", "kubectl", *words]
+    options = ["-i"] if stdin else []
+    argv = ["docker", "exec", *options, container, "k3s", "kubectl", *words]
     result = subprocess.run(argv, input=stdin, capture_output=True, text=True, timeout=120, check=False)
     return CommandResult(result.returncode, result.stdout, result.stderr)

@@ -1,6 +1,7 @@
 """The namespace ``wiki`` on a real control plane, with a volume, an SQLite file and a CloudNativePG Cluster.
 
-A thread imitates the kubelet, the provisioner and the operator. Commands in pods run on this machine.
+A thread imitates the scheduler, the kubelet, the provisioner and the operator. It binds pods through the API, so
+admission policies apply. Commands in pods run on this machine.
 """
 
 from __future__ import annotations
@@ -9,8 +10,9 @@ import json
 import shutil
 import sqlite3
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, cast
 
@@ -19,6 +21,7 @@ import pytest
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object, get_if_exists
 from drkit.cluster.kube.client import HttpApi
+from drkit.cluster.views.pods import PodView
 from drkit.common import process
 from drkit.common.errors import KubeRefused
 from drkit.config.loader import load_config
@@ -34,10 +37,13 @@ from tests.support.vault.engines import run_backup
 from tests.support.vault.memory_vault import MemoryVault
 from tests.support.waiting import until
 
+NODE = "k3s-w1"
 WIKI = "/api/v1/namespaces/wiki"
 DEPLOYMENTS = "/apis/apps/v1/namespaces/wiki/deployments"
 CNPG = "/apis/postgresql.cnpg.io/v1/namespaces/wiki"
 BOOTSTRAP = {"initdb": {"database": "articles", "owner": "postgres"}}
+
+PodHook = Callable[[Object], None]
 
 
 def _object(version: str, kind: str, name: str, **body: Any) -> Object:
@@ -71,7 +77,7 @@ def _workload(name: str, claim: str, mount: Path, **container: Any) -> list[Obje
 class LiveWiki:
     """``starts`` has the data that each pod of ``web`` found when it was started."""
 
-    def __init__(self, directory: Path, cluster: Plane, postgres: LabPostgres) -> None:
+    def __init__(self, directory: Path, cluster: Plane, postgres: LabPostgres, other_claims: Sequence[str]) -> None:
         self.directory = directory
         self.plane = cluster
         self.api = cluster.api
@@ -79,36 +85,46 @@ class LiveWiki:
         self.page = directory / "pages/uploads/a.png"
         self.sqlite = directory / "notes/app.db"
         self.starts: list[tuple[object, object]] = []
+        self._on_start: list[PodHook] = []
+        self._on_stop: list[PodHook] = []
+        self._heartbeat = ""
         self.vaults = {name: MemoryVault(name) for name in ("cluster", "databases")}
+
         settings = {
             "cluster": {"name": "shop", "kubeconfig": str(cluster.running.kubeconfig)},
             "vaults": {name: {"url": name, "passphrase": {"env": "UNUSED"}} for name in self.vaults},
-            "volumes": [{"claim": "wiki/pages", "optional": True}],
+            "volumes": [{"claim": f"wiki/{claim}", "optional": True} for claim in ("pages", *other_claims)],
             "shrinkage": {"ignore": ["manifests:core/configmaps"]},
             "command_sources": [
                 {"workload": "wiki/notes", "preset": "sqlite", "path": str(self.sqlite), "optional": True}
             ],
         }
-        (file := directory / "drkit.yaml").write_text(json.dumps(settings))
+
+        file = directory / "drkit.yaml"
+        file.write_text(json.dumps(settings))
         config = load_config(file)
         load_or_create_signer(config, may_create=True)
         self.site = Site(config, cast("Any", self.vaults), load_verifier(config), file)
 
+    @property
+    def manifests(self) -> list[Object]:
+        return [
+            {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "wiki"}},
+            _object("v1", "ConfigMap", "settings", data={"theme": "light"}),
+            _object("postgresql.cnpg.io/v1", "Cluster", "db", spec={"instances": 1, "bootstrap": BOOTSTRAP}),
+            _object("postgresql.cnpg.io/v1", "Pooler", "pool", spec={"instances": 1, "cluster": {"name": "db"}}),
+            *_workload("web", "pages", Path("/pages"), env=[{"name": "HOSTS", "value": "pool notes"}]),
+            _object("v1", "Service", "notes", spec={"selector": {"app": "notes"}, "ports": [{"port": 1}]}),
+            *_workload("notes", "notes", self.sqlite.parent),
+        ]
+
     def deploy(self) -> None:
-        self.plane.make(
-            [
-                _object("v1", "Namespace", "wiki"),
-                _object("v1", "ConfigMap", "settings", data={"theme": "light"}),
-                _object("postgresql.cnpg.io/v1", "Cluster", "db", spec={"instances": 1, "bootstrap": BOOTSTRAP}),
-                _object("postgresql.cnpg.io/v1", "Pooler", "pool", spec={"instances": 1, "cluster": {"name": "db"}}),
-                *_workload("web", "pages", Path("/pages"), env=[{"name": "HOSTS", "value": "pool notes"}]),
-                _object("v1", "Service", "notes", spec={"selector": {"app": "notes"}, "ports": [{"port": 1}]}),
-                *_workload("notes", "notes", self.sqlite.parent),
-            ]
-        )
+        self.plane.make(self.manifests)
         self.wait_for_pods()
+
         owners = self.api.get(f"{WIKI}/pods/db-1")["metadata"]["ownerReferences"]
         self.api.create(f"{WIKI}/secrets", {"metadata": {"name": "db-ca", "ownerReferences": owners}})
+
         self.page.parent.mkdir()
         self.write("good")
 
@@ -136,17 +152,48 @@ class LiveWiki:
         sources = [source for source in discover_sources(start_discovery(self.site.config)) if source.kind in kinds]
         return run_backup(self.site.config, self.vaults, sources).descriptor.id
 
+    @contextmanager
+    def kubelet_hooks(self, on_start: PodHook, on_stop: PodHook) -> Iterator[None]:
+        """Call the hooks before a pod is reported as running, and before it is removed."""
+        self._on_start.append(on_start)
+        self._on_stop.append(on_stop)
+        try:
+            yield
+        finally:
+            self._on_start.remove(on_start)
+            self._on_stop.remove(on_stop)
+
     def reconcile(self, stop: threading.Event) -> None:
         while not stop.wait(0.2):
             with suppress(KubeRefused), process.cleaning_up():
-                pods = self.plane.objects(f"{WIKI}/pods")
+                self._send_heartbeat()
+                pods = self.plane.objects("/api/v1/pods")
                 for claim in self.plane.objects(f"{WIKI}/persistentvolumeclaims"):
                     self._provision(claim)
                 if (cluster := get_if_exists(self.api, f"{CNPG}/clusters/db")) and "status" not in cluster:
                     self._create_instance()
                 for pod in pods:
-                    if pod["status"]["phase"] == "Pending":
-                        self._start(pod)
+                    with suppress(KubeRefused):
+                        self._sync(pod)
+
+    def _send_heartbeat(self) -> None:
+        now = f"{datetime.now(UTC):%FT%TZ}"
+        if now != self._heartbeat:
+            ready = {"type": "Ready", "status": "True", "lastHeartbeatTime": now}
+            self.api.patch(f"/api/v1/nodes/{NODE}/status", {"status": {"conditions": [ready]}})
+            self._heartbeat = now
+
+    def _sync(self, pod: Object) -> None:
+        path = PodView.resource.object_path(*fields.namespaced_name(pod))
+
+        if "deletionTimestamp" in pod["metadata"]:
+            for hook in self._on_stop:
+                hook(pod)
+            self.api.delete(path, uid=pod["metadata"]["uid"], grace=0)
+        elif "nodeName" not in pod["spec"]:
+            self.api.create(f"{path}/binding", {"metadata": {"name": fields.name(pod)}, "target": {"name": NODE}})
+        elif pod["status"]["phase"] == "Pending":
+            self._start(pod, path)
 
     def _provision(self, claim: Object) -> None:
         uid = claim["metadata"]["uid"]
@@ -167,16 +214,21 @@ class LiveWiki:
         with self.postgres.dsn("postgres").connect() as session:
             session.execute("drop database if exists articles with (force)")
             session.execute("create database articles")
+
         uid = self.api.get(f"{CNPG}/clusters/db")["metadata"]["uid"]
         owner = {"apiVersion": "postgresql.cnpg.io/v1", "kind": "Cluster", "name": "db", "uid": uid, "controller": True}
         metadata = {"name": "db-1", "labels": {"cnpg.io/cluster": "db"}, "ownerReferences": [owner]}
         self.api.create(
             f"{WIKI}/pods", {"metadata": metadata, "spec": {"containers": [{"name": "postgres", "image": "x"}]}}
         )
+
         status = {"currentPrimary": "db-1", "targetPrimary": "db-1", "instanceNames": ["db-1"], "readyInstances": 1}
         self.api.patch(f"{CNPG}/clusters/db/status", {"status": status})
 
-    def _start(self, pod: Object) -> None:
+    def _start(self, pod: Object, path: str) -> None:
+        for hook in self._on_start:
+            hook(pod)
+
         name = pod["spec"]["containers"][0]["name"]
         if name == "web":
             self.starts.append((self.page.exists() and self.page.read_text(), self.query()))
@@ -186,26 +238,29 @@ class LiveWiki:
             "conditions": [{"type": "Ready", "status": "True"}],
             "containerStatuses": [container],
         }
-        self.api.patch(f"{WIKI}/pods/{fields.name(pod)}/status", {"status": status})
+        self.api.patch(f"{path}/status", {"status": status})
 
 
 @contextmanager
-def live_wiki(directory: Path, lab_directory: Path) -> Iterator[LiveWiki]:
+def live_wiki(directory: Path, lab_directory: Path, other_claims: Sequence[str] = ()) -> Iterator[LiveWiki]:
     with ExitStack() as stack, pytest.MonkeyPatch.context() as patch:
         cluster = stack.enter_context(plane())
         server = stack.enter_context(start_server(lab_directory))
         patch.setattr(HttpApi, "execute", LocalPod(server.postgres, server.directory / "postgres").execute)
         for variable in ("XDG_STATE_HOME", "XDG_CACHE_HOME"):
             patch.setenv(variable, str(directory / variable))
+
         status = {"addresses": [{"type": "InternalIP", "address": "127.0.0.1"}]}
-        cluster.api.create("/api/v1/nodes", {"metadata": {"name": "k3s-w1"}, "status": status})
+        cluster.api.create("/api/v1/nodes", {"metadata": {"name": NODE}, "status": status})
         cluster.make([_definition("Cluster"), _definition("Pooler")])
         cluster.kubectl("wait", "--for=condition=established", "crd", "--all")
-        wiki = LiveWiki(directory, cluster, server.postgres)
+
+        wiki = LiveWiki(directory, cluster, server.postgres, other_claims)
         stop = threading.Event()
         thread = threading.Thread(target=wiki.reconcile, args=(stop,))
         thread.start()
         stack.callback(thread.join)
         stack.callback(stop.set)
+
         wiki.deploy()
         yield wiki

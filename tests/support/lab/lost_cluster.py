@@ -212,6 +212,7 @@ def render_config(lab: Lab, spares: list[str]) -> str:
     address = next(node["address"] for node in lab["nodes"] if node["name"] == "server-1")
     vault = "passphrase: {file: passphrase}, lock_wait: 2"
     ssh = f"user: root, key: {lab['ssh']['key']}"
+
     lines = [
         "cluster:",
         "  name: lab",
@@ -222,12 +223,14 @@ def render_config(lab: Lab, spares: list[str]) -> str:
         f"  databases: {{url: vault, {vault}}}",
         f"  cluster: {{url: other, {vault}}}",
     ]
+
     if spares:
         server, *agents = (f"{{name: {name}, address: {at}}}" for name, at in zip(SPARES, spares, strict=False))
         lines.append(
             f"targets: {{spare: {{provider: ssh, servers: [{server}], agents: [{', '.join(agents)}], "
             f"ssh: {{{ssh}, known_hosts: spare_hosts}}}}}}"
         )
+
     return "\n".join([*lines, ""])
 
 
@@ -235,23 +238,29 @@ def back_up_and_destroy(lab: Lab, site: Site, engine: DockerClient) -> LostClust
     """Add data to the sample workload, back up the cluster and destroy its nodes."""
     (site.path / "passphrase").write_text(PASSPHRASE + "\n")
     site.config.write_text(render_config(lab, []))
+
     host = f"docfast.{lab['dns']['zone']}"
     address = lab["load_balancer"]["address"]
     documents = {uuid.uuid4().hex: f"document {number}" for number in range(20)}
     for key, text in documents.items():
         until(lambda key=key, text=text: request_document(address, host, key, text).strip() == key, 60, 0.5)  # type: ignore[misc]
+
     psql = ("psql", "-U", "postgres", "-d", "docfast", "-c", BULK, "-c", CUSTOM_ROLE)
     result = kubectl(lab, "exec", "-n", NAMESPACE, f"{CLUSTER}-1", "-c", "postgres", "--", *psql)
     assert result.status == 0, result
+
     image = kubectl(lab, "get", "deployment/docfast", "-n", "docfast", "-o", "jsonpath={..image}").out.split()[0]
     cron_options = ("--image", image, "--schedule", "* * * * *", "--", "true")
     result = kubectl(lab, "create", "cronjob", "often", "-n", "docfast", *cron_options)
     assert result.status == 0, result
+
     backup = wait_for_command(site.start("backup", "--json"))
     assert backup.status == 0, f"{backup.out}\n{backup.err}"
+
     topology = running.require_lab(engine, lab["name"])
     for node in topology.nodes:
         container = containers.find_container(engine, node.name)
         assert container is not None
         container.remove(force=True, v=True)
+
     return LostCluster(lab, site, engine, topology, documents)

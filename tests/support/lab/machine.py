@@ -106,6 +106,7 @@ def _boot(image: str, directory: Path, subnet: IPv4Network) -> Machine:
     address = str(subnet[10])
     name = f"drkit-test-faults-{pid}"
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(directory / "key")], check=True)
+
     server = node_container(
         image,
         {LABEL: pid},
@@ -118,10 +119,13 @@ def _boot(image: str, directory: Path, subnet: IPv4Network) -> Machine:
     config = f'{{"cluster-init": true, "node-ip": "{address}"}}'
     server.with_copy_into_container(directory / "key.pub", generated_files.AUTHORIZED_KEYS, 0o600)
     server.with_copy_into_container(config.encode(), "/etc/rancher/k3s/config.yaml")
+
     container = server.start().get_wrapped_container()
+
     (directory / "known_hosts").write_text(f"{address} {running.wait_for_ssh(container, address)}\n")
     ssh = SshConfig(user="root", key=directory / "key", known_hosts=directory / "known_hosts")
     booted = Machine(container, SshNode(NAME, address, ssh), address, ssh, str(subnet[1]))
+
     result = booted.sh(_SETUP + "systemctl enable --quiet k3s; systemctl start --no-block k3s")
     assert result.returncode == 0, result.stderr
     booted.wait_until_healthy()

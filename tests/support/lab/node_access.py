@@ -91,6 +91,7 @@ def kill_backup_when(lab: Lab, condition: Callable[[], object]) -> None:
         lab["ssh"]["key"],
         lab["ssh"]["known_hosts"],
     ]
+
     child = subprocess.Popen(argv, stdout=subprocess.DEVNULL, cwd=ROOT)
     try:
         until(condition, seconds=60)

@@ -113,13 +113,17 @@ def reinstall_k3s(
     """
     files = LabFiles(Path(cluster.lab["config"]).parent)
     for node in reversed(cluster.topology.nodes):
-        run_in(host := cluster.engine.containers.get(node.name), _UNINSTALL)
+        host = cluster.engine.containers.get(node.name)
+        run_in(host, _UNINSTALL)
+
         config = generated_files.k3s_settings(cluster.topology, node, files.secret(TOKEN)) | {**settings[node.member]}
         if canal:
             _add_canal(cluster, host, *canal, is_server=node.role is ContainerRole.SERVER)
             config["flannel-backend"] = "none"
+
         text = generated_files.render_k3s_config({key: value for key, value in config.items() if value is not None})
         containers.write_files(host, [ContainerFile(K3S_CONFIG, text, 0o600)])
+
     lifecycle.start_k3s(cluster.engine, cluster.topology, files, PlainReporter())
 
 
@@ -151,6 +155,7 @@ def start_mesh(cluster: SmallCluster, names: Sequence[str]) -> dict[str, str]:
     hosts = {name: find_container(cluster, name) for name in names}
     keys = {name: X25519PrivateKey.generate() for name in names}
     inside = {name: f"10.8.0.{number}" for number, name in enumerate(names, 1)}
+
     for name, host in hosts.items():
         private = base64.b64encode(keys[name].private_bytes_raw()).decode()
         text = f"[Interface]\nAddress = {inside[name]}/24\nListenPort = 51820\nPrivateKey = {private}\n"
@@ -158,8 +163,10 @@ def start_mesh(cluster: SmallCluster, names: Sequence[str]) -> dict[str, str]:
             public = base64.b64encode(keys[peer].public_key().public_bytes_raw()).decode()
             endpoint = running.container_address(hosts[peer], cluster.topology)
             text += f"[Peer]\nPublicKey = {public}\nAllowedIPs = {inside[peer]}/32\nEndpoint = {endpoint}:51820\n"
+
         provide_wireguard(host)
         containers.write_files(host, [ContainerFile("/etc/wireguard/wg0.conf", text, 0o600)])
         run_in(host, "apt-get -q update && apt-get -q -y install --no-install-recommends wireguard-tools")
         run_in(host, "systemctl enable --now wg-quick@wg0")
+
     return inside

@@ -81,10 +81,15 @@ class RunbookLab:
         self, name: str, servers: dict[str, str], agents: dict[str, str], known_hosts: str, jump: str = ""
     ) -> None:
         """Add or replace an SSH target in the configuration."""
-        hosts = [[{"name": key, "address": value} for key, value in group.items()] for group in (servers, agents)]
+
+        def hosts(addresses: dict[str, str]) -> list[dict[str, str]]:
+            return [{"name": host, "address": address} for host, address in addresses.items()]
+
         ssh = {"user": "root", "key": self.lab["ssh"]["key"], "known_hosts": known_hosts}
-        ssh |= {"jump": jump} if jump else {}
-        line = {"provider": "ssh", "servers": hosts[0], "agents": hosts[1], "ssh": ssh}
+        if jump:
+            ssh["jump"] = jump
+        line = {"provider": "ssh", "servers": hosts(servers), "agents": hosts(agents), "ssh": ssh}
+
         lines = [text for text in self.config.read_text().splitlines() if not text.startswith(f"  {name}: ")]
         lines.insert(lines.index("targets:") + 1, f"  {name}: {json.dumps(line)}")
         self.config.write_text("\n".join([*lines, ""]))

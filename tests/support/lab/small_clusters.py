@@ -106,6 +106,7 @@ class SmallCluster:
             image = "-o=jsonpath={.spec.template.spec.containers[0].image}"
             image_name = kubectl(self.lab, "get", "deployment", "coredns", "-n", "kube-system", image).out
             text += f"---{_LISTENERS.replace('IMAGE', image_name)}"
+
         result = kubectl(self.lab, "apply", "-f", "-", stdin=text)
         assert result.status == 0, result.err
         if listeners:
@@ -187,16 +188,19 @@ def small_cluster(user: LabUser, engine: DockerClient, site: Site, *options: str
     """Start a temporary lab with the given ``drkit lab up`` options."""
     name = f"{user.prefix}-tunnel"
     user.run("down", name=name)
+
     try:
         lab = user.run("up", *options, "--json", name=name).json()
         (site.path / "passphrase").write_text(PASSPHRASE + "\n")
         cluster = SmallCluster(
             lab, site, engine, running.require_lab(engine, name), frozenset(node["name"] for node in lab["nodes"])
         )
+
         if lab["database"]:
             clients = site.path / "clients"
             clients.mkdir()
             cluster.bin_dirs.append(str(postgres_clients.unpack(lab["nodes"][0]["container"], clients)))
+
         yield cluster
     finally:
         user.run("down", name=name)
@@ -209,14 +213,14 @@ def on_spares(
     """Create spare machines as the restore target, optionally addressed on a second network."""
     hosts = cluster.site.path / KNOWN_HOSTS
     names = (*servers, *agents)
+
     with spare_machines(
         cluster.engine, cluster.topology, cluster.lab, hosts, names, workload=False
     ) as primary_addresses:
-        addresses = (
-            attach_second_network(cluster, names, dict(zip(names, primary_addresses, strict=True)))
-            if second_network
-            else primary_addresses
-        )
+        addresses = primary_addresses
+        if second_network:
+            addresses = attach_second_network(cluster, names, dict(zip(names, primary_addresses, strict=True)))
+
         entries = [{"name": name, "address": address} for name, address in zip(names, addresses, strict=True)]
         target = {"provider": "ssh", "servers": entries[: len(servers)], "agents": entries[len(servers) :]}
         cluster.configure(target, hosts=KNOWN_HOSTS)
@@ -230,6 +234,7 @@ def attach_second_network(cluster: SmallCluster, names: tuple[str, ...], old_add
     networks = cluster.engine.networks
     inside = docker_name(cluster.lab["name"], "inside")
     network = next(iter(networks.list([inside])), None) or networks.create(inside, labels=label)
+
     addresses = []
     for name in names:
         machine = find_container(cluster, name)

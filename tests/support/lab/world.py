@@ -62,11 +62,13 @@ def restore_on_blank_machine(world: World, old: AdminMachine) -> AdminMachine:
     """Lose the servers and the owner's machine, and return the machine that has restored the cluster."""
     bundle = old.read("/media/DRIVE/*")
     key = old.read("/media/OTHER_DRIVE/*")
+
     old.lose()
     world.lose_servers()
+
     machine = world.boot_machine()
     machine.write("escrow.age", bundle)
-    command = documented("runbooks/every-server-lost.md", "drkit restore --escrow")
+    command = documented("runbooks/every-node-lost.md", "drkit restore --escrow")
     machine.type(command, [("private key", key.decode().strip())])
     return machine
 
@@ -164,10 +166,12 @@ def open_world(user: LabUser, engine: DockerClient, admin_image: Callable[[], st
     status, image = concurrently(
         lambda: user.run("up", "--agents", str(agents), "--workload", "--json", name=name).out, admin_image
     )
+
     lab = json.loads(status)
     topology = running.require_lab(engine, name)
     backend = ContainerBackend(engine, topology, PlainReporter(), workload_images(engine, lab))
     gateway = str(topology.subnet[1])
+
     try:
         with serve_api(backend, uuid.uuid4().hex, gateway) as api, sink(gateway) as inbox:
             import_lab(api.project, engine, topology, {})

@@ -30,6 +30,7 @@ def sample_status(**overrides: Any) -> ClusterStatus:
         point(NOON, [source(**sizes), failed("database/other")]),
         point(NOON - 7 * HOUR, [source(), source("database/other")], verified="restored"),
     )
+
     jobs = (
         JobFacts(
             "backup/databases",
@@ -44,6 +45,7 @@ def sample_status(**overrides: Any) -> ClusterStatus:
     restores = (
         RestoreFacts("spare", "r", parse_timestamp("2026-03-01T02:00:00Z"), "etcd", 96.2, 19800.0, finished=True),
     )
+
     fields = {
         "jobs": jobs,
         "restores": restores,

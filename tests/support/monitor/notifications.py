@@ -57,4 +57,5 @@ def event(change: JobChange, job: str = "backup", **overrides: Any) -> JobEvent:
         exit_code=0 if outcome is JobOutcome.DONE else 10,
         summary="the box does not answer",
     )
+
     return default.replace(**overrides)

@@ -68,7 +68,11 @@ class Shop:
 
     def write(self, note: str, *, switch: bool = False) -> datetime:
         """Commit a row, and return a time after it."""
-        self.sql(f"insert into notes (note) values ('{note}')", *(["select pg_switch_wal()"] if switch else []))
+        statements = [f"insert into notes (note) values ('{note}')"]
+        if switch:
+            statements.append("select pg_switch_wal()")
+
+        self.sql(*statements)
         return datetime.now(UTC)
 
     def dump_details(self) -> dict[str, Any]:
@@ -111,10 +115,12 @@ class Shop:
         data = self.home / "standby"
         user = programs.unprivileged_user()
         standby = replace(self.server, port=free_port())
+
         with libpq_environment(self.server.dsn("shop")) as (env, _):
             argv = [str(standby.bin_dir / "pg_basebackup"), "-D", str(data), "-c", "fast", "--no-sync"]
             assert not process.run(argv, deadline=120, env={**env, "PGPASSWORD": standby.password}, user=user).status
         (data / "standby.signal").touch()
+
         with (self.home / "standby.log").open("wb") as log:
             argv = [str(standby.bin_dir / "postgres"), "-F", "-D", str(data), "-p", str(standby.port), "-k", ""]
             running = process.spawn([*argv, "-h", "127.0.0.1"], stdout=log, stderr=log, user=user)
@@ -129,18 +135,22 @@ def shop(
 ) -> Iterator[Shop]:
     for name in ("XDG_STATE_HOME", "XDG_CACHE_HOME"):
         monkeypatch.setenv(name, site.env()[name])
+
     site.write({"shop": "shop"}, targets={"shop": absent_database("shop_restored")})
     text = site.config.read_text().replace("from-0.dsn}", "from-0.dsn}, continuous: true")
     site.config.write_text(text.replace("lock_wait: 2", "lock_wait: 100"))
+
     config = load_config(site.config)
     signing.load_or_create_signer(config, may_create=True)
     vaults = {name: MemoryVault(name) for name in config.vaults}
     vaults["databases"].create()
+
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=lab_directory)))
         directory.chmod(0o755)
         primary = stack.enter_context(lab_postgres.server(directory))
         (site.path / "from-0.dsn").write_text(primary.address("shop"))
+
         shop = Shop(site, primary, directory / "postgres", WalArchive(config, vaults, PlainReporter()), stack)
         shop.sql("create database shop", database="postgres")
         shop.sql("create table notes (id serial primary key, note text)")

@@ -37,9 +37,15 @@ class Pooler:
             while (message := _read_message(client))[0] != b"X":
                 session = session or self._take()
                 session.sendall(b"".join(message))
-                if message[0] in {b"Q", b"S"} and _relay_response(session, client) == b"I" and self._by_transaction:
+                kind, *_ = message
+                if kind not in {b"Q", b"S"}:  # only Query and Sync are answered at once
+                    continue
+
+                transaction_has_ended = _relay_response(session, client) == b"I"
+                if transaction_has_ended and self._by_transaction:
                     self._idle.append(session)
                     session = None
+
         if session is not None:
             self._idle.append(session)
 
@@ -71,7 +77,8 @@ def pooler(server: Dsn, *, by_transaction: bool) -> Iterator[Dsn]:
                     threading.Thread(target=pool.serve, args=(client,), daemon=True).start()
 
         threading.Thread(target=accept, daemon=True).start()
-        port = str(listener.getsockname()[1])
+        _host, port_number = listener.getsockname()
+        port = str(port_number)
         try:
             yield Dsn({**server.parameters, "host": "127.0.0.1", "port": port}, server.password)
         finally:
@@ -87,6 +94,7 @@ def _handshake(client: socket.socket) -> None:
         if code not in _ENCRYPTION:
             break
         client.sendall(b"N")
+
     messages = [(b"R", struct.pack("!I", 0))]
     messages += [(b"S", f"{name}\0{value}\0".encode()) for name, value in _SERVER_PARAMETERS.items()]
     messages += [(b"K", struct.pack("!II", _BACKEND_PID, 0)), (b"Z", b"I")]

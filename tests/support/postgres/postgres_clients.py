@@ -16,6 +16,7 @@ def unpack(container: str, directory: Path) -> Path:
     argv = ["docker", "exec", container, "sh", "-c", script, "sh", *paths]
     packed = subprocess.run(argv, capture_output=True, check=True).stdout
     subprocess.run(["tar", "-x", "--transform=s|.*/||", f"--directory={directory}"], input=packed, check=True)
+
     (directory / "bin").mkdir()
     for name in _PROGRAMS:
         loader = f"{directory}/ld-linux-x86-64.so.2 --library-path {directory}"

@@ -75,6 +75,7 @@ def postgres_pair(lab: Lab, namespace: str) -> Iterator[PostgresPair]:
     """Create a healthy cluster, and delete its namespace on exit."""
     main = get_object(lab, CLUSTERS, "main-db", "postgres")
     assert main is not None
+
     cluster = {
         "apiVersion": "postgresql.cnpg.io/v1",
         "kind": "Cluster",
@@ -89,6 +90,7 @@ def postgres_pair(lab: Lab, namespace: str) -> Iterator[PostgresPair]:
         },
     }
     apply(lab, {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace}}, cluster)
+
     instances = PostgresPair(lab, namespace, main["spec"]["imageName"])
     try:
         until(lambda: is_healthy(lab, "pair", namespace), 240, 0.5)

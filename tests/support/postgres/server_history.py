@@ -72,6 +72,7 @@ class ServerHistory:
         self.servers: dict[str, subprocess.Popen[bytes]] = {}
         self._user = programs.unprivileged_user()
         self._numbers = itertools.count()
+
         if self._user:
             shutil.chown(directory, self._user)
         self.run("mkdir", PRIMARY, OLD_PRIMARY)
@@ -87,15 +88,19 @@ class ServerHistory:
     def configure(self, sources: Mapping[str, str], *, continuous: bool = True) -> None:
         """Write ``drkit.yaml`` with the database of each source. The archiver stops."""
         self.kill_archiver()
+
         for name, database in sources.items():
             hosts = f"{self.directory / OLD_PRIMARY},{self.directory / PRIMARY}"
             (self.directory / f"{name}.dsn").write_text(f"host={hosts} user=postgres dbname={database}")
+
         document = {
             "cluster": {"name": "shop"},
             "vaults": {"databases": {"url": "vault", "passphrase": {"env": "UNUSED"}, "keep": {"daily": 1}}},
             "databases": [{"name": name, "dsn": {"file": f"{name}.dsn"}, "continuous": continuous} for name in sources],
         }
-        (file := self.directory / "drkit.yaml").write_text(json.dumps(document))
+        file = self.directory / "drkit.yaml"
+        file.write_text(json.dumps(document))
+
         config = load_config(file)
         signing.load_or_create_signer(config, may_create=True)
         vaults: Any = {name: self.vaults[name] for name in config.vaults}
@@ -224,10 +229,12 @@ def open_history(parent: Path) -> Iterator[ServerHistory]:
         patch = stack.enter_context(pytest.MonkeyPatch.context())
         for name in ("STATE", "CACHE", "CONFIG"):
             patch.setenv(f"XDG_{name}_HOME", str(directory / name.lower()))
+
         patch.setattr(replication, "HEARTBEAT_SECONDS", 0.05)
         patch.setattr(archiver, "_POLL_SECONDS", 0.02)
         patch.setattr(source_retries, "INTERRUPTION", Backoff(attempts=1))  # a dropped database does not come back
         patch.setattr(sandbox_command, "find_sandbox", _find_sandbox)
+
         history = ServerHistory(directory)
         for host in (PRIMARY, OLD_PRIMARY):
             stack.callback(history.stop, host)

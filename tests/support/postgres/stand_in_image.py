@@ -48,6 +48,7 @@ def ensure(major: int) -> str:
     require_docker()
     if major not in _SUITES:
         pytest.skip(f"no known Debian suite ships PostgreSQL {major}")
+
     recipe = _RECIPE.format(major=major, suite=_SUITES[major], mirror="", tag="")
     version = hashlib.sha256(recipe.encode()).hexdigest()[:12]
     tag = f"{REPOSITORY}:{major}-{version}"

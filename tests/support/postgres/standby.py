@@ -24,6 +24,7 @@ def standby(server: LabPostgres, home: Path) -> Iterator[Dsn]:
         shutil.chown(home, user)
     data = home / "data"
     port = free_port()
+
     with libpq_environment(server.dsn("postgres")) as (_, descriptors):
         argv = [str(server.bin_dir / "pg_basebackup"), "-D", str(data), "-R", "--no-sync", "-c", "fast"]
         env = {
@@ -35,20 +36,18 @@ def standby(server: LabPostgres, home: Path) -> Iterator[Dsn]:
         }
         result = process.run(argv, deadline=60, env=env, user=user)
         assert result.status == 0, (result.stderr, descriptors)
+
     log = home / "log"
+    settings = ["-c", f"port={port}", "-c", "listen_addresses=127.0.0.1", "-c", "max_connections=300"]
     with log.open("wb") as output:
         child = process.spawn(
-            [str(server.bin_dir / "postgres"), "-D", str(data), "-k", str(home)]
-            + [
-                word
-                for name, value in (("port", port), ("listen_addresses", "127.0.0.1"), ("max_connections", 300))
-                for word in ("-c", f"{name}={value}")
-            ],
+            [str(server.bin_dir / "postgres"), "-D", str(data), "-k", str(home), *settings],
             env=process.clean_environment(),
             stdout=output,
             stderr=output,
             user=user,
         )
+
     dsn = Dsn({"host": "127.0.0.1", "port": str(port), "user": "postgres", "dbname": DATABASE}, server.password)
     try:
         wait_until_ready(dsn, child, log)

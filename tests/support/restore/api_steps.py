@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from drkit.cluster.kube.api import Object
-from drkit.sources.k3s.restore.node_steps import ResumeWorkloads
+from drkit.sources.objects.gate.rebuild_steps import CloseGate, OpenGate
 from drkit.sources.objects.restore.steps import ApplyManifests, VerifyObjects
 from drkit.vault.points.descriptor import OK, SourceEntry
 from tests.support.kube.manifest_export import Exported
@@ -38,8 +38,8 @@ def deployment(name: str, replicas: int, url: str = "") -> Object:
 
 
 @contextmanager
-def step_runner(exported: Exported, cluster: Plane, **options: Any) -> Iterator[StepRunner]:
-    """Yield a runner that restores ``exported`` to ``cluster`` in manifests mode."""
+def step_runner(exported: Exported, cluster: Plane, mode: str = "manifests", **options: Any) -> Iterator[StepRunner]:
+    """Yield a runner that restores ``exported`` to ``cluster``."""
     digest = hashlib.sha256(exported.archive).hexdigest()
     size = len(exported.archive)
     entry = SourceEntry(
@@ -53,10 +53,13 @@ def step_runner(exported: Exported, cluster: Plane, **options: Any) -> Iterator[
         sha256=digest,
     )
     entry.details.update(exported.details)
-    plan = make_plan(ApplyManifests(), ResumeWorkloads(), VerifyObjects(), mode="manifests", **options)
+
+    plan = make_plan(CloseGate(), ApplyManifests(), OpenGate(), VerifyObjects(), mode=mode, **options)
+
     vaults = {"cluster": MemoryVault("cluster")}
     vaults["cluster"].create()
     vaults["cluster"].store_files(entry.archive, {entry.path: exported.archive})
+
     runner = StepRunner(plan, [entry], vaults, api=cluster.api, restore_id=RESTORE)
     with runner.context.stack:
         yield runner

@@ -34,12 +34,14 @@ def reset_objects(api: MemoryApi) -> None:
     api.add(SECRETS, secret("main-db-app", OWNER, username="docfast", password="kept"), secret("main-db-ca", OWNER))
     api.add(SECRETS, secret("other"))
     api.add(PODS, make_object("main-db-1", labels=LABEL, ownerReferences=[OWNER]), make_object("web"))
+
     finalizers = ["kubernetes.io/pvc-protection"]
     api.add(
         CLAIMS,
         make_object("main-db-1", labels=LABEL, ownerReferences=[OWNER], finalizers=finalizers),
         make_object("web"),
     )
+
     volume = make_object(
         "pvc-1", spec={"claimRef": {"namespace": "postgres", "name": "main-db-1"}}, finalizers=finalizers
     )

@@ -62,8 +62,10 @@ def restoring(
     sources = {source.name: source for source in site.backup().sources if source.name == "manifests"}
     for name in filter(None, (step.source for step in steps)):
         sources[name] = SourceEntry(name=name, kind="database", vault="cluster", status=OK)
+
     if mode == "manifests":
         site.api.objects.clear()
+
     apply = ApplyManifests() if mode == "manifests" else ApplySelectedObjects(objects="")
     plan = make_plan(apply, RestoreOwners(), VerifyObjects(), *steps, mode=mode, **options)
     runner = StepRunner(plan, sources.values(), {"cluster": site.vault}, api=connect(site.api.access))

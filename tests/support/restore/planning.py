@@ -90,12 +90,14 @@ def plan_restore(
     check_options(request)
     selected = selected or backup.sources
     mode = choose_mode(settings, request, {backup.sources[name].kind for name in selected})
+
     draft = PlanDraft(
         config=settings, request=request, mode=mode, sources=backup.sources, points=backup.points, selected=selected
     )
     if mode.is_rebuild:
         draft.topology = as_topology(backup.topology)
         draft.cluster_backup = descriptor(NOON, []).replace(volumes=backup.volumes)
+
     plan = complete_draft(draft)
     return plan.replace(sources=tuple(PlannedSource(name, "", 0, 0) for name in dict.fromkeys(draft.used_sources)))
 

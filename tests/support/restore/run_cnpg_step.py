@@ -49,9 +49,11 @@ class RestoreSteps:
         self.cluster = Ref(namespace, name)
         self.restore = restore
         self.vaults = setup.vaults
+
         kube = connect_cluster(setup.config.cluster)
         assert kube is not None
         self.kube: HttpApi = kube
+
         self.sources: dict[str, SourceEntry] = {}
         chosen = select_newest(read_catalog(setup.config.cluster.name, setup.vaults, setup.verifier).points).chosen
         for selected in chosen:
@@ -116,7 +118,10 @@ def main(arguments: list[str]) -> None:
     """Run one step and print its result as JSON."""
     config, cluster_name, restore, *args = arguments
     resumed = args[0] == "resumed"
-    step, *step_args = args[1:] if resumed else args
+    if resumed:
+        args = args[1:]
+    step, *step_args = args
+
     steps = RestoreSteps(Path(config), cluster_name, restore)
     if step in DATABASE_STEPS:
         result = DATABASE_STEPS[step](steps.target_database(*step_args))

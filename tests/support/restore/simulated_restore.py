@@ -128,7 +128,9 @@ class Restored:
             "k3s",
             "firewalls",
             "fence",
-            "resume-workloads",
+            "close-gate",
+            "open-gate",
+            "enable-manifests",
             "objects",
             "field-managers",
             "replicas",
@@ -156,17 +158,21 @@ def simulate_restore(
     plan, target = _plan_restore(nodes, document, datastore, mode)
     desired = resources_for_plan(plan, target, as_topology(document), "restore-1", [_KEY])
     steps = {step.machine.name: step for step in plan.steps_of(WriteNodeFiles)}
+
     runner = StepRunner(plan)
     for number, server in enumerate(desired.servers, 11):
         runner.results[machine_step_id(server.node_name)] = _server_step_result(
             server, number, network=desired.network is not None
         )
+
     target_machines = runner.context.shared(TargetMachines)
     machines = {name: target_machines.machine(name) for name in steps}
+
     archives = {f"server-files/{node.name}": node.archived_files for node in nodes}
     old_nodes = {
         name: find_predecessor(step, as_topology(document), archives[step.source]) for name, step in steps.items()
     }
+
     fresh = mode == MANIFESTS
     etcd = datastore == "embedded-etcd"
     rebuild = RebuildSettings(
@@ -175,6 +181,7 @@ def simulate_restore(
         token=_FRESH if fresh else TOKEN,
         fresh=fresh,
     )
+
     rewritten = {name: rewrite_node_config(old_nodes[name], machines[name], rebuild) for name in steps}
     return Restored(plan, desired, rewritten, {name: machine.role for name, machine in machines.items()})
 
@@ -188,6 +195,7 @@ def _plan_restore(
             "targets": {"new-cluster": {"provider": "hetzner"}},
         }
     )
+
     first = next(node.name for node in nodes if not node.agent)
     sources = [
         source("datastore", details={"datastore": datastore, "server": first, "k3s": "v1.34.4+k3s1"}),
@@ -198,6 +206,7 @@ def _plan_restore(
     sealed = BackupContents(
         {entry.name: entry for entry in sources}, {entry.name: _POINT for entry in sources}, document
     )
+
     plan = plan_restore(config, sealed, RestoreRequest(target="new-cluster", mode=RestoreMode(mode)))
     assert all(warning.startswith("drkit creates a firewall") for warning in plan.warnings)
     return plan, config.targets["new-cluster"]
@@ -208,7 +217,11 @@ def _server_step_result(desired: DesiredMachine, number: int, *, network: bool) 
     public = f"198.51.100.{number}" if desired.public_ipv4 else ""
     private = f"10.0.0.{number}" if network else ""
     server = ProvisionedMachine(
-        desired.name, desired.node_name, public or private, (public,) * bool(public), (private,) * bool(private)
+        desired.name,
+        desired.node_name,
+        address=public or private,
+        public=(public,) if public else (),
+        private=(private,) if private else (),
     )
     machine = build_new_node(server, "server" if desired.role == "server" else "agent", _host(public, private))
     assert machine is not None

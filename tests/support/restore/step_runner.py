@@ -108,6 +108,7 @@ class StepRunner:
         self.messages: list[tuple[str, Any]] = []
         self.unrestored: list[tuple[str, str, str]] = []
         self.results: dict[str, StepResult] = {}
+
         self.context = RestoreContext(
             plan=plan,
             config=config or make_config(targets={plan.target: {}}),
@@ -121,6 +122,7 @@ class StepRunner:
             results=self.results,
         )
         weakref.finalize(self, self.context.stack.close)
+
         if api is not None:
             self.share(AdminApi, api=lambda _: api, diagnostic_api=lambda: api)
 

@@ -22,10 +22,12 @@ def _unit_filter() -> SeccompFilter:
     text = systemd_unit.render_unit(
         "shop", systemd_unit.Installation("drkit", ["drkit"], Path("/state"), Path("/cache")), on_servers=False
     )
+
     names = set(" ".join(re.findall(r"^SystemCallFilter=(.*)", text, re.MULTILINE)).split())
     while groups := {name for name in names if name.startswith("@")}:
         listing = subprocess.check_output(["systemd-analyze", "syscall-filter", *groups], text=True)
         names = (names - groups) | set(re.findall(r"^ +([@\w-]+)$", listing, re.MULTILINE))
+
     rules = SeccompFilter(DENY)
     for name in names:
         rules.add(ALLOW, name)

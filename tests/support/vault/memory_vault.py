@@ -97,11 +97,13 @@ class MemoryVault:
         repository = self._repository()
         if name in repository:
             raise DrkitError(f"vault {self.name} holds an archive {name} already")
+
         content = bytearray(head)
         while block := os.read(stream.fileno(), _BLOCK):
             content += block
             progress(len(content))
         stream.finish()
+
         sha256 = hashlib.sha256(content).hexdigest()
         archive_id = hashlib.sha256(f"{name}\x00{file_name}\x00{comment}\x00{sha256}".encode()).hexdigest()
         stored_digests = {entry.sha256 for entry in repository.values()}
@@ -146,6 +148,7 @@ def store_source(vault: MemoryVault, source: Source, *, archive: str = "archive"
     with source.open() as stream:
         result = vault.store(archive, stream, file_name=source.file_name)
         details = stream.details()
+
     return SourceEntry(
         name=source.name,
         kind=source.kind,

@@ -40,6 +40,7 @@ class Vaults:
             archive = f"docfast.{point}.{vault}-source"
             stored = self.put(vault, archive)
             sources.append(source(f"database/{vault}", vault=vault, archive=archive, archive_id=stored))
+
         sealed = builders.descriptor(created, sources)
         comment = encode_summary(sealed, encode_descriptor(sealed, key), key)
         for vault in vaults:
@@ -51,10 +52,13 @@ class Vaults:
         point = builders.point_id(builders.NOON)
         sources = []
         for vault, status in zip(self.archives, statuses, strict=True):
-            stored = self.put(vault, archive := f"docfast.{point}.datastore") if status != FAILED else ""
-            sources.append(
-                source("datastore", vault=vault, status=status, archive=archive if stored else "", archive_id=stored)
-            )
+            archive = ""
+            archive_id = ""
+            if status != FAILED:
+                archive = f"docfast.{point}.datastore"
+                archive_id = self.put(vault, archive)
+            sources.append(source("datastore", vault=vault, status=status, archive=archive, archive_id=archive_id))
+
         sealed = builders.descriptor(builders.NOON, sources)
         comment = encode_summary(sealed, encode_descriptor(sealed, SIGNER), SIGNER)
         for vault in self.archives:

@@ -12,8 +12,9 @@ from drkit.audit.failover.object_tuning import find_objection, tune_objects
 from drkit.audit.failover.profiles import PROFILES, choose_profile
 from drkit.audit.failover.report import FailoverRun, too_slow
 from drkit.cluster.views.workloads import AutoscalerView
+from drkit.common.bundled_files import bundled_dir
 from drkit.config.failover_section import NodeTiming
-from drkit.drill.scenario_files import bundled_dir, load_scenario
+from drkit.drill.scenario_files import load_scenario
 from tests.support.audit.reference_cluster import Objects, node, pooler, snapshot
 from tests.support.drill import example
 
@@ -48,7 +49,7 @@ def test_goal_must_be_met_in_four_of_five_runs() -> None:
 
 @pytest.mark.parametrize(("servers", "target"), [(1, "worker-with-primary"), (3, "with-primary")])
 def test_primary_on_a_server_is_drilled_if_the_api_survives(servers: int, target: str) -> None:
-    (fault,) = follow_primary(load_scenario(bundled_dir() / "worker-with-primary-down.yaml"), servers).faults
+    (fault,) = follow_primary(load_scenario(bundled_dir("chaos") / "worker-with-primary-down.yaml"), servers).faults
     assert fault.on.model_dump()["node"] == target
 
 
@@ -60,7 +61,7 @@ def test_three_servers_with_an_old_operator_and_a_tuned_pooler() -> None:
     changes = "\n".join(tuning.change for tuning in tune_objects(snapshot(change), PROFILES[-1], [], []))
     assert "--leader-lease-duration=5 --leader-renew-deadline=3" in changes
     assert "tcp_user_timeout=3000" in changes
-    for unwanted in ("on the server", "agents only", "primaryLease", "server_connect_timeout", "dns_nxdomain_ttl"):
+    for unwanted in ("on the k3s server", "agents only", "primaryLease", "server_connect_timeout", "dns_nxdomain_ttl"):
         assert unwanted not in changes
 
 
@@ -78,7 +79,7 @@ def test_owner_is_recognized(metadata: dict[str, Any], owner: str) -> None:
 
 
 def test_worker_can_be_drilled_without_postgresql() -> None:
-    scenario = load_scenario(bundled_dir() / "worker-down.yaml").without_database()
+    scenario = load_scenario(bundled_dir("chaos") / "worker-down.yaml").without_database()
     assert ([probe.kind for probe in scenario.probes], scenario.invariants) == (["http", "kube-api"], ())
 
 

@@ -96,6 +96,7 @@ def test_patch_preserves_other_list_items() -> None:
     tolerations = slow.fix.patch["spec"]["template"]["spec"]["tolerations"]
     assert [toleration.get("tolerationSeconds") for toleration in tolerations] == [10, 10, None]
     assert tolerations[2] == tolerated
+
     term = {"topologyKey": "topology.kubernetes.io/zone", "labelSelector": {}}
     rules = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}
     bouncer = {"name": "pgbouncer", "resources": {}}
@@ -135,6 +136,7 @@ def test_firewall_fixes_work_in_any_order() -> None:
         for finding in rule_findings(opened, rule)
     ]
     assert len(fixes) > 2
+
     for order in (fixes, fixes[::-1]):
         closed = apply_fixes(opened, order)
         assert not [rule for rule in RULES if rule.runbook.endswith("network.md") and rule_findings(closed, rule.id)]

@@ -8,7 +8,7 @@ from drkit.audit import report
 from drkit.audit.history import PROVING_DRILLS, add_audit, find_proofs
 from drkit.audit.rules import RULES
 from drkit.audit.run import UncheckedRule, evaluate_snapshot
-from drkit.drill.scenario_files import bundled_dir
+from drkit.common.bundled_files import bundled_dir
 from tests.support.audit.reference_cluster import hardened, snapshot
 from tests.support.drill import example
 
@@ -19,7 +19,7 @@ RULE = "balancer-checks-slow"
 
 def test_table_names_existing_rules_and_scenarios() -> None:
     assert PROVING_DRILLS.keys() <= {rule.id for rule in RULES}
-    assert set(PROVING_DRILLS.values()) <= {path.stem for path in bundled_dir().glob("*.yaml")}
+    assert set(PROVING_DRILLS.values()) <= {path.stem for path in bundled_dir("chaos").glob("*.yaml")}
 
 
 def test_finding_is_fixed_only_if_its_rule_was_checked_and_until_it_returns() -> None:

@@ -251,7 +251,9 @@ def test_certificates_are_classified_by_path() -> None:
         "/t/tls/server-ca.crt": pem,
         "/t/x.crt": b"",
     }
+
     found = list(k3s_servers.parse_certificates("s1", files))
+
     assert [(cert.kind, cert.location) for cert in found] == [
         ("k3s", "s1: /t/tls/client-admin.crt"),
         ("etcd", "s1: /t/tls/etcd/client.crt"),

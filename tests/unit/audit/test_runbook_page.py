@@ -21,7 +21,6 @@ from drkit.audit.runbook_pages import (
     find_page,
     load_pages,
     render_printable_page,
-    runbook_directory,
 )
 from drkit.cli.main import app
 from drkit.config import loader
@@ -30,7 +29,7 @@ from tests.support import ROOT
 from tests.support.builders import point, source
 from tests.support.html_checks import self_contained
 
-PAGES = {runbook.situation: runbook for runbook in load_pages(runbook_directory())}
+PAGES = {runbook.situation: runbook for runbook in load_pages()}
 CONFIG = """\
 cluster:
   name: shop
@@ -173,18 +172,21 @@ def test_html_page_is_self_contained_and_keeps_commands_verbatim(page: RunbookPa
 def test_command_works_without_configuration_or_vault(tmp_path: Path) -> None:
     sheet = tmp_path / "page.html"
     absent = str(tmp_path / "drkit.yaml")
-    args = ["runbook", "every-server-lost", "--config", absent, "--html", str(sheet)]
+    args = ["runbook", "every-node-lost", "--config", absent, "--html", str(sheet)]
+
     result = CliRunner().invoke(app, args)
     assert result.exit_code == 0
     assert "> The configuration could not be loaded" in result.stdout
     assert f"drkit restore --config {absent} --to new-cluster\n" in result.stdout
     assert "drkit restore --escrow" in result.stdout
     self_contained(sheet.read_text(encoding="utf-8"))
+
     Path(absent).write_text(CONFIG, encoding="utf-8")
     document = json.loads(CliRunner().invoke(app, [*args, "--json"]).stdout)
     assert document["names"] == {"new target": "rebuilt"}
     assert document["notes"][0].startswith("The newest recovery point is not known")
     assert "drkit restore --to rebuilt\n" in document["text"]
+
     listed = json.loads(CliRunner().invoke(app, ["runbook", "--json"]).stdout)["situations"]
     assert [entry["situation"] for entry in listed] == list(PAGES)
 

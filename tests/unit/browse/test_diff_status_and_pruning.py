@@ -75,6 +75,7 @@ def test_sources_versions_and_sizes_are_compared() -> None:
             source("database/d"),
         ]
     )
+
     assert [(change.source, change.item, change.change) for change in diff.diff_descriptors(old, new)] == [
         ("database/a", "sequence s", "changed"),
         ("database/a", "extension citext", "changed"),
@@ -145,9 +146,11 @@ def test_databases_of_other_backup_jobs_do_not_count_as_dropped() -> None:
         point(NOON - 2 * HOUR, [source("database/a/x/app"), source("globals/a/x")]),
         point(NOON - 8 * HOUR, [source("database/a/x/app"), source("database/a/x/old"), source("globals/a/x")]),
     )
+
     result = recoverability.assess_recoverability(config, Catalog(points), NOON, None)
     assert len(result.sources) == 7
     assert [entry.source for entry in result.sources if entry.removed] == ["database/a/x/old"]
+
     unreachable = point(NOON + HOUR, [failed("database/a/x")])
     assert not any(
         entry.removed

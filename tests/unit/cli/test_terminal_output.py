@@ -77,13 +77,15 @@ def test_error_is_wrapped_on_a_terminal_but_not_in_a_pipe() -> None:
         """kubectl patch deployment a -p '{"spec": {"replicas": 1, "paused": false}}'""",
         "ssh-keygen -q -t ed25519 -N '' -f escrow-key",
         "run: create database shop owner app",
+        "in other words: ALTER SUBSCRIPTION orders ENABLE",
+        "in other words: select pg_terminate_backend(PID)",
         "targets: {spare: {servers: [{name: k3s-1, address: 198.51.100.7}]}}",
         "--confirm shop",
     ],
 )
 def test_wrapping_keeps_a_command_on_one_line(command: str) -> None:
     text = f"hint: first fix the cause and then {command}; afterwards do something else that takes many words"
-    command = command.removeprefix("run: ")
+    command = command.removeprefix("run: ").removeprefix("in other words: ")
     for width in range(20, 100):
         lines = wrap_text(text, width).splitlines()
         assert any(command in line for line in lines)

@@ -35,17 +35,20 @@ def test_help_fits_80_columns_and_ends_with_the_exit_codes(command: tuple[str, .
     assert result.exit_code == 0
     assert max(map(len, result.output.splitlines())) <= 80
     assert not re.search(r"<(str|path|int|float|list)|x[<>]=", result.output)
+
     subcommands = getattr(COMMANDS[command], "commands", {})
     for subcommand in subcommands.values():
         assert subcommand.hidden or subcommand.help.splitlines()[0] in result.output
+
     options = {"--verbose", "--debug"}
     if COMMANDS[command].hidden:  # only drkit itself and the chart's pods run these
         options |= {"--config"}
     elif not subcommands:
         options |= {"--json"} if " ".join(command).startswith(WITHOUT_CONFIG) else {"--json", "--config"}
     assert options <= set(result.output.split())
-    last = result.output.rpartition("Exit codes:")[2]
-    assert last
+
+    _, heading, last = result.output.rpartition("Exit codes:")
+    assert heading
     assert re.match(r"\s*0 done · 1 unexpected error · 2 usage", last)
     assert "130 interrupted, reverted" in " ".join(last.split())
 
@@ -57,6 +60,14 @@ def test_help_fits_80_columns_and_ends_with_the_exit_codes(command: tuple[str, .
         ("audit", "--fail-on", "nonsense"),
         ("backup", "--nonsense"),
         ("backup", "nonsense"),
+        ("backup", "--keep", "forever"),
+        ("backup", "--keep", "90"),
+        ("backup", "--keep", "6m"),
+        ("backup", "--keep", "367d"),
+        ("backup", "--keep", "90d", "--scheduled"),
+        ("backup", "--note", "upgrade", "--reopen"),
+        ("backup", "--note", "two\nlines"),
+        ("backup", "--note", "x" * 201),
         ("points", "show", "a", "b", "c"),
         ("restore",),
         ("extract", "--to", "a", "--output", "b"),
@@ -109,7 +120,7 @@ def test_help_lists_the_exit_code_of_an_incomplete_result(command: str, code: in
     assert f"{code} {EXIT_CODES[code]}" in " ".join(CliRunner().invoke(app, f"{command} --help").output.split())
 
 
-@pytest.mark.parametrize("command", ["status", "runbook every-server-lost"])
+@pytest.mark.parametrize("command", ["status", "runbook every-node-lost"])
 def test_unwritable_report_is_a_usage_error(command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PASSPHRASE", "correct horse")
@@ -157,7 +168,7 @@ def test_options_before_a_subcommand_of_points_apply_to_it() -> None:
         ("restore --config my.yaml --to ", ["spare"]),
         ("schedule once --config my.yaml b", ["backup", "backup/cluster"]),
         ("restore --mode ", ["etcd", "manifests"]),
-        ("runbook every", ["every-server-lost"]),
+        ("runbook every", ["every-node-lost"]),
         ("drill run worker-d", ["worker-down"]),
         ("restore --config none.yaml --to ", []),
     ],

@@ -134,7 +134,9 @@ def test_uncovered_volume_names_its_workload() -> None:
     templates = {"volumeClaimTemplates": [{"metadata": {"name": "data"}}]}
     sets = [{"metadata": {"name": "queue", "namespace": "app"}, "spec": templates}]
     claims = [claim("files"), claim("alone-d"), claim("data-queue-0"), claim("data-queue-other"), claim("loose")]
+
     found = {volume.claim: volume.used_by for volume in find_uncovered_volumes([], claims, pods, sets, ())}
+
     assert found == {
         "files": ("ReplicaSet/web-1",),
         "alone-d": ("Pod/alone",),

@@ -34,7 +34,9 @@ def test_precedence_is_command_line_files_environment() -> None:
         f"{DROP_INS}/10-a.yaml": b"token: from-part\n",
         f"{DROP_INS}/9-b.yaml": b"token: from-last-part\n",
     }
+
     parsed = parse_settings(files)
+
     assert parsed == K3sSettings(
         data_directory="/from/unit",
         cafile="/line/ca",

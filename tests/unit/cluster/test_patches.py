@@ -99,9 +99,11 @@ def set_field_manager(api_server: MemoryApi, manager: str, name: str = "coredns"
 def test_drift_is_detected_and_fixed(api_server: MemoryApi, api: HttpApi) -> None:
     declared = patches(replicas_patch())
     before = deepcopy(api_server.objects)
+
     (found,) = check_patches(api, declared)
     assert (found.state, found.subject, found.fields) == (DRIFTED, "Deployment kube-system/coredns", ("spec.replicas",))
     assert api_server.objects == before
+
     (applied,) = apply_declared_patches(api, declared)
     assert (applied.state, applied.fields) == (APPLIED, ("spec.replicas",))
     assert live_object(api_server, DEPLOYMENTS, "coredns")["spec"]["replicas"] == 3
@@ -109,6 +111,7 @@ def test_drift_is_detected_and_fixed(api_server: MemoryApi, api: HttpApi) -> Non
         live_object(api_server, DEPLOYMENTS, "coredns")["spec"]["template"]["spec"]["containers"][0]["image"]
         == "coredns:1"
     )
+
     assert [result.state for result in (*check_patches(api, declared), *apply_declared_patches(api, declared))] == [
         UNCHANGED,
         UNCHANGED,
@@ -271,6 +274,7 @@ def test_patch_errors_name_line_and_column(tmp_path: Path) -> None:
         "metadata": {"namespace": "a", "name": "b"},
         "spec": {"replicas": 3, "paused": None},
     }
+
     wrong = "- kind: Deployment\n  metadata: {}\n  take_over: 7\n- chart: traefik\n  value: {}\n"
     file.write_text(f"{HEAD}{GOOD}{wrong}", encoding="utf-8")
     with pytest.raises(ConfigurationError) as refused:
@@ -280,6 +284,7 @@ def test_patch_errors_name_line_and_column(tmp_path: Path) -> None:
     assert f"{file}:5:3: patches.1.apiVersion: missing" in message
     assert f"{file}:6:3: patches.1.metadata.name: missing" in message
     assert f"{file}:7:3: patches.1.take_over: expected" in message
+
     file.write_text(f"{HEAD}{GOOD}{GOOD.replace('v1,', 'v1beta1,')}", encoding="utf-8")
     with pytest.raises(ConfigurationError, match=f"{file}:3:1: patches: expected one patch for each object; 0 and 1"):
         loader.load_config(file)

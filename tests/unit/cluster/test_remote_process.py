@@ -41,11 +41,13 @@ def test_signal_at_any_moment_leaves_no_partial_file(tmp_path: Path) -> None:
         )
         assert sending.stdin is not None
         until(lambda: any(tmp_path.iterdir()), every=0.0001)
+
         sending.stdin.close()
         time.sleep(_LATEST_SECONDS * run / _RUNS)
         with suppress(ProcessLookupError):
             os.killpg(sending.pid, signal.SIGTERM)
         sending.wait()
+
         assert not any(tmp_path.iterdir())
 
 

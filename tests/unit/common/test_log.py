@@ -65,6 +65,7 @@ def test_other_text_is_parsed_as_a_plain_message(text: str) -> None:
 
 def test_tasks_are_logged_as_json(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     assert isinstance(make_reporter(), PlainReporter)
+
     monkeypatch.setenv(LOG_FORMAT_VARIABLE, "json")
     with make_reporter() as reporter:
         assert isinstance(reporter, JsonReporter)
@@ -74,6 +75,7 @@ def test_tasks_are_logged_as_json(capsys: pytest.CaptureFixture[str], monkeypatc
             raise ValueError("broken")
         reporter.note("a note")
         reporter.warn("a warning")
+
     records = [json.loads(record) for record in capsys.readouterr().err.splitlines()]
     assert [(record["level"], record["message"]) for record in records] == [
         ("info", "database/a: done"),

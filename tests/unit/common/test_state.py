@@ -133,14 +133,17 @@ def test_only_workspaces_of_dead_processes_are_removed(tmp_path: Path) -> None:
     target = tmp_path / "target"
     target.mkdir()
     (target / "file").write_text("kept")
+
     orphan = tmp_path / "drkit-1-abc"
     retained = [tmp_path / "drkit-backup", tmp_path / "other-1-abc"]
     for directory in (orphan, *retained):
         directory.mkdir()
     link = tmp_path / "drkit-1-link"
     link.symlink_to(target)
+
     with state.owned_directory(tmp_path, "drkit-999999999-") as owned:
         remove_orphans(tmp_path)
+
     assert owned.exists()
     assert not orphan.exists()
     assert all(directory.exists() for directory in retained)

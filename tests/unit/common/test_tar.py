@@ -79,8 +79,10 @@ def test_archives_from_gnu_tar_are_read(tmp_path: Path, form: str) -> None:
     (deep / "odd \n name é").write_bytes(b"x" * 700)
     (tmp_path / "empty").touch(mode=0o604)
     (tmp_path / "link").symlink_to("../elsewhere")
+
     argv = ["tar", "--create", f"--format={form}", "--sort=name", f"--directory={tmp_path}", "."]
     found = read(subprocess.run(argv, capture_output=True, check=True).stdout)
+
     assert [(entry.name, entry.kind, entry.size, content) for entry, content in found] == [
         ("empty", EntryType.FILE, 0, b""),
         ("link", EntryType.SYMLINK, 0, b""),

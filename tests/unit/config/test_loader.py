@@ -77,6 +77,7 @@ def test_documented_example_loads(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 def test_drill_settings_and_defaults_are_loaded(tmp_path: Path) -> None:
     drills = loader.load_config(_write(tmp_path, MINIMAL)).drills
     assert (drills.allow, drills.hours, drills.backup_limit, drills.cooldown) == ([], None, None, 60)
+
     text = """\
 drills:
   allow: [worker-down]

@@ -137,6 +137,7 @@ def test_password_is_passed_in_a_private_in_memory_file(monkeypatch: pytest.Monk
     monkeypatch.setenv("PGPASSWORD", "from outside")
     escaped = PASSWORD.replace("\\", "\\\\")
     dsn = parse_dsn(f"host=db port=5 user=u dbname=d password='{escaped}'", "dsn")
+
     with libpq_environment(dsn) as (
         environment,
         (fd,),
@@ -146,9 +147,11 @@ def test_password_is_passed_in_a_private_in_memory_file(monkeypatch: pytest.Monk
         for _ in range(2):
             assert file.read_text() == "*:*:*:*:s3cret\\:with\\\\odd @characters\n"
         assert stat.S_IMODE(file.stat().st_mode) == 0o600
+
         assert not any(PASSWORD in value for value in environment.values())
         assert "PGPASSWORD" not in environment
         assert {"PGHOST": "db", "PGPORT": "5", "PGUSER": "u", "PGDATABASE": "d"}.items() <= environment.items()
+
     with pytest.raises(OSError, match="Bad file descriptor"):
         os.fstat(fd)
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from drkit.common.errors import PreflightFailed
 from drkit.common.values import from_document, to_document
 from drkit.drill.choose_targets import resolve_scenario
-from drkit.drill.resolved_scenario import Drill, Injection
+from drkit.drill.resolved_scenario import Drill, Injection, ProbeOptions
 from drkit.drill.scenario_files import find_scenarios, load_scenarios
 from drkit.drill.scenario_model import Scenario
 from drkit.drill.snapshot import ClusterSnapshot
@@ -69,7 +69,7 @@ def test_shipped_scenario_selects_expected_targets_on_reference_cluster(name: st
     drill = resolve_scenario(name, SHIPPED[name], reference())
     assert [(injection.fault, injection.target) for injection in drill.injections] == hits
     assert (drill.scenario, drill.title) == (name, SHIPPED[name].title)
-    assert all(probe.options for probe in drill.probes)
+    assert all(probe.options.model_dump() for probe in drill.probes)
     assert from_document(Drill, to_document(drill)) == drill
 
 
@@ -90,7 +90,7 @@ def test_api_probes_target_the_surviving_servers() -> None:
     assert [injection.target for injection in drill.injections] == ["s1"]
     apis = [probe for probe in drill.probes if probe.kind == "kube-api"]
     assert [probe.name for probe in apis] == ["kube-api/10.0.0.3:6443", "kube-api/10.0.0.4:6443"]
-    assert apis[0].options == {"server": "https://10.0.0.3:6443"}
+    assert apis[0].options.model_dump() == {"server": "https://10.0.0.3:6443"}
     assert apis[0].where == "https://10.0.0.3:6443/readyz"
 
 
@@ -105,7 +105,7 @@ def test_blocked_client_is_probed_through_its_own_proxy() -> None:
     )
     probe = drill.probes[0]
     assert (probe.name, probe.where) == ("kube-api/by w1", "https://127.0.0.1:6444/readyz on w1")
-    assert probe.options == {"server": "https://127.0.0.1:6444", "via": "affected"}
+    assert probe.options.model_dump() == {"server": "https://127.0.0.1:6444", "via": "affected"}
     assert "there is one" in _preflight_error(reference(), scenario).message
 
 
@@ -121,7 +121,7 @@ def test_client_probe_requires_exactly_one_affected_worker() -> None:
 
 def test_three_server_scenario_is_refused_on_single_server() -> None:
     refused = _preflight_error(reference(), SHIPPED["one-server-down"])
-    assert "expected at least 3 nodes that are a server (control plane); there is one: k3s-mgr" in refused.message
+    assert "expected at least 3 nodes that are a control plane node; there is one: k3s-mgr" in refused.message
     assert "drkit drill list" in refused.hint
 
 
@@ -136,9 +136,11 @@ def test_probes_get_names_and_addresses() -> None:
         {"kind": "kube-api"},
         {"kind": "dns"},
     )
+
     drill = resolve_scenario(
         "mine", _scenario({"fault": "drain", "on": {"node": "worker"}}, probes=probes), reference()
     )
+
     by_name = {probe.name: probe for probe in drill.probes}
     assert list(by_name) == [
         *TWO_PAGES,
@@ -151,17 +153,17 @@ def test_probes_get_names_and_addresses() -> None:
         "dns/kubernetes.default.svc.cluster.local",
     ]
     assert [by_name[name].window for name in TWO_PAGES] == [15.0, 15.0]
-    assert by_name["balancer"].options == {"url": "https://other.example/", "address": "198.51.100.7:443"}
+    assert by_name["balancer"].options.model_dump() == {"url": "https://other.example/", "address": "198.51.100.7:443"}
     assert by_name["sql-write/main-db-pooler"].where == "postgres/main-db-pooler:5432/drkit_drill"
-    assert by_name["sql-write/main-db-pooler"].options == {
+    assert by_name["sql-write/main-db-pooler"].options.model_dump() == {
         "cluster": "postgres/main-db",
         "service": "postgres/main-db-pooler",
         "address": "10.43.0.21:5432",
         "database": "drkit_drill",
         "via": "unaffected",
     }
-    assert by_name["sql-read/main-db-ro"].options["database"] == "drkit_drill"
-    assert by_name["dns/kubernetes.default.svc.cluster.local"].options["address"] == "10.43.0.10:53"
+    assert by_name["sql-read/main-db-ro"].options.database == "drkit_drill"
+    assert by_name["dns/kubernetes.default.svc.cluster.local"].options.address == "10.43.0.10:53"
 
 
 def test_probe_names_are_unique() -> None:
@@ -248,7 +250,7 @@ def test_server_cannot_be_isolated_from_its_own_api() -> None:
 
 def test_worker_scenario_is_refused_if_primary_runs_on_server() -> None:
     refused = _preflight_error(three_servers(), SHIPPED["worker-with-primary-down"])
-    assert "postgres/main-db-1 runs on s1, a server" in refused.message
+    assert "postgres/main-db-1 runs on s1, a control plane node" in refused.message
     assert "with-primary" in refused.hint
 
 
@@ -297,9 +299,13 @@ def test_ready_pods_are_selected_by_labels_and_namespace() -> None:
         (
             {"kind": "kube-api"},
             {"kubeconfig_server": "", "nodes": reference().nodes[1:]},
-            "no server to probe (kubeconfig)",
+            "no API server to probe (kubeconfig)",
         ),
-        ({"kind": "kube-api", "at": "unaffected"}, {"nodes": reference().nodes[1:]}, "no server to probe (unaffected)"),
+        (
+            {"kind": "kube-api", "at": "unaffected"},
+            {"nodes": reference().nodes[1:]},
+            "no API server to probe (unaffected)",
+        ),
     ],
 )
 def test_unresolvable_probe_is_refused(probe: dict[str, Any], without: dict[str, Any], message: str) -> None:
@@ -350,3 +356,11 @@ def test_member_of_an_external_etcd_is_chosen_only_if_it_runs_and_only_for_fault
     assert snapshot.etcd_members == list(hosts)  # the quorum is counted among these
     power_off = _scenario({"fault": "power-off", "on": {"node": "etcd"}, "duration": "5s"})
     assert "only kill-process" in _preflight_error(snapshot, power_off).message
+
+
+def test_probe_options_are_stored_as_texts() -> None:
+    stored = '{"service":"mail/smtp","address":"192.0.2.7:25","proxy_protocol":"True"}'
+    options = ProbeOptions.model_validate_json(stored)
+
+    assert options.proxy_protocol is True
+    assert options.model_dump_json() == stored

@@ -23,7 +23,7 @@ from drkit.common.values import Ref
 from drkit.config.sections import DrillsConfig
 from drkit.drill.preconditions import (
     BACKUP_LIMIT,
-    affected_hosts,
+    affected_machines,
     asynchronous_clusters,
     budget_status,
     collect_preconditions,
@@ -34,12 +34,13 @@ from drkit.drill.preconditions import (
 )
 from drkit.drill.refusals import ALL, BackupAge, Preconditions, find_refusals, is_forced
 from drkit.drill.resolved_scenario import Drill, Injection
-from drkit.sources.objects.restore.suspend_workloads import suspend
+from drkit.sources.objects.gate.admission_policy import store_gate
+from drkit.sources.objects.gate.model import Gate, GateStage
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.model import Point
 from tests.support.builders import NOON, failed, point, source
 from tests.support.cluster_views import make_pod, snapshot_of
-from tests.support.kube.api_server import MemoryApi, memory_api, resource
+from tests.support.kube.api_server import GATE_KINDS, MemoryApi, memory_api, resource
 
 LEASES = resource("leases", "Lease", "coordination.k8s.io")
 HOUR = timedelta(hours=1)
@@ -121,13 +122,17 @@ def test_backup_in_unreachable_vault_is_ignored() -> None:
     assert "is not in a reachable vault" in verified_backup_age(make_catalog(offline), 1.0).error
 
 
-def test_unfinished_restore_is_detected_by_suspended_workloads() -> None:
+def test_unfinished_restore_is_detected_by_its_gate() -> None:
     """This also detects a restore that was started on another machine."""
-    names = ("api", "mail", "shop", "web", "worker")
-    objects = [{"kind": "Deployment", "metadata": {"namespace": "shop", "name": name}, "spec": {}} for name in names]
-    assert not unfinished_restores(snapshot_of({"Deployment": objects}))
-    (message,) = unfinished_restores(snapshot_of({"Deployment": [suspend(obj) for obj in objects]}))
-    assert message.endswith("restored: Deployment shop/api, Deployment shop/mail, Deployment shop/shop, and 2 more")
+    with memory_api() as memory:
+        memory.resources += GATE_KINDS
+        api = connect(memory.access)
+        assert not unfinished_restores(api)
+
+        store_gate(api, Gate(stage=GateStage.RESTORING, namespaces=("shop",)))
+        (message,) = unfinished_restores(api)
+
+    assert message.startswith("pods in shop wait at the gate")
     (refusal,) = find_refusals(
         Drill(scenario="d", title="", steady_seconds=1.0, probes=(), injections=(), needed=3, settle_seconds=60.0),
         Preconditions(NOON, disposable=True, restores=(message,)),
@@ -189,7 +194,9 @@ def test_budget_counts_evictable_pods_per_node(selector: dict[str, Any] | None, 
         pod("8", "", "web"),
         pod("9", "w2", "web", annotations={"kubernetes.io/config.mirror": "x"}),
     ]
+
     parsed = budget_status(BudgetView.of(manifest), map(PodView.of, pods))
+
     assert (parsed.name, parsed.allowed, parsed.pods) == (Ref("a", "web"), 1, pods_by_node)
 
 
@@ -302,7 +309,7 @@ def test_affected_watchdog_is_recognized_by_name_or_address(watchdog: str | None
         needed=3,
         settle_seconds=60.0,
     )
-    affected = affected_hosts(drill, watchdog, [NodeView.of(node)])
+    affected = affected_machines(drill, watchdog, [NodeView.of(node)])
     assert "w1" in affected
     assert (watchdog in affected) is named
 

@@ -67,8 +67,10 @@ def test_second_fault_is_timed_from_the_first(tmp_path: Path) -> None:
         recorder,
         no_node_problems,
     )
+
     injector.start()
     wait_until_done(injector)
+
     sent = [
         entry.at
         for entry in read_record(tmp_path / "record")
@@ -133,11 +135,13 @@ def test_node_under_active_fault_need_not_be_healthy(tmp_path: Path) -> None:
     recorder = Recorder(tmp_path / "record", 0.0)
     problems = [health_problem("node w1", "is cordoned")]
     injector = FaultInjector([FakeFault(), FakeFault(), FakeFault()], injections, recorder, lambda: problems)
+
     injector.start()
     try:
         until(lambda: injector.errors or (2, ALL_PHASES[-1]) in phases(tmp_path / "record"))
     finally:
         injector.stop()
+
     assert not injector.errors
     assert (2, "confirmed") in phases(tmp_path / "record")
 

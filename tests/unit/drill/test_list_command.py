@@ -98,9 +98,11 @@ def test_wheel_includes_scenarios(tmp_path: Path) -> None:
     (wheel,) = (tmp_path / "dist").glob("*.whl")
     with zipfile.ZipFile(wheel) as archive:
         archive.extractall(tmp_path / "site")
+
     listing = (
-        "from drkit.drill.scenario_files import bundled_dir, find_scenarios, load_scenarios\n"
-        "print(bundled_dir(), *(file.name for file, _ in load_scenarios(find_scenarios(None))))"
+        "from drkit.common.bundled_files import bundled_dir\n"
+        "from drkit.drill.scenario_files import find_scenarios, load_scenarios\n"
+        "print(bundled_dir('chaos'), *(file.name for file, _ in load_scenarios(find_scenarios(None))))"
     )
     environment = {**os.environ, "PYTHONPATH": str(tmp_path / "site")}
     result = subprocess.run(
@@ -112,6 +114,7 @@ def test_wheel_includes_scenarios(tmp_path: Path) -> None:
         text=True,
         timeout=60,
     )
+
     directory, *names = result.stdout.split()
     assert directory == str(tmp_path / "site/drkit/chaos")
     assert names == list(_scenarios_by_name())

@@ -20,14 +20,17 @@ def test_record_is_read_incrementally_across_partial_lines(tmp_path: Path) -> No
     path = tmp_path / "record.jsonl"
     recorder = Recorder(path, 0.0)
     live = RecordFollower(path, [("page", False)])
+
     recorder.write(probe_result(0))
     assert live.poll()["page", False].consecutive_successes == 1
+
     line = json.dumps(to_document(probe_result(1))).encode() + b"\n"
     with path.open("ab") as file:
         file.write(line[:20])
         file.flush()
         assert live.poll()["page", False].requests == 1
         file.write(line[20:])
+
     recorder.write(probe_result(2, FAILED))
     recorder.write(probe_result(3))
     status = live.poll()["page", False]
@@ -50,6 +53,7 @@ def test_series_is_steady_only_after_sustained_and_recent_success() -> None:
         ("write", False): SeriesStatus(30, 3, 17.0, 20.0),
         ("api", False): SeriesStatus(30, 3, 1.0, 12.0),
     }
+
     assert unhealthy_series(series.items(), 20.2, 10, 5) == [
         "page (session) has not answered yet",
         "read fails: refused",

@@ -81,6 +81,7 @@ def flatten(views: Mapping[str, WatchedView]) -> FlatState:
                 state["phase", name] = (view.phase, view.readiness)
             case TargetHealth():
                 state["target", name] = view.status == HEALTHY
+
     return state
 
 
@@ -137,10 +138,12 @@ def _replay_status(state: FlatState, change: ClusterChange) -> None:
 def _replay_pod(state: FlatState, change: ClusterChange) -> None:
     key = ("pod", change.subject)
     details = change.details
+
     if change.kind == record.POD_CREATED:
         assert key not in state
         state[key] = (details.uid, details.node, False, False)
         return
+
     uid, node_name, ready, terminating = state[key]
     assert uid == details.uid
     match change.kind:
@@ -208,6 +211,7 @@ def test_endpoint_moving_between_slices_is_not_a_change() -> None:
 def test_node_loss_and_recovery_report_readiness_and_taints() -> None:
     ready = _node("True", "2026-03-01T11:00:00Z")
     lost = _node("Unknown", "2026-03-01T12:00:10Z", ("node.kubernetes.io/unreachable", "NoExecute"))
+
     assert diff_views(_by_name(NodeView.of(ready)), _by_name(NodeView.of(lost))) == [
         ClusterChange(record.NODE_NOT_READY, "w1", EventDetails(), parse_timestamp("2026-03-01T12:00:10Z")),
         ClusterChange(
@@ -252,7 +256,9 @@ def test_pod_deletion_time_excludes_grace_period() -> None:
         "status": {"conditions": [{"type": "Ready", "status": "True", "lastTransitionTime": "2026-03-01T11:00:00Z"}]},
     }
     before = PodView.of(manifest)
+
     manifest["metadata"] |= {"deletionTimestamp": "2026-03-01T12:00:45Z", "deletionGracePeriodSeconds": 30}
+
     assert diff_views(_by_name(before), _by_name(PodView.of(manifest))) == [
         ClusterChange(
             record.POD_DELETED,
@@ -305,12 +311,14 @@ def test_failover_reports_target_changes_then_new_primary() -> None:
         ("main-db-2", "main-db-2", "Cluster in healthy state", 2),
     ]
     views = [PostgresView.of(_cluster(*step)) for step in steps]
+
     events = [
         (change.kind, change.details.old_primary, change.details.new_primary, change.timestamp)
         for before, after in pairwise(views)
         for change in diff_views(_by_name(before), _by_name(after))
         if change.kind != record.CLUSTER_PHASE
     ]
+
     assert events == [
         (record.FAILING_OVER, "main-db-1", "pending", CHOSEN_AT["pending"]),
         (record.FAILING_OVER, "main-db-1", "main-db-2", CHOSEN_AT["main-db-2"]),

@@ -27,7 +27,7 @@ from drkit.drill.probes.prober_config import (
     SqlRequest,
     TcpRequest,
 )
-from drkit.drill.resolved_scenario import CONTROL_PROBE, Probe
+from drkit.drill.resolved_scenario import CONTROL_PROBE, Probe, ProbeOptions
 from drkit_lab.plugin import find_stand_ins
 from tests.support.cluster_views import snapshot_of
 
@@ -62,7 +62,8 @@ def cluster_access(
 
 
 def probe(kind: str, **options: str) -> Probe:
-    return Probe(name=f"{kind}/x", kind=kind, where="somewhere", every=0.2, timeout=2.0, window=10.0, options=options)
+    parsed = ProbeOptions.model_validate(options)
+    return Probe(name=f"{kind}/x", kind=kind, where="somewhere", every=0.2, timeout=2.0, window=10.0, options=parsed)
 
 
 def connection_for(spec: Probe, access: ProbeContext, tunnels: TunnelPool | None = None) -> Any:

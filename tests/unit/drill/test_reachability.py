@@ -15,7 +15,7 @@ import pytest
 from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.base import Node
 from drkit.drill import measurement
-from drkit.drill.resolved_scenario import Probe
+from drkit.drill.resolved_scenario import Probe, ProbeOptions
 from tests.support.cluster_views import views_of
 from tests.support.drill.sample_clusters import reference
 from tests.support.kube.api_server import memory_api, resource
@@ -69,7 +69,8 @@ class FakeNode:
 
 def reachability_errors(kind: str, options: dict[str, str], turns: str, *policies: dict[str, Any]) -> str:
     """Check one probe through the control plane node, and return the joined error messages."""
-    probe = Probe(name=f"{kind}/x", kind=kind, where="somewhere", every=0.2, timeout=2.0, window=10.0, options=options)
+    parsed = ProbeOptions.model_validate(options)
+    probe = Probe(name=f"{kind}/x", kind=kind, where="somewhere", every=0.2, timeout=2.0, window=10.0, options=parsed)
     with memory_api() as api, Backend(turns) as backend:
         api.resources = [POLICIES]
         api.add(POLICIES, *policies)

@@ -32,7 +32,7 @@ from drkit.drill.refusals import (
     find_refusals,
     is_forced,
 )
-from drkit.drill.resolved_scenario import HTTP, NOTHING_LOST, PROMOTED, SQL_WRITE, Drill, Injection, Probe
+from drkit.drill.resolved_scenario import HTTP, NOTHING_LOST, PROMOTED, SQL_WRITE, Drill, Injection, Probe, ProbeOptions
 from tests.support.cluster_views import make_node
 
 NOON = datetime(2026, 3, 1, 12, tzinfo=UTC)
@@ -294,12 +294,13 @@ def test_provider_fault_requires_watchdog(watchdog: str, refused: bool) -> None:
 
 def test_tunneled_probes_require_an_unaffected_node() -> None:
     write, colocated = (
-        Probe(name=via, kind=SQL_WRITE, where="", every=0.2, timeout=2, window=10, options={"via": via})
+        Probe(name=via, kind=SQL_WRITE, where="", every=0.2, timeout=2, window=10, options=ProbeOptions(via=via))
         for via in ("unaffected", "affected")
     )
     page = Probe(name="page", kind=HTTP, where="", every=0.2, timeout=2, window=10)
     planned = single_fault().replace(probes=(write, page, colocated))
     isolation = FaultAssessment(affected_nodes=("w1",), disrupts_ssh=True)
+
     assert refusal_message(planned, replace(HEALTHY_LAB, nodes=("w1",)), isolation).endswith(
         "none is left to tunnel unaffected through"
     )

@@ -8,7 +8,7 @@ import pytest
 
 from drkit.common.values import Ref
 from drkit.drill.request_paths import trace_request_path
-from drkit.drill.resolved_scenario import Drill, Injection, Probe, RequestPath
+from drkit.drill.resolved_scenario import Drill, Injection, Probe, ProbeOptions, RequestPath
 from tests.support.audit.cluster_changes import config_map
 from tests.support.audit.reference_cluster import Objects, reference
 from tests.support.cluster_views import snapshot_of
@@ -30,7 +30,7 @@ def traced(kind: str, *targets: str, objects: Objects | None = None, **options: 
         every=0.2,
         timeout=1,
         window=None,
-        options={key: str(value) for key, value in options.items()},
+        options=ProbeOptions.model_validate(options),
     )
     drill = Drill(
         scenario="",
@@ -41,6 +41,7 @@ def traced(kind: str, *targets: str, objects: Objects | None = None, **options: 
         needed=3,
         settle_seconds=60,
     )
+
     return trace_request_path(snapshot_of(objects or reference()), drill, probe, lambda secret: SECRETS.get(secret, ()))
 
 

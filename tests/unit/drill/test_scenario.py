@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from jsonschema import Draft202012Validator
 from ruamel.yaml import YAML
 
+from drkit.common.bundled_files import bundled_dir
 from drkit.common.errors import ConfigurationError, UsageError
 from drkit.drill import scenario_files
 from drkit.drill.resolved_scenario import (
@@ -26,7 +27,6 @@ from drkit.drill.resolved_scenario import (
     RESCHEDULED,
 )
 from drkit.drill.scenario_files import (
-    bundled_dir,
     find_scenario,
     find_scenarios,
     load_scenario,
@@ -208,7 +208,9 @@ def test_schema_covers_all_probes_faults_expectations_and_invariants() -> None:
 
 
 def test_shipped_schema_is_up_to_date() -> None:
-    assert (bundled_dir() / scenario_files.SCHEMA_FILE).read_text(encoding="utf-8") == scenario_files.schema_text()
+    assert (bundled_dir("chaos") / scenario_files.SCHEMA_FILE).read_text(
+        encoding="utf-8"
+    ) == scenario_files.schema_text()
 
 
 def _schema_error_paths(document: object) -> list[str]:
@@ -257,13 +259,13 @@ def test_custom_scenarios_extend_and_override_shipped_ones(tmp_path: Path) -> No
         True,
     )
     assert (by_name["mine"].file, by_name["mine"].replaces) == (custom_directory / "mine.yaml", False)
-    assert by_name["control-plane-down"].file == bundled_dir() / "control-plane-down.yaml"
+    assert by_name["control-plane-down"].file == bundled_dir("chaos") / "control-plane-down.yaml"
     assert ".hidden" not in by_name
     assert [entry.name for entry, _ in load_suite("own", tmp_path / "drkit.yaml")] == ["mine", "worker-down"]
 
 
 def test_shipped_directory_does_not_override_itself() -> None:
-    assert not any(entry.replaces for entry in find_scenarios(bundled_dir().parent / "drkit.yaml"))
+    assert not any(entry.replaces for entry in find_scenarios(bundled_dir("chaos").parent / "drkit.yaml"))
 
 
 def test_unknown_scenario_or_suite_lists_alternatives() -> None:

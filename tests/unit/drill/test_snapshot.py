@@ -79,13 +79,16 @@ def test_postgres_instances_exclude_pooler_job_and_terminating_pods() -> None:
         "spec": {"clusterIP": "10.43.0.9", "ports": [{"port": 5432}]},
     }
     headless = {"metadata": {"namespace": "postgres", "name": "headless"}, "spec": {"clusterIP": "None"}}
+
     snapshot = snapshot_of({"Pod": pods, "Cluster": [cluster], "Pooler": [pooler], "Service": [service, headless]})
     (database,) = snapshot.databases
     assert snapshot.instances(database) == ["main-db-1", "main-db-2"]
     assert [(found.name, found.role) for found in snapshot.poolers_of(database)] == [("main-db-pooler", "rw")]
     assert {found.name: found.cluster_ports for found in snapshot.services} == {"headless": [], "main-db-rw": [5432]}
+
     primary = find_primary("", None, snapshot)
     assert (primary.name, primary.node, primary.labels) == ("main-db-1", "w1", labels)
+
     fault = {"fault": "delete-pod", "on": {"pod": "pooler", "which": "all"}}
     scenario = Scenario.model_validate({"title": "t", "probes": [{"kind": "tcp", "address": "a:1"}], "faults": [fault]})
     (injection,) = resolve_scenario("mine", scenario, snapshot).injections

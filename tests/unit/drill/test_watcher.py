@@ -136,12 +136,15 @@ def test_unresponsive_api_is_reported_lost_and_recovered(
 ) -> None:
     monkeypatch.setattr(cluster_watcher, "SILENCE_SECONDS", 1.0)
     monkeypatch.setattr(cluster_watcher, "PING_SECONDS", 0.1)
+
     with run_watcher(tmp_path, [api]) as log:
         until(lambda: len(api.watches) == len(WATCHED_KINDS))  # the change below sends no watch event
+
         api.responsive.clear()
         lost = log.wait(record.API_LOST)
         assert lost.subject == api.url
         assert (lost.details.within or 0) >= 1.0
+
         with api.lock:
             api.objects[NODES.path] = [node(ready=False)]
         api.responsive.set()
@@ -149,6 +152,7 @@ def test_unresponsive_api_is_reported_lost_and_recovered(
         event = log.wait(record.NODE_NOT_READY)
         assert (event.details.within or 0) >= event.at - lost.at
         assert event.at - restored.at < 1.0 + 1.0  # allow for a slow listing on a busy host
+
         api.put(NODES, node(ready=True))
         assert log.wait(record.NODE_READY).details.within is None
 
@@ -156,17 +160,21 @@ def test_unresponsive_api_is_reported_lost_and_recovered(
 def test_watch_fails_over_to_another_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cluster_watcher, "SILENCE_SECONDS", 1.0)
     monkeypatch.setattr(cluster_watcher, "PING_SECONDS", 0.1)
+
     with ExitStack() as stack:
         both = [add_watched_kinds(stack.enter_context(memory_api())) for _ in range(2)]
         for server in both:
             server.add(NODES, node(ready=True))
         log = stack.enter_context(run_watcher(tmp_path, both))
+
         both[0].responsive.clear()
         assert log.wait(record.API_LOST).subject == both[0].url
+
         for server in both:
             server.put(NODES, node(ready=False))
         log.wait(record.NODE_NOT_READY)
         assert not log.events(record.API_RESTORED)
+
         both[0].responsive.set()
         assert log.wait(record.API_RESTORED).subject == both[0].url
         assert len(log.events(record.NODE_NOT_READY)) == 1

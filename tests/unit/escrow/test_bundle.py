@@ -1,4 +1,4 @@
-"""Tests for key escrow: the bundle format, paper copies and edits to ``drkit.yaml``."""
+"""Tests for key escrow: the bundle format, printouts and edits to ``drkit.yaml``."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from drkit.config import loader
 from drkit.config.loader import edit_config, with_trusted_key
 from drkit.config.model import Config
 from drkit.config.references import find_secret_references
-from drkit.escrow import bundle, export_bundle, open_bundle, paper_copy
+from drkit.escrow import bundle, export_bundle, open_bundle, printout
 from drkit.escrow.bundle import BundleManifest, EscrowedVault, EscrowItem, KeyMaterial, MissingItem
 from drkit.escrow.collect_keys import assign_file_names, rewrite_config_paths
 from drkit.escrow.export_bundle import ExportRecord
@@ -225,34 +225,34 @@ def armored(content: bytes) -> str:
 
 
 @given(st.binary(min_size=1, max_size=600), st.sampled_from(["{}", "  {}  ", "\t{}", "> no\n{}\nat all"]))
-def test_paper_copy_is_read_despite_extra_text_and_spacing(content: bytes, line_format: str) -> None:
+def test_printout_is_read_despite_extra_text_and_spacing(content: bytes, line_format: str) -> None:
     text = armored(content)
-    printed = "\n".join(line_format.format(line.replace(" ", "  ")) for line in paper_copy.encode_paper_lines(text))
-    assert paper_copy.is_paper_copy(printed)
-    assert paper_copy.decode_paper_lines(printed) == text
+    printed = "\n".join(line_format.format(line.replace(" ", "  ")) for line in printout.encode_paper_lines(text))
+    assert printout.is_printout(printed)
+    assert printout.decode_paper_lines(printed) == text
 
 
 @given(st.binary(min_size=200, max_size=400), st.data())
 def test_misread_character_is_detected_with_its_line(content: bytes, data: st.DataObject) -> None:
-    lines = paper_copy.encode_paper_lines(armored(content))
+    lines = printout.encode_paper_lines(armored(content))
     number = data.draw(st.integers(0, len(lines) - 1))
     columns = [at for at, character in enumerate(lines[number]) if character not in " -/:"]
     column = data.draw(st.sampled_from(columns))
     other = data.draw(st.sampled_from([char for char in "0Ol1Ia7+" if char.lower() != lines[number][column].lower()]))
     lines[number] = lines[number][:column] + other + lines[number][column + 1 :]
     with pytest.raises(VerificationFailed, match=rf"\b{number + 1}\b"):
-        paper_copy.decode_paper_lines("\n".join(lines))
+        printout.decode_paper_lines("\n".join(lines))
 
 
 def test_printed_page_has_no_secrets_or_external_resources() -> None:
     text = armored(bytes(300))
-    markup = paper_copy.render_paper_copy(material(b"correct horse").essentials(), ["age1<x>"], NOON, text)
+    markup = printout.render_printout(material(b"correct horse").essentials(), ["age1<x>"], NOON, text)
     assert "correct horse" not in markup
     assert "vaults.cluster.passphrase" in markup
     assert "age1&lt;x&gt;" in markup
-    assert "cluster.kubeconfig: not essential: omitted from the paper copy" in markup
+    assert "cluster.kubeconfig: not essential: omitted from the printout" in markup
     assert "http" not in markup.replace("http-equiv", "")
-    assert paper_copy.decode_paper_lines(markup) == text
+    assert printout.decode_paper_lines(markup) == text
 
 
 def test_instructions_explain_importing_the_repository_key() -> None:
@@ -314,12 +314,13 @@ users:
         "keys/b": b"2026-99-99",
         "keys/c": b"!!bool x",
     }
+
     assert open_bundle.configured_commands(bundle.Bundle(BundleManifest(cluster="shop", created=NOON), files)) == (
         "cluster.token: fetch token",
         "command_sources.0.commands.backup: dump it",
         "command_sources.0.commands.restore: load",
         "targets.spare.k3s.installer: https://evil.example/k3s",
         "vaults.databases.remote_path: evil",
-        "keys/other: sends /etc/shadow to its server",
+        "keys/other: sends /etc/shadow to its API server",
         "keys/other: ENV=... sh x",
     )

@@ -135,10 +135,12 @@ def test_pooler_keeps_the_users_template() -> None:
             "template": {"spec": {"tolerations": [1], "containers": [{"name": "pgbouncer", "image": "mine"}]}},
         },
     }
+
     created = pooler.build_pooler_objects(resource, OPERATOR, {})
     template = created["/apis/apps/v1/namespaces/n/deployments/p"]["spec"]["template"]["spec"]
     assert template["tolerations"] == [1]
     assert [container["image"] for container in template["containers"]] == ["mine"]
+
     config = pooler.render_pgbouncer_config(resource)
     assert "pool_mode = transaction" in config
     assert "default_pool_size = 7" in config

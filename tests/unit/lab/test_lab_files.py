@@ -89,6 +89,7 @@ def test_only_ready_nodes_have_a_heartbeat() -> None:
         for name, status in states.items()
     ]
     joined = {"metadata": {"name": "d"}, "status": {"conditions": []}}
+
     assert parse_heartbeats(json.dumps({"items": [*items, joined]})) == {"a": 1767225607.0}
 
 

@@ -77,7 +77,9 @@ def test_node_with_real_k3s_has_no_stand_in_files(tmp_path: Path) -> None:
     archive = tmp_path / "k3s-airgap-images-amd64.tar.zst"
     archive.write_text("images")
     root = tmp_path / "root"
+
     write_node_files(load_k3s(binary(tmp_path), archive), standin_build.UNITS, root)
+
     files = {str(path.relative_to(root)) for path in root.rglob("*") if not path.is_dir()}
     assert files == {
         "usr/local/bin/k3s",

@@ -84,9 +84,11 @@ def test_longest_path_is_tried_first() -> None:
         "spec": {"rules": [{"host": "A.test", "http": {"paths": paths}}], "tls": [{"secretName": "c"}]},
     }
     service = {"spec": {"clusterIP": "10.43.0.9", "ports": [{"name": "http", "port": 80}, {"port": 81}]}}
+
     routes = build_routes([ingress], {("n", "web"): service})
     assert [route.address for route in routes] == ["10.43.0.9:81", "10.43.0.9:80"]
     assert tls_secrets([ingress]) == [("n", "c")]
+
     text = render_config(routes, tls=False)
     assert "use_backend route-0 if { req.hdr(host),field(1,:),lower -m str a.test } { path /api }" in text
     assert ":443" not in text

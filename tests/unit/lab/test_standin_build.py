@@ -66,9 +66,11 @@ def test_image_contains_its_program_and_is_reproducible(tmp_path: Path) -> None:
     image = image_recipes.StaticImage("localhost/drkit-lab/x:1", (("/x", program),), ("/x",))
     first = tmp_path / "first.tar"
     second = tmp_path / "second.tar"
+
     image_recipes.write_image_archive(image, first, "x86_64")
     image_recipes.write_image_archive(image, second, "x86_64")
     assert first.read_bytes() == second.read_bytes()
+
     with tarfile.open(first) as archive:
         manifest = json.load(archive.extractfile("manifest.json") or pytest.fail("no manifest"))
         configuration = json.load(archive.extractfile(manifest[0]["Config"]) or pytest.fail("no configuration"))

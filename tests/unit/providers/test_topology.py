@@ -51,6 +51,7 @@ def project() -> ProjectResources:
     }
     to_balancer = {"id": "docfast/A", "name": "@", "type": "A", "ttl": 60, "records": [{"value": "192.0.2.200"}]}
     unrelated_record = {"id": "other/A", "name": "@", "type": "A", "records": [{"value": "203.0.113.1"}]}
+
     return {
         "servers": [server(2, "k3s-w1"), unrelated_server, server(1, "k3s-mgr")],
         "networks": [{"id": 7, "name": "k3s"}, {"id": 8, "name": "other"}],
@@ -177,7 +178,9 @@ def test_node_is_recorded_without_conditions_and_transient_taints() -> None:
             "conditions": [{"type": "Ready"}],
         },
     }
+
     recorded = inventory.describe_node(node)
+
     assert recorded == {
         "name": "k3s-mgr",
         "labels": {"zone": "a"},
@@ -201,13 +204,16 @@ def test_host_facts_are_parsed_without_pod_networking() -> None:
         "id": "debian",
         "version_id": "13",
     }
+
     assert inventory.parse_meminfo("MemTotal:        3915032 kB\nMemFree: 1 kB\n") == 3915032 * 1024
     for meminfo in ("MemTotal: 1 kB\n", "SwapTotal:\n"):
         with pytest.raises(ValueError, match="has no SwapTotal"):
             inventory.parse_meminfo(meminfo, "SwapTotal")
+
     sizes = {"sda": 40961572864, "zram0": 0}
     listed = {"blockdevices": [{"name": name, "size": size, "type": "disk"} for name, size in sizes.items()]}
     assert inventory.parse_disks(listed) == [{"name": "sda", "size": 40961572864}]
+
     ip_output = [
         {"ifname": "lo", "link_type": "loopback"},
         {"ifname": "enp7s0", "address": "86:00", "mtu": 1450, "addr_info": [{"local": "10.0.0.2", "prefixlen": 32}]},
@@ -217,6 +223,7 @@ def test_host_facts_are_parsed_without_pod_networking() -> None:
     assert inventory.parse_interfaces(json.loads(json.dumps(ip_output))) == [
         {"name": "enp7s0", "mac": "86:00", "mtu": 1450, "addresses": ["10.0.0.2/32"]}
     ]
+
     assert inventory.parse_routes(
         [{"dst": "default", "gateway": "10.0.0.1", "dev": "enp7s0"}, {"dst": "10.42.1.0/24"}]
     ) == [{"dst": "default", "gateway": "10.0.0.1", "dev": "enp7s0"}]

@@ -49,6 +49,7 @@ def restore_plans(draw: st.DrawFn) -> RestorePlan:
     kind = draw(st.sampled_from(list(DatastoreType)))
     names = draw(st.lists(st.sampled_from([f"n{number}" for number in range(8)]), min_size=1, unique=True))
     count = 1 if kind is DatastoreType.SQLITE else draw(st.integers(1, len(names)))
+
     data = [source(name) for name in draw(st.sets(st.sampled_from(OTHER_SOURCES)))]
     for cluster in draw(st.sets(st.sampled_from(["postgres/main-db", "shop/db", "a/b"]))):
         members = draw(st.sets(st.sampled_from(["docfast", "x/y", "postgres"]), min_size=1))
@@ -57,6 +58,7 @@ def restore_plans(draw: st.DrawFn) -> RestorePlan:
     sources += [source("etcd-host/e1"), source("images", details={"saved": {"a.example/b:1": ["arm64"]}})]
     if mode == ETCD and draw(st.booleans()):
         sources = [entry for entry in sources if entry.name != "manifests"]
+
     settings = config(
         provider=draw(st.sampled_from(["hetzner", "ssh"])),
         servers=names[:count],
@@ -74,6 +76,7 @@ def restore_plans(draw: st.DrawFn) -> RestorePlan:
         replace_servers=draw(st.booleans()),
         old_is_dead=draw(st.booleans()),
     )
+
     plan = plan_restore(settings, make_backup(sources), request, selected)
     assert plan == plan_restore(settings, make_backup(sources[::-1]), request, selected), "not deterministic"
     return plan
@@ -104,16 +107,19 @@ def test_plan_is_deterministic_and_topologically_sorted(plan: RestorePlan) -> No
 
 
 @given(restore_plans())
-def test_workloads_resume_only_after_verification_and_fencing(plan: RestorePlan) -> None:
+def test_gate_opens_only_after_verification_and_fencing(plan: RestorePlan) -> None:
+    if plan.mode is PARTIAL:
+        return
+
     steps = plan.steps
     required = prerequisites(steps)
-    for released in step_ids(steps, "resume-workloads"):
+    for released in step_ids(steps, "open-gate"):
         data = {step.id for step in steps if step.action in {"verify", "rename-database", "settings"}}
         assert data <= required[released]
         assert set(step_ids(steps, "fence")) <= required[released]
         assert set(step_ids(steps, "postgres")) <= required[released]
         assert {step.id for step in plan.steps_of(LoadVolume)} <= required[released]
-    assert len(step_ids(steps, "resume-workloads")) == (plan.mode != PARTIAL)
+    assert len(step_ids(steps, "open-gate")) == 1
 
 
 @given(restore_plans())
@@ -123,6 +129,7 @@ def test_dns_waits_for_everything_but_the_handover(plan: RestorePlan) -> None:
         assert prerequisites(steps)[last] == {step.id for step in steps} - {
             last,
             "field-managers",
+            "resume-gitops",
             "replicas",
             "database-replicas",
         }
@@ -224,6 +231,7 @@ def test_steps_of_reference_cluster_in_etcd_mode() -> None:
         "datastore k3s-mgr",
         "first-start k3s-mgr",
         "remove-stale-objects",
+        "close-gate",
         "start k3s-mgr",
         "join k3s-w1",
         "join k3s-w2",
@@ -238,7 +246,8 @@ def test_steps_of_reference_cluster_in_etcd_mode() -> None:
         "owners",
         "bootstrap",
         "fence",
-        "resume-workloads",
+        "open-gate",
+        "enable-manifests",
         "objects",
         "pod-network",
         "balancer",
@@ -267,16 +276,14 @@ def test_owners_are_restored_between_load_and_release(mode: str) -> None:
     assert {"rename-database postgres/main-db/docfast", "rename-database postgres/main-db/docfast_staging"} <= required[
         "owners"
     ]
-    assert "owners" in required["resume-workloads"]
+    assert "owners" in required["open-gate"]
 
 
 def test_partial_restore_touches_no_machines() -> None:
     plan = reference_plan("", only=("manifests", f"database/{MAIN}/docfast"), objects=("docfast/Deployment/web",))
     ids = [step.id for step in plan.steps]
-    assert ids[:3] == ["check-api", "objects apply", "roles postgres/main-db"]
-    assert not [
-        step_id for step_id in ids if step_id.startswith(("server", "postgres", "resume-workloads", "dns", "fence"))
-    ]
+    assert ids[:5] == ["check-api", "pause-gitops", "close-gate", "objects apply", "roles postgres/main-db"]
+    assert not [step_id for step_id in ids if step_id.startswith(("server", "postgres", "dns", "fence"))]
 
 
 def test_rehearsal_skips_fencing_and_shows_its_expiry() -> None:
@@ -284,4 +291,4 @@ def test_rehearsal_skips_fencing_and_shows_its_expiry() -> None:
     plan = reference_plan(MANIFESTS, expires=expires)
     steps = plan.steps
     assert "fence" not in {step.action for step in steps}
-    assert [step.action for step in steps if expires in step.describe()] == ["resume-workloads"]
+    assert [step.action for step in steps if expires in step.describe()] == ["open-gate"]

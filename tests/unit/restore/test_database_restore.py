@@ -30,12 +30,11 @@ from drkit.restore.open_backups import Backups
 from drkit.restore.planner import build_plan
 from drkit.restore.prepare import plan_restore
 from drkit.sources.commands.dump_step import LoadedDump
-from drkit.sources.k3s.restore.node_steps import RemoveStaleObjects
-from drkit.sources.objects.restore.steps import ApplyManifests
+from drkit.sources.objects.gate.rebuild_steps import CloseGate
 from drkit.sources.postgres.restore import database_steps
 from drkit.sources.postgres.restore.database_steps import CreateRoles, LoadDatabase
 from drkit.sources.postgres.restore.target_database import match_database
-from drkit.steps.base import RestorePlan, Step
+from drkit.steps.base import RestorePlan
 from drkit.steps.plan_findings import PlanCode, with_code
 from drkit.steps.policies import Operation
 from drkit.steps.request import RestoreRequest
@@ -337,7 +336,9 @@ def test_accepting_a_missing_source_accepts_no_missing_extension(monkeypatch: py
     assert not check.call_args.kwargs["allow_data_loss"]
 
 
-@pytest.mark.parametrize("step", [ApplyManifests(), RemoveStaleObjects()])
-def test_missing_connection_string_stops_a_rebuild_in_the_preflight(step: Step) -> None:
+def test_missing_connection_string_stops_a_rebuild_in_the_preflight() -> None:
+    plan = make_plan(CloseGate(), LoadDatabase(source="database/a", database="a"), target="spare")
+    context = StepRunner(plan, config=_planning().config).context
+
     with pytest.raises(ConfigurationError, match="DSN"):
-        StepRunner(make_plan(step, target="spare"), config=_planning().config).preflight()
+        CloseGate.preflight(context)

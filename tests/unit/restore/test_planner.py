@@ -12,13 +12,16 @@ from hypothesis import strategies as st
 
 from drkit.common.errors import ConfigurationError, DrkitError, NoSuchPoint, PreflightFailed, UsageError
 from drkit.common.values import Ref
+from drkit.config.model import Config
 from drkit.restore.provision import CreateMachine
+from drkit.restore.request_checks import check_request
 from drkit.restore.traffic_cutover import UpdateDns
 from drkit.sources.k3s.restore.node_setups import WriteNodeFiles
 from drkit.sources.k3s.restore.node_steps import InstallK3s
 from drkit.sources.postgres.restore.database_steps import CreateRoles, planned_loads
 from drkit.sources.volumes.steps import LoadVolume
 from drkit.steps.base import RestorePlan
+from drkit.steps.request import RestoreRequest
 from drkit.target.machines import assign_old_nodes
 from tests.support.builders import source
 from tests.support.restore.planning import (
@@ -92,7 +95,9 @@ def test_cnpg_clusters_without_database_backup_cause_a_warning(counted: int, wit
     }
     backup = make_backup(reference_sources())
     manifests = backup.sources["manifests"].replace(details={"kinds": kinds})
+
     plan = resolve_restore(replace(backup, sources={**backup.sources, "manifests": manifests}))
+
     assert empty_volumes(plan) == {"docfast/uploads", *without_backup}
     assert any("no backup of their databases" in warning for warning in plan.warnings) is bool(without_backup)
 
@@ -143,7 +148,7 @@ def test_default_mode_depends_on_the_backup_contents() -> None:
 def test_etcd_mode_needs_the_matching_token() -> None:
     """The token is in the server files, and may differ between recovery points."""
     without = [entry for entry in reference_sources() if entry.kind != "server-files"]
-    with pytest.raises(NoSuchPoint, match="no server's files"):
+    with pytest.raises(NoSuchPoint, match="no k3s server's files"):
         resolve_restore(make_backup(without), ETCD)
     assert resolve_restore(make_backup(without), MANIFESTS).steps_of(WriteNodeFiles)[0].source == ""
     mixed = make_backup(reference_sources(), points={"server-files": "20260228T030000Z-abc123"})
@@ -166,7 +171,7 @@ def test_extra_server_copies_the_files_of_another_server() -> None:
     plan = resolve_restore(make_backup(reference_sources()), target={"servers": ["k3s-mgr", "s2"], "agents": []})
     assert plan.machines[1].old_node == ""
     assert [step.source for step in plan.steps_of(WriteNodeFiles)] == ["server-files/k3s-mgr"] * 2
-    assert any(warning.startswith("s2: the old cluster had fewer servers") for warning in plan.warnings)
+    assert any(warning.startswith("s2: the old cluster had fewer k3s servers") for warning in plan.warnings)
 
 
 def test_servers_need_an_address_or_a_provider() -> None:
@@ -195,7 +200,7 @@ def test_partial_restore_needs_no_machines() -> None:
     assert (plan.mode, plan.machines, "apply" in actions(plan)) == (PARTIAL, (), False)
     assert databases(plan) == ["docfast"]
     plan = resolve_restore(backup, only=("manifests",), objects=("docfast/Deployment/web",))
-    assert (plan.mode, plan.steps[1].describe()) == (PARTIAL, "apply docfast/Deployment/web")
+    assert (plan.mode, plan.steps[2].describe()) == (PARTIAL, "apply docfast/Deployment/web")
     with pytest.raises(UsageError, match="--output"):
         resolve_restore(backup, only=("server-files/k3s-mgr",))
     with pytest.raises(UsageError, match="restores a full cluster"):
@@ -270,23 +275,26 @@ def test_rehearsal_takes_over_neither_identity_nor_server_names() -> None:
     assert not any("private network" in warning for warning in custom.warnings)
 
 
-def test_partial_rehearsal_requires_a_new_namespace() -> None:
-    """Restoring into the same namespace would replace live objects."""
-    backup = make_backup(reference_sources())
+@pytest.mark.parametrize(
+    "selection",
+    [
+        {"only": ("manifests",), "objects": ("docfast/Secret/a",)},
+        {"only": ("manifests",), "objects": ("docfast",), "namespaces": (("docfast", "copy"),)},
+        {"only": (f"database/{MAIN}/docfast",)},
+    ],
+)
+def test_rehearsal_in_a_running_cluster_is_refused(selection: dict[str, Any]) -> None:
     target = {"provider": "ssh", "servers": [{"name": "k3s-mgr", "address": "192.0.2.10"}]}
-    options: dict[str, Any] = {
-        "only": ("manifests",),
-        "objects": ("docfast/Secret/a",),
-        "target": target,
-        "expires": EXPIRES,
-    }
-    with pytest.raises(UsageError, match="--namespace docfast=NEW"):
-        resolve_restore(backup, **options)
-    plan = resolve_restore(backup, **options, namespaces=(("docfast", "docfast-rehearsal"),))
-    assert (plan.mode, plan.request.expires) == (PARTIAL, EXPIRES)
-    database = f"database/{MAIN}/docfast"
-    with pytest.raises(UsageError, match="--namespace postgres=NEW"):
-        resolve_restore(backup, only=(database,), target=target, expires=EXPIRES)
+    with pytest.raises(UsageError, match="on other machines") as refused:
+        resolve_restore(make_backup(reference_sources()), target=target, expires=EXPIRES, **selection)
+    assert "drkit restore --namespace OLD=NEW" in refused.value.hint
+
+
+def test_rehearsal_in_the_live_cluster_is_refused_before_a_vault_is_opened() -> None:
+    vault = {"url": "vault", "passphrase": {"env": "UNSET_VARIABLE"}}
+    live = Config.model_validate({"cluster": {"kubeconfig": "kubeconfig"}, "vaults": {"cluster": vault}})
+    with pytest.raises(UsageError, match="here is the live cluster"):
+        check_request(live, RestoreRequest(target="here", expires=EXPIRES))
 
 
 def test_omitted_postgres_database_is_explained() -> None:

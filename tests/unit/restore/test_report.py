@@ -53,6 +53,7 @@ class _Journal:
         """Record an attempt that runs all remaining steps; the step ``until`` ends with ``status``."""
         self._start += timedelta(seconds=after)
         self.records.append(AttemptEntry(at=self._start))
+
         ends = dict.fromkeys(self._done, 0.0)
         events: list[StatusEntry] = []
         for step in self.plan.steps:
@@ -66,6 +67,7 @@ class _Journal:
                 events.append(StatusEntry(step=step.id, status=RunStatus.DONE, result=StepResult(), since=ended))
             elif status != RunStatus.KILLED:
                 events.append(StatusEntry(step=step.id, status=status, error="cut <off>", since=ended))
+
         self._done |= ends.keys()
         events.sort(key=lambda event: event.since)
         self.records += events

@@ -43,7 +43,7 @@ def test_only_a_new_takeover_is_checked_and_confirmed(option: str, monkeypatch: 
     monkeypatch.setattr(health_urls, "probe_health_urls", lambda urls: [] if urls == () else ["the new cluster"])
     plan = make_plan(Fence(), mode=ETCD)
     assert not _resume(plan.replace(request=plan.request.replace(**{option: True})))
-    assert "powers off the old servers" in _resume(plan, switch_off=True)[0]
+    assert "powers off the old machines" in _resume(plan, switch_off=True)[0]
 
 
 def test_accepting_a_failed_recovery_accepts_no_later_failure(execute: Mock) -> None:

@@ -114,6 +114,7 @@ def test_old_cluster_endpoints_prefer_configured_addresses_and_are_unique() -> N
         "k3s-w1 at 198.51.100.7:2222",
         "the API at k3s.example.org:6443",
     ]
+
     dns = {"k3s.example.org": frozenset({"192.0.2.1"})}
     other_endpoints = old_cluster.list_old_endpoints(
         cluster,

@@ -158,6 +158,7 @@ def test_commented_out_keys_can_be_enabled(discovered: DiscoveredCluster, tmp_pa
     file = tmp_path / "drkit.yaml"
     file.write_text(render_config(discovered))
     before = load_config(file)
+
     tried = 0
     end = 0
     for number, line in enumerate(lines[:block]):
@@ -165,13 +166,16 @@ def test_commented_out_keys_can_be_enabled(discovered: DiscoveredCluster, tmp_pa
         is_pair = key in {"provider", "token"} or "…" in line
         if not line.startswith("#   ") or is_pair or number < end:
             continue
+
         end = number + 1
         while end < len(lines) and lines[end].startswith("#" + " " * (_indent(line[1:]) + 1)):  # the key's own keys
             end += 1
         setting = lines[number:end]
+
         file.write_text("\n".join([*lines[:number], *(part.removeprefix("# ") for part in setting), *lines[end:]]))
         assert load_config(file) != before, line
         tried += 1
+
     assert tried > 8
 
 
@@ -243,7 +247,9 @@ def test_project_resources_are_selected_through_the_cluster_servers() -> None:
         ],
     }
     hosts = ["docfast.example", "mail.docfast.example"]
+
     found = match_project(project, machines, hosts)  # type: ignore[arg-type]  # malformed API response
+
     assert found == DiscoveredProject("cax11", "nbg1", "debian-12", "k3s-lb", "", "k3s-net", ("docfast.example",))
     assert match_project(project, machines[:0]) is None  # type: ignore[arg-type]
 

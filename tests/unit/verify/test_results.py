@@ -30,8 +30,10 @@ def test_problem_persists_until_the_same_check_passes() -> None:
             code="deep-verification", subject="vault databases", message=f"is damaged (found {format_timestamp(OLD)})"
         ),
     }
+
     shallow = merge_known_problems(problems, [INTACT_VAULT], NOW, deep=False)
     assert shallow.keys() == {"database/shop"}
+
     assert (
         merge_known_problems(
             shallow,

@@ -40,19 +40,19 @@ _SNAPSHOT_SECONDS = 600.0
 """Long enough for k3s to write a few gigabytes at low priority."""
 BUSY = "snapshot save already in progress"
 """From k3s (pkg/etcd/snapshot.go), which takes one snapshot at a time, by default at noon and midnight."""
-NOT_HEALTHY = "etcd is not healthy on this server"
-"""Marks an error that may be transient: after losing a member, etcd elects a new leader."""
+_UNHEALTHY_HEADER = "unhealthy"
+"""The header that the script prints instead of a size, before it fails because etcd is not healthy."""
 
 UNKNOWN_SIZE = -1
 
 # The arguments after the first five are options for "k3s etcd-snapshot".
 # etcd counts as healthy if the API server says so, or else if etcd's own metrics port does.
-# The save command is shielded from signals (setsid, command substitution): the server would keep writing anyway, and
+# The save command is shielded from signals (setsid, command substitution): k3s would keep writing anyway, and
 # only a finished snapshot can be removed reliably.
 # --etcd-s3=false overrides config.yaml, and the server takes S3 settings only from the request (k3s: withRequest in
 # pkg/etcd/snapshot_handler.go), so the snapshot is not uploaded.
 _ETCD_SCRIPT = """
-directory=$1 metadata=$2 point=$3 unhealthy=$4 database=$5
+directory=$1 metadata=$2 point=$3 unhealthy_header=$4 database=$5
 shift 5
 umask 077
 name=drkit-$$-$point
@@ -79,7 +79,10 @@ if ! log=$(k3s kubectl --request-timeout=10s get --raw=/readyz/etcd 2>&1 </dev/n
     health=$(curl -fsS -m 10 http://127.0.0.1:2381/health 2>&1 || wget -q -T 10 -O - http://127.0.0.1:2381/health 2>&1)
     case $health in
     *'"health":"true"'*) ;;
-    *) printf '%s: %s\\n' "$unhealthy" "$log" >&2; exit 1 ;;
+    *)
+        printf 'etcd is not healthy on this node: %s\\n' "$log" >&2
+        echo "$unhealthy_header"
+        exit 1 ;;
     esac
 fi
 require_space "$database" "$directory"
@@ -89,7 +92,7 @@ trap 'remove_all "$@"; exit 143' TERM HUP INT PIPE
 log=$(setsid k3s etcd-snapshot save --name "$name" --etcd-s3=false --etcd-snapshot-compress=false "$@" 2>&1 </dev/null)
 status=$?
 case $log in *"deadline exceeded"* | *Client.Timeout*)
-    # The command gives up after 2 minutes. The server may still be writing.
+    # The command gives up after 2 minutes. The k3s server may still be writing.
     while find "$directory" -name "$name-*.part" -mmin -1 | grep -q .; do sleep 1; done
     status=0 log="$log (k3s waits 2 minutes for a snapshot: check the disk, or defragment etcd)"
 esac
@@ -118,7 +121,7 @@ require_space() {
     size=$(wc -c <"$1")
     set -- "$1" $(df -Pk -- "$2" 2>/dev/null | tail -n 1)
     if [ "${5:-$size}" -lt $((size / 512)) ]; then
-        printf 'a copy of %s (%s MiB) would fill the disk: %s MiB are free\\n' \
+        printf 'a snapshot of %s (%s MiB) would fill the disk: %s MiB are free\\n' \
             "$1" $((size / 1048576)) $(($5 / 1024)) >&2
         exit 1
     fi
@@ -189,6 +192,10 @@ cat -- "$copy"
 """
 
 
+class EtcdUnhealthy(SourceFailed):
+    """etcd is not healthy on a k3s server. That may be transient: after losing a member, etcd elects a new leader."""
+
+
 def is_busy(message: str) -> bool:
     """Return whether a snapshot may have failed only because k3s was taking another one.
 
@@ -218,14 +225,20 @@ def _server_option(settings: K3sSettings) -> list[str]:
 
 @contextmanager
 def snapshot_embedded_etcd(node: Node, server: K3sServerInspection, label: str) -> Iterator[FilteredStream]:
-    """Stream a snapshot of the server's etcd. ``label`` becomes part of the temporary file name.
+    """Stream a snapshot of the k3s server's etcd. ``label`` becomes part of the temporary file name.
 
     Raises:
-        SourceFailed: etcd is not healthy, or k3s failed to take the snapshot.
+        EtcdUnhealthy: no snapshot was attempted, because etcd is not healthy.
+        SourceFailed: k3s failed to take the snapshot.
     """
 
     def prepare(output: ProcessOutput) -> Prepared:
         (size_line,) = read_header(output, count=1, timeout=_SNAPSHOT_SECONDS, node_name=node.name)
+        if size_line == _UNHEALTHY_HEADER:
+            try:
+                output.finish()  # raises the script's error, which has the reason
+            except SourceFailed as error:
+                raise EtcdUnhealthy(error.message, error.hint, transient=error.transient, final=error.final) from error
 
         def transfer(incoming: PipeReader, write: Write) -> dict[str, Any]:
             size = int(size_line) if size_line.isdigit() else UNKNOWN_SIZE
@@ -250,7 +263,7 @@ def _etcd_snapshot_command(settings: K3sSettings, label: str) -> list[str]:
     options += _server_option(settings)
 
     script = REQUIRE_SPACE + _ETCD_SCRIPT
-    return ["sh", "-c", script, "sh", directory, metadata, sanitize_label(label), NOT_HEALTHY, database, *options]
+    return ["sh", "-c", script, "sh", directory, metadata, sanitize_label(label), _UNHEALTHY_HEADER, database, *options]
 
 
 def copy_etcd_snapshot(incoming: DatabaseInput, write: Write, size: int, server: K3sServerInspection) -> dict[str, Any]:
@@ -356,7 +369,7 @@ def fingerprint_sqlite(source: DatabaseInput, parent: Path) -> SqliteFingerprint
 
 @contextmanager
 def snapshot_sqlite(node: Node, server: K3sServerInspection, label: str) -> Iterator[FilteredStream]:
-    """Stream an online backup of the server's database. ``label`` becomes part of the temporary file name.
+    """Stream an online backup of the k3s server's database. ``label`` becomes part of the temporary file name.
 
     Raises:
         SourceFailed: the database cannot be copied, or is damaged.

@@ -1,7 +1,7 @@
 """Source ``datastore``: a snapshot of the k3s datastore, from the first k3s server that can provide it.
 
 The datastore holds all Kubernetes objects. A backup detects its type on the k3s server: embedded etcd, SQLite, an
-external etcd or PostgreSQL. The next server is tried only if the snapshot does not start, not if it fails midway.
+external etcd or PostgreSQL. The next k3s server is tried only if the snapshot does not start, not if it fails midway.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from drkit.common.waiting import poll
 from drkit.interfaces.source import AnnotatedStream, SourceStream
 from drkit.sources.k3s.datastore.bbolt import DatabaseInput
 from drkit.sources.k3s.datastore.embedded import (
-    NOT_HEALTHY,
+    EtcdUnhealthy,
     fingerprint_sqlite,
     is_busy,
     snapshot_embedded_etcd,
@@ -54,13 +54,15 @@ class K3sServerFailures:
     """Whether at least one failure is known to be temporary."""
     final: bool = field(default=False, kw_only=True)
     """Whether no failure is worth another attempt."""
+    has_unhealthy_etcd: bool = field(default=False, kw_only=True)
+    """Whether etcd is not healthy on at least one of the k3s servers."""
 
     @property
     def retry_seconds(self) -> float:
         """How long after the first try to keep retrying: 0 unless k3s is busy or etcd may be electing a leader."""
         if any(is_busy(message) for message in self.messages):
             return SNAPSHOT_SECONDS
-        if any(NOT_HEALTHY in message for message in self.messages):
+        if self.has_unhealthy_etcd:
             return ELECTION_SECONDS
 
         return 0.0
@@ -72,7 +74,7 @@ class DatastoreSource:
 
     Attributes:
         servers: the k3s servers, tried in this order.
-        label: a point id that goes into the names of temporary files on the server.
+        label: a point id that goes into the names of temporary files on the node.
         bin_dirs: extra directories to search for PostgreSQL programs.
         has_etcd_machines: whether the machines of an external etcd are backed up too.
     """
@@ -93,7 +95,7 @@ class DatastoreSource:
         Waits while etcd elects a leader, or k3s takes a snapshot of its own.
 
         Raises:
-            SourceFailed: every server failed. The message lists the reasons.
+            SourceFailed: every k3s server failed. The message lists the reasons.
         """
         started = time.monotonic()
 
@@ -111,7 +113,7 @@ class DatastoreSource:
                 has_waited = result.retry_seconds > 0
                 raise SourceFailed(
                     "\n".join(result.messages),
-                    "check the logs on the servers: journalctl -u k3s",
+                    "check the logs on the control plane nodes: journalctl -u k3s",
                     transient=result.transient,
                     final=result.final or has_waited,
                 )
@@ -122,6 +124,7 @@ class DatastoreSource:
         """Try each k3s server once. The stream of the first that succeeds stays open until ``stack`` is closed."""
         messages: list[str] = []
         retryable: list[SourceFailed] = []
+        has_unhealthy_etcd = False
 
         for server in self.servers:
             try:
@@ -130,14 +133,18 @@ class DatastoreSource:
                 messages.append(_format_failure(server.name, error))
                 if isinstance(error, SourceFailed) and not error.final:
                     retryable.append(error)
+                if isinstance(error, EtcdUnhealthy):
+                    has_unhealthy_etcd = True
 
         if not messages:
             raise SourceFailed(
-                "no server is known", "list the servers in cluster.servers, with their addresses", final=True
+                "no k3s server is known", "list their nodes in cluster.servers, with their addresses", final=True
             )
 
         is_transient = any(error.transient for error in retryable)
-        return K3sServerFailures(tuple(messages), transient=is_transient, final=not retryable)
+        return K3sServerFailures(
+            tuple(messages), transient=is_transient, final=not retryable, has_unhealthy_etcd=has_unhealthy_etcd
+        )
 
     @contextmanager
     def _open_on(self, server: Node) -> Iterator[SourceStream]:
@@ -146,7 +153,7 @@ class DatastoreSource:
 
         details: dict[str, Any] = {"datastore": kind.value, "server": server.name, "k3s": inspection.version}
         if kind is DatastoreType.EXTERNAL_ETCD and not self.has_etcd_machines:
-            details["warnings"] = ["a restore cannot set up hosts for the external etcd: list them in cluster.etcd"]
+            details["warnings"] = ["a restore cannot set up machines for the external etcd: list them in cluster.etcd"]
 
         with self._snapshot(server, inspection, kind) as stream:
             _log.info("reading the datastore (%s) from %s: the first k3s server to provide it", kind.value, server.name)

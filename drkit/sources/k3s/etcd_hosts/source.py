@@ -92,7 +92,8 @@ class EtcdMachineSource:
         if result.status != 0:
             raise SourceFailed(
                 f"{self.node.name}: {process.tail(result.stderr)}",
-                "each host in cluster.etcd needs etcd as the systemd service etcd, and etcdutl (Debian: etcd-client)",
+                "each machine in cluster.etcd needs etcd as the systemd service etcd,"
+                " and etcdutl (Debian: etcd-client)",
             )
 
         etcd_path, tool_path, version_line, cmdline, environ = result.stdout.decode(errors="replace").splitlines()

@@ -84,13 +84,13 @@ def choose_etcd_members(draft: PlanDraft) -> list[PlannedMachine]:
 
     if not names or len(set(names)) < len(names):
         raise ConfigurationError(
-            f"targets.{draft.request.target}.etcd: expected each host for the cluster's external etcd once",
-            "list spare hosts there, or the names of the target's servers; or restore with --mode manifests",
+            f"targets.{draft.request.target}.etcd: expected each machine for the cluster's external etcd once",
+            "list spare machines there, or the names of the target's nodes; or restore with --mode manifests",
         )
     if not old_members and draft.target.creates_machines:
         raise PreflightFailed(
-            "new servers have no etcd, and the backup has none because cluster.etcd was not set",
-            "restore to existing servers that have etcd and etcdutl, or with --mode manifests",
+            "new machines have no etcd, and the backup has none because cluster.etcd was not set",
+            "restore to existing machines that have etcd and etcdutl, or with --mode manifests",
         )
 
     # A member that is also a node is in the plan already. Each of the others is a machine for etcd alone.
@@ -214,7 +214,7 @@ class RestoreExternalEtcd(MachineStep):
     """
 
     action = "datastore"
-    title = "restore the snapshot on every etcd host, with new certificates; wait until all are healthy"
+    title = "restore the snapshot on every etcd machine, with new certificates; wait until all are healthy"
     loads_source = True
 
     source: str = DATASTORE
@@ -249,7 +249,9 @@ class RestoreExternalEtcd(MachineStep):
             except SourceFailed as error:
                 raise NotReady(error.message) from error
 
-        hint = "the servers must reach the etcd hosts on 2379/tcp, and these each other on 2380/tcp; then --resume"
+        hint = (
+            "the k3s servers must reach the etcd machines on 2379/tcp, and these each other on 2380/tcp; then --resume"
+        )
         try:
             wait_for("the restored etcd", check, seconds=_HEALTHY_SECONDS, error=RestoreFailed, hint=hint)
         except RestoreFailed as error:

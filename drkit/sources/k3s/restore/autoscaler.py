@@ -27,6 +27,7 @@ from drkit.common.errors import KubeRefused
 from drkit.sources.k3s.restore.install_k3s import NEW_TOKEN_PATH
 from drkit.sources.k3s.restore.node_replacement import address_replacer
 from drkit.sources.k3s.restore.node_setups import NodeSetups
+from drkit.sources.objects.gate.superseded_pods import remove_superseded_pods
 from drkit.sources.objects.restore.difference_rules import READDRESSED_ANNOTATION
 from drkit.sources.objects.restore.field_managers import patch_keeping_managers
 from drkit.steps.base import Step, StepCall, StepCategory
@@ -50,7 +51,7 @@ _MAX_GROWTH = 30.0
 def without_autoscaled(draft: PlanDraft, agents: Sequence[str]) -> list[str]:
     """Return the agents that the restore creates itself.
 
-    Autoscaled nodes are left to the autoscaler, and the plan gets a note on that. But the autoscaler stays suspended
+    Autoscaled nodes are left to the autoscaler, and the plan gets a note on that. But the autoscaler waits at the gate
     until the data is loaded. So the restore creates those that had volumes, and one if there would be no agent at all.
     In a rehearsal (``isolates_workloads``), or at another provider, it creates all agents.
     """
@@ -77,10 +78,10 @@ def plan_autoscaler(draft: PlanDraft) -> None:
 
 
 class ReaddressAutoscaler(Step):
-    """Rewrites the cloud-init before the autoscaler resumes, or new nodes would send the token to an old address."""
+    """Rewrites the cloud-init before the autoscaler starts, or new nodes would send the token to an old address."""
 
     action = "autoscaler"
-    title = "give the autoscaler's cloud-init the new server's address"
+    title = "give the autoscaler's cloud-init the new k3s server's address"
     category = StepCategory.OBJECTS
 
     def run(self, call: StepCall) -> None:
@@ -100,17 +101,18 @@ def _readdress_and_report(call: StepCall, deployment: DeploymentView) -> None:
     rewrite = join_rewriter(setups.join_addresses(), tokens if is_trusted else {})
 
     if readdress(admin_api(call), deployment, rewrite, call.context.restore_id):
-        call.note(f"{deployment.subject}: its cloud-init names the new servers; repeat that in its Git source")
+        remove_superseded_pods(admin_api(call), [deployment.resource.object_path(*deployment.ref)])
+        call.note(f"{deployment.subject}: its cloud-init names the new k3s servers; repeat that in its Git source")
     else:
         call.warn(
-            f"{deployment.subject}: its cloud-init names no old server; check that the address in it, such as"
-            " a load balancer's, leads to the new servers"
+            f"{deployment.subject}: its cloud-init names no old k3s server; check that the address in it, such as"
+            " a load balancer's, leads to the new k3s servers"
         )
 
     if tokens and not is_trusted:
         call.warn(
             f"{deployment.subject}: its cloud-init has the old token, because it is not in {_TRUSTED_NAMESPACE};"
-            f" if it is your autoscaler, give it the one in {NEW_TOKEN_PATH} on the first server"
+            f" if it is your autoscaler, give it the one in {NEW_TOKEN_PATH} on the first control plane node"
         )
 
 

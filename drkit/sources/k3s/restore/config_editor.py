@@ -39,6 +39,8 @@ LIST_SETTINGS = frozenset(
     }
 )
 """Settings that are lists even if they have a single value."""
+_TRUE_SPELLINGS = frozenset({"1", "t", "T", "true", "True", "TRUE"})
+"""What Go's ``strconv.ParseBool``, which reads the flags of k3s, takes for true."""
 _YAML_WIDTH = 10_000
 """Wide enough that no line is wrapped."""
 _DROP_IN_HEADER = "# Written by drkit restore: the former command-line flags, and the settings of this machine.\n"
@@ -121,7 +123,7 @@ class K3sConfigEditor:
 
     def is_enabled(self, key: str) -> bool:
         """Return whether a boolean setting is on. One that is unset is off."""
-        return self.text(key) in {"true", "1", "t"}
+        return self.text(key) in _TRUE_SPELLINGS
 
     def set(self, key: str, value: Any) -> None:
         """Change a setting wherever it is defined, or else add it to the final drop-in file."""

@@ -116,7 +116,7 @@ def _warn_of_own_firewall(draft: PlanDraft, *, has_local_firewall: bool) -> None
         return
 
     if hetzner_resources(draft.topology, "servers"):
-        reason = "the old servers had none at Hetzner"
+        reason = "the old machines had none at Hetzner"
     else:
         reason = "the backup records none (see cluster.token)"
     draft.warn(
@@ -174,7 +174,7 @@ class QueryAddresses(Step):
     """Decides whether the local firewall may start. Without its IP query server, it would keep the nodes apart."""
 
     action = "ip-query"
-    title = "check that the IP query server of hetzner-k3s's firewall lists the new servers"
+    title = "check that the IP query server of hetzner-k3s's firewall lists the new machines"
     category = StepCategory.MACHINES
 
     def run(self, call: StepCall) -> QueriedAddresses:
@@ -231,7 +231,7 @@ def _report_query_problem(call: StepCall, url: str, problem: str) -> None:
     reason = f"the IP query server {printable(without_credentials)} {problem}"
 
     retry = (
-        f"correct the server, or its address and token in {local_firewall.SCRIPT};"
+        f"correct that server, or its address and token in {local_firewall.SCRIPT};"
         f" run on every node: {_setup_command(call)}"
     )
     if not call.context.target.allow_no_firewall:
@@ -335,7 +335,7 @@ class UpdateFirewalls(Step):
     """
 
     action = "firewalls"
-    title = "give firewall rules the addresses of the new servers"
+    title = "give firewall rules the addresses of the new machines"
     category = StepCategory.MACHINES
     always_run = True
 
@@ -350,4 +350,4 @@ class UpdateFirewalls(Step):
             provider.remove_own_firewall(desired)
 
         for name in provider.admit_new_servers(desired):
-            call.note(f"firewall {name}: its rules name the new servers, and no server that was deleted")
+            call.note(f"firewall {name}: its rules name the new machines, and no machine that was deleted")

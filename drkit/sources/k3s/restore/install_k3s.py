@@ -45,7 +45,7 @@ _INSTALL_SECONDS = 900.0
 _BLOCK_BYTES = 256 * 1024
 _VERSION = re.compile(r"v\d+\.\d+\.\d+")
 _INSTALL_HINT = (
-    "by default the server must reach get.k3s.io and github.com (IPv4); other sources: installer, mirror or binary"
+    "by default the machine must reach get.k3s.io and github.com (IPv4); other sources: installer, mirror or binary"
     " under targets.NAME.k3s; then --resume"
 )
 
@@ -228,8 +228,8 @@ def _check_marker_result(node: Node, restore_id: str, result: process.Completed,
         raise TargetNotEmpty(
             f"{node.name} belongs to restore {owner or '(unknown)'} ({MARKER_PATH}), not to {restore_id}",
             "continue that restore with --resume, or use a clean machine:"
-            " drkit teardown deletes servers that drkit created;"
-            " reinstall your own servers yourself",
+            " drkit teardown deletes machines that drkit created;"
+            " reinstall your own machines yourself",
         )
 
 

@@ -2,14 +2,15 @@
 
 1. Every machine is claimed for the restore, and gets k3s, its firewall, its VPN and its files.
 2. The first k3s server gets the datastore, and starts only its API server, so that stale objects can be removed. Then
-   it restarts with all components. In mode ``manifests`` there is no datastore, and it simply starts.
+   the gate closes, and it restarts with all components. In mode ``manifests`` there is no datastore: it simply starts,
+   and the gate closes before any object is applied.
 3. The other k3s servers join, and then the agents.
 
 ``draft.add`` returns the id of the added step, and takes the ids of the steps that it waits for. Variables such as
 ``marked``, ``prepared`` and ``started`` hold these ids. A ``datastore`` of None stands for mode ``manifests``.
 
 The planner calls one ``Restorer`` for each kind of source. ``NodeRestorer``, that of ``server-files``, adds all steps.
-The policy ``isolates_workloads`` is that of a rehearsal, and ``swaps_live_data`` is that of an undo.
+The policy ``isolates_workloads`` is that of a rehearsal.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from typing import NamedTuple, cast
 
 from drkit.cluster import node_pools
 from drkit.cluster.k3s import DatastoreType
+from drkit.cluster.kube.fields import parse_version
 from drkit.cluster.topology import (
     ClusterTopology,
     recorded_pools,
@@ -41,22 +43,24 @@ from drkit.sources.k3s.etcd_hosts.steps import (
 from drkit.sources.k3s.referenced_files import missing_file_warning
 from drkit.sources.k3s.restore.autoscaler import plan_autoscaler, without_autoscaled
 from drkit.sources.k3s.restore.firewall_steps import plan_firewalls
-from drkit.sources.k3s.restore.live_workloads import ReleaseWorkloads, SuspendDataUsers
 from drkit.sources.k3s.restore.node_setups import DATASTORE, WriteNodeFiles, has_wireguard, source_node
 from drkit.sources.k3s.restore.node_steps import (
+    EnableManifests,
     InstallK3s,
     JoinCluster,
     LabelNodes,
     MarkMachine,
     RemoveStaleObjects,
     RestoreDatastore,
-    ResumeWorkloads,
     StartApi,
     StartK3sServer,
 )
 from drkit.sources.k3s.restore.unpack_files import unpack_node_files
 from drkit.sources.k3s.restore.vpn_steps import JoinTailnet, StartWireguard
 from drkit.sources.objects.details import ExportDetails
+from drkit.sources.objects.gate.admission_policy import OLDEST_KUBERNETES
+from drkit.sources.objects.gate.live_steps import plan_gate
+from drkit.sources.objects.gate.rebuild_steps import CloseGate, OpenGate
 from drkit.steps.base import Step
 from drkit.steps.plan_contents import PlannedMachine
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
@@ -133,25 +137,12 @@ class NodeRestorer(MachineRestorer):
         draft.add(RestorePhase.NODES, LabelNodes(), *joined)
 
         plan_autoscaler(draft)
-        draft.add(RestorePhase.RESUME, ResumeWorkloads(rehearsal_expires=draft.request.expires))
+        opened = draft.add(RestorePhase.RELEASE, OpenGate(rehearsal_expires=draft.request.expires))
+        if not draft.policies.isolates_workloads:
+            draft.add(RestorePhase.RELEASE, EnableManifests(), opened)
 
     def complete_partial(self, draft: PlanDraft) -> None:
-        """Add the steps that stop and start workloads around a restore into a running cluster."""
-        request = draft.request
-        if request.policies.swaps_live_data and (draft.pending.offline_sources or draft.pending.clusters):
-            draft.add(RestorePhase.SUSPEND, SuspendDataUsers())
-
-        loading_phases = {phase for phase, steps in draft.steps.items() if any(step.loads_source for step in steps)}
-        loads_into_cluster = bool(loading_phases - {RestorePhase.EXTERNAL_DATA})
-        is_beside_original = bool(request.namespaces or request.policies.isolates_workloads or request.new_name)
-
-        # Restored objects (draft.namespaces) may include workloads that wait for the loads. If only data is restored,
-        # existing workloads may be waiting for it. Data under another name, or single files, must not start those.
-        if loading_phases and draft.namespaces:
-            only_namespaces = tuple(draft.namespaces) if is_beside_original else ()
-            draft.add(RestorePhase.RESUME, ReleaseWorkloads(namespaces=only_namespaces))
-        elif loads_into_cluster and not request.paths and not is_beside_original:
-            draft.add(RestorePhase.RESUME, ReleaseWorkloads())
+        plan_gate(draft)
 
     def node_of(self, source: SourceEntry) -> str:
         return source_node(source.name)
@@ -237,7 +228,7 @@ def _choose_template_source(draft: PlanDraft, machine: PlannedMachine) -> str:
 
     for template in templates:
         if source := draft.sources.get(f"server-files/{template}"):
-            reason = f"no files of {old_node} were backed up" if old_node else "the old cluster had fewer servers"
+            reason = f"no files of {old_node} were backed up" if old_node else "the old cluster had fewer k3s servers"
             draft.warn(f"{machine.name}: {reason}; it is set up like {template}")
             return source.name
 
@@ -257,8 +248,9 @@ def _check_server_count(draft: PlanDraft, datastore: DatastoreType) -> None:
     servers = sum(machine.role == "server" for machine in draft.machines)
     if datastore is DatastoreType.SQLITE and servers > 1:
         raise PreflightFailed(
-            f"the datastore is SQLite, which supports only one server, but target {draft.request.target} has {servers}",
-            "configure one server, or restore with --mode manifests",
+            f"the datastore is SQLite, which supports only one k3s server,"
+            f" but target {draft.request.target} has {servers}",
+            "configure one k3s server, or restore with --mode manifests",
         )
 
 
@@ -266,7 +258,7 @@ def _check_token(draft: PlanDraft, file_source: str) -> None:
     """Check that the backup has the token that was valid when the snapshot was taken."""
     if not file_source:
         raise NoSuchPoint(
-            "mode etcd needs the cluster's token, and no server's files were backed up",
+            "mode etcd needs the cluster's token, and no k3s server's files were backed up",
             "restore with --mode manifests, or choose another point: drkit points",
         )
 
@@ -305,10 +297,26 @@ def _prepare_machines(draft: PlanDraft, file_sources: Mapping[PlannedMachine, st
 
 
 def _k3s_version(draft: PlanDraft) -> str:
-    """Return the old cluster's version, such as ``v1.34.4+k3s1``, or an empty string if no source records it."""
+    """Return the old cluster's version, such as ``v1.34.4+k3s1``, or an empty string for the latest stable one.
+
+    Raises:
+        PreflightFailed: the datastore needs a version that cannot have a gate.
+    """
     versions = [DatastoreDetails.of(source).k3s for source in draft.of_kind(DATASTORE)]
     versions += [ExportDetails.of(source).versions.get("kubernetes", "") for source in draft.of_kind("manifests")]
-    return next((version for version in versions if "k3s" in version), "")
+    version = next((version for version in versions if "k3s" in version), "")
+
+    numbers = parse_version(version)
+    if numbers is None or numbers >= OLDEST_KUBERNETES:
+        return version
+
+    problem = f"k3s {version} is too old to keep pods from starting before their data"
+    if draft.mode is RestoreMode.ETCD:
+        oldest = "{}.{}".format(*OLDEST_KUBERNETES)
+        raise PreflightFailed(problem, f"upgrade the cluster to {oldest} or newer, or restore with --mode manifests")
+
+    draft.warn(f"{problem}: the new cluster gets the latest stable version")
+    return ""
 
 
 def _vpn_steps(draft: PlanDraft, file_sources: Iterable[str]) -> Iterator[Step]:
@@ -326,12 +334,14 @@ def _start_first_server(draft: PlanDraft, datastore: DatastoreType | None, prepa
     machine = draft.machines[0]
 
     if datastore is None:
-        return add(StartK3sServer(machine=machine, fresh=True), prepared)
+        started = add(StartK3sServer(machine=machine, fresh=True), prepared)
+        return add(CloseGate(), started)
 
     restored = _restore_datastore(draft, datastore, prepared)
     api_started = add(StartApi(machine=machine), restored)
     cleaned = add(RemoveStaleObjects(), api_started)
-    return add(StartK3sServer(machine=machine), cleaned)
+    closed = add(CloseGate(), cleaned)
+    return add(StartK3sServer(machine=machine), closed)
 
 
 def _restore_datastore(draft: PlanDraft, datastore: DatastoreType, prepared: str) -> str:

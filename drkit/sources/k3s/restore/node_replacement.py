@@ -378,15 +378,15 @@ def _restore_referenced(files: Mapping[str, NodeFile], unit: str, new_addresses:
     for reference in referenced.missing:
         if reference.is_resolver:
             restored[reference.path] = NodeFile(_HETZNER_RESOLVERS, 0o644)
-            remedy = "unless the server has it, it is written with Hetzner's resolvers"
+            remedy = "unless the machine has it, it is written with Hetzner's resolvers"
         elif reference.path.startswith("/"):
-            remedy = "copy it to the server"
+            remedy = "copy it to the machine"
         else:
-            remedy = "set it up on the server"
+            remedy = "set it up on the machine"
         notes.append(f"{reference.setting} refers to {reference.path}, which was not backed up: {remedy}")
 
     for reference in referenced.references:
-        if reference.is_host_specific and reference.path in restored:
+        if reference.is_machine_specific and reference.path in restored:
             restored[reference.path] = replace(restored[reference.path], overwrite=False)
 
     return InheritedFiles(restored, notes)
@@ -443,7 +443,7 @@ def find_cluster_token(servers: Iterable[OldNode], bootstrap_keys: Iterable[str]
         problem = "this recovery point has no server token, which is needed to decrypt the datastore's bootstrap data"
     raise WrongKey(
         problem,
-        "the token may have changed between backups: choose a point whose server files and datastore are from one run",
+        "the token may have changed between backups: choose a point whose server-files and datastore are from one run",
     )
 
 

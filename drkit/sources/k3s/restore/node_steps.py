@@ -3,7 +3,7 @@
 They stand here in the order in which they run. ``node_plan`` decides which of them a restore needs.
 
 The *first k3s server* gets the restored datastore, and all other nodes join it. A rebuild in mode ``manifests`` has no
-datastore, so it skips ``RestoreDatastore``, ``StartApi`` and ``RemoveStaleObjects``. ``ResumeWorkloads`` runs much
+datastore, so it skips ``RestoreDatastore``, ``StartApi`` and ``RemoveStaleObjects``. ``EnableManifests`` runs much
 later than the others, once the data is loaded. ``check`` and ``preflight`` run before any step, and change nothing.
 """
 
@@ -13,9 +13,8 @@ from collections.abc import Iterable
 
 from drkit.cluster.k3s import DatastoreType
 from drkit.cluster.kube.api import KubeApi, list_items
-from drkit.common.clock import format_timestamp
 from drkit.common.text_format import join_host_port
-from drkit.common.values import Ref, Timestamp
+from drkit.common.values import Ref
 from drkit.sources.k3s.network import cni_settings
 from drkit.sources.k3s.restore import cluster_api, install_k3s, stale_objects
 from drkit.sources.k3s.restore.datastore import (
@@ -30,9 +29,8 @@ from drkit.sources.k3s.restore.node_replacement import SKIP_FILE_CONTENT
 from drkit.sources.k3s.restore.node_setups import DATASTORE, MachineStep, NodeSetups, WriteNodeFiles
 from drkit.sources.k3s.restore.stale_objects import CleanupPlan, CleanupRequest
 from drkit.sources.postgres.restore import cnpg_recreate
-from drkit.sources.postgres.restore.database_steps import pending_hosts, planned_databases
+from drkit.sources.postgres.restore.database_steps import planned_databases
 from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
-from drkit.steps.results import StepResult
 from drkit.target.admin_api import admin_api
 from drkit.target.infrastructure import checking_machines, connect_existing_machine
 from drkit.target.machines import TargetMachines
@@ -143,13 +141,8 @@ class RemoveStaleObjects(Step):
     """Adapts the restored objects to the new nodes, while only the API server runs."""
 
     action = "remove-stale-objects"
-    title = "remove stale nodes, node passwords, leases, volume attachments and bound pods; suspend workloads"
+    title = "remove stale nodes, node passwords, leases, volume attachments and bound pods"
     category = StepCategory.CLUSTER
-
-    @classmethod
-    def preflight(cls, context: RestoreContext) -> None:
-        """Check that the target's connection strings can be read."""
-        pending_hosts(context)
 
     def run(self, call: StepCall) -> None:
         context = call.context
@@ -162,10 +155,9 @@ class RemoveStaleObjects(Step):
         cluster_api.require_restored_datastore(api, request.backup_time)
 
         cleanup = cluster_api.remove_stale_objects(api, request)
-        _report_cleanup(call, request, cleanup)
+        _report_cleanup(call, cleanup)
         _rewrite_cni(api, call)
 
-        # The CloudNativePG Clusters go last, because the cleanup needs them to find the database clients to suspend.
         for cluster in context.plan.pending.clusters:
             databases = planned_databases(context, cluster)
             for warning in cnpg_recreate.remove_old_cluster(api, cluster, databases, context.restore_id):
@@ -186,18 +178,16 @@ def _cleanup_request(api: KubeApi, context: RestoreContext) -> CleanupRequest:
         restore=context.restore_id,
         backup_time=backup_time,
         ignored_claims=frozenset().union(*cnpg_claims),
-        hosts=pending_hosts(context),
         replaced_volumes=frozenset(pending.replaced_volumes),
         nodes=frozenset(machines.node_names().values()),
-        restored_claims=frozenset(pending.claims),
         successors=machines.successors(),
     )
 
 
-def _report_cleanup(call: StepCall, request: CleanupRequest, cleanup: CleanupPlan) -> None:
+def _report_cleanup(call: StepCall, cleanup: CleanupPlan) -> None:
     for volume in cleanup.lost:
         claim = Ref(volume.namespace, volume.claim)
-        if claim not in request.restored_claims and not call.context.config.is_own_claim(claim):
+        if claim not in call.context.plan.pending.claims and not call.context.config.is_own_claim(claim):
             users = f", used by {', '.join(volume.used_by)}" if volume.used_by else ""
             call.warn(f"the volume {claim} will be empty{users}")
 
@@ -268,7 +258,7 @@ class LabelNodes(Step):
         url = f"https://{join_host_port(address, setup.settings.api_port)}"
         call.note(
             f"the new kubeconfig is {setup.kubeconfig} on {node_names[machines.first]};"
-            f" from other machines, use the server {url}"
+            f" from other machines, use the API server {url}"
         )
 
 
@@ -278,49 +268,17 @@ def _wait_for_nodes(call: StepCall, nodes: Iterable[str]) -> None:
     cluster_api.wait_for_nodes(admin_api(call), nodes, cluster_api.NODE_READY_SECONDS, network=has_pod_network)
 
 
-class ResumedWorkloads(StepResult):
-    """The workloads that a step has resumed, such as ``Deployment shop/web``."""
+class EnableManifests(Step):
+    """Removes the ``.skip`` files with which ``WriteNodeFiles`` has disabled the user's files in server/manifests.
 
-    resumed: list[str]
+    A rehearsal keeps them, because the manifests may contain objects that it excludes.
+    """
 
-
-class ResumeWorkloads(Step):
-    """Resumes the workloads that have their data, and lets k3s apply the user's manifest files again."""
-
-    action = "resume-workloads"
-    title = "resume suspended applications, poolers and CronJobs"
+    action = "enable-manifests"
+    title = "let k3s apply the files in server/manifests again"
     category = StepCategory.OBJECTS
 
-    rehearsal_expires: Timestamp | None = None
-    """None unless the restore is a rehearsal."""
-
-    def describe(self) -> str:
-        if self.rehearsal_expires is None:
-            return self.title
-
-        expires = format_timestamp(self.rehearsal_expires)
-        return f"resume applications and poolers, but not CronJobs; the rehearsal expires at {expires}"
-
-    def run(self, call: StepCall) -> ResumedWorkloads:
-        api = admin_api(call)
-        context = call.context
-
-        # The users of a source that the restore goes on without stay suspended.
-        withheld = {}
-        if context.given_up:
-            withheld = cluster_api.withhold_workloads(api, context.data_locations(), context.given_up)
-        if withheld:
-            call.note("restoring a source into the cluster resumes its workloads; kubectl patch starts one without it")
-
-        resumed, refused = cluster_api.resume_workloads(api, withheld)
-        for workload in refused:
-            call.partial(workload.name, reason=f"still suspended: {workload.reason}", retry=workload.command)
-
-        # WriteNodeFiles has disabled the user's files in server/manifests with .skip files. A rehearsal keeps those,
-        # because the manifests may contain objects that it excludes. Their other objects are already applied.
-        if not self.rehearsal_expires:
-            for step in context.plan.steps_of(WriteNodeFiles):
-                if step.machine.role == "server":
-                    install_k3s.remove_skip_files(step.node(call), step.setup(call).settings, SKIP_FILE_CONTENT)
-
-        return ResumedWorkloads(resumed=resumed)
+    def run(self, call: StepCall) -> None:
+        for step in call.context.plan.steps_of(WriteNodeFiles):
+            if step.machine.role == "server":
+                install_k3s.remove_skip_files(step.node(call), step.setup(call).settings, SKIP_FILE_CONTENT)

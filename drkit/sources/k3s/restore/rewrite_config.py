@@ -318,7 +318,7 @@ def _rewrite_token(machine: NewNode, rebuild: RebuildSettings, changes: _ChangeL
 def _rewrite_join(machine: NewNode, rebuild: RebuildSettings, changes: _ChangeLog) -> None:
     """Set the k3s server to join, and a token if the node has none to join with."""
     if not machine.join:
-        changes.remove("server", "it is the first server")
+        changes.remove("server", "it is the first k3s server")
         return
 
     old_url = changes.editor.text("server")
@@ -332,7 +332,9 @@ def _rewrite_join(machine: NewNode, rebuild: RebuildSettings, changes: _ChangeLo
         changes.set("server", f"https://{join_host_port(address, port)}")
 
     if old_url and old_host not in rebuild.addresses:
-        changes.note(f"the old node joined through {old_url}: switch back once that address points to the new servers")
+        changes.note(
+            f"the old node joined through {old_url}: switch back once that address points to the new k3s servers"
+        )
 
     token_keys = list(_SERVER_TOKEN_KEYS)
     if machine.role == "agent":
@@ -384,7 +386,7 @@ def _rewrite_server_settings(machine: NewNode, rebuild: RebuildSettings, changes
     _rewrite_datastore(rebuild, changes)
 
     if machine.join:
-        changes.remove("cluster-init", "this server joins")
+        changes.remove("cluster-init", "this k3s server joins")
     elif not rebuild.etcd:
         changes.remove("cluster-init", "the datastore is not embedded etcd")
     elif not changes.editor.is_enabled("cluster-init"):

@@ -33,13 +33,7 @@ from drkit.cluster.kube.restorable import (
     unbind_claim,
 )
 from drkit.common.values import Ref
-from drkit.sources.objects.restore.suspend_workloads import (
-    controller_identity,
-    pod_spec,
-    scale_to_zero_patch,
-    suspend_patch,
-)
-from drkit.sources.objects.restore.workloads_to_suspend import workloads_to_suspend
+from drkit.sources.objects.restore.workloads import controller_identity, pod_spec
 from drkit.sources.volumes.claims import affinity_hostnames, find_uncovered_volumes
 from drkit.vault.points.descriptor import UncoveredVolume
 
@@ -75,8 +69,6 @@ WORKLOADS = (
     _resource("batch", "v1", "cronjobs", "CronJob"),
     _JOBS,
 )
-SUSPENDABLE_KINDS = (POOLERS, *WORKLOADS)
-"""In the order in which they are resumed."""
 CLEANUP_KINDS = (
     CLAIMS,
     VOLUMES,
@@ -87,8 +79,6 @@ CLEANUP_KINDS = (
     LEASES,
     ATTACHMENTS,
     CSI_NODES,
-    CLUSTERS,
-    POOLERS,
     *WORKLOADS,
 )
 
@@ -109,10 +99,7 @@ class CleanupRequest:
         restore: the id of the restore.
         backup_time: when the snapshot of the datastore was taken. Newer objects belong to the new cluster.
         ignored_claims: claims that another step handles, mainly those of CloudNativePG.
-        hosts: the external database hosts and the Services (``NAMESPACE/NAME``) whose data will be restored. Their
-            clients are suspended until then.
         nodes: the names of the new nodes, if known.
-        restored_claims: claims whose files will be restored. Workloads that mount them are suspended until then.
         replaced_volumes: PersistentVolumes that count as lost, although they are not on a node's disk.
         successors: the new node for each old node's name.
     """
@@ -120,9 +107,7 @@ class CleanupRequest:
     restore: str
     backup_time: datetime
     ignored_claims: frozenset[Ref] = frozenset()
-    hosts: tuple[str, ...] = ()
     nodes: frozenset[str] = frozenset()
-    restored_claims: frozenset[Ref] = frozenset()
     replaced_volumes: frozenset[str] = frozenset()
     successors: Mapping[str, str] = field(default_factory=dict)
 
@@ -145,7 +130,7 @@ class CleanupPlan:
 
 
 def plan_cleanup(objects: ObjectsByKind, request: CleanupRequest) -> CleanupPlan:
-    """Plan the removal of stale objects and the suspension of workloads that must wait for their data."""
+    """Plan the removal of stale objects."""
     lost = _lost_volumes(objects, request)
     lost_claims = {(volume.namespace, volume.claim) for volume in lost}
 
@@ -159,7 +144,6 @@ def plan_cleanup(objects: ObjectsByKind, request: CleanupRequest) -> CleanupPlan
     operations = (
         *_record_restore(records, request),
         *_delete_stale(_JOBS, volume_jobs, request),
-        *_suspend_workloads(objects, request),
         *_delete_pods(objects[PODS], request),
         *_record_objects(to_recreate, records, request),
         *_detach_claims(objects, request, lost_claims),
@@ -306,16 +290,6 @@ def _record_restore(records: Collection[str], request: CleanupRequest) -> Iterat
     if RESTORE_RECORD not in records:
         record = build_restore_record(request.restore)
         yield Operation("apply", RESTORE_RECORD_PATH, describe_object(CONFIG_MAPS, record), record)
-
-
-def _suspend_workloads(objects: ObjectsByKind, request: CleanupRequest) -> Iterator[Operation]:
-    selection = workloads_to_suspend(objects, request.hosts, request.restored_claims)
-    kinds = {kind.kind: kind for kind in SUSPENDABLE_KINDS}
-
-    for workload in selection.workloads:
-        yield from _patch(kinds[workload["kind"]], workload, suspend_patch(workload))
-    for workload in selection.replica_sets:
-        yield from _patch(kinds[workload["kind"]], workload, scale_to_zero_patch(workload))
 
 
 def _delete_pods(pods: Iterable[Object], request: CleanupRequest) -> Iterator[Operation]:

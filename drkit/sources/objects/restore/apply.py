@@ -25,7 +25,7 @@ from drkit.common import process
 from drkit.common.errors import KubeRefused, KubeUnreachable, RestoreFailed
 from drkit.common.waiting import poll_with_backoff
 from drkit.sources.k3s.restore.stale_objects import CLUSTERS
-from drkit.sources.objects.apply_order import ApplyPhase, backend_namespaces, can_be_operator
+from drkit.sources.objects.apply_order import ApplyPhase, backend_services, can_be_operator
 from drkit.sources.objects.restore import owners, readiness, workarounds
 from drkit.sources.objects.restore.apply_object import (
     ApplyAction,
@@ -231,8 +231,8 @@ class _ApplyRun:
         }
 
         for webhook in self._in_phase(ApplyPhase.ADMISSION):
-            namespaces = backend_namespaces(webhook.kind, self._objects.load(webhook))
-            for namespace in refused_by_namespace.keys() & namespaces:
+            services = backend_services(webhook.kind, self._objects.load(webhook))
+            for namespace in refused_by_namespace.keys() & {service.namespace for service in services}:
                 self._failed[webhook] = f"its backend may need {refused_by_namespace[namespace]}, which was refused"
 
     def _group_by_restriction(self, refused: Sequence[ObjectEntry]) -> dict[ObjectEntry, list[ObjectEntry]]:

@@ -23,13 +23,15 @@ from typing import Final
 
 from drkit.cluster.kube import api_errors, fields, restorable
 from drkit.cluster.kube.api import FIELD_MANAGER, KubeApi, Object, Resource, get_if_exists, list_if_served
+from drkit.cluster.kube.object_diff import replacing_patch
 from drkit.cluster.kube.restorable import desired_state, strip_generated_fields
 from drkit.common.errors import KubeRefused
 from drkit.common.waiting import poll
+from drkit.sources.objects.gitops.pauses import with_live_pause
 from drkit.sources.objects.restore.cluster_managed import K3sComponents, managed_reason
 from drkit.sources.objects.restore.selection import ObjectEntry
-from drkit.sources.objects.restore.suspend_workloads import NamespacedName, replacing_patch
 from drkit.sources.objects.restore.workarounds import without_refused_fields
+from drkit.sources.objects.restore.workloads import NamespacedName
 
 Digest = bytes
 
@@ -319,6 +321,15 @@ def keep_live_fields(api: KubeApi, entry: ObjectEntry, desired: Object, live: Ob
     Taking a volume from its claim could make the provisioner delete it. A retained volume that its claim has released
     since the backup is reserved for that claim again. Only that case writes to the cluster.
     """
+    if (entry.kind.group, entry.kind.kind) == ("", "PersistentVolume"):
+        return _keep_claim_of_volume(api, entry, desired, live)
+    return with_fixed_fields(entry, desired, live)
+
+
+def with_fixed_fields(entry: ObjectEntry, desired: Object, live: Object) -> Object:
+    """Return what ``keep_live_fields`` does for every kind but a PersistentVolume. Nothing is changed."""
+    desired = with_live_pause(desired, live)
+
     if "status" in desired and "status" in live and has_controller_status(live):
         # Without a status subresource, applying the object would overwrite the controller's newer status.
         desired = {**desired, "status": live["status"]}
@@ -341,10 +352,16 @@ def keep_live_fields(api: KubeApi, entry: ObjectEntry, desired: Object, live: Ob
         spec = {key: value for key, value in merged.items() if value is not None}
         return {**desired, "spec": spec}
 
-    if group_kind == ("", "PersistentVolume"):
-        return _keep_claim_of_volume(api, entry, desired, live)
+    if group_kind == ("", "Service") and _has_address(desired) and _has_address(live):
+        # A Service that was recreated has another address, which cannot change.
+        addresses = {key: live_spec[key] for key in ("clusterIP", "clusterIPs") if key in live_spec}
+        return {**desired, "spec": {**desired["spec"], **addresses}}
 
     return desired
+
+
+def _has_address(service: Object) -> bool:
+    return fields.text(service, "spec", "clusterIP") not in {"", "None"}
 
 
 def _keep_claim_of_volume(api: KubeApi, entry: ObjectEntry, desired: Object, live: Object) -> Object:
@@ -376,9 +393,14 @@ def _with_revoked_subjects(entry: ObjectEntry, desired: Object, live: Object) ->
     return desired
 
 
+def keeps_added_fields(kind: Resource) -> bool:
+    """Return whether even an exact apply leaves the fields that were added to such an object."""
+    return not kind.group and kind.kind in _COMPLETED_BY_CONTROLLERS
+
+
 def _reverting_patch(kind: Resource, desired: Object, live: Object) -> Object:
     """Return the merge patch that reverts an object. Unlike an apply, it removes the fields of other managers."""
-    if not kind.group and kind.kind in _COMPLETED_BY_CONTROLLERS:
+    if keeps_added_fields(kind):
         return {}
 
     current = desired_state(kind, live)

@@ -8,12 +8,11 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 
 from drkit.cluster.kube import fields, restorable
 from drkit.cluster.kube.api import Object, Resource
 from drkit.common.clock import format_timestamp
-from drkit.common.errors import PreflightFailed
 from drkit.common.values import Ref
 from drkit.providers import naming
 from drkit.sources.k3s.network.cni_settings import is_cni_object, with_cni_patch
@@ -22,8 +21,10 @@ from drkit.sources.k3s.restore.node_setups import NodeSetups
 from drkit.sources.objects import partial_manifests, read_export
 from drkit.sources.objects.apply_order import TypedObject
 from drkit.sources.objects.details import ExportDetails
+from drkit.sources.objects.gitops.recreated import pause_recreated
 from drkit.sources.objects.restore.apply import Transform
 from drkit.sources.objects.restore.isolation import RehearsalFilter, find_backup_secrets
+from drkit.sources.objects.restore.namespace_copy import CopyFilter
 from drkit.sources.objects.restore.rename_namespaces import find_mentions, rename_in_objects
 from drkit.sources.objects.restore.selection import (
     MANIFESTS_SOURCE,
@@ -32,10 +33,9 @@ from drkit.sources.objects.restore.selection import (
     select_objects,
     spool_objects,
 )
-from drkit.sources.objects.restore.suspend_workloads import ObjectIdentity, object_identity, resume
-from drkit.sources.objects.restore.workloads_to_suspend import workloads_to_suspend
 from drkit.steps.base import RestoreContext
 from drkit.steps.request import RestoreRequest
+from drkit.target.live_objects import MissingFromBackup
 from drkit.target.machines import TargetMachines
 from drkit.vault.base import Vault
 from drkit.vault.points.archive_reader import open_checked
@@ -66,6 +66,12 @@ def selected_namespaces(request: RestoreRequest) -> list[str]:
     return sorted(namespaces)
 
 
+def entire_namespaces(request: RestoreRequest) -> list[str]:
+    """Return the original names of the namespaces that are selected with all their objects, sorted."""
+    selectors = map(parse_selector, object_selectors(request))
+    return sorted({selector.entire_namespace for selector in selectors} - {""})
+
+
 def read_objects(
     vaults: Mapping[str, Vault], source: SourceEntry, warn: Callable[[str], None]
 ) -> Iterator[TypedObject]:
@@ -93,6 +99,9 @@ class BackedUpObjects:
         self._selectors = tuple(map(parse_selector, object_selectors(context.request)))
         self.namespaces: Mapping[str, str] = dict(context.request.namespaces)
         """A map from old to new namespace names."""
+        self._is_copy = bool(self.namespaces) and not context.plan.mode.is_rebuild
+        self.copy_filter = CopyFilter(self.namespaces)
+        """Knows what a copy beside its original does not get. Valid after ``load``."""
 
         self._lock = threading.Lock()
         self._loaded: SpooledObjects | None = None
@@ -128,48 +137,25 @@ class BackedUpObjects:
         """Return a backed-up CloudNativePG Cluster. If its namespace is renamed, pass the new name.
 
         Raises:
-            PreflightFailed: the selected objects do not include it.
+            MissingFromBackup: the selected objects do not include it.
         """
         for obj in self.of_kinds(stale_objects.CLUSTERS):
             if fields.namespaced_name(obj) == cluster:
                 return obj
 
-        raise PreflightFailed(
+        raise MissingFromBackup(
             f"the manifests have no Cluster {cluster}, so it cannot be recreated",
             "choose a recovery point whose manifests include it, or name each of its databases with --give-up",
+            selector=f"{MANIFESTS_SOURCE}/{cluster.namespace}/clusters.{stale_objects.CLUSTERS.group}/{cluster.name}",
         )
-
-    def workloads_to_suspend(self, hosts: Sequence[str], claims: Collection[Ref]) -> frozenset[ObjectIdentity]:
-        """Return the backed-up workloads that must not start before the data is restored, with their ReplicaSets.
-
-        Args:
-            hosts: the names and addresses of external databases, and other Services as ``NAMESPACE/NAME``.
-            claims: the claims that get restored files, a dump, or their old volume.
-        """
-        kinds = (
-            *stale_objects.SUSPENDABLE_KINDS,
-            stale_objects.CLUSTERS,
-            stale_objects.SECRETS,
-            stale_objects.CONFIG_MAPS,
-        )
-        objects = {kind: self.of_kinds(kind) for kind in kinds}
-
-        selected = workloads_to_suspend(objects, hosts, claims)
-        return frozenset(object_identity(workload) for workload in (*selected.workloads, *selected.replica_sets))
 
     def rehearsal_filter(self, provider_labels: Mapping[str, str]) -> RehearsalFilter:
-        """Return the filter for a rehearsal. ``provider_labels`` must be the same on every call.
-
-        The filter drops the Secrets that drkit's own jobs use. It looks for these jobs in the entire archive, because
-        the selection may include the Secrets without them.
-        """
+        """Return the filter for a rehearsal. ``provider_labels`` must be the same on every call."""
         with self._lock:
             if self._rehearsal_filter is None:
-                workloads = ((kind, obj) for kind, obj in self._read_all() if obj.get("kind") in _DRKIT_WORKLOAD_KINDS)
-                renamed = rename_in_objects(workloads, self.namespaces)
+                renamed = rename_in_objects(self._read_drkit_candidates(), self.namespaces)
                 self._rehearsal_filter = RehearsalFilter(
                     secrets=find_backup_secrets(obj for _, obj in renamed),
-                    in_live_cluster=bool(self.namespaces),
                     provider_labels=tuple(provider_labels.items()),
                 )
 
@@ -188,13 +174,19 @@ class BackedUpObjects:
 
         return warnings
 
-    def _read_all(self) -> Iterator[TypedObject]:
-        return read_objects(self._vaults, self.source, self.warnings.append)
+    def _read_drkit_candidates(self) -> Iterator[TypedObject]:
+        """Yield the workloads that may be drkit's. A selection may include their Secrets without them."""
+        objects = read_objects(self._vaults, self.source, warn=lambda _: None)
+        return ((kind, obj) for kind, obj in objects if obj.get("kind") in _DRKIT_WORKLOAD_KINDS)
 
     def _read_selected(self) -> Iterator[TypedObject]:
-        objects = self._read_all()
+        objects = read_objects(self._vaults, self.source, self.warnings.append)
         if self._selectors:
             objects = self._select(objects)
+        if self._is_copy:
+            backup_secrets = find_backup_secrets(obj for _, obj in self._read_drkit_candidates())
+            self.copy_filter = CopyFilter(self.namespaces, backup_secrets)
+            objects = self.copy_filter(objects)
         if self.namespaces:
             objects = rename_in_objects(objects, self.namespaces)
 
@@ -210,15 +202,15 @@ class BackedUpObjects:
                 _log.info("skipping volume %s: a provisioned volume is restored only by name", fields.name(obj))
                 continue
 
-            # A workload may have been backed up while an undo had suspended it.
-            yield kind, resume(obj)
+            yield kind, obj
 
 
 def admission_filter(context: RestoreContext) -> Transform:
     """Return the transform that adapts a backed-up object to the target, or excludes it by returning None.
 
     It moves the pod network's settings and static volumes to the new nodes. A rehearsal then isolates the object from
-    the live cluster, whereas a real restore leaves out the volumes that it replaces.
+    the live cluster, whereas a real restore leaves out the volumes that it replaces. In a running cluster, the objects
+    with which Flux and Argo CD deploy are created paused.
     """
     successors = context.shared(TargetMachines).successors()  # the name of each new node, by the old one
 
@@ -233,4 +225,8 @@ def admission_filter(context: RestoreContext) -> Transform:
         isolate = context.shared(BackedUpObjects).rehearsal_filter(labels)
         return lambda obj: isolate(move_to_new_nodes(obj))
 
-    return lambda obj: stale_objects.without_volumes(move_to_new_nodes(obj), context.plan.pending.replaced_volumes)
+    def admit(obj: Object) -> Object | None:
+        adapted = pause_recreated(move_to_new_nodes(obj), context)
+        return stale_objects.without_volumes(adapted, context.plan.pending.replaced_volumes)
+
+    return admit

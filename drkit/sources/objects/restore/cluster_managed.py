@@ -21,7 +21,9 @@ _K3S_GROUPS: Final = frozenset({"k3s.cattle.io", "helm.cattle.io"})
 _DEFINITIONS: Final = ("apiextensions.k8s.io", "customresourcedefinitions")
 _RBAC_GROUP: Final = "rbac.authorization.k8s.io"
 
-_K3S_MANAGERS: Final = frozenset({"k3s", "k3s-supervisor", "k3s-cloud-controller-manager", "deploy", "helm-controller"})
+_SHARED_NAMES: Final = frozenset({"deploy", "helm-controller"})
+"""Other programs have these names too. Flux, for example, writes the objects of a HelmRelease as helm-controller."""
+_K3S_MANAGERS: Final = _SHARED_NAMES | {"k3s", "k3s-supervisor", "k3s-cloud-controller-manager"}
 _BOOKKEEPING_MANAGERS: Final = frozenset({"kube-controller-manager", "kube-scheduler", "kubelet"})
 """Field managers that also update objects they did not create."""
 _SYSTEM_MANAGERS: Final = (
@@ -98,9 +100,27 @@ def _is_managed_by_k3s(kind: Resource, live: Object) -> bool:
     if (kind.group, kind.plural) == _DEFINITIONS and fields.text(live, "spec", "group") in _K3S_GROUPS:
         return True
 
-    managers = {_manager_name(entry) for entry in _manager_entries(live) if not entry.get("subresource")}
-    creators = managers - _BOOKKEEPING_MANAGERS
-    return bool(creators) and creators <= _K3S_MANAGERS
+    writers = [entry for entry in _manager_entries(live) if not entry.get("subresource")]
+    creators = [entry for entry in writers if _manager_name(entry) not in _BOOKKEEPING_MANAGERS]
+    return bool(creators) and all(_is_k3s(entry, live) for entry in creators)
+
+
+def _is_k3s(entry: Object, live: Object) -> bool:
+    """Return whether a field manager is k3s. A shared name counts only with a node, or on an object that k3s marks."""
+    name = _manager_name(entry)
+    if name not in _SHARED_NAMES:
+        return name in _K3S_MANAGERS
+
+    has_node = name != entry.get("manager")
+    annotations = fields.mapping(live, "metadata", "annotations")
+    return has_node or any(_wrangler_owner(annotations, kind) for kind in ("Addon", "HelmChart"))
+
+
+def helm_release(obj: Object) -> str:
+    """Return the name of the Helm release that an object belongs to or stores, or an empty string."""
+    if obj.get("type") == _HELM_RELEASE_TYPE:
+        return fields.labels(obj).get("name", "")
+    return fields.text(obj, "metadata", "annotations", "meta.helm.sh/release-name")
 
 
 def _manager_entries(obj: Object) -> list[Object]:

@@ -2,7 +2,7 @@
 
 Server-side apply, which Helm 4 and Flux use, refuses to change a field of another manager, and does not remove one
 (https://kubernetes.io/docs/reference/using-api/server-side-apply/). A restore writes as ``drkit``: every field of an
-object that it applies, and the replicas of a workload that it suspends.
+object that it applies.
 
 ``metadata.managedFields`` has an *entry* for each manager. Its ``fieldsV1`` is a tree of the fields that the manager
 has, such as ``{"f:spec": {"f:replicas": {}}}``. This module turns these trees into sets of paths, to combine them.
@@ -72,7 +72,7 @@ def patch_keeping_managers(api: KubeApi, path: str, obj: Object, patch: Object) 
     api.patch(path, patch)
 
     # If drkit was a manager even before the patch, a rebuild is under way, and will end with return_fields.
-    if _is_written_by_drkit(obj):
+    if is_written_by_drkit(obj):
         return
 
     def try_return() -> bool:
@@ -89,7 +89,7 @@ def patch_keeping_managers(api: KubeApi, path: str, obj: Object, patch: Object) 
 
 def _restore_managers(api: KubeApi, path: str, original: Object) -> None:
     live = get_if_exists(api, path)
-    if live is None or not _is_written_by_drkit(live):
+    if live is None or not is_written_by_drkit(live):
         return
 
     # An empty list would leave the managers as they are. One empty entry clears them.
@@ -138,7 +138,7 @@ def _find_written(api: KubeApi, entries: Iterable[ObjectEntry]) -> Iterator[Obje
         with suppress(KubeRefused):  # the comparison has already reported a kind that cannot be listed
             for live in list_if_served(api, kind.path):
                 name = fields.namespaced_name(live)
-                if name in by_name and _is_written_by_drkit(live):
+                if name in by_name and is_written_by_drkit(live):
                     yield by_name[name]
 
 
@@ -147,7 +147,8 @@ def _managers(obj: Object) -> list[Object]:
     return [{"manager": "", **entry} for entry in fields.items(obj, "metadata", "managedFields")]
 
 
-def _is_written_by_drkit(live: Object) -> bool:
+def is_written_by_drkit(live: Object) -> bool:
+    """Return whether drkit manages a field of the object."""
     return any(entry["manager"] == FIELD_MANAGER for entry in _managers(live))
 
 

@@ -16,11 +16,11 @@ from drkit.common.waiting import poll
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects
 from drkit.sources.objects.restore.field_managers import return_fields
 from drkit.sources.objects.restore.selection import MANIFESTS_SOURCE, ObjectEntry, SpooledObjects
+from drkit.sources.objects.restore.workloads import REPLICATED_KINDS
 from drkit.steps.base import Step, StepCall, StepCategory
 from drkit.target.admin_api import admin_api
 
 _REPLICAS_SECONDS: Final = 60.0
-_REPLICATED_KINDS: Final = frozenset({("apps", "Deployment"), ("apps", "StatefulSet")})
 _MAX_LISTED: Final = 20
 
 
@@ -55,6 +55,9 @@ class AwaitWorkloadReplicas(Step):
     def run(self, call: StepCall) -> None:
         api = admin_api(call)
         objects = call.context.shared(BackedUpObjects).load()
+        if call.context.given_up:  # that is reported already, and its users wait at the gate
+            return
+
         ready_before = _find_replicated(objects)
 
         shortfalls = poll(
@@ -73,7 +76,7 @@ def _find_replicated(objects: SpooledObjects) -> dict[ObjectEntry, int]:
     """Return the workloads that had several ready pods at the time of the backup, each with that number."""
     replicated = {}
     for entry in (*objects.entries, *objects.skipped):
-        if (entry.kind.group, entry.kind.kind) not in _REPLICATED_KINDS:
+        if (entry.kind.group, entry.kind.kind) not in REPLICATED_KINDS:
             continue
 
         ready = fields.integer(objects.load_raw(entry), "status", "readyReplicas")
@@ -89,7 +92,7 @@ def _find_shortfalls(api: KubeApi, ready_before: Mapping[ObjectEntry, int]) -> l
         live = get_if_exists(api, entry.path)
         ready = fields.integer(live, "status", "readyReplicas")
 
-        # A workload that is missing or suspended expects no pods here. Other steps report it.
+        # A workload that is missing expects no pods here. Another step reports it.
         expected = min(before, fields.integer(live, "spec", "replicas"))
         if ready < expected:
             shortfalls.append(f"{entry} has {ready} of {expected} ready pods")

@@ -1,7 +1,7 @@
 """Isolate the objects of a rehearsal from the live cluster.
 
-A rehearsal restores a backup while the original cluster runs, either onto new machines or into new namespaces of that
-cluster. Each object passes through ``RehearsalFilter`` before it is applied.
+A rehearsal restores a backup onto other machines while the original cluster runs. Each object passes through
+``RehearsalFilter`` before it is applied.
 
 A rehearsal must not run scheduled jobs, request certificates, write to backups or take traffic. Therefore:
 
@@ -14,7 +14,6 @@ A rehearsal must not run scheduled jobs, request certificates, write to backups 
 - Volumes are dropped unless they are node-local, because claiming one would attach it to the rehearsal.
 - Volume snapshots are dropped, because they would be deleted with the rehearsal.
 - Hetzner's CSI driver labels new volumes, so that they are deleted with the rehearsal.
-- Inside the live cluster, ingresses and routes are dropped, and Services lose load balancers and external IPs.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ from drkit.cluster.kube import fields, restorable
 from drkit.cluster.kube.api import Object, is_drkit_object
 from drkit.cluster.kube.restorable import unbind_claim
 from drkit.common import safe_yaml
-from drkit.sources.objects.restore.suspend_workloads import (
+from drkit.sources.objects.restore.workloads import (
     DEFERRED_CONTROLLERS,
     NamespacedName,
     is_deferred_controller,
@@ -50,16 +49,6 @@ _RESOLVER_FLAG: Final = re.compile(r"--certificatesresolvers\.", re.IGNORECASE)
 """See Traefik, "Certificate Resolvers"."""
 _RESOLVER_KEYS: Final = frozenset({"certificatesresolvers", "certresolvers"})
 """The equivalent keys in the values of Traefik's chart, in lower case."""
-
-_INGRESS_KINDS: Final = frozenset(
-    {"Ingress", "IngressRoute", "IngressRouteTCP", "IngressRouteUDP"}
-    | {f"{protocol}Route" for protocol in ("HTTP", "GRPC", "TLS", "TCP", "UDP")}
-)
-"""The kinds that route host names in Kubernetes, Traefik and the Gateway API."""
-_EXTERNAL_SERVICE_FIELDS: Final = frozenset(
-    {"allocateLoadBalancerNodePorts", "loadBalancerClass", "loadBalancerIP", "loadBalancerSourceRanges", "externalIPs"}
-    | {"externalTrafficPolicy", "healthCheckNodePort"}
-)
 
 _POD_KINDS: Final = frozenset({"Deployment", "DaemonSet", "StatefulSet", "ReplicaSet", "Pod", "Job"})
 _CLOUD_CONTROLLER: Final = ("hcloud-cloud-controller-manager", "hetzner-cloud-controller-manager")
@@ -86,13 +75,11 @@ class RehearsalFilter:
 
     Attributes:
         secrets: the Secrets to drop.
-        in_live_cluster: whether the rehearsal runs in namespaces of the live cluster.
         provider_labels: the labels for the provider resources that the rehearsal creates.
     """
 
     secrets: frozenset[NamespacedName] = frozenset()
     _: KW_ONLY
-    in_live_cluster: bool = False
     provider_labels: tuple[tuple[str, str], ...] = ()
 
     def __call__(self, obj: Object) -> Object | None:
@@ -109,9 +96,7 @@ class RehearsalFilter:
         return self._restrict(group, kind, obj)
 
     def _is_excluded(self, group: str, kind: Any, obj: Object) -> bool:
-        is_unsafe_controller = kind in _POD_KINDS and is_deferred_controller(obj)
-        would_take_traffic = self.in_live_cluster and kind in _INGRESS_KINDS
-        if is_unsafe_controller or would_take_traffic:
+        if kind in _POD_KINDS and is_deferred_controller(obj):
             return True
 
         match group:
@@ -134,7 +119,7 @@ class RehearsalFilter:
 
         if kind == "PersistentVolume":
             is_node_local = any(source in _spec(obj) for source in _LOCAL_VOLUME_SOURCES)
-            return self.in_live_cluster or not is_node_local
+            return not is_node_local
 
         return False
 
@@ -150,10 +135,6 @@ class RehearsalFilter:
             return _without_resolvers(obj)
         if kind in _POD_KINDS:
             return self._restrict_containers(obj)
-
-        is_exposed = spec.get("type") == "LoadBalancer" or bool(spec.get("externalIPs"))
-        if self.in_live_cluster and kind == "Service" and is_exposed:
-            return _with_spec(obj, _as_cluster_ip(spec))
 
         return obj
 
@@ -223,17 +204,6 @@ def _spec(obj: Object) -> Object:
 
 def _with_spec(obj: Object, spec: Object) -> Object:
     return {**obj, "spec": spec}
-
-
-def _as_cluster_ip(spec: Object) -> Object:
-    """Make a Service internal, because its annotations could select the live cluster's load balancer."""
-    internal = {key: value for key, value in spec.items() if key not in _EXTERNAL_SERVICE_FIELDS}
-
-    ports = []
-    for port in spec.get("ports") or ():
-        ports.append({key: value for key, value in port.items() if key != "nodePort"})
-
-    return {**internal, "type": "ClusterIP", "ports": ports}
 
 
 def _without_resolvers(chart: Object) -> Object | None:

@@ -22,7 +22,15 @@ from drkit.interfaces.restorer import Contents, DescriptorReader, Restorer
 from drkit.sources.objects import partial_manifests, read_export
 from drkit.sources.objects.details import ExportDetails
 from drkit.sources.objects.export import manifest_path
-from drkit.sources.objects.restore.backed_up_objects import object_selectors, read_objects, selected_namespaces
+from drkit.sources.objects.gitops.plan import plan_for_rebuild, plan_for_running_cluster
+from drkit.sources.objects.restore.backed_up_objects import (
+    entire_namespaces,
+    object_selectors,
+    read_objects,
+    selected_namespaces,
+)
+from drkit.sources.objects.restore.confirm_changes import ConfirmChanges
+from drkit.sources.objects.restore.delete_added import DeleteAddedObjects
 from drkit.sources.objects.restore.handover_steps import AwaitWorkloadReplicas, ReturnFields
 from drkit.sources.objects.restore.selection import MANIFESTS_SOURCE, parse_selector, select_objects
 from drkit.sources.objects.restore.steps import (
@@ -60,11 +68,18 @@ class ObjectRestorer(Restorer):
 
         if draft.mode.is_rebuild:
             _plan_end_of_rebuild(draft)
+            plan_for_rebuild(draft)
+
+    def complete_partial(self, draft: PlanDraft) -> None:
+        plan_for_running_cluster(draft)
 
     def source_selector(self, selector: str) -> str:
         """Return ``manifests`` for a selector such as ``manifests/shop/Service/web``."""
         source, _, _objects = selector.partition("/")
         return source
+
+    def entire_namespace(self, selector: str) -> str:
+        return parse_selector(selector).entire_namespace
 
     def require_items(self, vaults: Mapping[str, Vault], source: SourceEntry, request: RestoreRequest) -> Contents:
         """Return the objects, as ``KIND/NAME``, under each selector that stands for more than one object.
@@ -138,11 +153,20 @@ def _plan_selected_objects(draft: PlanDraft) -> None:
 
     new_names = dict(draft.request.namespaces)
     for namespace in selected_namespaces(draft.request):
-        draft.require_own_namespace(namespace)
         draft.namespaces.append(new_names.get(namespace, namespace))
 
     names = [str(selector).removeprefix(f"{MANIFESTS_SOURCE}/") for selector in selectors]
-    draft.add(RestorePhase.OBJECTS, ApplySelectedObjects(objects=", ".join(names)))
+    apply_step = ApplySelectedObjects(objects=", ".join(names))
+    if not draft.policies.swaps_live_data:
+        draft.add(RestorePhase.OBJECTS, apply_step)
+        return
+
+    deletions = [
+        draft.add(RestorePhase.OBJECTS, DeleteAddedObjects(namespace=namespace))
+        for namespace in entire_namespaces(draft.request)
+    ]
+    draft.add(RestorePhase.OBJECTS, apply_step, *deletions)
+    draft.add(RestorePhase.FINAL_STATE, ConfirmChanges())
 
 
 def _plan_end_of_rebuild(draft: PlanDraft) -> None:

@@ -18,11 +18,21 @@ from drkit.steps.results import StepResult
 class AppliedObjects(StepResult):
     """The result of a step that applies objects."""
 
+    unmasked = ("attempted",)
+
     applied: int = 0
     excluded: int = 0
     """The number of objects that the step left out on purpose, or left to a later step."""
     refused: dict[str, str] = Field(default_factory=dict)
     """The reason for each refused object, by its ``--only`` selector."""
+    attempted: dict[str, tuple[str, ...]] = Field(default_factory=dict)
+    """In an undo, the paths of the fields to revert in each object, by its selector. A missing object has none."""
+
+
+def attempted_changes(context: RestoreContext) -> dict[str, tuple[str, ...]]:
+    """Return ``AppliedObjects.attempted`` of all steps so far."""
+    results = context.results_of(AppliedObjects)
+    return {selector: paths for result in results for selector, paths in result.attempted.items()}
 
 
 def refusal_lookup(context: RestoreContext) -> Callable[[str], str]:

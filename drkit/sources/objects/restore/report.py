@@ -40,7 +40,7 @@ def report_applied(call: StepCall, objects: SpooledObjects, summary: ApplySummar
 
     for entry in objects.entries:
         if entry.kind.kind == "Secret" and is_account_token(objects.load(entry)):
-            call.reissue(f"copies of the token in {entry}", "a recreated Secret has a new one")
+            call.reissue(f"every use of the token in {entry}", "a recreated Secret has a new one")
 
 
 def report_unreadable(call: StepCall, source: SourceEntry) -> None:
@@ -95,6 +95,9 @@ def _retry_command(context: RestoreContext, entry: ObjectEntry) -> str:
     plan = context.plan
     if plan.policies.isolates_workloads or plan.request.namespaces:
         return "fix the cause and repeat the restore"
+
+    if plan.policies.swaps_live_data:
+        return context.retry_command(MANIFESTS_SOURCE, selector=entry.selector)
 
     point = plan.point_of(MANIFESTS_SOURCE)
     command = ["drkit", "restore", "--to", plan.target, "--point", point, "--only", entry.selector]

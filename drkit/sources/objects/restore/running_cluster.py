@@ -1,59 +1,56 @@
 """What differs when objects go into a running cluster: some exist, and the others may have to wait for their data.
 
 This serves ``drkit restore --only manifests/…`` and ``drkit undo``. ``list_object_changes`` gives the preview that an
-undo shows before it asks, and ``waiting_for_data`` adapts the objects while they are applied.
+undo shows before it asks, and ``waiting_for_data`` leaves out the objects that must not exist yet.
 
-A *withheld* workload is suspended, with an annotation that names the sources (databases, volumes) that it awaits.
 ``PendingData`` lists the claims and CloudNativePG Clusters that later steps of this restore will fill.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
 from drkit.cluster.kube import fields, object_diff, restorable
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists
+from drkit.cluster.kube.object_diff import FieldChange
 from drkit.common.errors import PreflightFailed
 from drkit.common.text_format import join_truncated
 from drkit.common.values import Ref
-from drkit.sources.k3s.restore.stale_objects import CLUSTERS, CONFIG_MAPS, POOLERS, SECRETS, SUSPENDABLE_KINDS
+from drkit.sources.k3s.restore.stale_objects import CLUSTERS, POOLERS
+from drkit.sources.objects.restore import readiness
 from drkit.sources.objects.restore.apply import Transform
-from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects
-from drkit.sources.objects.restore.selection import ObjectEntry
-from drkit.sources.objects.restore.suspend_workloads import ObjectIdentity, awaited_sources, object_identity, withhold
-from drkit.sources.objects.restore.workloads_to_suspend import workloads_without_data
+from drkit.sources.objects.restore.apply_object import keeps_added_fields, with_fixed_fields
+from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects, entire_namespaces
+from drkit.sources.objects.restore.cluster_managed import managed_reason
+from drkit.sources.objects.restore.secret_passwords import describe_lone_passwords
+from drkit.sources.objects.restore.selection import MANIFESTS_SOURCE, ObjectEntry
 from drkit.sources.postgres.restore.cnpg_spec import APPLIED_AFTER_LOAD
-from drkit.steps.base import RestoreContext
+from drkit.steps.base import RestoreContext, StepCall
 from drkit.steps.plan_contents import PendingData, PlannedChange
 from drkit.target.live_objects import LiveObjects
 
 _MAX_LISTED_FIELDS = 5
+_AUTOSCALER_MANAGERS = frozenset({"kube-controller-manager", "k3s"})
 _DATABASE_CHANGING_KINDS = frozenset({*APPLIED_AFTER_LOAD, (POOLERS.group, POOLERS.kind)})
 
 
 def waiting_for_data(api: KubeApi, context: RestoreContext, admit: Transform) -> Transform:
-    """Return a transform after which nothing starts without its data. A workload that runs keeps running.
+    """Return a transform that leaves a missing CloudNativePG Cluster to a later step.
 
-    It suspends workloads until ``ReleaseWorkloads``, and leaves a missing CloudNativePG Cluster to a later step.
     The same goes for the objects that would change a database before it is loaded.
 
     Args:
         admit: adapts an object to the target. Like the result, it returns None for an object that is not applied.
     """
     pending = context.plan.pending
-    awaited = _find_awaited(api, context)
     missing = [cluster for cluster in pending.clusters if get_if_exists(api, CLUSTERS.object_path(*cluster)) is None]
 
     def transform(obj: Object) -> Object | None:
         is_missing_cluster = _is_cluster(obj) and fields.namespaced_name(obj) in missing
         if is_missing_cluster or follows_databases(obj, pending):
             return None
-
-        admitted = admit(obj)
-        sources = awaited.get(object_identity(obj))
-        if admitted and sources:
-            return withhold(admitted, sources)
-        return admitted
+        return admit(obj)
 
     return transform
 
@@ -71,29 +68,31 @@ def _is_cluster(obj: Object) -> bool:
     return (fields.api_group(obj), obj.get("kind")) == (CLUSTERS.group, CLUSTERS.kind)
 
 
-def _find_awaited(api: KubeApi, context: RestoreContext) -> dict[ObjectIdentity, set[str]]:
-    """Return the workloads that are missing, withheld or scaled to zero, each with the sources that it must await."""
-    backup = context.shared(BackedUpObjects)
-    locations = context.data_locations()
-    if not locations:
-        return {}
+class Difference(NamedTuple):
+    """A selected object that is missing from the cluster, or differs from the backup."""
 
-    # No source is loaded yet, which for a workload is the same as if all were given up.
-    objects = {kind: backup.of_kinds(kind) for kind in (*SUSPENDABLE_KINDS, CLUSTERS, SECRETS, CONFIG_MAPS)}
-    needed = workloads_without_data(objects, locations, given_up=locations.keys())
+    entry: ObjectEntry
+    desired: Object
+    live: Object | None
+    """None if the object is missing or is being deleted."""
+    paths: list[str]
+    """The result of ``revertible_fields``. Empty without a live object."""
 
-    awaited = {}
-    for kind in SUSPENDABLE_KINDS:
-        for workload in objects[kind]:
-            live = get_if_exists(api, kind.object_path(*fields.namespaced_name(workload)))
-            already_awaited = awaited_sources(live or {})
-            is_scaled_to_zero = fields.at(live, "spec", "replicas") == 0
 
-            if live is None or already_awaited or is_scaled_to_zero:
-                identity = object_identity(workload)
-                awaited[identity] = already_awaited | needed.get(identity, set())
+def find_differences(context: RestoreContext) -> Iterator[Difference]:
+    """Compare the selected objects with the cluster, in the order in which they are applied."""
+    cluster = context.shared(LiveObjects)
+    objects = context.shared(BackedUpObjects).load()
 
-    return awaited
+    for entry in sorted(objects.entries, key=lambda entry: (entry.phase, str(entry))):
+        desired = objects.load(entry)
+        namespace = entry.name if entry.kind.kind == "Namespace" else entry.namespace
+        live = cluster.get(namespace, entry.path)
+
+        if live is None or fields.at(live, "metadata", "deletionTimestamp"):
+            yield Difference(entry, desired, live=None, paths=[])
+        elif paths := revertible_fields(entry, desired, live):
+            yield Difference(entry, desired, live, paths)
 
 
 def list_object_changes(context: RestoreContext) -> Iterator[PlannedChange]:
@@ -104,20 +103,62 @@ def list_object_changes(context: RestoreContext) -> Iterator[PlannedChange]:
     """
     cluster = context.shared(LiveObjects)
     objects = context.shared(BackedUpObjects).load()
+    components = readiness.read_k3s_components(cluster.api)
     yield from _check_namespaces(cluster, objects.entries)
 
-    for entry in sorted(objects.entries, key=lambda entry: (entry.phase, str(entry))):
-        desired = objects.load(entry)
-        namespace = entry.name if entry.kind.kind == "Namespace" else entry.namespace
-        live = cluster.get(namespace, entry.path)
-
-        if live is None or fields.at(live, "metadata", "deletionTimestamp"):
+    for entry, desired, live, paths in find_differences(context):
+        if reason := managed_reason(entry.kind, desired, live, components, edited=entry.edited):
+            yield _refuse_managed(context, entry, reason)
+        elif live is None:
             remark = ", WITHOUT its data" if _stays_empty(desired, context.plan.pending) else ""
             _source, _namespace, kind_and_name = entry.selector.split("/", maxsplit=2)
             yield PlannedChange(f"create {entry}{remark}", creates=Ref(entry.namespace, kind_and_name))
-        elif paths := _changed_fields(entry, desired, live):
+        else:
             description = f"revert {entry}: {join_truncated(paths, _MAX_LISTED_FIELDS)}"
-            yield PlannedChange(description, overwrites=entry.selector)
+            yield PlannedChange(description, overwrites=_selector_to_revert(context, entry))
+
+            for warning in describe_lone_passwords(context, desired, live):
+                yield PlannedChange(warning, is_warning=True)
+
+
+def _refuse_managed(context: RestoreContext, entry: ObjectEntry, reason: str) -> PlannedChange:
+    """Return the warning for an object that the cluster manages, or raise if the request names nothing else."""
+    message = f"{entry} differs from the backup, and is not restored: it is {reason}"
+    if len(context.shared(BackedUpObjects).load().entries) == 1:
+        raise PreflightFailed(message, "change the manifest or the chart from which the cluster deploys it")
+
+    return PlannedChange(message, is_warning=True)
+
+
+def _selector_to_revert(context: RestoreContext, entry: ObjectEntry) -> str:
+    """Return the namespace if the undo makes all of it exact, so that its revert does too, or else the object."""
+    namespace = entry.name if entry.kind.kind == "Namespace" else entry.namespace
+    if context.request.deletes_added and namespace in entire_namespaces(context.request):
+        return f"{MANIFESTS_SOURCE}/{namespace}"
+    return entry.selector
+
+
+def list_attempts(api: KubeApi, call: StepCall, transform: Transform) -> dict[str, tuple[str, ...]]:
+    """Return ``AppliedObjects.attempted`` before the objects are applied, and warn about their passwords."""
+    objects = call.context.shared(BackedUpObjects).load()
+    components = readiness.read_k3s_components(api)
+
+    attempts: dict[str, tuple[str, ...]] = {}
+    for entry in objects.entries:
+        desired = objects.load(entry)
+        live = get_if_exists(api, entry.path)
+        if managed_reason(entry.kind, desired, live, components, edited=entry.edited):
+            continue
+
+        # The transform leaves some objects to later steps.
+        if live is None:
+            attempts[entry.selector] = ()
+        elif paths := revertible_fields(entry, transform(desired) or desired, live):
+            attempts[entry.selector] = tuple(paths)
+            for warning in describe_lone_passwords(call.context, desired, live):
+                call.warn(warning)
+
+    return attempts
 
 
 def _check_namespaces(cluster: LiveObjects, entries: Sequence[ObjectEntry]) -> Iterator[PlannedChange]:
@@ -142,13 +183,31 @@ def _stays_empty(obj: Object, pending: PendingData) -> bool:
     return _is_cluster(obj) and name not in pending.clusters
 
 
-def _changed_fields(entry: ObjectEntry, desired: Object, live: Object) -> list[str]:
-    """Return the paths that differ, apart from the status."""
-    if entry.unbound:
-        live = restorable.unbind_claim(live)
+def revertible_fields(entry: ObjectEntry, desired: Object, live: Object) -> list[str]:
+    """Return the paths of the fields that differ and that an undo sets, such as ``data.theme``."""
+    if restorable.is_finished_job(desired) and not fields.at(live, "spec", "suspend"):
+        return []  # the live Job is a later run, and stays
 
+    desired = with_fixed_fields(entry, desired, live)
     before = {**restorable.desired_state(entry.kind, live), "status": {}}
     after = {**desired, "status": {}}
 
     changes = object_diff.diff_objects([(entry.kind, before)], [(entry.kind, after)])
-    return [field.path for change in changes for field in change.fields]
+    return [field.path for change in changes for field in change.fields if not _stays(field, entry, live)]
+
+
+def _stays(field: FieldChange, entry: ObjectEntry, live: Object) -> bool:
+    """Return whether a difference belongs to a controller, so that an undo cannot remove it for good."""
+    if field.path.startswith(("metadata.finalizers", "spec.claimRef")):
+        return True
+    if field.path == "spec.replicas":
+        return _is_autoscaled(live)
+    return field.change == object_diff.REMOVED and keeps_added_fields(entry.kind)
+
+
+def _is_autoscaled(workload: Object) -> bool:
+    """Return whether a HorizontalPodAutoscaler was the last to set the replicas."""
+    return any(
+        entry.get("subresource") == "scale" and entry.get("manager") in _AUTOSCALER_MANAGERS
+        for entry in fields.items(workload, "metadata", "managedFields")
+    )

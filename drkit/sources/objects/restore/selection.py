@@ -31,7 +31,7 @@ from drkit.sources.objects import apply_order
 from drkit.sources.objects.apply_order import ApplyPhase, TypedObject
 from drkit.sources.objects.restore.cluster_managed import client_entries
 from drkit.sources.objects.restore.owners import Dependent
-from drkit.sources.objects.restore.suspend_workloads import ObjectIdentity
+from drkit.sources.objects.restore.workloads import ObjectIdentity
 from drkit.sources.objects.spool import Spool, SpooledItem
 
 MANIFESTS_SOURCE: Final = "manifests"
@@ -306,6 +306,11 @@ class ObjectSelector:
 
     def __str__(self) -> str:
         return "/".join(segment for segment in (MANIFESTS_SOURCE, self.namespace, self.kind, self.name) if segment)
+
+    @property
+    def entire_namespace(self) -> str:
+        """The namespace that is selected with all its objects, or an empty string."""
+        return "" if self.kind or self.namespace == NO_NAMESPACE else self.namespace
 
     def matches(self, kind: Resource, obj: Object) -> bool:
         if self.kind and not _matches_kind(kind, self.kind):

@@ -31,17 +31,24 @@ from drkit.config.patch_section import ChartPatch, ObjectPatch
 from drkit.sources.k3s.restore import cluster_api, stale_objects
 from drkit.sources.objects.apply_order import ApplyPhase, can_be_operator
 from drkit.sources.objects.details import ExportDetails
+from drkit.sources.objects.gate.superseded_pods import remove_superseded_pods
 from drkit.sources.objects.restore import owners, readiness
 from drkit.sources.objects.restore.apply import ApplySummary, ObjectsRefused, Transform, apply
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects, admission_filter
+from drkit.sources.objects.restore.field_managers import is_written_by_drkit
 from drkit.sources.objects.restore.refused_objects import AppliedObjects, refusal_lookup
 from drkit.sources.objects.restore.report import report_applied, report_comparison, report_unreadable
-from drkit.sources.objects.restore.running_cluster import follows_databases, list_object_changes, waiting_for_data
+from drkit.sources.objects.restore.running_cluster import (
+    follows_databases,
+    list_attempts,
+    list_object_changes,
+    waiting_for_data,
+)
 from drkit.sources.objects.restore.selection import MANIFESTS_SOURCE, ObjectEntry, SpooledObjects
-from drkit.sources.objects.restore.suspend_workloads import ObjectIdentity, object_identity, suspend
 from drkit.sources.objects.restore.verification import find_missing, verify_objects
+from drkit.sources.objects.restore.workloads import REPLICATED_KINDS
 from drkit.sources.postgres.restore.cnpg_spec import APPLIED_AFTER_LOAD, restored_cluster
-from drkit.sources.postgres.restore.database_steps import pending_hosts, recreated_clusters
+from drkit.sources.postgres.restore.database_steps import recreated_clusters
 from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.plan_contents import PendingData, PlannedChange
 from drkit.steps.request import RestoreMode
@@ -49,7 +56,6 @@ from drkit.steps.results import StepResult
 from drkit.target.admin_api import admin_api
 from drkit.target.live_objects import wait_for_deletions
 from drkit.target.machines import TargetMachines
-from drkit.target.rehearsal_namespaces import create_namespaces, namespace_labels
 
 _COMPLETE_SECONDS = 60.0
 """How long operators and k3s may take to recreate the objects that they manage."""
@@ -103,31 +109,30 @@ class _ApplyStep(Step):
 
         for message in backup.warnings:
             call.warn(message)
-        if swaps_live_data:
-            for skipped in summary.skipped:
-                call.warn(f"{skipped.name} was not changed: it is {skipped.reason}")
+        skipped = summary.skipped if swaps_live_data else ()
+        for note in skipped:
+            call.warn(f"{note.name} was not changed: it is {note.reason}")
         report_applied(call, backup.load(), summary)
 
-        result = AppliedObjects(applied=summary.applied, excluded=summary.excluded, refused=by_selector(refused))
+        result = AppliedObjects(
+            applied=summary.applied,
+            excluded=summary.excluded,
+            refused=by_selector(refused),
+            differing_objects=len(skipped),
+        )
         return result, refused
 
 
 class ApplyManifests(_ApplyStep):
     """Fills a new cluster. CloudNativePG's objects are left to later steps."""
 
-    title = "apply the manifests, workloads suspended"
-
-    @classmethod
-    def preflight(cls, context: RestoreContext) -> None:
-        pending_hosts(context)  # fails early if the target's connection strings cannot be read
+    title = "apply the manifests"
 
     def run(self, call: StepCall) -> AppliedObjects:
         context = call.context
         _claim_cluster(admin_api(call), context.restore_id)
 
-        backup = context.shared(BackedUpObjects)
-        suspended = backup.workloads_to_suspend(pending_hosts(context), context.plan.pending.claims)
-        result, _ = self.apply(call, SuspendTransform(suspended, admission_filter(context)))
+        result, _ = self.apply(call, without_databases(admission_filter(context)))
 
         report_unreadable(call, call.source)
         return result
@@ -144,24 +149,41 @@ class ApplySelectedObjects(_ApplyStep):
     def list_changes(self, context: RestoreContext) -> Iterable[PlannedChange]:
         return list_object_changes(context)
 
+    def preview_warnings(self, context: RestoreContext) -> Iterable[str]:
+        if not context.request.namespaces:
+            return ()
+
+        backup = context.shared(BackedUpObjects)
+        backup.load()
+        return backup.copy_filter.warnings()
+
     def run(self, call: StepCall) -> AppliedObjects:
         api = admin_api(call)
         backup = call.context.shared(BackedUpObjects)
         wait_for_deletions(call)
 
         transform = waiting_for_data(api, call.context, admission_filter(call.context))
-        if expires := call.context.request.expires:  # only a rehearsal expires
-            labels = namespace_labels(call.context.restore_id, expires)
-            create_namespaces(api, backup.namespaces.values(), labels)
-            transform = NamespaceLabelTransform(labels, transform)
-
+        attempted = list_attempts(api, call, transform) if call.context.policies.swaps_live_data else {}
         result, refused = self.apply(call, transform)
 
         objects = backup.load()
+        remove_superseded_pods(api, _changed_workloads(api, objects))
+
         comparable = _comparable_now(objects, call.context.plan.pending)
         comparison = verify_objects(api, comparable, transform).without_owners()
         report_comparison(call, objects, comparison, refused)
-        return result.replace(compared=_COMPARED, differing_objects=comparison.differing)
+
+        for message in backup.copy_filter.warnings():
+            call.warn(message)
+
+        differing = result.differing_objects + comparison.differing + backup.copy_filter.differing
+        return result.replace(compared=_COMPARED, differing_objects=differing, attempted=attempted)
+
+
+def _changed_workloads(api: KubeApi, objects: SpooledObjects) -> list[str]:
+    """Return the API paths of the Deployments and StatefulSets that this restore has written to."""
+    paths = [entry.path for entry in objects.entries if (entry.kind.group, entry.kind.kind) in REPLICATED_KINDS]
+    return [path for path in paths if (live := get_if_exists(api, path)) and is_written_by_drkit(live)]
 
 
 def _comparable_now(objects: SpooledObjects, pending: PendingData) -> SpooledObjects:
@@ -396,39 +418,16 @@ def by_selector(refused: Mapping[ObjectEntry, str]) -> dict[str, str]:
     return {entry.selector: reason or "no reason given" for entry, reason in refused.items()}
 
 
-class SuspendTransform:
-    """A transform that suspends the given workloads and defers CloudNativePG's objects."""
+def without_databases(admit: Transform) -> Transform:
+    """Return a transform that leaves CloudNativePG's objects to later steps."""
 
-    def __init__(self, suspended: frozenset[ObjectIdentity], admit: Transform) -> None:
-        self._suspended = suspended
-        self._admit = admit
-
-    def __call__(self, obj: Object) -> Object | None:
+    def transform(obj: Object) -> Object | None:
         group_kind = (fields.api_group(obj), fields.text(obj, "kind"))
         if is_cnpg_cluster_or_pooler(obj) or group_kind in APPLIED_AFTER_LOAD:
             return None
+        return admit(obj)
 
-        admitted = self._admit(obj)
-        if admitted is not None and object_identity(obj) in self._suspended:
-            return suspend(admitted)
-        return admitted
-
-
-class NamespaceLabelTransform:
-    """A transform that adds a rehearsal's labels to Namespace objects."""
-
-    def __init__(self, labels: Mapping[str, str], admit: Transform) -> None:
-        self._labels = labels
-        self._admit = admit
-
-    def __call__(self, obj: Object) -> Object | None:
-        admitted = self._admit(obj)
-        if admitted is None or admitted.get("kind") != "Namespace":
-            return admitted
-
-        metadata = admitted["metadata"]
-        labels = {**fields.mapping(metadata, "labels"), **self._labels}
-        return {**admitted, "metadata": {**metadata, "labels": labels}}
+    return transform
 
 
 def try_apply(

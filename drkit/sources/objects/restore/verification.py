@@ -32,6 +32,7 @@ from drkit.cluster.kube.object_diff import FieldChange, ObjectChange
 from drkit.cluster.kube.restorable import SKIPPED_KINDS, SkipRule, has_unknown_operator, is_finished_job
 from drkit.common.errors import KubeRefused
 from drkit.sources.objects.export import kind_directory
+from drkit.sources.objects.gitops.pauses import with_live_pause
 from drkit.sources.objects.restore import readiness
 from drkit.sources.objects.restore.apply import Transform
 from drkit.sources.objects.restore.apply_object import with_type_meta
@@ -292,7 +293,8 @@ class ObjectComparison:
             tally.missing.append(name)
 
     def _check_existing(self, entry: ObjectEntry, requested: Object, live: Object, tally: _Tally) -> None:
-        pair = ObjectPair(entry.kind, old=self._objects.load_raw(entry), new=live, lost_volumes=self._lost_volumes)
+        old = with_live_pause(self._objects.load_raw(entry), live)
+        pair = ObjectPair(entry.kind, old=old, new=live, lost_volumes=self._lost_volumes)
         tally.found += 1
         tally.omitted += find_losses(pair, self._list_events)
 

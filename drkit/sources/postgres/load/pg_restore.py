@@ -49,7 +49,10 @@ _SESSION_SETUP = f"{UNDO_DATABASE_ROLE};\n{neutral_script()}"
 
 _COLOR = secrets.randbits(64)
 MESSAGE_ENVIRONMENT = {"PG_COLOR": "always", "PG_COLORS": f"locus={_COLOR}"}
-"""Makes pg_restore print a number, which the server never sees, as the color of its name in each message."""
+"""Makes pg_restore start each message with the random ``_COLOR``, as if that were the code of a terminal's color.
+
+The server never sees the number, so text that it quotes cannot contain it. ``indent_imitations`` relies on that.
+"""
 
 _ENTRY_MARKER = f"drkit entry {secrets.token_hex(6)}-"
 _ENTRY_ID = re.compile(rf"{_ENTRY_MARKER}(\d+)\.")
@@ -261,7 +264,8 @@ class StoredDump:
         pg_restore gave up. For a directory dump, this overwrites the file ``toc.dat``.
 
         Args:
-            parallel: ``options`` include ``--jobs``.
+            parallel: ``options`` include ``--jobs``. That cannot read a pipe, so the entries may have data only if
+                this is a directory dump.
             suffix: additional data blocks, which follow the stream once its checksum has matched.
 
         Raises:
@@ -269,19 +273,22 @@ class StoredDump:
         """
         toc = self.toc.serialize(map(_with_entry_id, entries), session_setup=_SESSION_SETUP)
 
-        if not callable(self._content):
+        if isinstance(self._content, Path):
+            # pg_restore reads the directory itself, and gets no input.
             (self._content / "toc.dat").write_bytes(toc)
-            status, stderr = program.run([*options, str(self._content)], (), 0, as_file=False)
+            status, stderr = program.run([*options, str(self._content)], blocks=(), size=0, as_file=False)
         elif any(entry.has_data for entry in entries):
             status, stderr = self._run_with_data(program, options, toc, suffix)
         else:
+            # Without data, the table of contents is the entire archive, so the dump is not read.
             status, stderr = program.run(options, [toc], len(toc), as_file=parallel)
 
         text = self.toc.text(stderr)
         if status not in (0, 1) or _SERVER_FAILURE.search(text):
             raise restore_error(status, text)
 
-        # After these two kinds of runs, the caller repeats the refused entries one by one, which avoids contention.
+        # The caller can avoid contention after two kinds of runs. It repeats the refused entries of a parallel run,
+        # and it loads in sections if a single transaction is refused.
         has_fallback = parallel or "--single-transaction" in options
         if not has_fallback and _CONTENTION.search(text):
             raise restore_error(status, text)
@@ -309,16 +316,18 @@ class StoredDump:
     ) -> None:
         """Restore tables in one transaction between two scripts, or raise ``RestoreFailed``.
 
-        Unlike ``--single-transaction``, this works with an older server, and commits only after the entire archive has
-        matched its checksum. Privileges, large objects and materialized views would not be part of the transaction.
+        ``--single-transaction`` would not do. It could commit before the entire archive has matched its checksum, and
+        it stops when an older server refuses ``_UNKNOWN_TO_OLDER_SERVERS``.
+
+        Privileges, large objects and materialized views would not be part of the transaction.
         """
-        script = [statement_entry(self.toc, 1, f"begin; {before}"), *entries]
+        script = [statement_entry(self.toc, number=1, statement=f"begin; {before}"), *entries]
         suffix = b""
         if not self.is_directory:
             # pg_restore waits at the barrier for the suffix, which is sent only once the checksum has matched.
-            barrier, suffix = barrier_entry(self.toc, 2)
+            barrier, suffix = barrier_entry(self.toc, number=2)
             script.append(barrier)
-        script.append(statement_entry(self.toc, 3, f"{after} commit;"))
+        script.append(statement_entry(self.toc, number=3, statement=f"{after} commit;"))
 
         status, stderr = self.run(program, script, *options, suffix=suffix)
         if errors := parse_errors(stderr):

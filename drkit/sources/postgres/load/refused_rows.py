@@ -87,20 +87,20 @@ class RowObstacle:
 
 
 def remove_obstacles(
-    session: SqlSession, table: Sequence[str], error: RestoreError, *, last_resort: bool
+    session: SqlSession, table: Sequence[str], error: RestoreError, *, give_up_generated: bool
 ) -> list[RowObstacle]:
     """Drop the check or NOT NULL constraints of a table and of its domains, and return them in the order of removal.
 
     Args:
         table: its schema and name.
         error: the error with which its rows were refused.
-        last_resort: turn its generated columns into empty ordinary columns instead.
+        give_up_generated: turn its generated columns into empty ordinary columns instead.
     """
     reason = error.server_message
     kind = RefusedKind.OTHER
     generation_error = ""
 
-    if last_resort:
+    if give_up_generated:
         template = _GENERATED_COLUMNS
         kind = RefusedKind.TABLE_PART
         generation_error = error.reason

@@ -1,7 +1,7 @@
 """Load a dump: in one transaction, or in sections that restore everything that PostgreSQL accepts.
 
 The sections are tables, rows, indexes (with ``pg_restore --jobs``) and the rest. Rows are streamed, so no unencrypted
-copy is written to disk.
+file is written to disk.
 
 A dump is a list of *entries*: one for each table, index, function and so on, and one for each table's rows. PostgreSQL
 may refuse an entry although the object worked on the source. So the errors of each section pass through a series of
@@ -142,6 +142,11 @@ def _reads_empty_view(error: RestoreError) -> bool:
 
 def _names_missing_relation(error: RestoreError) -> bool:
     return error.is_bad_input and _MISSING_RELATION.fullmatch(error.server_message) is not None
+
+
+def _copy_had_started(error: RestoreError) -> bool:
+    """Return whether a table's rows were the cause. If COPY itself is refused, pg_restore quotes the statement."""
+    return not error.statement
 
 
 class DumpLoad:
@@ -377,7 +382,10 @@ class DumpLoad:
             # The other refused entries may depend on those that hit a limit.
             refused_ids = {error.entry_id for error in errors}
             remaining = self._runner.run([self._adapt(entry) for entry in entries if entry.id in refused_ids])
-            errors = remaining + [error for error in errors if error.entry_id is None and error not in remaining]
+
+            # A statement that belongs to no entry may not have run again, so its error stays.
+            without_entry = [error for error in errors if error.entry_id is None and error not in remaining]
+            errors = remaining + without_entry
 
         return errors
 
@@ -463,19 +471,27 @@ class DumpLoad:
         return self._repeat(list(entries.values()), errors)
 
     def _repeat(self, entries: Sequence[TocEntry], errors: list[RestoreError]) -> list[RestoreError]:
-        """Run the refused entries again, and the refused statements that belong to no entry, such as OWNER TO."""
+        """Run the refused entries again, and the refused statements that belong to no entry, such as OWNER TO.
+
+        Args:
+            entries: the entry of every error that has one, possibly rewritten. Their new errors replace the old ones.
+            errors: all errors so far. Only those without an entry are used.
+        """
         remaining = self._run(entries)
+
+        # pg_restore has generated OWNER TO again for the repeated entries. Such an error must not be listed twice.
         refused_again = {error.statement for error in remaining}
+        without_entry = [error for error in errors if error.entry_id is None and error.statement not in refused_again]
 
-        for error in errors:
-            if error.entry_id is not None or error.statement in refused_again:
-                continue
+        return remaining + [error for error in without_entry if not self._repeat_statement(error)]
 
-            # try_statement returns the reason for a refusal, and an empty string on success.
-            if not error.statement or try_statement(self._runner.table_session(), error.statement):
-                remaining.append(error)
+    def _repeat_statement(self, error: RestoreError) -> bool:
+        """Run the statement of an error again, if it has one. Return whether it has succeeded."""
+        if not error.statement:
+            return False
 
-        return remaining
+        refusal = try_statement(self._runner.table_session(), error.statement)
+        return not refusal
 
     def _repeat_premature(
         self, errors: list[RestoreError], matches: Callable[[RestoreError], bool]
@@ -592,41 +608,45 @@ class DumpLoad:
             self.result.refused.append(refused)
 
     def _reload_without_obstacles(self, errors: list[RestoreError]) -> list[RestoreError]:
-        """Reload refused tables without the definitions that rejected their rows.
+        """Reload refused tables without the definitions that rejected their rows, and then add those again.
 
-        Each round removes constraints and tries again. Only after a round without progress are generated columns given
-        up. The rounds end when there is none of those either.
+        Each round removes constraints and reloads the tables. If a round neither removes an obstacle nor loads a table,
+        the next one gives up generated columns instead. If there are none, the remaining tables stay refused.
         """
         row_errors = [error for entry, error in self._with_entries(errors) if entry.kind == TABLE_DATA]
         other_errors = [error for error in errors if error not in row_errors]
         removed: list[tuple[RowObstacle, TocEntry]] = []
-        is_stuck = False
+        give_up_generated = False
 
-        # An error with a statement means that COPY did not start, so the rows were not the cause.
-        while any(not error.statement for error in row_errors):
-            obstacles = self._remove_obstacles(row_errors, last_resort=is_stuck)
-            if is_stuck and not obstacles:
+        while any(map(_copy_had_started, row_errors)):
+            obstacles = self._remove_obstacles(row_errors, give_up_generated=give_up_generated)
+            if give_up_generated and not obstacles:
                 break
             removed += obstacles
 
             refused_before = len(row_errors)
             _log.info("reloading %d refused tables without %d of their definitions", refused_before, len(removed))
             row_errors = self._run(self._refused_entries(row_errors))
-            is_stuck = not obstacles and len(row_errors) >= refused_before
+
+            made_progress = bool(obstacles) or len(row_errors) < refused_before
+            give_up_generated = not made_progress
 
         for obstacle, entry in reversed(removed):
             self._restore_obstacle(obstacle, entry)
 
         return row_errors + other_errors
 
-    def _remove_obstacles(self, errors: list[RestoreError], *, last_resort: bool) -> list[tuple[RowObstacle, TocEntry]]:
+    def _remove_obstacles(
+        self, errors: list[RestoreError], *, give_up_generated: bool
+    ) -> list[tuple[RowObstacle, TocEntry]]:
+        """Remove either the constraints or the generation expressions of the refused tables."""
         removed: list[tuple[RowObstacle, TocEntry]] = []
         for entry, error in self._with_entries(errors):
-            if last_resort and error.is_bad_input:  # no generated column was the cause
+            if give_up_generated and error.is_bad_input:  # no generated column was the cause
                 continue
 
             session = self._runner.table_session()
-            obstacles = remove_obstacles(session, self._toc.name(entry), error, last_resort=last_resort)
+            obstacles = remove_obstacles(session, self._toc.name(entry), error, give_up_generated=give_up_generated)
             removed += [(obstacle, entry) for obstacle in obstacles]
 
         return removed
@@ -650,13 +670,14 @@ class DumpLoad:
         remaining = []
         for error in errors:
             entry = self._entry(error)
-            if entry is None or entry.kind != TABLE_DATA or error.statement:
+            if entry is None or entry.kind != TABLE_DATA or not _copy_had_started(error):
                 remaining.append(error)
                 continue
 
-            copy = replace(entry, copy=self._toc.encode(self._adapter.settings(entry)) + entry.copy)
+            set_settings = self._toc.encode(self._adapter.settings(entry))
+            with_settings = replace(entry, copy=set_settings + entry.copy)  # entry.copy is the COPY statement
             program = self._runner.table_program() if self._runner.runs_with_tables(entry) else self._program
-            if lost := load_accepted_rows(self._dump, program, self._runner.protect(copy)):
+            if lost := load_accepted_rows(self._dump, program, self._runner.protect(with_settings)):
                 self._report_rows(entry, error.reason, lost)
 
         return remaining

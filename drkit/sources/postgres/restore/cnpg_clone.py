@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from drkit.cluster.cnpg import CONTAINER
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import KubeClient, Object, get_if_exists, list_if_served
+from drkit.cluster.kube.api import REQUIRED_LABEL, KubeClient, Object, get_if_exists, list_if_served
 from drkit.cluster.sql.session import StatementFailed
 from drkit.common.errors import KubeRefused, SourceFailed
 from drkit.common.values import Ref
@@ -118,7 +118,7 @@ def create_or_clone(api: KubeClient, call: StepCall, cluster: Ref, replacement: 
     # An earlier attempt may have created the Cluster, so only its manifest shows how.
     is_clone = fields.text(api.get(path), "spec", "bootstrap", "pg_basebackup", "source") == _EXTERNAL_CLUSTER
     if is_clone:
-        call.note(f"{cluster} is an exact copy of the recovered server")
+        call.note(f"{cluster} is an exact clone of the recovered server")
     return is_clone
 
 
@@ -180,7 +180,10 @@ def _create_donor(api: KubeClient, cluster: Ref, spec: Object, image: str) -> No
     api.create(collections.policies, manifest("networking.k8s.io/v1", "NetworkPolicy", policy))
 
     api.create(collections.services, manifest("v1", "Service", {"selector": labels, "ports": [{"port": 5432}]}))
-    api.create(collections.pods, manifest("v1", "Pod", _donor_pod_spec(cluster, spec, image)))
+
+    pod = manifest("v1", "Pod", _donor_pod_spec(cluster, spec, image))
+    pod["metadata"] = {**metadata, "labels": {**labels, REQUIRED_LABEL: "true"}}
+    api.create(collections.pods, pod)
 
 
 def _donor_pod_spec(cluster: Ref, spec: Object, image: str) -> Object:

@@ -19,8 +19,8 @@ from typing import Any, Final
 from drkit.cluster.cnpg import volume_bytes
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
+from drkit.cluster.kube.object_diff import replacing_patch
 from drkit.cluster.kube.restorable import strip_generated_fields
-from drkit.sources.objects.restore.suspend_workloads import replacing_patch
 from drkit.sources.postgres.client.programs import major_version
 from drkit.sources.postgres.details import DumpDetails
 

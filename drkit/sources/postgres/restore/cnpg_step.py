@@ -24,7 +24,6 @@ from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects, adm
 from drkit.sources.objects.restore.refused_objects import refusal_lookup
 from drkit.sources.objects.restore.selection import MANIFESTS_SOURCE, ObjectEntry
 from drkit.sources.objects.restore.steps import by_selector, try_apply
-from drkit.sources.objects.restore.suspend_workloads import suspend
 from drkit.sources.postgres.restore.cnpg_clone import create_or_clone
 from drkit.sources.postgres.restore.cnpg_recreate import is_created_by
 from drkit.sources.postgres.restore.cnpg_spec import ReplacementCluster, build_replacement, find_incompatibilities
@@ -134,7 +133,7 @@ class RecreateCluster(Step):
         return CreatedCluster(cluster=self.cluster, cloned=cloned)
 
     def _create_poolers(self, call: StepCall) -> Mapping[ObjectEntry, str]:
-        """Create the Cluster's Poolers, suspended, and return those that were refused."""
+        """Create the Cluster's Poolers, and return those that were refused."""
         objects = call.context.shared(BackedUpObjects).load()
 
         def is_pooler_of_cluster(entry: ObjectEntry) -> bool:
@@ -147,5 +146,5 @@ class RecreateCluster(Step):
         if not poolers:
             return {}
 
-        _, refused = try_apply(admin_api(call), replace(objects, entries=poolers), suspend, in_use=True)
+        _, refused = try_apply(admin_api(call), replace(objects, entries=poolers), lambda pooler: pooler, in_use=True)
         return refused

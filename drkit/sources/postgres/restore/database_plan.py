@@ -61,6 +61,11 @@ class DatabaseRestorer(TableRestorer):
                 _add_database(draft, source, name, None, roles)
             _warn_of_owner_code(draft, external)
 
+        # Only an undo changes the password of an existing role, and only together with a Secret.
+        has_secrets = "manifests" in draft.selected
+        if draft.policies.swaps_live_data and has_secrets:
+            _plan_passwords(draft)
+
     def check_table_names(self, table: TableRequest) -> None:
         single_table.table_names(table)
 
@@ -137,7 +142,6 @@ def _plan_cnpg_clusters(draft: PlanDraft) -> None:
 
 def _plan_cnpg_cluster(draft: PlanDraft, original: Ref, databases: Iterable[SourceEntry]) -> None:
     request = draft.request
-    draft.require_own_namespace(original.namespace)
     cluster = request.renamed(original)
     roles = f"globals/{original}" if f"globals/{original}" in draft.sources else ""
 
@@ -163,6 +167,22 @@ def _plan_cnpg_cluster(draft: PlanDraft, original: Ref, databases: Iterable[Sour
 
         name = source.name.removeprefix(f"database/{original}/")
         _add_database(draft, source, other_name(request, name), cluster, after)
+
+
+def _plan_passwords(draft: PlanDraft) -> None:
+    """Add a step for each server that gets roles. It follows the loads, which may log in with a current password."""
+    from drkit.sources.postgres.restore.password_step import RestoreRolePasswords  # noqa: PLC0415 - slow to import
+
+    steps = [*draft.steps[RestorePhase.DATA], *draft.steps[RestorePhase.EXTERNAL_DATA]]
+    loads = [step for step in steps if isinstance(step, LoadDatabase)]
+
+    for roles in (step for step in steps if isinstance(step, CreateRoles)):
+        sources = [load.source for load in loads if load.cluster == roles.cluster]
+        if roles.cluster is None:
+            sources = [source for source in sources if _is_server_of(draft.sources[roles.source], [source])]
+
+        step = RestoreRolePasswords(source=roles.source, cluster=roles.cluster, databases=tuple(sources))
+        draft.add(RestorePhase.OWNERS, step)
 
 
 def _plan_handover(draft: PlanDraft) -> None:

@@ -32,13 +32,12 @@ from drkit.sources.postgres.client.programs import client_major
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.dsn_databases import read_dsn
 from drkit.sources.postgres.load.result import RefusedObject
-from drkit.sources.postgres.restore import load_and_verify
+from drkit.sources.postgres.restore import live_clients, load_and_verify
 from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
 from drkit.sources.postgres.restore.roles import create_roles, missing_roles
 from drkit.sources.postgres.restore.staging_database import application_name
 from drkit.sources.postgres.restore.swap_database import (
     MAX_NAME_BYTES,
-    describe_replication_left_behind,
     find_owner,
     kept_name,
     swap_database,
@@ -50,6 +49,7 @@ from drkit.sources.postgres.restore.target_database import (
     current_server,
     loads_in_place,
     maintenance_session,
+    retry_on_failover,
 )
 from drkit.sources.postgres.stored_dump import read_globals
 from drkit.steps.base import PARALLEL_LOADS, ConcurrencyLimit, RestoreContext, RestorePlan, Step, StepCall, StepCategory
@@ -218,12 +218,26 @@ class LoadDatabase(DatabaseStep):
 
     def data_location(self, context: RestoreContext) -> DataLocation:
         if self.cluster:
-            return DataLocation(cluster=self.cluster, database=self.database)
+            others = self._other_databases_of_cluster(context)
+            return DataLocation(cluster=self.cluster, database=self.database, other_databases=others)
 
-        external = context.shared(_external_databases).get(self.database)
+        databases = context.shared(_external_databases)
+        external = databases.get(self.database)
         if external is None:
             return DataLocation()
-        return DataLocation(hosts=_remote_hosts([external]), database=external.database)
+
+        hosts = _remote_hosts([external])
+        on_same_server = {other.database for other in databases.values() if _remote_hosts([other]) == hosts}
+        others = tuple(sorted(on_same_server - {external.database}))
+        return DataLocation(hosts=hosts, database=external.database, other_databases=others)
+
+    def _other_databases_of_cluster(self, context: RestoreContext) -> tuple[str, ...]:
+        """Return the other databases that the cluster's backups have. Clients name ``postgres`` for other reasons."""
+        prefix = self.source.removesuffix(self.database)
+        sources = {source.name for point in context.catalog.points for source in point.summary.sources}
+
+        names = {source.removeprefix(prefix) for source in (*sources, *context.sources) if source.startswith(prefix)}
+        return tuple(sorted(names - {"", self.database, "postgres"}))
 
     def list_changes(self, context: RestoreContext) -> Iterator[PlannedChange]:
         """Describe whether an undo creates, fills or replaces the database, or raise why it cannot."""
@@ -257,6 +271,8 @@ class LoadDatabase(DatabaseStep):
             f"replace database {name}, disconnect its clients, and keep the current one under another name",
             overwrites=self._source_of_new_name(context) if request.new_name else self.source,
         )
+        for warning in live_clients.forecast_left_behind(current_server(database.destination)):
+            yield PlannedChange(warning, is_warning=True)
 
     def _source_of_new_name(self, context: RestoreContext) -> str:
         """Return the source of the database that ``--as`` names, if backups include it."""
@@ -322,7 +338,7 @@ class LoadDatabase(DatabaseStep):
         sessions = max(1, PARALLEL_LOADS // len(context.plan.steps_of(LoadDatabase)))
 
         # A partial result replaces a live database only if the user has accepted that.
-        replaces = _replaces_live_database(database)
+        replaces = replaces_live_database(database)
         strict = context.request.strict or (replaces and not context.plan.accepts_further_loss)
         created = next((result for result in call.inputs if isinstance(result, CreatedDatabase)), None)
 
@@ -402,10 +418,21 @@ class RenameDatabase(DatabaseStep):
         name = database.destination.database
         kept = kept_name(name, call.context.restore_id)
 
+        destination = database.destination
+        clients = []
+        if database.swaps:
+            clients = retry_on_failover(destination, lambda server, _: live_clients.list_clients(server))
+
         replaced = database.swaps and swap_database(database, kept)
         if replaced:
             call.note(f"the previous {name} is kept as database {kept}; drop it when you no longer need it")
-            for warning in describe_replication_left_behind(database, kept):
+            if clients:
+                call.warn(live_clients.describe_disconnected(name, clients))
+
+            left_behind = retry_on_failover(
+                destination, lambda server, _: live_clients.describe_replication_left_behind(server, kept)
+            )
+            for warning in left_behind:
                 call.warn(warning)
 
         load_and_verify.rename_database(database)
@@ -432,7 +459,7 @@ def other_name(request: RestoreRequest, database: str) -> str:
     """Return the name that ``--as`` gives a database, or else its own. Raise ``UsageError`` if it cannot be used."""
     name = request.new_name
     if name in {database, "postgres", "template0", "template1"} or len(name.encode()) > MAX_NAME_BYTES:
-        raise UsageError(f"--as {name}: expected the name for a copy, of at most {MAX_NAME_BYTES} bytes")
+        raise UsageError(f"--as {name}: expected a database name of at most {MAX_NAME_BYTES} bytes")
     return name or database
 
 
@@ -488,7 +515,8 @@ def _check_targets(context: RestoreContext, loads: Sequence[LoadDatabase]) -> li
     return problems
 
 
-def _replaces_live_database(database: TargetDatabase) -> bool:
+def replaces_live_database(database: TargetDatabase) -> bool:
+    """Return whether an undo swaps a live database out, instead of creating it or filling an empty one."""
     if not database.swaps:
         return False
 
@@ -543,11 +571,25 @@ def planned_databases(context: RestoreContext, cluster: Ref | None) -> dict[str,
     }
 
 
-def pending_hosts(context: RestoreContext) -> tuple[str, ...]:
-    """Return the external database hosts and the Services (``NAMESPACE/NAME``) whose clients must wait for data."""
-    hosts = _remote_hosts(context.shared(_external_databases).values())
-    services = [str(service) for service in context.plan.pending.services]
-    return (*hosts, *services)
+def connected_addresses(context: RestoreContext) -> dict[str, set[str]]:
+    """Return the IP addresses of the clients of each live database that the plan replaces, by source.
+
+    The set is empty if the database or its CloudNativePG cluster is missing. A client behind a pooler has the pooler's
+    address. Sessions of drkit, on a Unix socket or on a replica are left out. Nothing is changed or locked.
+
+    Raises:
+        PreflightFailed: a PostgreSQL server cannot be reached, or its Cluster is missing and is not restored.
+    """
+    addresses = {}
+    for load in context.plan.steps_of(LoadDatabase):
+        if load.source in context.request.give_up:
+            continue
+
+        database = load.find_live(context)
+        clients = live_clients.list_clients(current_server(database.destination)) if database else []
+        addresses[load.source] = {client.address for client in clients if client.address}
+
+    return addresses
 
 
 def _remote_hosts(databases: Iterable[NetworkDatabase]) -> tuple[str, ...]:

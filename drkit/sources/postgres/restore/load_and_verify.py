@@ -42,6 +42,7 @@ from drkit.sources.postgres.load.default_privileges import DefaultPrivileges
 from drkit.sources.postgres.load.result import LoadResult, RefusedObject
 from drkit.sources.postgres.load.run import DumpLoad
 from drkit.sources.postgres.restore import target_fit
+from drkit.sources.postgres.restore.live_clients import describe_replication_left_behind
 from drkit.sources.postgres.restore.staging_database import (
     admit_all_roles,
     admit_granted_roles,
@@ -58,7 +59,7 @@ from drkit.sources.postgres.restore.staging_database import (
     staging_server,
     terminate_stale_sessions,
 )
-from drkit.sources.postgres.restore.swap_database import describe_replication_left_behind, kept_name, swap_database
+from drkit.sources.postgres.restore.swap_database import kept_name, swap_database
 from drkit.sources.postgres.restore.target_database import (
     MAX_LISTED_OBJECTS,
     TargetDatabase,
@@ -153,7 +154,7 @@ def _recreate(server: DatabaseServer, database: TargetDatabase, reasons: Sequenc
     return [
         *warnings,
         f"{recreated}; the previous one is kept as {kept}, and can be dropped",
-        *describe_replication_left_behind(database, kept),
+        *describe_replication_left_behind(server, kept),
     ]
 
 

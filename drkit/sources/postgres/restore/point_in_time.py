@@ -178,6 +178,7 @@ class PointInTimeRecovery:
         self._dropped: list[_Subject] = []
         """The subjects of the next round."""
         self._is_damaged = False
+        """Whether the audit of the WAL archive has found damage."""
 
         self._losses: list[DrkitError] = []
         """The losses that ``_settle`` has yet to decide on."""
@@ -312,6 +313,9 @@ class PointInTimeRecovery:
             return None
 
         at = self._request.at
+        if self._request.is_before_loss and (windows := windows_for(history.windows, at)):
+            at = windows[0].reached_time(at)  # the last moment of a server that was lost with its namespace
+
         dump = self._choose_fallback(history, required, takes_all=takes_all)
         choice = choose_recovery(history, self._archive.config, at, dump)
 
@@ -341,7 +345,14 @@ class PointInTimeRecovery:
         return self._stack.enter_context(audit_with_spools(self._archive, datetime.now(UTC)))
 
     def _requested_sources(self, history: SourceHistory, entry: Database | None) -> tuple[list[str], bool]:
-        """Return the sources that must exist, and whether all others of a cluster are requested as well."""
+        """Return ``required`` and ``takes_all`` of a subject.
+
+        A database is required if ``--only`` has its full name, or if ``drkit.yaml`` names it and the request selects
+        it. A selected cluster that is configured without a list of databases is taken with all that it has.
+
+        A database for which the user has chosen a point, or none at all, is never required. If that holds for all
+        dumped databases of a cluster, its others are not taken either.
+        """
         only = self._request.only
         candidates = self._candidate_sources(history)
         required = {name for name in candidates if name in only and not name.endswith("/")}
@@ -350,11 +361,15 @@ class PointInTimeRecovery:
         if isinstance(entry, CnpgDatabase) and entry.databases is None:
             dumped = candidates & self._dumps.keys()
             are_all_decided = bool(dumped) and dumped <= self._decided
-            takes_all = not are_all_decided and is_selected(_placeholder(f"{history.source}/"), only)
+            takes_all = not are_all_decided and self._selects(f"{history.source}/")
         elif entry:
-            required |= {name for name in source_names(entry) if is_selected(_placeholder(name), only)}
+            required |= {name for name in source_names(entry) if self._selects(name)}
 
         return sorted(required - self._decided), takes_all
+
+    def _selects(self, source: str) -> bool:
+        """Return whether ``--only`` covers a name. Without that option, it covers all."""
+        return is_selected(_placeholder(source), self._request.only)
 
     def _candidate_sources(self, history: SourceHistory) -> set[str]:
         """Return the source itself or, for a cluster, each database that its WAL, a dump or ``--only`` names."""
@@ -370,10 +385,8 @@ class PointInTimeRecovery:
 
         return candidates
 
-    def _choose_fallback(
-        self, history: SourceHistory, required: Sequence[str], *, takes_all: bool
-    ) -> DumpChoice | None:
-        """Return the oldest of the dumps that would be restored without the WAL, or None if a database has none."""
+    def _sources_without_wal(self, history: SourceHistory, required: Sequence[str], *, takes_all: bool) -> set[str]:
+        """Return the databases that a subject consists of if its WAL is not used. Some may have no dump."""
         names = set(required)
 
         subject_dumps = [dump for name, dump in self._dumps.items() if source_matches(name, history.source)]
@@ -382,16 +395,28 @@ class PointInTimeRecovery:
             point = self._catalog.find(newest_dump.point)
             names |= {entry.name for entry in point.sources if entry.name.startswith(f"{history.source}/")}
 
+        return names
+
+    def _choose_fallback(
+        self, history: SourceHistory, required: Sequence[str], *, takes_all: bool
+    ) -> DumpChoice | None:
+        """Return the dump that stands for a subject when it is compared with the WAL, or None if a database has none.
+
+        That is the oldest of its databases' dumps, so the dumps replace the WAL only if all of them are newer.
+        """
+        names = self._sources_without_wal(history, required, takes_all=takes_all)
         without_dump = names - self._dumps.keys()
         if not names or without_dump:
             return None
 
-        # A dump that seems newer than the WAL would replace it. Correct its time, also for all later decisions.
+        self._correct_dump_times(history, names)
+        return min((self._dumps[name] for name in names), key=lambda dump: dump.time)
+
+    def _correct_dump_times(self, history: SourceHistory, names: set[str]) -> None:
+        """Put the dumps that seem newer than the WAL on the server's clock, for all later decisions too."""
         for name in names:
             if history.last_seen and self._dumps[name].time > history.last_seen:
                 self._dumps[name] = self._as_seen_by_server(name)
-
-        return min((self._dumps[name] for name in names), key=lambda dump: dump.time)
 
     def _as_seen_by_server(self, source: str) -> DumpChoice:
         """Return a source's dump with the identity of its PostgreSQL server, and its time on that server's clock.
@@ -489,7 +514,11 @@ class PointInTimeRecovery:
         return descriptor
 
     def _sources_of(self, subject: _Subject, server: RecoveredServer) -> list[str]:
-        """Return the sources that the new point lists for a subject, including those that only a later dump has."""
+        """Return the sources that the new point lists for a subject.
+
+        These include the databases that only a later dump has. The restore would take them for dropped if the point
+        did not list them.
+        """
         names = list(subject.required)
         if subject.takes_all:
             prefix = f"{subject.history.source}/"

@@ -7,7 +7,7 @@ from it. What happens to an existing role depends on the PostgreSQL server:
   attributes, settings and groups of the backup, but keep a password that they already have.
 - If the server is in use, the role is not redefined, and a warning says how it differs from the backup. It does join
   those of its former groups that the restore creates. There is no warning about its password, nor about settings and
-  groups that it has gained since the backup.
+  groups that it has gained since the backup. ``password_step`` has the one case in which an undo changes the password.
 """
 
 from __future__ import annotations

@@ -53,11 +53,6 @@ select case o.type when 'statistics object' then 'statistics' else o.type end, o
    and (classid, objid) not in (select d.classid, d.objid from pg_catalog.pg_depend d where d.deptype = 'e')
  order by o.type <> 'schema', o.type = 'sequence'"""
 
-_ENABLED_SUBSCRIPTIONS = """
-select subname from pg_catalog.pg_subscription join pg_catalog.pg_database d on d.oid = subdbid
- where subenabled and datname = {}"""
-_LOGICAL_SLOTS = "select slot_name from pg_catalog.pg_replication_slots where database = {}"
-
 
 def kept_name(database: str, restore_id: str) -> str:
     """Return the name under which a replaced database is kept: ``drkit_before_TIME_shop``. Backups leave it out.
@@ -119,29 +114,6 @@ def _swap(session: SqlSession, second: SqlSession, server: DatabaseServer, datab
     publish_staging(session, server)
     _set_properties(session, server.database, properties)
     session.execute("commit")
-
-
-def describe_replication_left_behind(database: TargetDatabase, kept: str) -> list[str]:
-    """Return a warning for each subscription and logical replication slot that has followed the renamed database."""
-
-    def step(server: DatabaseServer, _: int) -> list[str]:
-        with maintenance_session(server) as session:
-            subscriptions = session.execute(_ENABLED_SUBSCRIPTIONS.format(quote_literal(kept))).fetchall()
-            slots = session.execute(_LOGICAL_SLOTS.format(quote_literal(kept))).fetchall()
-
-        warnings = [
-            f"subscription {name} still writes to {kept}, and {server.database} does not get these rows;"
-            f" run in {kept}: ALTER SUBSCRIPTION {quote_identifier(name)} DISABLE"
-            for (name,) in subscriptions
-        ]
-        warnings += [
-            f"replication slot {name} belongs to {kept} and holds back WAL; set up its consumer again,"
-            f" and run: SELECT pg_drop_replication_slot({quote_literal(name)})"
-            for (name,) in slots
-        ]
-        return warnings
-
-    return retry_on_failover(database.destination, step)
 
 
 def _hand_over(server: DatabaseServer, original_owner: str) -> DatabaseProperties:

@@ -15,7 +15,7 @@ import re
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import KW_ONLY, dataclass, field
+from dataclasses import KW_ONLY, dataclass
 from functools import cached_property
 from typing import TypeVar
 
@@ -114,8 +114,9 @@ def check_database(database: TargetDatabase, *, must_be_empty: bool, allow_data_
             return
 
     with database_session(server) as session:
+        # An undo is meant to replace a database with objects, so report the missing privilege instead of "not empty".
         if must_be_empty and database.swaps and system_catalog.list_user_objects(session):
-            _require_rename(session, server)
+            _require_may_replace(session, server)
 
         _require_create(session, server)
         if must_be_empty:
@@ -126,24 +127,39 @@ def check_database(database: TargetDatabase, *, must_be_empty: bool, allow_data_
 
 
 def loads_in_place(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> bool:
-    """Return whether the dump goes into the existing database, which must be empty, instead of a staging database.
+    """Return whether the dump goes into the existing database instead of a staging database.
 
-    An undo does that only if its user cannot create a replacement, so that an administrator can prepare the database.
+    A restore loads in place whenever the database exists. An undo does so only in two cases:
+
+    - The user may not replace the database.
+    - A new database could not get the dump's extensions, and the existing one is empty or has an unverified load.
+
+    Before a load in place, ``create_database`` may replace an empty database that conflicts with the dump; see
+    ``list_reasons_to_recreate``. The dump then goes into that replacement.
+
+    True does not mean that the database is empty; ``check_database`` tests that.
     """
     if not database_exists(session, server.database):
         return False
-    if not (database.swaps and _may_replace(session, server)):
+    if not database.swaps:
+        return True
+
+    if not _may_replace(session, server):
         return True
     if not _list_unobtainable_extensions(session, server, database):
         return False
 
-    # A new database could not get the extensions. Use this one if it is empty, or has only an unverified load.
+    # An administrator may have prepared this database with the extensions.
     with database_session(server) as inside:
         return bool(find_marker(inside)) or not system_catalog.list_user_objects(inside)
 
 
 def list_reasons_to_recreate(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> list[str]:
-    """Return the conflicts of the session's database with the dump, if the user can replace it with one that fits."""
+    """Return the conflicts for which ``create_database`` replaces the session's database before a load in place.
+
+    A *conflict* is a difference from the original that a load cannot remove, such as another locale. The list is also
+    empty if the user may not replace the database, or if a new one would not fit either.
+    """
     conflicts = _describe_conflicts(session, server, database)
     if not (conflicts and _may_replace(session, server)):
         return []
@@ -332,7 +348,7 @@ def _may_replace(session: SqlSession, server: DatabaseServer) -> bool:
     return bool(allowed)
 
 
-def _require_rename(session: SqlSession, server: DatabaseServer) -> None:
+def _require_may_replace(session: SqlSession, server: DatabaseServer) -> None:
     if _may_replace(session, server):
         return
 
@@ -401,12 +417,14 @@ def maintenance_session(server: DatabaseServer) -> Iterator[ManagedSession]:
 
 
 def log_in(server: DatabaseServer, major: int, login: Login) -> tuple[PgRestore, ManagedSession] | None:
-    """Connect to the database as a new role. Return ``None`` if the server admits that role to no database.
+    """Connect to the database as the temporary role that loads the dump without the privileges of a superuser.
 
-    ``None`` makes the load run as the superuser, so a database's owner must not be able to cause it.
+    Return ``None`` if the server admits that role to no database, or a pooler substitutes another role. The load then
+    runs as the superuser. A hostile owner of the database would gain from that, so the failures that an owner can
+    arrange raise an error instead.
 
     Raises:
-        RestoreFailed: the failure is transient, or only this database refuses the role, as its owner could arrange.
+        RestoreFailed: the failure is transient, no connection is free, or only this database refuses the role.
     """
     restricted = server.with_login(login)
     try:
@@ -507,9 +525,7 @@ class PrimaryDestination:
         """Return the current primary, waiting for one if necessary."""
         primary = cnpg.wait_for_instance(self.kube, self.cluster, "primary")
         runner = WatchedPodExec(self.kube, primary)
-        return InstanceServer(
-            runner, self.cluster.namespace, primary.pod, self.database, application=self.application, instance=primary
-        )
+        return InstanceServer(runner, self.cluster.namespace, primary.pod, self.database, application=self.application)
 
 
 @dataclass(frozen=True)
@@ -517,7 +533,6 @@ class InstanceServer(PodDatabase):
     """A PostgreSQL server in a pod that can detect that it was restarted or replaced."""
 
     kube: WatchedPodExec
-    instance: PostgresInstance = field(kw_only=True)
 
     def has_failed_over(self, error: DrkitError) -> bool:
         """Return whether the error, or the API server within a few seconds, indicates a failover.
@@ -528,9 +543,8 @@ class InstanceServer(PodDatabase):
             return True
 
         for _ in range(_POD_CHECKS_AFTER_ERROR):
-            with suppress(SourceFailed):  # an API outage says nothing about the instance
-                if not cnpg.is_still_ready(self.kube.kube, self.instance):
-                    return True
+            if self.kube.was_replaced():
+                return True
             process.pause(_WATCH_POLL_SECONDS)
 
         return False
@@ -564,11 +578,12 @@ class WatchedPodExec:
             polls += 1
             is_check_due = polls % _POLLS_PER_POD_CHECK == 0
 
-            if process.is_stopping() or (is_check_due and self._was_replaced()):
+            if process.is_stopping() or (is_check_due and self.was_replaced()):
                 command.abort()
                 return
 
-    def _was_replaced(self) -> bool:
+    def was_replaced(self) -> bool:
+        """Return whether the API server reports that the instance is no longer ready, or was restarted or replaced."""
         with suppress(SourceFailed):  # an API outage says nothing about the instance
             return not cnpg.is_still_ready(self.kube, self.instance)
         return False

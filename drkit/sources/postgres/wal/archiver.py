@@ -110,7 +110,8 @@ class _Receiver:
         """Queue a mark for the next batch, and note whether the server has been idle since the last one."""
         last = self.newest
 
-        # A transaction that was open at the last mark can commit without using a new id.
+        # Taking a mark commits transactions itself, so an idle server uses exactly their ids. But a transaction that
+        # was open at the last mark can commit without using a new id. ``commits`` ends before the oldest open one.
         none_was_open = last.commits is not None and last.commits.newest_xid >= last.xid
         only_own_commits = mark.xid == last.xid + COMMITS_PER_MARK
 

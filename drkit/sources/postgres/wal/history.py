@@ -33,6 +33,7 @@ from drkit.sources.postgres.wal.windows import RecoveryWindow, windows_for
 
 MAX_LAG_SECONDS = 300
 """How far the archive may be behind. A promoted standby that was further behind has taken the server back in time."""
+_MAINTENANCE = frozenset({"postgres", "template0", "template1"})
 _BEFORE_ALL_MARKS = (0, 0, 0.0)
 """A lower bound for ``WalMark.order``."""
 
@@ -215,6 +216,24 @@ def _find_changes(listing: WalListing, periods: Sequence[ChainPeriod]) -> list[H
             changes.append(HistoryChange(new.stream, reason, last_old.time))
 
     return changes
+
+
+def sources_before_change(history: SourceHistory) -> set[str]:
+    """Return the sources that the server had before its first change, or else at its last mark. It must have one.
+
+    A cluster's maintenance databases, and those that an undo has set aside, count only if it has no others.
+    """
+    marks = [mark for period in history.periods for mark in period.marks]
+    if history.changes:
+        marks = [mark for mark in marks if mark.time <= history.changes[0].ended]
+    last = marks[-1]
+
+    is_cluster = not last.sources[history.source]
+    if not is_cluster:
+        return {history.source}
+
+    names = [name for name in last.databases if name not in _MAINTENANCE and not name.startswith("drkit_")]
+    return {f"{history.source}/{name}" for name in names or ["postgres"]}
 
 
 def find_divergence(earlier: Sequence[WalMark], later: WalMark) -> str:

@@ -9,7 +9,7 @@ accepted, and a source keeps all of its streams while a change of its history is
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -31,6 +31,7 @@ from drkit.sources.postgres.wal.history import (
     predict_absence,
     read_history,
     recoverable_periods,
+    sources_before_change,
 )
 from drkit.sources.postgres.wal.loops import archiver_loops
 from drkit.sources.postgres.wal.spool import WalSpool
@@ -105,17 +106,28 @@ class ContinuousWal:
 
         changed = []
         for stream, ends_by_message in changes_by_stream.items():
-            acceptance = ArchiveRecord(
-                name=self.archive.new_name(WAL),
-                stream=stream,
-                chain="",
-                created=datetime.now(UTC),
-                accepts=max(ends_by_message.values()),
-            )
-            message = "; ".join(ends_by_message)
-            changed.append(ChangedHistory(stream, message, accept=partial(self.archive.store, acceptance)))
+            accept = partial(self._accept_changes, stream, until=max(ends_by_message.values()))
+            changed.append(ChangedHistory(stream, "; ".join(ends_by_message), accept))
 
         return changed
+
+    def settle_undo(self, sources: Collection[str], *, into_new_servers: bool) -> None:
+        histories_by_stream: dict[str, list[SourceHistory]] = {}
+        for history in _configured_histories(self.archive, self.archive.read()):
+            if history.periods:
+                histories_by_stream.setdefault(history.periods[-1].stream, []).append(history)
+
+        for stream, histories in histories_by_stream.items():
+            # The archiver may not have seen a new server yet.
+            has_changed = into_new_servers or any(history.changes for history in histories)
+            is_restored = all(sources_before_change(history).issubset(sources) for history in histories)
+            if has_changed and is_restored:
+                _log.info("accepting the history of %s: an undo has restored all its databases", stream)
+                self._accept_changes(stream, until=datetime.now(UTC))
+
+    def _accept_changes(self, stream: str, *, until: datetime) -> None:
+        name = self.archive.new_name(WAL)
+        self.archive.store(ArchiveRecord(name=name, stream=stream, chain="", created=datetime.now(UTC), accepts=until))
 
 
 def continuous_status(archive: WalArchive, now: datetime) -> tuple[ContinuousStatus, ...]:

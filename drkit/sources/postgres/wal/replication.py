@@ -57,7 +57,7 @@ _SESSION_SECONDS = 60.0
 _CONNECTION_DEFAULTS = {
     "target_session_attrs": "primary",
     "connect_timeout": "10",
-    # A server that lost power never closes its connections.
+    # A machine that lost power never closes its connections.
     "keepalives_idle": "5",
     "keepalives_interval": "2",
     "tcp_user_timeout": "15000",

@@ -14,10 +14,11 @@ import stat
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from os.path import basename, dirname
+from os.path import basename
 from typing import NamedTuple
 
 from drkit.borg_internals.items import Chunks, Item
+from drkit.borg_internals.local_files import CACHE_TAG
 from drkit.sources.volumes.agent import compare
 from drkit.sources.volumes.agent.extract import parents, selection
 from drkit.sources.volumes.agent.protocol import Fields, TaskFailed, format_names
@@ -79,23 +80,21 @@ def merge(
     """Restore and verify the files under the paths, and return the fields of ``RestoredFiles``.
 
     Args:
-        exclude: the backup's patterns. What they match is left alone.
+        exclude: the patterns of what the backup or the save has left out. It is not deleted.
         prefer: the side that wins if files differ: ``backup`` or ``existing``. If it is empty, they are refused.
         exact: delete what the backup does not have. Otherwise only stale logs of SQLite are deleted.
     """
     with repository.open() as opened:
         stored = opened.archive(archive, archive_id)
-        sides = _read_sides(stored, paths, Walk(repository.controller, exclude))
-        writes, removals = select_changes(sides, prefer=prefer)
+        walk = Walk(repository.controller, exclude)
+        sides = _read_sides(stored, paths, walk)
+
+        deleted = _take_out_added(sides, walk) if exact else []
+        writes, stale_logs = select_changes(sides, prefer=prefer)
+        removals = [*deleted, *stale_logs]
 
         # The result names the entries that stay although the backup has another version of them, or none.
         kept = sides.volume.keys() - sides.equal - {*writes, *removals}
-
-        if exact:
-            added = sides.volume.keys() - sides.backup.keys() - set(removals)
-            topmost = [name for name in added if (dirname(name) or ".") not in added]
-            removals += sorted(topmost)
-            kept -= added
 
         files = 0
         problems: list[str] = []
@@ -111,7 +110,7 @@ def merge(
         if prefer == "backup":
             problems += _restore_directories(stored, sides.directories, paths)
 
-    return {"files": files, "problems": problems, "kept": format_names(sorted(kept))}
+    return {"files": files, "problems": problems, "kept": format_names(sorted(kept)), "deleted": format_names(deleted)}
 
 
 # Comparing both sides
@@ -202,6 +201,32 @@ def _without_log_suffix(name: str) -> str:
 
 
 # Deciding what to change
+
+
+def _take_out_added(sides: Sides, walk: Walk) -> list[str]:
+    """Remove from ``sides`` what the backup does not have, and return the topmost of these paths, to delete them.
+
+    A directory in the place of a file counts as added, and so does a file in the place of a directory. A directory
+    stays if it has anything that no backup stores: an excluded entry, a cache, or another file system.
+    """
+    unsaved = {*walk.incomplete, *walk.mounts, *(f"{cache}/{CACHE_TAG}".removeprefix("./") for cache in walk.caches)}
+    staying = unsaved.union(*(parents(name) for name in unsaved))
+
+    added = set()
+    for name, status in sides.volume.items():
+        has_same_type = name in sides.backup and stat.S_ISDIR(sides.backup[name]) == stat.S_ISDIR(status.st_mode)
+        if not has_same_type and name not in staying and name not in sides.equal:
+            added.add(name)
+    if not added:
+        return []
+
+    # What was found through an added symlink goes with it, and has to be restored.
+    removed = {name for name in sides.volume if name in added or not added.isdisjoint(parents(name))}
+    sides.volume = {name: status for name, status in sides.volume.items() if name not in removed}
+    sides.equal -= removed
+    sides.directories = [item for item in sides.directories if item.path not in removed]
+
+    return sorted(name for name in added if added.isdisjoint(parents(name)))
 
 
 def select_changes(sides: Sides, *, prefer: str) -> Changes:

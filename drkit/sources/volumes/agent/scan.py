@@ -35,11 +35,13 @@ class Walk:
     Attributes:
         mounts: the directories that are on another file system, and were not entered.
         caches: those with a CACHEDIR.TAG, of which only that file counts.
+        incomplete: those with excluded entries.
     """
 
     def __init__(self, controller: Controller, exclude: Sequence[str] = ()) -> None:
         self.mounts: list[str] = []
         self.caches: list[str] = []
+        self.incomplete: set[str] = set()
 
         self._controller = controller
         self._exclusions = [compile_pattern(pattern) for pattern in exclude]
@@ -80,7 +82,10 @@ class Walk:
         if not prefix:
             names = [name for name in names if name not in NEVER_BACKED_UP]
         for is_excluded in self._exclusions:
-            names = [name for name in names if not is_excluded(prefix + name)]
+            included = [name for name in names if not is_excluded(prefix + name)]
+            if len(included) < len(names):
+                self.incomplete.add(path)
+            names = included
 
         entries = []
         for name in names:

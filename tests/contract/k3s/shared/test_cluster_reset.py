@@ -27,11 +27,14 @@ def snapshot(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iter
     lost.ok("k3s", "kubectl", "create", "configmap", "kept", "--from-literal=key=value")
     lost.save_snapshot("--name", "point")
     lost.ok("k3s", "kubectl", "delete", "configmap", "kept")
+
     path = tmp_path_factory.mktemp("snapshot") / "snapshot"
     listing = lost.sh(f"ls {SNAPSHOTS}/point-*")
     docker("cp", f"{lost.container}:{listing}", str(path))
+
     with paused_nodes(*cluster.nodes):
         yield path
+
     before = {node.name: heartbeat(lost, node.name) for node in cluster.nodes}
     until(
         lambda: all(heartbeat(lost, name) > last_heartbeat for name, last_heartbeat in before.items()),

@@ -46,9 +46,11 @@ def test_node_name_is_protected_until_its_password_secret_is_deleted(server: Nod
     original.join(server, SECRET, node_name="w3")
     try:
         until(lambda: "w3" in server.ready_nodes(), what="the node itself")
+
         original.power_off()
         impostor.join(server, SECRET, node_name="w3")
         until(lambda: "Node password rejected" in impostor.log("k3s-agent"), what="the refusal")
+
         server.ok("k3s", "kubectl", "delete", "--namespace=kube-system", "secret/w3.node-password.k3s")
         server.ok("k3s", "kubectl", "delete", "node/w3")
         until(lambda: address_of(server, "w3") == impostor.address, what="the node on its new machine")

@@ -31,15 +31,18 @@ def test_local_path_is_the_default_storage(server_with_pods: Node) -> None:
         "containers": [container("user", volumeMounts=[{"name": "disk", "mountPath": "/disk"}])],
         "volumes": [{"name": "disk", "persistentVolumeClaim": {"claimName": "disk"}}],
     }
+
     server_with_pods.apply(
         {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "disk"}, "spec": request},
         {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "user"}, "spec": user},
     )
     until(lambda: "user" in pods_running(server_with_pods), what="a pod with a volume")
+
     volume = server_with_pods.get("pvc", "disk")["spec"]["volumeName"]
     spec = server_with_pods.get("pv", volume)["spec"]
     volume_source = spec.get("hostPath") or spec["local"]
     assert volume_source["path"].startswith("/var/lib/rancher/k3s/storage/")
+
     server_with_pods.ok("k3s", "kubectl", "delete", "pod/user", "pvc/disk", "--timeout=60s")
     until(lambda: not server_with_pods.kubectl("get", "pv", volume).succeeded, what="the volume's removal")
 

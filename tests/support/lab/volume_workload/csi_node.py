@@ -15,12 +15,20 @@ PUBLISH = 'mkdir -p "$2" && { mountpoint -q "$2" || mount --bind -o "$3" "/var/l
 UNPUBLISH = '{ ! mountpoint -q "$1" || umount "$1"; } && rm -df "$1"'
 
 
+# Field numbers of the requests in csi.proto.
+VOLUME_ID = 1
+PUBLISH_TARGET_PATH = 4
+PUBLISH_READ_ONLY = 6
+UNPUBLISH_TARGET_PATH = 2
+
+
 def field(number: int, value: bytes) -> bytes:
     """Encode a protobuf field of less than 128 bytes."""
     return bytes([number << 3 | 2, len(value)]) + value
 
 
 def decode(message: bytes) -> dict[int, bytes]:
+    """Return the top-level protobuf fields by number. Integers are returned as decimal digits."""
     stream = iter(message)
     fields = {}
     for tag in stream:
@@ -29,7 +37,12 @@ def decode(message: bytes) -> dict[int, bytes]:
             number |= (byte & 127) << 7 * position
             if byte < 128:
                 break
-        fields[tag >> 3] = bytes(next(stream) for _ in range(number)) if tag & 7 == 2 else b"%d" % number
+
+        number_is_length = tag & 7 == 2
+        if number_is_length:
+            fields[tag >> 3] = bytes(next(stream) for _ in range(number))
+        else:
+            fields[tag >> 3] = b"%d" % number
     return fields
 
 
@@ -45,9 +58,10 @@ def call(method: bytes, request: dict[int, bytes]) -> bytes:
         case b"NodeGetInfo":
             return field(1, node) + field(3, field(1, field(1, DRIVER + b"/location") + field(2, location)))
         case b"NodePublishVolume":
-            run_on_node(PUBLISH, request[1], request[4], b"ro" if 6 in request else b"rw")
+            mode = b"ro" if PUBLISH_READ_ONLY in request else b"rw"
+            run_on_node(PUBLISH, request[VOLUME_ID], request[PUBLISH_TARGET_PATH], mode)
         case b"NodeUnpublishVolume":
-            run_on_node(UNPUBLISH, request[2])
+            run_on_node(UNPUBLISH, request[UNPUBLISH_TARGET_PATH])
     return b""
 
 
@@ -58,12 +72,14 @@ class GrpcHandler(socketserver.BaseRequestHandler):
         config = import_module("h2.config").H2Configuration(client_side=False)  # h2 exists only in the image
         connection = import_module("h2.connection").H2Connection(config)
         connection.initiate_connection()
-        method = body = b""
+
+        method = b""
+        body = b""
         while data := self.request.recv(65536):
             for event in connection.receive_data(data):
                 match type(event).__name__:
                     case "RequestReceived":
-                        method = dict(event.headers)[b":path"].rpartition(b"/")[2]
+                        _service, _, method = dict(event.headers)[b":path"].rpartition(b"/")
                         body = b""
                     case "DataReceived":
                         body += event.data
@@ -73,6 +89,7 @@ class GrpcHandler(socketserver.BaseRequestHandler):
                         connection.send_headers(stream, [(":status", "200"), ("content-type", "application/grpc")])
                         connection.send_data(stream, len(reply).to_bytes(5, "big") + reply)
                         connection.send_headers(stream, [("grpc-status", "0")], end_stream=True)
+
             self.request.sendall(connection.data_to_send())
 
 

@@ -39,6 +39,7 @@ def _config(path: Path, user: Any = None, cluster: Any = None, **changed: Any) -
         "users": [{"name": "u", "user": user or {}}],
         **changed,
     }
+
     file = path / "kubeconfig"
     file.write_text(json.dumps(document))
     return file

@@ -127,11 +127,13 @@ def test_dependencies_come_first_and_webhooks_last() -> None:
         _object(resource("namespaces", "Namespace"), "one"),
         _object(_CRD, "things.postgresql.cnpg.io", spec={"group": "postgresql.cnpg.io"}),
     ]
+
     operators = apply_order.detect_operators(found)
     ordered = sorted(found, key=lambda pair: apply_order.assign_phase(pair[0], pair[1], operators))
     names = [obj["metadata"]["name"] for _, obj in ordered]
     assert names[:2] == ["things.postgresql.cnpg.io", "one"]
     assert names[-1] == "a"
+
     phases = {obj["metadata"]["name"]: apply_order.assign_phase(kind, obj, operators) for kind, obj in found}
     assert phases["operator"] == phases["cert-manager-webhook"] == apply_order.ApplyPhase.OPERATORS
     assert phases["web"] == phases["db"] == apply_order.ApplyPhase.WORKLOADS
@@ -144,12 +146,14 @@ def test_pod_network_comes_before_operators() -> None:
     flannel = _object(daemons, "kube-flannel-ds", "kube-flannel", spec=host)
     logs = _object(daemons, "logs", "one", spec={"template": {"spec": {"hostNetwork": False}}})
     web = _object(DEPLOYMENTS, "web", "one", spec=host)
+
     phases = [apply_order.assign_phase(kind, obj, apply_order.OperatorMatcher()) for kind, obj in (flannel, logs, web)]
     assert phases == [
         apply_order.ApplyPhase.NETWORK,
         apply_order.ApplyPhase.WORKLOADS,
         apply_order.ApplyPhase.WORKLOADS,
     ]
+
     operator = apply_order.OperatorMatcher(frozenset({"kube-flannel"}))
     assert apply_order.assign_phase(*flannel, operator) < apply_order.assign_phase(
         *_workload("other", "kube-flannel"), operator
@@ -174,10 +178,12 @@ def test_dry_run_reports_rejected_and_untried_objects() -> None:
     with memory_api() as api_server:
         config_maps = [_object(CONFIG_MAPS, f"map-{number}") for number in range(200)]
         api_server.fail("map-7\\?", status=422)
+
         result = dry_run_objects(
             connect(api_server.access),
             [*config_maps, _object(resource("things", "Thing", "example.com"), "x"), _object(CONFIG_MAPS, "..")],
         )
+
         assert result.accepted == 199
         assert [(obj.name, obj.kind) for obj in result.refused] == [
             ("map-7", "v1/configmaps"),

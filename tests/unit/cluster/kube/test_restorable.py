@@ -40,6 +40,7 @@ def test_server_managed_fields_are_stripped() -> None:
         "annotations": {"deployment.kubernetes.io/revision": "4"},
     }
     before = copy.deepcopy(live)
+
     assert strip_generated_fields(live) == desired
     assert live == before
 
@@ -73,6 +74,7 @@ def test_volume_bindings_are_stripped() -> None:
     assert strip_generated_fields(claim) == _object(
         "v1", "PersistentVolumeClaim", spec={"storageClassName": "local-path"}
     )
+
     reference = {"namespace": "b", "name": "c", "uid": "u", "resourceVersion": "1"}
     volume = strip_generated_fields(_object("v1", "PersistentVolume", spec={"claimRef": reference}))
     assert volume["spec"]["claimRef"] == {"namespace": "b", "name": "c"}

@@ -122,6 +122,7 @@ def test_unknown_fault_kinds_and_nodes_are_refused() -> None:
     context = FaultContext("run", "cluster", {})
     with pytest.raises(UsageError, match="no fault"):
         create_fault(Injection(fault="set-on-fire", target="n1", after=0, duration=1), context)
+
     for kind in FACTORIES:
         with pytest.raises(PreflightFailed):
             create_fault(
@@ -165,9 +166,11 @@ def test_new_k3s_binary_is_checked_on_node_before_arming(tmp_path: Path, monkeyp
         path.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     monkeypatch.setattr(RevertTimer, "arm", lambda *args: f"here, in {args[-1]:.0f} s")
+
     context = FaultContext("run", "c", {"n1": LocalNode("n1")}, k3s_binary=newer)
     with pytest.raises(PreflightFailed, match="across a minor release are not supported"):
         UpgradeK3s(Injection(fault="upgrade-k3s", target="n1", after=0, duration=1), context, 0).arm(60.0)
+
     context = FaultContext("run", "c", {"n1": LocalNode("n1")}, k3s_binary=current)
     assert (
         UpgradeK3s(Injection(fault="upgrade-k3s", target="n1", after=0, duration=1), context, 0).arm(60.0)

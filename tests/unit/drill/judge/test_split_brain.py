@@ -8,12 +8,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from drkit.common.values import Ref
 from drkit.drill.judge.entries import WriteAttempt
 from drkit.drill.judge.run import judge_record
 from drkit.drill.judge.write_safety import detect_two_primaries
 from drkit.drill.record import OK, BeginEntry
 from drkit.drill.report.verdict_text import list_requirements
-from drkit.drill.resolved_scenario import ONE_PRIMARY, SQL_WRITE
+from drkit.drill.resolved_scenario import ONE_PRIMARY, SQL_WRITE, ProbeOptions
 from drkit.drill.verdict import EXCEEDED, INVALID, PASSED
 from tests.support.drill.record_builder import NEW_SERVER, OLD_SERVER
 from tests.support.drill.record_edits import edit_entries, edit_requests, has_reason, page_drill
@@ -141,7 +142,9 @@ def test_split_brain_is_detected_across_probes() -> None:
     )
 
     def use_same_cluster(begin: BeginEntry) -> BeginEntry:
-        probes = [probe.replace(options={"cluster": "postgres/main-db"}) for probe in begin.drill.probes]
+        probes = [
+            probe.replace(options=ProbeOptions(cluster=Ref("postgres", "main-db"))) for probe in begin.drill.probes
+        ]
         return replace(begin, drill=begin.drill.replace(probes=probes, invariants=(ONE_PRIMARY,)))
 
     verdict = judge_record(edit_entries(entries, BeginEntry, use_same_cluster))

@@ -309,6 +309,7 @@ def test_requests_in_flight_at_the_end_are_not_missing() -> None:
         judge_record(edit_requests(entries, lambda request: None if request.number == 82 else request)),
         "1 request of page never sent",
     )
+
     entries = edit_entries(entries, EndEntry, lambda entry: replace(entry, at=41.9))
     assert (
         judge_record(edit_requests(entries, lambda request: None if request.number == 82 else request)).outcome

@@ -86,6 +86,7 @@ def test_writes_missing_on_promoted_replica_are_reported_as_lost(
     config = ConfiguredProbe(probe, SqlRequest(probe_server.address(DATABASE), RUN))
     path = tmp_path / f"{RUN}.jsonl"
     recorder = Recorder(path, time.monotonic())
+
     with (
         standby(probe_server, lab_directory / "promoted") as replica,
         replica.connect() as on_replica,
@@ -95,6 +96,7 @@ def test_writes_missing_on_promoted_replica_are_reported_as_lost(
         query = f"select number from {TABLE} where run = '{RUN}'"
         with start_prober(path, recorder.start, [config, ConfiguredProbe(CONTROL_PROBE, ControlRequest())]):
             until(lambda: len(on_replica.execute(query).fetchall()) > 10)
+
             drill.record_fault()
             on_replica.execute("alter system set primary_conninfo = ''")
             on_replica.execute("select pg_reload_conf()")
@@ -103,17 +105,20 @@ def test_writes_missing_on_promoted_replica_are_reported_as_lost(
             at_disconnect = {number for (number,) in on_primary.execute(query)}
             until(lambda: len(acknowledged_rows(path) - at_disconnect) > 10)
             drill.record_revert()
+
         on_replica.execute("select pg_promote()")
         replicated = {number for (number,) in on_replica.execute(query)}
         missing = acknowledged_rows(path) - replicated
         assert len(missing) > 10
         assert missing <= {number for (number,) in on_primary.execute(query)}, "the old primary still has the rows"
+
         row_sets = read_all_instances(
             recorder, RUN, ["w"], [LedgerInstance("main-db-2", NetworkDatabase(replica, None, ()))], timeout=0
         )
         for row_set in row_sets:
             recorder.write(row_set)
         status, verdict = drill.end()
+
     assert status == LOST, verdict["reasons"]
     assert set(verdict["ledgers"][0]["lost"]) == missing
     expected = f"{len(missing)} of {verdict['ledgers'][0]['acknowledged']} acknowledged writes of w are missing on all"
@@ -165,21 +170,26 @@ def test_stalled_prober_invalidates_run(tmp_path: Path) -> None:
     probe = Probe(name="t", kind=TCP, where="a port", every=0.05, timeout=5.0, window=0.5)
     path = tmp_path / f"{RUN}.jsonl"
     recorder = Recorder(path, time.monotonic())
+
     with EchoServer() as echo:
         drill = ManualDrill(recorder, probe)
         config = ConfiguredProbe(probe, TcpRequest(ProbeAddress(*echo.address), "a\n", "a\n"))
         with start_prober(path, recorder.start, [config, ConfiguredProbe(CONTROL_PROBE, ControlRequest())]) as prober:
             until(lambda: len(read_results(path, "t")) > 5)
+
             drill.record_fault()
             os.kill(prober.pid, signal.SIGSTOP)
             time.sleep(1.0)  # the length of the stall
             os.kill(prober.pid, signal.SIGCONT)
             before = len(read_results(path, "t"))
             until(lambda: len(read_results(path, "t")) > before + 20)
+
             drill.record_revert()
             before = len(read_results(path, "t"))
             until(lambda: len(read_results(path, "t")) > before + 10)
+
         status, verdict = drill.end()
+
     assert status == INVALID
     late = ("the prober starved: a request of t was", "the prober was late")
     assert any(reason.startswith(late) for reason in verdict["reasons"]), verdict["reasons"]

@@ -32,14 +32,17 @@ def test_drill_creates_and_drops_only_its_own_database(
     )
     kube = cast("KubeClient", LocalPod(postgres, lab_directory / "postgres"))
     before = databases(postgres)
+
     old = database.create_database(kube, MAIN)
     password = database.create_database(kube, MAIN)
     assert old != password
     assert databases(postgres) == before | {DATABASE}
+
     with postgres.dsn(DATABASE, user=database.ROLE, password=password).connect() as connection:
         connection.execute(f"insert into {TABLE} (run, probe, number) values ('run', 'w', 1)")
         with pytest.raises(psycopg.errors.InsufficientPrivilege):
             connection.execute("drop database postgres")
+
     database.drop_database(kube, MAIN)
     assert databases(postgres) == before
     database.drop_database(kube, MAIN)

@@ -51,12 +51,15 @@ def test_prober_records_every_request_until_stopped(recorder: Recorder) -> None:
             ]
         )
         prober.check_alive()
+
     final = read_results(recorder.path, "control")
     assert {result.outcome for result in final} == {OK}
+
     requests = [entry for entry in read_record(recorder.path) if isinstance(entry, ProbeResult | SkippedRequest)]
     for session in (False, True):
         numbers = sorted(request.number for request in requests if request.session == session)
         assert numbers == list(range(len(numbers)))
+
     usage = [entry for entry in read_record(recorder.path) if isinstance(entry, ProberUsage)]
     assert all(sample.cpu_seconds > 0 and sample.wall_seconds >= 1 for sample in usage)
 
@@ -64,11 +67,13 @@ def test_prober_records_every_request_until_stopped(recorder: Recorder) -> None:
 def test_every_write_is_accounted_for_after_sigkill(recorder: Recorder, probe_server: LabPostgres) -> None:
     prober = start_prober(recorder.path, recorder.start, [control(), write_probe(probe_server)])
     until(lambda: len(read_results(recorder.path, "w")) > 30)
+
     os.kill(prober.pid, signal.SIGKILL)
     with pytest.raises(ProberFailed, match="killed by signal 9"):
         until(prober.check_alive)
     with pytest.raises(ProberFailed, match="killed by signal 9"):
         prober.stop()
+
     with probe_server.dsn(DATABASE).connect() as connection:
         stored = {number for (number,) in connection.execute(f"select number from {TABLE}")}
     requests = read_results(recorder.path, "w")
@@ -76,6 +81,7 @@ def test_every_write_is_accounted_for_after_sigkill(recorder: Recorder, probe_se
     assert len(acknowledged) > 30
     assert acknowledged <= stored
     assert stored <= acknowledged | {request.row for request in requests if request.outcome == UNKNOWN}
+
     busy = [
         2 * entry.number + 1
         for entry in read_record(recorder.path)
@@ -136,10 +142,12 @@ def test_prober_exits_when_its_parent_is_killed(tmp_path: Path) -> None:
     """
     argv = [sys.executable, "-c", textwrap.dedent(script)]
     parent = process.spawn(argv, env=process.clean_environment(), cwd=str(Path.cwd()), stderr=subprocess.DEVNULL)
+
     try:
         assert parent.stdout is not None
         pid = int(parent.stdout.readline())
         assert is_alive(pid)
+
         parent.kill()
         until(lambda: not is_alive(pid))
     finally:

@@ -43,6 +43,7 @@ def test_configuration_round_trips_through_json() -> None:
         KubeCredentials(plugin=ExecPlugin(("/bin/who", "-x"), "client.…/v1", {"A": "b"})),
     )
     file = ApiAccess("https://192.0.2.1:6443", b"", "", KubeCredentials(token_file=Path("/run/token")))
+
     targets: list[tuple[str, AnyRequest]] = [
         (
             "http",
@@ -66,6 +67,7 @@ def test_configuration_round_trips_through_json() -> None:
         tunnels={"db": ("127.0.0.1", 7), "api": None},
         control=("127.0.0.1", 9),
     )
+
     assert ProberConfig.model_validate_json(config.model_dump_json()) == config
     assert config_secrets(config) == ["token", "key"]
     assert "secret" not in repr(config)

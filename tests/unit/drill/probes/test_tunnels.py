@@ -49,10 +49,12 @@ def test_broken_tunnel_is_reported_and_reopened(node: SshNode, tmp_path: Path) -
         with start_prober(recorder.path, recorder.start, [tunneled_probe("t", "db")], tunnels):
             until(lambda: len(read_results(recorder.path, "t")) > 10)
             assert {result.outcome for result in read_results(recorder.path, "t")} == {OK}
+
             cut_connection(node)
             until(
                 lambda: [result for result in read_results(recorder.path, "t") if result.failure is FailureKind.TUNNEL]
             )
+
             broken_at = recorder.at()
             until(
                 lambda: (
@@ -65,6 +67,7 @@ def test_broken_tunnel_is_reported_and_reopened(node: SshNode, tmp_path: Path) -
                 )
             )
         assert tunnels.addresses["db"] != before
+
     errors = {result.message for result in read_results(recorder.path, "t")}
     assert errors <= {"", "tunnel", "reset", "closed", "session ended"}
 

@@ -118,11 +118,13 @@ def test_replica_is_read_only_after_catching_up(probe_server: LabPostgres, repli
             ("primary", ((0, 0),)),
             ("replica", ((0, 0),)),
         ]
+
         standby.execute("select pg_wal_replay_pause()")
         primary.execute(ROW, (1,))
         lagging = read_all_instances(recorder, "run", ["w"], instances, timeout=0)
         assert [(row_set.role, row_set.ranges) for row_set in lagging] == [("primary", ((0, 1),)), ("replica", ())]
         assert "has not caught up" in lagging[1].message
+
         resuming = threading.Timer(0.5, standby.execute, ["select pg_wal_replay_resume()"])
         resuming.start()
         resumed = read_all_instances(recorder, "run", ["w"], instances, timeout=30)

@@ -64,8 +64,10 @@ def test_labels_do_not_overlap_or_leave_the_chart(observed: list[tuple[float, st
     events = [ClusterEvent(at, event_kind, subject) for at, event_kind, subject in observed]
     markers = timeline.build_markers(events, lambda at: 262 + 6.5 * at)
     assert sorted(map(id, events)) == sorted(id(event) for mark in markers for event in mark.events)
+
     placed = timeline.place_markers(markers, 6, _CHAR_WIDTH, 262, 914)
     assert len(placed) == len(markers)
+
     spans = []
     for label in placed:
         width = 8 + _CHAR_WIDTH * len(label.marker.label)
@@ -74,6 +76,7 @@ def test_labels_do_not_overlap_or_leave_the_chart(observed: list[tuple[float, st
             assert left >= 256
             assert left + width + 4 <= 926
             spans.append((label.lane, left, left + width + 4))
+
     for (lane, left, right), (other, start, end) in combinations(spans, 2):
         assert lane != other or right <= start + 4 or end <= left + 4
 

@@ -88,7 +88,9 @@ def test_reports_are_written_privately_next_to_record(tmp_path: Path) -> None:
     path = tmp_path / f"{example.RUN}.jsonl"
     record_journal(path).extend(example.entries())
     verdict = example.lost()
+
     written = history.write_reports(path, verdict, record.read_record(path))
+
     assert sorted(file.name for file in tmp_path.iterdir()) == [
         f"{example.RUN}.html",
         f"{example.RUN}.jsonl",
@@ -96,6 +98,7 @@ def test_reports_are_written_privately_next_to_record(tmp_path: Path) -> None:
     ]
     assert all(stat.S_IMODE(file.stat().st_mode) == 0o600 for file in (written.verdict, written.page))
     assert history.verdict_file(written.verdict).read() == verdict
+
     document = json.loads(json.dumps(to_document(verdict.replace(files=written))))
     assert document["files"]["page"] == str(written.page)
     assert (document["outcome"], document["exit_code"]) == ("lost", 21)

@@ -27,12 +27,14 @@ def _charts(verdict: Verdict) -> tuple[str, str]:
 def _crowded_drill() -> tuple[Verdict, list[RecordEntry]]:
     """Return a drill that stresses the layout with long names and many faults, events and outages."""
     verdict = example.passed()
+
     name = f"page/{EVIL}{'x' * 80}"
     requests = [replace(request, probe=name, message=EVIL) for request in example.probe_requests(example.PAGE)]
     first = verdict.series[0].outages[0]
     outages = tuple(first.replace(first_failure=first.first_failure + after) for after in (0.0, 30.0, 45.0, 95.0))
     outages = (*outages[:3], outages[3].replace(first_success=None, seconds=24.3))
     series = verdict.series[0].replace(probe=name, where=EVIL, outages=outages, longest=24.3, beyond=9.3)
+
     faults = [
         verdict.faults[0].replace(
             target=EVIL * 3, sent=30.0 + 40 * number, reverted=60.0 + 40 * number if number else None
@@ -40,10 +42,12 @@ def _crowded_drill() -> tuple[Verdict, list[RecordEntry]]:
         for number in range(3)
     ]
     faults.append(faults[0].replace(sent=None, acknowledged=None, observed=None, reverted=None))
+
     crowd = [ClusterEvent(34.0 + number, record.POD_DELETED, f"{EVIL}/{'y' * 60}-{number}") for number in range(100)]
     crowd += [
         ClusterEvent(40.0 + number, record.NEW_PRIMARY, EVIL, EventDetails(new_primary=EVIL)) for number in range(9)
     ]
+
     entries = [entry for entry in example.entries() if getattr(entry, "probe", "") != example.PAGE.name]
     crowded = verdict.replace(
         title=EVIL,

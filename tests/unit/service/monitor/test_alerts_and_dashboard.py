@@ -141,11 +141,13 @@ def test_dashboard_is_importable_and_panels_do_not_overlap() -> None:
     assert DASHBOARD["schemaVersion"] >= 36
     assert DASHBOARD["title"]
     assert {variable["name"] for variable in DASHBOARD["templating"]["list"]} == {"datasource", "cluster"}
+
     ids = [item["id"] for item in DASHBOARD["panels"]]
     assert len(set(ids)) == len(ids)
     for panel in PANELS:
         assert panel["datasource"] == {"type": "prometheus", "uid": "${datasource}"}
         assert len({target["refId"] for target in panel["targets"]}) == len(panel["targets"])
+
     positions = [item["gridPos"] for item in DASHBOARD["panels"]]
     assert all(
         position["x"] >= 0 and position["x"] + position["w"] <= 24 and position["h"] > 0 for position in positions

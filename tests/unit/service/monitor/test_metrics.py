@@ -35,6 +35,7 @@ def metric_key(name: str, **labels: str) -> tuple[str, tuple[tuple[str, str], ..
 
 def test_status_is_exported_as_metrics() -> None:
     metrics = parse_metrics(prometheus.render_metrics(sample_status()))
+
     billing = {"source": "database/billing", "kind": "database", "vault": "databases"}
     other = {**billing, "source": "database/other"}
     expected = {
@@ -60,6 +61,7 @@ def test_status_is_exported_as_metrics() -> None:
         metric_key("drkit_wal_lag_seconds", source="database/billing"): 31.0,
     }
     assert {key: metrics.get(key) for key in expected} == expected
+
     windows = {name for name, _ in metrics if name.startswith("drkit_drill_")}
     assert {"drkit_drill_window_seconds", "drkit_drill_outage_seconds", "drkit_drill_lost_writes"} <= windows
 

@@ -332,17 +332,20 @@ def test_problems_are_tracked_while_active_and_sent_at_most_daily(history: list[
     sent_alerts: SentAlerts = {}
     now = NOON
     last: dict[str, datetime] = {}
+
     for hours, active in history:
         now += hours * HOUR
         found = [Finding(subject=key, message=key, hint="hint") for key in active]
         changes = select_changes(sent_alerts, found, set(sent_alerts) - active, now, ALL, DAY)
         if changes:
             assert compose_notification("docfast", changes, sent_alerts, now).body
+
         for problem in (*changes.new, *changes.reminders):
             assert problem.subject not in last or now - last[problem.subject] >= timedelta(days=1)
             last[problem.subject] = now
         for key in changes.resolved:
             del last[key]
+
         sent_alerts = record_sent(sent_alerts, changes, now)
         assert set(sent_alerts) == active
 

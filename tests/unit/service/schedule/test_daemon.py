@@ -155,13 +155,16 @@ def test_jobs_that_share_a_vault_run_in_arrival_order(harness: SchedulerHarness)
         job("exit", "0", name="third", cron="20 3 * * *", vaults=a),
         job("exit", "0", name="free", cron="15 3 * * *", vaults=frozenset({"c"})),
     )
+
     with daemon.running():
         for minutes in (0, 10, 20):
             _set_time(harness, daemon, BEGIN + 2 * HOUR + timedelta(minutes=minutes))
             until(lambda: ready.exists() and _waits(harness) == minutes // 10)  # noqa: B023 - called before it changes
         until(lambda: [event.job for event in harness.events] == ["free"])
+
         release.touch()
         until(lambda: len(harness.events) == 4)
+
     assert [event.job for event in harness.events] == ["free", "first", "second", "third"]
 
 
@@ -211,16 +214,19 @@ def test_vault_outage_reports_one_failure_and_one_recovery(harness: SchedulerHar
     status = harness.path / "status"
     status.write_text("10")
     daemon = harness.daemon(job("exit-as", str(status), cron="0 */6 * * *"))
+
     with daemon.running():
         for hours in range(5, 30):
             _set_time(harness, daemon, BEGIN + hours * HOUR)
             until(lambda: len(harness.events) >= hours - 4)  # noqa: B023 - called before it changes
+
         status.write_text("0")
         count = len(harness.events)
         _set_time(harness, daemon, BEGIN + 30 * HOUR)
         until(lambda: len(harness.events) == count + 1)
         _set_time(harness, daemon, BEGIN + 31 * HOUR)
         daemon.start_due_jobs()
+
     changes = harness.changes()
     assert (changes[0], changes[-1], set(changes[1:-1])) == ("failure", "recovery", {"still-failing"})
 
@@ -248,12 +254,14 @@ def test_queued_job_stays_due_across_a_restart(harness: SchedulerHarness) -> Non
         job("exit", "0", name="second", cron="1 3 * * *", vaults=a),
     )
     daemon = harness.daemon(*jobs)
+
     with daemon.running():
         _set_time(harness, daemon, BEGIN + 2 * HOUR)
         until(ready.exists)
         _set_time(harness, daemon, BEGIN + 2 * HOUR + timedelta(minutes=1))
         until(lambda: _waits(harness) == 1)
     assert [event.job for event in harness.events] == ["first"]
+
     with harness.daemon(jobs[1]).running():
         until(lambda: [event.job for event in harness.events] == ["first", "second"])
 
@@ -395,6 +403,7 @@ def test_thousand_runs_leak_no_resources(harness: SchedulerHarness) -> None:
     usage = (0, 0, 0)
     baseline = (0, 0, 0)
     number = 0
+
     with daemon.running():
         while number < RUNS and (number <= WARM or time.monotonic() < begin + SECONDS):
             number += 1
@@ -408,6 +417,7 @@ def test_thousand_runs_leak_no_resources(harness: SchedulerHarness) -> None:
             lambda: all(now <= before for now, before in zip(current_usage()[1:], baseline[1:], strict=True)),
             every=0.01,
         )
+
     assert usage[0] - baseline[0] < 2 * 1024 * 1024
     assert not _children("true")
     files = [file.name for file in (harness.path / "state/drkit/schedule/shop").rglob("*.*")]

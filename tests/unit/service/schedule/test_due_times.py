@@ -137,6 +137,7 @@ def test_clock_changes_neither_repeat_nor_lose_runs(text: str, zone: str, begin:
     now = begin
     latest = begin
     runs: list[datetime] = []
+
     for step in hours:
         now = max(now + timedelta(hours=step), latest - CLOCK_CORRECTION)
         latest = max(latest, now)
@@ -145,6 +146,7 @@ def test_clock_changes_neither_repeat_nor_lose_runs(text: str, zone: str, begin:
             assert handled_until < found.at <= now
             runs.append(found.at)
             handled_until = found.at
+
     assert runs == sorted(set(runs))
     assert next_due_time(times, handled_until) > latest
     assert next_due_time(times, begin) > latest or runs

@@ -190,16 +190,19 @@ def test_killed_pod_is_reported_once(fork: Fork, tmp_path: Path, monkeypatch: py
     waiting = job("wait", str(ready), str(release))
     supervisor = JobRunner(waiting, harness.shared())
     supervisor.supervise()
+
     harness.clock.set(BEGIN + timedelta(hours=2))
     pod = fork(partial(os.execv, sys.executable, [sys.executable, "-c", _POD, str(ready), str(release)]))
     until(ready.exists)
     harness.clock.advance(hours=1)
     supervisor.supervise()
     assert harness.events == []
+
     kill(pod)
     release.touch()
     for runner in (supervisor, supervisor, JobRunner(waiting, harness.shared())):
         runner.supervise()
+
     assert JobRunner(waiting, harness.shared()).run_now().outcome is JobOutcome.DONE
     assert [event.outcome for event in harness.events] == [JobOutcome.CRASHED, JobOutcome.DONE]
 

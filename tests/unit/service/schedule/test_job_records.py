@@ -185,6 +185,7 @@ def test_show_lists_next_run_and_last_result() -> None:
     initial = job_records.new_record(berlin, MONDAY - DAY)
     failed = job_records.mark_finished(initial, job, _ended(MONDAY - timedelta(hours=1), MONDAY, JobOutcome.FAILED, 12))
     other = ScheduledJob("prune", "prune", NIGHTLY, 60.0, ("prune",), frozenset())
+
     jobs = [
         describe_job(entry, record, MONDAY + MINUTE, scheduler_running=True)
         for entry, record in ((job, failed), (other, None))
@@ -201,6 +202,7 @@ def test_show_lists_next_run_and_last_result() -> None:
         ],
         ["prune", "0 3 * * * UTC", "2026-03-03 03:00", "never", "", "never", ""],
     ]
+
     first, second = map(to_document, jobs)
     assert (first["next"], first["last"]["exit_code"], first["health"]) == ("2026-03-03T02:00:00Z", 12, "failing")
     assert (second["next"], second["last"]) == ("2026-03-03T03:00:00Z", None)

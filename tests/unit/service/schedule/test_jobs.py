@@ -33,6 +33,7 @@ def _jobs(directory: Path, text: str) -> dict[str, ScheduledJob]:
 
 def test_default_jobs_are_backup_prune_and_verify(tmp_path: Path) -> None:
     jobs = _jobs(tmp_path, VAULTS)
+
     assert {name: job.times.cron for name, job in jobs.items()} == {
         "backup/cluster": "0 3 * * *",
         "backup/databases": "0 */6 * * *",
@@ -42,8 +43,9 @@ def test_default_jobs_are_backup_prune_and_verify(tmp_path: Path) -> None:
     }
     assert {job.times.zone for job in jobs.values()} == {"UTC"}
     assert {job.limit for job in jobs.values()} == {12 * 3600.0}
+
     common = ("--config", str(tmp_path / "drkit.yaml"), "--json")
-    assert jobs["backup/cluster"].arguments == ("backup", "cluster", *common)
+    assert jobs["backup/cluster"].arguments == ("backup", "cluster", "--scheduled", *common)
     assert jobs["verify-deep"].arguments == ("verify", "--deep", *common)
     assert jobs["backup/cluster"].uses == {"cluster"}
     assert jobs["prune"].uses == BOTH_VAULTS
@@ -82,7 +84,9 @@ schedule:
   drills: {cron: "0 2 * * 6", suite: weekly}
   rehearsal: {cron: "0 1 1 * *", mode: manifests, limit: 2h}
 """
+
     jobs = _jobs(tmp_path, VAULTS + extra)
+
     assert set(jobs) == {"backup/cluster", "backup/databases", "verify", "verify-deep", "drills", "rehearsal"}
     assert {job.times.zone for job in jobs.values()} == {"Europe/Berlin"}
     limits = {name: job.limit / 60 for name, job in jobs.items()}
@@ -94,6 +98,7 @@ schedule:
         "drills": 360,
         "rehearsal": 120,
     }
+
     assert jobs["drills"].arguments[:4] == ("drill", "run", "--suite", "weekly")
     assert jobs["drills"].uses == BOTH_VAULTS | CLUSTER_LOCK
     assert jobs["rehearsal"].arguments == ("lab", "rehearse", "--mode", "manifests", "--json")
@@ -112,7 +117,7 @@ def test_rehearsal_can_restore_to_a_configured_target(tmp_path: Path) -> None:
     with pytest.raises(ConfigurationError, match="etcd is rehearsed only without `to`"):
         _jobs(tmp_path, VAULTS + target + template.format("scratch, mode: etcd"))
     for other in ("old", "nowhere"):
-        with pytest.raises(ConfigurationError, match="expected an entry of targets that has servers"):
+        with pytest.raises(ConfigurationError, match="expected an entry of targets that has machines"):
             _jobs(tmp_path, VAULTS + target + template.format(other))
 
 

@@ -51,9 +51,11 @@ def test_job_and_escrow_problems_are_risks_and_unfinished_restores_notes() -> No
     interrupted = RestoreFacts(
         "spare", "r1", parse_timestamp("2026-03-01T00:00:00Z"), "etcd", 12.0, None, finished=False
     )
+
     result = assess_status(make_facts(GOOD_POINT, jobs=jobs, escrow=EscrowFacts(None), restores=(interrupted,)))
     assert finding_keys(result, AT_RISK) == ["job/backup/databases", "job/prune/missed", "escrow"]
     assert finding_keys(result, Severity.NOTE) == ["restore/spare"]
+
     old = assess_status(
         make_facts(GOOD_POINT, escrow=EscrowFacts(parse_timestamp("2026-01-01T00:00:00Z"), ("signing.key",)))
     )

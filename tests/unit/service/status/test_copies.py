@@ -43,7 +43,7 @@ VOLUME = source("volumes/blog/files", linked=LinkedArchive(repository="r", archi
 def test_everything_in_one_account_is_a_risk(settings: dict[str, Any], verdict: str, named: str) -> None:
     config = Config.model_validate({"cluster": {"token": {"env": "X"}}, "vaults": {"databases": BOX}, **settings})
     status = assess_status(make_facts(GOOD_POINT, one_account=tuple(check_one_account(config, [source(), VOLUME]))))
-    expected = [f"the servers and every backup of {named} are in one Hetzner account"] if named else []
+    expected = [f"the nodes and every backup of {named} are in one Hetzner account"] if named else []
     assert (status.verdict, [finding.message for finding in status.findings]) == (verdict, expected)
 
 

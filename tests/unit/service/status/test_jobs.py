@@ -41,11 +41,13 @@ def test_job_status_is_read_from_scheduler_records(tmp_path: Path) -> None:
     configuration = config("billing")
     file = tmp_path / "drkit.yaml"
     assert job_records.read_job_facts(configuration, file, NOON) == ()
+
     store = JobStore("docfast", TextLog())
     run = {"due": NOON, "started": NOON, "ended": NOON + HOUR, "seconds": 3600.0, "summary": "the box is away"}
     last = FinishedRun.model_validate({**run, "outcome": JobOutcome.FAILED, "exit_code": 10})
     fresh = job_records.new_record(CronSchedule("0 */6 * * *"), NOON)
     store.put("backup/databases", fresh.model_copy(update={"health": JobHealth.FAILING, "last": last}))
+
     [found] = job_records.read_job_facts(configuration, file, NOON + HOUR)
     assert (found.name, found.failing, found.exit_code, found.summary) == (
         "backup/databases",
@@ -54,11 +56,13 @@ def test_job_status_is_read_from_scheduler_records(tmp_path: Path) -> None:
         "the box is away",
     )
     assert (found.due, found.every, found.succeeded) == (parse_timestamp("2026-03-01T18:00:00Z"), 6 * 3600, None)
+
     late = NOON + 8 * HOUR
     assert finding_keys(
         assess_status(make_facts(GOOD_POINT, now=late, jobs=job_records.read_job_facts(configuration, file, late))),
         AT_RISK,
     ) == ["job/backup/databases"]
+
     with state.exclusive_lock(lock_name("docfast"), "drkit schedule run", 0, RuntimeError, lambda _: None):
         assert job_records.read_job_facts(configuration, file, late)[0].due == parse_timestamp("2026-03-01T20:00:00Z")
 

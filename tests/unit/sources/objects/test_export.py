@@ -69,7 +69,9 @@ def _add_config_maps(api: MemoryApi, count: int) -> list[Object]:
 def test_objects_are_exported_both_stripped_and_raw(api: MemoryApi) -> None:
     api.add(CONFIG_MAPS, config_map("a", text="ä\nb\n"), config_map("kube-root-ca.crt"))
     api.add(ROLES, {"metadata": {"name": "system:Node"}, "rules": [{"verbs": ["get"]}]})
+
     result = export(api)
+
     assert list(result.files) == [
         "objects/namespaces/one/core/configmaps/a.yaml",
         "objects/cluster/rbac.authorization.k8s.io/clusterroles/system%3a%4eode.yaml",
@@ -83,10 +85,12 @@ def test_objects_are_exported_both_stripped_and_raw(api: MemoryApi) -> None:
         "metadata": {"name": "a", "namespace": "one"},
         "data": {"text": "ä\nb\n"},
     }
+
     lines = result.files["raw/core/configmaps.jsonl"].splitlines()
     assert [json.loads(line) for line in lines] == [
         {"apiVersion": "v1", "kind": "ConfigMap", **obj} for obj in api.objects[CONFIG_MAPS.path]
     ]
+
     kind = result.details["kinds"]["core/configmaps"]
     assert (kind["listed"], kind["objects"], kind["resource_version"]) == (2, 1, "1000")
     assert result.details["versions"] == {"kubernetes": "v1.34.4+memory"}
@@ -294,10 +298,12 @@ def test_archive_that_differs_from_its_details_is_rejected(
 ) -> None:
     _add_config_maps(api, 3)
     result = export(api)
+
     api.objects[CONFIG_MAPS.path][1]["data"] = {"data": "text X"}
     other = export(api)
     del api.objects[CONFIG_MAPS.path][1]
     fewer = export(api)
+
     intact = result.files
     added = dict(
         sorted(
@@ -305,6 +311,7 @@ def test_archive_that_differs_from_its_details_is_rejected(
         )
     )
     stray = {"objects/x": b"", **intact}
+
     for archive in (
         other.archive,
         fewer.archive,

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
 from drkit.cluster.kube.api import Object
 from drkit.common.errors import RestoreFailed, SourceFailed
 from drkit.common.values import Ref
 from drkit.config.volume_section import VolumeSelector
-from drkit.sources.objects.restore.workloads_to_suspend import find_volume_users
 from drkit.sources.volumes import claims as volume_claims
 from drkit.sources.volumes.steps import choose_node
 from tests.support.kube.volume_objects import claim, volume
@@ -53,24 +50,6 @@ def test_volume_without_a_clean_local_path_is_rejected(spec: Object) -> None:
     key = Ref("a", "one")
     with pytest.raises(SourceFailed):
         volume_claims.locate_volume(key, {key: claim(*key, "pv")}, {"pv": volume(**spec)})
-
-
-def test_workloads_that_mount_a_claim_are_found() -> None:
-
-    def workload(kind: str, name: str, namespace: str = "a", **spec: Any) -> Object:
-        return {"kind": kind, "metadata": {"namespace": namespace, "name": name}, "spec": spec}
-
-    pod = {"spec": {"volumes": [{"name": "x"}, {"name": "d", "persistentVolumeClaim": {"claimName": "files"}}]}}
-    workloads = [
-        workload("Deployment", "web", template=pod),
-        workload("Deployment", "web", "b", template=pod),
-        workload("CronJob", "clean", jobTemplate={"spec": {"template": pod}}),
-        workload("StatefulSet", "queue", volumeClaimTemplates=[{"metadata": {"name": "data"}}]),
-        workload("StatefulSet", "queue-2", volumeClaimTemplates=[{"metadata": {"name": "data"}}]),
-        workload("Deployment", "other", template={"spec": {}}),
-    ]
-    found = find_volume_users(workloads, [Ref("a", "files"), Ref("a", "data-queue-0"), Ref("a", "data-queue-2-x")])
-    assert found == {("Deployment", "a", "web"), ("CronJob", "a", "clean"), ("StatefulSet", "a", "queue")}
 
 
 def test_volume_goes_to_the_replacement_or_first_schedulable_node() -> None:

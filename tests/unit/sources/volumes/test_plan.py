@@ -10,7 +10,6 @@ import pytest
 from drkit.common.errors import PreflightFailed, UsageError
 from drkit.common.values import Ref, from_document, to_document
 from drkit.providers.base import ProviderVolume
-from drkit.sources.objects.restore.database_clients import find_database_clients, find_database_references
 from drkit.sources.volumes.claims import NetworkVolume
 from drkit.sources.volumes.steps import LoadVolume
 from drkit.steps.base import RestorePlan
@@ -47,7 +46,7 @@ def plan(
         return from_document(RestorePlan, to_document(resolve_restore(replace(backup, topology=topology), **options)))
 
 
-def before(restore: RestorePlan, step_id: str = "resume-workloads", *, early: bool = False) -> set[str]:
+def before(restore: RestorePlan, step_id: str = "open-gate", *, early: bool = False) -> set[str]:
     needed = {step_id}
     for step in reversed(restore.steps):
         if step.id in needed:
@@ -91,7 +90,7 @@ def test_backup_fills_a_new_volume_and_the_old_one_is_left_alone(options: dict[s
     ("options", "message"),
     [
         ({"now": None, "volumes": "existing"}, "not found"),
-        ({"now": replace(ON_OLD_SERVER, server=99)}, "attached to server 99"),
+        ({"now": replace(ON_OLD_SERVER, server=99)}, "attached to Hetzner server 99"),
         ({"target": {**REFERENCE, "location": "hel1"}}, "is in nbg1"),
         ({"target": {**REFERENCE, "provider": "ssh"}}, "cannot tell"),
     ],
@@ -114,20 +113,20 @@ def test_shared_storage_and_applications_wait_for_the_fence() -> None:
 
 
 @pytest.mark.parametrize("mode", [ETCD, MANIFESTS])
-def test_load_into_a_new_volume_is_a_need_only_of_its_own_resume_and_the_final_steps(mode: str) -> None:
+def test_load_into_a_new_volume_is_a_need_only_of_its_own_release_and_the_final_steps(mode: str) -> None:
     restore = plan(now=None, mode=mode, others=(source("volumes/blog/files"),))
-    for step in (DUMP, "owners", "fence", "resume-ready", "resume-ready blog/files", "balancer", "health", "dns"):
+    for step in (DUMP, "owners", "fence", "release", "release blog/files", "balancer", "health", "dns"):
         assert LOAD not in before(restore, step, early=True)
-    for step in ("resume-ready shop/data", "resume-workloads", "objects", "field-managers"):
+    for step in ("release shop/data", "open-gate", "objects", "field-managers"):
         assert LOAD in before(restore, step, early=True)
-    for step in ("resume-ready", "resume-ready shop/data", "balancer", "dns"):
+    for step in ("release", "release shop/data", "balancer", "dns"):
         assert {DUMP, "fence", f"settings {MAIN}/docfast"} <= before(restore, step, early=True)
 
 
-def test_resumed_restore_repeats_the_fence_before_it_resumes_the_users_of_a_volume() -> None:
+def test_resumed_restore_repeats_the_fence_before_it_releases_the_users_of_a_volume() -> None:
     restore = plan(now=None)
-    done = before(restore, "resume-ready shop/data") - {"fence", "resume-ready shop/data"}
-    assert not [step.id for step in ready_steps(restore.steps, done, ()) if step.action.startswith("resume")]
+    done = before(restore, "release shop/data") - {"fence", "release shop/data"}
+    assert not [step.id for step in ready_steps(restore.steps, done, ()) if step.action in {"release", "open-gate"}]
 
 
 def test_smaller_volumes_start_first() -> None:
@@ -145,18 +144,8 @@ def test_rehearsal_cannot_write_to_live_data() -> None:
     assert plan(preset=None, expires=TOMORROW).skipped == ("database/billing", "command/shop/db")
     assert not before(plan(NFS, preset=None, expires=TOMORROW)) & {LOAD, DUMP}
     for name in ("volumes/shop/data", "command/shop/db"):
-        with pytest.raises(UsageError, match="needs its workload too"):
+        with pytest.raises(UsageError, match="on other machines"):
             plan(only=(name,), expires=TOMORROW, namespaces=(("shop", "other"),))
-
-
-def test_clients_of_a_dumped_server_are_suspended() -> None:
-    def client(namespace: str, host: str) -> dict[str, Any]:
-        pod = {"spec": {"containers": [{"args": [f"mysql://{host}:3306"]}]}}
-        return {"kind": "Deployment", "metadata": {"namespace": namespace, "name": "web"}, "spec": {"template": pod}}
-
-    references = find_database_references((), (), (), map(str, plan(now=None).pending.services))
-    clients = [client("shop", "sql"), client("blog", "sql"), client("admin", "sql.shop.svc")]
-    assert {namespace for _, namespace, _ in find_database_clients(clients, references, (), ())} == {"shop", "admin"}
 
 
 def dump(name: str, preset: str | None, *claims: str) -> Any:
@@ -166,7 +155,7 @@ def dump(name: str, preset: str | None, *claims: str) -> Any:
 
 def test_resumed_restore_starts_no_workload_before_the_fence_is_repeated() -> None:
     restore = plan(others=(dump("app", "sqlite"), dump("cache", "redis")))
-    for interrupted in ("load-dump shop/cache", "load-dump shop/app", "resume-workloads"):
+    for interrupted in ("load-dump shop/cache", "load-dump shop/app", "open-gate"):
         done = before(restore, interrupted) - {"fence", interrupted}
         assert [step.id for step in ready_steps(restore.steps, done, ())] == ["fence"]
 

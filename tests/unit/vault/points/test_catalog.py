@@ -181,6 +181,7 @@ def test_partial_verifications_add_up() -> None:
     """A point is verified once all its sources are, as of the oldest of those verifications."""
     store = Vaults()
     point = store.seal(NOON, ("cluster", "databases"))
+
     for day, level, indexes, verified in (
         ("02", "restored", (0,), None),
         ("03", "checksums", (1,), Verification(at=parse_timestamp("2026-03-02T00:00:00Z"), level="checksums")),
@@ -195,12 +196,14 @@ def test_partial_verifications_add_up() -> None:
         for vault in store.archives:
             store.put(vault, f"docfast.{point}.verified-202603{day}T000000Z", record)
         assert store.catalog().points[0].verified == verified
+
     assert len(store.catalog().points[0].verifications) == 4
 
 
 def test_verifying_one_archive_does_not_verify_another() -> None:
     store = Vaults()
     sealed = store.seal_twice(OK, OK)
+
     record = (
         store.catalog()
         .points[0]
@@ -209,6 +212,7 @@ def test_verifying_one_archive_does_not_verify_another() -> None:
         )
     )
     assert record.sources == (0,)
+
     store.put(
         "databases",
         f"docfast.{sealed.id}.verified-20260302T000000Z",
@@ -217,6 +221,7 @@ def test_verifying_one_archive_does_not_verify_another() -> None:
     assert store.catalog().points[0].verified == Verification(
         at=parse_timestamp("2026-03-02T00:00:00Z"), level="restored"
     )
+
     store.archives["cluster"].clear()
     (point,) = store.catalog().points
     assert (point.complete, point.verified) == (True, None)

@@ -23,6 +23,7 @@ from drkit.vault.points.missing_archives import (
     with_sealed_point,
 )
 from tests.support.builders import NOON, point_id
+from tests.support.vault.retention import only_periods
 from tests.support.vault.vault_listings import VERIFIER, Vaults
 
 BOTH = ("cluster", "databases")
@@ -136,7 +137,18 @@ def test_archives_that_retention_would_prune_are_not_reported() -> None:
     records = current_records(storage)
     storage.remove("databases", first)
     storage.remove("databases", second, "point")
-    assert reported_missing(storage, records, RetentionPolicy(daily=1, weekly=0)) == set()
+    assert reported_missing(storage, records, only_periods(daily=1, weekly=0)) == set()
+
+
+def test_deleted_point_of_the_last_three_days_is_reported() -> None:
+    """No period keeps it: it is neither the oldest point, nor the newest of its day."""
+    storage = Vaults()
+    _, deleted, _ = (storage.seal(NOON - hours * HOUR) for hours in (2, 1, 0))
+    records = current_records(storage)
+    storage.remove("databases", deleted)
+
+    assert (f"docfast.{deleted}.point", "is missing") in reported_missing(storage, records)
+    assert reported_missing(storage, records, only_periods()) == set()
 
 
 def test_acknowledgment_of_a_loss_lasts_until_the_archive_reappears() -> None:
@@ -174,7 +186,13 @@ _RUNS = st.lists(
     min_size=2,
     max_size=25,
 )
-_KEEP = st.builds(RetentionPolicy, daily=st.integers(0, 3), weekly=st.integers(1, 3), yearly=st.integers(0, 2))
+_KEEP = st.builds(
+    RetentionPolicy,
+    within=st.sampled_from([0, "3d"]),
+    daily=st.integers(0, 3),
+    weekly=st.integers(1, 3),
+    yearly=st.integers(0, 2),
+)
 
 
 def prune(storage: Vaults, keep: RetentionPolicy) -> None:
@@ -304,6 +322,7 @@ def test_point_deleted_before_the_prune_job_saw_it_is_reported(
     machines = Machines(keep)
     now = NOON
     sealed = []
+
     for hours, job, pruned, _ in runs:
         now += hours * HOUR
         sealed.append((machines.seal(now, job), job))
@@ -312,6 +331,7 @@ def test_point_deleted_before_the_prune_job_saw_it_is_reported(
             sealed = []
     if not sealed:
         return
+
     point, job = data.draw(st.sampled_from(sealed))
     machines.seal(now + HOUR, job)
     points = machines.storage.catalog().points
@@ -320,6 +340,7 @@ def test_point_deleted_before_the_prune_job_saw_it_is_reported(
         for vault in job
         if point in retention.points_to_keep([p for p in points if vault in p.vaults], keep, vault)
     }
+
     for vault in job:
         machines.storage.remove(vault, point)
     expected = {(f"docfast.{point}.{part}", MISSING) for vault in due for part in ("point", f"{vault}-source")}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import Any
 
@@ -18,6 +18,7 @@ from drkit.prune.run import future_points
 from drkit.vault.points import retention
 from drkit.vault.points.model import Point
 from tests.support.builders import NOON, failed, point, source
+from tests.support.vault.retention import only_periods
 
 RULES = ("hourly", "daily", "weekly", "monthly", "yearly")
 _AGES = st.lists(st.integers(0, 900 * 24), min_size=1, max_size=40, unique=True)
@@ -58,7 +59,7 @@ def _borg_keeps(points: list[Point], keep: dict[str, int]) -> dict[str, Any]:
 @given(_AGES, _KEEP)
 def test_points_that_borg_keeps_are_kept_by_the_same_rule(ages: list[int], keep: dict[str, int]) -> None:
     points = _points(ages)
-    retained = retention.points_to_keep(points, RetentionPolicy(**keep), "databases")
+    retained = retention.points_to_keep(points, only_periods(**keep), "databases")
     for archive, (rule, number) in _borg_keeps(points, keep).items():
         oldest = rule.endswith("[oldest]")
         assert retained[archive] == (f"{rule.removesuffix('[oldest]')} oldest" if oldest else f"{rule} {number}")
@@ -67,7 +68,7 @@ def test_points_that_borg_keeps_are_kept_by_the_same_rule(ages: list[int], keep:
 @given(_AGES, _KEEP)
 def test_extra_points_are_kept_only_to_protect_the_last_good_backup(ages: list[int], keep: dict[str, int]) -> None:
     points = _points(ages)
-    for name, reason in retention.points_to_keep(points, RetentionPolicy(**keep), "databases").items():
+    for name, reason in retention.points_to_keep(points, only_periods(**keep), "databases").items():
         if name not in _borg_keeps(points, keep):
             assert reason.startswith(("newest complete", "newest verified", "last backup of"))
 
@@ -98,7 +99,9 @@ def test_the_last_good_backup_survives_every_rule(
         )
         for age, sources, verified in sorted(runs, key=lambda run: run[0])
     ]
-    retained = retention.points_to_keep(points, RetentionPolicy(**keep), "databases")
+
+    retained = retention.points_to_keep(points, only_periods(**keep), "databases")
+
     for good in (
         [backup for backup in points if backup.complete],
         [backup for backup in points if backup.verified],
@@ -113,7 +116,7 @@ def test_point_counts_as_verified_only_in_vaults_it_was_fully_verified_in() -> N
     old = point(NOON - timedelta(days=3), both, verified="restored", tail="aaaaaa")
     partly = point(NOON - timedelta(days=2), both, verified="restored", verified_indexes=(0, 2), tail="bbbbbb")
     points = [point(NOON, both, tail="cccccc"), partly, old]
-    rules = RetentionPolicy(daily=1, weekly=0)
+    rules = only_periods(daily=1, weekly=0)
     assert retention.points_to_keep(points, rules, "databases") == {points[0].id: "daily 1", old.id: "newest verified"}
     assert retention.points_to_keep(points, rules, "cluster") == {points[0].id: "daily 1", partly.id: "newest verified"}
 
@@ -124,7 +127,7 @@ def test_database_points_do_not_displace_cluster_points() -> None:
         for day in range(10)
         for hours, name in ((1, "database/billing"), (7, "database/billing"), (9, "manifests"))
     ]
-    rules = RetentionPolicy(daily=7, weekly=0)
+    rules = only_periods(daily=7, weekly=0)
     retained = [backup for backup in points if backup.id in retention.points_to_keep(points, rules, "offsite")]
     assert [backup.summary.sources[0].kind for backup in retained] == ["database", "manifests"] * 7
     assert list(retention.points_to_keep(points, rules, "elsewhere")) == [points[0].id]
@@ -147,7 +150,7 @@ def test_single_source_backup_does_not_displace_other_sources() -> None:
         for day in range(9)
         for hours, sources in ((0, [source("manifests")]), (9, night))
     ]
-    assert len(_retained_days(points, "datastore", RetentionPolicy(daily=7, weekly=0))) == 7
+    assert len(_retained_days(points, "datastore", only_periods(daily=7, weekly=0))) == 7
 
 
 def test_daily_backup_is_kept_if_the_last_run_of_the_day_fails() -> None:
@@ -157,7 +160,7 @@ def test_daily_backup_is_kept_if_the_last_run_of_the_day_fails() -> None:
         for day in range(9)
         for hours, sources in ((0, [source("database/a"), failed("database/b")]), (6, both), (9, both))
     ]
-    rules = RetentionPolicy(daily=7, weekly=0)
+    rules = only_periods(daily=7, weekly=0)
     assert len(_retained_days(points, "database/b", rules)) == 7
     assert len(retention.points_to_keep(points, rules, "databases")) == 14
 
@@ -168,17 +171,17 @@ def test_last_backup_of_dropped_database_is_kept_for_half_a_year() -> None:
               tail=f"{day:06x}")
         for day in range(40)
     ]  # fmt: skip
-    assert len(_retained_days(points, "database/old", RetentionPolicy(daily=7, weekly=0))) == 1
+    assert len(_retained_days(points, "database/old", only_periods(daily=7, weekly=0))) == 1
     later = [point(NOON + timedelta(days=day), [source("database/a")], tail=f"ff{day:04x}") for day in (161, 159)]
-    assert len(_retained_days([later[1], *points], "database/old", RetentionPolicy(daily=7, weekly=0))) == 1
-    assert _retained_days([*later, *points], "database/old", RetentionPolicy(daily=7, weekly=0)) == []
+    assert len(_retained_days([later[1], *points], "database/old", only_periods(daily=7, weekly=0))) == 1
+    assert _retained_days([*later, *points], "database/old", only_periods(daily=7, weekly=0)) == []
 
 
 def test_cluster_source_no_longer_backed_up_keeps_its_last_backup() -> None:
     """The user may simply have forgotten the cluster backup."""
     old = point(NOON, [source("datastore")], tail="aaaaaa")
     new = [point(NOON + timedelta(days=day), [source("database/a")], tail=f"{day:06x}") for day in range(400, 0, -1)]
-    assert len(_retained_days([*new, old], "datastore", RetentionPolicy(daily=7, weekly=0))) == 1
+    assert len(_retained_days([*new, old], "datastore", only_periods(daily=7, weekly=0))) == 1
 
 
 def test_points_dated_in_the_future_are_kept() -> None:
@@ -190,9 +193,7 @@ def test_points_dated_in_the_future_are_kept() -> None:
 
 def test_retention_never_removes_everything() -> None:
     for rule in RULES:
-        assert retention.points_to_keep(
-            _points([5]), RetentionPolicy(**{**dict.fromkeys(RULES, 0), rule: 1}), "databases"
-        )
+        assert retention.points_to_keep(_points([5]), only_periods(**{**dict.fromkeys(RULES, 0), rule: 1}), "databases")
 
 
 def test_empty_vault_keeps_nothing() -> None:
@@ -204,12 +205,75 @@ def test_point_is_not_kept_for_its_sources_in_another_vault() -> None:
     old = point(NOON - timedelta(days=40), mixed, tail="aaaaaa")
     for vault, vault_source in (("databases", mixed[0]), ("cluster", mixed[1])):
         newer = point(NOON, [vault_source], tail="bbbbbb")
-        assert set(retention.points_to_keep([newer, old], RetentionPolicy(daily=1, weekly=0), vault)) == {newer.id}
+        assert set(retention.points_to_keep([newer, old], only_periods(daily=1, weekly=0), vault)) == {newer.id}
 
 
 def test_seven_days_and_four_weeks_are_kept_by_default() -> None:
     points = [point(NOON - timedelta(hours=6 * number), tail=f"{number:06x}") for number in range(4 * 60)]
-    retained = retention.points_to_keep(points, RetentionPolicy(), "databases")
+    retained = retention.points_to_keep(points, only_periods(), "databases")
     assert list(retained.values()) == [f"daily {number}" for number in range(1, 8)] + [
         f"weekly {number}" for number in range(1, 5)
     ]
+
+
+def _by_hand(backup: Point, *, keep_days: int | None = None, note: str = "") -> Point:
+    keep_until = None if keep_days is None else backup.created + timedelta(days=keep_days)
+    return replace(backup, summary=backup.summary.replace(manual=True, keep_until=keep_until, note=note))
+
+
+def test_every_point_of_three_days_is_kept_beside_the_configured_periods() -> None:
+    points = _points(list(range(0, 240, 6)))
+    by_period = retention.points_to_keep(points, only_periods(daily=5, weekly=0), "databases")
+
+    retained = retention.points_to_keep(points, RetentionPolicy(daily=5, weekly=0), "databases")
+
+    assert retained == {backup.id: "within 3 d" for backup in points[:12]} | by_period
+
+
+@pytest.mark.parametrize(
+    ("age_days", "keep_days", "manual", "is_kept"),
+    [
+        (13, None, "14d", True),
+        (14, None, "14d", False),
+        (13, None, "7d", False),
+        (89, 90, "0", True),
+        (90, 90, "14d", False),
+        (6, 5, "14d", False),
+    ],
+)
+def test_point_made_by_hand_is_kept_until_it_expires(
+    age_days: int, keep_days: int | None, manual: str, is_kept: bool
+) -> None:
+    newest, old = _points([0, 24 * age_days])
+    rules = RetentionPolicy.model_validate({"manual": manual, "daily": 1, "weekly": 0})
+
+    retained = retention.points_to_keep([newest, _by_hand(old, keep_days=keep_days)], rules, "databases")
+
+    assert (old.id in retained) is is_kept
+
+
+def test_reason_has_the_expiry_and_a_printable_note() -> None:
+    backup = _by_hand(point(NOON), note="upgrade\x1b")
+    until = f"{NOON + timedelta(days=14):%Y-%m-%dT%H:%M:%SZ}"
+
+    retained = retention.points_to_keep([backup], RetentionPolicy(), "databases")
+
+    assert retained == {backup.id: f"made by hand, until {until}: upgrade\N{REPLACEMENT CHARACTER}"}
+
+
+def test_date_of_a_database_point_does_not_expire_a_cluster_point() -> None:
+    """A delegated key can sign a point of databases with any date."""
+    forged = _by_hand(point(NOON.replace(year=9999, month=12, day=31)))
+    newest = point(NOON, [source("datastore")])
+    pinned = _by_hand(point(NOON - timedelta(days=5), [source("datastore")]))
+
+    assert pinned.id in retention.points_to_keep(
+        [forged, newest, pinned], RetentionPolicy(daily=1, weekly=0), "databases"
+    )
+
+
+@pytest.mark.parametrize("rule", ["within", "manual"])
+@pytest.mark.parametrize("duration", [3, "6m", "2y", -1])
+def test_mistaken_duration_is_refused(rule: str, duration: object) -> None:
+    with pytest.raises(ValueError, match=r"expected .*duration"):
+        RetentionPolicy.model_validate({rule: duration})

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from drkit.browse.inspect_points import describe_state
 from drkit.common.errors import NoSuchPoint, PreflightFailed
 from drkit.config.model import Config
-from drkit.config.sections import CnpgDatabase, RetentionPolicy, Secret, VaultConfig
+from drkit.config.sections import CnpgDatabase, Secret, VaultConfig
 from drkit.sources.kinds import expected_sources_if_any
 from drkit.vault.points.model import Point, superseded_points
 from drkit.vault.points.retention import points_to_keep
@@ -23,6 +23,7 @@ from drkit.vault.points.selection import (
     select_point,
 )
 from tests.support.builders import NOON, descriptor, failed, point, source
+from tests.support.vault.retention import only_periods
 
 HOUR = timedelta(hours=1)
 A = "database/a"
@@ -150,11 +151,13 @@ def test_recovery_set_has_the_newest_complete_backups_at_any_time(
         )
         for hours, statuses in sorted(runs, key=lambda run: run[0])
     ]
+
     expected: dict[str, int] = {}
     for hours, statuses in runs:
         for name, status in statuses.items():
             if status == "complete" and hours >= hours_ago:
                 expected[f"database/{name}"] = min(hours, expected.get(f"database/{name}", 99))
+
     if not expected:
         with pytest.raises(NoSuchPoint):
             _selected_points(points, hours_ago)
@@ -240,7 +243,7 @@ def test_point_of_an_undo_is_no_backup_and_expires() -> None:
     points = [sealed(0, "a", before_undo=True), backup, *(sealed(days, "c", before_undo=True) for days in (13, 15))]
     selection = select_newest(points, expected=ExpectedSources())
     assert ([choice.point for choice in selection.chosen], selection.warnings) == ([backup, backup], ())
-    kept = points_to_keep(points, RetentionPolicy(daily=1), backup.sources[0].vault)
+    kept = points_to_keep(points, only_periods(daily=1), backup.sources[0].vault)
     assert [kept.get(point.id) for point in points] == ["saved by an undo", "daily 1", "saved by an undo", None]
 
 
@@ -250,7 +253,7 @@ def test_first_backups_of_a_restored_cluster_do_not_displace_the_last_of_the_old
         Point(descriptor(NOON - timedelta(days=age), [source(A)]).replace(restored_by=restore).summarize(), {})
         for age, restore in ((0, "restore"), (days, ""), (days + 0.1, ""))
     ]
-    kept = points_to_keep(points, RetentionPolicy(daily=1, weekly=0), points[0].sources[0].vault)
+    kept = points_to_keep(points, only_periods(daily=1, weekly=0), points[0].sources[0].vault)
     assert [kept.get(point.id) for point in points] == ["daily 1", reason, None]
 
 

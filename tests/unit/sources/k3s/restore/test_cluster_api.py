@@ -49,18 +49,22 @@ def test_lease_is_renewed_through_a_reconnected_tunnel(monkeypatch: pytest.Monke
     call = cast("Any", SimpleNamespace(context=SimpleNamespace(restore_id="restore-1"), note=lambda _: None))
     monkeypatch.setattr(lease, "acquire_lease", partial(lease.acquire_lease, timing=QUICK))
     monkeypatch.setattr("drkit.target.admin_api.is_port_open", lambda *_: False)
+
     with memory_api() as after, ExitStack() as stack:
         after.resources = [LEASES]
         cluster = live_cluster(stack)
+
         with memory_api() as before:
             before.resources = [LEASES]
             monkeypatch.setattr("drkit.target.admin_api.open_api_access", lambda *_: (before.access, ("127.0.0.1", 1)))
             cluster.api(call)
             after.put(LEASES, before.objects[LEASES.path][0])
+
         monkeypatch.setattr("drkit.target.admin_api.open_api_access", lambda *_: (after.access, ("127.0.0.1", 1)))
         cluster.api(call)
         renewed = lease_spec(after)["renewTime"]
         wait_until(lambda: lease_spec(after)["renewTime"] != renewed)
+
         after.objects[LEASES.path].clear()
         put_foreign_lease(after)
         with pytest.raises(ClusterBusy, match="taken over by drill other"):

@@ -47,11 +47,14 @@ def test_flannel_uses_the_recreated_private_network() -> None:
     config = "flannel-iface: ens10  # the private one\nnode-ip: {}\n"
     server = private("mgr", 2, config.format("10.0.0.2") + "cluster-init: true\n")
     agent = private("w1", 3, config.format("10.0.0.3") + "server: https://10.0.0.2:6443\n", agent=True)
+
     result = simulate_restore([server, agent], topology([server, agent], networks=[NETWORK]))
+
     assert result.steps == ONE_SERVER
     assert result.desired.network is not None
     assert (result.desired.network.name, result.desired.network.ip_range) == ("k3s-net", "10.0.0.0/16")
     assert [result.server(node).server_type for node in ("mgr", "w1")] == ["cax11", "cax21"]
+
     for name, address in (("mgr", "10.0.0.11"), ("w1", "10.0.0.12")):
         settings = result.k3s_config(name)
         assert [settings.text(key) for key in ("node-name", "node-ip", "flannel-iface")] == [
@@ -80,9 +83,12 @@ def test_wireguard_uses_the_new_public_addresses() -> None:
     agent = public("w1", 3, joining, external="192.0.2.3", agent=True)
     rules = [{"direction": "in", "protocol": "udp", "port": "51820", "source_ips": ["192.0.2.2/32", "192.0.2.3/32"]}]
     firewall = {"name": "k3s-fw", "rules": rules, "applied_to": [{"type": "server", "server": {"id": 1}}]}
+
     result = simulate_restore([server, agent], topology([server, agent], firewalls=[firewall]))
+
     assert result.steps == ONE_SERVER
     assert result.desired.network is None
+
     mgr = result.k3s_config("mgr")
     w1 = result.k3s_config("w1")
     assert mgr.text("flannel-backend") == "wireguard-native"
@@ -110,14 +116,18 @@ def test_tailscale_nodes_keep_their_key_and_leave_their_address_to_the_vpn() -> 
     server = public("mgr", 2, f"vpn-auth-file: {path}\ntls-san: [100.64.0.2]\n", internal="100.64.0.2", files=files)
     joining = f"vpn-auth-file: {path}\nserver: https://100.64.0.2:6443\n"
     agent = public("w1", 3, joining, internal="100.64.0.3", files=files, agent=True)
+
     result = simulate_restore([server, agent], topology([server, agent]))
+
     assert result.steps == ONE_SERVER
     # The servers are matched although they have neither the nodes' names nor the VPN addresses.
     assert [result.server(node).server_type for node in ("mgr", "w1")] == ["cax11", "cax21"]
+
     for name in ("mgr", "w1"):
         assert result.k3s_config(name).value("node-ip") is None
         assert result.text(name, path) == files[path]
         assert not any("tskey" in note for note in result.rewritten[name].notes)
+
     # The step tailscale is not simulated. Without its result, the machines' own addresses are used.
     assert result.k3s_config("w1").text("server") == "https://198.51.100.11:6443"
     assert "198.51.100.11" in result.k3s_config("mgr").value("tls-san")
@@ -133,7 +143,9 @@ def test_canal_is_restored_with_packaged_components_disabled(mode: str) -> None:
     canal = f"{MANIFESTS_DIRECTORY}/canal.yaml"
     server = private("mgr", 2, config, files={canal: "kind: DaemonSet\n", f"{MANIFESTS_DIRECTORY}/coredns.yaml": "x"})
     agent = private("w1", 3, "server: https://10.0.0.2:6443\n", agent=True)
+
     result = simulate_restore([server, agent], topology([server, agent], networks=[NETWORK]), mode=mode)
+
     assert result.steps == (ONE_SERVER if mode == ETCD else [*FRESH, "objects apply", "owners"])
     assert result.text("mgr", CONFIG) == config
     assert result.text("mgr", canal) == "kind: DaemonSet\n"
@@ -151,19 +163,23 @@ def test_servers_share_an_external_datastore_without_a_private_network() -> None
     second = public("mgr2", 3, config)
     agent = public("w1", 4, "server: https://192.0.2.3:6443\ntoken: of-the-cluster\n", agent=True)
     nodes = [first, second, agent]
+
     result = simulate_restore(nodes, topology(nodes), datastore="postgresql")
+
     names = ["mgr", "mgr2", "w1"]
     assert result.steps == [
         *("network", *(f"server {node}" for node in names), *(f"files {node}" for node in names)),
         *("datastore mgr", "first-start mgr", "remove-stale-objects", "start mgr", "join mgr2", "join w1", "labels"),
     ]
     assert result.desired.network is None
+
     for name in ("mgr", "mgr2"):
         settings = result.k3s_config(name)
         assert settings.text("datastore-endpoint") == endpoint
         assert (settings.value("server"), settings.value("cluster-init")) == (None, None)
         assert result.text(name, "/var/lib/rancher/k3s/server/token") == f"{TOKEN}\n"
         assert not any("pass" in note for note in result.rewritten[name].notes)
+
     assert result.k3s_config("mgr2").text("node-ip") == "198.51.100.12"
     assert result.k3s_config("w1").text("server") == "https://198.51.100.11:6443"
     assert result.k3s_config("w1").text("token") == "of-the-cluster"
@@ -191,6 +207,7 @@ def test_server_and_node_labels_keep_matching_their_selectors() -> None:
         "targets": [{"type": "label_selector", "label_selector": {"selector": selector}, "use_private_ip": True}],
         "services": [],
     }
+
     labels = {"cluster": "shop"}
     server = private("mgr", 2, server=("mgr", {**labels, "role": "manager"}))
     joining = "server: https://10.0.0.2:6443\n"
@@ -199,7 +216,9 @@ def test_server_and_node_labels_keep_matching_their_selectors() -> None:
     taints = ({"key": "alone", "value": "yes", "effect": "NoSchedule"},)
     second = private("w2", 4, joining, server=("w2", {**labels, "role": "batch"}), taints=taints, agent=True)
     nodes = [server, first, second]
+
     result = simulate_restore(nodes, topology(nodes, networks=[NETWORK], load_balancers=[balancer]))
+
     assert result.steps[-3:] == ["join w2", "labels", "balancer"]
     desired = result.desired.balancer
     assert desired is not None
@@ -209,6 +228,7 @@ def test_server_and_node_labels_keep_matching_their_selectors() -> None:
         True,
         (NEW["w1"],),
     )
+
     assert {name: result.server(name).labels["role"] for name in ("mgr", "w1", "w2")} == {
         "mgr": "manager",
         "w1": "worker",

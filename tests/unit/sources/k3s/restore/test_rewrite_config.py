@@ -194,7 +194,9 @@ def test_labels_and_taints_move_into_the_configuration() -> None:
         internal=("10.0.0.3",),
         files={CONFIG: NodeFile(b"node-label: [zone=configured]\nnode-taint: ['dedicated=db:NoSchedule']\n")},
     )
+
     result = rewrite_node(node, AGENT)
+
     settings = effective_config(result, AGENT)
     assert settings.value("node-label") == [
         "zone=configured",
@@ -254,10 +256,12 @@ ExecStart=/usr/local/bin/k3s \\
 def test_unit_flags_move_into_a_drop_in_file() -> None:
     node = make_old_node("srv1", "10.0.0.2", unit=INSTALLED, config="tls-san: [never.example]\nnode-ip: 192.0.2.9\n")
     result = rewrite_node(node)
+
     unit = file_text(result, UNIT)
     assert "\nExecStart=/usr/local/bin/k3s server\n" in unit
     assert "Environment=K3S_NODE_NAME=new1 FOO=bar\n" in unit
     assert "ExecStartPre=-/sbin/modprobe overlay\n" in unit
+
     last = YAML(typ="safe").load(file_text(result, LAST))
     assert last == {
         "node-name": "new1",
@@ -277,7 +281,9 @@ def test_agent_environment_gets_the_new_server_and_keeps_its_token() -> None:
         unit: "[Service]\nExecStart=/usr/local/bin/k3s agent --node-label tier=worker\n",
     }
     server = make_old_node("srv1", "10.0.0.2")
+
     result = rewrite_node(make_old_node("w1", "10.0.0.3", **files), AGENT, (server, FIRST))
+
     assert file_text(result, path) == (
         "K3S_TOKEN='K10abc::server:secret-token'\nK3S_URL=https://10.0.0.11:6443\nHTTP_PROXY=http://p\n"
     )
@@ -304,6 +310,7 @@ def test_fresh_cluster_drops_old_tokens_and_datastore_endpoint() -> None:
     )
     agent = make_old_node("w1", "10.0.0.3", **{"/etc/systemd/system/k3s-agent.service.env": f"K3S_TOKEN='{TOKEN}'\n"})
     rebuild = RebuildSettings(((first, FIRST), (agent, AGENT)), etcd=True, token="fresh", fresh=True)
+
     for node, machine in rebuild.pairs:
         result = rewrite_node_config(node, machine, rebuild)
         assert effective_config(result, machine).text("token") == "fresh"
@@ -337,12 +344,12 @@ def test_user_skip_files_are_preserved() -> None:
     assert result.files[f"{path}.skip"].content == b""
 
 
-def test_s3_snapshots_are_disabled() -> None:
+@pytest.mark.parametrize("enabled", ["true", "'True'", "'TRUE'", "T", "t", "1"])
+def test_s3_snapshots_are_disabled(enabled: str) -> None:
     """The new cluster must neither write to nor restore from the old cluster's bucket."""
-    result = rewrite_node(
-        make_old_node("srv1", "10.0.0.2", config="etcd-s3: true\netcd-s3-bucket: b\netcd-s3-secret-key: hidden\n")
-    )
-    assert not effective_config(result).is_enabled("etcd-s3")
+    config = f"etcd-s3: {enabled}\netcd-s3-bucket: b\netcd-s3-secret-key: hidden\n"
+    result = rewrite_node(make_old_node("srv1", "10.0.0.2", config=config))
+    assert effective_config(result).text("etcd-s3") == "false"
     assert any("etcd-s3" in note for note in result.notes)
     assert not any("hidden" in note for note in result.notes)
 

@@ -12,7 +12,6 @@ from drkit.config.loader import load_config
 from drkit.config.sections import K3sInstallation
 from drkit.sources.k3s.restore import install_k3s
 from drkit.sources.k3s.restore.node_replacement import OldNode
-from drkit.sources.objects.restore.workloads_to_suspend import select_workloads
 from tests.support.k3s.rewritten_files import (
     AGENT,
     CONFIG,
@@ -85,21 +84,6 @@ def test_upgrade_plan_labels_are_restored_through_the_api() -> None:
     result = rewrite_node(OldNode("w", labels=labels), AGENT)
     assert result.labels == labels
     assert effective_config(result, AGENT).value("node-label") == []
-
-
-@pytest.mark.parametrize(
-    ("version", "kind", "image"),
-    [("apps/v1", "Deployment", "rancher/system-upgrade-controller:v0.16"), ("batch/v1", "Job", "rancher/k3s-upgrade")],
-)
-def test_upgrades_are_suspended_until_the_end(version: str, kind: str, image: str) -> None:
-    """Neither the controller nor a Job that it had started drains a node while data loads."""
-    workload = {
-        "apiVersion": version,
-        "kind": kind,
-        "metadata": {"namespace": "system-upgrade", "name": "upgrade"},
-        "spec": {"template": {"spec": {"containers": [{"image": image}]}}},
-    }
-    assert select_workloads([workload], ()).workloads == (workload,)
 
 
 @pytest.mark.parametrize("line", [b"    server: https://127.0.0.1:7443\n", b'{"server": "https://[::1]:7443"}'])

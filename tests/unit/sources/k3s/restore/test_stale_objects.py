@@ -10,19 +10,14 @@ from typing import Any
 
 import pytest
 
-from drkit.cluster.kube.api import SUSPENDED_ANNOTATION, Object, Resource, perform_operation
+from drkit.cluster.kube.api import Object, Resource, perform_operation
 from drkit.cluster.kube.client import connect
 from drkit.common.errors import RestoreFailed
 from drkit.common.values import Ref
 from drkit.sources.k3s.restore import cluster_api, stale_objects
-from drkit.sources.k3s.restore.node_steps import ResumeWorkloads
 from drkit.sources.k3s.restore.stale_objects import CleanupRequest, plan_cleanup
-from drkit.sources.postgres.restore.database_steps import LoadDatabase
-from drkit.sources.volumes.steps import LoadVolume
 from drkit.vault.points.descriptor import UncoveredVolume
-from tests.support.builders import source
 from tests.support.kube.api_server import NAMESPACES, MemoryApi, memory_api
-from tests.support.restore.step_runner import StepRunner, make_plan
 
 OLD = "2026-03-01T10:00:00Z"
 NEW = "2026-03-01T12:00:00Z"
@@ -74,7 +69,6 @@ def owned_by(kind: str, name: str) -> Object:
     return {"ownerReferences": [{"apiVersion": "apps/v1", "kind": kind, "name": name, "controller": True}]}
 
 
-USES_DATABASE = {"spec": {"containers": [{"env": [{"name": "URL", "value": "postgres://db-rw.app/x"}]}]}}
 OBJECTS = [
     make_object(stale_objects.NODES, "srv1", metadata={"finalizers": ["wrangler.cattle.io/managed-etcd-controller"]}),
     make_object(stale_objects.NODES, "new1", at=NEW),
@@ -90,11 +84,8 @@ OBJECTS = [
     make_object(stale_objects.PODS, "by-hand", spec={"nodeName": "w1"}),
     make_object(stale_objects.PODS, "waiting", spec={}),
     make_object(stale_objects.PODS, "of-now", spec={"nodeName": "new1"}, at=NEW),
-    make_object(stale_objects.CLUSTERS, "db", spec={}),
-    make_object(DEPLOYMENTS, "web", spec={"replicas": 2, "template": USES_DATABASE}),
-    make_object(
-        REPLICA_SETS, "web-abc", spec={"replicas": 2, "template": USES_DATABASE}, metadata=owned_by("Deployment", "web")
-    ),
+    make_object(DEPLOYMENTS, "web", spec={"replicas": 2}),
+    make_object(REPLICA_SETS, "web-abc", spec={"replicas": 2}, metadata=owned_by("Deployment", "web")),
     make_object(DEPLOYMENTS, "static", spec={"replicas": 3}),
     make_object(CRON_JOBS, "nightly", spec={"suspend": False}),
     local_volume("pv-1", "files"),
@@ -139,27 +130,11 @@ def test_objects_of_old_machines_are_deleted() -> None:
     }
 
 
-def test_restore_is_recorded_and_workloads_suspended_before_deletions() -> None:
-    """If k3s starts after a crash halfway through, these workloads must not run."""
-    operations = planned_operations(*OBJECTS)
-    assert operations[:4] == [
-        ("apply", "ConfigMap kube-system/drkit-restore"),
-        ("patch", "Deployment app/web"),
-        ("patch", "CronJob app/nightly"),
-        ("patch", "ReplicaSet app/web-abc"),
-    ]
-    assert ("patch", "Deployment app/static") not in operations
+def test_restore_is_recorded_first_and_no_workload_is_edited() -> None:
+    first, *others = planned_operations(*OBJECTS)
 
-
-def test_workload_mounting_a_restored_volume_is_suspended() -> None:
-    mounts = {"spec": {"volumes": [{"name": "f", "persistentVolumeClaim": {"claimName": "files"}}]}}
-    workload = make_object(DEPLOYMENTS, "media", spec={"replicas": 1, "template": mounts})
-    request = CleanupRequest(
-        "restore-1", REQUEST.backup_time, SKIP_DB_CLAIM.ignored_claims, restored_claims=frozenset({Ref("app", "files")})
-    )
-    assert ("patch", "Deployment app/media") in planned_operations(*OBJECTS, workload, request=request)
-    assert ("patch", "Deployment app/media") not in planned_operations(*OBJECTS, workload)
-    assert ("patch", "Deployment app/static") not in planned_operations(*OBJECTS, workload, request=request)
+    assert first == ("apply", "ConfigMap kube-system/drkit-restore")
+    assert not [subject for _, subject in others if subject.startswith(("Deployment", "ReplicaSet", "CronJob"))]
 
 
 def test_finalizers_are_removed_before_deletion() -> None:
@@ -232,11 +207,7 @@ def test_marker_of_an_earlier_restore_is_replaced() -> None:
 def api_server() -> Iterator[MemoryApi]:
     """Yield an in-memory API server that contains ``OBJECTS``."""
     with memory_api() as api:
-        api.resources = [
-            replace(kind, verbs=frozenset({"list"}))
-            for kind in stale_objects.CLEANUP_KINDS
-            if kind is not stale_objects.POOLERS
-        ]
+        api.resources = [replace(kind, verbs=frozenset({"list"})) for kind in stale_objects.CLEANUP_KINDS]
         for kind, objects in by_kind(*json.loads(json.dumps(OBJECTS))).items():
             api.objects[kind.path] = objects
         yield api
@@ -281,28 +252,6 @@ def test_interrupted_cleanup_reaches_the_same_state() -> None:
         assert final_states[-1] == final_states[0], f"after {stop_after} operations"
 
 
-def test_resuming_restores_suspended_workloads(api_server: MemoryApi) -> None:
-    api = connect(api_server.access)
-    cluster_api.remove_stale_objects(api, SKIP_DB_CLAIM)
-    (web,) = [item for item in api_server.objects[DEPLOYMENTS.path] if item["metadata"]["name"] == "web"]
-    assert (web["spec"]["replicas"], SUSPENDED_ANNOTATION in web["metadata"]["annotations"]) == (0, True)
-    (replica_set,) = api_server.objects[REPLICA_SETS.path]
-    replica_set["metadata"]["annotations"] = dict(web["metadata"]["annotations"])  # as the Deployment controller does
-    assert cluster_api.resume_workloads(api) == (["Deployment app/web", "CronJob app/nightly"], [])
-    assert (web["spec"]["replicas"], web["metadata"].get("annotations")) == (2, None)
-    assert not replica_set["metadata"]["annotations"]
-    assert api_server.objects[CRON_JOBS.path][0]["spec"] == {"suspend": False}
-    assert cluster_api.resume_workloads(api) == ([], [])
-
-
-def test_resuming_waits_for_a_webhook(api_server: MemoryApi) -> None:
-    api = connect(api_server.access)
-    cluster_api.remove_stale_objects(api, SKIP_DB_CLAIM)
-    api_server.fail("deployments/web[?]", status=500, times=2, body=b'{"message": "failed calling webhook"}')
-    resumed, refused = cluster_api.resume_workloads(api)
-    assert (set(resumed), refused) == ({"Deployment app/web", "CronJob app/nightly"}, [])
-
-
 def test_freshly_initialized_cluster_is_not_mistaken_for_the_restored_one(api_server: MemoryApi) -> None:
     """In a restored cluster, ``kube-system`` is older than the backup."""
     api = connect(api_server.access)
@@ -333,15 +282,18 @@ def test_setting_node_labels_and_waiting_for_readiness(api_server: MemoryApi) ->
     cluster_api.set_labels(api, "new1", {"node-role.kubernetes.io/worker": "true"})
     node = api_server.objects[stale_objects.NODES.path][1]
     assert node["metadata"]["labels"] == {"node-role.kubernetes.io/worker": "true"}
+
     with pytest.raises(RestoreFailed, match=r"node \S+ not found"):
         cluster_api.set_labels(api, "unknown", {"a": "b"})
     with pytest.raises(RestoreFailed, match="new1, unknown"):
         cluster_api.wait_for_nodes(api, ["new1", "unknown"], 0)
+
     message = "container runtime network not ready: NetworkReady=false reason:NetworkPluginNotReady message:..."
     node["status"] = {"conditions": [{"type": "Ready", "status": "False", "message": message}]}
     cluster_api.wait_for_nodes(api, ["new1"], 0, network=False)
     with pytest.raises(RestoreFailed, match="new1"):
         cluster_api.wait_for_nodes(api, ["new1"], 0)
+
     node["status"] = {"conditions": [{"type": "Ready", "status": "True"}]}
     cluster_api.wait_for_nodes(api, ["new1"], 0)
 
@@ -367,12 +319,15 @@ def test_static_volume_stays_bound_if_a_new_node_can_hold_it() -> None:
     del volume["metadata"]["annotations"]
     objects = by_kind(volume, bound_claim("files", "pv"))
     assert not plan_cleanup(objects, REQUEST).lost
+
     host = {"key": "kubernetes.io/hostname", "operator": "In", "values": ["w1"]}
     volume["spec"]["nodeAffinity"] = {"required": {"nodeSelectorTerms": [{"matchExpressions": [host]}]}}
     assert not plan_cleanup(objects, replace(REQUEST, nodes=frozenset({"w1"}))).lost
+
     renamed = plan_cleanup(objects, replace(REQUEST, nodes=frozenset({"new1"})))
     assert renamed.lost
     assert renamed.warnings == ("PersistentVolume pv was on the missing node w1: create it again for a new node",)
+
     request = replace(REQUEST, nodes=frozenset({"new1"}), successors={"w1": "new1"})
     *before, moved, claim = plan_cleanup(objects, request).operations
     assert '"values": ["new1"]' in json.dumps(moved.content)
@@ -394,37 +349,3 @@ def test_claim_whose_record_is_refused_is_kept_and_named(api_server: MemoryApi) 
     assert cleanup.refused == {"PersistentVolumeClaim app/files": "too long"}
     assert "/api/v1/persistentvolumeclaims files" in state(api_server)
     assert "/api/v1/nodes srv1" not in state(api_server)
-
-
-@pytest.mark.parametrize(
-    ("given_up", "suspended"),
-    [
-        ("database/x", {"web", "vague", "argo"}),
-        ("database/x_test", {"test", "vague", "argo"}),
-        ("volumes/files", {"wiki", "argo"}),
-    ],
-)
-def test_only_the_users_of_missing_data_stay_suspended(
-    api_server: MemoryApi, given_up: str, suspended: set[str]
-) -> None:
-    pods = {
-        "test": {"containers": [{"args": ["postgres://x:secret@db-rw.app/x_test"]}]},
-        "vague": {"containers": [{"args": ["--host=db-rw"]}]},
-        "wiki": {"volumes": [{"persistentVolumeClaim": {"claimName": "files"}}]},
-        "argo": {"containers": [{"image": "quay.io/argoproj/argocd:v3"}]},
-    }
-    for name, pod in pods.items():
-        api_server.add(DEPLOYMENTS, make_object(DEPLOYMENTS, name, spec={"replicas": 1, "template": {"spec": pod}}))
-    api = connect(api_server.access)
-    cluster_api.remove_stale_objects(api, SKIP_DB_CLAIM)
-    steps = (
-        *(LoadDatabase(cluster=Ref("app", "db"), database=name, source=f"database/{name}") for name in ("x", "x_test")),
-        LoadVolume(claim=Ref("app", "files"), source="volumes/files"),
-    )
-    runner = StepRunner(make_plan(*steps, give_up=(given_up,)), [source(given_up)], api=api)
-    runner.run(next(step for step in steps if step.source == given_up))
-    runner.run(ResumeWorkloads())
-    assert {
-        item["metadata"]["name"] for item in api_server.objects[DEPLOYMENTS.path] if not item["spec"]["replicas"]
-    } == suspended
-    assert {what for what, _, _ in runner.unrestored} == {f"Deployment app/{name}" for name in suspended}

@@ -103,6 +103,7 @@ def test_listing_reports_changes_without_file_contents() -> None:
         "mode": "0600",
         "sha256": "6b86b273ff34fce19d6b804eff5a3f5747ada4eaa22f1d49c01e52ddb7875b4b",
     }
+
     after = file_archive.list_archive(
         make_archive((TarEntry("a"), b"3"), (TarEntry("b", mode=0o644), b"2"), link("l", "b"), (TarEntry("d"), b""))
     )

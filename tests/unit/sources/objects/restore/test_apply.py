@@ -153,7 +153,9 @@ def test_services_with_explicit_node_ports_are_applied_first(api: MemoryApi) -> 
         )
         for name, service_ports in ports.items()
     ]
+
     run_apply(api, *services)
+
     patches = [request for request in api.requests if request.startswith("PATCH")]
     assert "services/asked" in patches[0]
 
@@ -178,8 +180,10 @@ def test_only_webhooks_with_a_refused_backend_are_withheld(api: MemoryApi) -> No
         )
         for name in ("one", "two")
     ]
+
     with pytest.raises(ObjectsRefused, match="Configuration one: its backend may need Deployment one/backend"):
         run_apply(api, (DEPLOYMENTS, {"metadata": {"name": "backend", "namespace": "one"}}), *hooks)
+
     assert [obj["metadata"]["name"] for obj in api.objects[kind.path]] == ["two"]
 
 

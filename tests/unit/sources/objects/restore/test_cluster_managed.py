@@ -84,7 +84,9 @@ def test_user_installed_objects_are_applied(desired: Object) -> None:
     ("managers", "left"),
     [
         (["deploy@server-1"], True),
-        (["deploy", "k3s", "kube-controller-manager"], True),
+        (["deploy@server-1", "k3s", "kube-controller-manager"], True),
+        (["helm-controller"], False),  # Flux
+        (["deploy"], False),
         (["helm-controller@server-1"], True),
         (["deploy@server-1", "kubectl-edit"], False),
         (["kube-controller-manager"], False),

@@ -1,9 +1,8 @@
-"""Which objects a rehearsal admits, and when its namespaces expire."""
+"""Which objects a rehearsal admits."""
 
 from __future__ import annotations
 
 import copy
-from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
@@ -11,11 +10,7 @@ from ruamel.yaml import YAML
 
 from drkit.cluster.kube.api import DRKIT_LABELS
 from drkit.sources.objects.restore.isolation import RehearsalFilter, find_backup_secrets
-from drkit.sources.objects.restore.steps import NamespaceLabelTransform, SuspendTransform
-from drkit.sources.objects.restore.suspend_workloads import apply_merge_patch, object_identity, resume_patch
-from drkit.target.rehearsal_namespaces import EXPIRES_LABEL, REHEARSAL_LABEL, expired_namespaces, namespace_labels
 
-NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
 ADMIT = RehearsalFilter()
 
 
@@ -28,11 +23,8 @@ def obj(api_version: str, kind: str, spec: dict[str, Any] | None = None, **metad
 CRON_JOB = obj("batch/v1", "CronJob", {"schedule": "0 3 * * *", "jobTemplate": {}})
 
 
-def test_cron_jobs_stay_suspended_after_workloads_resume() -> None:
+def test_cron_jobs_are_suspended() -> None:
     assert ADMIT(CRON_JOB) == obj("batch/v1", "CronJob", {**CRON_JOB["spec"], "suspend": True})
-    suspended = SuspendTransform(frozenset({object_identity(CRON_JOB)}), ADMIT)(CRON_JOB)
-    assert suspended is not None
-    assert apply_merge_patch(suspended, resume_patch(suspended) or {})["spec"]["suspend"] is True
 
 
 @pytest.mark.parametrize(
@@ -67,24 +59,19 @@ def test_volumes_of_the_live_cluster_are_excluded(spec: dict[str, Any], *, admit
     """Unless it is node-local, a static volume refers to the same storage from any cluster."""
     volume = obj("v1", "PersistentVolume", {"capacity": {"storage": "10Gi"}, **spec})
     assert (ADMIT(volume) == volume) is admitted
-    assert RehearsalFilter(in_live_cluster=True)(volume) is None
 
 
 @pytest.mark.parametrize("kind", ["Ingress", "IngressRoute", "HTTPRoute"])
-def test_copy_in_the_live_cluster_gets_no_ingress(kind: str) -> None:
+def test_routes_are_admitted(kind: str) -> None:
     route = obj("networking.k8s.io/v1", kind, {"rules": [{"host": "docfast.example"}]})
-    assert RehearsalFilter(in_live_cluster=True)(route) is None
     assert ADMIT(route) == route
 
 
-def test_copy_in_the_live_cluster_gets_no_load_balancer() -> None:
-    """Hetzner's cloud controller would attach both Services to the annotated load balancer."""
+def test_load_balancer_service_is_admitted() -> None:
     balancer = {"load-balancer.hetzner.cloud/name": "k3s-lb"}
     spec = {"type": "LoadBalancer", "externalTrafficPolicy": "Local", "selector": {"app": "it"}}
     ports = [{"port": 80, "nodePort": 30080}]
     service = obj("v1", "Service", {**spec, "ports": ports}, annotations=balancer)
-    inside = {"type": "ClusterIP", "selector": {"app": "it"}, "ports": [{"port": 80}]}
-    assert RehearsalFilter(in_live_cluster=True)(service) == obj("v1", "Service", inside, annotations=balancer)
     assert ADMIT(service) == service
 
 
@@ -122,6 +109,7 @@ def test_traefik_certificate_resolvers_are_removed() -> None:
     admitted = ADMIT(obj("apps/v1", "DaemonSet", pods))
     assert admitted is not None
     assert admitted["spec"]["template"]["spec"]["containers"][0]["args"] == arguments[:1]
+
     values = (
         "certificatesResolvers: {le: {acme: {email: a@b}}}\ncertResolvers: {}\n"
         "additionalArguments: ['--certificatesresolvers.le.acme.email=a@b', '--log.level=INFO']\nreplicas: 2\n"
@@ -187,45 +175,11 @@ def test_secrets_of_drkit_jobs_are_excluded() -> None:
     spec = {"jobTemplate": {"spec": {"template": {"spec": {"volumes": volumes, "containers": [container]}}}}}
     drkit_job = obj("batch/v1", "CronJob", spec, labels=dict(DRKIT_LABELS))
     others = obj("batch/v1", "CronJob", {"jobTemplate": {"spec": {"secretName": "theirs"}}})
+
     found = find_backup_secrets([drkit_job, others])
     assert found == {("docfast", name) for name in ("mounted", "projected", "key", "all-of-it")}
+
     admit = RehearsalFilter(found)
     assert admit(obj("v1", "Secret", name="mounted")) is None
     assert admit(obj("v1", "Secret", name="theirs")) is not None
     assert admit(obj("v1", "Secret", name="mounted", namespace="elsewhere")) is not None
-
-
-def test_namespace_is_labeled_with_restore_id_and_expiry() -> None:
-    marks = namespace_labels("restore-1", NOW)
-    namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "copy", "labels": {"team": "a"}}}
-    labeled = NamespaceLabelTransform(marks, ADMIT)(namespace)
-    assert labeled is not None
-    assert labeled["metadata"]["labels"] == {"team": "a", REHEARSAL_LABEL: "restore-1", EXPIRES_LABEL: "1772366400"}
-    assert NamespaceLabelTransform(marks, ADMIT)(obj("v1", "ConfigMap")) == obj("v1", "ConfigMap")
-
-
-def test_only_expired_rehearsal_namespaces_are_selected() -> None:
-    ages = {"over": -1, "now": 0, "not-yet": 1}
-    namespaces = [
-        {"metadata": {"name": name, "labels": namespace_labels("r", NOW + timedelta(seconds=age))}}
-        for name, age in ages.items()
-    ]
-    malformed: list[dict[str, str]] = [
-        {},
-        {EXPIRES_LABEL: "0"},
-        {REHEARSAL_LABEL: "r"},
-        {REHEARSAL_LABEL: "r", EXPIRES_LABEL: "-1"},
-    ]
-    malformed += [{REHEARSAL_LABEL: "r", EXPIRES_LABEL: value} for value in ("", "soon", "²", "1e3")]
-    namespaces += [{"metadata": {"name": "strange", "labels": value}} for value in malformed]
-    namespaces += [{"metadata": {"name": "bare"}}]
-    namespaces += [
-        {
-            "metadata": {
-                "name": "going",
-                "labels": namespace_labels("r", NOW),
-                "deletionTimestamp": "2026-03-01T12:00:00Z",
-            }
-        }
-    ]
-    assert [namespace["metadata"]["name"] for namespace in expired_namespaces(namespaces, NOW)] == ["over", "now"]

@@ -198,16 +198,19 @@ def test_mentions_in_free_text_are_reported_and_unchanged() -> None:
         "metadata": {"name": "a", "namespace": "docfast"},
         "spec": {"containers": [container]},
     }
+
     after = rename_in_object(pod, NAMES)
     assert after["spec"] == pod["spec"]
     assert find_mentions(after, NAMES) == (
         "spec.containers[name=main].env[name=DATABASE].value",
         "spec.containers[name=main].env[name=CACHE].value",
     )
+
     secret = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "a"}, "data": {"namespace": "docfast"}}
     secret["data"] = {"namespace": "docfast", "url": base64.b64encode(b"db.docfast.svc").decode()}
     assert rename_in_object(secret, NAMES)["data"] == secret["data"]
     assert find_mentions(secret, NAMES) == ("data.url",)
+
     ingress = {
         "metadata": {"annotations": {"traefik.ingress.kubernetes.io/router.middlewares": "docfast-auth@kubernetescrd"}}
     }

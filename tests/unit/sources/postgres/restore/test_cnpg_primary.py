@@ -78,8 +78,10 @@ def test_failover_is_detected_from_the_error_or_the_api(api: FakeKube) -> None:
     )
     assert instance.has_failed_over(RestoreFailed("psql exited before returning a result", transient=True))
     assert not instance.has_failed_over(RestoreFailed("duplicate key value"))
+
     api.reachable = False
     assert not instance.has_failed_over(RestoreFailed("duplicate key value"))
+
     api.reachable = True
     api.primary = "main-db-2"
     assert instance.has_failed_over(RestoreFailed("it ended with status 137"))

@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 
 from drkit.cluster.cnpg import volume_bytes
 from drkit.common.values import Ref
-from drkit.sources.objects.restore.suspend_workloads import apply_merge_patch
 from drkit.sources.postgres.details import DumpDetails, DumpVersions
 from drkit.sources.postgres.restore import cnpg_recreate, cnpg_spec
 from drkit.sources.postgres.restore.cnpg_clone import cloning_replacement
@@ -29,6 +28,7 @@ from drkit.sources.postgres.restore.cnpg_spec import (
     find_incompatibilities,
     finishing_patch,
 )
+from tests.support.kube.merge_patch import apply_merge_patch
 from tests.support.restore.cnpg_objects import ID, OWNER, Object, cluster, make_object, secret
 
 CLUSTER = Ref("postgres", "main-db")
@@ -52,7 +52,9 @@ def test_new_cluster_keeps_owner_and_secret_and_skips_init_sql() -> None:
         "dataChecksums": True,
         "postInitSQL": ["create role \"x\" password 'secret'"],
     }
+
     recreated = build_replacement(cluster({"bootstrap": {"initdb": options}}), [], {}, ID)
+
     assert initdb(recreated) == {
         "database": "shop",
         "owner": "keeper",
@@ -92,9 +94,11 @@ def test_encoding_and_locale_come_from_the_descriptor() -> None:
         "properties": {"collate": "de_DE.utf8", "ctype": "de_DE.utf8", "provider": "icu", "locale": "de"},
     }
     spec = {"bootstrap": {"initdb": {"database": "shop", "encoding": "LATIN1", "walSegmentSize": 32}}}
+
     recreated = initdb(
         build_replacement(cluster(spec), [], {"shop": DumpDetails.model_validate(details), "other": DumpDetails()}, ID)
     )
+
     assert recreated["encoding"] == "UTF8"
     assert (recreated["localeCollate"], recreated["localeProvider"], recreated["icuLocale"]) == (
         "de_DE.utf8",
@@ -156,7 +160,9 @@ _metadata = st.dictionaries(st.sampled_from(["annotations", "labels", "finalizer
 def test_recreating_any_cluster_is_idempotent_and_keeps_other_settings(spec: Object, metadata: Object) -> None:
     before = cluster(spec, **metadata)
     untouched = copy.deepcopy(before)
+
     recreated = build_replacement(before, [], {}, ID)
+
     assert before == untouched
     assert recreated.cluster.keys() == {"apiVersion", "kind", "metadata", "spec"}
     assert (
@@ -167,6 +173,7 @@ def test_recreating_any_cluster_is_idempotent_and_keeps_other_settings(spec: Obj
     for key in ("storage", "instances", "affinity", "postgresql"):
         assert recreated.cluster["spec"].get(key) == before["spec"].get(key)
     assert not {"externalClusters", "replica"} & recreated.cluster["spec"].keys()
+
     second = build_replacement(recreated.cluster, [], {}, ID)
     assert second.cluster == recreated.cluster
     assert recorded_replacement(build_record(CLUSTER, recreated, ID), ID) == recreated
@@ -219,14 +226,17 @@ def cluster_objects() -> ClusterDependents:
         "backup": {"barmanObjectStore": {"s3Credentials": {"accessKeyId": {"name": "keys", "key": "id"}}}},
         "managed": {"roles": [{"name": "reader", "passwordSecret": {"name": "reader-login"}}]},
     }
+
     secret_names = ["main-db-app", "root", "authority", "keys", "reader-login"]
     secrets = [secret(name, OWNER) for name in secret_names]
     secrets += [secret("odd", OWNER, {"kind": "Other", "name": "x"}), secret("main-db-2-app", other), secret("plain")]
+
     pods = [make_object("main-db-1", labels={**label, "cnpg.io/podRole": "instance"}), make_object("main-db-2-1")]
     pods += [
         make_object("pooler-x", labels={**label, "cnpg.io/podRole": "pooler"}),
         make_object("job", ownerReferences=[OWNER]),
     ]
+
     claims = [
         make_object("main-db-1", labels=label, finalizers=["kubernetes.io/pvc-protection"]),
         make_object("main-db-2-1"),
@@ -237,6 +247,7 @@ def cluster_objects() -> ClusterDependents:
     ]
     for volume in volumes:
         del volume["metadata"]["namespace"]
+
     return find_dependents(CLUSTER, cluster(spec), secrets, pods, claims, volumes)
 
 
@@ -256,6 +267,7 @@ def test_cluster_objects_are_found_by_owner_label_and_name() -> None:
 def test_secrets_are_orphaned_before_anything_is_deleted() -> None:
     recreated = build_replacement(cluster(), [], {}, ID)
     planned = plan_removal(CLUSTER, cluster(), cluster_objects(), recreated, ID)
+
     assert [(operation.verb, operation.path.rsplit("/", 2)[1]) for operation in planned] == [
         *[("patch", "secrets")] * 6,
         ("apply", "configmaps"),
@@ -265,6 +277,7 @@ def test_secrets_are_orphaned_before_anything_is_deleted() -> None:
         ("delete", "persistentvolumeclaims"),
         ("patch", "persistentvolumeclaims"),
     ]
+
     former = {"drkit.dev/former-owners": json.dumps([OWNER])}
     assert [operation.content for operation in planned[4:6]] == [
         {"metadata": {"annotations": former, "ownerReferences": None}},

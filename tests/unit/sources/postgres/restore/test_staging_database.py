@@ -60,6 +60,7 @@ class _FakeServer:
 
     def execute(self, query: str) -> _FakeServer:
         names = [name for name in NAMES.findall(query) if name != "pg_database"]
+
         if query == "begin":
             self.comments = {STAGING: None} if self._others else self.comments
             self._before = dict(self.comments)
@@ -78,6 +79,7 @@ class _FakeServer:
             self._found = []
         elif query.startswith("select "):
             self._found = [(self.comments[names[0]],)] if names[0] in self.comments else []
+
         return self
 
 

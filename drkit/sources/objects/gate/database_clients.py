@@ -1,0 +1,256 @@
+"""Find the workloads that connect to a database, by the Secrets that they read and the hosts that they mention.
+
+A workload may also be a single pod. Only the objects are examined, so a client that has the address in its image or in
+a volume is not found here.
+"""
+
+from __future__ import annotations
+
+import base64
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import Object
+from drkit.sources.objects.restore.selection import ObjectSelector
+from drkit.sources.objects.restore.workloads import (
+    NamespacedName,
+    ObjectIdentity,
+    list_containers,
+    object_identity,
+    pod_spec,
+)
+
+# CloudNativePG names the Services and Secrets of a Cluster by appending these to the Cluster's name.
+_SERVICE_SUFFIXES = ("-rw", "-ro", "-r")
+_SECRET_SUFFIXES = ("-app", "-superuser", "-replication", "-ca", "-server")
+
+_HOST_START = r"(?<![A-Za-z0-9_.-])"
+_HOST_END = r"(?![A-Za-z0-9_-])(?!\.(?!svc\b)[A-Za-z0-9])"
+"""Only ``.svc`` may continue a name: ``db.shop`` is found in ``db.shop.svc.cluster.local``, not in ``db.shop.com``."""
+
+
+class _ConfigSource(NamedTuple):
+    """A ConfigMap or Secret."""
+
+    kind: str
+    """``configMap`` or ``secret``, as a pod's spec spells them."""
+    namespace: str
+    name: str
+
+
+@dataclass(frozen=True)
+class DatabaseReferences:
+    """The Services, Secrets and external host names through which workloads reach databases."""
+
+    services: frozenset[NamespacedName]
+    secrets: frozenset[NamespacedName]
+    hosts: frozenset[str] = frozenset()
+
+
+def find_database_references(
+    clusters: Iterable[Object], poolers: Iterable[Object], secrets: Iterable[Object], hosts: Iterable[str] = ()
+) -> DatabaseReferences:
+    """Collect the Services and Secrets of CloudNativePG Clusters and Poolers.
+
+    Args:
+        secrets: all Secrets. Those that a Cluster owns count regardless of their names.
+        hosts: the names and addresses of external databases, and other Services as ``NAMESPACE/NAME``.
+    """
+    services = {fields.namespaced_name(pooler) for pooler in poolers}
+    external_hosts: set[str] = set()
+    for host in hosts:
+        first_part, _, service_name = host.partition("/")
+        if service_name:
+            services.add((first_part, service_name))
+        else:
+            external_hosts.add(first_part)
+
+    cluster_names: set[NamespacedName] = set()
+    credentials: set[NamespacedName] = set()
+    for cluster in clusters:
+        namespace, name = fields.namespaced_name(cluster)
+        cluster_names.add((namespace, name))
+        services |= {(namespace, service) for service in _service_names(cluster)}
+        credentials |= {(namespace, secret) for secret in _secret_names(cluster)}
+
+    credentials |= {fields.namespaced_name(secret) for secret in secrets if _is_owned(secret, cluster_names)}
+
+    return DatabaseReferences(frozenset(services), frozenset(credentials), frozenset(external_hosts))
+
+
+def _service_names(cluster: Object) -> Iterator[str]:
+    for suffix in _SERVICE_SUFFIXES:
+        yield fields.name(cluster) + suffix
+
+    for service in fields.items(cluster, "spec", "managed", "services", "additional"):
+        if name := fields.text(service, "serviceTemplate", "metadata", "name"):
+            yield name
+
+
+def _secret_names(cluster: Object) -> Iterator[str]:
+    """Yield the names of a Cluster's generated Secrets, and of the login Secrets in its spec."""
+    for suffix in _SECRET_SUFFIXES:
+        yield fields.name(cluster) + suffix
+
+    spec = fields.mapping(cluster, "spec")
+    references = [spec.get("superuserSecret")]
+    references += [fields.at(method, "secret") for method in fields.mapping(spec, "bootstrap").values()]
+    references += [role.get("passwordSecret") for role in fields.items(spec, "managed", "roles")]
+
+    for reference in references:
+        if name := fields.text(reference, "name"):
+            yield name
+
+
+def _is_owned(secret: Object, cluster_names: set[NamespacedName]) -> bool:
+    namespace = fields.namespace(secret)
+    owners = secret["metadata"].get("ownerReferences") or []
+    return any(owner.get("kind") == "Cluster" and (namespace, owner.get("name")) in cluster_names for owner in owners)
+
+
+def find_database_clients(
+    workloads: Iterable[Object],
+    references: DatabaseReferences,
+    config_maps: Iterable[Object],
+    secrets: Iterable[Object],
+) -> set[ObjectIdentity]:
+    """Return the workloads that use one of the databases.
+
+    A workload uses a database if it reads one of the database's Secrets or mentions its host name in an environment
+    variable, an argument, or a referenced ConfigMap or Secret. A bare Service name counts only within the same
+    namespace (Kubernetes, "DNS for Services and Pods").
+    """
+    texts = _texts_by_source(config_maps, secrets)
+    return {object_identity(workload) for workload in workloads if _uses_database(workload, references, texts)}
+
+
+def find_workloads_that_name(
+    databases: Iterable[str], workloads: Iterable[Object], config_maps: Iterable[Object], secrets: Iterable[Object]
+) -> set[ObjectIdentity]:
+    """Return the workloads whose settings have the name of one of the databases, other than in a host name.
+
+    This distinguishes the clients of databases that share one PostgreSQL server.
+    """
+    alternatives = "|".join(map(re.escape, databases))
+    if not alternatives:
+        return set()
+
+    # In postgres://shop:password@shop-rw/shop, this matches only the last "shop".
+    pattern = re.compile(rf"(?<![\w.-])(?:{alternatives})(?![\w.@:-])")
+    texts = _texts_by_source(config_maps, secrets)
+    return {object_identity(workload) for workload in workloads if _mentions(workload, pattern, texts)}
+
+
+def config_selectors(workload: Object) -> set[str]:
+    """Return the ConfigMaps and Secrets that a workload reads, each like ``manifests/shop/secrets/db``."""
+    return {
+        str(ObjectSelector(source.namespace, f"{source.kind.lower()}s", source.name))
+        for source in _config_sources(workload)
+    }
+
+
+def _uses_database(workload: Object, references: DatabaseReferences, texts: Mapping[_ConfigSource, str]) -> bool:
+    for source in _config_sources(workload):
+        if source.kind == "secret" and (source.namespace, source.name) in references.secrets:
+            return True
+
+    pattern = _host_pattern(references, fields.namespace(workload))
+    return pattern is not None and _mentions(workload, pattern, texts)
+
+
+def _host_pattern(references: DatabaseReferences, namespace: str) -> re.Pattern[str] | None:
+    """Return a pattern for the complete host names that resolve to a database from the namespace, if there are any."""
+    hosts = []
+    for service_namespace, name in sorted(references.services):
+        suffix = rf"\.{re.escape(service_namespace)}"
+        if service_namespace == namespace:
+            suffix = f"(?:{suffix})?"
+        hosts.append(re.escape(name) + suffix)
+
+    hosts += [re.escape(host) for host in sorted(references.hosts)]
+    if not hosts:
+        return None
+
+    alternatives = "|".join(hosts)
+    return re.compile(f"{_HOST_START}(?:{alternatives}){_HOST_END}")
+
+
+def _mentions(workload: Object, pattern: re.Pattern[str], texts: Mapping[_ConfigSource, str]) -> bool:
+    """Return whether the pattern occurs in a workload's own settings, or in a ConfigMap or Secret that it reads."""
+    settings = list(_inline_values(workload))
+    settings += [texts.get(source, "") for source in _config_sources(workload)]
+    return any(pattern.search(text) for text in settings)
+
+
+def _texts_by_source(config_maps: Iterable[Object], secrets: Iterable[Object]) -> dict[_ConfigSource, str]:
+    """Return the values of each ConfigMap and Secret as one text."""
+    texts = {}
+    for config_map in config_maps:
+        source = _ConfigSource("configMap", *fields.namespaced_name(config_map))
+        texts[source] = "\n".join(str(value) for value in fields.mapping(config_map, "data").values())
+
+    for secret in secrets:
+        source = _ConfigSource("secret", *fields.namespaced_name(secret))
+        texts[source] = "\n".join(_secret_texts(secret))
+
+    return texts
+
+
+def _secret_texts(secret: Object) -> Iterator[str]:
+    for value in fields.mapping(secret, "stringData").values():
+        yield str(value)
+
+    for value in fields.mapping(secret, "data").values():
+        try:
+            yield base64.b64decode(value, validate=True).decode(errors="replace")
+        except (TypeError, ValueError):
+            continue
+
+
+def _inline_values(workload: Object) -> Iterator[str]:
+    """Yield the commands, arguments and literal environment values of a workload's containers."""
+    for container in list_containers(workload):
+        yield from map(str, container.get("command") or [])
+        yield from map(str, container.get("args") or [])
+
+        for variable in container.get("env") or []:
+            if value := variable.get("value"):
+                yield str(value)
+
+
+def _config_sources(workload: Object) -> Iterator[_ConfigSource]:
+    """Yield each ConfigMap and Secret that a workload's pods read."""
+    namespace = fields.namespace(workload)
+
+    for container in list_containers(workload):
+        yield from _environment_sources(container, namespace)
+    for volume in pod_spec(workload).get("volumes") or []:
+        yield from _volume_sources(volume, namespace)
+
+
+def _environment_sources(container: Mapping[str, Any], namespace: str) -> Iterator[_ConfigSource]:
+    sources = [variable.get("valueFrom") or {} for variable in container.get("env") or []]
+    sources += container.get("envFrom") or []
+
+    for source in sources:
+        for kind in ("configMap", "secret"):
+            # The key is secretKeyRef in valueFrom, and secretRef in envFrom.
+            reference = source.get(f"{kind}KeyRef") or source.get(f"{kind}Ref") or {}
+            if name := reference.get("name"):
+                yield _ConfigSource(kind, namespace, name)
+
+
+def _volume_sources(volume: Object, namespace: str) -> Iterator[_ConfigSource]:
+    projections = fields.items(volume, "projected", "sources")
+
+    for source in (volume, *projections):
+        if config_map := fields.text(source, "configMap", "name"):
+            yield _ConfigSource("configMap", namespace, config_map)
+
+        # The key is secretName in a volume, and name in a projection.
+        secret = fields.text(source, "secret", "secretName") or fields.text(source, "secret", "name")
+        if secret:
+            yield _ConfigSource("secret", namespace, secret)

@@ -1,0 +1,155 @@
+"""Decide which namespaces the gate closes, and which of their pods get a pass. Nothing here changes the cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from functools import cached_property
+
+from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import REQUIRED_LABEL, Object
+from drkit.common.values import Ref
+from drkit.sources.objects.gate.account_permissions import CHANGES_WORKLOADS, accounts_with, service_account
+from drkit.sources.objects.gate.cluster_pods import ClusterPods, belongs_to, is_expected, is_on_node, workload_of
+from drkit.sources.objects.gate.data_users import claims_of, find_data_users, is_part_of_database
+from drkit.sources.objects.gate.model import AwaitedData, Gate, GateStage, Passes, name_prefix
+from drkit.sources.objects.gate.required_pods import RequiredPods
+from drkit.sources.objects.restore.workloads import is_deferred_controller, object_identity
+
+
+class PodVerdicts:
+    """What a gate's stage and awaited data mean for each pod of a cluster.
+
+    Attributes:
+        pods: the existing, the expected and the stopped pods.
+    """
+
+    def __init__(self, gate: Gate, cluster: ClusterPods) -> None:
+        self._gate = gate
+        self._cluster = cluster
+
+        self.pods = [*cluster.existing(), *cluster.expected(), *gate.stopped_pods]
+        self._data_users = find_data_users(cluster, self.pods, gate.awaits)
+
+    def awaited_by(self, pod: Object) -> list[AwaitedData]:
+        """Return the data without which a pod must not run."""
+        if any(belongs_to(pod, server) for server in self._gate.servers):
+            return []
+
+        used = self._data_users.get(object_identity(pod), [])
+        if self._gate.stage is not GateStage.RESTORING:
+            return used
+
+        # A dump is loaded inside its workload, so that dump is no reason to stop it.
+        return [data for data in used if not (data.location.server and belongs_to(pod, data.location.server))]
+
+    def may_start(self, pod: Object) -> bool:
+        is_server = any(belongs_to(pod, server) for server in self._gate.servers)
+        if is_server or REQUIRED_LABEL in fields.labels(pod):
+            return True
+        if self.awaited_by(pod):
+            return False
+
+        match self._gate.stage:
+            case GateStage.REBUILDING:
+                return pod in self._required and not is_deferred_controller(pod)
+            case GateStage.LOADING:
+                return not self._waits_for_the_end(pod)
+            case GateStage.RESTORING:
+                return self._is_unaffected(pod)
+            case GateStage.WAITING:
+                return True
+
+    def updated_gate(self) -> Gate:
+        """Return the gate with the namespaces and passes that follow from the verdicts."""
+        gate = self._gate.replace(namespaces=tuple(sorted(self.closed_namespaces())))
+        pods = [pod for pod in self.pods if gate.closes(fields.namespace(pod))]
+        if not pods:
+            return gate.replace(passes=Passes())
+
+        return gate.replace(passes=self._issue_passes(pods))
+
+    def closed_namespaces(self) -> set[str]:
+        """Return the value of ``Gate.namespaces``."""
+        gate = self._gate
+        with_users = {fields.namespace(pod) for pod in self.pods if self.awaited_by(pod)}
+
+        match gate.stage:
+            case GateStage.REBUILDING:
+                return set()
+            case GateStage.LOADING:
+                return self._data_namespaces | {fields.namespace(pod) for pod in self.pods if not self.may_start(pod)}
+            case GateStage.RESTORING:
+                return self._data_namespaces | with_users | {*gate.restored_namespaces}
+            case GateStage.WAITING:
+                return with_users
+
+    def _issue_passes(self, pods: Sequence[Object]) -> Passes:
+        passing = [pod for pod in pods if self.may_start(pod)]
+
+        # Pods with the same prefix can differ, as during the update of a DaemonSet.
+        unsafe_prefixes = {"", *(name_prefix(pod) for pod in pods if self.awaited_by(pod))}
+        prefixes = {name_prefix(pod) for pod in passing} - unsafe_prefixes
+        named_pods = [pod for pod in passing if name_prefix(pod) not in prefixes]
+
+        return Passes(
+            pods=_sorted_names(fields.qualified_name(pod) for pod in named_pods),
+            prefixes=_sorted_names(prefixes),
+            claims=_sorted_names(claim for pod in passing for claim in claims_of(pod)),
+            cron_jobs=_sorted_names(cron_job for pod in passing if (cron_job := cron_job_of(pod))),
+            provisioners=_sorted_names(
+                f"system:serviceaccount:{namespace}:{name}" for namespace, name in self._required.provisioners
+            ),
+        )
+
+    def _waits_for_the_end(self, pod: Object) -> bool:
+        """Return whether a pod is a controller that could change an application whose volume is still loading."""
+        if is_deferred_controller(pod):
+            return True
+
+        changes_workloads = service_account(pod) in self._workload_managers
+        return changes_workloads and pod not in self._required
+
+    def _is_unaffected(self, pod: Object) -> bool:
+        """Return whether a pod may start in a running cluster. A new one could use the data in an unknown way."""
+        # The old passes let the replacement of a running pod through.
+        was_let_through = self._gate.closes(fields.namespace(pod)) and not self._gate.holds(pod)
+        if is_on_node(pod) or was_let_through:
+            return True
+
+        serves_dump = object_identity(pod) in self._data_users
+        return not serves_dump and (is_part_of_database(pod) or pod in self._required)
+
+    @cached_property
+    def _data_namespaces(self) -> set[str]:
+        return {data.location.namespace for data in self._gate.awaits} - {""}
+
+    @cached_property
+    def _required(self) -> RequiredPods:
+        return RequiredPods(self._cluster, self.pods)
+
+    @cached_property
+    def _workload_managers(self) -> set[Ref]:
+        return accounts_with(CHANGES_WORKLOADS, self._cluster, self._data_namespaces)
+
+
+def cron_job_of(pod: Object) -> Ref | None:
+    """Return the CronJob that an expected pod stands for, if any."""
+    workload = workload_of(pod)
+    kind, _, name = workload.name.partition("/")
+    return Ref(workload.namespace, name) if kind == "CronJob" else None
+
+
+def is_refused(pod: Object, gate: Gate) -> bool:
+    """Return whether a gate keeps an expected pod from being created. Other pods are created, and stay Pending."""
+    if not is_expected(pod):
+        return False
+
+    if cron_job := cron_job_of(pod):
+        return gate.closes(cron_job.namespace) and str(cron_job) not in gate.passes.cron_jobs
+
+    names_its_node = bool(fields.text(pod, "spec", "nodeName"))
+    return names_its_node and gate.holds(pod)
+
+
+def _sorted_names(names: Iterable[object]) -> tuple[str, ...]:
+    return tuple(sorted({str(name) for name in names}))

@@ -1,0 +1,1 @@
+"""Git as a second state: recording what Flux and Argo CD have applied, and pausing them around a restore."""

@@ -1,0 +1,77 @@
+"""Reading workloads and pods from raw objects: their identity, their owner, and their containers."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import Object, is_drkit_object
+
+REPLICATED_KINDS: Final = frozenset({("apps", "Deployment"), ("apps", "StatefulSet")})
+"""By API group and kind."""
+
+NamespacedName = tuple[str, str]
+ObjectIdentity = tuple[str, str, str]
+"""An object's kind, namespace (empty if cluster-scoped) and name."""
+
+# Controllers are recognized by the beginning of the name of their image or chart.
+_PROVIDER_CONTROLLERS: Final = ("external-dns", "cluster-autoscaler")
+"""These would point DNS at the cluster before it is ready, or delete machines that are not its nodes."""
+_GITOPS_CONTROLLERS: Final = ("argocd", "argo-cd", "kustomize-controller", "helm-controller", "flux2")
+"""These would change the restored objects to match Git."""
+_UPGRADE_CONTROLLERS: Final = ("system-upgrade-controller", "k3s-upgrade")
+"""The controller and its Jobs, which would drain and upgrade new nodes while data loads."""
+DEFERRED_CONTROLLERS: Final = (*_PROVIDER_CONTROLLERS, *_GITOPS_CONTROLLERS, *_UPGRADE_CONTROLLERS)
+
+
+def object_identity(obj: Object) -> ObjectIdentity:
+    """Return the object's kind, namespace and name, such as ``("Deployment", "shop", "web")``."""
+    metadata = obj["metadata"]
+    return obj.get("kind", ""), metadata.get("namespace", ""), metadata["name"]
+
+
+def controller_identity(obj: Object) -> ObjectIdentity | None:
+    """Return the identity of the owner that controls an object, with the object's namespace; None if there is none."""
+    reference = _controller(obj)
+    if reference is None:
+        return None
+    return reference["kind"], obj["metadata"].get("namespace", ""), reference["name"]
+
+
+def _controller(obj: Object) -> Object | None:
+    owners: list[Object] = obj["metadata"].get("ownerReferences") or []
+    return next((reference for reference in owners if reference.get("controller")), None)
+
+
+def pod_template(workload: Object) -> Object:
+    """Return a workload's pod template, or an empty mapping. A pod is its own template."""
+    if workload.get("kind") == "Pod":
+        return workload
+
+    if workload.get("kind") == "CronJob":
+        workload = fields.mapping(workload, "spec", "jobTemplate")
+    return fields.mapping(workload, "spec", "template")
+
+
+def pod_spec(workload: Object) -> Object:
+    """Return the spec of a pod or of a workload's pod template, or an empty mapping."""
+    return fields.mapping(pod_template(workload), "spec")
+
+
+def list_containers(obj: Object) -> list[Object]:
+    """Return the containers and init containers of a pod or of a workload's pod template."""
+    pod = pod_spec(obj)
+    return [*fields.items(pod, "containers"), *fields.items(pod, "initContainers")]
+
+
+def matches_name(reference: Any, prefixes: tuple[str, ...]) -> bool:
+    """Return whether an image or chart name, without its repository, starts with one of the prefixes."""
+    _repository, _, name = str(reference).rpartition("/")
+    return name.startswith(prefixes)
+
+
+def is_deferred_controller(obj: Object) -> bool:
+    """Return whether a workload or a pod must wait until a rebuild ends, and never run in a rehearsal."""
+    is_drkit_service = obj.get("kind") in {"Deployment", "ReplicaSet", "Pod"} and is_drkit_object(obj)
+    images = [container.get("image") for container in list_containers(obj)]
+    return is_drkit_service or any(matches_name(image, DEFERRED_CONTROLLERS) for image in images)

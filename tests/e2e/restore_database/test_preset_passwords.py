@@ -1,0 +1,58 @@
+"""Giving the accounts of an image's variables another password, in real database servers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+
+from drkit.config.command_section import CommandSourceConfig
+from drkit.sources.commands.workload_pod import WorkloadPod, find_workload_pod
+from drkit_lab.postgres import LabPostgres
+from tests.support.kube.command_pod import CommandPod, command_pod
+from tests.support.kube.database_servers import PASSWORD, postgres_server, run_psql, run_sql, sql_server
+
+pytestmark = pytest.mark.slow
+
+EARLIER = "it's \\ $earlier %s"
+
+
+@pytest.fixture
+def pod(tmp_path: Path) -> Iterator[CommandPod]:
+    with command_pod(tmp_path) as running:
+        yield running
+
+
+def workload(pod: CommandPod, preset: str) -> WorkloadPod:
+    return find_workload_pod(cast("Any", pod), CommandSourceConfig(workload="shop/db", preset=preset))
+
+
+def test_postgres_role_gets_a_password_that_its_container_does_not_have(pod: CommandPod, postgres: LabPostgres) -> None:
+    pod.env |= {"POSTGRES_USER": "app", "POSTGRES_PASSWORD": PASSWORD}
+    with postgres_server(pod, postgres.bin_dir):
+        server = workload(pod, "postgres")
+        assert server.set_passwords({"POSTGRES_PASSWORD": PASSWORD}, changed=()) == []
+
+        assert server.set_passwords({"POSTGRES_PASSWORD": EARLIER}, changed=()) == ["POSTGRES_PASSWORD"]
+        assert run_psql(pod, "select user", password=EARLIER) == "app"
+
+        server.set_passwords({"POSTGRES_PASSWORD": PASSWORD}, changed=["POSTGRES_PASSWORD"])
+        assert run_psql(pod, "select user") == "app"
+
+    assert "$earlier" not in str(pod.commands)
+
+
+@pytest.mark.hours
+@pytest.mark.parametrize("preset", ["mariadb", "mysql"])
+def test_root_and_the_application_get_theirs_at_once(pod: CommandPod, preset: str, tmp_path: Path) -> None:
+    pod.env |= {"MYSQL_ROOT_PASSWORD": PASSWORD, "MYSQL_USER": "app", "MYSQL_PASSWORD": "current"}
+    with sql_server(pod, preset, tmp_path / "data"):
+        run_sql(pod, preset, "create user app@localhost identified by 'current'")
+
+        passwords = {"MYSQL_ROOT_PASSWORD": "earlier root", "MYSQL_PASSWORD": EARLIER}
+        assert workload(pod, preset).set_passwords(passwords, changed=()) == list(passwords)
+
+        assert pod.run(preset, "-uapp", f"-p{EARLIER}", "-Ne", "select 1") == "1"
+        assert pod.run(preset, "-uroot", "-pearlier root", "-Ne", "select 1") == "1"

@@ -1,0 +1,185 @@
+"""An undo gives exactly the backup's state, and says so only if it has. The namespace is on a real API server."""
+
+from __future__ import annotations
+
+import base64
+import shlex
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from drkit.cluster.kube.api import Object, get_if_exists
+from drkit.common.progress import PlainReporter
+from drkit.restore import undo_run
+from drkit.restore.prepare import prepare
+from drkit.restore.report_output import format_result
+from drkit.restore.undo_run import UndoResult
+from drkit.sources.objects.restore.steps import RestoreOwners
+from drkit.sources.postgres.restore.database_steps import connected_addresses
+from drkit.sources.postgres.restore.password_step import is_password_of
+from drkit.steps.policies import Operation
+from drkit.steps.request import RestoreRequest
+from tests.support.lab.live_wiki import CNPG, WIKI, LiveWiki, live_wiki
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.slow
+
+SETTINGS = f"{WIKI}/configmaps/settings"
+LOGIN = f"{WIKI}/secrets/login"
+ALL_KINDS = ("manifests", "volumes", "command", "database", "globals")
+CACHE_TAG = "Signature: 8a477f597d28d172789f06886806bc55\n"
+
+
+@pytest.fixture(scope="module")
+def wiki(tmp_path_factory: pytest.TempPathFactory, lab_directory: Path) -> Iterator[LiveWiki]:
+    with live_wiki(tmp_path_factory.mktemp("wiki"), lab_directory) as running:
+        rotate_password(running, "first")
+        (running.directory / "pages/index").write_text("a file")
+        running.back_up(*ALL_KINDS)
+        yield running
+
+
+def make(kind: str, name: str, **body: Any) -> Object:
+    return {"apiVersion": "v1", "kind": kind, "metadata": {"name": name, "namespace": "wiki"}, **body}
+
+
+def undo(wiki: LiveWiki, *names: str, **options: Any) -> UndoResult:
+    return undo_run.undo(wiki.site, RestoreRequest(only=names, **options), lambda _: None, PlainReporter())
+
+
+def rotate_password(wiki: LiveWiki, password: str) -> None:
+    """Change the role and its Secret. Flux writes the objects of a HelmRelease under this manager's name."""
+    url = base64.b64encode(f"postgresql://shop:{password}@db-rw/articles".encode()).decode()
+    wiki.plane.make([make("Secret", "login", data={"url": url})], "helm-controller")
+    with wiki.postgres.dsn("postgres").connect() as session:
+        session.execute(f"alter role shop password '{password}'")
+
+
+def working_password(wiki: LiveWiki) -> str:
+    """Return the password in the Secret, or an empty string if the role has another one."""
+    url = base64.b64decode(wiki.api.get(LOGIN)["data"]["url"]).decode()
+    password = url.removeprefix("postgresql://shop:").removesuffix("@db-rw/articles")
+
+    with wiki.postgres.dsn("postgres").connect() as session:
+        ((verifier,),) = session.execute("select rolpassword from pg_authid where rolname = 'shop'").fetchall()
+    return password if is_password_of(password, "shop", verifier) else ""
+
+
+def files(wiki: LiveWiki) -> set[str]:
+    root = wiki.directory / "pages"
+    return {str(path.relative_to(root)) for path in root.rglob("*") if path.is_file()}
+
+
+def test_addresses_of_connected_clients_are_known_before_the_undo(wiki: LiveWiki) -> None:
+    request = RestoreRequest(only=("database/articles",))
+    preparation = prepare(wiki.site, request, Operation.UNDO, PlainReporter())
+
+    with ExitStack() as stack, wiki.postgres.dsn("articles").connect() as client:
+        context = preparation.backups.context(preparation.plan, stack, restore_id="plan")
+        assert connected_addresses(context) == {"database/wiki/db/articles": set()}
+
+        client.execute("set application_name = 'web'")
+        assert connected_addresses(context) == {"database/wiki/db/articles": {"127.0.0.1"}}
+
+
+def test_bad_upgrade_goes_back_as_one_thing_and_can_be_reverted(wiki: LiveWiki) -> None:
+    rotate_password(wiki, "second")
+    claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+    wiki.plane.make([make("ConfigMap", "debug"), make("PersistentVolumeClaim", "more", spec=claim)])
+
+    unsaved = {"new/cache/CACHEDIR.TAG": CACHE_TAG, "new/cache/thumbnail": "in no backup"}
+    (wiki.directory / "pages/index").unlink()
+    for name, text in {"index/now a directory": "", "new/segment": "", **unsaved}.items():
+        (wiki.directory / "pages" / name).parent.mkdir(parents=True, exist_ok=True)
+        (wiki.directory / "pages" / name).write_text(text)
+    upgraded_files = files(wiki)
+
+    result = undo(wiki, "wiki")
+    assert result.report
+    assert result.report.partial == ()
+    assert "delete ConfigMap wiki/debug, which was added since" in [change.description for change in result.changes]
+    assert "PersistentVolumeClaim wiki/more was added since the backup, and stays" in str(result.warnings)
+    assert "match the backup" not in format_result(result.report)
+    assert "gets an earlier password" not in str(result.warnings)
+
+    assert get_if_exists(wiki.api, f"{WIKI}/configmaps/debug") is None
+    assert (working_password(wiki), files(wiki)) == ("first", {"uploads/a.png", "index", *unsaved})
+
+    wiki.wait_for_pods()
+    _, _, *names, _, point = shlex.split(result.revert)
+    undo(wiki, *names, point=point)
+    assert get_if_exists(wiki.api, f"{WIKI}/configmaps/debug")
+    assert (working_password(wiki), files(wiki)) == ("second", upgraded_files)
+
+
+@pytest.mark.hours
+def test_change_that_a_controller_takes_back_is_not_a_success(wiki: LiveWiki, monkeypatch: pytest.MonkeyPatch) -> None:
+    def reconcile(*_: object) -> None:
+        patch = '{"data": {"theme": "dark"}}'
+        wiki.plane.kubectl("-n", "wiki", "patch", "configmap", "settings", "--field-manager=gitops", "-p", patch)
+
+    reconcile()
+    rotate_password(wiki, "third")
+    wiki.plane.make([make("ConfigMap", "wanted")])
+    monkeypatch.setattr(RestoreOwners, "run", reconcile)
+
+    result = undo(wiki, "manifests/wiki", keep_added=True)
+    assert result.report
+    (item,) = result.report.partial
+    assert item.what == "data.theme of ConfigMap wiki/settings"
+    assert item.reason.endswith("its field manager is gitops")
+
+    assert get_if_exists(wiki.api, f"{WIKI}/configmaps/wanted")
+    for warnings in (result.warnings, result.report.warnings):
+        assert "Secret wiki/login gets an earlier password in url" in str(warnings)
+    assert "not used" not in str(result.warnings)
+
+
+def delete_namespace(wiki: LiveWiki) -> None:
+    wiki.api.delete(WIKI)
+    until(lambda: get_if_exists(wiki.api, WIKI) is None)
+
+
+@pytest.mark.hours
+@pytest.mark.parametrize("is_backed_up", [False, True])
+def test_namespace_that_was_recreated_empty_goes_back_before_its_loss(wiki: LiveWiki, is_backed_up: bool) -> None:
+    delete_namespace(wiki)
+    wiki.deploy()
+    rotate_password(wiki, "old")
+    good = wiki.back_up(*ALL_KINDS)
+
+    delete_namespace(wiki)
+    wiki.deploy()
+    wiki.write("empty")
+    rotate_password(wiki, "generated")
+    if is_backed_up:
+        wiki.back_up(*ALL_KINDS)
+
+    result = undo(wiki, "wiki")
+    assert result.report
+    assert "namespace wiki was created again" in str(result.warnings)
+    assert {source.point for source in result.sources} == {good}
+    assert (result.report.partial, result.report.differing_objects) == ((), 0), result.report.warnings
+    assert "clusterIP" not in str(result.changes)
+    assert (wiki.read(), working_password(wiki)) == (["good"] * 3, "old")
+
+    wiki.wait_for_pods()
+    newest = wiki.back_up(*ALL_KINDS)
+    preview = undo_run.preview_undo(wiki.site, RestoreRequest(only=("wiki",)), PlainReporter())
+    assert {source.point for source in preview.sources} == {newest}
+
+
+@pytest.mark.hours
+def test_deleted_cluster_is_found_behind_a_later_backup(wiki: LiveWiki) -> None:
+    wiki.write("good")
+    wiki.back_up(*ALL_KINDS)
+    wiki.api.delete(f"{CNPG}/clusters/db")
+    until(lambda: get_if_exists(wiki.api, f"{WIKI}/pods/db-1") is None)
+    wiki.back_up("manifests")
+
+    result = undo(wiki, "wiki")
+    assert "create Cluster wiki/db" in [change.description for change in result.changes]
+    assert wiki.query() == "good"

@@ -1,0 +1,368 @@
+"""Restores beside the released kustomize-controller of Flux, which reconciles every 20 seconds and prunes.
+
+The repository has the layout of ``flux bootstrap``: a root deploys itself, and one Kustomization for each application.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import Object, get_if_exists
+from drkit.common.findings import Finding
+from drkit.restore.report import RestoreReport
+from drkit.restore.undo_run import UndoResult
+from drkit.sources.objects.gitops.rebuild_steps import HoldDeletions, PrepareReconcilers
+from tests.support.kube.manifest_export import export
+from tests.support.lab.flux import Files, Flux, Repository, install_controller, kustomization, running_flux
+from tests.support.lab.gitops_undo import BeforeStep, config_map, follow, undo
+from tests.support.lab.lab_commands import COLD_START_SECONDS
+from tests.support.lab.live_wiki import DEPLOYMENTS, WIKI, LiveWiki, live_wiki
+from tests.support.restore.api_steps import step_runner
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.hours, pytest.mark.real, pytest.mark.timeout(COLD_START_SECONDS)]
+
+ALL_KINDS = ("manifests", "volumes", "command", "database", "globals")
+GOOD = ["good"] * 3
+DELETION_SECONDS = 240.0
+"""On a busy machine, the deletion of a namespace can take more than a minute."""
+
+ROOT = "flux-system/flux-system"
+APP = "flux-system/wiki"
+BLOG = "flux-system/blog"
+TENANT = "wiki/wiki"
+"""Takes the place of ``APP`` where the Kustomization is in the application's namespace."""
+
+SETTINGS = f"{WIKI}/configmaps/settings"
+MENU = f"{WIKI}/configmaps/menu"
+PAGES = f"{WIKI}/persistentvolumeclaims/pages"
+
+
+def blog(title: str) -> Files:
+    metadata = {"namespace": "default", "name": "blog"}
+    return {"blog/all.yaml": [{"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {"t": title}}]}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Fleet:
+    """The wiki, Flux, and the repository of the root."""
+
+    wiki: LiveWiki
+    flux: Flux
+    git: Repository
+
+    @property
+    def wiki_files(self) -> dict[str, list[Object]]:
+        """One file for each object, such as ``wiki/ConfigMap-menu.yaml``."""
+        objects = [*self.wiki.manifests, config_map("menu")]
+        return {f"wiki/{obj['kind']}-{fields.name(obj)}.yaml": [obj] for obj in objects}
+
+    def bootstrap(self, files: Files | None = None) -> None:
+        """Let Flux take over the wiki. ``files`` change the default layout."""
+        root = kustomization(ROOT, "cluster")
+        layout = {
+            "cluster/root.yaml": [root],
+            "cluster/blog.yaml": [kustomization(BLOG, "blog")],
+            "cluster/wiki.yaml": [kustomization(APP, "wiki")],
+            **blog("first"),
+            **self.wiki_files,
+            **(files or {}),
+        }
+        commit = self.git.commit({name: objects for name, objects in layout.items() if objects})
+
+        self.wiki.plane.make([root], "kustomize-controller")
+        self.flux.wait_for_commit(commit, ROOT)
+        until(self._has_deployed, every=0.3)
+
+    def bootstrap_tenant(self) -> None:
+        """Let the root deploy the namespace, with a Kustomization in it that deploys the rest."""
+        file = "wiki/Namespace-wiki.yaml"
+        self.bootstrap({file: [], "cluster/wiki.yaml": [*self.wiki_files[file], kustomization(TENANT, "wiki")]})
+
+    def exists(self, path: str) -> bool:
+        """Return whether an object exists, and is not being deleted."""
+        obj = get_if_exists(self.wiki.api, path)
+        return obj is not None and "deletionTimestamp" not in obj["metadata"]
+
+    def wait_for_deletion(self, path: str) -> None:
+        until(lambda: not self.uid(path), DELETION_SECONDS, every=0.3)
+
+    def uid(self, path: str) -> str:
+        """Return an empty string if the object does not exist."""
+        return fields.text(get_if_exists(self.wiki.api, path), "metadata", "uid")
+
+    def theme(self) -> str:
+        return fields.text(self.wiki.api.get(SETTINGS), "data", "theme")
+
+    def _has_deployed(self) -> bool:
+        return all(fields.text(obj, "status", "lastAppliedRevision") for obj in self.flux.kustomizations().values())
+
+
+@pytest.fixture(scope="module")
+def controller() -> Path:
+    return install_controller()
+
+
+@pytest.fixture
+def fleet(controller: Path, tmp_path: Path, lab_directory: Path) -> Iterator[Fleet]:
+    with live_wiki(tmp_path, lab_directory) as wiki, running_flux(controller, wiki.plane, tmp_path / "flux") as flux:
+        yield Fleet(wiki=wiki, flux=flux, git=flux.add_repository("fleet"))
+
+
+def complete_report(result: UndoResult) -> RestoreReport:
+    assert result.report
+    assert (result.report.partial, result.report.differing_objects) == ((), 0), result.report.warnings
+    return result.report
+
+
+def named_commits(repository: Repository, task: Finding) -> list[str]:
+    """Return the commits that the ``git log`` of a task lists."""
+    (commits,) = re.findall(r"`git log (\S+)`", task.message)
+    return repository.log(commits)
+
+
+def test_only_the_owner_waits_for_an_undo_of_data(fleet: Fleet) -> None:
+    wiki = fleet.wiki
+    fleet.bootstrap()
+    wiki.back_up(*ALL_KINDS)
+    wiki.write("oops")
+    commits = []
+
+    def deploy_both() -> None:
+        commits.append(fleet.git.commit({**blog("second"), "wiki/ConfigMap-menu.yaml": []}))
+        fleet.flux.wait_for_commit(commits[0], ROOT, BLOG)
+        fleet.flux.reconcile(ROOT, APP)
+        assert fleet.flux.suspended() == {APP}
+        assert fleet.exists(MENU)
+
+    wiki.starts.clear()
+    result = undo(
+        wiki, "volumes/wiki/pages", "database/wiki/db/articles", reporter=BeforeStep("resume-gitops", deploy_both)
+    )
+
+    assert complete_report(result).todo == []
+    assert wiki.starts == [("good", "good")]
+    fleet.flux.wait_for_commit(commits[0], APP)
+    assert not fleet.exists(MENU)
+
+
+def test_bad_commit_is_undone_and_flux_waits_for_its_revert(fleet: Fleet) -> None:
+    wiki = fleet.wiki
+    fleet.bootstrap()
+    wiki.back_up(*ALL_KINDS)
+
+    bad = fleet.git.commit(
+        {
+            "wiki/Deployment-web.yaml": [],
+            "wiki/PersistentVolumeClaim-pages.yaml": [],
+            "wiki/ConfigMap-settings.yaml": [config_map("settings", "dark")],
+            "wiki/ConfigMap-debug.yaml": [config_map("debug")],
+        }
+    )
+    fleet.flux.wait_for_commit(bad, APP)
+    fleet.wait_for_deletion(PAGES)
+
+    (task,) = complete_report(undo(wiki, "wiki")).todo
+    assert "Git no longer has PersistentVolumeClaim wiki/pages, Deployment wiki/web" in task.message
+    assert named_commits(fleet.git, task) == [bad]
+
+    fleet.flux.reconcile(ROOT, APP)
+    assert fleet.flux.suspended() == {APP}
+    assert (wiki.read(), fleet.theme(), fleet.exists(f"{WIKI}/configmaps/debug")) == (GOOD, "light", False)
+    claim = fleet.uid(PAGES)
+
+    reverted = fleet.git.revert(bad)
+    follow(wiki, task)
+    fleet.flux.wait_for_commit(reverted, APP)
+    assert (wiki.read(), fleet.theme(), fleet.uid(PAGES)) == (GOOD, "light", claim)
+
+    # Flux owns the restored objects again: a commit can remove one, or one of its fields.
+    emptied = {**config_map("menu"), "data": {}}
+    later = fleet.git.commit({"wiki/Deployment-web.yaml": [], "wiki/ConfigMap-menu.yaml": [emptied]})
+    fleet.flux.wait_for_commit(later, APP)
+    assert not fleet.exists(f"{DEPLOYMENTS}/web")
+    assert "data" not in wiki.api.get(MENU)
+
+
+@pytest.mark.parametrize("owner", [APP, TENANT])
+def test_application_that_a_commit_has_removed_from_the_root_comes_back(fleet: Fleet, owner: str) -> None:
+    wiki = fleet.wiki
+    (fleet.bootstrap_tenant if owner == TENANT else fleet.bootstrap)()
+    wiki.back_up(*ALL_KINDS)
+
+    bad = fleet.git.commit({"cluster/wiki.yaml": []})
+    fleet.wait_for_deletion(WIKI)
+
+    tasks = complete_report(undo(wiki, "wiki")).todo
+    fleet.flux.reconcile(*fleet.flux.kustomizations())
+    assert fleet.exists(WIKI)
+
+    if owner == TENANT:
+        assert fleet.flux.suspended() == {ROOT, TENANT}
+        assert [named_commits(fleet.git, task) for task in tasks] == [[bad]]
+    else:  # the Kustomization was outside the namespace, so nothing deploys the wiki now
+        assert (fleet.flux.suspended(), tasks) == (set(), [])
+
+    reverted = fleet.git.revert(bad)
+    follow(wiki, *tasks)
+    fleet.flux.wait_for_commit(reverted, ROOT, owner)
+    assert (wiki.read(), fleet.flux.suspended()) == (GOOD, set())
+
+
+@pytest.mark.parametrize("owner", [APP, TENANT])
+def test_namespace_that_flux_has_recreated_goes_back_before_its_loss(fleet: Fleet, owner: str) -> None:
+    wiki = fleet.wiki
+    (fleet.bootstrap_tenant if owner == TENANT else fleet.bootstrap)()
+    good = wiki.back_up(*ALL_KINDS)
+
+    # In a repository with several applications, the revision rarely stays that of the backup.
+    fleet.git.commit(blog("second"))
+    lost = fleet.uid(WIKI)
+    wiki.api.delete(WIKI)
+    until(lambda: fleet.uid(WIKI) not in {lost, ""}, DELETION_SECONDS, every=0.3)
+
+    wiki.wait_for_pods()
+    until(lambda: not wiki.page.exists())
+    wiki.page.parent.mkdir()
+    wiki.write("empty")
+    wiki.back_up(*ALL_KINDS)
+
+    result = undo(wiki, "wiki")
+    assert {source.point for source in result.sources} == {good}
+    assert complete_report(result).todo == []
+
+    fleet.flux.wait_for_commit(fleet.git.commit(blog("third")), ROOT, owner)
+    assert wiki.read() == GOOD
+
+
+def test_parent_that_declares_suspend_is_paused_in_every_undo(fleet: Fleet) -> None:
+    wiki = fleet.wiki
+    fleet.bootstrap({"cluster/wiki.yaml": [kustomization(APP, "wiki", suspend=False)]})
+
+    # After this undo, Git's value is back, but Flux no longer manages the field.
+    wiki.back_up("manifests")
+    wiki.api.patch(MENU, {"data": {"added": "by hand"}})
+    undo(wiki, "wiki/configmap/menu", no_save=True)
+    fleet.flux.reconcile(ROOT)
+    wiki.back_up("manifests")
+
+    bad = fleet.git.commit({"wiki/ConfigMap-settings.yaml": [config_map("settings", "dark")]})
+    fleet.flux.wait_for_commit(bad, ROOT, APP)
+    undo(wiki, "wiki/configmap/settings", no_save=True)
+
+    fleet.flux.reconcile(ROOT, APP)
+    assert (fleet.theme(), fleet.flux.suspended()) == ("light", {ROOT, APP})
+
+
+def test_commit_in_the_repository_of_the_parent_keeps_the_child_paused(fleet: Fleet) -> None:
+    def themed(theme: str) -> Files:
+        substitution = {"substitute": {"theme": theme}}
+        return {"cluster/wiki.yaml": [kustomization(APP, "wiki", "application", postBuild=substitution)]}
+
+    wiki = fleet.wiki
+    template = {"wiki/ConfigMap-settings.yaml": [config_map("settings", "${theme}")]}
+    fleet.flux.add_repository("application").commit({**fleet.wiki_files, **template})
+    fleet.bootstrap(themed("light"))
+    wiki.back_up("manifests")
+
+    bad = fleet.git.commit(themed("dark"))
+    fleet.flux.wait_for_commit(bad, ROOT)
+    fleet.flux.reconcile(APP)
+    assert fleet.theme() == "dark"
+
+    tasks = complete_report(undo(wiki, "wiki/configmap/settings", no_save=True)).todo
+    fleet.flux.reconcile(ROOT, APP)
+    assert fleet.theme() == "light"
+    assert [named_commits(fleet.git, task) for task in tasks] == [[bad]]
+
+
+def test_undo_does_not_wait_for_the_health_check_of_a_bad_release(fleet: Fleet) -> None:
+    wiki = fleet.wiki
+    fleet.bootstrap({"cluster/wiki.yaml": [kustomization(APP, "wiki", wait=True)]})
+    wiki.back_up("manifests")
+
+    # The account does not exist, so the new ReplicaSet gets no pod.
+    (web,) = fleet.wiki_files["wiki/Deployment-web.yaml"]
+    web["spec"]["template"]["spec"]["serviceAccountName"] = "missing"
+    bad = fleet.git.commit({"wiki/Deployment-web.yaml": [web]})
+    until(lambda: "missing" in str(wiki.api.get(f"{DEPLOYMENTS}/web")["spec"]), every=0.3)
+
+    report = complete_report(undo(wiki, "manifests/wiki"))
+    assert "has not finished" not in str(report.warnings)
+    assert [named_commits(fleet.git, task) for task in report.todo] == [[bad]]
+
+    fleet.flux.reconcile(APP)
+    assert "missing" not in str(wiki.api.get(f"{DEPLOYMENTS}/web")["spec"])
+
+
+def rebuild(fleet: Fleet, mode: str, since_backup: Files, *, holds_all: bool = False) -> tuple[str, list[Finding]]:
+    """Run the steps of a rebuild around the start of Flux. Return the commit since the backup, and the tasks."""
+    fleet.flux.stop()
+    exported = export(fleet.wiki.api)
+    commit = fleet.git.commit(since_backup)
+
+    if mode == "manifests":
+        for name, obj in fleet.flux.kustomizations().items():
+            fleet.wiki.api.patch(f"{fleet.flux.path(name)}/status", {"status": dict.fromkeys(obj["status"])})
+
+    with step_runner(exported, fleet.wiki.plane, mode) as runner:
+        runner.run(PrepareReconcilers(holds_all=holds_all))
+        fleet.flux.start()
+        tasks = runner.run(HoldDeletions()).tasks
+
+    fleet.flux.reconcile(ROOT, APP, BLOG)
+    return commit, [task for task in tasks if task.hint]
+
+
+@pytest.mark.parametrize(
+    ("mode", "spec", "paused"),
+    [("etcd", {}, {APP}), ("manifests", {}, {APP}), ("etcd", {"suspend": False}, {ROOT, APP})],
+    ids=["etcd", "manifests", "suspend in Git"],
+)
+def test_rebuild_deletes_nothing_until_the_user_resumes(
+    fleet: Fleet, mode: str, spec: dict[str, Any], paused: set[str]
+) -> None:
+    fleet.bootstrap({"cluster/wiki.yaml": [kustomization(APP, "wiki", **spec)]})
+
+    dropping = {"wiki/ConfigMap-menu.yaml": [], "wiki/ConfigMap-settings.yaml": [config_map("settings", "dark")]}
+    commit, (task,) = rebuild(fleet, mode, dropping)
+
+    assert (fleet.exists(MENU), fleet.theme(), fleet.flux.suspended()) == (True, "dark", paused)
+    assert named_commits(fleet.git, task) == [commit]
+
+    follow(fleet.wiki, task)
+    fleet.wait_for_deletion(MENU)
+
+
+def test_rebuild_keeps_an_application_that_git_has_removed_from_the_root(fleet: Fleet) -> None:
+    fleet.bootstrap()
+    removal: Files = {name: [] for name in ("cluster/wiki.yaml", *fleet.wiki_files)}
+    commit, (task,) = rebuild(fleet, "manifests", removal)
+
+    assert f"Git no longer has Kustomization {APP}" in task.message
+    assert (fleet.exists(WIKI), fleet.flux.suspended()) == (True, {ROOT})
+
+    reverted = fleet.git.revert(commit)
+    follow(fleet.wiki, task)
+    fleet.flux.wait_for_commit(reverted, ROOT, APP)
+    assert fleet.wiki.read() == GOOD
+
+
+def test_rebuild_to_an_earlier_time_applies_no_commit(fleet: Fleet) -> None:
+    fleet.bootstrap()
+    changes = {"wiki/ConfigMap-menu.yaml": [], "wiki/ConfigMap-settings.yaml": [config_map("settings", "dark")]}
+    commit, (task,) = rebuild(fleet, "manifests", changes, holds_all=True)
+
+    assert (fleet.exists(MENU), fleet.theme()) == (True, "light")
+    assert named_commits(fleet.git, task) == [commit]
+
+    follow(fleet.wiki, task)
+    fleet.flux.wait_for_commit(commit, ROOT, APP, BLOG)
+    assert (fleet.exists(MENU), fleet.theme()) == (False, "dark")

@@ -1,0 +1,91 @@
+"""Objects of Flux and Argo CD, with the fields and statuses that their controllers write."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from drkit.cluster.kube.api import Object
+from drkit.sources.objects.gitops.reconcilers import (
+    APPLICATION,
+    APPLICATION_SET,
+    HELM_RELEASE,
+    KUSTOMIZATION,
+    ObjectKey,
+    ReconcilerKind,
+)
+
+OLD_COMMIT = "a1" * 20
+NEW_COMMIT = "b2" * 20
+COMMITS_SINCE = f"`git log {OLD_COMMIT[:12]}..{NEW_COMMIT[:12]}`"
+
+_VERSIONS = {KUSTOMIZATION: "v1", HELM_RELEASE: "v2", APPLICATION: "v1alpha1", APPLICATION_SET: "v1alpha1"}
+
+
+def gitops_definitions() -> list[Object]:
+    """Return a CRD for each kind. As in Argo CD, an Application has no status subresource."""
+    definitions = []
+    for kind, version in _VERSIONS.items():
+        schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
+        subresources: Object = {} if kind is APPLICATION else {"status": {}}
+        served = {"name": version, "served": True, "storage": True, "schema": schema, "subresources": subresources}
+        names = {"plural": kind.plural, "kind": kind.kind}
+        definitions.append(
+            {
+                "apiVersion": "apiextensions.k8s.io/v1",
+                "kind": "CustomResourceDefinition",
+                "metadata": {"name": f"{kind.plural}.{kind.group}"},
+                "spec": {"group": kind.group, "scope": "Namespaced", "names": names, "versions": [served]},
+            }
+        )
+
+    return definitions
+
+
+def kustomization(name: str, owns: Sequence[Object], commit: str = OLD_COMMIT, **spec: Any) -> Object:
+    """Return a Kustomization that has applied a commit. Like the other names here, its name is ``NAMESPACE/NAME``."""
+    revision = f"main@sha1:{commit}"
+    status = {"lastAppliedRevision": revision, "lastAttemptedRevision": revision, "inventory": _inventory(owns)}
+    return _reconciler(KUSTOMIZATION, name, {"prune": True, **spec}, status)
+
+
+def helm_release(name: str, values_digest: str = "sha256:1", **spec: Any) -> Object:
+    """Return a HelmRelease of a Flux that reports no inventory."""
+    history = [{"chartVersion": "1.2.0", "configDigest": values_digest}, {"chartVersion": "1.1.0"}]
+    return _reconciler(
+        HELM_RELEASE, name, {"interval": "1m", **spec}, {"history": history, "lastAttemptedRevision": "1.2.0"}
+    )
+
+
+def application(name: str, owns: Sequence[Object], commit: str = OLD_COMMIT, **spec: Any) -> Object:
+    defaults = {"destination": {"server": "https://kubernetes.default.svc"}, "syncPolicy": {"automated": {}}}
+    status = {"sync": {"status": "Synced", "revision": commit}, "resources": _resources(owns)}
+    return _reconciler(APPLICATION, name, {**defaults, **spec}, status)
+
+
+def application_set(name: str, owns: Sequence[Object], **spec: Any) -> Object:
+    return _reconciler(APPLICATION_SET, name, {"generators": [], **spec}, {"resources": _resources(owns)})
+
+
+def with_metadata(obj: Object, **metadata: Any) -> Object:
+    return {**obj, "metadata": {**obj["metadata"], **metadata}}
+
+
+def _reconciler(kind: ReconcilerKind, qualified_name: str, spec: Object, status: Object) -> Object:
+    namespace, name = qualified_name.split("/")
+    return {
+        "apiVersion": f"{kind.group}/{_VERSIONS[kind]}",
+        "kind": kind.kind,
+        "metadata": {"namespace": namespace, "name": name},
+        "spec": spec,
+        "status": status,
+    }
+
+
+def _inventory(objects: Sequence[Object]) -> Object:
+    keys = map(ObjectKey.of, objects)
+    return {"entries": [{"id": f"{key.namespace}_{key.name}_{key.group}_{key.kind}", "v": "v1"} for key in keys]}
+
+
+def _resources(objects: Sequence[Object]) -> list[Object]:
+    return [{name: value for name, value in ObjectKey.of(obj)._asdict().items() if value} for obj in objects]

@@ -1,0 +1,243 @@
+"""Flux beside a real API server: the released kustomize-controller, and a stand-in for source-controller.
+
+The stand-in serves each commit of a real Git repository as a tar.gz on loopback, and announces it in the status of the
+GitRepository. The format is in ``docs/spec/v1/gitrepositories.md`` of source-controller, section "Artifact".
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import subprocess
+import threading
+import uuid
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from datetime import UTC, datetime
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any
+
+from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import Object, get_if_exists
+from drkit.common.progress import PlainReporter
+from drkit_lab.docker_engine import connect
+from drkit_lab.image_build import ensure_base
+from drkit_lab.k3s.standin_build import GoModule, compile_module
+from tests.support.lab.planes import Plane
+from tests.support.waiting import until
+
+_MODULE = GoModule(
+    "flux",
+    requires=(
+        ("github.com/fluxcd/kustomize-controller", "1.9.6"),
+        # The controller replaces this module, and Go ignores the replacements of a dependency.
+        ("github.com/opencontainers/go-digest", "1.0.1-0.20220411205349-bde1400a84be"),
+    ),
+    packages=("github.com/fluxcd/kustomize-controller",),
+    go="1.26.0",
+    parent_directory=Path(__file__).with_name("modules"),
+)
+
+NAMESPACE = "flux-system"
+_KUSTOMIZATIONS = "/apis/kustomize.toolkit.fluxcd.io/v1"
+_SOURCE_GROUP = "source.toolkit.fluxcd.io"
+_SOURCE_KINDS = {"GitRepository": "gitrepositories", "OCIRepository": "ocirepositories", "Bucket": "buckets"}
+"""kustomize-controller does not start unless it can watch all of these."""
+_GIT_ENVIRONMENT = {"PATH": "/usr/local/bin:/usr/bin:/bin", "GIT_CONFIG_NOSYSTEM": "1"}
+
+Files = Mapping[str, Sequence[Object]]
+"""The objects in each file of a repository, by its path. A file without objects is removed."""
+
+
+def install_controller() -> Path:
+    """Return the program kustomize-controller."""
+    reporter = PlainReporter()
+    return compile_module(_MODULE, reporter.note, lambda: ensure_base(connect(), reporter))["kustomize-controller"]
+
+
+def kustomization(name: str, path: str, repository: str = "fleet", **spec: Any) -> Object:
+    """Return the manifest of a Kustomization that prunes. Its name is ``NAMESPACE/NAME``."""
+    namespace, name = name.split("/")
+    source = {"kind": "GitRepository", "namespace": NAMESPACE, "name": repository}
+    return {
+        "apiVersion": "kustomize.toolkit.fluxcd.io/v1",
+        "kind": "Kustomization",
+        "metadata": {"namespace": namespace, "name": name},
+        "spec": {"interval": "20s", "timeout": "5m", "prune": True, "path": path, "sourceRef": source, **spec},
+    }
+
+
+class Repository:
+    """A Git repository, and the stand-in for what source-controller does with it."""
+
+    def __init__(self, name: str, cluster: Plane, artifacts: Path, artifacts_url: str) -> None:
+        self._name = name
+        self._cluster = cluster
+        self._artifacts = artifacts
+        self._artifacts_url = artifacts_url
+        self._directory = artifacts.with_name(name)
+
+        self._directory.mkdir()
+        self._git("init", "--initial-branch=main")
+
+        metadata = {"namespace": NAMESPACE, "name": name}
+        spec = {"interval": "1m", "url": f"https://git.invalid/{name}", "ref": {"branch": "main"}}
+        cluster.make(
+            [{"apiVersion": f"{_SOURCE_GROUP}/v1", "kind": "GitRepository", "metadata": metadata, "spec": spec}]
+        )
+
+    def commit(self, files: Files) -> str:
+        """Commit changes, let Flux fetch them, and return the commit."""
+        for name, objects in files.items():
+            path = self._directory / name
+            path.parent.mkdir(parents=True, exist_ok=True)
+            if objects:
+                path.write_text("\n---\n".join(json.dumps(obj) for obj in objects))
+            else:
+                path.unlink()
+
+        self._git("add", "--all")
+        self._git("commit", "--message=Deploy")
+        return self._publish()
+
+    def revert(self, commit: str) -> str:
+        self._git("revert", "--no-edit", commit)
+        return self._publish()
+
+    def log(self, commits: str) -> list[str]:
+        return self._git("log", "--format=%H", commits).split()
+
+    def _publish(self) -> str:
+        commit = self._git("rev-parse", "HEAD")
+        archive = self._artifacts / f"{commit}.tar.gz"
+        self._git("archive", f"--output={archive}", commit)
+
+        now = f"{datetime.now(UTC):%FT%TZ}"
+        artifact = {
+            "revision": f"main@sha1:{commit}",
+            "path": archive.name,
+            "url": f"{self._artifacts_url}/{archive.name}",
+            "digest": f"sha256:{hashlib.sha256(archive.read_bytes()).hexdigest()}",
+            "size": archive.stat().st_size,
+            "lastUpdateTime": now,
+        }
+        ready = {"type": "Ready", "status": "True", "reason": "Succeeded", "message": "", "lastTransitionTime": now}
+        status = {"artifact": artifact, "conditions": [ready], "observedGeneration": 1}
+
+        path = f"/apis/{_SOURCE_GROUP}/v1/namespaces/{NAMESPACE}/gitrepositories/{self._name}"
+        self._cluster.api.patch(f"{path}/status", {"status": status})
+        return commit
+
+    def _git(self, *arguments: str) -> str:
+        argv = ["git", "-c", "user.name=Operator", "-c", "user.email=operator@example.com", *arguments]
+        result = subprocess.run(argv, cwd=self._directory, env=_GIT_ENVIRONMENT, capture_output=True, check=True)
+        return result.stdout.decode().strip()
+
+
+class Flux:
+    """The controller runs as a process, and logs to ``controller.log``. Names are ``NAMESPACE/NAME``."""
+
+    def __init__(self, program: Path, cluster: Plane, directory: Path, artifacts_url: str) -> None:
+        self._program = program
+        self._cluster = cluster
+        self._directory = directory
+        self._artifacts_url = artifacts_url
+        self._process: subprocess.Popen[bytes] | None = None
+
+    def add_repository(self, name: str) -> Repository:
+        return Repository(name, self._cluster, self._directory / "artifacts", self._artifacts_url)
+
+    def start(self) -> None:
+        argv = [str(self._program), "--metrics-addr=0", "--health-addr=0", "--requeue-dependency=2s"]
+        environment = {
+            "KUBECONFIG": str(self._cluster.running.kubeconfig),
+            "TMPDIR": str(self._directory),
+            "GOGC": "400",  # trades memory for processor time
+        }
+        with (self._directory / "controller.log").open("ab") as log:
+            self._process = subprocess.Popen(argv, env=environment, stdout=log, stderr=log)
+
+    def stop(self) -> None:
+        if self._process:
+            self._process.kill()
+            self._process.wait()
+
+    def path(self, name: str) -> str:
+        namespace, name = name.split("/")
+        return f"{_KUSTOMIZATIONS}/namespaces/{namespace}/kustomizations/{name}"
+
+    def get(self, name: str) -> Object:
+        """Return a Kustomization, or an empty object if it does not exist."""
+        return get_if_exists(self._cluster.api, self.path(name)) or {}
+
+    def kustomizations(self) -> dict[str, Object]:
+        objects = self._cluster.objects(f"{_KUSTOMIZATIONS}/kustomizations")
+        return {fields.qualified_name(obj): obj for obj in objects}
+
+    def suspended(self) -> set[str]:
+        return {name for name, obj in self.kustomizations().items() if obj["spec"].get("suspend")}
+
+    def wait_for_commit(self, commit: str, *names: str) -> None:
+        """Wait until Kustomizations have applied a commit, and have pruned."""
+        revision = f"main@sha1:{commit}"
+        until(
+            lambda: all(fields.text(self.get(name), "status", "lastAppliedRevision") == revision for name in names),
+            seconds=120,
+            every=0.3,
+        )
+
+    def reconcile(self, *names: str) -> None:
+        """Do what ``flux reconcile`` does for each Kustomization in turn. A suspended one handles the request too."""
+        for name in names:
+            self._request_reconciliation(name)
+
+    def _request_reconciliation(self, name: str) -> None:
+        request = str(uuid.uuid4())
+        namespace, bare_name = name.split("/")
+        annotation = f"reconcile.fluxcd.io/requestedAt={request}"
+        self._cluster.kubectl(
+            "-n", namespace, "annotate", "--overwrite", "--field-manager=flux", "kustomization", bare_name, annotation
+        )
+        until(lambda: fields.text(self.get(name), "status", "lastHandledReconcileAt") == request, every=0.3)
+
+
+def _source_definition(kind: str, plural: str) -> Object:
+    schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
+    version = {"name": "v1", "served": True, "storage": True, "schema": schema, "subresources": {"status": {}}}
+    names = {"plural": plural, "kind": kind}
+    return {
+        "apiVersion": "apiextensions.k8s.io/v1",
+        "kind": "CustomResourceDefinition",
+        "metadata": {"name": f"{plural}.{_SOURCE_GROUP}"},
+        "spec": {"group": _SOURCE_GROUP, "scope": "Namespaced", "names": names, "versions": [version]},
+    }
+
+
+class _ArtifactHandler(SimpleHTTPRequestHandler):
+    def log_message(self, format: str, *args: Any) -> None:  # noqa: A002 - the name is that of the base class
+        """Log nothing: each reconciliation downloads its artifact."""
+
+
+@contextmanager
+def running_flux(program: Path, cluster: Plane, directory: Path) -> Iterator[Flux]:
+    """Install Flux in a cluster, and run it."""
+    namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}}
+    cluster.make([namespace, *(_source_definition(kind, plural) for kind, plural in _SOURCE_KINDS.items())])
+    cluster.kubectl("apply", "--server-side", "-f", str(_MODULE.source / "kustomizations.yaml"))
+    cluster.kubectl("wait", "--for=condition=established", "crd", "--all")
+
+    artifacts = directory / "artifacts"
+    artifacts.mkdir(parents=True)
+
+    with ExitStack() as stack:
+        handler = partial(_ArtifactHandler, directory=str(artifacts))
+        server = stack.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), handler))
+        threading.Thread(target=server.serve_forever).start()
+        stack.callback(server.shutdown)
+
+        flux = Flux(program, cluster, directory, f"http://127.0.0.1:{server.server_port}")
+        stack.callback(flux.stop)
+        flux.start()
+        yield flux

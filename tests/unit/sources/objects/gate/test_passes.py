@@ -1,0 +1,157 @@
+"""Which pods the gate lets through in each stage."""
+
+from __future__ import annotations
+
+import pytest
+
+from drkit.cluster.kube.api import Object
+from drkit.common.values import Ref
+from drkit.sources.objects.gate.model import AwaitedData, Gate, GateStage
+from drkit.steps.plan_contents import DataLocation
+from tests.support.kube.gate_objects import (
+    ListedObjects,
+    arguments,
+    cluster_role,
+    decide,
+    held,
+    mounts,
+    pod_of,
+    workload,
+)
+
+DATABASE = Ref("shop", "db")
+FILES = AwaitedData(source="volumes/shop/files", location=DataLocation(claims=(Ref("shop", "files"),)))
+ORDERS = AwaitedData(
+    source="database/shop/db/orders",
+    location=DataLocation(cluster=DATABASE, database="orders", other_databases=("staging",)),
+)
+DUMP = AwaitedData(
+    source="command/shop/sql",
+    location=DataLocation(claims=(Ref("shop", "tables"),), hosts=("shop/sql",), server=Ref("shop", "sql")),
+)
+
+
+def held_by(stage: GateStage, awaits: list[AwaitedData], *objects: Object, **state: object) -> set[str]:
+    gate = Gate(stage=stage, awaits=tuple(awaits)).replace(**state)
+    return held(decide(gate, *objects), ListedObjects(*objects))
+
+
+def service(namespace: str, name: str, app: str) -> Object:
+    return {"kind": "Service", "metadata": {"namespace": namespace, "name": name}, "spec": {"selector": {"app": app}}}
+
+
+def test_rebuild_lets_through_only_what_it_needs_whatever_the_names_are() -> None:
+    webhook = {"clientConfig": {"service": {"namespace": "certificates", "name": "hook"}}}
+    not_ready = {"key": "node.kubernetes.io/not-ready", "operator": "Exists"}
+    required = [
+        workload("kube-system/network", "DaemonSet", tolerations=[{"operator": "Exists"}]),
+        workload("kube-system/network-operator", tolerations=[not_ready]),
+        workload("kube-system/mounter", "DaemonSet", volumes=[{"name": "root", "hostPath": {"path": "/var/lib"}}]),
+        workload("kube-system/names"),
+        service("kube-system", "kube-dns", "names"),
+        workload("certificates/backend"),
+        workload("certificates/helper"),
+        service("certificates", "hook", "backend"),
+        {"kind": "ValidatingWebhookConfiguration", "metadata": {"name": "hook"}, "webhooks": [webhook]},
+        workload("kube-system/disks", serviceAccountName="disks"),
+        *cluster_role("kube-system/disks", "", "persistentvolumes", "create"),
+        workload("databases/operator", serviceAccountName="operator"),
+        *cluster_role("databases/operator", "postgresql.cnpg.io", "clusters/status", "patch"),
+    ]
+    others = [
+        workload("shop/stateless", tolerations=[{**not_ready, "effect": "NoExecute"}]),
+        workload("kube-system/tunnel"),
+        workload("deploy/almighty", serviceAccountName="almighty"),
+        *cluster_role("deploy/almighty", "*", "*", "*"),
+        workload("certificates/client", **arguments("db-rw.shop")),
+    ]
+
+    assert held_by(GateStage.REBUILDING, [ORDERS], *required, *others) == {"stateless", "tunnel", "almighty", "client"}
+
+
+@pytest.mark.parametrize("image", ["rancher/system-upgrade-controller:v0.16", "rancher/k3s-upgrade"])
+@pytest.mark.parametrize("stage", [GateStage.REBUILDING, GateStage.LOADING])
+def test_no_node_is_upgraded_while_data_loads(stage: GateStage, image: str) -> None:
+    upgrade = workload("system/upgrade", containers=[{"image": image}], tolerations=[{"operator": "Exists"}])
+    assert held_by(stage, [FILES], upgrade) == {"upgrade"}
+
+
+def test_user_can_let_a_pod_through() -> None:
+    registry = workload("images/registry")
+    registry["spec"]["template"]["metadata"]["labels"]["drkit.dev/required"] = "true"
+    assert held_by(GateStage.REBUILDING, [], registry) == set()
+
+
+@pytest.mark.parametrize(
+    ("missing", "expected"),
+    [
+        (ORDERS, {"web", "vague"}),
+        (FILES, {"wiki", "nightly"}),
+        (DUMP, {"sql", "admin"}),
+    ],
+    ids=lambda value: getattr(value, "source", ""),
+)
+def test_only_the_users_of_missing_data_keep_waiting(missing: AwaitedData, expected: set[str]) -> None:
+    objects = [
+        workload("shop/web", **arguments("postgres://app@db-rw/orders")),
+        workload("shop/test", **arguments("postgres://orders:secret@db-rw.shop/staging")),
+        workload("shop/vague", **arguments("--host=db-rw")),
+        workload("shop/wiki", **mounts("files")),
+        workload("shop/nightly", "CronJob", **mounts("files")),
+        workload("blog/same-claim-name", **mounts("files")),
+        workload("shop/sql"),
+        workload("tools/admin", **arguments("mysql://sql.shop.svc:3306")),
+        workload("blog/same-host-name", **arguments("mysql://sql:3306")),
+    ]
+    assert held_by(GateStage.WAITING, [missing], *objects) == expected
+
+
+def test_pods_of_a_stateful_set_are_distinguished_by_their_claims() -> None:
+    queue = workload("shop/queue", "StatefulSet")
+    queue["spec"] |= {"replicas": 2, "volumeClaimTemplates": [{"metadata": {"name": "data"}}]}
+    missing = AwaitedData(source="volumes/a", location=DataLocation(claims=(Ref("shop", "data-queue-0"),)))
+
+    passes = decide(Gate(stage=GateStage.WAITING, awaits=(missing,)), queue).passes
+
+    assert (passes.pods, passes.prefixes, passes.claims) == (("shop/queue-1",), (), ("shop/data-queue-1",))
+
+
+def test_undo_keeps_what_runs_and_holds_what_is_new() -> None:
+    running = workload("shop/cache")
+    new = workload("shop/unknown")
+    elsewhere = workload("blog/web")
+    gate = decide(Gate(stage=GateStage.RESTORING, awaits=(FILES,)), pod_of(running, node="w1"), elsewhere)
+
+    pending = [pod_of(running, "hjklm"), pod_of(new), pod_of(elsewhere)]
+    gate = decide(gate, *pending)
+
+    assert [gate.holds(pod) for pod in pending] == [False, True, False]
+
+
+def test_replica_without_the_data_gives_no_pass_to_one_that_uses_it() -> None:
+    old = pod_of(workload("shop/agent", "DaemonSet"), node="w1")
+    new = pod_of(workload("shop/agent", "DaemonSet", **mounts("files")), "hjklm")
+
+    gate = decide(Gate(stage=GateStage.RESTORING, awaits=(FILES,)), old, new)
+
+    assert (gate.holds(old), gate.holds(new)) == (False, True)
+
+
+def test_client_that_was_connected_is_held_without_any_sign_in_its_settings() -> None:
+    location = DataLocation(cluster=DATABASE, database="orders", clients=(Ref("chat", "Deployment/server"),))
+    objects = (workload("chat/server"), workload("chat/bridge"))
+    assert held_by(GateStage.WAITING, [ORDERS.replace(location=location)], *objects) == {"server"}
+
+
+@pytest.mark.parametrize("stage", [GateStage.REBUILDING, GateStage.RESTORING])
+def test_server_of_a_dump_starts_only_for_its_load(stage: GateStage) -> None:
+    server = workload("shop/sql", **mounts("tables"))
+    assert held_by(stage, [DUMP], server) == {"sql"}
+    assert held_by(stage, [DUMP], server, servers=(Ref("shop", "sql"),)) == set()
+
+
+def test_restored_copy_does_not_release_the_original() -> None:
+    copy = FILES.replace(location=DataLocation(claims=(Ref("shop-old", "files"),)))
+    gate = Gate(stage=GateStage.WAITING, awaits=(FILES,))
+
+    assert gate.awaiting([copy]).without([copy]) == gate
