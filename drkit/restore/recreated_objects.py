@@ -18,7 +18,6 @@ from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object, list_if_served
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.cluster.views.postgres import PostgresView
-from drkit.common.clock import parse_timestamp
 from drkit.common.errors import NoSuchPoint, SourceFailed
 from drkit.config.sections import LIVE_TARGET
 from drkit.restore.open_backups import Backups
@@ -101,7 +100,7 @@ def _recreated_namespaces(backups: Backups, request: RestoreRequest) -> Iterator
 
     for namespace in _list_live(backups, "/api/v1/namespaces"):
         name = fields.name(namespace)
-        created = _creation_time(namespace)
+        created = fields.creation_time(namespace)
 
         if name in selectors and _had_namespace(backups, request, selectors[name], before=created):
             yield Recreation(namespace=name, created=created)
@@ -141,7 +140,7 @@ def _recreated_clusters(backups: Backups, request: RestoreRequest) -> Iterator[R
 
     for cluster in _list_live(backups, PostgresView.resource.path):
         namespace, name = fields.namespaced_name(cluster)
-        recreation = Recreation(namespace=namespace, cluster=name, created=_creation_time(cluster))
+        recreation = Recreation(namespace=namespace, cluster=name, created=fields.creation_time(cluster))
 
         prefixes = recreation.prefixes
         had_data = any(source.startswith(prefixes) and ended < recreation.created for source, ended in selected)
@@ -153,10 +152,6 @@ def _list_live(backups: Backups, path: str) -> list[Object]:
     api = connect_cluster(backups.config.cluster)
     objects = list_if_served(api, path) if api else ()
     return [obj for obj in objects if not fields.at(obj, "metadata", "deletionTimestamp")]
-
-
-def _creation_time(obj: Object) -> datetime:
-    return parse_timestamp(fields.text(obj, "metadata", "creationTimestamp"))
 
 
 def _is_undone(backups: Backups, recreation: Recreation) -> bool:

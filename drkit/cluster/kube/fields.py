@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Iterable, Iterator, Mapping
+from datetime import datetime
 from typing import Any
 
 from drkit.cluster.kube.api import Object
@@ -94,6 +95,11 @@ def namespaced_name(obj: Object) -> tuple[str, str]:
 def qualified_name(obj: Object) -> str:
     """Return ``namespace/name``, or the name of a cluster-scoped object."""
     return f"{namespace(obj)}/{name(obj)}".removeprefix("/")
+
+
+def creation_time(obj: Object) -> datetime:
+    """Return when the API server has created an object, in UTC and in whole seconds."""
+    return datetime.fromisoformat(obj["metadata"]["creationTimestamp"])
 
 
 def labels(obj: Object) -> dict[str, str]:

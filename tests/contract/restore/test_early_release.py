@@ -28,7 +28,7 @@ from drkit.steps.request import RestoreRequest
 from drkit.steps.restore_journal import RestoreEntry, StatusEntry
 from tests.support.builders import source
 from tests.support.kube.api_server import DEPLOYMENTS, GATE_KINDS, MemoryApi, memory_api, resource
-from tests.support.kube.gate_objects import held, held_in_cluster, mounts, workload
+from tests.support.kube.gate_objects import cluster_role, held, held_in_cluster, mounts, workload
 from tests.support.restore.planning import REFERENCE, config, make_backup, plan_restore, reference_sources
 from tests.support.restore.step_runner import FakeStep, StepRunner
 
@@ -48,8 +48,7 @@ PODS: dict[str, Object] = {
     "wiki": mounts("pages"),
     "cloud": mounts("pages", "archive"),
     "sql": mounts("tables"),
-    "flux": {"containers": [{"name": "manager", "image": "ghcr.io/fluxcd/kustomize-controller:v1"}]},
-    **{name: {"serviceAccountName": name} for name in ("operator", "scaler", "ingress", "neighbor")},
+    **{name: {"serviceAccountName": name} for name in ("flux", "operator", "scaler", "ingress", "neighbor")},
 }
 EARLY = {"web", "wiki", "sql", "ingress", "neighbor"}
 
@@ -59,6 +58,11 @@ def add_permissions(api: MemoryApi) -> None:
     for role, verb in (("write", "patch"), ("read", "list")):
         rule = {"apiGroups": ["apps"], "resources": ["deployments"], "verbs": [verb]}
         api.add(CLUSTER_ROLES, {"metadata": {"name": role}, "rules": [rule]})
+
+    flux_role, flux_binding = cluster_role("shop/flux", "kustomize.toolkit.fluxcd.io", "*", "*")
+    api.add(CLUSTER_ROLES, flux_role)
+    api.add(CLUSTER_BINDINGS, flux_binding)
+
     bindings = {"operator": ("write", ""), "scaler": ("write", "shop"), "neighbor": ("write", "blog")}
     for account, (role, namespace) in {**bindings, "ingress": ("read", "")}.items():
         binding = {

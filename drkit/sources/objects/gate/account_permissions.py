@@ -24,7 +24,7 @@ CHANGES_WORKLOADS: Final[Ability] = {
     "verbs": {"*", "create", "update", "patch"},
 }
 
-# The next two must be named in the rule. A controller that may do everything, such as Flux, is not meant for them.
+# The others must be named in the rule. That a controller may do everything says nothing about its job.
 PROVIDES_STORAGE: Final[Ability] = {
     "apiGroups": {"*", "", "storage.k8s.io"},
     "resources": {"persistentvolumes", "volumeattachments/status"},
@@ -35,6 +35,23 @@ OPERATES_POSTGRES: Final[Ability] = {
     "resources": {"*", "clusters/status"},
     "verbs": {"*", "update", "patch"},
 }
+DEPLOYS_FROM_GIT: Final[Ability] = {
+    "apiGroups": {"kustomize.toolkit.fluxcd.io", "helm.toolkit.fluxcd.io", "argoproj.io"},
+    "resources": {"*", "kustomizations", "helmreleases", "applications", "applicationsets"},
+    "verbs": {"*", "update", "patch"},
+}
+DRAINS_NODES: Final[Ability] = {
+    "apiGroups": {"*", "", "policy"},
+    "resources": {"pods/eviction"},
+    "verbs": {"*", "create"},
+}
+"""An autoscaler, a descheduler, and what upgrades or reboots nodes."""
+ASSISTS_CONTROLLER: Final[Ability] = {
+    "apiGroups": {"*", "", "coordination.k8s.io", "admissionregistration.k8s.io"},
+    "resources": {"secrets", "leases", "mutatingwebhookconfigurations", "validatingwebhookconfigurations"},
+    "verbs": {"*", "create", "update", "patch"},
+}
+"""It issues certificates, or elects a leader as a controller does. An application needs neither."""
 
 _RBAC: Final = "rbac.authorization.k8s.io/v1"
 _CLUSTER_ROLES: Final = api_resource(_RBAC, "clusterroles", "ClusterRole", namespaced=False)

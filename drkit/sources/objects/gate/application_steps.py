@@ -27,6 +27,7 @@ from drkit.sources.objects.gate.cluster_pods import (
     belongs_to,
     describe_workload,
     is_on_node,
+    split_workload,
     workload_of,
 )
 from drkit.sources.objects.gate.data_users import claims_of, find_data_users, is_part_of_database
@@ -221,7 +222,7 @@ def _wait_until_ready(api: KubeApi, workloads: Collection[Ref]) -> dict[Ref, str
 
 
 def _unready_reason(api: KubeApi, workload: Ref) -> str:
-    kind, _, name = workload.name.partition("/")
+    kind, name = split_workload(workload)
     if kind not in _KINDS_WITH_READINESS:
         return ""
 

@@ -16,7 +16,13 @@ from drkit.cluster.kube.api import Object
 from drkit.cluster.views.base import api_resource
 from drkit.common.clock import format_timestamp
 from drkit.common.values import Ref
-from drkit.sources.objects.gate.cluster_pods import WORKLOAD_KINDS, ClusterPods, describe_workload, workload_of
+from drkit.sources.objects.gate.cluster_pods import (
+    WORKLOAD_KINDS,
+    ClusterPods,
+    describe_workload,
+    split_workload,
+    workload_of,
+)
 from drkit.sources.objects.gate.data_users import find_data_users
 from drkit.sources.objects.gate.model import AwaitedData
 from drkit.sources.objects.restore.backed_up_objects import object_selectors
@@ -67,7 +73,7 @@ def _data_time_by_user(
 
 
 def _find_workload(cluster: ClusterPods, workload: Ref) -> Object | None:
-    kind, _, name = workload.name.partition("/")
+    kind, name = split_workload(workload)
     candidates = cluster.objects(WORKLOAD_KINDS[kind])
     return next((obj for obj in candidates if fields.namespaced_name(obj) == (workload.namespace, name)), None)
 
@@ -83,17 +89,13 @@ def _images_at(cluster: ClusterPods, workload: Object, time: datetime) -> list[s
     revisions = cluster.objects(WORKLOAD_KINDS["ReplicaSet"] if is_deployment else _REVISIONS)
 
     own_revisions = [revision for revision in revisions if controller_identity(revision) == object_identity(workload)]
-    earlier = [revision for revision in own_revisions if _created(revision) <= time]
+    earlier = [revision for revision in own_revisions if fields.creation_time(revision) <= time]
     if not earlier:
         return []
 
     # The data of a ControllerRevision is a patch with the workload's entire template.
-    newest = max(earlier, key=_created)
+    newest = max(earlier, key=fields.creation_time)
     return _images(newest if is_deployment else fields.mapping(newest, "data"))
-
-
-def _created(obj: Object) -> datetime:
-    return datetime.fromisoformat(obj["metadata"]["creationTimestamp"])
 
 
 def _images(workload: Object) -> list[str]:

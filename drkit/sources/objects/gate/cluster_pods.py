@@ -118,14 +118,20 @@ def workload_of(pod: Object) -> Ref:
     return Ref(fields.namespace(pod), workload or f"Pod/{fields.name(pod)}")
 
 
+def split_workload(workload: Ref) -> tuple[str, str]:
+    """Return the kind and the name in a result of ``workload_of``."""
+    kind, _, name = workload.name.partition("/")
+    return kind, name
+
+
 def describe_workload(workload: Ref) -> str:
     """Return a result of ``workload_of`` for messages, such as ``Deployment shop/web``."""
-    kind, _, name = workload.name.partition("/")
+    kind, name = split_workload(workload)
     return f"{kind} {workload.namespace}/{name}"
 
 
 def belongs_to(pod: Object, server: Ref) -> bool:
     """Return whether a pod belongs to the workload of a dump. Such a workload is named without its kind."""
     workload = workload_of(pod)
-    kind, _, name = workload.name.partition("/")
+    kind, name = split_workload(workload)
     return kind in {"Deployment", "StatefulSet", "DaemonSet"} and Ref(workload.namespace, name) == server

@@ -9,11 +9,18 @@ from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import REQUIRED_LABEL, Object
 from drkit.common.values import Ref
 from drkit.sources.objects.gate.account_permissions import CHANGES_WORKLOADS, accounts_with, service_account
-from drkit.sources.objects.gate.cluster_pods import ClusterPods, belongs_to, is_expected, is_on_node, workload_of
+from drkit.sources.objects.gate.cluster_pods import (
+    ClusterPods,
+    belongs_to,
+    is_expected,
+    is_on_node,
+    split_workload,
+    workload_of,
+)
 from drkit.sources.objects.gate.data_users import claims_of, find_data_users, is_part_of_database
 from drkit.sources.objects.gate.model import AwaitedData, Gate, GateStage, Passes, name_prefix
 from drkit.sources.objects.gate.required_pods import RequiredPods
-from drkit.sources.objects.restore.workloads import is_deferred_controller, object_identity
+from drkit.sources.objects.restore.workloads import object_identity
 
 
 class PodVerdicts:
@@ -51,7 +58,7 @@ class PodVerdicts:
 
         match self._gate.stage:
             case GateStage.REBUILDING:
-                return pod in self._required and not is_deferred_controller(pod)
+                return pod in self._required
             case GateStage.LOADING:
                 return not self._waits_for_the_end(pod)
             case GateStage.RESTORING:
@@ -103,11 +110,11 @@ class PodVerdicts:
 
     def _waits_for_the_end(self, pod: Object) -> bool:
         """Return whether a pod is a controller that could change an application whose volume is still loading."""
-        if is_deferred_controller(pod):
-            return True
+        if pod in self._required:
+            return False
 
         changes_workloads = service_account(pod) in self._workload_managers
-        return changes_workloads and pod not in self._required
+        return changes_workloads or self._required.disrupts_rebuild(pod)
 
     def _is_unaffected(self, pod: Object) -> bool:
         """Return whether a pod may start in a running cluster. A new one could use the data in an unknown way."""
@@ -135,7 +142,7 @@ class PodVerdicts:
 def cron_job_of(pod: Object) -> Ref | None:
     """Return the CronJob that an expected pod stands for, if any."""
     workload = workload_of(pod)
-    kind, _, name = workload.name.partition("/")
+    kind, name = split_workload(workload)
     return Ref(workload.namespace, name) if kind == "CronJob" else None
 
 

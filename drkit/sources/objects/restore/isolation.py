@@ -32,13 +32,7 @@ from drkit.cluster.kube import fields, restorable
 from drkit.cluster.kube.api import Object, is_drkit_object
 from drkit.cluster.kube.restorable import unbind_claim
 from drkit.common import safe_yaml
-from drkit.sources.objects.restore.workloads import (
-    DEFERRED_CONTROLLERS,
-    NamespacedName,
-    is_deferred_controller,
-    list_containers,
-    matches_name,
-)
+from drkit.sources.objects.restore.workloads import NamespacedName, list_containers
 
 _ISSUERS: Final = frozenset({"Issuer", "ClusterIssuer"})
 _ACME_GROUP: Final = "acme.cert-manager.io"
@@ -51,6 +45,15 @@ _RESOLVER_KEYS: Final = frozenset({"certificatesresolvers", "certresolvers"})
 """The equivalent keys in the values of Traefik's chart, in lower case."""
 
 _POD_KINDS: Final = frozenset({"Deployment", "DaemonSet", "StatefulSet", "ReplicaSet", "Pod", "Job"})
+
+# Controllers are recognized by the beginning of the name of their image or chart.
+_PROVIDER_CONTROLLERS: Final = ("external-dns", "cluster-autoscaler")
+"""These would point DNS at the rehearsal, or delete machines that are not its nodes."""
+_GITOPS_CONTROLLERS: Final = ("argocd", "argo-cd", "kustomize-controller", "helm-controller", "flux2")
+"""These would bring back what the rehearsal has left out."""
+_UPGRADE_CONTROLLERS: Final = ("system-upgrade-controller", "k3s-upgrade")
+_OUTWARD_CONTROLLERS: Final = (*_PROVIDER_CONTROLLERS, *_GITOPS_CONTROLLERS, *_UPGRADE_CONTROLLERS)
+
 _CLOUD_CONTROLLER: Final = ("hcloud-cloud-controller-manager", "hetzner-cloud-controller-manager")
 """Image and chart names. The controller has to run, because nodes stay tainted until it initializes them."""
 _CLOUD_CONTROLLER_ENV: Final = {"HCLOUD_LOAD_BALANCERS_ENABLED": "false", "HCLOUD_NETWORK_ROUTES_ENABLED": "false"}
@@ -96,7 +99,7 @@ class RehearsalFilter:
         return self._restrict(group, kind, obj)
 
     def _is_excluded(self, group: str, kind: Any, obj: Object) -> bool:
-        if kind in _POD_KINDS and is_deferred_controller(obj):
+        if kind in _POD_KINDS and acts_on_original(obj):
             return True
 
         match group:
@@ -109,7 +112,7 @@ class RehearsalFilter:
                 return kind in {"ScheduledBackup", "Backup", "Subscription"}
             case "helm.cattle.io":
                 # The objects that the chart installed are in the backup too, and are filtered individually.
-                return matches_name(_spec(obj).get("chart"), DEFERRED_CONTROLLERS + _CLOUD_CONTROLLER + _CSI_DRIVER)
+                return _matches_name(_spec(obj).get("chart"), _OUTWARD_CONTROLLERS + _CLOUD_CONTROLLER + _CSI_DRIVER)
             case _:
                 return group == _ACME_GROUP or is_volume_snapshot(obj)
 
@@ -155,13 +158,26 @@ class RehearsalFilter:
         return restricted
 
     def _env_overrides(self, image: Any) -> Mapping[str, str]:
-        if matches_name(image, _CSI_DRIVER) and self.provider_labels:
+        if _matches_name(image, _CSI_DRIVER) and self.provider_labels:
             labels = ",".join(f"{key}={value}" for key, value in self.provider_labels)
             return {_VOLUME_LABELS_ENV: labels}
 
-        if matches_name(image, _CLOUD_CONTROLLER):
+        if _matches_name(image, _CLOUD_CONTROLLER):
             return _CLOUD_CONTROLLER_ENV
         return {}
+
+
+def acts_on_original(workload: Object) -> bool:
+    """Return whether a second instance of a workload or pod is known to reach beyond its own cluster or namespace."""
+    is_drkit_service = workload.get("kind") in {"Deployment", "ReplicaSet", "Pod"} and is_drkit_object(workload)
+    images = [container.get("image") for container in list_containers(workload)]
+    return is_drkit_service or any(_matches_name(image, _OUTWARD_CONTROLLERS) for image in images)
+
+
+def _matches_name(reference: Any, prefixes: tuple[str, ...]) -> bool:
+    """Return whether an image or chart name, without its repository, starts with one of the prefixes."""
+    _repository, _, name = str(reference).rpartition("/")
+    return name.startswith(prefixes)
 
 
 def is_volume_snapshot(obj: Object) -> bool:

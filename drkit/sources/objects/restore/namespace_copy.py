@@ -17,8 +17,9 @@ from drkit.cluster.kube import fields, restorable
 from drkit.cluster.kube.api import Object, Resource, is_drkit_object
 from drkit.common.values import Ref
 from drkit.sources.objects.apply_order import TypedObject
+from drkit.sources.objects.restore.isolation import acts_on_original
 from drkit.sources.objects.restore.rename_namespaces import NamespaceMap, rename_in_object
-from drkit.sources.objects.restore.workloads import NamespacedName, is_deferred_controller, pod_spec
+from drkit.sources.objects.restore.workloads import NamespacedName, pod_spec
 
 _CNPG_GROUP: Final = "postgresql.cnpg.io"
 _NAMESPACE: Final = ("", "Namespace")
@@ -223,7 +224,7 @@ def _find_refusal(kind: Resource, obj: Object, backup_secrets: Collection[Namesp
 
 
 def _find_workload_refusal(kind: Resource, workload: Object) -> str:
-    if is_deferred_controller({**workload, "kind": kind.kind}):
+    if acts_on_original({**workload, "kind": kind.kind}):
         return "it is a controller that acts outside its namespace"
 
     pod = fields.mapping(workload, "spec") if kind.kind == "Pod" else pod_spec({**workload, "kind": kind.kind})

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import Object, is_drkit_object
+from drkit.cluster.kube.api import Object
 
 REPLICATED_KINDS: Final = frozenset({("apps", "Deployment"), ("apps", "StatefulSet")})
 """By API group and kind."""
@@ -13,15 +13,6 @@ REPLICATED_KINDS: Final = frozenset({("apps", "Deployment"), ("apps", "StatefulS
 NamespacedName = tuple[str, str]
 ObjectIdentity = tuple[str, str, str]
 """An object's kind, namespace (empty if cluster-scoped) and name."""
-
-# Controllers are recognized by the beginning of the name of their image or chart.
-_PROVIDER_CONTROLLERS: Final = ("external-dns", "cluster-autoscaler")
-"""These would point DNS at the cluster before it is ready, or delete machines that are not its nodes."""
-_GITOPS_CONTROLLERS: Final = ("argocd", "argo-cd", "kustomize-controller", "helm-controller", "flux2")
-"""These would change the restored objects to match Git."""
-_UPGRADE_CONTROLLERS: Final = ("system-upgrade-controller", "k3s-upgrade")
-"""The controller and its Jobs, which would drain and upgrade new nodes while data loads."""
-DEFERRED_CONTROLLERS: Final = (*_PROVIDER_CONTROLLERS, *_GITOPS_CONTROLLERS, *_UPGRADE_CONTROLLERS)
 
 
 def object_identity(obj: Object) -> ObjectIdentity:
@@ -62,16 +53,3 @@ def list_containers(obj: Object) -> list[Object]:
     """Return the containers and init containers of a pod or of a workload's pod template."""
     pod = pod_spec(obj)
     return [*fields.items(pod, "containers"), *fields.items(pod, "initContainers")]
-
-
-def matches_name(reference: Any, prefixes: tuple[str, ...]) -> bool:
-    """Return whether an image or chart name, without its repository, starts with one of the prefixes."""
-    _repository, _, name = str(reference).rpartition("/")
-    return name.startswith(prefixes)
-
-
-def is_deferred_controller(obj: Object) -> bool:
-    """Return whether a workload or a pod must wait until a rebuild ends, and never run in a rehearsal."""
-    is_drkit_service = obj.get("kind") in {"Deployment", "ReplicaSet", "Pod"} and is_drkit_object(obj)
-    images = [container.get("image") for container in list_containers(obj)]
-    return is_drkit_service or any(matches_name(image, DEFERRED_CONTROLLERS) for image in images)

@@ -44,13 +44,14 @@ def test_rebuild_lets_through_only_what_it_needs_whatever_the_names_are() -> Non
     webhook = {"clientConfig": {"service": {"namespace": "certificates", "name": "hook"}}}
     not_ready = {"key": "node.kubernetes.io/not-ready", "operator": "Exists"}
     required = [
-        workload("kube-system/network", "DaemonSet", tolerations=[{"operator": "Exists"}]),
+        workload("kube-system/network", "DaemonSet", hostNetwork=True, tolerations=[{"operator": "Exists"}]),
         workload("kube-system/network-operator", tolerations=[not_ready]),
         workload("kube-system/mounter", "DaemonSet", volumes=[{"name": "root", "hostPath": {"path": "/var/lib"}}]),
         workload("kube-system/names"),
         service("kube-system", "kube-dns", "names"),
         workload("certificates/backend"),
-        workload("certificates/helper"),
+        workload("certificates/helper", serviceAccountName="helper"),
+        *cluster_role("certificates/helper", "", "secrets", "create"),
         service("certificates", "hook", "backend"),
         {"kind": "ValidatingWebhookConfiguration", "metadata": {"name": "hook"}, "webhooks": [webhook]},
         workload("kube-system/disks", serviceAccountName="disks"),
@@ -69,11 +70,44 @@ def test_rebuild_lets_through_only_what_it_needs_whatever_the_names_are() -> Non
     assert held_by(GateStage.REBUILDING, [ORDERS], *required, *others) == {"stateless", "tunnel", "almighty", "client"}
 
 
-@pytest.mark.parametrize("image", ["rancher/system-upgrade-controller:v0.16", "rancher/k3s-upgrade"])
+def test_neighbors_of_a_webhook_wait_unless_they_are_installed_with_it() -> None:
+    def installed_as(release: str, name: str, **pod: object) -> Object:
+        deployment = workload(f"network/{name}", "Deployment", **pod)
+        deployment["spec"]["template"]["metadata"]["labels"]["app.kubernetes.io/instance"] = release
+        return deployment
+
+    webhook = {"clientConfig": {"service": {"namespace": "network", "name": "hook"}}}
+    objects = [
+        {"kind": "ValidatingWebhookConfiguration", "metadata": {"name": "hook"}, "webhooks": [webhook]},
+        service("network", "hook", "ingress"),
+        installed_as("ingress", "ingress"),
+        installed_as("ingress", "cache"),
+        installed_as("tunnel", "tunnel", tolerations=[{"operator": "Exists"}]),
+        installed_as("records", "records", serviceAccountName="records"),
+        *cluster_role("network/records", "externaldns.k8s.io", "dnsendpoints/status", "*"),
+    ]
+
+    assert held_by(GateStage.REBUILDING, [], *objects) == {"tunnel", "records"}
+
+
+@pytest.mark.parametrize(
+    ("kind", "rule"),
+    [
+        ("Job", ("*", "*", "*")),
+        ("DaemonSet", ("", "pods/eviction", "create")),
+        ("Deployment", ("kustomize.toolkit.fluxcd.io", "*", "*")),
+        ("StatefulSet", ("argoproj.io", "applications", "patch")),
+    ],
+    ids=["upgrade", "reboot", "Flux", "Argo CD"],
+)
 @pytest.mark.parametrize("stage", [GateStage.REBUILDING, GateStage.LOADING])
-def test_no_node_is_upgraded_while_data_loads(stage: GateStage, image: str) -> None:
-    upgrade = workload("system/upgrade", containers=[{"image": image}], tolerations=[{"operator": "Exists"}])
-    assert held_by(stage, [FILES], upgrade) == {"upgrade"}
+def test_nothing_drains_nodes_or_applies_git_while_data_loads(
+    stage: GateStage, kind: str, rule: tuple[str, str, str]
+) -> None:
+    like_a_network_plugin: Object = {"hostNetwork": True, "tolerations": [{"operator": "Exists"}]}
+    controller = workload("system/unknown", kind, serviceAccountName="unknown", **like_a_network_plugin)
+
+    assert held_by(stage, [FILES], controller, *cluster_role("system/unknown", *rule)) == {"unknown"}
 
 
 def test_user_can_let_a_pod_through() -> None:
