@@ -152,6 +152,10 @@ class Step(Value):
         """Return where workloads find what this step loads, or None if it loads nothing for them."""
         return None
 
+    def connected_addresses(self, context: RestoreContext) -> set[str]:  # noqa: ARG002 - for subclasses
+        """Return the IP addresses of the clients of the live data that this step replaces. Nothing is changed."""
+        return set()
+
     def list_changes(self, context: RestoreContext) -> Iterable[PlannedChange]:  # noqa: ARG002 - for subclasses
         """Look at the live target, and return what the step would change in an undo. Raise what would stop it."""
         return [PlannedChange(f"replace {self.source}", overwrites=self.source)] if self.loads_source else []

@@ -68,10 +68,15 @@ class Resource:
         if leads_elsewhere or has_wrong_scope:
             raise ValueError(f"{self.plural} {namespace!r} {name!r}")
 
+        return f"{self.collection_path(namespace)}/{quote(name, safe='')}"
+
+    def collection_path(self, namespace: str) -> str:
+        """Return the path that lists and creates objects, such as ``/api/v1/namespaces/shop/pods``."""
+        if not self.namespaced:
+            return self.path
+
         root, _, plural = self.path.rpartition("/")
-        if self.namespaced:
-            root += f"/namespaces/{quote(namespace, safe='')}"
-        return f"{root}/{plural}/{quote(name, safe='')}"
+        return f"{root}/namespaces/{quote(namespace, safe='')}/{plural}"
 
 
 @dataclass(frozen=True)

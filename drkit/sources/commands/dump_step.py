@@ -20,6 +20,7 @@ from drkit.common.text_format import join_truncated
 from drkit.common.values import Ref
 from drkit.common.waiting import NotReady, poll, wait_for
 from drkit.config.command_section import CommandSourceConfig
+from drkit.sources.commands.connected_clients import find_client_addresses
 from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.script_report import compare_counts
 from drkit.sources.commands.workload_pod import (
@@ -81,6 +82,17 @@ class LoadDump(Step):
             hosts=tuple(f"{namespace}/{name}" for name in dump.services),
             server=self.workload,
         )
+
+    def connected_addresses(self, context: RestoreContext) -> set[str]:
+        entry = CommandDetails.of(context.sources[self.source]).settings
+        if entry.path:  # the peers of an application with SQLite are its visitors
+            return set()
+
+        try:
+            return find_client_addresses(find_workload_pod(context.shared(LiveObjects).api, entry))
+        except SourceFailed as error:  # a server that does not run has no clients
+            _log.info("finding the clients of %s only by their settings: %s", self.source, error.message)
+            return set()
 
     def reason_to_wait(self, call: StepCall) -> str:
         """Name a volume that the workload mounts and that is still being filled, or return an empty string.

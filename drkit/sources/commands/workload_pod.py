@@ -255,6 +255,11 @@ class WorkloadPod:
         warnings = [f"{self.entry.source}: {text}" for text in report.texts("warning")]
         return details.replace(server_arguments=report.texts("argument"), warnings=warnings)
 
+    def read_socket_table(self) -> str:
+        """Return the start of the pod's ``/proc/net/tcp`` and ``tcp6``. A kernel without IPv6 has only the first."""
+        with self._execute(["sh", "-c", "cat /proc/net/tcp*"]) as running:
+            return _drain_and_finish(running).decode(errors="replace")
+
     def free_bytes(self) -> int | None:
         """Return the free space in the directory that receives a dump, or None if the container does not report it."""
         argv = CUSTOM_COMMANDS.command("room")  # this script needs no login

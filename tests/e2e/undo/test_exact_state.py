@@ -17,8 +17,8 @@ from drkit.restore import undo_run
 from drkit.restore.prepare import prepare
 from drkit.restore.report_output import format_result
 from drkit.restore.undo_run import UndoResult
+from drkit.sources.objects.gate.live_steps import connected_addresses
 from drkit.sources.objects.restore.steps import RestoreOwners
-from drkit.sources.postgres.restore.database_steps import connected_addresses
 from drkit.sources.postgres.restore.password_step import is_password_of
 from drkit.steps.policies import Operation
 from drkit.steps.request import RestoreRequest

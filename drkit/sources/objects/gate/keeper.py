@@ -247,10 +247,9 @@ def _recreate_stopped_pods(api: KubeApi, gate: Gate) -> Gate:
 
 def _create_pod(api: KubeApi, pod: Object) -> None:
     path = PODS.object_path(*fields.namespaced_name(pod))
-    collection, _, _name = path.rpartition("/")
 
     try:
-        api.create(collection, pod)
+        api.create(PODS.collection_path(fields.namespace(pod)), pod)
     except KubeRefused as error:
         if error.status != HTTPStatus.CONFLICT:
             raise

@@ -29,7 +29,6 @@ from drkit.sources.objects.gate.keeper import gatekeeper, planned_data
 from drkit.sources.objects.gate.model import AwaitedData, Gate, GateStage
 from drkit.sources.objects.gate.passes import PodVerdicts
 from drkit.sources.objects.gate.rebuild_steps import report_closed_gate
-from drkit.sources.postgres.restore.database_steps import connected_addresses
 from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.plan_contents import PlannedChange
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
@@ -168,6 +167,17 @@ def _with_connected_clients(
         result.append(item.replace(location=replace(item.location, clients=tuple(sorted(clients)))))
 
     return result
+
+
+def connected_addresses(context: RestoreContext) -> dict[str, set[str]]:
+    """Return the IP addresses of the clients of each source that the plan loads."""
+    loads = [step for step in context.plan.steps if step.loads_source and step.source not in context.request.give_up]
+
+    addresses: dict[str, set[str]] = {}
+    for load in loads:
+        addresses.setdefault(load.source, set()).update(load.connected_addresses(context))
+
+    return addresses
 
 
 def _is_client(pod: Object, addresses: Collection[str]) -> bool:

@@ -305,9 +305,8 @@ def _find_waiting(context: RestoreContext) -> Iterator[Object]:
     api = context.shared(LiveObjects).api
     kinds = [kind for kind in api.discover().resources if (kind.group, kind.plural) in _WAITING_KINDS]
     for kind in kinds:
-        root, _, plural = kind.path.rpartition("/")
         for namespace in sorted(namespaces):
-            for obj in list_if_served(api, f"{root}/namespaces/{namespace}/{plural}"):
+            for obj in list_if_served(api, kind.collection_path(namespace)):
                 yield with_type_meta(obj, kind)
 
 

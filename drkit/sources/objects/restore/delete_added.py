@@ -10,7 +10,7 @@ import logging
 from collections.abc import Iterator
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import KubeApi, Resource, list_if_served
+from drkit.cluster.kube.api import KubeApi, list_if_served
 from drkit.cluster.kube.restorable import SKIPPED_KINDS, SkipRule
 from drkit.common.errors import KubeRefused
 from drkit.common.values import Ref
@@ -149,7 +149,7 @@ def _list_namespace(api: KubeApi, namespace: str) -> Iterator[TypedObject]:
             continue
 
         try:
-            items = list(list_if_served(api, _collection_path(kind, namespace)))
+            items = list(list_if_served(api, kind.collection_path(namespace)))
         except KubeRefused as error:
             is_built_in = "." not in kind.group
             if is_built_in:  # without the claims, for example, the deletion of their owner would seem harmless
@@ -158,8 +158,3 @@ def _list_namespace(api: KubeApi, namespace: str) -> Iterator[TypedObject]:
             continue
 
         yield from ((kind, with_type_meta(item, kind)) for item in items)
-
-
-def _collection_path(kind: Resource, namespace: str) -> str:
-    root, _, plural = kind.path.rpartition("/")
-    return f"{root}/namespaces/{namespace}/{plural}"

@@ -280,6 +280,19 @@ class LoadDatabase(DatabaseStep):
         name = f"database/{self.subject}"
         return name if self.cluster and name in backed_up else ""
 
+    def connected_addresses(self, context: RestoreContext) -> set[str]:
+        """Return none if the database or its CloudNativePG cluster is missing.
+
+        A client behind a pooler has the pooler's address. Sessions of drkit, on a Unix socket or on a replica are
+        left out.
+
+        Raises:
+            PreflightFailed: the server cannot be reached, or its Cluster is missing and is not restored.
+        """
+        database = self.find_live(context)
+        clients = live_clients.list_clients(current_server(database.destination)) if database else []
+        return {client.address for client in clients if client.address}
+
     def find_live(self, context: RestoreContext) -> TargetDatabase | None:
         """Return the database before any step has run, or None if the restore has yet to create its server."""
         destination = self._find_live_destination(context)
@@ -569,27 +582,6 @@ def planned_databases(context: RestoreContext, cluster: Ref | None) -> dict[str,
     return {
         load.database: DumpDetails.of(context.sources[load.source]) for load in planned_loads(context.plan, cluster)
     }
-
-
-def connected_addresses(context: RestoreContext) -> dict[str, set[str]]:
-    """Return the IP addresses of the clients of each live database that the plan replaces, by source.
-
-    The set is empty if the database or its CloudNativePG cluster is missing. A client behind a pooler has the pooler's
-    address. Sessions of drkit, on a Unix socket or on a replica are left out. Nothing is changed or locked.
-
-    Raises:
-        PreflightFailed: a PostgreSQL server cannot be reached, or its Cluster is missing and is not restored.
-    """
-    addresses = {}
-    for load in context.plan.steps_of(LoadDatabase):
-        if load.source in context.request.give_up:
-            continue
-
-        database = load.find_live(context)
-        clients = live_clients.list_clients(current_server(database.destination)) if database else []
-        addresses[load.source] = {client.address for client in clients if client.address}
-
-    return addresses
 
 
 def _remote_hosts(databases: Iterable[NetworkDatabase]) -> tuple[str, ...]:
