@@ -128,12 +128,13 @@ class LiveData:
             refusal.add_hint("name only what was lost; or overwrite it without a backup: --no-save")
             raise refusal from error
 
-        context.reporter.note(f"the current state is saved in point {point}")
-
         selectors = self._selectors
         if context.request.paths:  # they all belong to one volume
             selectors = [f"{selectors[0]}:{path}" for path in context.request.paths]
         self.revert = shlex.join(["drkit", "undo", *selectors, "--point", point])
+
+        # If drkit is killed later, only this line has the command.
+        context.reporter.note(f"the current state is saved in point {point}; to revert: {self.revert}")
 
     def _create_point(self, context: RestoreContext) -> str:
         discovery = start_discovery(self._site.config)

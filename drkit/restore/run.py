@@ -24,6 +24,7 @@ from drkit.restore.prepare import plan_restore, prepare
 from drkit.restore.previous_runs import find_resumable, read_previous
 from drkit.restore.report import PlanPreview, RestoreReport
 from drkit.restore.request_checks import check_given_up, check_request
+from drkit.restore.undo_run import settle_alarms
 from drkit.sources.selectors import expand_selector
 from drkit.steps.base import RestorePlan
 from drkit.steps.plan_findings import PlanCode
@@ -75,11 +76,16 @@ def resume(site: Site, request: RestoreRequest, confirm: Confirm, reporter: Repo
             plan = plan_restore(backups, plan.request.replace(accept_failures=False))
             _approve(backups, plan, confirm)
 
-        if plan.policies.swaps_live_data:  # an undo saves the live data again, because it may have changed
-            live_data = LiveData(site, list_changes(backups, plan, interrupted.completed_steps))
-            return attempt.execute(plan, live_data.protect)
+        if not plan.policies.swaps_live_data:
+            return attempt.execute(plan)
 
-        return attempt.execute(plan)
+        # An undo saves the live data again, because it may have changed.
+        changes = list_changes(backups, plan, interrupted.completed_steps)
+        report = attempt.execute(plan, LiveData(site, changes).protect)
+
+    if report.verified:
+        settle_alarms(site, backups, plan, changes)
+    return report
 
 
 def preview_restore(site: Site, request: RestoreRequest, reporter: Reporter) -> PlanPreview:

@@ -16,7 +16,7 @@ forecast, and the plan is made again after the recovery.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from datetime import datetime
 from itertools import takewhile
@@ -104,17 +104,20 @@ def undo(site: Site, request: RestoreRequest, approve: Callable[[UndoPreview], N
         live_data = LiveData(site, preview.changes)
         report = attempt.execute(plan, live_data.protect)
 
-    if report.verified and not request.new_name:
-        _settle_alarms(site, backups, plan, preview)
+    if report.verified:
+        settle_alarms(site, backups, plan, preview.changes)
 
     removals = tuple(removal_commands(preview.changes))
     return UndoResult(**dict(preview), report=report, revert=live_data.revert, remove=removals)
 
 
-def _settle_alarms(site: Site, backups: Backups, plan: RestorePlan, preview: UndoPreview) -> None:
+def settle_alarms(site: Site, backups: Backups, plan: RestorePlan, changes: Sequence[PlannedChange]) -> None:
     """End the alarms about the loss that a verified undo has repaired, and prevent those about the undo itself."""
+    if plan.request.new_name:  # the live data has stayed as it was
+        return
+
     sources = {planned.source for planned in plan.sources}
-    creates_server = any(change.creates and change.creates.name.startswith(_CLUSTERS) for change in preview.changes)
+    creates_server = any(change.creates and change.creates.name.startswith(_CLUSTERS) for change in changes)
 
     try:
         for archive in continuous_archives(site, backups.reporter):

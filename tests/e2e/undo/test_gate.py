@@ -160,15 +160,11 @@ def test_nothing_is_touched_if_the_gate_has_no_effect(wiki: LiveWiki, monkeypatc
 
 
 class _Killed(BaseException):
-    """Ends an undo as SIGKILL does, together with ``kill_after``."""
+    """Ends an undo as SIGKILL does, together with ``kill_after``. ``test_killed.py`` sends the real signal."""
 
 
-def kill_after(wiki: LiveWiki, name: str, steps: int) -> str | None:
-    """Start an undo, and end it without any cleanup after it has done the work of its ``steps``-th step.
-
-    Returns:
-        The point in which it has saved the live data. None if it has finished, because it has fewer steps.
-    """
+def kill_after(wiki: LiveWiki, name: str, steps: int) -> None:
+    """Start an undo, and end it without any cleanup after it has done the work of its ``steps``-th step."""
     run_once = PlanExecutor._run_once
     finished = []
 
@@ -182,12 +178,8 @@ def kill_after(wiki: LiveWiki, name: str, steps: int) -> str | None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(PlanExecutor, "_run_once", run_and_die)
         patch.setattr(live_steps, "_release_after_any_end", lambda *_: None)
-        try:
+        with pytest.raises(_Killed):
             undo(wiki, name)
-        except _Killed:
-            return max(point.id for point in wiki.site.read_catalog().points)
-
-    return None
 
 
 def resume(wiki: LiveWiki) -> None:
@@ -199,7 +191,7 @@ def test_status_names_the_gate_of_a_killed_undo(wiki: LiveWiki) -> None:
     wiki.page.write_text("oops")
 
     with recording_starts(wiki) as starts:
-        assert kill_after(wiki, "wiki/pages", steps=3)  # GitOps is paused, the gate is closed, and the pods are stopped
+        kill_after(wiki, "wiki/pages", steps=3)  # GitOps is paused, the gate is closed, and the pods are stopped
         (finding,) = read_live_findings(wiki.site.config)
         assert finding.message == "pods in wiki wait at the gate for volumes/wiki/pages"
         assert (finding.severity, finding.hint) == (Severity.ERROR, "drkit restore --to here --resume")
@@ -210,26 +202,6 @@ def test_status_names_the_gate_of_a_killed_undo(wiki: LiveWiki) -> None:
 
     assert starts == [("web", "good")]
     assert read_live_findings(wiki.site.config) == ()
-
-
-@pytest.mark.hours
-def test_undo_that_is_killed_in_each_step_loses_nothing(wiki: LiveWiki) -> None:
-    steps = 1
-    while True:
-        wiki.write("oops")
-        wiki.starts.clear()
-        saved_in = kill_after(wiki, "wiki", steps)
-        if saved_in is None:
-            break
-
-        resume(wiki)
-        assert (wiki.read(), set(wiki.starts)) == (["good"] * 3, {("good", "good")})
-
-        undo(wiki, "wiki/pages", "database/articles", "wiki/notes", point=saved_in)
-        assert wiki.read() == ["oops"] * 3
-        steps += 1
-
-    assert steps > 10
 
 
 def application_manifests() -> dict[str, Object]:

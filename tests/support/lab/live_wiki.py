@@ -28,7 +28,7 @@ from drkit.config.loader import load_config
 from drkit.interfaces.source_discovery import start_discovery
 from drkit.sources.kinds import discover_sources
 from drkit.vault.points.signing import load_or_create_signer, load_verifier
-from drkit.vault.site import Site
+from drkit.vault.site import Site, open_site
 from drkit_lab.postgres import LabPostgres
 from tests.support.kube.fake_pod import LocalPod
 from tests.support.lab.planes import Plane, plane
@@ -42,6 +42,7 @@ WIKI = "/api/v1/namespaces/wiki"
 DEPLOYMENTS = "/apis/apps/v1/namespaces/wiki/deployments"
 CNPG = "/apis/postgresql.cnpg.io/v1/namespaces/wiki"
 BOOTSTRAP = {"initdb": {"database": "articles", "owner": "postgres"}}
+_VAULTS = ("cluster", "databases")
 
 PodHook = Callable[[Object], None]
 
@@ -77,22 +78,31 @@ def _workload(name: str, claim: str, mount: Path, **container: Any) -> list[Obje
 class LiveWiki:
     """``starts`` has the data that each pod of ``web`` found when it was started."""
 
-    def __init__(self, directory: Path, cluster: Plane, postgres: LabPostgres, other_claims: Sequence[str]) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        cluster: Plane,
+        postgres: LabPostgres,
+        pod: LocalPod,
+        other_claims: Sequence[str],
+        *,
+        in_memory: bool,
+    ) -> None:
         self.directory = directory
         self.plane = cluster
         self.api = cluster.api
         self.postgres = postgres
+        self.pod = pod
         self.page = directory / "pages/uploads/a.png"
         self.sqlite = directory / "notes/app.db"
         self.starts: list[tuple[object, object]] = []
         self._on_start: list[PodHook] = []
         self._on_stop: list[PodHook] = []
         self._heartbeat = ""
-        self.vaults = {name: MemoryVault(name) for name in ("cluster", "databases")}
 
         settings = {
             "cluster": {"name": "shop", "kubeconfig": str(cluster.running.kubeconfig)},
-            "vaults": {name: {"url": name, "passphrase": {"env": "UNUSED"}} for name in self.vaults},
+            "vaults": {name: {"url": str(directory / name), "passphrase": {"env": "PASSPHRASE"}} for name in _VAULTS},
             "volumes": [{"claim": f"wiki/{claim}", "optional": True} for claim in ("pages", *other_claims)],
             "shrinkage": {"ignore": ["manifests:core/configmaps"]},
             "command_sources": [
@@ -104,7 +114,12 @@ class LiveWiki:
         file.write_text(json.dumps(settings))
         config = load_config(file)
         load_or_create_signer(config, may_create=True)
-        self.site = Site(config, cast("Any", self.vaults), load_verifier(config), file)
+
+        if in_memory:
+            vaults = {name: MemoryVault(name) for name in _VAULTS}
+            self.site = Site(config, cast("Any", vaults), load_verifier(config), file)
+        else:
+            self.site = open_site(file)
 
     @property
     def manifests(self) -> list[Object]:
@@ -150,7 +165,7 @@ class LiveWiki:
 
     def back_up(self, *kinds: str) -> str:
         sources = [source for source in discover_sources(start_discovery(self.site.config)) if source.kind in kinds]
-        return run_backup(self.site.config, self.vaults, sources).descriptor.id
+        return run_backup(self.site.config, self.site.vaults, sources).descriptor.id
 
     @contextmanager
     def kubelet_hooks(self, on_start: PodHook, on_stop: PodHook) -> Iterator[None]:
@@ -242,11 +257,16 @@ class LiveWiki:
 
 
 @contextmanager
-def live_wiki(directory: Path, lab_directory: Path, other_claims: Sequence[str] = ()) -> Iterator[LiveWiki]:
+def live_wiki(
+    directory: Path, lab_directory: Path, other_claims: Sequence[str] = (), *, in_memory: bool = True
+) -> Iterator[LiveWiki]:
+    """Run the wiki. Its vaults are Borg repositories unless they are ``in_memory``."""
     with ExitStack() as stack, pytest.MonkeyPatch.context() as patch:
         cluster = stack.enter_context(plane())
         server = stack.enter_context(start_server(lab_directory))
-        patch.setattr(HttpApi, "execute", LocalPod(server.postgres, server.directory / "postgres").execute)
+        pod = LocalPod(server.postgres, server.directory / "postgres")
+        patch.setattr(HttpApi, "execute", pod.execute)
+        patch.setenv("PASSPHRASE", "correct horse battery staple")
         for variable in ("XDG_STATE_HOME", "XDG_CACHE_HOME"):
             patch.setenv(variable, str(directory / variable))
 
@@ -255,7 +275,7 @@ def live_wiki(directory: Path, lab_directory: Path, other_claims: Sequence[str] 
         cluster.make([_definition("Cluster"), _definition("Pooler")])
         cluster.kubectl("wait", "--for=condition=established", "crd", "--all")
 
-        wiki = LiveWiki(directory, cluster, server.postgres, other_claims)
+        wiki = LiveWiki(directory, cluster, server.postgres, pod, other_claims, in_memory=in_memory)
         stop = threading.Event()
         thread = threading.Thread(target=wiki.reconcile, args=(stop,))
         thread.start()
