@@ -19,10 +19,10 @@ from drkit.common import process
 from drkit.common.errors import DrkitError, Interrupted, PreflightFailed, RestoreFailed, TargetNotEmpty
 from drkit.common.progress import Reporter
 from drkit.common.state_files import Journal
-from drkit.restore.image_pulls import report_image_pulls
 from drkit.restore.open_backups import Backups, remove_unused_recoveries
 from drkit.restore.report import RestoreReport, build_report
 from drkit.restore.report_output import prepare_report_page, save_report
+from drkit.restore.waiting_pods import report_waiting_pods
 from drkit.steps.base import RecoveryStep, RestoreContext, RestorePlan
 from drkit.steps.executor import PlanExecutor
 from drkit.steps.restore_journal import (
@@ -120,7 +120,7 @@ class Attempt:
             self._backups.reporter.warn(warning)
 
         context = self._context(plan)
-        executor = PlanExecutor(context, self._record, report_image_pulls)
+        executor = PlanExecutor(context, self._record, report_waiting_pods)
         executor.preflight()
 
         prepare_report_page()

@@ -13,7 +13,7 @@ from drkit.cluster.k3s import DatastoreType
 from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.datastore_type import bootstrap_key_for
 from drkit.common.errors import KubeUnreachable, RestoreFailed, TargetNotEmpty
-from drkit.restore.image_pulls import report_image_pulls
+from drkit.restore.waiting_pods import report_waiting_pods
 from drkit.sources.k3s.restore import stale_objects
 from drkit.sources.k3s.restore.node_setups import NodeSetups, WriteNodeFiles
 from drkit.sources.k3s.restore.node_steps import RemoveStaleObjects, RestoreDatastore
@@ -56,7 +56,7 @@ def api(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryApi]:
 
 def run_step(runner: StepRunner, index: int, *, times_out: bool = False) -> list[str]:
     """Diagnose one step of the plan, and return its warnings."""
-    with report_image_pulls(runner.call(PLAN.steps[index])):
+    with report_waiting_pods(runner.call(PLAN.steps[index])):
         if times_out:
             raise RestoreFailed("no primary after 600 s")
     return [text.partition("; ")[0] for text in runner.texts("warning")]
@@ -75,6 +75,18 @@ def test_step_that_fails_waiting_lists_the_failed_pulls(api: MemoryApi) -> None:
     with pytest.raises(RestoreFailed) as excinfo:
         run_step(StepRunner(PLAN, api=connect(api.access)), 0, times_out=True)
     assert excinfo.value.message.splitlines() == ["no primary after 600 s", MIGRATE, WEB]
+
+
+def test_step_that_fails_waiting_lists_the_pods_at_the_gate(api: MemoryApi) -> None:
+    for name, message in (("registry", "ValidatingAdmissionPolicy 'drkit-gate' denied request"), ("big", "no memory")):
+        status = {"conditions": [{"type": "PodScheduled", "status": "False", "message": message}]}
+        api.put(stale_objects.PODS, {"metadata": {"namespace": "shop", "name": name}, "status": status})
+
+    with pytest.raises(RestoreFailed) as excinfo:
+        run_step(StepRunner(PLAN, api=connect(api.access)), 0, times_out=True)
+
+    assert "waiting at the gate: shop/registry\n" in excinfo.value.hint
+    assert "drkit.dev/required=true" in excinfo.value.hint
 
 
 def test_workload_that_ignores_its_saved_image_gets_the_command_that_starts_it(api: MemoryApi) -> None:

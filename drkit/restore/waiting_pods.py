@@ -1,6 +1,6 @@
-"""Naming the images that the target cannot pull, which is the usual reason why a step waits in vain.
+"""Naming the usual reasons why a step waits in vain: an image that cannot be pulled, or a pod at the gate.
 
-The executor runs each step of a restore inside ``report_image_pulls``. A *saved* image is one that the backup contains.
+The executor runs each step of a restore inside ``report_waiting_pods``. A *saved* image is one that the backup has.
 A container with ``imagePullPolicy: Always`` asks the registry even for such an image, so the hint offers a patch.
 """
 
@@ -15,14 +15,14 @@ from typing import NamedTuple
 
 from drkit.cluster.image_names import full_image_name
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import KubeApi, Object, is_drkit_object, list_items
+from drkit.cluster.kube.api import GATE_NAME, REQUIRED_LABEL, KubeApi, Object, is_drkit_object, list_items
 from drkit.cluster.views.pods import PodView
 from drkit.common import process
 from drkit.common.errors import DrkitError
 from drkit.common.text_format import first_lines, join_truncated, printable
 from drkit.common.waiting import poll
 from drkit.sources.kinds import saved_images
-from drkit.steps.base import RestoreContext, StepCall
+from drkit.steps.base import RestoreContext, StepCall, StepCategory
 from drkit.target.admin_api import AdminApi
 
 _PULL_FAILURE_REASONS = frozenset({"ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName"})
@@ -31,6 +31,7 @@ _PULL_WAIT_SECONDS = 10.0
 """How long the last step waits for starting pods. A registry refuses a pull much sooner than it completes one."""
 _PULL_POLL_SECONDS = 0.5
 _MAX_LISTED_PODS = 5
+_MAX_HELD_PODS = 20
 _MAX_LINE_CHARS = 600
 _MAX_COMMANDS = 50
 _MAX_COMMAND_CHARS = 2000
@@ -48,8 +49,8 @@ class _WaitingContainer(NamedTuple):
 
 
 @contextmanager
-def report_image_pulls(call: StepCall) -> Iterator[None]:
-    """Add the failed pulls to the error of a step, and to the warnings of the plan's last step."""
+def report_waiting_pods(call: StepCall) -> Iterator[None]:
+    """Add failed pulls and held pods to the error of a step, and failed pulls to the warnings of the last step."""
     try:
         yield
     except DrkitError as error:
@@ -61,6 +62,10 @@ def report_image_pulls(call: StepCall) -> Iterator[None]:
             error.message = "\n".join((error.message, *failures))
             error.add_hint(_PULL_HINT)
             error.add_hint(_describe_policy_fix(pods, call.context))
+
+        may_need_pods = call.step.category not in {StepCategory.MACHINES, StepCategory.TRAFFIC}
+        if may_need_pods:
+            error.add_hint(describe_held_pods(pods))
         raise
 
     if call.step == call.context.plan.steps[-1]:
@@ -92,6 +97,20 @@ def _read_pods(context: RestoreContext, *, seconds: float) -> list[Object]:
 
 def _have_settled(pods: Iterable[Object]) -> bool:
     return not any(_waiting_containers(pod, _STARTING_REASONS) for pod in pods)
+
+
+def describe_held_pods(pods: Iterable[Object]) -> str:
+    """Return a hint about the pods that the gate has denied to the scheduler; empty if there are none."""
+    held = [pod for pod in pods if GATE_NAME in fields.text(fields.condition(pod, "PodScheduled"), "message")]
+    if not held:
+        return ""
+
+    names = join_truncated(sorted(map(fields.qualified_name, held)), _MAX_HELD_PODS)
+    return (
+        f"these pods were waiting at the gate: {names}\n"
+        "if the step needs one of them, and that pod may start without restored data:"
+        f" kubectl label pod -n NAMESPACE POD {REQUIRED_LABEL}=true"
+    )
 
 
 def describe_pull_failures(pods: Iterable[Object]) -> list[str]:
