@@ -20,12 +20,14 @@ from drkit.restore.pod_network import CheckPodNetwork
 from drkit.restore.traffic_cutover import CheckHealth, MoveBalancer, UpdateDns
 from drkit.sources.commands.dump_step import LoadDump
 from drkit.sources.objects.gate.admission_policy import store_gate
+from drkit.sources.objects.gate.keeper import gatekeeper, planned_data
 from drkit.sources.objects.gate.model import Gate, GateStage
 from drkit.sources.objects.gate.rebuild_steps import OpenGate, ReleaseReadyPods
 from drkit.steps.base import Step, StepCall
 from drkit.steps.executor import PlanExecutor
 from drkit.steps.request import RestoreRequest
 from drkit.steps.restore_journal import RestoreEntry, StatusEntry
+from drkit.steps.results import GivenUp, StepResult
 from tests.support.builders import source
 from tests.support.kube.api_server import DEPLOYMENTS, GATE_KINDS, MemoryApi, memory_api, resource
 from tests.support.kube.gate_objects import cluster_role, held, held_in_cluster, mounts, workload
@@ -232,6 +234,25 @@ def test_database_server_waits_for_a_volume_that_it_mounts(rebuild: Rebuild) -> 
         rebuild.wait_for_note("load-dump shop/cloud")
         assert not rebuild.started & {"load-dump shop/cloud", "fence"}
     attempt.result()
+
+
+@pytest.mark.parametrize(("result", "starts"), [(StepResult(), True), (GivenUp(sources=(ARCHIVE,)), False)])
+def test_storage_driver_waits_only_for_its_own_volume(rebuild: Rebuild, result: StepResult, *, starts: bool) -> None:
+    role, binding = cluster_role("shop/driver", "", "persistentvolumes", "create")
+    rebuild.api.add(CLUSTER_ROLES, role)
+    rebuild.api.add(CLUSTER_BINDINGS, binding)
+    rebuild.api.add(DEPLOYMENTS, workload("shop/driver", serviceAccountName="driver", **mounts("archive")))
+    rebuild.plan()
+    context = rebuild.runner.context
+    (load,) = (step for step in context.plan.steps if step.source == ARCHIVE)
+
+    with context.stack:
+        keeper = gatekeeper(rebuild.runner.call(load))
+        before = keeper.change(lambda gate: gate.awaiting(planned_data(context)))
+        context.results = {load.id: result}
+        after = keeper.change(lambda gate: gate)
+
+    assert held(before, rebuild.client) - held(after, rebuild.client) == ({"driver"} if starts else set())
 
 
 def test_rehearsal_starts_workloads_early(rebuild: Rebuild) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from typing import Any, cast
 
@@ -9,7 +10,7 @@ from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object
 from drkit.sources.objects.gate.admission_policy import read_gate
 from drkit.sources.objects.gate.cluster_pods import ClusterPods, workload_of
-from drkit.sources.objects.gate.model import Gate
+from drkit.sources.objects.gate.model import AwaitedData, Gate
 from drkit.sources.objects.gate.passes import PodVerdicts
 
 _RBAC = "rbac.authorization.k8s.io"
@@ -22,12 +23,12 @@ class ListedObjects:
         self._objects = objects
 
     def pages(self, path: str, **_: str) -> Iterator[Object]:
-        yield {"items": [obj for obj in self._objects if path.endswith(f"/{obj['kind'].lower()}s")]}
+        yield {"items": [obj for obj in self._objects if re.search(f"/{obj['kind'].lower()}e?s$", path)]}
 
 
-def decide(gate: Gate, *objects: Object) -> Gate:
+def decide(gate: Gate, *objects: Object, loaded: tuple[AwaitedData, ...] = ()) -> Gate:
     """Return the gate with the namespaces and passes that it has in a cluster with these objects."""
-    return PodVerdicts(gate, ClusterPods(cast("KubeApi", ListedObjects(*objects)))).updated_gate()
+    return PodVerdicts(gate, ClusterPods(cast("KubeApi", ListedObjects(*objects))), loaded).updated_gate()
 
 
 def held(gate: Gate | None, api: object) -> set[str]:

@@ -46,6 +46,11 @@ DRAINS_NODES: Final[Ability] = {
     "verbs": {"*", "create"},
 }
 """An autoscaler, a descheduler, and what upgrades or reboots nodes."""
+ROUTES_TRAFFIC: Final[Ability] = {
+    "apiGroups": {"networking.k8s.io", "gateway.networking.k8s.io"},
+    "resources": {"ingresses/status", "gateways/status"},
+    "verbs": {"*", "update", "patch"},
+}
 ASSISTS_CONTROLLER: Final[Ability] = {
     "apiGroups": {"*", "", "coordination.k8s.io", "admissionregistration.k8s.io"},
     "resources": {"secrets", "leases", "mutatingwebhookconfigurations", "validatingwebhookconfigurations"},

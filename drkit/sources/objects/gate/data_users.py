@@ -2,6 +2,9 @@
 
 A pod that mounts a claim is certain. For a database there are two kinds of evidence: the pod's settings lead to it,
 or its workload was connected when the restore began.
+
+Two kinds of pod look like clients, and all applications depend on them. DNS and the network plugin have the addresses
+of the nodes, on one of which a database may run. An ingress controller is connected on behalf of a client outside.
 """
 
 from __future__ import annotations
@@ -12,15 +15,19 @@ from collections.abc import Iterable, Sequence
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object, is_drkit_object
 from drkit.cluster.views.data import ConfigMapView, SecretView
+from drkit.cluster.views.network import ServiceView
 from drkit.cluster.views.postgres import CLUSTER_LABEL, POOLER_LABEL, PoolerView, PostgresView
 from drkit.common.values import Ref
-from drkit.sources.objects.gate.cluster_pods import ClusterPods, belongs_to, workload_of
+from drkit.sources.objects.gate.account_permissions import ROUTES_TRAFFIC, accounts_with, service_account
+from drkit.sources.objects.gate.cluster_pods import ClusterPods, belongs_to, split_workload, workload_of
 from drkit.sources.objects.gate.database_clients import (
     find_database_clients,
     find_database_references,
     find_workloads_that_name,
+    with_aliases,
 )
 from drkit.sources.objects.gate.model import AwaitedData
+from drkit.sources.objects.gate.required_pods import provides_network
 from drkit.sources.objects.restore.workloads import ObjectIdentity, object_identity
 from drkit.sources.volumes.claims import pod_claims
 from drkit.steps.plan_contents import DataLocation
@@ -38,7 +45,8 @@ def find_data_users(
     users = defaultdict(list)
     for data in awaited:
         direct_users = {object_identity(pod) for pod in applications if _uses_directly(pod, data.location)}
-        for identity in direct_users | _find_clients(cluster, applications, data.location):
+        connected = _find_connected(cluster, applications, data.location)
+        for identity in direct_users | connected | _find_clients(cluster, applications, data.location):
             users[identity].append(data)
 
     return dict(users)
@@ -58,8 +66,16 @@ def is_part_of_database(pod: Object) -> bool:
 def _uses_directly(pod: Object, location: DataLocation) -> bool:
     mounts_data = not claims_of(pod).isdisjoint(location.claims)
     serves_data = location.server is not None and belongs_to(pod, location.server)
-    was_connected = bool(location.clients) and workload_of(pod) in location.clients
-    return mounts_data or serves_data or was_connected
+    return mounts_data or serves_data
+
+
+def _find_connected(cluster: ClusterPods, pods: Sequence[Object], location: DataLocation) -> set[ObjectIdentity]:
+    if not location.clients:
+        return set()
+
+    proxies = accounts_with(ROUTES_TRAFFIC, cluster)
+    connected = [pod for pod in pods if workload_of(pod) in location.clients]
+    return {object_identity(pod) for pod in connected if service_account(pod) not in proxies}
 
 
 def _find_clients(cluster: ClusterPods, pods: Sequence[Object], location: DataLocation) -> set[ObjectIdentity]:
@@ -67,12 +83,13 @@ def _find_clients(cluster: ClusterPods, pods: Sequence[Object], location: DataLo
     if not (location.cluster or location.hosts):
         return set()
 
-    candidates = [pod for pod in pods if not is_part_of_database(pod)]
+    candidates = [pod for pod in pods if not (is_part_of_database(pod) or provides_network(pod, cluster))]
     config_maps = cluster.objects(ConfigMapView.resource)
     secrets = cluster.objects(SecretView.resource)
     poolers = [pooler for pooler in cluster.objects(PoolerView.resource) if _cluster_of(pooler) == location.cluster]
 
     references = find_database_references(_database_clusters(cluster, location), poolers, secrets, location.hosts)
+    references = with_aliases(references, cluster.objects(ServiceView.resource))
     clients = find_database_clients(candidates, references, config_maps, secrets)
     if not location.other_databases:
         return clients
@@ -80,7 +97,17 @@ def _find_clients(cluster: ClusterPods, pods: Sequence[Object], location: DataLo
     # A client of a shared database server is left out if it names another database, and not this one.
     naming_other = find_workloads_that_name(location.other_databases, candidates, config_maps, secrets)
     naming_this = find_workloads_that_name([location.database], candidates, config_maps, secrets)
+    naming_this |= {object_identity(pod) for pod in candidates if _may_default_to(pod, location)}
     return clients - (naming_other - naming_this)
+
+
+def _may_default_to(pod: Object, location: DataLocation) -> bool:
+    """Return whether a workload is named like the database. Its program may then use that without any setting."""
+    _kind, name = split_workload(workload_of(pod))
+
+    # Beside shop_staging, a workload named shop may be the second installation of the same program.
+    is_ambiguous = any(location.database in other for other in location.other_databases)
+    return location.database in name.split("-") and not is_ambiguous
 
 
 def _database_clusters(cluster: ClusterPods, location: DataLocation) -> list[Object]:

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import base64
 import re
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 from drkit.cluster.kube import fields
@@ -30,6 +31,10 @@ _SECRET_SUFFIXES = ("-app", "-superuser", "-replication", "-ca", "-server")
 _HOST_START = r"(?<![A-Za-z0-9_.-])"
 _HOST_END = r"(?![A-Za-z0-9_-])(?!\.(?!svc\b)[A-Za-z0-9])"
 """Only ``.svc`` may continue a name: ``db.shop`` is found in ``db.shop.svc.cluster.local``, not in ``db.shop.com``."""
+_POD_HOST = r"(?:[a-z0-9-]+-[0-9]+\.)?"
+"""A pod of a StatefulSet has a name below that of its Service, such as ``db-0.db``."""
+_ADDRESS = re.compile(r"(?://|@)[\w.-]+(?![^\s/]{0,256}@)|(?<![\w./-])[\w.-]+:[0-9]+(?![\w@])")
+"""The host of a URL, or a host with its port. A user's name before ``@`` is neither."""
 
 
 class _ConfigSource(NamedTuple):
@@ -111,6 +116,37 @@ def _is_owned(secret: Object, cluster_names: set[NamespacedName]) -> bool:
     return any(owner.get("kind") == "Cluster" and (namespace, owner.get("name")) in cluster_names for owner in owners)
 
 
+def with_aliases(references: DatabaseReferences, services: Iterable[Object]) -> DatabaseReferences:
+    """Add the Services of the type ExternalName that lead to one of the databases."""
+    pattern = _host_pattern(references, namespace="")
+    if pattern is None:
+        return references
+
+    aliases = [service for service in services if pattern.match(fields.text(service, "spec", "externalName"))]
+    return replace(references, services=references.services.union(map(fields.namespaced_name, aliases)))
+
+
+def find_called_services(
+    workloads: Iterable[Object], services: Iterable[Object], config_maps: Iterable[Object], secrets: Iterable[Object]
+) -> Iterator[Object]:
+    """Yield the Services whose address is in the settings of a workload in the same namespace.
+
+    A mere word does not count, because a database and its user often have the name of their application's Service.
+    """
+    texts = _texts_by_source(config_maps, secrets)
+
+    addresses: defaultdict[str, set[str]] = defaultdict(set)
+    for workload in workloads:
+        for text in _settings(workload, texts):
+            addresses[fields.namespace(workload)].update(_ADDRESS.findall(text))
+
+    for service in services:
+        namespace = fields.namespace(service)
+        pattern = _HOST_START + _service_pattern(fields.namespaced_name(service), namespace) + _HOST_END
+        if any(re.search(pattern, address) for address in addresses[namespace]):
+            yield service
+
+
 def find_database_clients(
     workloads: Iterable[Object],
     references: DatabaseReferences,
@@ -163,13 +199,7 @@ def _uses_database(workload: Object, references: DatabaseReferences, texts: Mapp
 
 def _host_pattern(references: DatabaseReferences, namespace: str) -> re.Pattern[str] | None:
     """Return a pattern for the complete host names that resolve to a database from the namespace, if there are any."""
-    hosts = []
-    for service_namespace, name in sorted(references.services):
-        suffix = rf"\.{re.escape(service_namespace)}"
-        if service_namespace == namespace:
-            suffix = f"(?:{suffix})?"
-        hosts.append(re.escape(name) + suffix)
-
+    hosts = [_service_pattern(service, namespace) for service in sorted(references.services)]
     hosts += [re.escape(host) for host in sorted(references.hosts)]
     if not hosts:
         return None
@@ -178,11 +208,28 @@ def _host_pattern(references: DatabaseReferences, namespace: str) -> re.Pattern[
     return re.compile(f"{_HOST_START}(?:{alternatives}){_HOST_END}")
 
 
+def _service_pattern(service: NamespacedName, namespace: str) -> str:
+    service_namespace, name = service
+    suffix = rf"\.{re.escape(service_namespace)}"
+    if service_namespace == namespace:
+        suffix = f"(?:{suffix})?"
+
+    return _POD_HOST + re.escape(name) + suffix
+
+
 def _mentions(workload: Object, pattern: re.Pattern[str], texts: Mapping[_ConfigSource, str]) -> bool:
-    """Return whether the pattern occurs in a workload's own settings, or in a ConfigMap or Secret that it reads."""
-    settings = list(_inline_values(workload))
-    settings += [texts.get(source, "") for source in _config_sources(workload)]
-    return any(pattern.search(text) for text in settings)
+    return any(pattern.search(text) for text in _settings(workload, texts))
+
+
+def _settings(workload: Object, texts: Mapping[_ConfigSource, str]) -> list[str]:
+    """Return a workload's own settings, and those in each ConfigMap and Secret that it reads."""
+    return [*_inline_values(workload), *(texts.get(source, "") for source in _config_sources(workload))]
+
+
+def _setting_text(key: str, value: object) -> str:
+    """Return a value as text. That of a key such as ``CACHE_HOST`` is written like the host of a URL."""
+    is_host = key.lower().endswith(("host", "hostname"))
+    return f"//{value}" if is_host else str(value)
 
 
 def _texts_by_source(config_maps: Iterable[Object], secrets: Iterable[Object]) -> dict[_ConfigSource, str]:
@@ -190,7 +237,8 @@ def _texts_by_source(config_maps: Iterable[Object], secrets: Iterable[Object]) -
     texts = {}
     for config_map in config_maps:
         source = _ConfigSource("configMap", *fields.namespaced_name(config_map))
-        texts[source] = "\n".join(str(value) for value in fields.mapping(config_map, "data").values())
+        data = fields.mapping(config_map, "data")
+        texts[source] = "\n".join(_setting_text(key, value) for key, value in data.items())
 
     for secret in secrets:
         source = _ConfigSource("secret", *fields.namespaced_name(secret))
@@ -200,12 +248,12 @@ def _texts_by_source(config_maps: Iterable[Object], secrets: Iterable[Object]) -
 
 
 def _secret_texts(secret: Object) -> Iterator[str]:
-    for value in fields.mapping(secret, "stringData").values():
-        yield str(value)
+    for key, value in fields.mapping(secret, "stringData").items():
+        yield _setting_text(key, value)
 
-    for value in fields.mapping(secret, "data").values():
+    for key, value in fields.mapping(secret, "data").items():
         try:
-            yield base64.b64decode(value, validate=True).decode(errors="replace")
+            yield _setting_text(key, base64.b64decode(value, validate=True).decode(errors="replace"))
         except (TypeError, ValueError):
             continue
 
@@ -218,7 +266,7 @@ def _inline_values(workload: Object) -> Iterator[str]:
 
         for variable in container.get("env") or []:
             if value := variable.get("value"):
-                yield str(value)
+                yield _setting_text(fields.text(variable, "name"), value)
 
 
 def _config_sources(workload: Object) -> Iterator[_ConfigSource]:

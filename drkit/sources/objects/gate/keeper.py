@@ -55,6 +55,14 @@ def planned_data(context: RestoreContext) -> list[AwaitedData]:
     ]
 
 
+def _loaded_data(context: RestoreContext) -> list[AwaitedData]:
+    # In this order, a load that another thread gives up between the two lines is in both sets.
+    unfinished = {step.source for step in context.plan.steps if step.id not in context.results}
+    missing = unfinished | context.given_up
+
+    return [data for data in planned_data(context) if data.source not in missing]
+
+
 def is_server_held(api: KubeApi, server: Ref, source: str) -> bool:
     """Return whether the workload of a dump cannot run, because the gate awaits that dump."""
     gate = read_gate(api)
@@ -115,7 +123,7 @@ class Gatekeeper:
             if old is None:
                 return None
 
-            verdicts = PodVerdicts(edit(old), ClusterPods(api))
+            verdicts = PodVerdicts(edit(old), ClusterPods(api), _loaded_data(self._context))
             new = verdicts.updated_gate()
             if new != old:
                 _log.info("the gate is in the stage %s, and passes: %s", new.stage, new.passes)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from functools import cached_property
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import REQUIRED_LABEL, Object
+from drkit.cluster.views.data import ConfigMapView, SecretView
+from drkit.cluster.views.network import ServiceView
 from drkit.common.values import Ref
 from drkit.sources.objects.gate.account_permissions import CHANGES_WORKLOADS, accounts_with, service_account
 from drkit.sources.objects.gate.cluster_pods import (
@@ -18,31 +20,40 @@ from drkit.sources.objects.gate.cluster_pods import (
     workload_of,
 )
 from drkit.sources.objects.gate.data_users import claims_of, find_data_users, is_part_of_database
+from drkit.sources.objects.gate.database_clients import find_called_services
 from drkit.sources.objects.gate.model import AwaitedData, Gate, GateStage, Passes, name_prefix
 from drkit.sources.objects.gate.required_pods import RequiredPods
-from drkit.sources.objects.restore.workloads import object_identity
+from drkit.sources.objects.restore.workloads import object_identity, selects
 
 
 class PodVerdicts:
     """What a gate's stage and awaited data mean for each pod of a cluster.
 
+    Args:
+        loaded: the awaited data that is complete by now. Only the pods that the restore needs stop waiting for it.
+
     Attributes:
         pods: the existing, the expected and the stopped pods.
     """
 
-    def __init__(self, gate: Gate, cluster: ClusterPods) -> None:
+    def __init__(self, gate: Gate, cluster: ClusterPods, loaded: Collection[AwaitedData] = ()) -> None:
         self._gate = gate
         self._cluster = cluster
+        self._loaded = {data.key for data in loaded}
 
         self.pods = [*cluster.existing(), *cluster.expected(), *gate.stopped_pods]
         self._data_users = find_data_users(cluster, self.pods, gate.awaits)
 
     def awaited_by(self, pod: Object) -> list[AwaitedData]:
         """Return the data without which a pod must not run."""
-        if any(belongs_to(pod, server) for server in self._gate.servers):
+        if self._is_server(pod):
             return []
 
         used = self._data_users.get(object_identity(pod), [])
+        is_all_loaded = bool(used) and all(data.key in self._loaded for data in used)
+        if is_all_loaded and (self._is_called_by_server(pod) or self._required.is_component(pod)):
+            return []
+
         if self._gate.stage is not GateStage.RESTORING:
             return used
 
@@ -50,12 +61,14 @@ class PodVerdicts:
         return [data for data in used if not (data.location.server and belongs_to(pod, data.location.server))]
 
     def may_start(self, pod: Object) -> bool:
-        is_server = any(belongs_to(pod, server) for server in self._gate.servers)
-        if is_server or REQUIRED_LABEL in fields.labels(pod):
+        if self._is_server(pod) or REQUIRED_LABEL in fields.labels(pod):
             return True
         if self.awaited_by(pod):
             return False
 
+        return self._is_called_by_server(pod) or self._passes_stage(pod)
+
+    def _passes_stage(self, pod: Object) -> bool:
         match self._gate.stage:
             case GateStage.REBUILDING:
                 return pod in self._required
@@ -108,6 +121,17 @@ class PodVerdicts:
             ),
         )
 
+    def _is_server(self, pod: Object) -> bool:
+        return any(belongs_to(pod, server) for server in self._gate.servers)
+
+    def _is_called_by_server(self, pod: Object) -> bool:
+        """Return whether the workload of a dump may need this pod to become ready, as it needs its cache."""
+        if not any(selects(service, pod) for service in self._called_services):
+            return False
+
+        has_own_dump = any(data.location.server and belongs_to(pod, data.location.server) for data in self._gate.awaits)
+        return not (has_own_dump or self._required.disrupts_rebuild(pod))
+
     def _waits_for_the_end(self, pod: Object) -> bool:
         """Return whether a pod is a controller that could change an application whose volume is still loading."""
         if pod in self._required:
@@ -125,6 +149,17 @@ class PodVerdicts:
 
         serves_dump = object_identity(pod) in self._data_users
         return not serves_dump and (is_part_of_database(pod) or pod in self._required)
+
+    @cached_property
+    def _called_services(self) -> list[Object]:
+        servers = [pod for pod in self.pods if self._is_server(pod)]
+        if not servers:
+            return []
+
+        services = self._cluster.objects(ServiceView.resource)
+        config_maps = self._cluster.objects(ConfigMapView.resource)
+        secrets = self._cluster.objects(SecretView.resource)
+        return list(find_called_services(servers, services, config_maps, secrets))
 
     @cached_property
     def _data_namespaces(self) -> set[str]:

@@ -3,11 +3,13 @@
 They are recognized by what they do. Such a *component* often has *helpers* in its namespace, such as the one that
 issues a webhook's certificate. But an ingress controller may also share its namespace with a tunnel or with
 external-dns, which must not start while the old cluster serves. So a helper needs a sign of its own.
-kube-system has no helpers, because unrelated programs are installed side by side there.
+The best sign is the component's release. Weaker signs count beside a storage driver or PostgreSQL's operator, whose
+parts are installed separately, and beside a component without a release. They never count in kube-system.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from typing import Final
 
@@ -28,9 +30,11 @@ from drkit.sources.objects.gate.account_permissions import (
     service_account,
 )
 from drkit.sources.objects.gate.cluster_pods import ClusterPods, split_workload, workload_of
+from drkit.sources.objects.restore.workloads import selects
 
 _KUBE_SYSTEM: Final = "kube-system"
 _CLUSTER_DNS: Final = Ref(_KUBE_SYSTEM, "kube-dns")
+_SERVICE_HOST: Final = re.compile(r"(?P<name>[\w-]+)\.(?P<namespace>[\w-]+)\.svc\b")
 _CHART_JOB_LABEL: Final = "helmcharts.helm.cattle.io/chart"
 _INSTALLATION_LABELS: Final = ("app.kubernetes.io/instance", "release")
 """Charts put the name of their release into one of these (Helm, "Labels and Annotations")."""
@@ -43,22 +47,28 @@ _API_EXTENSIONS: Final = (
     api_resource(_ADMISSION, "validatingwebhookconfigurations", "ValidatingWebhookConfiguration", namespaced=False),
     api_resource("apiregistration.k8s.io/v1", "apiservices", "APIService", namespaced=False),
 )
+_STORAGE_CLASSES: Final = api_resource("storage.k8s.io/v1", "storageclasses", "StorageClass", namespaced=False)
 
 
 class RequiredPods:
     """Answers ``pod in required`` for the existing and expected ``pods`` of a cluster."""
 
     def __init__(self, cluster: ClusterPods, pods: Sequence[Object]) -> None:
+        namespaces = {fields.namespace(pod) for pod in pods}
+
         self.provisioners = accounts_with(PROVIDES_STORAGE, cluster)
         """The service accounts of the storage drivers."""
-        self._accounts = self.provisioners | accounts_with(OPERATES_POSTGRES, cluster)
+        self._accounts = self.provisioners | accounts_with(OPERATES_POSTGRES, cluster, namespaces)
         self._services = list(_required_services(cluster))
 
-        components = [pod for pod in pods if self._is_component(pod)]
-        self._component_namespaces = {fields.namespace(pod) for pod in components} - {_KUBE_SYSTEM}
+        components = [pod for pod in pods if self.is_component(pod)]
         self._installations = {installation for pod in components for installation in _installations_of(pod)}
 
-        namespaces = {fields.namespace(pod) for pod in pods}
+        with_separate_helpers = [
+            pod for pod in components if service_account(pod) in self._accounts or not _installations_of(pod)
+        ]
+        self._helper_namespaces = {fields.namespace(pod) for pod in with_separate_helpers} - {_KUBE_SYSTEM}
+
         self._assistants = accounts_with(ASSISTS_CONTROLLER, cluster, namespaces)
         self._disruptive = accounts_with(DEPLOYS_FROM_GIT, cluster, namespaces) | accounts_with(DRAINS_NODES, cluster)
 
@@ -66,10 +76,10 @@ class RequiredPods:
         labels = fields.labels(pod)
         is_database_instance = CLUSTER_LABEL in labels and POOLER_LABEL not in labels
         installs_chart_for_k3s = _CHART_JOB_LABEL in labels
-        if is_database_instance or installs_chart_for_k3s or self._is_component(pod):
+        if is_database_instance or installs_chart_for_k3s or self.is_component(pod):
             return True
 
-        if self.disrupts_rebuild(pod):
+        if self.disrupts_rebuild(pod) or _is_scheduled(pod):
             return False
         return _sets_up_nodes(pod) or self._is_helper(pod)
 
@@ -77,33 +87,57 @@ class RequiredPods:
         """Return whether a pod would apply Git, drain nodes, or back up a cluster that is only partly restored."""
         return service_account(pod) in self._disruptive or is_drkit_object(pod)
 
-    def _is_helper(self, pod: Object) -> bool:
-        if fields.namespace(pod) not in self._component_namespaces:
+    def is_component(self, pod: Object) -> bool:
+        """Return whether a pod itself provides storage, DNS, a webhook or an API, or operates PostgreSQL."""
+        if _is_scheduled(pod):
             return False
+        return service_account(pod) in self._accounts or any(selects(service, pod) for service in self._services)
 
-        is_installed_with_component = not self._installations.isdisjoint(_installations_of(pod))
-        return is_installed_with_component or service_account(pod) in self._assistants or _mounts_node_files(pod)
+    def _is_helper(self, pod: Object) -> bool:
+        if not self._installations.isdisjoint(_installations_of(pod)):
+            return True
 
-    def _is_component(self, pod: Object) -> bool:
-        return service_account(pod) in self._accounts or any(_selects(service, pod) for service in self._services)
+        has_weak_sign = service_account(pod) in self._assistants or _mounts_node_files(pod)
+        return has_weak_sign and fields.namespace(pod) in self._helper_namespaces
 
 
-def _required_services(cluster: ClusterPods) -> Iterator[Object]:
-    """Yield the Services of the cluster's DNS, and those that the API server calls."""
-    names = {_CLUSTER_DNS}
+def provides_network(pod: Object, cluster: ClusterPods) -> bool:
+    """Return whether a pod is the cluster's DNS, or sets up a new node from the node's own network."""
+    if fields.at(pod, "spec", "hostNetwork") and _runs_on_new_nodes(pod):
+        return True
+    if fields.namespace(pod) != _CLUSTER_DNS.namespace:
+        return False
+
+    services = cluster.objects(ServiceView.resource)
+    return any(selects(service, pod) for service in services if fields.namespaced_name(service) == _CLUSTER_DNS)
+
+
+def find_api_backends(cluster: ClusterPods) -> set[Ref]:
+    """Return the Services of the admission webhooks and aggregated APIs."""
+    names: set[Ref] = set()
     for kind in _API_EXTENSIONS:
         for extension in cluster.objects(kind):
             names.update(backend_services(kind, extension))
+
+    return names
+
+
+def _required_services(cluster: ClusterPods) -> Iterator[Object]:
+    """Yield the Services of the cluster's DNS, and those that the API server or a storage driver calls."""
+    names = {_CLUSTER_DNS, *find_api_backends(cluster)}
+    for storage_class in cluster.objects(_STORAGE_CLASSES):
+        for value in fields.strings(storage_class, "parameters").values():
+            names.update(Ref(found["namespace"], found["name"]) for found in _SERVICE_HOST.finditer(value))
 
     for service in cluster.objects(ServiceView.resource):
         if fields.namespaced_name(service) in names:
             yield service
 
 
-def _selects(service: Object, pod: Object) -> bool:
-    selector = fields.strings(service, "spec", "selector")
-    is_in_namespace = fields.namespace(service) == fields.namespace(pod)
-    return is_in_namespace and bool(selector) and selector.items() <= fields.labels(pod).items()
+def _is_scheduled(pod: Object) -> bool:
+    """Return whether a pod stands for a CronJob. That of a storage driver would back up volumes that are half full."""
+    kind, _name = split_workload(workload_of(pod))
+    return kind == "CronJob"
 
 
 def _installations_of(pod: Object) -> set[Ref]:
@@ -114,17 +148,21 @@ def _installations_of(pod: Object) -> set[Ref]:
 def _sets_up_nodes(pod: Object) -> bool:
     """Return whether a pod is meant for a node that is not set up yet, or works on the files of every node."""
     kind, _name = split_workload(workload_of(pod))
-    if kind in {"Job", "CronJob"}:  # the upgrade of a node looks like its network plugin in every other way
+    if kind == "Job":  # the upgrade of a node looks like its network plugin in every other way
         return False
 
+    works_on_every_node = kind == "DaemonSet" and _mounts_node_files(pod)
+    return works_on_every_node or _runs_on_new_nodes(pod)
+
+
+def _runs_on_new_nodes(pod: Object) -> bool:
     # An empty key or effect matches all. Every pod tolerates not-ready with the effect NoExecute.
     tolerations = fields.items(pod, "spec", "tolerations")
     tolerated = {fields.text(item, "key") for item in tolerations if fields.text(item, "effect") in {"", "NoSchedule"}}
 
     names_new_nodes = not tolerated.isdisjoint(_NEW_NODE_TAINTS)
     precedes_pod_network = "" in tolerated and bool(fields.at(pod, "spec", "hostNetwork"))
-    works_on_every_node = kind == "DaemonSet" and _mounts_node_files(pod)
-    return names_new_nodes or precedes_pod_network or works_on_every_node
+    return names_new_nodes or precedes_pod_network
 
 
 def _mounts_node_files(pod: Object) -> bool:

@@ -53,3 +53,10 @@ def list_containers(obj: Object) -> list[Object]:
     """Return the containers and init containers of a pod or of a workload's pod template."""
     pod = pod_spec(obj)
     return [*fields.items(pod, "containers"), *fields.items(pod, "initContainers")]
+
+
+def selects(service: Object, workload: Object) -> bool:
+    """Return whether a Service leads to a pod, or to the pods of a workload."""
+    selector = fields.strings(service, "spec", "selector")
+    is_in_namespace = fields.namespace(service) == fields.namespace(workload)
+    return is_in_namespace and bool(selector) and selector.items() <= fields.labels(pod_template(workload)).items()

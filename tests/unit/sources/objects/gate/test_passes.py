@@ -85,9 +85,12 @@ def test_neighbors_of_a_webhook_wait_unless_they_are_installed_with_it() -> None
         installed_as("tunnel", "tunnel", tolerations=[{"operator": "Exists"}]),
         installed_as("records", "records", serviceAccountName="records"),
         *cluster_role("network/records", "externaldns.k8s.io", "dnsendpoints/status", "*"),
+        installed_as("vpn", "vpn", volumes=[{"name": "tun", "hostPath": {"path": "/dev/net/tun"}}]),
+        workload("network/addresses", serviceAccountName="addresses"),
+        *cluster_role("network/addresses", "coordination.k8s.io", "leases", "update"),
     ]
 
-    assert held_by(GateStage.REBUILDING, [], *objects) == {"tunnel", "records"}
+    assert held_by(GateStage.REBUILDING, [], *objects) == {"tunnel", "records", "vpn", "addresses"}
 
 
 @pytest.mark.parametrize(
@@ -189,3 +192,74 @@ def test_restored_copy_does_not_release_the_original() -> None:
     gate = Gate(stage=GateStage.WAITING, awaits=(FILES,))
 
     assert gate.awaiting([copy]).without([copy]) == gate
+
+
+@pytest.mark.parametrize("stage", [GateStage.REBUILDING, GateStage.RESTORING])
+@pytest.mark.parametrize(
+    ("key", "value", "is_address"),
+    [
+        ("BROKER", "redis://:secret@cache/0", True),
+        ("BROKER", "cache.shop.svc:6379", True),
+        ("CACHE_HOST", "cache", True),
+        ("DATABASE", "cache", False),
+        ("URL", "mysql://cache:123@localhost/cache", False),
+        ("URL", "redis://cache.blog:6379", False),
+    ],
+)
+def test_server_of_a_dump_gets_the_pods_that_it_calls(stage: GateStage, key: str, value: str, is_address: bool) -> None:
+    objects = [
+        workload("shop/sql", containers=[{"env": [{"name": key, "value": value}]}]),
+        workload("shop/cache"),
+        service("shop", "cache", "cache"),
+    ]
+
+    assert held_by(stage, [DUMP], *objects) == {"sql", "cache"}
+    assert held_by(stage, [DUMP], *objects, servers=(Ref("shop", "sql"),)) == (set() if is_address else {"cache"})
+
+
+def test_only_pods_that_the_restore_needs_start_as_soon_as_their_volume_is_loaded() -> None:
+    objects = [
+        {"kind": "StorageClass", "metadata": {"name": "shared"}, "parameters": {"server": "exports.shop.svc"}},
+        service("shop", "exports", "exports"),
+        service("shop", "cache", "cache"),
+        workload("shop/sql", **arguments("cache:6379")),
+        *(workload(f"shop/{name}", **mounts("files")) for name in ("exports", "cache", "web")),
+    ]
+    gate = Gate(stage=GateStage.REBUILDING, awaits=(FILES, DUMP), servers=(Ref("shop", "sql"),))
+
+    assert held(decide(gate, *objects), ListedObjects(*objects)) == {"exports", "cache", "web"}
+    assert held(decide(gate, *objects, loaded=(FILES,)), ListedObjects(*objects)) == {"web"}
+
+
+def test_storage_driver_runs_no_scheduled_backups_during_a_rebuild() -> None:
+    objects = [
+        workload("disks/driver", serviceAccountName="driver"),
+        workload("disks/nightly", "CronJob", serviceAccountName="driver"),
+        *cluster_role("disks/driver", "", "persistentvolumes", "create"),
+    ]
+    assert decide(Gate(stage=GateStage.REBUILDING), *objects).passes.cron_jobs == ()
+
+
+def test_dns_network_and_ingress_are_no_clients_of_a_database_on_a_node() -> None:
+    location = DataLocation(hosts=("10.0.0.2",), clients=(Ref("edge", "Deployment/proxy"),))
+    node_address = arguments("10.0.0.2")
+    objects = [
+        workload("kube-system/names", **node_address),
+        service("kube-system", "kube-dns", "names"),
+        workload("kube-system/network", hostNetwork=True, tolerations=[{"operator": "Exists"}], **node_address),
+        workload("edge/proxy", serviceAccountName="proxy"),
+        *cluster_role("edge/proxy", "networking.k8s.io", "ingresses/status", "update"),
+        workload("shop/web", hostNetwork=True, **node_address),
+    ]
+    assert held_by(GateStage.WAITING, [ORDERS.replace(location=location)], *objects) == {"web"}
+
+
+def test_clients_are_found_through_an_alias_a_pod_name_or_a_default_database() -> None:
+    objects = [
+        {**service("blog", "store", ""), "spec": {"externalName": "db-rw.shop.svc.cluster.local"}},
+        workload("blog/alias", **arguments("--host=store")),
+        workload("blog/member", **arguments("mysql://sql-0.sql.shop.svc")),
+        workload("shop/orders-api", **arguments("--host=db-rw", "--uploads=/srv/staging")),
+        workload("shop/unrelated", **arguments("--host=store", "--file=schema.sql")),
+    ]
+    assert held_by(GateStage.WAITING, [ORDERS, DUMP], *objects) == {"alias", "member", "orders-api"}
