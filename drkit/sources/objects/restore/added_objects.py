@@ -11,13 +11,15 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from drkit.cluster.kube import fields, restorable
 from drkit.cluster.kube.api import Object, Resource, is_drkit_object
+from drkit.common.values import Ref
 from drkit.sources.objects.apply_order import TypedObject
 from drkit.sources.objects.restore.cluster_managed import K3sComponents, helm_release, managed_reason
+from drkit.sources.objects.restore.workloads import selects
 
 _WITHOUT_DATA: Final = {
     "": {
@@ -84,7 +86,10 @@ def object_name(kind: Resource, obj: Object) -> ObjectName:
 
 
 def find_added(
-    live: Sequence[TypedObject], backed_up: Collection[ObjectName], backed_up_releases: Collection[str]
+    live: Sequence[TypedObject],
+    backed_up: Collection[ObjectName],
+    backed_up_releases: Collection[str],
+    api_backends: Collection[Ref] = (),
 ) -> list[AddedObject]:
     """Return the objects that a user or a deployment tool has added to a namespace, sorted by kind and name.
 
@@ -92,6 +97,7 @@ def find_added(
         live: all raw objects of the namespace, with ``apiVersion`` and ``kind``.
         backed_up: those that the backup has, whether or not a restore would apply them.
         backed_up_releases: the names of the Helm releases that these belong to.
+        api_backends: the Services of the cluster's webhooks and aggregated APIs, which the undo does not remove.
     """
     dependents: defaultdict[str, list[TypedObject]] = defaultdict(list)
     for kind, obj in live:
@@ -103,10 +109,15 @@ def find_added(
         for kind, obj in live
         if object_name(kind, obj) not in backed_up and not _is_generated(kind, obj)
     ]
+    added = [_keep_if_called(item, api_backends) for item in added]
 
-    kept = [item for item in added if item.reason_to_keep]
-    decided = [_keep_if_needed(item, kept, backed_up_releases) for item in added]
-    return sorted(decided, key=str)
+    # What is kept for another object has needs of its own.
+    while True:
+        kept = [item for item in added if item.reason_to_keep]
+        decided = [_keep_if_needed(item, kept, backed_up_releases, api_backends) for item in added]
+        if decided == added:
+            return sorted(decided, key=str)
+        added = decided
 
 
 def _is_generated(kind: Resource, obj: Object) -> bool:
@@ -132,6 +143,8 @@ def _find_risk(
         return "deleting it could delete data"
     if fields.text(obj, "spec", "persistentVolumeClaimRetentionPolicy", "whenDeleted") == "Delete":
         return "its claims would be deleted with it"
+    if kind.kind == "Secret" and fields.text(obj, "metadata", "generateName"):
+        return "a program has generated it, and may have encrypted data with it"
     if finalizers := fields.items(obj, "metadata", "finalizers"):
         return f"its finalizer {finalizers[0]} could delete more than the object"
 
@@ -160,7 +173,19 @@ def _all_dependents(owner: Object, dependents: Mapping[str, Sequence[TypedObject
                 yield kind, obj
 
 
-def _keep_if_needed(item: AddedObject, kept: Sequence[AddedObject], backed_up_releases: Collection[str]) -> AddedObject:
+def _is_api_backend(item: AddedObject, api_backends: Collection[Ref]) -> bool:
+    return item.kind.kind == "Service" and fields.namespaced_name(item.obj) in api_backends
+
+
+def _keep_if_called(item: AddedObject, api_backends: Collection[Ref]) -> AddedObject:
+    if _is_api_backend(item, api_backends):
+        return replace(item, reason_to_keep="the API server calls it, and could refuse requests without it")
+    return item
+
+
+def _keep_if_needed(
+    item: AddedObject, kept: Sequence[AddedObject], backed_up_releases: Collection[str], api_backends: Collection[Ref]
+) -> AddedObject:
     """Keep what a kept object depends on. A release that is installed again would get new passwords for its data."""
     if item.reason_to_keep:
         return item
@@ -173,12 +198,27 @@ def _keep_if_needed(item: AddedObject, kept: Sequence[AddedObject], backed_up_re
             reason = f"it belongs to the same Helm release as {other}"
         elif item.kind.kind in _USED_BY_NAME and fields.name(item.obj) in _texts(other.obj.get("spec")):
             reason = f"{other} refers to it"
+        elif _is_api_backend(other, api_backends) and selects(other.obj, item.obj):
+            reason = f"the API server calls it through {other}"
+        elif _shares_permissions(item, other):
+            reason = f"{other} needs its permissions"
         else:
             continue
 
         return AddedObject(kind=item.kind, obj=item.obj, reason_to_keep=reason)
 
     return item
+
+
+def _shares_permissions(item: AddedObject, kept: AddedObject) -> bool:
+    """Return whether an object is the binding of a kept account, or the role of a kept binding."""
+    if item.kind.kind == "RoleBinding":
+        return any(_names(subject, kept) for subject in fields.items(item.obj, "subjects"))
+    return _names(fields.mapping(kept.obj, "roleRef"), item)
+
+
+def _names(reference: Object, item: AddedObject) -> bool:
+    return reference.get("kind") == item.kind.kind and reference.get("name") == fields.name(item.obj)
 
 
 def _installed_release(item: AddedObject) -> str:

@@ -17,6 +17,8 @@ from drkit.common.values import Ref
 from drkit.sources.objects.apply_order import TypedObject
 from drkit.sources.objects.details import ExportDetails
 from drkit.sources.objects.export import exportable_kinds
+from drkit.sources.objects.gate.cluster_pods import ClusterPods
+from drkit.sources.objects.gate.required_pods import find_api_backends
 from drkit.sources.objects.partial_manifests import has_failed
 from drkit.sources.objects.restore.added_objects import AddedObject, find_added
 from drkit.sources.objects.restore.apply_object import with_type_meta
@@ -116,7 +118,8 @@ class DeleteAddedObjects(Step):
 
         names = {(entry.kind.group, entry.kind.kind, entry.name) for entry in entries}
         releases = {helm_release(objects.load_raw(entry)) for entry in entries}
-        added = find_added(list(_list_namespace(api, self.namespace)), names, releases)
+        api_backends = find_api_backends(ClusterPods(api))
+        added = find_added(list(_list_namespace(api, self.namespace)), names, releases, api_backends)
 
         # The backup does not show what existed of a kind that it could not read.
         export = ExportDetails.of(backup.source)

@@ -8,6 +8,7 @@ import pytest
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object, Resource
+from drkit.common.values import Ref
 from drkit.sources.objects.restore.added_objects import find_added, object_name
 from drkit.sources.objects.restore.cluster_managed import helm_release
 from drkit.sources.objects.restore.confirm_changes import last_writer
@@ -39,7 +40,7 @@ def decide(*added: Object, backup: tuple[Object, ...] = ()) -> dict[str, str]:
     live = [(kind_of(obj), obj) for obj in (*backup, *added)]
     names = {object_name(kind_of(obj), obj) for obj in backup}
 
-    found = find_added(live, names, {helm_release(obj) for obj in backup})
+    found = find_added(live, names, {helm_release(obj) for obj in backup}, {Ref("shop", "webhook")})
     return {fields.name(item.obj): item.reason_to_keep for item in found}
 
 
@@ -64,6 +65,7 @@ def test_what_controllers_and_drkit_create_is_not_added() -> None:
         make("example.org/v1", "Deployment", "it"),
         make("apps/v1", "StatefulSet", "it", {"persistentVolumeClaimRetentionPolicy": {"whenDeleted": "Delete"}}),
         make("v1", "Service", "it", finalizers=["service.kubernetes.io/load-balancer-cleanup"]),
+        make("v1", "Secret", "it", generateName="key-"),
     ],
 )
 def test_object_that_is_more_than_its_manifest_is_kept(obj: Object) -> None:
@@ -84,6 +86,23 @@ def test_kept_object_keeps_what_it_refers_to() -> None:
     cluster = make("postgresql.cnpg.io/v1", "Cluster", "db", {"bootstrap": {"initdb": {"secret": {"name": "login"}}}})
     decisions = decide(cluster, make("v1", "Secret", "login"), make("v1", "Secret", "other"))
     assert (decisions["login"], decisions["other"]) == ("Cluster shop/db refers to it", DELETED)
+
+
+def test_backend_of_a_webhook_is_kept_with_all_that_it_needs() -> None:
+    rbac = "rbac.authorization.k8s.io/v1"
+    template = {"metadata": {"labels": {"app": "policy"}}, "spec": {"serviceAccountName": "account"}}
+    grant = {"subjects": [{"kind": "ServiceAccount", "name": "account"}], "roleRef": {"kind": "Role", "name": "role"}}
+
+    decisions = decide(
+        make("v1", "Service", "webhook", {"selector": {"app": "policy"}}),
+        make("apps/v1", "Deployment", "backend", {"template": template}),
+        make("v1", "ServiceAccount", "account"),
+        {**make(rbac, "RoleBinding", "binding"), **grant},
+        make(rbac, "Role", "role"),
+        make("apps/v1", "Deployment", "other"),
+    )
+
+    assert {name for name, reason in decisions.items() if reason == DELETED} == {"other"}
 
 
 def test_later_helm_revisions_go_unless_the_release_is_new_and_keeps_data() -> None:
