@@ -9,9 +9,12 @@ A rebuild has no original. It renames a namespace with all its objects, and does
 
 from __future__ import annotations
 
+import base64
+import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Final
+from functools import partial
+from typing import Any, Final
 
 from drkit.cluster.kube import fields, restorable
 from drkit.cluster.kube.api import Object, Resource, is_drkit_object
@@ -108,6 +111,9 @@ _EXTERNAL_SERVICE_FIELDS: Final = (
 )
 _EXTERNAL_CLUSTER_FIELDS: Final = ("backup", "externalClusters", "plugins", "replica")
 
+_SERVICE_ADDRESS: Final = re.compile(r"\.[\w-]+(?=\.svc\b)|(?<![\w.-])[\w-]+\.[\w-]+(?=:[0-9])")
+"""Ends with the namespace: ``.shop`` in ``db.shop.svc``, or ``db.shop`` in ``db.shop:5432``."""
+
 
 @dataclass(frozen=True)
 class CopyDecision:
@@ -146,6 +152,7 @@ def decide_copy(
         restrictions.append(_without_missing_owners)
     if restriction := _RESTRICTIONS.get((kind.group, kind.kind)):
         restrictions.append(restriction)
+    restrictions.append(partial(_redirect_addresses, names=names))
 
     reasons: list[str] = []
     for restrict in restrictions:
@@ -218,9 +225,21 @@ def _find_refusal(kind: Resource, obj: Object, backup_secrets: Collection[Namesp
     if is_backup_secret or is_drkit_object(obj):
         return "it belongs to drkit, and a copy must not reach the vaults"
 
+    if kind.kind in {"Endpoints", "EndpointSlice"} and _leads_to_pods(obj):
+        return "it would lead the copy's Service to the original's pods"
+
     if kind.kind in _WORKLOAD_KINDS.get(kind.group, ()):
         return _find_workload_refusal(kind, obj)
     return ""
+
+
+def _leads_to_pods(endpoints: Object) -> bool:
+    """Return whether an address is that of a pod. A database that elects its primary writes such endpoints itself."""
+    targets = list(fields.items(endpoints, "endpoints"))
+    for subset in fields.items(endpoints, "subsets"):
+        targets += fields.items(subset, "addresses")
+
+    return any(fields.text(target, "targetRef", "kind") == "Pod" for target in targets)
 
 
 def _find_workload_refusal(kind: Resource, workload: Object) -> str:
@@ -284,6 +303,42 @@ def _without_missing_owners(obj: Object) -> _Restricted:
     if missing:
         obj = {**obj, "metadata": {**obj["metadata"], "ownerReferences": copied}}
     return obj, f"its owner ({', '.join(missing)}) is not copied, so nothing updates it"
+
+
+def _redirect_addresses(obj: Object, names: NamespaceMap) -> _Restricted:
+    """Replace the namespace in ``db.shop.svc`` and in ``db.shop:5432``. A bare ``db.shop`` may be a public name."""
+    redirected = dict(obj)
+    if obj.get("kind") == "Secret" and obj.get("data"):
+        redirected["data"] = {key: _redirect_encoded(value, names) for key, value in obj["data"].items()}
+    else:
+        redirected |= {key: _redirect(obj[key], names) for key in ("spec", "data") if key in obj}
+
+    return redirected, "its addresses of the original's Services now lead to those of the copy"
+
+
+def _redirect_encoded(value: str, names: NamespaceMap) -> str:
+    try:
+        text = base64.b64decode(value, validate=True).decode()
+    except (TypeError, ValueError):  # binary data would not survive a change of its length
+        return value
+
+    return base64.b64encode(_redirect(text, names).encode()).decode()
+
+
+def _redirect(value: Any, names: NamespaceMap) -> Any:
+    if isinstance(value, dict):
+        # The nodes pull images, and the copy of a registry may be empty.
+        return {key: item if key == "image" else _redirect(item, names) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_redirect(item, names) for item in value]
+    if not isinstance(value, str):
+        return value
+
+    def rename(address: re.Match[str]) -> str:
+        service, _, namespace = address.group().rpartition(".")
+        return f"{service}.{names.get(namespace, namespace)}"
+
+    return _SERVICE_ADDRESS.sub(rename, value)
 
 
 def _suspend_cron_job(cron_job: Object) -> _Restricted:

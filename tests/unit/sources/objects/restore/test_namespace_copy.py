@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import copy
 from typing import Any
 
@@ -63,6 +64,7 @@ HOST_PATH = [{"name": "data", "hostPath": {"path": "/srv"}}]
         (workload({"ports": [{"hostPort": 25}]}), "ports"),
         (workload({}, hostNetwork=True), "ports"),
         (workload({"volumeMounts": [{"name": "data"}]}, volumes=HOST_PATH), "storage"),
+        ({**make("v1", "Endpoints"), "subsets": [{"addresses": [{"targetRef": {"kind": "Pod"}}]}]}, "original's pods"),
     ],
 )
 def test_object_that_could_act_on_the_original_is_left_out(obj: Object, reason: str) -> None:
@@ -100,6 +102,26 @@ def test_service_shares_no_outside_address_with_the_original(exposure: Object) -
     decision = decide(make("v1", "Service", {**internal, **exposure}))
     assert decision.obj == make("v1", "Service", internal)
     assert len(decision.reasons) == 1
+
+
+@pytest.mark.parametrize(
+    ("original", "copied"),
+    [
+        ("postgres://shop@db-rw.shop:5432/shop", "postgres://shop@db-rw.copy:5432/shop"),
+        ("$(POD).queue.shop.svc.cluster.local", "$(POD).queue.copy.svc.cluster.local"),
+        ("shop.blog.svc:80", "shop.blog.svc:80"),
+        ("https://example.shop/ mail.example.shop:25", "https://example.shop/ mail.example.shop:25"),
+    ],
+)
+def test_copy_calls_its_own_services(original: str, copied: str) -> None:
+    def objects_with(text: str) -> list[Object]:
+        return [
+            workload({"image": "registry.shop:5000/web", "args": [text]}),
+            {**make("v1", "ConfigMap"), "data": {"url": text}},
+            {**make("v1", "Secret"), "data": {"url": base64.b64encode(text.encode()).decode(), "binary": "/w=="}},
+        ]
+
+    assert [decide(obj).obj for obj in objects_with(original)] == objects_with(copied)
 
 
 def test_marks_for_other_controllers_are_removed_and_named() -> None:
