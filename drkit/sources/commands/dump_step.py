@@ -81,13 +81,14 @@ class LoadDump(Step):
             claims=tuple(Ref(namespace, name) for name in dump.claims),
             hosts=tuple(f"{namespace}/{name}" for name in dump.services),
             server=self.workload,
+            is_embedded=bool(dump.settings.path),
         )
 
     def connected_addresses(self, context: RestoreContext) -> set[str]:
-        entry = CommandDetails.of(context.sources[self.source]).settings
-        if entry.path:  # the peers of an application with SQLite are its visitors
+        if self.data_location(context).is_embedded:  # the peers of an application are its visitors
             return set()
 
+        entry = CommandDetails.of(context.sources[self.source]).settings
         try:
             return find_client_addresses(find_workload_pod(context.shared(LiveObjects).api, entry))
         except SourceFailed as error:  # a server that does not run has no clients

@@ -109,6 +109,22 @@ def test_undo_to_a_smaller_state_raises_no_alarm(shop: Site) -> None:
 
 
 @pytest.mark.hours
+def test_resumed_undo_ends_the_alarm_too(shop: Site) -> None:
+    (good,) = shop.points()
+    query(shop, "delete from note")
+    shop.run("backup")
+    assert shop.run("accept", "--json").json()["losses"]
+
+    (shop.path / "from-0.dsn").write_text(shop.postgres.address("shop", user="app", password="secret-of-app"))
+    query(shop, "alter role app createdb")
+    with shop.connect("shop"):  # the owner cannot disconnect a superuser
+        shop.run(*UNDO, "--point", good["id"], expect=1)
+
+    shop.run("restore", "--to", "here", "--resume", "--confirm", "shop")
+    assert not shop.run("accept", "--json").json()["losses"]
+
+
+@pytest.mark.hours
 def test_copy_table_and_dropped_database(shop: Site) -> None:
     query(shop, "create database staging template shop", "postgres")
     assert "the previous staging is kept" in shop.run(*UNDO, "--as", "staging").out
