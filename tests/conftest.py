@@ -26,6 +26,7 @@ from drkit_lab.docker_engine import connect
 from drkit_lab.postgres import LabPostgres
 from drkit_lab.releases import STAND_IN_DEPLOYMENT
 from drkit_lab.storage_box_server import BorgServer, run_borg_server
+from tests.support.forked_borg import borg_fork_server
 from tests.support.hetzner import hetzner_openapi
 from tests.support.lab.admin_machine import build_admin_image
 from tests.support.lab.cluster_queries import get_object
@@ -193,6 +194,23 @@ def simulation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Simulation:
 def _isolate_child_processes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Track this test's child processes separately, so that stopping them all spares the shared servers."""
     monkeypatch.setattr(process, "_children", set())
+
+
+@pytest.fixture(scope="session")
+def forked_borg() -> Iterator[tuple[str, ...]]:
+    with borg_fork_server() as command:
+        yield command
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _fork_borg(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Start Borg without the cost of its imports. This has the scope of the fixtures that make shared backups."""
+    needs_own_borg = request.node.get_closest_marker("own_borg") or request.config.option.stage == "hours"
+
+    with pytest.MonkeyPatch.context() as patch:
+        if not needs_own_borg:
+            patch.setattr("drkit.vault.borg.BORG", request.getfixturevalue("forked_borg"))
+        yield
 
 
 @pytest.fixture

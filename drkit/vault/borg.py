@@ -52,7 +52,7 @@ _log = logging.getLogger(__name__)
 _T = TypeVar("_T")
 _Writer = TypeVar("_Writer", bound=ArchiveProcess)
 
-BORG = (sys.executable, "-P", guard.__file__, "borg")
+BORG: tuple[str, ...] = (sys.executable, "-P", guard.__file__, "borg")
 """The start of each command line that runs Borg on this machine."""
 
 _SHORT_SECONDS = 600.0

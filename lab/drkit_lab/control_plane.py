@@ -28,6 +28,7 @@ from drkit.common.errors import DrkitError, KubeUnreachable
 from drkit.common.state import write_durably
 from drkit.common.waiting import NotReady, wait_for
 from drkit_lab import packages
+from drkit_lab.k3s.standin.processes import GO_RUNTIME
 from drkit_lab.ports import free_port
 
 SERVICE_CIDR: Final = "10.43.0.0/16"
@@ -140,7 +141,7 @@ class _Processes:
         with (self._directory / f"{name}.log").open("ab") as log:
             self._running[name] = process.spawn(
                 [str(self._directory / "programs" / name), *self._arguments[name]],
-                env=process.clean_environment(),
+                env={**process.clean_environment(), **GO_RUNTIME},
                 cwd=str(self._directory),
                 stdout=log,
                 stderr=log,

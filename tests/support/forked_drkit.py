@@ -14,6 +14,7 @@ import tempfile
 from pathlib import Path
 
 import drkit
+from drkit.vault import borg
 
 _PRELOADED_PACKAGES = (
     "drkit.backup.",
@@ -34,7 +35,7 @@ def run_forked(argv: list[str], *, cwd: Path, env: dict[str, str], deadline: flo
     with tempfile.TemporaryDirectory() as directory:
         out = Path(directory, "out")
         err = Path(directory, "err")
-        child = _CONTEXT.Process(target=_run, args=(argv, cwd, env, out, err))
+        child = _CONTEXT.Process(target=_run, args=(argv, cwd, env, out, err), kwargs={"borg_command": borg.BORG})
         child.start()
         child.join(deadline)
 
@@ -44,7 +45,9 @@ def run_forked(argv: list[str], *, cwd: Path, env: dict[str, str], deadline: flo
         return child.exitcode, out.read_text(), err.read_text()
 
 
-def _run(argv: list[str], cwd: Path, env: dict[str, str], out: Path, err: Path) -> None:
+def _run(
+    argv: list[str], cwd: Path, env: dict[str, str], out: Path, err: Path, *, borg_command: tuple[str, ...]
+) -> None:
     from drkit.cli.main import main  # noqa: PLC0415 - only the child needs it
 
     for descriptor, path in enumerate((Path(os.devnull), out, err)):
@@ -54,6 +57,7 @@ def _run(argv: list[str], cwd: Path, env: dict[str, str], out: Path, err: Path) 
     os.environ.clear()
     os.environ.update(env)
     sys.argv = argv
+    borg.BORG = borg_command
     tempfile.tempdir = None
     try:
         main()

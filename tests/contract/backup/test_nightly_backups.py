@@ -19,7 +19,7 @@ from tests.support.vault.engines import run_backup, run_prune
 from tests.support.vault.memory_vault import MemoryVault
 from tests.support.vault.several_vaults import Source
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.own_borg]
 
 
 NIGHTS = 300

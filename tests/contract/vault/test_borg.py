@@ -22,6 +22,8 @@ from tests.support.streams import NAME, ContentStream, read, stream
 from tests.support.tcp_proxy import cutting_proxy
 from tests.support.vault.repositories import PASSPHRASE, local_repository, remote_repository
 
+pytestmark = pytest.mark.own_borg
+
 
 def _fill(vault: BorgVault, content: bytes) -> None:
     with stream(content) as source_stream:

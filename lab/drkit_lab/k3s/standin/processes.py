@@ -20,6 +20,9 @@ from .log import FatalError
 _GRACE_SECONDS = 1.5
 """The time between SIGTERM and SIGKILL. etcd needs under a second; the API server would wait for its watchers."""
 
+GO_RUNTIME = {"GOGC": "400", "GOMAXPROCS": "1"}
+"""Saves a quarter of the components' processor time, for a third more memory. All of a lab shares a few cores."""
+
 _POLL_SECONDS = 0.2
 _WAIT_LOG_SECONDS = 10.0
 
@@ -40,7 +43,7 @@ class ComponentProcesses:
         log.info(f"Running {name}")
         self._running[name] = subprocess.Popen(
             ["setpriv", "--pdeathsig", "TERM", "--", *argv],
-            env={**os.environ, **(environment or {})},
+            env={**GO_RUNTIME, **os.environ, **(environment or {})},
             stdin=subprocess.DEVNULL,
             process_group=0,
         )
