@@ -1,4 +1,4 @@
-name: Released k3s and CloudNativePG
+name: Released k3s, CloudNativePG, Flux and Argo CD
 on:
   schedule:
     - cron: "17 2 * * *"
@@ -14,7 +14,7 @@ jobs:
         k3s: [v1.33.6-k3s1, v1.34.4-k3s1]
         cnpg: [1.25.1, 1.30.0] # the oldest and the newest in docs/cloudnative-pg.md
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 90
+    timeout-minutes: 120
     env:
       DRKIT_LAB_K3S_TAG: ${{ matrix.k3s }}
       DRKIT_LAB_CNPG_TAG: ${{ matrix.cnpg }}

@@ -5,7 +5,6 @@ The repository has the layout of ``flux bootstrap``: a root deploys itself, and 
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,25 +13,31 @@ from typing import Any
 import pytest
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import Object, get_if_exists
+from drkit.cluster.kube.api import Object
 from drkit.common.findings import Finding
-from drkit.restore.report import RestoreReport
-from drkit.restore.undo_run import UndoResult
-from drkit.sources.objects.gitops.rebuild_steps import HoldDeletions, PrepareReconcilers
 from tests.support.kube.manifest_export import export
-from tests.support.lab.flux import Files, Flux, Repository, install_controller, kustomization, running_flux
-from tests.support.lab.gitops_undo import BeforeStep, config_map, follow, undo
+from tests.support.lab.flux import Flux, Repository, install_controller, kustomization, running_flux
+from tests.support.lab.git_repository import Files
+from tests.support.lab.gitops_undo import (
+    ALL_KINDS,
+    GOOD,
+    MENU,
+    PAGES,
+    BeforeStep,
+    DeployedWiki,
+    blog,
+    complete_report,
+    config_map,
+    follow,
+    repeating,
+    run_rebuild_steps,
+    undo,
+)
 from tests.support.lab.lab_commands import COLD_START_SECONDS
-from tests.support.lab.live_wiki import DEPLOYMENTS, WIKI, LiveWiki, live_wiki
-from tests.support.restore.api_steps import step_runner
+from tests.support.lab.live_wiki import DEPLOYMENTS, WIKI, live_wiki
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.hours, pytest.mark.real, pytest.mark.timeout(COLD_START_SECONDS)]
-
-ALL_KINDS = ("manifests", "volumes", "command", "database", "globals")
-GOOD = ["good"] * 3
-DELETION_SECONDS = 240.0
-"""On a busy machine, the deletion of a namespace can take more than a minute."""
 
 ROOT = "flux-system/flux-system"
 APP = "flux-system/wiki"
@@ -40,29 +45,13 @@ BLOG = "flux-system/blog"
 TENANT = "wiki/wiki"
 """Takes the place of ``APP`` where the Kustomization is in the application's namespace."""
 
-SETTINGS = f"{WIKI}/configmaps/settings"
-MENU = f"{WIKI}/configmaps/menu"
-PAGES = f"{WIKI}/persistentvolumeclaims/pages"
-
-
-def blog(title: str) -> Files:
-    metadata = {"namespace": "default", "name": "blog"}
-    return {"blog/all.yaml": [{"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {"t": title}}]}
-
 
 @dataclass(frozen=True, kw_only=True)
-class Fleet:
+class Fleet(DeployedWiki):
     """The wiki, Flux, and the repository of the root."""
 
-    wiki: LiveWiki
     flux: Flux
     git: Repository
-
-    @property
-    def wiki_files(self) -> dict[str, list[Object]]:
-        """One file for each object, such as ``wiki/ConfigMap-menu.yaml``."""
-        objects = [*self.wiki.manifests, config_map("menu")]
-        return {f"wiki/{obj['kind']}-{fields.name(obj)}.yaml": [obj] for obj in objects}
 
     def bootstrap(self, files: Files | None = None) -> None:
         """Let Flux take over the wiki. ``files`` change the default layout."""
@@ -86,21 +75,6 @@ class Fleet:
         file = "wiki/Namespace-wiki.yaml"
         self.bootstrap({file: [], "cluster/wiki.yaml": [*self.wiki_files[file], kustomization(TENANT, "wiki")]})
 
-    def exists(self, path: str) -> bool:
-        """Return whether an object exists, and is not being deleted."""
-        obj = get_if_exists(self.wiki.api, path)
-        return obj is not None and "deletionTimestamp" not in obj["metadata"]
-
-    def wait_for_deletion(self, path: str) -> None:
-        until(lambda: not self.uid(path), DELETION_SECONDS, every=0.3)
-
-    def uid(self, path: str) -> str:
-        """Return an empty string if the object does not exist."""
-        return fields.text(get_if_exists(self.wiki.api, path), "metadata", "uid")
-
-    def theme(self) -> str:
-        return fields.text(self.wiki.api.get(SETTINGS), "data", "theme")
-
     def _has_deployed(self) -> bool:
         return all(fields.text(obj, "status", "lastAppliedRevision") for obj in self.flux.kustomizations().values())
 
@@ -114,18 +88,6 @@ def controller() -> Path:
 def fleet(controller: Path, tmp_path: Path, lab_directory: Path) -> Iterator[Fleet]:
     with live_wiki(tmp_path, lab_directory) as wiki, running_flux(controller, wiki.plane, tmp_path / "flux") as flux:
         yield Fleet(wiki=wiki, flux=flux, git=flux.add_repository("fleet"))
-
-
-def complete_report(result: UndoResult) -> RestoreReport:
-    assert result.report
-    assert (result.report.partial, result.report.differing_objects) == ((), 0), result.report.warnings
-    return result.report
-
-
-def named_commits(repository: Repository, task: Finding) -> list[str]:
-    """Return the commits that the ``git log`` of a task lists."""
-    (commits,) = re.findall(r"`git log (\S+)`", task.message)
-    return repository.log(commits)
 
 
 def test_only_the_owner_waits_for_an_undo_of_data(fleet: Fleet) -> None:
@@ -171,7 +133,7 @@ def test_bad_commit_is_undone_and_flux_waits_for_its_revert(fleet: Fleet) -> Non
 
     (task,) = complete_report(undo(wiki, "wiki")).todo
     assert "Git no longer has PersistentVolumeClaim wiki/pages, Deployment wiki/web" in task.message
-    assert named_commits(fleet.git, task) == [bad]
+    assert fleet.git.named_commits(task) == [bad]
 
     fleet.flux.reconcile(ROOT, APP)
     assert fleet.flux.suspended() == {APP}
@@ -206,7 +168,7 @@ def test_application_that_a_commit_has_removed_from_the_root_comes_back(fleet: F
 
     if owner == TENANT:
         assert fleet.flux.suspended() == {ROOT, TENANT}
-        assert [named_commits(fleet.git, task) for task in tasks] == [[bad]]
+        assert [fleet.git.named_commits(task) for task in tasks] == [[bad]]
     else:  # the Kustomization was outside the namespace, so nothing deploys the wiki now
         assert (fleet.flux.suspended(), tasks) == (set(), [])
 
@@ -224,14 +186,7 @@ def test_namespace_that_flux_has_recreated_goes_back_before_its_loss(fleet: Flee
 
     # In a repository with several applications, the revision rarely stays that of the backup.
     fleet.git.commit(blog("second"))
-    lost = fleet.uid(WIKI)
-    wiki.api.delete(WIKI)
-    until(lambda: fleet.uid(WIKI) not in {lost, ""}, DELETION_SECONDS, every=0.3)
-
-    wiki.wait_for_pods()
-    until(lambda: not wiki.page.exists())
-    wiki.page.parent.mkdir()
-    wiki.write("empty")
+    fleet.lose_namespace()
     wiki.back_up(*ALL_KINDS)
 
     result = undo(wiki, "wiki")
@@ -280,7 +235,7 @@ def test_commit_in_the_repository_of_the_parent_keeps_the_child_paused(fleet: Fl
     tasks = complete_report(undo(wiki, "wiki/configmap/settings", no_save=True)).todo
     fleet.flux.reconcile(ROOT, APP)
     assert fleet.theme() == "light"
-    assert [named_commits(fleet.git, task) for task in tasks] == [[bad]]
+    assert [fleet.git.named_commits(task) for task in tasks] == [[bad]]
 
 
 def test_undo_does_not_wait_for_the_health_check_of_a_bad_release(fleet: Fleet) -> None:
@@ -296,29 +251,34 @@ def test_undo_does_not_wait_for_the_health_check_of_a_bad_release(fleet: Fleet) 
 
     report = complete_report(undo(wiki, "manifests/wiki"))
     assert "has not finished" not in str(report.warnings)
-    assert [named_commits(fleet.git, task) for task in report.todo] == [[bad]]
+    assert [fleet.git.named_commits(task) for task in report.todo] == [[bad]]
 
     fleet.flux.reconcile(APP)
     assert "missing" not in str(wiki.api.get(f"{DEPLOYMENTS}/web")["spec"])
 
 
-def rebuild(fleet: Fleet, mode: str, since_backup: Files, *, holds_all: bool = False) -> tuple[str, list[Finding]]:
-    """Run the steps of a rebuild around the start of Flux. Return the commit since the backup, and the tasks."""
+def rebuild(fleet: Fleet, mode: str, *, holds_all: bool = False) -> tuple[Finding, ...]:
+    """Run the steps of a rebuild around the start of Flux, and return the tasks."""
     fleet.flux.stop()
     exported = export(fleet.wiki.api)
-    commit = fleet.git.commit(since_backup)
 
     if mode == "manifests":
         for name, obj in fleet.flux.kustomizations().items():
             fleet.wiki.api.patch(f"{fleet.flux.path(name)}/status", {"status": dict.fromkeys(obj["status"])})
 
-    with step_runner(exported, fleet.wiki.plane, mode) as runner:
-        runner.run(PrepareReconcilers(holds_all=holds_all))
-        fleet.flux.start()
-        tasks = runner.run(HoldDeletions()).tasks
+    with repeating(fleet.flux.answer_requests):
+        tasks = run_rebuild_steps(fleet.wiki, exported, mode, fleet.flux.start, holds_all=holds_all)
 
     fleet.flux.reconcile(ROOT, APP, BLOG)
-    return commit, [task for task in tasks if task.hint]
+    return tasks
+
+
+def commit_after_backup(repository: Repository, files: Files) -> str:
+    """Make a commit that Flux sees only if it is asked to fetch."""
+    repository.has_webhook = False
+    commit = repository.commit(files)
+    repository.has_webhook = True
+    return commit
 
 
 @pytest.mark.parametrize(
@@ -326,42 +286,53 @@ def rebuild(fleet: Fleet, mode: str, since_backup: Files, *, holds_all: bool = F
     [("etcd", {}, {APP}), ("manifests", {}, {APP}), ("etcd", {"suspend": False}, {ROOT, APP})],
     ids=["etcd", "manifests", "suspend in Git"],
 )
-def test_rebuild_deletes_nothing_until_the_user_resumes(
+def test_rebuild_resumes_only_where_git_has_not_changed(
     fleet: Fleet, mode: str, spec: dict[str, Any], paused: set[str]
 ) -> None:
-    fleet.bootstrap({"cluster/wiki.yaml": [kustomization(APP, "wiki", **spec)]})
+    application = fleet.flux.add_repository("application")
+    application.commit(fleet.wiki_files)
+    fleet.bootstrap({"cluster/wiki.yaml": [kustomization(APP, "wiki", "application", **spec)]})
 
-    dropping = {"wiki/ConfigMap-menu.yaml": [], "wiki/ConfigMap-settings.yaml": [config_map("settings", "dark")]}
-    commit, (task,) = rebuild(fleet, mode, dropping)
+    assert rebuild(fleet, mode) == ()
+    assert fleet.flux.suspended() == set()
 
-    assert (fleet.exists(MENU), fleet.theme(), fleet.flux.suspended()) == (True, "dark", paused)
-    assert named_commits(fleet.git, task) == [commit]
+    commit = commit_after_backup(application, {"wiki/ConfigMap-menu.yaml": []})
+    (task,) = rebuild(fleet, mode)
+    assert (fleet.exists(MENU), fleet.flux.suspended()) == (True, paused)
+    assert application.named_commits(task) == [commit]
 
     follow(fleet.wiki, task)
     fleet.wait_for_deletion(MENU)
 
 
-def test_rebuild_keeps_an_application_that_git_has_removed_from_the_root(fleet: Fleet) -> None:
-    fleet.bootstrap()
-    removal: Files = {name: [] for name in ("cluster/wiki.yaml", *fleet.wiki_files)}
-    commit, (task,) = rebuild(fleet, "manifests", removal)
+@pytest.mark.parametrize("declared", [[], [kustomization(APP, "blog", "application")]], ids=["removed", "other path"])
+def test_rebuild_keeps_an_application_that_a_commit_of_the_root_would_delete(
+    fleet: Fleet, declared: list[Object]
+) -> None:
+    fleet.flux.add_repository("application").commit({**fleet.wiki_files, **blog("first")})
+    fleet.bootstrap({"cluster/wiki.yaml": [kustomization(APP, "wiki", "application")]})
 
-    assert f"Git no longer has Kustomization {APP}" in task.message
-    assert (fleet.exists(WIKI), fleet.flux.suspended()) == (True, {ROOT})
+    commit = commit_after_backup(fleet.git, {"cluster/wiki.yaml": declared})
+    (task,) = rebuild(fleet, "manifests")
+    assert (fleet.exists(WIKI), fleet.flux.suspended()) == (True, {ROOT, BLOG})
+    assert fleet.git.named_commits(task) == [commit]
 
     reverted = fleet.git.revert(commit)
     follow(fleet.wiki, task)
-    fleet.flux.wait_for_commit(reverted, ROOT, APP)
-    assert fleet.wiki.read() == GOOD
+    fleet.flux.wait_for_commit(reverted, ROOT, BLOG)
+    fleet.flux.reconcile(APP)
+    assert (fleet.exists(WIKI), fleet.wiki.read()) == (True, GOOD)
 
 
-def test_rebuild_to_an_earlier_time_applies_no_commit(fleet: Fleet) -> None:
+def test_rebuild_to_an_earlier_time_stays_paused_even_if_git_has_not_changed(fleet: Fleet) -> None:
     fleet.bootstrap()
-    changes = {"wiki/ConfigMap-menu.yaml": [], "wiki/ConfigMap-settings.yaml": [config_map("settings", "dark")]}
-    commit, (task,) = rebuild(fleet, "manifests", changes, holds_all=True)
+    (task,) = rebuild(fleet, "manifests", holds_all=True)
 
+    changes = {"wiki/ConfigMap-menu.yaml": [], "wiki/ConfigMap-settings.yaml": [config_map("settings", "dark")]}
+    commit = fleet.git.commit(changes)
+    fleet.flux.reconcile(ROOT, APP)
     assert (fleet.exists(MENU), fleet.theme()) == (True, "light")
-    assert named_commits(fleet.git, task) == [commit]
+    assert fleet.git.named_commits(task) == [commit]
 
     follow(fleet.wiki, task)
     fleet.flux.wait_for_commit(commit, ROOT, APP, BLOG)

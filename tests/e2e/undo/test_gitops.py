@@ -9,7 +9,7 @@ import pytest
 
 from drkit.browse.inspect_points import show_point
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import Object
+from drkit.cluster.kube.api import Object, patch_if_exists
 from drkit.common import process
 from drkit.common.clock import SystemClock
 from drkit.common.errors import Interrupted
@@ -17,10 +17,10 @@ from drkit.common.findings import Finding
 from drkit.common.progress import PlainReporter
 from drkit.service.status.assess import assess_status
 from drkit.service.status.gather import gather_facts
-from drkit.sources.objects.gitops import live_steps
-from drkit.sources.objects.gitops.pauses import Pause, pausing_patch
-from drkit.sources.objects.gitops.rebuild_steps import HoldDeletions, PrepareReconcilers
+from drkit.sources.objects.gitops import fetch_revisions, live_steps
+from drkit.sources.objects.gitops.pauses import REFRESH_ANNOTATION, Pause, pausing_patch
 from drkit.sources.objects.gitops.reconcilers import ObjectKey, find_reconcilers, read_reconcilers
+from drkit.sources.objects.gitops.report import list_resume_tasks
 from drkit.sources.objects.kind import Manifests
 from tests.support.kube.gitops_objects import (
     COMMITS_SINCE,
@@ -28,14 +28,15 @@ from tests.support.kube.gitops_objects import (
     OLD_COMMIT,
     application,
     application_set,
+    definition,
     gitops_definitions,
     helm_release,
     kustomization,
 )
 from tests.support.kube.manifest_export import export
-from tests.support.lab.gitops_undo import BeforeStep, config_map, follow, undo
+from tests.support.lab.flux import pending_request
+from tests.support.lab.gitops_undo import BeforeStep, config_map, follow, repeating, run_rebuild_steps, undo
 from tests.support.lab.live_wiki import DEPLOYMENTS, WIKI, LiveWiki, live_wiki
-from tests.support.restore.api_steps import step_runner
 
 pytestmark = pytest.mark.slow
 
@@ -45,9 +46,21 @@ RELEASE = helm_release("wiki/release")
 APPS = kustomization("default/apps", [THEME, RELEASE])
 MENU_APPLICATION = application("default/menu", [MENU])
 
+SOURCE_VERSION = "source.toolkit.fluxcd.io/v1"
+SOURCES = f"/apis/{SOURCE_VERSION}/namespaces/default"
+
 
 def path_of(reconciler: Object) -> str:
     return find_reconcilers([reconciler])[ObjectKey.of(reconciler)].path
+
+
+def source(kind: str, name: str, **spec: object) -> Object:
+    return {
+        "apiVersion": SOURCE_VERSION,
+        "kind": kind,
+        "metadata": {"namespace": "default", "name": name},
+        "spec": spec,
+    }
 
 
 def deploy(wiki: LiveWiki, *objects: Object) -> None:
@@ -82,8 +95,12 @@ def pauses_in_status(wiki: LiveWiki) -> list[Finding]:
 @pytest.fixture(scope="module")
 def backed_up(tmp_path_factory: pytest.TempPathFactory, lab_directory: Path) -> Iterator[tuple[LiveWiki, str]]:
     with live_wiki(tmp_path_factory.mktemp("wiki"), lab_directory) as wiki:
-        wiki.plane.make(gitops_definitions())
+        repositories = definition(SOURCE_VERSION, "GitRepository", "gitrepositories")
+        wiki.plane.make([*gitops_definitions(), repositories, definition(SOURCE_VERSION, "HelmChart", "helmcharts")])
         wiki.plane.kubectl("wait", "--for=condition=established", "crd", "--all")
+        wiki.plane.make(
+            [source("GitRepository", "fleet"), source("HelmChart", "chart", sourceRef=APPS["spec"]["sourceRef"])]
+        )
 
         deploy(wiki, THEME, MENU, RELEASE, APPS, MENU_APPLICATION)
         deploy(
@@ -184,49 +201,97 @@ def test_pause_ends_after_ctrl_c_and_after_a_kill_with_the_next_undo(
     assert change.description.startswith("resume Kustomization default/apps")
 
 
-@pytest.mark.parametrize("mode", [pytest.param("etcd", marks=pytest.mark.hours), "manifests"])
-def test_rebuild_deletes_nothing_that_git_has_dropped(wiki: LiveWiki, mode: str) -> None:
-    def restore_state() -> None:
-        if mode == "manifests":
-            wiki.api.patch(f"{apps}/status", {"status": dict.fromkeys(APPS["status"])})
-        else:  # the snapshot was taken during an undo
-            wiki.api.patch(apps, pausing_patch(wiki.api.get(apps), Pause(namespaces=("wiki",))))
+def answer_flux(wiki: LiveWiki, path: str, revision: str) -> None:
+    """Report what source-controller has fetched. After a failure, for an empty revision, the old artifact stays."""
+    if request := pending_request(wiki.api.get(path)):
+        artifact = {"revision": revision} if revision else {}
+        ready = {"type": "Ready", "status": str(bool(revision))}
+        status = {"lastHandledReconcileAt": request, "artifact": artifact, "conditions": [ready]}
+        wiki.api.patch(f"{path}/status", {"status": status})
 
-    apps = path_of(APPS)
+
+def answer_argo(wiki: LiveWiki, commit: str) -> None:
+    """Report what Argo CD has fetched for drkit's probes."""
+    for obj in wiki.plane.objects("/apis/argoproj.io/v1alpha1/applications"):
+        if "sources" in obj["spec"] and fields.text(obj, "metadata", "annotations", REFRESH_ANNOTATION):
+            sync = {"status": "Synced", "revisions": [commit]} if commit else {"status": "Unknown"}
+            answer = {"metadata": {"annotations": {REFRESH_ANNOTATION: None}}, "status": {"sync": sync}}
+            patch_if_exists(wiki.api, path_of(obj), answer)
+
+
+def rebuild(
+    wiki: LiveWiki, mode: str, commit: str, chart: str = "1.2.0", *, holds_all: bool = False
+) -> tuple[Finding, ...]:
+    """Run the steps of a rebuild while Git has a commit, or is unreachable if that is empty. Return the tasks."""
+    reconcilers = read_reconcilers(wiki.api)
+    of_flux = [reconciler for key, reconciler in reconcilers.items() if key.group.endswith("fluxcd.io")]
+
+    for reconciler in of_flux:
+        ready = {"type": "Ready", "status": "True"}
+        status = {"observedGeneration": reconciler.document["metadata"]["generation"], "conditions": [ready]}
+        wiki.api.patch(f"{reconciler.path}/status", {"status": status})
+
     exported = export(wiki.api)
-    web = kustomization("default/web", [wiki.api.get(f"{DEPLOYMENTS}/web")])
+    if mode == "manifests":
+        for reconciler in of_flux:
+            wiki.api.patch(f"{reconciler.path}/status", {"status": None})
+        follow(wiki, *list_resume_tasks(reconcilers))  # an export has no pauses
 
-    with step_runner(exported, wiki.plane, mode) as runner:
-        # After a plain loss, Flux applies a commit that has dropped the theme.
-        restore_state()
-        runner.run(PrepareReconcilers(holds_all=False))
-        assert paused(wiki) == {"by-user"}
-        assert "inventory" not in wiki.api.get(apps)["status"]
+    def check_all_paused() -> None:
+        assert paused(wiki) == {key.name for key in reconcilers}
 
-        deploy(wiki, web, kustomization("default/apps", [RELEASE], NEW_COMMIT))
-        task, following = runner.run(HoldDeletions()).tasks
-        assert paused(wiki) == {"apps", "by-user"}
-        assert "Git no longer has ConfigMap wiki/theme" in task.message
-        assert COMMITS_SINCE in task.message
-        assert OLD_COMMIT[:12] in following.message
-        assert len(wiki.api.get(apps)["status"]["inventory"]["entries"]) == 2
+    def answer() -> None:
+        answer_flux(wiki, f"{SOURCES}/gitrepositories/fleet", f"main@sha1:{commit}" if commit else "")
+        answer_flux(wiki, f"{SOURCES}/helmcharts/chart", chart)
+        answer_argo(wiki, commit)
 
-        during_hold = export(wiki.api)
-        follow(wiki, task)
+    with repeating(answer):
+        tasks = run_rebuild_steps(wiki, exported, mode, check_all_paused, holds_all=holds_all)
 
-        # After a restore to an earlier time, nothing follows Git.
-        restore_state()
-        runner.run(PrepareReconcilers(holds_all=True))
-        tasks = runner.run(HoldDeletions()).tasks
-        assert paused(wiki) == {key.name for key in read_reconcilers(wiki.api)}
-        assert wiki.api.get(apps)["status"]["inventory"] == APPS["status"]["inventory"]
-        assert any("HelmRelease wiki/release" in task.message and "..HEAD`" in task.message for task in tasks)
-        follow(wiki, *tasks)
+    assert read_reconcilers(wiki.api).keys() == reconcilers.keys(), "a probe is left"
+    return tasks
 
-    # Git would still delete the theme if that cluster were lost again.
-    with step_runner(during_hold, wiki.plane, mode) as runner:
-        runner.run(PrepareReconcilers(holds_all=False))
-        assert paused(wiki) == {"apps", "by-user"}
 
-    follow(wiki, task)
-    deploy(wiki, web)
+@pytest.mark.parametrize("mode", [pytest.param("etcd", marks=pytest.mark.hours), "manifests"])
+def test_rebuild_resumes_only_what_would_apply_the_same(
+    wiki: LiveWiki, mode: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(fetch_revisions, "_POLL_SECONDS", 0.2)
+    deploy(wiki, RELEASE)
+    everything = {key.name for key in read_reconcilers(wiki.api)}
+
+    # The backup was taken during an undo. Since then, only the chart has changed.
+    apps = path_of(APPS)
+    wiki.api.patch(apps, pausing_patch(wiki.api.get(apps), Pause(namespaces=("wiki",))))
+    (upgrade,) = rebuild(wiki, mode, OLD_COMMIT, chart="2.0.0")
+    assert paused(wiki) == {"release", "by-user"}
+    assert "the backup had revision 1.2.0, and the newest is 2.0.0" in upgrade.message
+    assert wiki.api.get(apps)["status"]["inventory"] == APPS["status"]["inventory"]
+    assert wiki.api.get(path_of(RELEASE))["status"]["history"] == RELEASE["status"]["history"]
+
+    # That cluster is lost too, after a commit. The earlier hold stays.
+    tasks = rebuild(wiki, mode, NEW_COMMIT)
+    assert paused(wiki) == everything
+    assert [task for task in tasks if COMMITS_SINCE not in task.message] == [upgrade]
+    follow(wiki, *tasks)
+
+
+@pytest.mark.hours
+def test_rebuild_resumes_nothing_without_git_or_for_an_earlier_time(
+    wiki: LiveWiki, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    deploy(wiki, RELEASE)
+    everything = {key.name for key in read_reconcilers(wiki.api)}
+    assert rebuild(wiki, "etcd", OLD_COMMIT) == ()
+
+    tasks = rebuild(wiki, "etcd", OLD_COMMIT, holds_all=True)
+    assert paused(wiki) == everything
+    assert any("HelmRelease wiki/release" in task.message and "..HEAD`" in task.message for task in tasks)
+    follow(wiki, *tasks)
+
+    # The sources still show the revisions of the backup.
+    monkeypatch.setattr(fetch_revisions, "_FETCH_SECONDS", 10.0)
+    tasks = rebuild(wiki, "etcd", "")
+    assert paused(wiki) == everything
+    assert all("was not fetched" in task.message for task in tasks)
+    follow(wiki, *tasks)

@@ -7,11 +7,10 @@ GitRepository. The format is in ``docs/spec/v1/gitrepositories.md`` of source-co
 from __future__ import annotations
 
 import hashlib
-import json
 import subprocess
 import threading
 import uuid
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime
 from functools import partial
@@ -25,6 +24,8 @@ from drkit.common.progress import PlainReporter
 from drkit_lab.docker_engine import connect
 from drkit_lab.image_build import ensure_base
 from drkit_lab.k3s.standin_build import GoModule, compile_module
+from tests.support.kube.gitops_objects import definition
+from tests.support.lab.git_repository import Files, GitRepository
 from tests.support.lab.planes import Plane
 from tests.support.waiting import until
 
@@ -45,10 +46,6 @@ _KUSTOMIZATIONS = "/apis/kustomize.toolkit.fluxcd.io/v1"
 _SOURCE_GROUP = "source.toolkit.fluxcd.io"
 _SOURCE_KINDS = {"GitRepository": "gitrepositories", "OCIRepository": "ocirepositories", "Bucket": "buckets"}
 """kustomize-controller does not start unless it can watch all of these."""
-_GIT_ENVIRONMENT = {"PATH": "/usr/local/bin:/usr/bin:/bin", "GIT_CONFIG_NOSYSTEM": "1"}
-
-Files = Mapping[str, Sequence[Object]]
-"""The objects in each file of a repository, by its path. A file without objects is removed."""
 
 
 def install_controller() -> Path:
@@ -69,18 +66,16 @@ def kustomization(name: str, path: str, repository: str = "fleet", **spec: Any) 
     }
 
 
-class Repository:
-    """A Git repository, and the stand-in for what source-controller does with it."""
+class Repository(GitRepository):
+    """A Git repository, and the stand-in for source-controller. With ``has_webhook``, it fetches every commit."""
 
     def __init__(self, name: str, cluster: Plane, artifacts: Path, artifacts_url: str) -> None:
-        self._name = name
+        super().__init__(artifacts.with_name(name))
+        self.has_webhook = True
+        self._path = f"/apis/{_SOURCE_GROUP}/v1/namespaces/{NAMESPACE}/gitrepositories/{name}"
         self._cluster = cluster
         self._artifacts = artifacts
         self._artifacts_url = artifacts_url
-        self._directory = artifacts.with_name(name)
-
-        self._directory.mkdir()
-        self._git("init", "--initial-branch=main")
 
         metadata = {"namespace": NAMESPACE, "name": name}
         spec = {"interval": "1m", "url": f"https://git.invalid/{name}", "ref": {"branch": "main"}}
@@ -89,28 +84,22 @@ class Repository:
         )
 
     def commit(self, files: Files) -> str:
-        """Commit changes, let Flux fetch them, and return the commit."""
-        for name, objects in files.items():
-            path = self._directory / name
-            path.parent.mkdir(parents=True, exist_ok=True)
-            if objects:
-                path.write_text("\n---\n".join(json.dumps(obj) for obj in objects))
-            else:
-                path.unlink()
-
-        self._git("add", "--all")
-        self._git("commit", "--message=Deploy")
-        return self._publish()
+        commit = super().commit(files)
+        if self.has_webhook:
+            self._publish(commit)
+        return commit
 
     def revert(self, commit: str) -> str:
-        self._git("revert", "--no-edit", commit)
-        return self._publish()
+        reverted = super().revert(commit)
+        self._publish(reverted)
+        return reverted
 
-    def log(self, commits: str) -> list[str]:
-        return self._git("log", "--format=%H", commits).split()
+    def answer_request(self) -> None:
+        """Fetch if that was requested (the same page, section "Triggering a reconcile")."""
+        if request := pending_request(self._cluster.api.get(self._path)):
+            self._publish(self.head(), lastHandledReconcileAt=request)
 
-    def _publish(self) -> str:
-        commit = self._git("rev-parse", "HEAD")
+    def _publish(self, commit: str, **handled: str) -> None:
         archive = self._artifacts / f"{commit}.tar.gz"
         self._git("archive", f"--output={archive}", commit)
 
@@ -124,16 +113,14 @@ class Repository:
             "lastUpdateTime": now,
         }
         ready = {"type": "Ready", "status": "True", "reason": "Succeeded", "message": "", "lastTransitionTime": now}
-        status = {"artifact": artifact, "conditions": [ready], "observedGeneration": 1}
+        status = {"artifact": artifact, "conditions": [ready], "observedGeneration": 1, **handled}
+        self._cluster.api.patch(f"{self._path}/status", {"status": status})
 
-        path = f"/apis/{_SOURCE_GROUP}/v1/namespaces/{NAMESPACE}/gitrepositories/{self._name}"
-        self._cluster.api.patch(f"{path}/status", {"status": status})
-        return commit
 
-    def _git(self, *arguments: str) -> str:
-        argv = ["git", "-c", "user.name=Operator", "-c", "user.email=operator@example.com", *arguments]
-        result = subprocess.run(argv, cwd=self._directory, env=_GIT_ENVIRONMENT, capture_output=True, check=True)
-        return result.stdout.decode().strip()
+def pending_request(source: Object) -> str:
+    """Return the token of a request to fetch that source-controller has not handled, or an empty string."""
+    request = fields.text(source, "metadata", "annotations", "reconcile.fluxcd.io/requestedAt")
+    return "" if request == fields.text(source, "status", "lastHandledReconcileAt") else request
 
 
 class Flux:
@@ -144,10 +131,17 @@ class Flux:
         self._cluster = cluster
         self._directory = directory
         self._artifacts_url = artifacts_url
+        self._repositories: list[Repository] = []
         self._process: subprocess.Popen[bytes] | None = None
 
     def add_repository(self, name: str) -> Repository:
-        return Repository(name, self._cluster, self._directory / "artifacts", self._artifacts_url)
+        repository = Repository(name, self._cluster, self._directory / "artifacts", self._artifacts_url)
+        self._repositories.append(repository)
+        return repository
+
+    def answer_requests(self) -> None:
+        for repository in self._repositories:
+            repository.answer_request()
 
     def start(self) -> None:
         argv = [str(self._program), "--metrics-addr=0", "--health-addr=0", "--requeue-dependency=2s"]
@@ -203,18 +197,6 @@ class Flux:
         until(lambda: fields.text(self.get(name), "status", "lastHandledReconcileAt") == request, every=0.3)
 
 
-def _source_definition(kind: str, plural: str) -> Object:
-    schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
-    version = {"name": "v1", "served": True, "storage": True, "schema": schema, "subresources": {"status": {}}}
-    names = {"plural": plural, "kind": kind}
-    return {
-        "apiVersion": "apiextensions.k8s.io/v1",
-        "kind": "CustomResourceDefinition",
-        "metadata": {"name": f"{plural}.{_SOURCE_GROUP}"},
-        "spec": {"group": _SOURCE_GROUP, "scope": "Namespaced", "names": names, "versions": [version]},
-    }
-
-
 class _ArtifactHandler(SimpleHTTPRequestHandler):
     def log_message(self, format: str, *args: Any) -> None:  # noqa: A002 - the name is that of the base class
         """Log nothing: each reconciliation downloads its artifact."""
@@ -224,7 +206,8 @@ class _ArtifactHandler(SimpleHTTPRequestHandler):
 def running_flux(program: Path, cluster: Plane, directory: Path) -> Iterator[Flux]:
     """Install Flux in a cluster, and run it."""
     namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}}
-    cluster.make([namespace, *(_source_definition(kind, plural) for kind, plural in _SOURCE_KINDS.items())])
+    sources = [definition(f"{_SOURCE_GROUP}/v1", kind, plural) for kind, plural in _SOURCE_KINDS.items()]
+    cluster.make([namespace, *sources])
     cluster.kubectl("apply", "--server-side", "-f", str(_MODULE.source / "kustomizations.yaml"))
     cluster.kubectl("wait", "--for=condition=established", "crd", "--all")
 

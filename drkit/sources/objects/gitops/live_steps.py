@@ -113,7 +113,7 @@ class PauseReconcilers(Step):
 
         progress.has_paused = True
         try:
-            pause_reconcilers(call, dict.fromkeys(holds, ""), _restored_namespaces(call.context))
+            _pause_reconcilers(call, dict.fromkeys(holds, ""), _restored_namespaces(call.context))
             yield
         except BaseException:
             _resume_after_failure(call)
@@ -134,7 +134,7 @@ class PauseReconcilers(Step):
 
         holds = decide_pauses(state)
         namespaces = tuple(sorted(_restored_namespaces(call.context)))
-        pause_reconcilers(call, holds, namespaces)
+        _pause_reconcilers(call, holds, namespaces)
 
         missing = holds.keys() - state.live.keys()
         return PausedReconcilers(to_create={str(key): Pause(namespaces=namespaces, hold=holds[key]) for key in missing})
@@ -151,7 +151,7 @@ class ResumeReconcilers(Step):
         return StepResult(tasks=list_resume_tasks(_resume(call)))
 
 
-def pause_reconcilers(call: StepCall, holds: dict[ObjectKey, str], namespaces: Collection[str]) -> None:
+def _pause_reconcilers(call: StepCall, holds: dict[ObjectKey, str], namespaces: Collection[str]) -> None:
     """Pause those of the reconcilers that exist. A hold from an earlier restore stays, unless there is a new one."""
     if not holds:
         return

@@ -26,6 +26,8 @@ from drkit.sources.objects.gitops.reconcilers import APPLICATION, APPLICATION_SE
 
 PAUSED_ANNOTATION: Final = "drkit.dev/paused"
 """Has the ``Pause`` as JSON."""
+REFRESH_ANNOTATION: Final = "argocd.argoproj.io/refresh"
+"""Makes Argo CD ask the repository for the newest revision, instead of its cache."""
 _SKIP_RECONCILE: Final = "argocd.argoproj.io/skip-reconcile"
 _TRUE_IN_GO: Final = frozenset({"1", "t", "T", "true", "True", "TRUE"})
 """The texts that ``strconv.ParseBool`` takes for true."""
@@ -46,6 +48,8 @@ class Pause(Value):
     """The namespaces whose restore has not ended yet. ``-`` stands for objects without a namespace."""
     hold: str = ""
     """Why the pause outlasts the restore, and what to do in Git. Empty if it ends with the restore."""
+    is_provisional: bool = False
+    """Whether a rebuild has yet to decide on the hold."""
     previous: dict[str, Any] = {}
     """The earlier value of each field that the pause has replaced, by the last key of the field's path."""
 
@@ -100,7 +104,15 @@ def resuming_patch(obj: Object) -> Object:
 def resume_command(reconciler: Reconciler) -> str:
     """Return the shell command that ends drkit's pause."""
     key = reconciler.key
-    patch = json.dumps(resuming_patch(reconciler.document), separators=(",", ":"))
+    values = _resuming_values(reconciler.document)
+
+    # Argo CD would go on with the reverted commit: from its cache, or in a sync that the pause has interrupted.
+    if reconciler.kind is APPLICATION:
+        values["metadata", "annotations", REFRESH_ANNOTATION] = "normal"
+        if "operation" in reconciler.document:
+            values.update({("operation",): None, ("status", "operationState"): None})
+
+    patch = json.dumps(_as_patch(values), separators=(",", ":"))
     name = f"{reconciler.kind.plural}.{key.group}/{key.name}"
     return shlex.join(["kubectl", "-n", key.namespace, "patch", name, "--type=merge", "-p", patch])
 

@@ -5,10 +5,7 @@ from __future__ import annotations
 from drkit.sources.objects.details import ExportDetails
 from drkit.sources.objects.gitops.backup_state import is_earlier_time
 from drkit.sources.objects.gitops.live_steps import PauseReconcilers, ResumeReconcilers
-from drkit.sources.objects.gitops.rebuild_steps import (
-    HoldDeletions,
-    PrepareReconcilers,
-)
+from drkit.sources.objects.gitops.rebuild_steps import PrepareReconcilers, ResumeUnchanged
 from drkit.sources.objects.gitops.revisions import describe_revisions
 from drkit.sources.objects.restore.handover_steps import ReturnFields
 from drkit.sources.objects.restore.selection import MANIFESTS_SOURCE
@@ -16,10 +13,7 @@ from drkit.steps.base import Step
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
 
 _STAY_PAUSED = "they stay paused until you resume them"
-_FOLLOW_GIT = (
-    "they will apply the newest commit, and Argo CD and Helm may delete what it no longer has; "
-    "--at or --point keeps them paused"
-)
+_FOLLOW_GIT = "they stay paused where Git has changed since, and resume elsewhere"
 
 
 def plan_for_rebuild(draft: PlanDraft) -> None:
@@ -34,7 +28,7 @@ def plan_for_rebuild(draft: PlanDraft) -> None:
     holds_all = is_earlier_time(draft.request) or takes_cluster
 
     draft.add(RestorePhase.OWNERS, PrepareReconcilers(holds_all=holds_all))
-    _add_last(draft, HoldDeletions())
+    _add_last(draft, ResumeUnchanged())
 
     if revisions:
         outcome = _STAY_PAUSED if holds_all else _FOLLOW_GIT

@@ -1,94 +1,64 @@
-"""The steps that decide whether Flux and Argo CD may apply the newest commit to a rebuilt cluster.
+"""The steps that keep Flux and Argo CD from deleting what a rebuild has restored. Both modes behave alike.
 
-``PrepareReconcilers`` runs before their pods start, and leaves the same state in both modes of a rebuild:
-
-- After a restore to an earlier time, every reconciler stays paused. So does one that was held during the backup.
-- After a plain loss, following Git is right. But Git may have dropped something that was just restored.
-
-Flux deletes only what the inventory of a Kustomization lists (kustomize-controller, ``inventory.Diff``). So one that
-follows Git starts without an inventory, and applies the newest commit without deleting anything. ``HoldDeletions`` then
-compares its new inventory with the backup's. If objects are missing from it, the Kustomization is paused and gets them
-back into its inventory: once the user resumes it, it deletes those that Git still does not have.
-
-Argo CD has no such inventory: it deletes whatever has its annotation and is missing from Git. Nor can an upgrade by
-Helm be kept from deleting. After a plain loss, both follow Git, and the plan says so.
+``PrepareReconcilers`` pauses every reconciler before the controllers start. ``ResumeUnchanged`` then has the newest
+revisions fetched, and resumes the reconcilers for which nothing has changed. If it never runs, all stay paused.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from operator import not_
+import logging
 from typing import Final
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, patch_if_exists
 from drkit.common.errors import KubeRefused
-from drkit.common.findings import Finding, Severity
-from drkit.common.waiting import poll
 from drkit.sources.objects.gitops.backup_state import read_backed_up, recorded_revisions
-from drkit.sources.objects.gitops.decisions import GitState, add_parents
-from drkit.sources.objects.gitops.live_steps import pause_reconcilers
-from drkit.sources.objects.gitops.pauses import (
-    Pause,
-    is_paused,
-    is_paused_by_user,
-    pausing_patch,
-    read_pause,
-    resuming_patch,
-)
+from drkit.sources.objects.gitops.fetch_revisions import fetch_revisions
+from drkit.sources.objects.gitops.pauses import Pause, is_paused_by_user, pausing_patch, read_pause, resuming_patch
+from drkit.sources.objects.gitops.rebuild_decisions import decide_holds, describe_first_hold
 from drkit.sources.objects.gitops.reconcilers import (
+    HELM_RELEASE,
     KUSTOMIZATION,
     ObjectKey,
     Reconciler,
     Reconcilers,
-    find_owners,
-    name_objects,
-    parse_inventory_id,
     read_reconcilers,
 )
 from drkit.sources.objects.gitops.report import list_resume_tasks
-from drkit.sources.objects.gitops.revisions import EARLIER_TIME, describe_revert, describe_revisions, has_commit
 from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
+from drkit.steps.request import RestoreMode
 from drkit.steps.results import StepResult
 from drkit.target.admin_api import admin_api
 
-_APPLY_SECONDS: Final = 180.0
-"""How long Flux may take to start, fetch the repository and apply it."""
-_POLL_SECONDS: Final = 2.0
-_FETCH_FIRST: Final = ", and wait until `flux get sources all --all-namespaces` shows the new commit"
-"""A Kustomization that is resumed any earlier applies the old one, and deletes the restored objects."""
+_log = logging.getLogger(__name__)
+
+_PROVISIONAL: Final = Pause(
+    hold="a rebuild has not yet checked whether Git would delete restored objects", is_provisional=True
+)
+_STATUS_OF_OLD_OBJECT: Final = frozenset({"conditions", "observedGeneration", "lastAttemptedGeneration"})
 
 
 class PrepareReconcilers(Step):
-    """Pauses what must not follow Git, and keeps the other Kustomizations from deleting anything."""
+    """Pauses all reconcilers. With ``holds_all``, only the user resumes them."""
 
     action = "pause-gitops"
+    title = "pause Flux and Argo CD, which would apply the newest commit"
     category = StepCategory.OBJECTS
 
     holds_all: bool
 
-    def describe(self) -> str:
-        if self.holds_all:
-            return "pause Flux and Argo CD, which would apply the newest commit"
-        return "keep Flux from deleting restored objects that Git no longer has"
-
     def run(self, call: StepCall) -> None:
         api = admin_api(call)
         live = read_reconcilers(api)
-
-        # Without an export, only the restored datastore has the state of the backup.
-        exported = call.context.shared(read_backed_up)
-        backed_up = {**live, **exported}
+        restored = _read_restored(call.context, live)
         recorded_holds = {applied.reconciler: applied.hold for applied in recorded_revisions(call.context)}
 
         for key, reconciler in live.items():
-            restored_pause = read_pause(reconciler.document) or Pause()  # only a datastore can have one
-            hold = recorded_holds.get(str(key), restored_pause.hold)
-            if self.holds_all and not hold:
-                hold = f"{EARLIER_TIME}; {describe_revert(_git_revision(backed_up, key))}"
+            # A pause is from the restored datastore, or from an earlier attempt of this step.
+            earlier = read_pause(reconciler.document) or Pause(hold=recorded_holds.get(str(key), ""))
 
             try:
-                _prepare(api, reconciler, backed_up[key], hold)
+                _prepare(api, reconciler, restored[key], self._choose_pause(restored, key, earlier))
             except KubeRefused as error:
                 if error.transient:
                     raise
@@ -99,127 +69,78 @@ class PrepareReconcilers(Step):
                     retry="pause it yourself, and bring back what it has deleted with drkit undo",
                 )
 
+    def _choose_pause(self, restored: Reconcilers, key: ObjectKey, earlier: Pause) -> Pause:
+        if earlier.is_provisional and not self.holds_all:
+            return _PROVISIONAL
+        if earlier.hold and not earlier.is_provisional:
+            return Pause(hold=earlier.hold)
 
-class HoldDeletions(Step):
-    """Pauses the Kustomizations that would delete restored objects, and reports what Git does from now on."""
+        hold = describe_first_hold(restored, key, is_earlier_time=self.holds_all)
+        return Pause(hold=hold) if hold else _PROVISIONAL
+
+
+class ResumeUnchanged(Step):
+    """Ends each provisional pause, or turns it into a hold."""
 
     action = "resume-gitops"
-    title = "check whether Git would delete restored objects"
+    title = "resume Flux and Argo CD where Git has not changed since the backup"
     category = StepCategory.OBJECTS
 
     def run(self, call: StepCall) -> StepResult:
         api = admin_api(call)
-        backed_up = call.context.shared(read_backed_up)
-
-        undecided = poll(
-            lambda: _find_undecided(backed_up, read_reconcilers(api)),
-            until=not_,
-            seconds=_APPLY_SECONDS,
-            interval=_POLL_SECONDS,
-        )
-        if undecided:
-            call.warn(
-                f"Flux has not applied {name_objects(undecided)} yet, and will not delete the restored objects that "
-                "Git no longer has; see why: flux get kustomizations --all-namespaces"
-            )
-
-        _hold_dropped(call, backed_up, read_reconcilers(api))
-
         live = read_reconcilers(api)
-        return StepResult(tasks=(*list_resume_tasks(live), *_describe_following(call.context, live)))
+        restored = _read_restored(call.context, live)
+
+        undecided = _find_provisional(live)
+        fetched = fetch_revisions(api, undecided.values())
+        holds = decide_holds(restored, live, fetched)
+
+        # The user may have resumed some of them during the fetch.
+        for key, reconciler in _find_provisional(read_reconcilers(api)).items():
+            if key in undecided:
+                _end_provisional_pause(call, reconciler, holds.get(key, ""))
+
+        return StepResult(tasks=list_resume_tasks(read_reconcilers(api)))
 
 
-def _git_revision(reconcilers: Reconcilers, key: ObjectKey) -> str:
-    """Return a reconciler's revision, or its parent's if only that names a commit, as for a HelmRelease."""
-    parents = sorted(find_owners(reconcilers[key].document, reconcilers))
-    revisions = [reconcilers[candidate].revision for candidate in (key, *parents)]
-    return next(filter(has_commit, revisions), reconcilers[key].revision)
+def _read_restored(context: RestoreContext, live: Reconcilers) -> Reconcilers:
+    """Return the reconcilers with the statuses of the backup. A datastore has them, and may differ from the export."""
+    if context.plan.mode is RestoreMode.ETCD:
+        return live
+    return {**live, **context.shared(read_backed_up)}
 
 
-def _prepare(api: KubeApi, live: Reconciler, backed_up: Reconciler, hold: str) -> None:
-    is_left_to_user = is_paused_by_user(live.document) or not live.acts_by_itself
+def _prepare(api: KubeApi, live: Reconciler, restored: Reconciler, pause: Pause) -> None:
+    if restored.acts_by_itself and not is_paused_by_user(live.document):
+        patch_if_exists(api, live.path, pausing_patch(live.document, pause))
 
-    if hold and not is_left_to_user:
-        patch_if_exists(api, live.path, pausing_patch(live.document, Pause(hold=hold)))
-    elif read_pause(live.document):  # the datastore was backed up during an undo
-        patch_if_exists(api, live.path, resuming_patch(live.document))
-
-    if live.kind is KUSTOMIZATION:
-        # A datastore brings the status back, and an export does not.
-        status = fields.mapping(backed_up.document, "status")
-        stays_paused = bool(hold) or is_left_to_user
-        inventory = status.get("inventory") if stays_paused else None
-
-        patch = {"status": {"inventory": inventory, "lastAppliedRevision": status.get("lastAppliedRevision")}}
-        patch_if_exists(api, f"{live.path}/status", patch)
+    # Without its inventory, a Kustomization never deletes what Git has dropped, even once the user wants that.
+    # Without its history, a HelmRelease upgrades at once (helm-controller, ``DetermineReleaseState``).
+    if live.kind in {KUSTOMIZATION, HELM_RELEASE}:
+        status = fields.mapping(restored.document, "status")
+        kept = {name: value for name, value in status.items() if name not in _STATUS_OF_OLD_OBJECT}
+        patch_if_exists(api, f"{live.path}/status", {"status": kept})
 
 
-def _find_pruning(backed_up: Reconcilers, live: Reconcilers) -> list[ObjectKey]:
-    """Return the Kustomizations that follow Git, and would have deleted what it has dropped since the backup."""
-    return [
-        key
-        for key, reconciler in live.items()
-        if reconciler.kind is KUSTOMIZATION
-        and fields.at(reconciler.document, "spec", "prune")
-        and not is_paused(reconciler.document)
-        and key in backed_up
-        and backed_up[key].inventory
-    ]
+def _find_provisional(reconcilers: Reconcilers) -> Reconcilers:
+    return {
+        key: reconciler
+        for key, reconciler in reconcilers.items()
+        if (pause := read_pause(reconciler.document)) and pause.is_provisional
+    }
 
 
-def _find_dropped(backed_up: Reconcilers, live: Reconcilers) -> dict[ObjectKey, frozenset[ObjectKey]]:
-    """Return the objects that each Kustomization no longer deploys, unless another reconciler has taken them over."""
-    # The inventory of a paused reconciler shows what Git once had.
-    active = [reconciler for reconciler in live.values() if not is_paused(reconciler.document)]
-    deployed = {key for reconciler in active for key in reconciler.inventory or ()}
+def _end_provisional_pause(call: StepCall, reconciler: Reconciler, hold: str) -> None:
+    if hold:
+        _log.info("%s stays paused: %s", reconciler.key, hold)
+        patch = pausing_patch(reconciler.document, Pause(hold=hold))
+    else:
+        _log.info("%s resumes: it would apply the same as during the backup", reconciler.key)
+        patch = resuming_patch(reconciler.document)
 
-    dropped = {}
-    for key in _find_pruning(backed_up, live):
-        missing = (backed_up[key].inventory or frozenset()) - deployed
-        if missing and live[key].inventory is not None:
-            dropped[key] = missing
-
-    return dropped
-
-
-def _find_undecided(backed_up: Reconcilers, live: Reconcilers) -> list[ObjectKey]:
-    """Return the Kustomizations that have yet to apply. One that Git has dropped may never do so."""
-    dropped = {key for keys in _find_dropped(backed_up, live).values() for key in keys}
-    return [key for key in _find_pruning(backed_up, live) if live[key].inventory is None and key not in dropped]
-
-
-def _hold_dropped(call: StepCall, backed_up: Reconcilers, live: Reconcilers) -> None:
-    """Pause the Kustomizations and the parents that would resume them. Only then extend their inventories."""
-    dropped = _find_dropped(backed_up, live)
-
-    holds = {}
-    for key, objects in dropped.items():
-        advice = describe_revert(backed_up[key].revision, live[key].newest_revision)
-        holds[key] = f"Git no longer has {name_objects(objects)}; {advice}{_FETCH_FIRST}"
-
-    add_parents(GitState(backed_up=backed_up, live=live, changes=(), waiting=(), is_earlier_time=False), holds)
-    pause_reconcilers(call, holds, namespaces=())
-
-    for key, objects in dropped.items():
-        _extend_inventory(admin_api(call), backed_up[key], live[key], objects)
-
-
-def _extend_inventory(api: KubeApi, backed_up: Reconciler, live: Reconciler, dropped: Collection[ObjectKey]) -> None:
-    old_entries = fields.items(backed_up.document, "status", "inventory", "entries")
-    entries = [
-        *fields.items(live.document, "status", "inventory", "entries"),
-        *(entry for entry in old_entries if parse_inventory_id(fields.text(entry, "id")) in dropped),
-    ]
-    patch_if_exists(api, f"{live.path}/status", {"status": {"inventory": {"entries": entries}}})
-
-
-def _describe_following(context: RestoreContext, live: Reconcilers) -> list[Finding]:
-    following = [
-        key for key, reconciler in live.items() if reconciler.acts_by_itself and not is_paused(reconciler.document)
-    ]
-    if not following:
-        return []
-
-    revisions = describe_revisions(recorded_revisions(context))
-    message = f"check what Git has changed since {revisions}: the newest commit is applied by {name_objects(following)}"
-    return [Finding(severity=Severity.NOTE, message=message)]
+    try:
+        patch_if_exists(admin_api(call), reconciler.path, patch)
+    except KubeRefused as error:
+        if error.transient:
+            raise
+        call.warn(f"{reconciler.key} stays paused, because it cannot be changed: {error.reason}")

@@ -72,8 +72,13 @@ class Reconciler:
 
     @property
     def path(self) -> str:
-        _group, _, version = fields.text(self.document, "apiVersion").partition("/")
-        return _resource(self.kind, version).object_path(self.key.namespace, self.key.name)
+        return object_path(self.document, self.kind.plural)
+
+    @property
+    def argo_sources(self) -> list[Object]:
+        """The repositories of an Application, in the order of its revisions."""
+        single = fields.mapping(self.document, "spec", "source")
+        return fields.items(self.document, "spec", "sources") or ([single] if single else [])
 
     @property
     def revision(self) -> str:
@@ -129,6 +134,14 @@ class Reconciler:
         is_progressing = reconciling.get("reason") == "Progressing"
         return is_progressing and fields.condition(self.document, "Ready").get("status") != "False"
 
+    def has_applied(self, revision: str) -> bool:
+        """Return whether it has applied a revision of its source. That of an OCIRepository is ``TAG@DIGEST``."""
+        if oci_digest := fields.text(self._newest_release, "ociDigest"):
+            _tag, _, digest = revision.rpartition("@")
+            return digest == oci_digest
+
+        return bool(revision) and revision == self.revision
+
     @property
     def _newest_release(self) -> object:
         newest_first = fields.items(self.document, "status", "history") if self.kind is not APPLICATION else []
@@ -162,11 +175,25 @@ def read_reconcilers(api: KubeApi) -> dict[ObjectKey, Reconciler]:
     """
     objects: list[Object] = []
     for kind in _KINDS.values():
-        group = get_if_exists(api, f"/apis/{kind.group}")
-        if version := fields.text(group, "preferredVersion", "version"):
-            objects += list_if_served(api, _resource(kind, version).path)
+        objects += list_preferred_version(api, kind.group, kind.plural)
 
     return find_reconcilers(objects)
+
+
+def list_preferred_version(api: KubeApi, group: str, plural: str) -> list[Object]:
+    """Return the custom resources of all namespaces, in the most preferred version that has this kind."""
+    for version in fields.items(get_if_exists(api, f"/apis/{group}"), "versions"):
+        if objects := list(list_if_served(api, f"/apis/{version['groupVersion']}/{plural}")):
+            return objects
+
+    return []
+
+
+def object_path(obj: Object, plural: str) -> str:
+    """Return the API path of a custom resource in a namespace."""
+    group, _, version = fields.text(obj, "apiVersion").partition("/")
+    resource = Resource(group, version, plural, obj["kind"], namespaced=True, verbs=frozenset())
+    return resource.object_path(*fields.namespaced_name(obj))
 
 
 def find_owners(obj: Object, reconcilers: Reconcilers) -> set[ObjectKey]:
@@ -208,10 +235,6 @@ def parse_inventory_id(text: str) -> ObjectKey:
 def name_objects(keys: Iterable[ObjectKey]) -> str:
     """Return the first few objects for a message."""
     return join_truncated([str(key) for key in sorted(keys)], _MAX_LISTED)
-
-
-def _resource(kind: ReconcilerKind, version: str) -> Resource:
-    return Resource(kind.group, version, kind.plural, kind.kind, namespaced=True, verbs=frozenset())
 
 
 def _read_inventory(kind: ReconcilerKind, obj: Object) -> frozenset[ObjectKey] | None:
