@@ -90,7 +90,7 @@ def _had_finished(reconciler: Reconciler) -> bool:
     # kustomize-controller records the generation after a success, and helm-controller after a failure too.
     if reconciler.kind is HELM_RELEASE and not fields.has_condition(document, "Ready"):
         return False
-    return status.get("observedGeneration") == fields.at(document, "metadata", "generation")
+    return fields.integer(status, "observedGeneration") == fields.integer(document, "metadata", "generation")
 
 
 def _git_revision(reconcilers: Reconcilers, key: ObjectKey) -> str:
