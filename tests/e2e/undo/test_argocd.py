@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from datetime import datetime, timedelta
 from pathlib import Path
 
 import pytest
 
+from drkit.cluster.kube import fields
 from drkit.common.findings import Finding
 from tests.support.kube.manifest_export import export
-from tests.support.lab.argocd import ArgoCD, application, install_argocd, running_argocd
+from tests.support.lab.argocd import APPLICATIONS, ArgoCD, application, install_argocd, running_argocd
 from tests.support.lab.git_repository import GitRepository
 from tests.support.lab.gitops_undo import (
     ALL_KINDS,
@@ -32,6 +34,8 @@ from tests.support.waiting import until
 
 pytestmark = [pytest.mark.hours, pytest.mark.real, pytest.mark.timeout(COLD_START_SECONDS)]
 
+RETRY_SECONDS = 40
+
 
 @dataclass(frozen=True, kw_only=True)
 class Fleet(DeployedWiki):
@@ -50,8 +54,15 @@ class Fleet(DeployedWiki):
         self.argo.wait_for_commit(commit, "root", "wiki")
         self.argo.wait_for_commit(blog_commit, "blog")
 
-    def deploy_blog(self, title: str) -> None:
-        self.argo.deploy(self.blog_git.commit(blog(title)), "blog")
+    def deploy_blog(self) -> None:
+        self.argo.deploy(self.blog_git.commit(blog(f"after {self.blog_git.head()}")), "blog")
+
+    def revert_last_commit(self) -> None:
+        self.argo.deploy(self.git.revert("HEAD"), "wiki")
+        self.wiki.wait_for_pods()
+
+    def status_time(self, *path: str) -> datetime:
+        return datetime.fromisoformat(fields.text(self.argo.get("wiki"), "status", *path))
 
     def rebuild(self, mode: str) -> tuple[Finding, ...]:
         """Run the steps of a rebuild around the start of Argo CD, which must be stopped."""
@@ -59,18 +70,40 @@ class Fleet(DeployedWiki):
 
 
 @pytest.fixture(scope="module")
-def program() -> Path:
-    return install_argocd()
+def fleet(tmp_path_factory: pytest.TempPathFactory, lab_directory: Path) -> Iterator[Fleet]:
+    """Each test leaves the wiki deployed as it was, with nothing paused."""
+    program = install_argocd()
+    tmp_path = tmp_path_factory.mktemp("fleet")
 
-
-@pytest.fixture
-def fleet(program: Path, tmp_path: Path, lab_directory: Path) -> Iterator[Fleet]:
     with live_wiki(tmp_path, lab_directory) as wiki, running_argocd(program, wiki.plane, tmp_path / "argocd") as argo:
         deployed = Fleet(
             wiki=wiki, argo=argo, git=GitRepository(tmp_path / "fleet"), blog_git=GitRepository(tmp_path / "blog")
         )
         deployed.bootstrap()
         yield deployed
+
+
+@pytest.mark.parametrize("mode", ["etcd", "manifests"])
+def test_rebuild_resumes_only_where_git_has_not_changed(fleet: Fleet, mode: str) -> None:
+    fleet.argo.deploy(fleet.git.head(), "root")
+    fleet.argo.stop()
+    assert fleet.rebuild(mode) == ()
+    fleet.argo.deploy(fleet.git.head(), "root", "wiki")
+
+    fleet.argo.stop()
+    commit = fleet.git.commit({"wiki/ConfigMap-menu.yaml": []})
+    (task,) = fleet.rebuild(mode)
+    assert fleet.git.named_commits(task) == [commit]
+
+    fleet.argo.request_refresh("wiki")
+    fleet.deploy_blog()
+    assert (fleet.exists(MENU), fleet.argo.skipped()) == (True, {"root", "wiki"})
+    assert fleet.argo.names() == {"root", "wiki", "blog"}
+
+    follow(fleet.wiki, task)
+    fleet.wait_for_deletion(MENU)
+    assert fleet.wiki.read() == GOOD
+    fleet.revert_last_commit()
 
 
 def test_bad_commit_is_undone_and_argo_cd_waits_for_its_revert(fleet: Fleet) -> None:
@@ -88,7 +121,7 @@ def test_bad_commit_is_undone_and_argo_cd_waits_for_its_revert(fleet: Fleet) -> 
     fleet.argo.deploy(bad, "wiki")
     fleet.wait_for_deletion(PAGES)
 
-    result = undo(wiki, "wiki", reporter=BeforeStep("resume-gitops", lambda: fleet.deploy_blog("second")))
+    result = undo(wiki, "wiki", reporter=BeforeStep("resume-gitops", fleet.deploy_blog))
     (task,) = complete_report(result).todo
     assert "Git no longer has PersistentVolumeClaim wiki/pages, Deployment wiki/web" in task.message
     assert fleet.git.named_commits(task) == [bad]
@@ -107,22 +140,30 @@ def test_bad_commit_is_undone_and_argo_cd_waits_for_its_revert(fleet: Fleet) -> 
     # Argo CD owns the restored objects again.
     fleet.argo.deploy(fleet.git.commit({"wiki/Deployment-web.yaml": []}), "wiki")
     assert not fleet.exists(f"{DEPLOYMENTS}/web")
+    fleet.revert_last_commit()
 
 
-def test_unfinished_sync_of_a_bad_commit_does_not_continue_after_its_revert(fleet: Fleet) -> None:
+def test_queued_retry_of_a_bad_commit_deletes_nothing(fleet: Fleet) -> None:
     wiki = fleet.wiki
     wiki.back_up("manifests")
 
-    # The API server refuses the second wave, so Argo CD repeats the entire sync.
+    retry = {"limit": 5, "backoff": {"duration": f"{RETRY_SECONDS}s", "factor": 1}}
+    wiki.api.patch(f"{APPLICATIONS}/wiki", {"spec": {"syncPolicy": {"retry": retry}}})
+
+    # The API server refuses the new object, so Argo CD repeats the entire sync.
     refused = config_map("late")
-    refused["metadata"].update(namespace="missing", annotations={"argocd.argoproj.io/sync-wave": "1"})
+    refused["metadata"]["namespace"] = "missing"
     bad = fleet.git.commit({"wiki/ConfigMap-menu.yaml": [], "wiki/ConfigMap-late.yaml": [refused]})
     fleet.argo.request_refresh("wiki")
     fleet.wait_for_deletion(MENU)
     until(lambda: fleet.argo.get("wiki")["status"]["operationState"].get("retryCount"), every=0.3)
+    retry_at = fleet.status_time("operationState", "finishedAt") + timedelta(seconds=RETRY_SECONDS)
 
     (task,) = complete_report(undo(wiki, "wiki/configmap/menu", no_save=True)).todo
-    assert "operation" in fleet.argo.get("wiki")
+
+    # Argo CD handles what it has queued, even for an Application that it should skip.
+    until(lambda: fleet.status_time("reconciledAt") >= retry_at, 3 * RETRY_SECONDS, every=0.3)
+    assert "operation" not in fleet.argo.get("wiki")
     assert fleet.exists(MENU)
     menu = fleet.uid(MENU)
 
@@ -146,24 +187,4 @@ def test_namespace_that_argo_cd_has_recreated_goes_back_before_its_loss(fleet: F
 
     fleet.argo.deploy(fleet.git.commit({"wiki/ConfigMap-settings.yaml": [config_map("settings", "dark")]}), "wiki")
     assert (wiki.read(), fleet.theme()) == (GOOD, "dark")
-
-
-@pytest.mark.parametrize("mode", ["etcd", "manifests"])
-def test_rebuild_resumes_only_where_git_has_not_changed(fleet: Fleet, mode: str) -> None:
-    fleet.argo.stop()
-    assert fleet.rebuild(mode) == ()
-    fleet.argo.deploy(fleet.git.head(), "root", "wiki")
-
-    fleet.argo.stop()
-    commit = fleet.git.commit({"wiki/ConfigMap-menu.yaml": []})
-    (task,) = fleet.rebuild(mode)
-    assert fleet.git.named_commits(task) == [commit]
-
-    fleet.argo.request_refresh("wiki")
-    fleet.deploy_blog("second")
-    assert (fleet.exists(MENU), fleet.argo.skipped()) == (True, {"root", "wiki"})
-    assert fleet.argo.names() == {"root", "wiki", "blog"}
-
-    follow(fleet.wiki, task)
-    fleet.wait_for_deletion(MENU)
-    assert fleet.wiki.read() == GOOD
+    fleet.revert_last_commit()

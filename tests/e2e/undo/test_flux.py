@@ -6,6 +6,7 @@ The repository has the layout of ``flux bootstrap``: a root deploys itself, and 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -84,10 +85,16 @@ def controller() -> Path:
     return install_controller()
 
 
+@contextmanager
+def running_fleet(controller: Path, directory: Path, lab_directory: Path) -> Iterator[Fleet]:
+    with live_wiki(directory, lab_directory) as wiki, running_flux(controller, wiki.plane, directory / "flux") as flux:
+        yield Fleet(wiki=wiki, flux=flux, git=flux.add_repository("fleet"))
+
+
 @pytest.fixture
 def fleet(controller: Path, tmp_path: Path, lab_directory: Path) -> Iterator[Fleet]:
-    with live_wiki(tmp_path, lab_directory) as wiki, running_flux(controller, wiki.plane, tmp_path / "flux") as flux:
-        yield Fleet(wiki=wiki, flux=flux, git=flux.add_repository("fleet"))
+    with running_fleet(controller, tmp_path, lab_directory) as running:
+        yield running
 
 
 def test_only_the_owner_waits_for_an_undo_of_data(fleet: Fleet) -> None:
@@ -257,6 +264,24 @@ def test_undo_does_not_wait_for_the_health_check_of_a_bad_release(fleet: Fleet) 
     assert "missing" not in str(wiki.api.get(f"{DEPLOYMENTS}/web")["spec"])
 
 
+@pytest.fixture(scope="module")
+def two_repositories(
+    controller: Path, tmp_path_factory: pytest.TempPathFactory, lab_directory: Path
+) -> Iterator[tuple[Fleet, Repository]]:
+    """Yield a fleet, and the wiki's own repository. Each test leaves the wiki as it was, with nothing paused."""
+    with running_fleet(controller, tmp_path_factory.mktemp("fleet"), lab_directory) as fleet:
+        application = fleet.flux.add_repository("application")
+        application.commit({**fleet.wiki_files, **blog("first")})
+        fleet.bootstrap({"cluster/wiki.yaml": [kustomization(APP, "wiki", "application")]})
+        yield fleet, application
+
+
+def declare_wiki(fleet: Fleet, **spec: Any) -> None:
+    commit = fleet.git.commit({"cluster/wiki.yaml": [kustomization(APP, "wiki", "application", **spec)]})
+    fleet.flux.wait_for_commit(commit, ROOT, BLOG)
+    fleet.flux.reconcile(ROOT, APP, BLOG)
+
+
 def rebuild(fleet: Fleet, mode: str, *, holds_all: bool = False) -> tuple[Finding, ...]:
     """Run the steps of a rebuild around the start of Flux, and return the tasks."""
     fleet.flux.stop()
@@ -287,11 +312,10 @@ def commit_after_backup(repository: Repository, files: Files) -> str:
     ids=["etcd", "manifests", "suspend in Git"],
 )
 def test_rebuild_resumes_only_where_git_has_not_changed(
-    fleet: Fleet, mode: str, spec: dict[str, Any], paused: set[str]
+    two_repositories: tuple[Fleet, Repository], mode: str, spec: dict[str, Any], paused: set[str]
 ) -> None:
-    application = fleet.flux.add_repository("application")
-    application.commit(fleet.wiki_files)
-    fleet.bootstrap({"cluster/wiki.yaml": [kustomization(APP, "wiki", "application", **spec)]})
+    fleet, application = two_repositories
+    declare_wiki(fleet, **spec)
 
     assert rebuild(fleet, mode) == ()
     assert fleet.flux.suspended() == set()
@@ -303,14 +327,15 @@ def test_rebuild_resumes_only_where_git_has_not_changed(
 
     follow(fleet.wiki, task)
     fleet.wait_for_deletion(MENU)
+    fleet.flux.wait_for_commit(application.revert(commit), APP)
 
 
 @pytest.mark.parametrize("declared", [[], [kustomization(APP, "blog", "application")]], ids=["removed", "other path"])
 def test_rebuild_keeps_an_application_that_a_commit_of_the_root_would_delete(
-    fleet: Fleet, declared: list[Object]
+    two_repositories: tuple[Fleet, Repository], declared: list[Object]
 ) -> None:
-    fleet.flux.add_repository("application").commit({**fleet.wiki_files, **blog("first")})
-    fleet.bootstrap({"cluster/wiki.yaml": [kustomization(APP, "wiki", "application")]})
+    fleet, _application = two_repositories
+    declare_wiki(fleet)
 
     commit = commit_after_backup(fleet.git, {"cluster/wiki.yaml": declared})
     (task,) = rebuild(fleet, "manifests")
@@ -324,16 +349,18 @@ def test_rebuild_keeps_an_application_that_a_commit_of_the_root_would_delete(
     assert (fleet.exists(WIKI), fleet.wiki.read()) == (True, GOOD)
 
 
-def test_rebuild_to_an_earlier_time_stays_paused_even_if_git_has_not_changed(fleet: Fleet) -> None:
-    fleet.bootstrap()
-    (task,) = rebuild(fleet, "manifests", holds_all=True)
+def test_rebuild_to_an_earlier_time_applies_no_commit(two_repositories: tuple[Fleet, Repository]) -> None:
+    fleet, application = two_repositories
+    tasks = rebuild(fleet, "manifests", holds_all=True)
+    assert fleet.flux.suspended() == {ROOT, APP, BLOG}
 
     changes = {"wiki/ConfigMap-menu.yaml": [], "wiki/ConfigMap-settings.yaml": [config_map("settings", "dark")]}
-    commit = fleet.git.commit(changes)
+    commit = application.commit(changes)
     fleet.flux.reconcile(ROOT, APP)
     assert (fleet.exists(MENU), fleet.theme()) == (True, "light")
-    assert fleet.git.named_commits(task) == [commit]
+    assert [application.named_commits(task) for task in tasks if APP in task.message] == [[commit]]
 
-    follow(fleet.wiki, task)
-    fleet.flux.wait_for_commit(commit, ROOT, APP, BLOG)
+    follow(fleet.wiki, *tasks)
+    fleet.flux.wait_for_commit(commit, APP)
     assert (fleet.exists(MENU), fleet.theme()) == (False, "dark")
+    fleet.flux.wait_for_commit(application.revert(commit), APP)

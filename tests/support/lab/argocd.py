@@ -24,7 +24,7 @@ from tests.support.waiting import until
 
 _MODULE = GoModule(
     "argocd",
-    requires=(("github.com/argoproj/argo-cd/v3", "3.2.12"),),
+    requires=(("github.com/argoproj/argo-cd/v3", "3.2.11"),),  # the module 3.2.12 does not compile
     go="1.26.0",
     parent_directory=Path(__file__).with_name("modules"),
 )

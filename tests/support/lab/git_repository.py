@@ -35,7 +35,7 @@ class GitRepository:
                 path.unlink()
 
         self._git("add", "--all")
-        self._git("commit", "--message=Deploy")
+        self._git("commit", "--allow-empty", "--message=Deploy")
         return self.head()
 
     def revert(self, commit: str) -> str:

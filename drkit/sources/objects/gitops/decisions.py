@@ -14,7 +14,13 @@ from dataclasses import dataclass
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
 from drkit.sources.objects.gitops.declared_fields import differ_in_declared_fields, is_declared
-from drkit.sources.objects.gitops.pauses import is_paused_by_user, paused_fields, without_pause
+from drkit.sources.objects.gitops.pauses import (
+    AUTOMATED_SYNC,
+    is_paused_by_user,
+    needs_pause,
+    paused_fields,
+    without_pause,
+)
 from drkit.sources.objects.gitops.reconcilers import (
     APPLICATION,
     APPLICATION_SET,
@@ -87,13 +93,9 @@ def decide_pauses(state: GitState) -> dict[ObjectKey, str]:
     holds = {key: _describe_hold(state, key, changes) for key, changes in owned.items()}
     _add_recreated(state, holds)
 
-    holds = {key: hold for key, hold in holds.items() if _needs_pause(reconcilers[key])}
+    holds = {key: hold for key, hold in holds.items() if needs_pause(reconcilers[key])}
     add_parents(state, holds)
     return dict(sorted(holds.items()))
-
-
-def _needs_pause(reconciler: Reconciler) -> bool:
-    return reconciler.acts_by_itself and not is_paused_by_user(reconciler.document)
 
 
 def _describe_hold(state: GitState, key: ObjectKey, changes: Sequence[ChangedObject]) -> str:
@@ -190,7 +192,7 @@ def add_parents(state: GitState, holds: dict[ObjectKey, str]) -> None:
         child = unchecked.pop()
         for parent in state.parents_of(child):
             is_paused_as_long = parent in holds and (holds[parent] or not holds[child])
-            if not is_paused_as_long and _needs_pause(reconcilers[parent]) and _takes_pause_back(state, parent, child):
+            if not is_paused_as_long and needs_pause(reconcilers[parent]) and _takes_pause_back(state, parent, child):
                 holds[parent] = holds[child]
                 unchecked.append(parent)
 
@@ -205,9 +207,10 @@ def _takes_pause_back(state: GitState, parent: ObjectKey, child: ObjectKey) -> b
     if reconciler.kind is APPLICATION and any(_is_replaced(reconciler, version) for version in versions):
         return True
 
-    # An earlier pause takes the field from Flux, which does not apply an unchanged value and so never gets it back.
-    if any(fields.at(without_pause(version), "spec", "suspend") is False for version in versions):
-        return True
+    # An earlier pause takes the field from the parent, which does not apply an unchanged value again.
+    for original in map(without_pause, versions):
+        if fields.at(original, "spec", "suspend") is False or fields.at(original, *AUTOMATED_SYNC) is True:
+            return True
 
     return any(is_declared(version, path) for version in versions for path in paused_fields(version))
 

@@ -4,10 +4,12 @@ One patch writes both the pause and its record, so a kill cannot separate them. 
 and drkit never ends it. A *held* pause outlasts the restore: only the user ends it.
 
 - Flux skips an object with ``spec.suspend`` (``Reconcile`` of kustomize-controller and of helm-controller).
-- Argo CD 2.7 and later skips an Application with the annotation ``skip-reconcile`` (``canProcessApp``).
+- Argo CD 2.7 and later skips an Application with the annotation ``skip-reconcile`` (``canProcessApp``). That only
+  filters new events: a retry or a refresh that is already queued still syncs, minutes later. So drkit also cancels
+  the current sync, and turns automated sync off. Before Argo CD 3.1, the API server drops that field from a patch.
 - An ApplicationSet cannot be paused. It overwrites the annotations of its Applications, except those under
-  ``preservedFields``, and deletes Applications unless its policy forbids that (``applicationset_controller.go``).
-  drkit sets both, so the set's other Applications are still created, updated and synced.
+  ``preservedFields``, and updates and deletes them unless its policy forbids that (``applicationset_controller.go``).
+  drkit sets both. The set's other Applications are still created and synced.
 """
 
 from __future__ import annotations
@@ -37,6 +39,7 @@ FieldPath = tuple[str, ...]
 _RECORD: Final = ("metadata", "annotations", PAUSED_ANNOTATION)
 _SUSPEND: Final = ("spec", "suspend")
 _SKIP: Final = ("metadata", "annotations", _SKIP_RECONCILE)
+AUTOMATED_SYNC: Final = ("spec", "syncPolicy", "automated", "enabled")
 _PRESERVED: Final = ("spec", "preservedFields", "annotations")
 _SYNC_POLICY: Final = ("spec", "syncPolicy", "applicationsSync")
 
@@ -56,6 +59,15 @@ class Pause(Value):
 
 def paused_fields(obj: Object) -> dict[FieldPath, Any]:
     """Return the fields that pause a reconciler, each with the value that does so."""
+    values = _required_fields(obj)
+    if fields.at(obj, "spec", "syncPolicy", "automated") is not None:
+        values[AUTOMATED_SYNC] = False
+
+    return values
+
+
+def _required_fields(obj: Object) -> dict[FieldPath, Any]:
+    """Return the fields by which a reconciler counts as paused."""
     kind = reconciler_kind(obj)
     if kind is APPLICATION:
         value = fields.text(obj, *_SKIP)
@@ -64,15 +76,14 @@ def paused_fields(obj: Object) -> dict[FieldPath, Any]:
     if kind is APPLICATION_SET:
         preserved = fields.items(obj, *_PRESERVED)
         added = [name for name in (_SKIP_RECONCILE, PAUSED_ANNOTATION) if name not in preserved]
-        only_creates = fields.text(obj, *_SYNC_POLICY) in {"create-only", "create-delete"}
-        return {_PRESERVED: [*preserved, *added], _SYNC_POLICY: "create-only" if only_creates else "create-update"}
+        return {_PRESERVED: [*preserved, *added], _SYNC_POLICY: "create-only"}
 
     return {_SUSPEND: True}
 
 
 def is_paused(obj: Object) -> bool:
     """Return whether a reconciler is paused, by drkit or by the user."""
-    return all(fields.at(obj, *path) == value for path, value in paused_fields(obj).items())
+    return all(fields.at(obj, *path) == value for path, value in _required_fields(obj).items())
 
 
 def read_pause(obj: Object) -> Pause | None:
@@ -91,9 +102,20 @@ def is_paused_by_user(obj: Object) -> bool:
     return is_paused(obj) and read_pause(obj) is None
 
 
+def needs_pause(reconciler: Reconciler) -> bool:
+    """Return whether a reconciler would deploy by itself without a pause of drkit."""
+    if is_paused(reconciler.document):
+        return not is_paused_by_user(reconciler.document)
+    return reconciler.acts_by_itself
+
+
 def pausing_patch(obj: Object, pause: Pause) -> Object:
     """Return the merge patch that pauses a reconciler, or replaces the record of drkit's earlier pause."""
-    return _as_patch(_pausing_values(obj, pause))
+    patch = _as_patch(_pausing_values(obj, pause))
+    if "operation" in obj:
+        patch.update(operation=None, status={"operationState": None})
+
+    return patch
 
 
 def resuming_patch(obj: Object) -> Object:
@@ -106,11 +128,9 @@ def resume_command(reconciler: Reconciler) -> str:
     key = reconciler.key
     values = _resuming_values(reconciler.document)
 
-    # Argo CD would go on with the reverted commit: from its cache, or in a sync that the pause has interrupted.
+    # Argo CD would go on with the reverted commit, which is in its cache.
     if reconciler.kind is APPLICATION:
         values["metadata", "annotations", REFRESH_ANNOTATION] = "normal"
-        if "operation" in reconciler.document:
-            values.update({("operation",): None, ("status", "operationState"): None})
 
     patch = json.dumps(_as_patch(values), separators=(",", ":"))
     name = f"{reconciler.kind.plural}.{key.group}/{key.name}"
@@ -119,7 +139,13 @@ def resume_command(reconciler: Reconciler) -> str:
 
 def with_pause(obj: Object, pause: Pause) -> Object:
     """Return a reconciler that is created paused. One that the user had paused is returned as it is."""
-    return obj if is_paused_by_user(obj) else _with_values(obj, _pausing_values(obj, pause))
+    if is_paused_by_user(obj):
+        return obj
+
+    # Nothing is queued for a new Application, and an apply fails on a field that the CRD does not have.
+    values = _pausing_values(obj, pause)
+    values.pop(AUTOMATED_SYNC, None)
+    return _with_values(obj, values)
 
 
 def without_pause(obj: Object) -> Object:
@@ -134,10 +160,12 @@ def with_live_pause(desired: Object, live: Object) -> Object:
         return desired
 
     if pause := read_pause(live):
-        return with_pause(desired, pause)
+        paused = with_pause(desired, pause)
+        keeps_sync_off = fields.at(live, *AUTOMATED_SYNC) is False and AUTOMATED_SYNC in paused_fields(desired)
+        return _with_values(paused, {AUTOMATED_SYNC: False}) if keeps_sync_off else paused
 
     unpaused = without_pause(desired)
-    return _with_values(unpaused, paused_fields(unpaused))
+    return _with_values(unpaused, _required_fields(unpaused))
 
 
 def _pausing_values(obj: Object, pause: Pause) -> dict[FieldPath, Any]:
@@ -184,7 +212,7 @@ def _set_field(parent: Object, path: FieldPath, value: object) -> None:
     if below:
         child = fields.mapping(parent, name)
         _set_field(child, tuple(below), value)
-        value = child or None
+        value = child if child or name == "automated" else None  # an empty one turns automated sync on
 
     if value is None:
         parent.pop(name, None)

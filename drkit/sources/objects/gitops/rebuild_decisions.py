@@ -63,10 +63,9 @@ def decide_holds(restored: Reconcilers, live: Reconcilers, fetched: Mapping[Obje
     unchanged = [restored[key] for key in fetched.keys() - holds.keys()]
     for key in pauses.keys() - holds.keys():
         if restored[key].kind is APPLICATION_SET and not _generates_the_same(restored[key], unchanged):
-            # A paused ApplicationSet still updates its Applications, so these must wait with it.
-            generated = [other for other in pauses if key in find_owners(restored[other].document, restored)]
-            hold = next((holds[other] for other in generated if other in holds), _OTHER_INPUT)
-            holds = {**dict.fromkeys([key, *generated], hold), **holds}
+            # The hold of one of its Applications names the commits.
+            of_applications = (holds[other] for other in sorted(restored[key].inventory or ()) if other in holds)
+            holds[key] = next(of_applications, _OTHER_INPUT)
 
     add_parents(GitState(backed_up=restored, live=live, changes=(), waiting=(), is_earlier_time=False), holds)
     return holds

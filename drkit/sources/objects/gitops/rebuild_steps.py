@@ -14,7 +14,14 @@ from drkit.cluster.kube.api import KubeApi, patch_if_exists
 from drkit.common.errors import KubeRefused
 from drkit.sources.objects.gitops.backup_state import read_backed_up, recorded_revisions
 from drkit.sources.objects.gitops.fetch_revisions import fetch_revisions
-from drkit.sources.objects.gitops.pauses import Pause, is_paused_by_user, pausing_patch, read_pause, resuming_patch
+from drkit.sources.objects.gitops.pauses import (
+    Pause,
+    is_paused_by_user,
+    needs_pause,
+    pausing_patch,
+    read_pause,
+    resuming_patch,
+)
 from drkit.sources.objects.gitops.rebuild_decisions import decide_holds, describe_first_hold
 from drkit.sources.objects.gitops.reconcilers import (
     HELM_RELEASE,
@@ -111,7 +118,7 @@ def _read_restored(context: RestoreContext, live: Reconcilers) -> Reconcilers:
 
 
 def _prepare(api: KubeApi, live: Reconciler, restored: Reconciler, pause: Pause) -> None:
-    if restored.acts_by_itself and not is_paused_by_user(live.document):
+    if needs_pause(restored) and not is_paused_by_user(live.document):
         patch_if_exists(api, live.path, pausing_patch(live.document, pause))
 
     # Without its inventory, a Kustomization never deletes what Git has dropped, even once the user wants that.

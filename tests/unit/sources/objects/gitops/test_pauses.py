@@ -9,6 +9,7 @@ from drkit.sources.objects.gitops.pauses import (
     PAUSED_ANNOTATION,
     Pause,
     is_paused_by_user,
+    pausing_patch,
     read_pause,
     resuming_patch,
     with_live_pause,
@@ -54,6 +55,21 @@ def test_record_that_flux_resume_has_left_is_no_pause() -> None:
 
     assert read_pause(resumed) is None
     assert without_pause(resumed) == helm_release("shop/shop", suspend=False)
+
+
+@pytest.mark.parametrize("automated", [{}, {"enabled": True}])
+def test_pause_of_an_application_also_stops_what_argo_cd_has_queued(automated: Object) -> None:
+    original = application("argocd/shop", [], syncPolicy={"automated": automated})
+
+    patch = pausing_patch({**original, "operation": {"sync": {}}}, PAUSE)
+    assert patch["operation"] is None
+    assert patch["spec"] == {"syncPolicy": {"automated": {"enabled": False}}}
+
+    # The CRD of an older Argo CD does not have that field.
+    with_older_crd = with_metadata(original, **patch["metadata"])
+    for live in (with_older_crd, {**with_older_crd, "spec": {**original["spec"], **patch["spec"]}}):
+        assert with_live_pause(original, live) == live
+        assert without_pause(live) == original
 
 
 def test_forged_record_cannot_change_other_fields() -> None:

@@ -73,8 +73,8 @@ def test_unfinished_deployment_is_held_whatever_git_has(obj: Object, *, is_held:
         ({"list": {}}, NEW_COMMIT, {"all", "shop"}),
         ({"matrix": {"generators": [SAME_BRANCH, {"clusters": {}}]}}, OLD_COMMIT, set()),
         (SAME_BRANCH, NEW_COMMIT, {"all", "shop"}),
-        ({"git": {"repoURL": REPOSITORY, "revision": "other"}}, OLD_COMMIT, {"all", "shop"}),
-        ({"merge": {"generators": [SAME_BRANCH, {"pullRequest": {}}]}}, OLD_COMMIT, {"all", "shop"}),
+        ({"git": {"repoURL": REPOSITORY, "revision": "other"}}, OLD_COMMIT, {"all"}),
+        ({"merge": {"generators": [SAME_BRANCH, {"pullRequest": {}}]}}, OLD_COMMIT, {"all"}),
     ],
 )
 def test_application_set_resumes_only_if_its_input_is_unchanged(
