@@ -34,7 +34,7 @@ from drkit.sources.objects.gate.database_clients import config_selectors
 from drkit.sources.objects.gate.model import AwaitedData
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects
 from drkit.sources.objects.restore.readiness import unready_reason
-from drkit.sources.objects.restore.running_cluster import find_differences
+from drkit.sources.objects.restore.running_cluster import Difference, find_differences, find_final_differences
 from drkit.sources.objects.restore.workloads import controller_identity, object_identity
 from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.plan_contents import PlannedChange
@@ -80,15 +80,17 @@ class FindSettingsReaders(Step):
     category = StepCategory.OBJECTS
 
     def list_changes(self, context: RestoreContext) -> Iterator[PlannedChange]:
-        for workload in sorted({workload_of(pod) for pod in _find_readers(context)}):
+        readers = _find_readers(context, find_differences(context))
+        for workload in sorted({workload_of(pod) for pod in readers}):
             yield PlannedChange(f"restart {describe_workload(workload)}, which reads reverted settings")
 
     def run(self, call: StepCall) -> SettingsReaders:
-        return SettingsReaders(pods=tuple(pod["metadata"]["uid"] for pod in _find_readers(call.context)))
+        readers = _find_readers(call.context, find_final_differences(call))
+        return SettingsReaders(pods=tuple(pod["metadata"]["uid"] for pod in readers))
 
 
-def _find_readers(context: RestoreContext) -> list[Object]:
-    reverted = {difference.entry.selector for difference in find_differences(context) if difference.live}
+def _find_readers(context: RestoreContext, differences: Iterable[Difference]) -> list[Object]:
+    reverted = {difference.entry.selector for difference in differences if difference.live}
     pods = ClusterPods(context.shared(LiveObjects).api).existing()
 
     # CloudNativePG reloads the settings of its own pods.

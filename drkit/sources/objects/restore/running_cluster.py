@@ -72,27 +72,48 @@ class Difference(NamedTuple):
     """A selected object that is missing from the cluster, or differs from the backup."""
 
     entry: ObjectEntry
-    desired: Object
     live: Object | None
     """None if the object is missing or is being deleted."""
     paths: list[str]
     """The result of ``revertible_fields``. Empty without a live object."""
 
 
-def find_differences(context: RestoreContext) -> Iterator[Difference]:
-    """Compare the selected objects with the cluster, in the order in which they are applied."""
+def find_differences(context: RestoreContext) -> Sequence[Difference]:
+    """Return what differs before the first step, in the order in which the objects are applied.
+
+    A comparison takes a request for each object, so all callers in one preview or attempt share it.
+    """
+    return context.shared(_compare_first)
+
+
+def find_final_differences(call: StepCall) -> Sequence[Difference]:
+    """Return what differs just before the objects are applied. All steps share this, also those that come later.
+
+    This is a comparison of its own, because objects may change while an undo saves the data.
+    """
+    return call.context.shared(_compare_again)
+
+
+def _compare_first(context: RestoreContext) -> Sequence[Difference]:
+    return tuple(_compare(context))
+
+
+def _compare_again(context: RestoreContext) -> Sequence[Difference]:
+    return tuple(_compare(context))
+
+
+def _compare(context: RestoreContext) -> Iterator[Difference]:
     cluster = context.shared(LiveObjects)
     objects = context.shared(BackedUpObjects).load()
 
     for entry in sorted(objects.entries, key=lambda entry: (entry.phase, str(entry))):
-        desired = objects.load(entry)
         namespace = entry.name if entry.kind.kind == "Namespace" else entry.namespace
         live = cluster.get(namespace, entry.path)
 
         if live is None or fields.at(live, "metadata", "deletionTimestamp"):
-            yield Difference(entry, desired, live=None, paths=[])
-        elif paths := revertible_fields(entry, desired, live):
-            yield Difference(entry, desired, live, paths)
+            yield Difference(entry, live=None, paths=[])
+        elif paths := revertible_fields(entry, objects.load(entry), live):
+            yield Difference(entry, live, paths)
 
 
 def list_object_changes(context: RestoreContext) -> Iterator[PlannedChange]:
@@ -106,7 +127,8 @@ def list_object_changes(context: RestoreContext) -> Iterator[PlannedChange]:
     components = readiness.read_k3s_components(cluster.api)
     yield from _check_namespaces(cluster, objects.entries)
 
-    for entry, desired, live, paths in find_differences(context):
+    for entry, live, paths in find_differences(context):
+        desired = objects.load(entry)
         if reason := managed_reason(entry.kind, desired, live, components, edited=entry.edited):
             yield _refuse_managed(context, entry, reason)
         elif live is None:
@@ -144,9 +166,8 @@ def list_attempts(api: KubeApi, call: StepCall, transform: Transform) -> dict[st
     components = readiness.read_k3s_components(api)
 
     attempts: dict[str, tuple[str, ...]] = {}
-    for entry in objects.entries:
+    for entry, live, _paths in find_final_differences(call):
         desired = objects.load(entry)
-        live = get_if_exists(api, entry.path)
         if managed_reason(entry.kind, desired, live, components, edited=entry.edited):
             continue
 
