@@ -10,6 +10,11 @@
 #   describe            prints "server PROGRAM VERSION", "argument FOR_SERVE" and "warning TEXT" before a backup
 #   serve               runs a scratch server on $scratch_socket
 #
+# If a load replaces only the datasets that the dump has (added_data.py):
+#   describe            also prints "dataset HEX" for each that a dump would have, and "incomplete HEX" for each that it
+#                       would leave out or alter. Its last line is "no further datasets" if the account sees all.
+#   drop                deletes the dataset $1
+#
 # A preset may define:
 #   save                writes the live data to stdout before restore; by default, backup
 #   saved_nothing       succeeds if the saved data has no records

@@ -44,6 +44,13 @@ class CommandDetails(Details):
     oplog: bool = False
     """Whether a MongoDB archive also has the writes that happened during the dump."""
 
+    datasets: list[str] = []
+    """What the dump has, and a load replaces one by one: SQL databases, or MongoDB's ``DATABASE.COLLECTION``."""
+    incomplete_datasets: list[str] = []
+    """The server's datasets that the dump leaves out, entirely or in some detail."""
+    lists_all_datasets: bool = False
+    """Whether the server had no further ones. MySQL hides the databases of other accounts from an ordinary one."""
+
     server: str = ""
     """The database server's program, such as ``mariadbd``. Empty if unknown, and for SQLite or the user's commands."""
     series: str = ""

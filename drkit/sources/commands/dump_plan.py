@@ -14,9 +14,10 @@ import logging
 
 from drkit.common.values import Ref
 from drkit.interfaces.restorer import Restorer
-from drkit.sources.commands.after_undo import CompleteDumpUndo
+from drkit.sources.commands.added_data import DeleteAddedData
 from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.dump_step import LoadDump
+from drkit.sources.commands.password_steps import RestoreMongoUsers, SetImagePasswords
 from drkit.sources.commands.presets import Preset, find_preset
 from drkit.sources.volumes.survivors import OldVolumes
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
@@ -113,11 +114,17 @@ def _add_load(draft: PlanDraft, phase: RestorePhase, source: SourceEntry, worklo
     prerequisites = []
     for load in planned_loads:
         if load.workload == workload or _stage(draft.sources[load.source]) < _stage(source):
-            prerequisites.append(load.id)
+            prerequisites += [step.id for step in draft.steps[phase] if step.source == load.source]
 
     load_id = draft.add(phase, LoadDump(source=source.name, workload=workload), *prerequisites)
-    if draft.policies.swaps_live_data and _preset(source).password_variables:
-        draft.add(phase, CompleteDumpUndo(source=source.name, workload=workload), load_id)
+    preset = _preset(source)
+    if not (draft.policies.swaps_live_data and preset.is_server):
+        return
+
+    password_step = RestoreMongoUsers if preset.name == "mongodb" else SetImagePasswords
+    passwords_id = draft.add(phase, password_step(source=source.name, workload=workload), load_id)
+    if preset.dataset:
+        draft.add(phase, DeleteAddedData(source=source.name, workload=workload), passwords_id)
 
 
 def _stage(source: SourceEntry) -> int:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import io
 import re
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
 from pathlib import Path
 from tempfile import gettempdir
 from typing import Any
@@ -17,8 +18,17 @@ from drkit.common.errors import VerificationFailed
 from drkit.common.sqlite_sandbox import count_sqlite_rows
 from drkit.common.tar import TarInput
 
-DumpFormat = Callable[[io.BufferedReader], dict[str, int]]
-"""Returns the records by table, or raises ``VerificationFailed``."""
+
+@dataclass(frozen=True)
+class DumpContents:
+    """What a reader has found in a dump. ``CommandDetails`` describes both fields."""
+
+    counts: dict[str, int] = field(default_factory=dict)
+    datasets: set[str] = field(default_factory=set)
+
+
+DumpFormat = Callable[[io.BufferedReader], DumpContents]
+"""Reads a dump, or raises ``VerificationFailed``."""
 
 _BLOCK = 1024 * 1024
 _MAX_TABLES = 20_000
@@ -40,10 +50,16 @@ END_OF_BLOCK = b"\xff\xff\xff\xff"
 BSON_LENGTH_BYTES = 4
 BSON_TRUE = b"\1"
 _MAX_DOCUMENT_BYTES = 17 * 1024 * 1024
-BLOCK_HEADER = re.compile(
-    rb"\x02db\0.{4}(?P<database>[^\0]*)\0"
-    rb"\x02collection\0.{4}(?P<collection>[^\0]*)\0"
-    rb"\x08EOF\0(?P<is_last>.)",
+_COLLECTION_NAME = re.compile(
+    rb"\x02db\0.{4}(?P<database>[^\0]*)\0\x02collection\0.{4}(?P<collection>[^\0]*)\0", re.DOTALL
+)
+BLOCK_HEADER = re.compile(_COLLECTION_NAME.pattern + rb"\x08EOF\0(?P<is_last>.)", re.DOTALL)
+_OWN_COLLECTION = re.compile(r"\.oplog|config\..*|[^.]+\.system\..*|admin\.temp(users|roles)", re.DOTALL)
+"""What MongoDB and mongorestore create for themselves."""
+_TIME_SERIES_STORAGE = b".system.buckets."
+_COMMAND = b".$cmd\0"
+_CREATES_COLLECTION = re.compile(
+    rb"\x02ns\0.{4}(?P<database>[^\0.]+)\.\$cmd\0(?:\x05ui\0.{21})?\x03o\0.{4}\x02create\0.{4}(?P<collection>[^\0]+)",
     re.DOTALL,
 )
 _DROPS_COLLECTION = re.compile(
@@ -62,13 +78,13 @@ _RDB_TRAILER_BYTES = 9
 """A snapshot ends with the byte 0xff and a checksum."""
 
 
-def count_records(read: DumpFormat, source: TarInput) -> dict[str, int]:
-    """Read a dump to its end and return the records by table. Redis and custom dumps have no tables.
+def read_dump(read: DumpFormat, source: TarInput) -> DumpContents:
+    """Read a dump to its end and return its contents. Redis and custom dumps have no tables.
 
     Raises:
         VerificationFailed: the dump is empty, truncated or damaged.
     """
-    dump: io.BufferedReader = io.BufferedReader(_RawReader(source), _BLOCK)
+    dump = buffered(source)
     try:
         if not dump.peek(1):
             raise VerificationFailed("the dump is empty")
@@ -83,7 +99,7 @@ class RewrittenDump:
     def __init__(self, source: TarInput, rewrite: Callable[[io.BufferedReader], Iterator[bytes]]) -> None:
         self._source = source
         self._pending = bytearray()
-        self._parts = rewrite(io.BufferedReader(_RawReader(source), _BLOCK))
+        self._parts = rewrite(buffered(source))
 
     def read(self, size: int) -> bytes:
         try:
@@ -99,6 +115,11 @@ class RewrittenDump:
         block = bytes(self._pending[:size])
         del self._pending[:size]
         return block
+
+
+def buffered(source: TarInput) -> io.BufferedReader:
+    """Return a dump in the form that the readers take."""
+    return io.BufferedReader(_RawReader(source), _BLOCK)
 
 
 class _RawReader(io.RawIOBase):
@@ -132,9 +153,19 @@ def _add_table(counts: dict[str, int], name: bytes) -> str:
     return table
 
 
-def read_mysql(dump: io.BufferedReader) -> dict[str, int]:
+def _add_dataset(datasets: set[str], name: bytes) -> None:
+    if len(datasets) > _MAX_TABLES:
+        raise VerificationFailed(
+            f"the dump has more than {_MAX_TABLES} databases or collections", "use commands instead of a preset"
+        )
+
+    datasets.add(name[:_MAX_NAME].decode(errors="replace"))
+
+
+def read_mysql(dump: io.BufferedReader) -> DumpContents:
     """Count the rows by ``DATABASE.TABLE``. A table's INSERT statements stand between LOCK and UNLOCK TABLES."""
     counts: dict[str, int] = {}
+    databases: set[str] = set()
     database = b""
     table = ""  # empty outside of the rows of a table
     last_line = b""
@@ -146,6 +177,7 @@ def read_mysql(dump: io.BufferedReader) -> dict[str, int]:
             counts[table] += _count_rows(line[insert.end() :], dump)
         elif use := re.fullmatch(rb"USE `(?P<database>.+)`;\n", line):
             database = use["database"]
+            _add_dataset(databases, database.replace(b"``", b"`"))
         elif lock := re.fullmatch(rb"LOCK TABLES `(?P<table>.+)` WRITE;\n", line):
             table = _add_table(counts, database + b"." + lock["table"])
         elif line == b"UNLOCK TABLES;\n":
@@ -153,7 +185,7 @@ def read_mysql(dump: io.BufferedReader) -> dict[str, int]:
 
     if last_line != b"-- end of dump\n":  # written by mysql.sh
         raise VerificationFailed("the SQL dump is truncated")
-    return counts
+    return DumpContents(counts, databases)
 
 
 def _count_rows(text: bytes, dump: io.BufferedReader) -> int:
@@ -185,7 +217,7 @@ def _count_rows(text: bytes, dump: io.BufferedReader) -> int:
     return rows
 
 
-def read_postgres(dump: io.BufferedReader) -> dict[str, int]:
+def read_postgres(dump: io.BufferedReader) -> DumpContents:
     r"""Count the rows by ``DATABASE.SCHEMA.TABLE``.
 
     ``postgres.sh`` divides the dump into sections with a random mark, which no row can imitate::
@@ -204,6 +236,7 @@ def read_postgres(dump: io.BufferedReader) -> dict[str, int]:
     mark = dump.readline(_MAX_NAME).removesuffix(b"roles\n")
 
     counts: dict[str, int] = {}
+    databases: set[str] = set()
     database = b""
     table = ""  # empty outside of the rows of a table
     has_data_heading = False
@@ -219,6 +252,8 @@ def read_postgres(dump: io.BufferedReader) -> dict[str, int]:
             section = _DATABASE_SECTION.search(line)
             database = bytes.fromhex(section["hex_name"].decode()) if section else b""
             table = ""
+            if database:
+                _add_dataset(databases, database)
         elif line == b"\\.\n":
             table = ""
             has_data_heading = False
@@ -231,10 +266,10 @@ def read_postgres(dump: io.BufferedReader) -> dict[str, int]:
 
     if last_line != mark + b"complete\n":
         raise VerificationFailed("the SQL dump is truncated")
-    return counts
+    return DumpContents(counts, databases)
 
 
-def read_mongodb(dump: io.BufferedReader) -> dict[str, int]:
+def read_mongodb(dump: io.BufferedReader) -> DumpContents:
     """Count the documents by ``DATABASE.COLLECTION``, without MongoDB's own collections.
 
     An archive is a magic number, a prelude, and blocks. Each block has a header that names a collection, some of its
@@ -242,7 +277,7 @@ def read_mongodb(dump: io.BufferedReader) -> dict[str, int]:
 
     Source: github.com/mongodb/mongo-tools, common/archive/spec.md.
     """
-    _skip_prelude(dump)
+    collections = read_prelude(dump)
 
     counts: dict[str, int] = {}
     finished = set()
@@ -260,25 +295,47 @@ def read_mongodb(dump: io.BufferedReader) -> dict[str, int]:
         while document := next_document(dump):
             counts[collection] += 1
 
-            # If a collection was dropped during the dump, the replay of the oplog drops it again.
-            if collection == OPLOG and (drop := _DROPS_COLLECTION.match(document)):
+            is_command = collection == OPLOG and _COMMAND in document
+            if not is_command:
+                continue
+
+            # The replay of the oplog creates and drops collections again. A transaction can create several.
+            for creation in _CREATES_COLLECTION.finditer(document):
+                _add_dataset(collections, _qualified_name(creation).replace(_TIME_SERIES_STORAGE, b".", 1))
+
+            if drop := _DROPS_COLLECTION.match(document):
                 dropped_name = _qualified_name(drop).decode(errors="replace")
-                if dropped_name in counts:
-                    dropped.add(dropped_name)
+                collections.discard(dropped_name)
+                dropped |= {dropped_name} & counts.keys()
 
     if not counts or finished != counts.keys():
         raise VerificationFailed("the mongodump archive is truncated")
 
     internal = ("admin.system.", "config.")
-    return {name: count for name, count in counts.items() if name not in dropped and not name.startswith(internal)}
+    counts = {name: count for name, count in counts.items() if name not in dropped and not name.startswith(internal)}
+    return DumpContents(counts, _of_applications(collections))
 
 
-def _skip_prelude(dump: io.BufferedReader) -> None:
+def list_collections(dump: io.BufferedReader) -> set[str]:
+    """Return the applications' collections and views in a MongoDB archive. Only its start is read."""
+    return _of_applications(read_prelude(dump))
+
+
+def _of_applications(collections: set[str]) -> set[str]:
+    return {name for name in collections if not _OWN_COLLECTION.fullmatch(name)}
+
+
+def read_prelude(dump: io.BufferedReader) -> set[str]:
+    """Read a MongoDB archive up to its first block, and return each ``DATABASE.COLLECTION`` that it announces."""
     if dump.read(len(MONGODB_MAGIC)) != MONGODB_MAGIC:
         raise VerificationFailed("not a mongodump archive")
 
-    while next_document(dump):
-        pass
+    collections: set[str] = set()
+    while document := next_document(dump):
+        if announced := _COLLECTION_NAME.match(document):
+            _add_dataset(collections, _qualified_name(announced))
+
+    return collections
 
 
 def _qualified_name(match: re.Match[bytes]) -> bytes:
@@ -300,7 +357,7 @@ def next_document(dump: io.BufferedReader) -> bytes:
     raise VerificationFailed("the mongodump archive is truncated")
 
 
-def read_redis(dump: io.BufferedReader) -> dict[str, int]:
+def read_redis(dump: io.BufferedReader) -> DumpContents:
     """Check the first and the last bytes of an RDB snapshot. Its keys are counted by ``count_redis_keys`` instead."""
     magic = dump.read(6)
 
@@ -314,7 +371,7 @@ def read_redis(dump: io.BufferedReader) -> dict[str, int]:
     trailer = tail[-_RDB_TRAILER_BYTES:]
     if not (magic.startswith((b"REDIS", b"VALKEY")) and trailer.startswith(b"\xff")):
         raise VerificationFailed("not an RDB snapshot, or a truncated one")
-    return {}
+    return DumpContents()
 
 
 def count_redis_keys(keyspace: bytes) -> dict[str, int]:
@@ -327,11 +384,11 @@ def count_redis_keys(keyspace: bytes) -> dict[str, int]:
     return counts
 
 
-def read_sqlite(dump: io.BufferedReader) -> dict[str, int]:
+def read_sqlite(dump: io.BufferedReader) -> DumpContents:
     """Open the database in a sandbox, and count its rows."""
     counts: dict[str, int] = {}
     for name, rows in count_sqlite_rows(dump, Path(gettempdir())).items():
         table = _add_table(counts, name.encode(errors="replace"))
         counts[table] += rows
 
-    return counts
+    return DumpContents(counts)

@@ -22,6 +22,7 @@ from drkit.common.waiting import NotReady, poll, wait_for
 from drkit.config.command_section import CommandSourceConfig
 from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.script_report import compare_counts
+from drkit.sources.commands.secret_variables import passwords_during_undo
 from drkit.sources.commands.workload_pod import (
     SavePolicy,
     WorkloadPod,
@@ -143,14 +144,14 @@ class LoadDump(Step):
 
     def _start_and_load(self, call: StepCall, retry: str) -> LoadedDump:
         api = admin_api(call)
-        entry = self._source_config(call)
+        entry = source_config(call.context, self.source, self.workload)
         plan = call.context.plan
 
         must_start = plan.mode.is_rebuild or bool(plan.namespaces) or is_server_held(api, self.workload, self.source)
         if must_start:
             pod = self._start_workload(api, entry, call)
         else:
-            pod = find_workload_pod(api, entry)
+            pod = find_target_pod(call, entry)
 
         _require_own_storage(pod, plan)
         result = _load_and_compare(pod, call, retry)
@@ -162,16 +163,6 @@ class LoadDump(Step):
 
         return result
 
-    def _source_config(self, call: StepCall) -> CommandSourceConfig:
-        """Prefer the configured entry to the recorded one, so that the user can correct a restore command."""
-        entry = CommandDetails.of(call.source).settings
-        for configured in call.context.config.command_sources:
-            if configured.source == self.source and configured.preset == entry.preset:
-                _log.info("loading %s with its entry in drkit.yaml, which overrides the recorded one", self.source)
-                entry = configured
-
-        return entry.model_copy(update={"workload": str(self.workload)})  # the namespace may be renamed
-
     def _start_workload(self, api: KubeClient, entry: CommandSourceConfig, call: StepCall) -> WorkloadPod:
         """Let the workload through the gate, and wait until its database is ready."""
         gatekeeper(call).let_server_start(self.workload)
@@ -179,7 +170,7 @@ class LoadDump(Step):
 
         return wait_for(
             f"a ready pod of {self.workload}",
-            lambda: _find_ready_pod(api, entry),
+            lambda: _find_ready_pod(call, entry),
             seconds=_START_SECONDS,
             interval=_START_POLL_SECONDS,
             error=SourceFailed,
@@ -214,9 +205,25 @@ class LoadDump(Step):
                 call.warn(f"{call.source.name} is restored, but: {error.message}")
 
 
-def _find_ready_pod(api: KubeClient, entry: CommandSourceConfig) -> WorkloadPod:
+def source_config(context: RestoreContext, source: str, workload: Ref) -> CommandSourceConfig:
+    """Prefer the configured entry to the recorded one, so that the user can correct a restore command."""
+    entry = CommandDetails.of(context.sources[source]).settings
+    for configured in context.config.command_sources:
+        if configured.source == source and configured.preset == entry.preset:
+            _log.info("using the entry of %s in drkit.yaml, which overrides the recorded one", source)
+            entry = configured
+
+    return entry.model_copy(update={"workload": str(workload)})  # the namespace may be renamed
+
+
+def find_target_pod(call: StepCall, entry: CommandSourceConfig) -> WorkloadPod:
+    """Return the pod that gets a dump. In an undo, its login works with either state of a reverted Secret."""
+    return find_workload_pod(admin_api(call), entry, passwords_during_undo(call, entry))
+
+
+def _find_ready_pod(call: StepCall, entry: CommandSourceConfig) -> WorkloadPod:
     try:
-        pod = find_workload_pod(api, entry)
+        pod = find_target_pod(call, entry)
         if not fields.has_condition(pod.pod, "Ready"):
             raise NotReady(f"pod {entry.namespace}/{fields.name(pod.pod)} is not ready")
         pod.probe()

@@ -45,12 +45,19 @@ try_password() {
     accepts || { [ "$password." != "$1" ] && password=${1%.} && accepts; }
 }
 
+# Print the values that the variable $1 has before and after an undo of its Secret.
+other_passwords() { printf '%s\n' "$options" | sed -n "s/^other-password $1 //p"; }
+
 # Succeed with the first of these variables whose value the server accepts as $password.
 # The name "configured" stands for the file $configured_FILE.
 try_variables() {
     for variable; do
         [ "$variable" = configured ] || tried="$tried$variable, "
         if try_password "$(first_variable "$variable"; echo .)"; then return 0; fi
+
+        for other in $(other_passwords "$variable"); do
+            if try_password "$other."; then return 0; fi
+        done
     done
 
     password=
@@ -64,14 +71,13 @@ login_failed() {
 }
 
 # Read lines "VARIABLE IS_CHANGED PASSWORD" up to an empty one, and call "$1 VARIABLE" with $new_password for each.
-# Unless IS_CHANGED is yes, skip a password that the container has already. Report each variable on descriptor 3.
+# Unless IS_CHANGED is yes, skip a password that the container has already. Report each success on descriptor 3.
 for_each_password() {
     while read -r line && [ "$line" ]; do
         variable=${line%% *} line=${line#* }
         new_password=${line#* }
         [ "${line%% *}" = yes ] || [ "$new_password" != "$(first_variable "$variable")" ] || continue
 
-        "$1" "$variable"
-        echo "changed $variable" >&3
+        if "$1" "$variable"; then echo "changed $variable" >&3; fi
     done
 }

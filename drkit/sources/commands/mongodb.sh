@@ -61,7 +61,33 @@ log_in() {
     find_account || login_failed "and no password"
 }
 
-describe() { dump_version | tr -cs '0-9a-z_.' ' ' | sed -n 's/.*server_version \([0-9.]*\).*/server mongod \1/p'; }
+# Replacing the users can end the session, and change the password.
+log_in_again() { tried=; find_account || login_failed "and no password"; }
+
+# Only a dump lists the collections.
+describe() {
+    printf '%s\n' "$(dump_version | tr -cs '0-9a-z_.' ' ' | sed -n 's/.*server_version \([0-9.]*\).*/server mongod \1/p')"
+    echo 'no further datasets'
+}
+
+# Not every image has a shell for MongoDB. An import of no documents does not create the collection again.
+drop() { connect mongoimport --drop --db="${1%%.*}" --collection="${1#*.}" </dev/null; }
+
+# Read $1 bytes of users from stdin. mongorestore replaces all users or none, so the live ones follow, and it passes
+# over the duplicates among them.
+replace_users() {
+    users=$work/users/admin/system.users.bson
+    head -c "$1" >"$work/restored"
+    [ "$(wc -c <"$work/restored")" -eq "$1" ] || fail "the users arrived incomplete"
+
+    for collection in system.version system.users; do
+        connect mongodump --db=admin --collection="$collection" --out="$work/users" </dev/null
+    done
+    cat "$users" >>"$work/restored"
+    mv "$work/restored" "$users"
+
+    connect mongorestore --drop --dir="$work/users" </dev/null
+}
 
 backup() {
     # Only a replica set has an oplog. This query matches no entry, but creates a file if the oplog exists.
@@ -109,7 +135,8 @@ load_collections() {
 # are kept; but --oplogReplay allows no filter, and then they are replaced in a session of their own first.
 restore() {
     if [ "$1" = --oplogReplay ]; then
-        load --drop --nsInclude='admin.system.*' || probe
+        load --drop --nsInclude='admin.system.*' || :
+        log_in_again
         try_load --oplogReplay || { refuse "the writes during the dump: $code"; load_collections; }
     else
         load --nsInclude='admin.system.*' || { probe; refuse 'the users and roles'; }
@@ -137,7 +164,7 @@ revert() {
 
     # shellcheck disable=SC2086
     [ -z "$databases" ] || load --drop --nsExclude='admin.system.*' $databases
-    load --drop --nsInclude='admin.system.*' || probe
+    load --drop --nsInclude='admin.system.*' || log_in_again
 }
 
 serve() {

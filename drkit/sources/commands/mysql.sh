@@ -70,7 +70,9 @@ probe() {
 # Print the SQL expression that quotes the identifier in a column.
 quoted() { printf '%s' "'\`', REPLACE($1, '\`', '\`\`'), '\`'"; }
 table_name="$(quoted table_schema), '.', $(quoted table_name)"
+incomplete="CONCAT('incomplete ', HEX(table_schema))"
 is_user_table="table_schema NOT IN ($system_databases)"
+all_databases="information_schema.schemata WHERE schema_name NOT LIKE '%lost+found' AND schema_name NOT IN ($system_databases)"
 all_views="information_schema.tables WHERE table_type = 'VIEW' AND $is_user_table
     AND CONCAT(table_schema, table_name) NOT LIKE '%\n%'"
 
@@ -127,8 +129,7 @@ split_column_grants() {
 
 # A database that uses the sequence of another one comes last.
 list_databases() {
-    sql -e "SELECT schema_name FROM information_schema.schemata
-        WHERE schema_name NOT LIKE '%lost+found' AND schema_name NOT IN ($system_databases)
+    sql -e "SELECT schema_name FROM $all_databases
         ORDER BY schema_name IN (SELECT table_schema FROM information_schema.columns WHERE $mariadb AND $is_user_table
             AND LOCATE('nextval(', REPLACE(column_default, CONCAT('nextval(', $(quoted table_schema)), ''))), 1"
 }
@@ -248,12 +249,15 @@ backup() {
 }
 
 # Print "the dump $1 COLUMN $2" for each column that meets the condition $3, and has a value n that meets $4.
+# Its database is incomplete. So is each database with such a column if the values cannot be checked.
 warn_about_values() {
     column=$(quoted column_name)
-    run_generated "SELECT CONCAT('SELECT ', QUOTE(CONCAT('warning the dump $1 ', $table_name, '.', $column, ' $2')),
-        ' FROM (SELECT ', $column, ' AS n FROM ', $table_name, ') t WHERE $4 LIMIT 1;')
-        FROM information_schema.columns JOIN information_schema.tables USING (table_schema, table_name)
-        WHERE $3 AND table_type <> 'VIEW' AND $is_user_table" || :
+    columns="information_schema.columns JOIN information_schema.tables USING (table_schema, table_name)
+        WHERE $3 AND table_type <> 'VIEW' AND $is_user_table"
+
+    run_generated "SELECT CONCAT('SELECT ', QUOTE(CONCAT('warning the dump $1 ', $table_name, '.', $column, ' $2\n', $incomplete)),
+        ' FROM (SELECT ', $column, ' AS n FROM ', $table_name, ') t WHERE $4 LIMIT 1;') FROM $columns" ||
+        sql -e "SELECT DISTINCT $incomplete FROM $columns"
 }
 
 describe() {
@@ -263,14 +267,21 @@ describe() {
 
     choose_options
     [ "$is_admin" ] || echo "warning the dump has no accounts, and only the databases of ${account##*account }; for all of them, set MARIADB_ROOT_PASSWORD or MYSQL_ROOT_PASSWORD"
-    [ "$routines" = --routines ] ||
-        echo 'warning the routines are left out: the account cannot read all of them, or mariadb-upgrade has not run'
-    [ "$events" != --skip-events ] || [ "$(sql -e 'SELECT COUNT(*) FROM mysql.event')" = 0 ] ||
-        echo 'warning the events are left out: their scheduler is disabled, or mariadb-upgrade has not run'
 
-    sql -e "SELECT CONCAT('warning the view ', table_schema, '.', table_name, ' is left out, because it is invalid')
+    keyword=dataset
+    if [ "$routines" != --routines ]; then
+        echo 'warning the routines are left out: the account cannot read all of them, or mariadb-upgrade has not run'
+        keyword=incomplete
+    fi
+    if [ "$events" = --skip-events ] && [ "$(sql -e 'SELECT COUNT(*) FROM mysql.event')" != 0 ]; then
+        echo 'warning the events are left out: their scheduler is disabled, or mariadb-upgrade has not run'
+        keyword=incomplete
+    fi
+    sql -e "SELECT CONCAT('$keyword ', HEX(schema_name)) FROM $all_databases"
+
+    sql -e "SELECT CONCAT('warning the view ', table_schema, '.', table_name, ' is left out, because it is invalid\n', $incomplete)
         FROM $all_views AND $is_broken"
-    [ "$history" ] || sql -e "SELECT CONCAT('warning the history of ', $table_name, ' cannot be dumped')
+    [ "$history" ] || sql -e "SELECT CONCAT('warning the history of ', $table_name, ' cannot be dumped\n', $incomplete)
         FROM information_schema.tables WHERE table_type = 'SYSTEM VERSIONED'"
 
     warn_about_values 'rounds' 'to six digits: change FLOAT to DOUBLE' \
@@ -278,6 +289,14 @@ describe() {
     warn_about_values 'loses the values of' 'that have emoji: change ENUM or SET to VARCHAR' \
         "data_type IN ('enum', 'set') AND LOCATE('?', column_type)" \
         'LENGTH(CONVERT(n USING utf8mb4)) - LENGTH(CONVERT(n USING utf8)) > 0'
+
+    [ -z "$is_admin" ] || echo 'no further datasets'
+}
+
+# Another added database may refer to this one. An open transaction of a client must not block the undo for long.
+drop() {
+    name=$(printf %s "$1" | sed 's/`/``/g')
+    printf 'SET foreign_key_checks = 0, lock_wait_timeout = 60; DROP DATABASE IF EXISTS `%s`;\n' "$name" | sql
 }
 
 sql_literal() { printf "'%s'" "$(printf %s "$1" | sed -e 's/\\/\\\\/g' -e "s/'/''/g")"; }

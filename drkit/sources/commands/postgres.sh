@@ -135,6 +135,19 @@ SQL
     for database in $(list_databases); do
         within "$database" sql -c "SELECT 'argument extension=' || extname FROM pg_extension WHERE extname <> 'plpgsql'"
     done
+
+    sql -c "SELECT CASE WHEN $is_dumped THEN 'dataset ' ELSE 'incomplete ' END || $hex_name FROM pg_database
+        WHERE datname !~ '^template[01]\$'"
+    echo 'no further datasets'
+}
+
+# FORCE came with PostgreSQL 13. A database with a subscription or an active replication slot is refused.
+drop() {
+    PGCLIENTENCODING=UTF8 sql -v "name=$1" >/dev/null <<'SQL'
+SELECT format('ALTER DATABASE %I IS_TEMPLATE false', datname),
+    format('DROP DATABASE %I %s', datname, CASE WHEN :SERVER_VERSION_NUM >= 130000 THEN '(FORCE)' END)
+    FROM pg_database WHERE datname = :'name' \gexec
+SQL
 }
 
 print_password_change() {

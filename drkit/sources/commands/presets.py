@@ -18,8 +18,10 @@ from importlib import resources
 
 from drkit.common.errors import ConfigurationError
 from drkit.sources.commands.dump_readers import (
+    DumpContents,
     DumpFormat,
     count_redis_keys,
+    list_collections,
     read_mongodb,
     read_mysql,
     read_postgres,
@@ -60,7 +62,9 @@ class Preset:
         rewrite: changes a dump before it is stored.
         count_in_server: takes the counts from the output of ``probe``, if ``read`` cannot count.
         password_variables: those from which the usual images take the passwords of the accounts that they create.
-        sets_passwords: the script has the function ``set_passwords``.
+        stores_passwords: the server keeps those with its data, instead of reading the variables at each start.
+        dataset: what a load replaces one by one, and the script's ``drop`` deletes. Empty if a load replaces all data.
+        list_in_dump: takes the datasets from the start of a dump, if the script's ``describe`` cannot list them.
     """
 
     name: str
@@ -71,11 +75,13 @@ class Preset:
     exact: bool = True
     files_are_useless: bool = False
     socket: str = "s.sock"
-    read: DumpFormat = field(default=lambda _: {})
+    read: DumpFormat = field(default=lambda _: DumpContents())
     rewrite: Callable[[io.BufferedReader], Iterator[bytes]] | None = None
     count_in_server: Callable[[bytes], dict[str, int]] | None = None
     password_variables: tuple[str, ...] = ()
-    sets_passwords: bool = False
+    stores_passwords: bool = True
+    dataset: str = ""
+    list_in_dump: Callable[[io.BufferedReader], set[str]] | None = None
 
     @property
     def is_custom(self) -> bool:
@@ -173,7 +179,7 @@ _MYSQL = Preset(
     images=("mariadb", "mysql", "mysql-server", "percona-server"),
     read=read_mysql,
     password_variables=("MARIADB_PASSWORD", "MARIADB_ROOT_PASSWORD", "MYSQL_PASSWORD", "MYSQL_ROOT_PASSWORD"),
-    sets_passwords=True,
+    dataset="database",
 )
 _REDIS = Preset(
     name="redis",
@@ -183,6 +189,8 @@ _REDIS = Preset(
     exact=False,
     read=read_redis,
     count_in_server=count_redis_keys,
+    password_variables=("REDIS_PASSWORD", "VALKEY_PASSWORD"),
+    stores_passwords=False,
 )
 PRESETS = {
     "postgres": Preset(
@@ -199,7 +207,7 @@ PRESETS = {
             "POSTGRESQL_POSTGRES_PASSWORD",
             "POSTGRESQL_ADMIN_PASSWORD",
         ),
-        sets_passwords=True,
+        dataset="database",
     ),
     "mysql": _MYSQL,
     "mariadb": _MYSQL,
@@ -213,7 +221,15 @@ PRESETS = {
         exact=False,
         read=read_mongodb,
         rewrite=skip_view_changes,
-        password_variables=("MONGO_INITDB_ROOT_PASSWORD", "MONGODB_PASSWORD", "MONGODB_ROOT_PASSWORD"),
+        password_variables=(
+            "MONGO_INITDB_ROOT_PASSWORD",
+            "MONGODB_INITDB_ROOT_PASSWORD",
+            "MONGODB_BACKUP_PASSWORD",
+            "MONGODB_PASSWORD",
+            "MONGODB_ROOT_PASSWORD",
+        ),
+        dataset="collection",
+        list_in_dump=list_collections,
     ),
     "sqlite": Preset(name="sqlite", file_name="dump.sqlite", is_server=False, read=read_sqlite),
     None: CUSTOM_COMMANDS,

@@ -105,6 +105,26 @@ restore_users() {
     done
 }
 
+# Succeed if the variable $1 has the password of the login, or had it before the undo.
+has_login_password() {
+    for candidate in $(first_variable "$1") $(other_passwords "$1"); do
+        [ "$candidate" != "$password" ] || return 0
+    done
+    return 1
+}
+
+# The present password stays valid until the server restarts, because the container's probes and the next backup use it.
+# Without ACL, a server can have only one.
+add_password() {
+    has_login_password "$1" && [ "$new_password" != "$password" ] || return 1
+
+    [ "$(printf '>%s' "$new_password" | connect -x acl setuser "${user:-default}")" != OK ] || return 0
+    [ -z "$user" ] && [ "$(printf %s "$new_password" | connect -x config set requirepass)" = OK ] ||
+        fail "the server refuses ACL SETUSER and CONFIG SET, so it takes the password only when it restarts"
+}
+
+set_passwords() { exec 3>&1; for_each_password add_password; }
+
 # Print the configuration of a server that loads $dump. Arguments: its socket, and the modules.
 snapshot_config() {
     ln -sf "$dump" "$work/source.rdb"

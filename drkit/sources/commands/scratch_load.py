@@ -26,7 +26,7 @@ from drkit.common.text_format import first_lines, join_truncated
 from drkit.common.waiting import poll
 from drkit.interfaces.source_kind import VerifyCall
 from drkit.sources.commands.details import CommandDetails
-from drkit.sources.commands.dump_readers import count_records
+from drkit.sources.commands.dump_readers import read_dump
 from drkit.sources.commands.output import public_command_output
 from drkit.sources.commands.presets import find_preset
 from drkit.sources.commands.scratch_programs import ScratchCommand, ScratchPrograms, find_programs, program_directories
@@ -212,7 +212,7 @@ class _ScratchLoad:
             try:
                 if count_in_server:
                     return count_in_server(client.stdout.read(_MAX_REPORT_BYTES))
-                return count_records(self._preset.read, reader)
+                return read_dump(self._preset.read, reader).counts
             finally:
                 self._require_success(client)  # if the client has failed, a truncated dump is only a consequence
 

@@ -6,6 +6,7 @@ Its reports are untrusted, so their texts are made printable, and limited in len
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -32,6 +33,14 @@ class ScriptReport:
 
         distinct_texts = list(dict.fromkeys(texts))
         return first_lines(distinct_texts, _MAX_LINES)
+
+    def names(self, keyword: str) -> list[str]:
+        """Return all names that follow a keyword in hex, decoded and sorted. They may not be printable."""
+        encoded = re.findall(rb"^%b ((?:[0-9a-fA-F]{2})+)\n" % keyword.encode(), self.output, re.MULTILINE)
+        return sorted({bytes.fromhex(name.decode()).decode(errors="replace") for name in encoded})
+
+    def ends_with(self, line: str) -> bool:
+        return self.output.endswith(f"\n{line}\n".encode())
 
 
 class MissingRecords(NamedTuple):

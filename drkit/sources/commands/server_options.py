@@ -43,6 +43,11 @@ def server_options(container: Object) -> bytes:
     return limited + b"\n\n" if limited else b"\n"
 
 
+def requirepass_variables(container: Object) -> list[str]:
+    """Return the variables from which the arguments of Redis take its password."""
+    return re.findall(r"^requirepass \$(\w+)$", server_options(container).decode(errors="replace"), re.MULTILINE)
+
+
 def _words(container: Object) -> Iterator[str]:
     """Yield the container's command and arguments. A script after ``sh -c`` is split into its words."""
     command = container.get("command") or ()

@@ -106,7 +106,7 @@ class _DumpStream:
         has_oplog = self.pod_details.settings.preset == "mongodb" and OPLOG in counts
         if has_oplog:
             del counts[OPLOG]  # it is replayed, and does not become a collection
-        details = self.pod_details.replace(counts=counts, oplog=has_oplog)
+        details = self.pod_details.replace(counts=counts, datasets=summary.datasets, oplog=has_oplog)
 
         if self.free_bytes is not None and summary.size > self.free_bytes:
             no_room = f"{self.source_name}: the pod has no room to restore this dump: give it a larger /tmp"

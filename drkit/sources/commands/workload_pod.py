@@ -12,7 +12,7 @@ import re
 import shlex
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
 from drkit.cluster.kube import fields
@@ -24,7 +24,7 @@ from drkit.common.tar import TarInput
 from drkit.common.values import Ref
 from drkit.config.command_section import CommandSourceConfig
 from drkit.sources.commands.details import CommandDetails
-from drkit.sources.commands.dump_readers import RewrittenDump, count_records
+from drkit.sources.commands.dump_readers import RewrittenDump, buffered, read_dump
 from drkit.sources.commands.output import public_command_output
 from drkit.sources.commands.presets import CUSTOM_COMMANDS, PRESETS, SERVERS, Preset, find_preset, preset_for_image
 from drkit.sources.commands.script_report import ScriptReport
@@ -45,12 +45,15 @@ _AVAILABLE_SPACE = re.compile(rb" (?P<kibibytes>\d{1,18}) +\d{1,3}% /")
 
 SavePolicy = Literal["required", "optional", "never"]
 """Whether the live data is saved before a load. With ``optional``, the load starts even if that fails."""
+OtherPasswords = Mapping[str, Collection[str]]
+"""By variable, the passwords that a login tries after the container's own value. None may contain a line break."""
 
 
 class DumpSummary(NamedTuple):
-    """The number of records by table in a dump, and the dump's size in bytes."""
+    """The number of records by table in a dump, its datasets, and its size in bytes."""
 
     counts: dict[str, int]
+    datasets: list[str]
     size: int
 
     @classmethod
@@ -74,7 +77,9 @@ def find_workloads(workload: Ref, get_object: Callable[[str], Object | None]) ->
             yield found
 
 
-def find_workload_pod(api: KubeClient, entry: CommandSourceConfig) -> WorkloadPod:
+def find_workload_pod(
+    api: KubeClient, entry: CommandSourceConfig, other_passwords: OtherPasswords | None = None
+) -> WorkloadPod:
     """Return the workload's running pod whose name sorts first.
 
     Of a StatefulSet, only the pod with the first ordinal counts, such as ``db-0``. No other pod takes its place.
@@ -95,7 +100,7 @@ def find_workload_pod(api: KubeClient, entry: CommandSourceConfig) -> WorkloadPo
         )
 
     first_pod = min(running_pods, key=fields.name)
-    return WorkloadPod(api, entry, first_pod, _choose_container(first_pod, entry))
+    return WorkloadPod(api, entry, first_pod, _choose_container(first_pod, entry), other_passwords or {})
 
 
 def _workload_name(pod: Object) -> str:
@@ -162,6 +167,7 @@ class WorkloadPod:
     entry: CommandSourceConfig
     pod: Object
     container: Object
+    other_passwords: OtherPasswords = field(default_factory=dict, repr=False)
 
     @property
     def preset(self) -> Preset:
@@ -253,7 +259,33 @@ class WorkloadPod:
             details = details.replace(server=version["program"], series=version["series"])
 
         warnings = [f"{self.entry.source}: {text}" for text in report.texts("warning")]
-        return details.replace(server_arguments=report.texts("argument"), warnings=warnings)
+        return details.replace(
+            server_arguments=report.texts("argument"),
+            datasets=report.names("dataset"),
+            incomplete_datasets=report.names("incomplete"),
+            lists_all_datasets=report.ends_with("no further datasets"),
+            warnings=warnings,
+        )
+
+    def list_datasets(self) -> CommandDetails:
+        """Return the details that a backup would record now, without the counts, which take a full dump."""
+        details = self.describe()
+        if not self.preset.list_in_dump:
+            return details
+
+        with self._call("backup") as running:  # the end of this block stops the dump
+            try:
+                datasets = self.preset.list_in_dump(buffered(PipeReader(running.fileno())))
+            except VerificationFailed as error:
+                _drain_and_finish(running)  # raises the command's own error, which is more specific
+                raise SourceFailed(error.message, error.hint) from error
+
+        return details.replace(datasets=sorted(datasets))
+
+    def drop(self, dataset: str) -> None:
+        """Delete a database, or a collection of MongoDB, if it exists."""
+        with self._call("drop", dataset) as running:
+            _drain_and_finish(running)
 
     def free_bytes(self) -> int | None:
         """Return the free space in the directory that receives a dump, or None if the container does not report it."""
@@ -278,11 +310,12 @@ class WorkloadPod:
                     output = RewrittenDump(output, self.preset.rewrite)
 
                 reader = TeeReader(output, write)
-                counts = count_records(self.preset.read, reader)
+                contents = read_dump(self.preset.read, reader)
+                counts = contents.counts
                 if counts_before:  # the snapshot was taken at some time between two counts
                     counts = _lower_counts(counts_before, self.count())
 
-                return DumpSummary(counts, reader.size)._asdict()
+                return DumpSummary(counts, sorted(contents.datasets), reader.size)._asdict()
 
             with background_stream(forward_and_count, stop=running.abort, finish=lambda: _finish(running)) as stream:
                 yield stream
@@ -332,6 +365,12 @@ class WorkloadPod:
         with self._call("set_passwords", stdin=True) as running:
             _send_input(running, lambda write: write("".join([*lines, "\n"]).encode()))
             return ScriptReport(_drain_and_finish(running)).texts("changed")
+
+    def replace_users(self, documents: bytes) -> None:
+        """Replace some users of MongoDB with these BSON documents from ``admin.system.users``. The others stay."""
+        with self._call("replace_users", str(len(documents)), stdin=True) as running:
+            _send_input(running, lambda write: write(documents))
+            _drain_and_finish(running)
 
     def _replace_arguments(self, size: int, details: CommandDetails, save: SavePolicy) -> list[str]:
         """Return the arguments of the function ``replace`` in ``replace.sh``."""
@@ -385,8 +424,16 @@ class WorkloadPod:
         with self._execute(argv, stdin=stdin) as running:
             if self.preset.is_server:
                 with suppress(SourceFailed):  # the exit status has the reason
-                    running.write(server_options(self.container))
+                    running.write(self._password_options() + server_options(self.container))
             yield running
+
+    def _password_options(self) -> bytes:
+        lines = [
+            f"other-password {variable} {password}\n"
+            for variable, passwords in self.other_passwords.items()
+            for password in passwords
+        ]
+        return "".join(lines).encode()
 
     def _execute(self, argv: list[str], *, stdin: bool = False) -> AbstractContextManager[PodProcess]:
         return self.api.execute(self.entry.namespace, fields.name(self.pod), self.container["name"], argv, stdin=stdin)

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from drkit.common.errors import SourceFailed
-from drkit.sources.commands.dump_readers import count_records, read_mongodb
+from drkit.sources.commands.dump_readers import read_dump, read_mongodb
 from drkit_lab.ports import free_port
 from tests.support.kube.command_pod import CommandPod, command_pod
 from tests.support.kube.database_servers import PASSWORD, bson, mongo_server, redis_server, run_sql, server, sql_server
@@ -341,8 +341,8 @@ def test_mongodb_collection_that_the_oplog_drops_is_not_expected(pod: CommandPod
 
         until(lambda: b"others" in drop_and_dump())
     dump = (tmp_path / "dump").read_bytes()
-    assert "shop.orders" in count_records(read_mongodb, io.BytesIO(dump))
-    assert "shop.orders" not in count_records(read_mongodb, io.BytesIO(dump.replace(b"others", b"orders")))
+    assert "shop.orders" in read_dump(read_mongodb, io.BytesIO(dump)).counts
+    assert "shop.orders" not in read_dump(read_mongodb, io.BytesIO(dump.replace(b"others", b"orders"))).counts
 
 
 @pytest.mark.hours

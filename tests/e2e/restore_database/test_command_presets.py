@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from drkit.common.errors import SourceFailed, VerificationFailed
-from drkit.sources.commands.dump_readers import count_records
+from drkit.sources.commands.dump_readers import read_dump
 from drkit.sources.commands.presets import find_preset
 from drkit.vault.points.descriptor import SourceEntry
 from drkit_lab.packages import ensure_conda_environment
@@ -62,7 +62,7 @@ def assert_truncation_is_detected(pod: CommandPod, preset: str) -> None:
     with pod.vault.open("archive") as reader:
         dump = b"".join(iter(lambda: reader.read(1 << 20), b""))
     with pytest.raises(VerificationFailed):
-        count_records(find_preset(preset).read, io.BytesIO(dump[: len(dump) // 2]))
+        read_dump(find_preset(preset).read, io.BytesIO(dump[: len(dump) // 2]))
 
 
 def fail_verification(pod: CommandPod, entry: SourceEntry) -> None:
@@ -88,6 +88,7 @@ def test_sql(pod: CommandPod, tmp_path: Path, preset: str) -> None:
         entry = pod.back_up(preset=preset)
 
     assert entry.details["counts"] == {"my shop.orders": 3, "my shop.log (1)": 0}
+    assert (entry.details["datasets"], entry.details["lists_all_datasets"]) == (["my shop"], True)
     assert pod.verify(entry) == ContentReport()
     assert_truncation_is_detected(pod, "mysql")
 
@@ -195,6 +196,7 @@ def test_mongodb(pod: CommandPod, tmp_path: Path, replica_set: bool) -> None:
         entry = pod.back_up(preset="mongodb")
 
     assert entry.details["counts"] == {"shop.orders": 500, "shop.fs.files": 1, "shop.fs.chunks": 1}
+    assert entry.details["datasets"] == ["shop.fs.chunks", "shop.fs.files", "shop.orders"]
     assert entry.details["oplog"] == replica_set
     assert pod.verify(entry) == ContentReport()
     assert_truncation_is_detected(pod, "mongodb")

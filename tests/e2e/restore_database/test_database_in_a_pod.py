@@ -12,17 +12,29 @@ import sys
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.client import HttpApi
+from drkit.common.errors import KubeRefused
+from drkit.sources.objects.restore.secret_passwords import secret_values
 from drkit_lab.postgres import LabPostgres
 from tests.support import ROOT
 from tests.support.hollow.admin import drkit
 from tests.support.hollow.first_setup import INIT, add_claim, cluster, take_escrow_away
 from tests.support.kube.command_pod import CommandPod, command_pod
-from tests.support.kube.database_servers import PASSWORD, postgres_server, run_psql, run_sql, sql_server
+from tests.support.kube.database_servers import (
+    PASSWORD,
+    mongo_command,
+    mongo_server,
+    postgres_server,
+    redis_server,
+    run_psql,
+    run_sql,
+    sql_server,
+)
 from tests.support.lab.planes import Plane
 from tests.support.waiting import until
 
@@ -30,7 +42,6 @@ pytestmark = pytest.mark.hours
 __all__ = ["cluster"]
 
 PODS = "/api/v1/namespaces/default/pods"
-WEB = "/apis/apps/v1/namespaces/default/deployments/web"
 LEASE = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/drkit"
 UNDO = ("undo", "default/db", "--confirm", "k3s")
 KILLED_DRKIT = """
@@ -62,26 +73,67 @@ def sql(image: str, pod: CommandPod, postgres: LabPostgres, tmp_path: Path) -> I
         yield partial(run_psql, pod) if image == "postgres" else partial(run_sql, pod, image)
 
 
-def deploy(cluster: Plane, image: str) -> None:
+def deploy(cluster: Plane, image: str, variable: str = "POSTGRES_PASSWORD", *arguments: str) -> None:
     (settings := Path("k3s-w1/etc/rancher/k3s")).mkdir(parents=True, exist_ok=True)
     (settings / "k3s.yaml").write_text(cluster.running.kubeconfig.read_text())
     add_claim(cluster, "data", Path("/srv/data"))
     container: dict[str, object] = {
         "name": "db",
         "image": image,
+        "args": arguments,
         "volumeMounts": [{"name": "data", "mountPath": "/var/lib/data"}],
     }
-    container["env"] = [{"name": "POSTGRES_PASSWORD", "valueFrom": {"secretKeyRef": {"name": "db", "key": "password"}}}]
+    container["env"] = [{"name": variable, "valueFrom": {"secretKeyRef": {"name": "db", "key": "password"}}}]
     pod = {"containers": [container], "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]}
     labels = {"app": "db"}
     spec = {"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}}
     cluster.api.create("/apis/apps/v1/namespaces/default/deployments", {"metadata": {"name": "db"}, "spec": spec})
-    until(lambda: cluster.objects(PODS))
-    status = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
-    cluster.api.patch(f"{PODS}/{fields.name(cluster.objects(PODS)[0])}/status", {"status": status})
     cluster.kubectl("expose", "deployment", "db", "--port=5432")
-    cluster.kubectl("create", "deployment", "web", "--image=web")
+    cluster.kubectl("create", "deployment", "web", "--image=web", "--replicas=0")
     cluster.kubectl("set", "env", "deployment/web", "DATABASE_HOST=db")
+    cluster.kubectl("rollout", "status", "deployment/web")
+    cluster.kubectl("scale", "deployment/web", "--replicas=1")
+
+    # No kubelet runs here. The pods are only marked as ready, and are on no node, so an undo restarts none.
+    until(lambda: len(cluster.objects(PODS)) == 2)
+    status = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
+    for created in cluster.objects(PODS):
+        cluster.api.patch(f"{PODS}/{fields.name(created)}/status", {"status": status})
+
+
+def can_client_start(cluster: Plane) -> bool:
+    (client,) = (name for name in map(fields.name, cluster.objects(PODS)) if name.startswith("web-"))
+    binding = {"metadata": {"name": client}, "target": {"name": "k3s-w1"}}
+
+    try:
+        cluster.api.create(f"{PODS}/{client}/binding?dryRun=All", binding)
+    except KubeRefused:
+        return False
+    return True
+
+
+def set_secret(cluster: Plane, name: str, **values: str) -> None:
+    metadata = {"namespace": "default", "name": name}
+    cluster.make([{"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": values}])
+
+
+def set_up(pod: CommandPod, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", pod.env["PATH"].partition(":")[0], prepend=":")
+    drkit(*INIT, "--spare", "192.0.2.7", "--dns-command", "true")
+
+
+def undo(*arguments: str) -> Any:
+    return json.loads(drkit(*UNDO, *arguments, "--json").stdout)
+
+
+def revert_undo(result: Any) -> None:
+    command = result["revert"].replace("***", "secret")  # that word is a passphrase in these tests, so it is masked
+    drkit(*shlex.split(command)[1:], "--confirm", "k3s")
+
+
+def deletions(result: Any) -> list[str]:
+    descriptions = "\n".join(change["description"] for change in result["changes"])
+    return re.findall(r"delete \w+ (.+) in default/db", descriptions)
 
 
 def kill_undo(cluster: Plane, pod: CommandPod, function: str) -> None:
@@ -102,19 +154,129 @@ def test_password_goes_back_with_its_secret(
     deploy(cluster, image)
     drkit(*INIT, "--spare", "192.0.2.7", "--dns-command", "true")
 
+    sql("""create database "it's ""ä"".b" is_template true""")
     sql("create database later; alter role app password 'rotated'")
     run_psql(pod, "create table added as select 1", database="later", password="rotated")
     cluster.kubectl("patch", "secret", "db", "-p", '{"stringData": {"password": "rotated"}}')
     assert "Secret default/db has changed since the dump" in drkit(*UNDO, "--plan").output
 
-    result = json.loads(drkit(*UNDO, "default/secret/db", "--json").stdout)
+    result = undo("default/secret/db")
     assert sql("table note") == "good"
     assert result["warnings"] == []
-    assert "kept what was added since the backup: later" in str(result["report"]["warnings"])
+    assert deletions(result) == ['it\'s "ä".b', "later"]
+    assert sql("select datname from pg_database order by 1").split() == ["postgres", "template0", "template1"]
+    assert result["report"]["unverified"] == []
 
-    revert = result["revert"].replace("***", "secret")  # that word is a passphrase in this test, so it is masked
-    drkit(*shlex.split(revert)[1:], "--confirm", "k3s")
+    revert_undo(result)
     assert run_psql(pod, "table note", password="rotated") == "good"
+    assert run_psql(pod, "table added", database="later", password="rotated") == "1"
+
+
+@pytest.mark.parametrize("image", ["mariadb", "mysql"])
+def test_added_databases_are_deleted_if_a_dump_can_save_them(
+    sql: Callable[[str], str], cluster: Plane, pod: CommandPod, image: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sql("create schema shop; create table shop.note as select 'good' as body; create schema unused")
+    deploy(cluster, image)
+    set_up(pod, monkeypatch)
+    before = set(sql("show databases").split())
+
+    sql("""create schema `shop.``ä`; create table `shop.``ä`.added as select 1 as n; create schema blank;
+        create table unused.added (n int);
+        create schema exact; create table exact.t (n float); insert into exact.t values (1234567);
+        create schema broken; use broken; create table t (n int); create view v as select n from t; drop table t""")
+
+    assert "database blank in default/db is not in the backup, and stays" in undo("--keep-added")["warnings"]
+
+    result = undo()
+    assert deletions(result) == ["blank", "shop.`ä"]
+    assert set(sql("show databases").split()) == before | {"broken", "exact"}
+    assert "exact in default/db is not in the backup, and stays: a dump cannot" in str(result["report"]["warnings"])
+    assert result["report"]["unverified"] == ["command/default/db"]
+
+    revert_undo(result)
+    assert sql("use blank; select n from `shop.``ä`.added") == "1"
+
+
+@pytest.mark.parametrize("replica_set", [False, True])
+def test_mongodb_goes_back_with_its_users(
+    cluster: Plane, pod: CommandPod, replica_set: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def run(database: str, password: str = PASSWORD, **command: object) -> None:
+        port = int(pod.env["MONGODB_PORT_NUMBER"])
+        assert mongo_command(port, database=database, password=password, **command)
+
+    def read(user: str, password: str, collection: str = "orders") -> str:
+        port = pod.env["MONGODB_PORT_NUMBER"]
+        return pod.run("mongoexport", f"--port={port}", f"-u{user}", f"-p{password}", "-dshop", f"-c{collection}")
+
+    with mongo_server(pod, tmp_path / "data", replica_set=replica_set):
+        run("shop", insert="orders", documents=[{"_id": "good"}])
+        run("shop", create="unused")
+        run("shop", createRole="clerk", privileges=[], roles=["read"])
+        for user in ("app", "other"):
+            run("shop", createUser=user, pwd=f"first-{user}", roles=["clerk"])
+
+        set_secret(cluster, "db", password=PASSWORD, url="mongodb://app:first-app@db/shop")
+        deploy(cluster, "mongo", "MONGO_INITDB_ROOT_PASSWORD")
+        set_up(pod, monkeypatch)
+
+        run("shop", insert="added.later", documents=[{"_id": "new"}])
+        run("shop", create="recent", viewOn="orders", pipeline=[])
+        run("metrics", create="load", timeseries={"timeField": "at"})
+        for user in ("app", "other"):
+            run("shop", updateUser=user, pwd=f"second-{user}")
+        run("admin", updateUser="admin", pwd="rotated")
+        set_secret(cluster, "db", password="rotated", url="mongodb://app:second-app@db/shop")
+        pod.env["MONGO_INITDB_ROOT_PASSWORD"] = "rotated"
+
+        result = undo("default/secret/db")
+        assert result["warnings"] == []
+        assert deletions(result) == ["metrics.load", "shop.added.later", "shop.recent"]
+        assert "give the user shop.app in default/db its earlier password" in str(result["changes"])
+        assert read("app", "first-app") == '{"_id":"good"}'
+        assert read("other", "first-other" if replica_set else "second-other")
+
+        pod.env["MONGO_INITDB_ROOT_PASSWORD"] = PASSWORD  # as after the restart of its pod
+        assert pod.back_up(preset="mongodb").details["datasets"] == ["shop.orders", "shop.unused"]
+
+        revert_undo(result)
+        assert read("app", "second-app", "added.later") == '{"_id":"new"}'
+        assert read("app", "second-app", "recent") == '{"_id":"good"}'
+        run("metrics", "rotated", listIndexes="load")
+
+
+@pytest.mark.parametrize("is_mounted", [False, True])
+def test_redis_accepts_the_earlier_password_without_a_restart(
+    cluster: Plane, pod: CommandPod, is_mounted: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    variable = "REDIS_PASSWORD" if is_mounted else "AUTH"
+    pod.env[variable] = PASSWORD
+
+    def execute_with_current_secret(_: HttpApi, *arguments: Any, **options: Any) -> Any:
+        """Stand in for a kubelet that updates a mounted Secret at once."""
+        pod.env[variable] = secret_values(cluster.api.get("/api/v1/namespaces/default/secrets/db"))["password"]
+        return pod.execute(*arguments, **options)
+
+    if is_mounted:
+        monkeypatch.setattr(HttpApi, "execute", execute_with_current_secret)
+
+    with redis_server(pod, "--requirepass", PASSWORD) as cli:
+        pod.run(*cli, "-a", PASSWORD, "set", "note", "good")
+        set_secret(cluster, "db", password=PASSWORD)
+        deploy(cluster, "redis", variable, "--requirepass", f"$({variable})")
+        set_up(pod, monkeypatch)
+
+        pod.run(*cli, "-a", PASSWORD, stdin="select 3\nset added 1\nconfig set requirepass rotated\n")
+        set_secret(cluster, "db", password="rotated")
+        pod.env[variable] = "rotated"
+
+        result = undo("default/secret/db")
+        assert result["warnings"] == []
+        assert pod.run(*cli, "-a", PASSWORD, stdin="get note\nselect 3\ndbsize\n").split() == ["good", "OK", "0"]
+
+        revert_undo(result)
+        assert pod.run(*cli, "-a", "rotated", "-n", "3", "get", "added") == "1"
 
 
 @pytest.mark.parametrize("image", ["postgres", "mariadb"])
@@ -140,10 +302,11 @@ def test_init_undo_and_a_killed_undo(
 
     kill_undo(cluster, pod, "commands.dump_step._judge_load")
     until(lambda: not list(pod.scratch.glob("drkit.*")))
-    assert (read(), cluster.api.get(WEB)["spec"]["replicas"]) == ("oops", 0)
-    kill_undo(cluster, pod, "k3s.restore.cluster_api.release_workloads")
+    assert (read(), can_client_start(cluster)) == ("oops", False)
+    kill_undo(cluster, pod, "objects.gate.live_steps.ReleaseDataUsers.run")
     output = drkit(*UNDO).output
-    assert (read(), cluster.api.get(WEB)["spec"]["replicas"]) == ("good", 1)
+    assert read() == "good"
+    until(lambda: can_client_start(cluster))
     drkit(*UNDO, "--point", min(re.findall(r"from before it, revert with --point (\S+)", output)))
     assert read() == "oops"
     drkit("status")

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import base64
 import getpass
+import hashlib
+import hmac
 import os
+import re
 import signal
 import socket
 import struct
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -75,11 +79,15 @@ def sql_server(pod: CommandPod, preset: str, data: Path, *settings: str) -> Iter
 
 
 def bson(document: dict[str, object]) -> bytes:
-    """Encode strings, lists and documents: the packages have no MongoDB shell."""
+    """Encode strings, bytes, integers, lists and documents: the packages have no MongoDB shell."""
     body = b""
     for key, value in document.items():
         if isinstance(value, str):
             body += b"\2%b\0%b%b\0" % (key.encode(), struct.pack("<i", len(value) + 1), value.encode())
+        elif isinstance(value, bytes):
+            body += b"\5%b\0%b\0%b" % (key.encode(), struct.pack("<i", len(value)), value)
+        elif isinstance(value, int):
+            body += b"\x10%b\0%b" % (key.encode(), struct.pack("<i", value))
         elif isinstance(value, list):
             body += b"\4%b\0%b" % (key.encode(), bson({str(index): item for index, item in enumerate(value)}))
         else:
@@ -88,11 +96,37 @@ def bson(document: dict[str, object]) -> bytes:
     return struct.pack("<i", len(body) + 5) + body + b"\0"
 
 
-def mongo_command(port: int, **command: object) -> bool:
-    document = bson({**command, "$db": "admin"})
+def mongo_command(port: int, *, database: str = "admin", password: str = "", **command: object) -> bool:
+    """Return whether a command succeeds. With a password, it runs as the user ``admin``."""
     with socket.create_connection(("127.0.0.1", port)) as connection, connection.makefile("rb") as reply:
-        connection.sendall(struct.pack("<5ib", len(document) + 21, 1, 0, 2013, 0, 0) + document)  # OP_MSG
-        return b"\1ok\0" + struct.pack("<d", 1) in reply.read(int.from_bytes(reply.read(4), "little") - 4)
+
+        def send(database: str = "admin", **command: object) -> bytes:
+            document = bson({**command, "$db": database})
+            connection.sendall(struct.pack("<5ib", len(document) + 21, 1, 0, 2013, 0, 0) + document)  # OP_MSG
+            return reply.read(int.from_bytes(reply.read(4), "little") - 4)
+
+        if password:
+            _log_in_to_mongo(send, password)
+        return b"\1ok\0" + struct.pack("<d", 1) in send(database, **command)
+
+
+def _log_in_to_mongo(send: Callable[..., bytes], password: str) -> None:
+    """Run the client's side of SCRAM (RFC 5802)."""
+    greeting = b"n=admin,r=testnonce"
+    answer = send(saslStart=1, mechanism="SCRAM-SHA-256", payload=b"n,," + greeting)
+    challenge = re.search(rb"r=(?P<nonce>testnonce[^,]+),s=(?P<salt>[^,]+),i=(?P<rounds>\d+)", answer)
+    assert challenge, answer
+
+    salt = base64.b64decode(challenge["salt"])
+    salted = hashlib.pbkdf2_hmac("sha256", password.encode(), salt, int(challenge["rounds"]))
+    key = hmac.digest(salted, b"Client Key", "sha256")
+
+    response = b"c=biws,r=" + challenge["nonce"]
+    signature = hmac.digest(hashlib.sha256(key).digest(), b",".join((greeting, challenge[0], response)), "sha256")
+    proof = bytes(left ^ right for left, right in zip(key, signature, strict=True))
+
+    send(saslContinue=1, conversationId=1, payload=response + b",p=" + base64.b64encode(proof))
+    send(saslContinue=1, conversationId=1, payload=b"")
 
 
 @contextmanager

@@ -7,6 +7,8 @@ password that no such step knows, the undo warns: it cannot see every server tha
 from __future__ import annotations
 
 import base64
+import hashlib
+import hmac
 import re
 from abc import abstractmethod
 from collections.abc import Collection, Iterator
@@ -45,6 +47,12 @@ def restored_secrets(context: RestoreContext) -> dict[Ref, Object]:
     return {Ref(*fields.namespaced_name(secret)): secret for secret in secrets}
 
 
+def restored_secrets_by_password(context: RestoreContext) -> dict[str, Ref]:
+    """Return each text of the restored Secrets that could be a password, with a Secret that has it."""
+    secrets = restored_secrets(context)
+    return {password: name for name, secret in secrets.items() for password in possible_passwords(secret)}
+
+
 def secret_values(secret: Object) -> dict[str, str]:
     """Return the decoded values of a Secret by key. Bytes that are not UTF-8 are replaced."""
     encoded = fields.strings(secret, "data")
@@ -59,6 +67,13 @@ def possible_passwords(secret: Object) -> set[str]:
         passwords.update((value, value.strip()))
 
     return {password for password in passwords if 0 < len(password) <= _MAX_PASSWORD_LENGTH}
+
+
+def scram_stored_key(password: str, salt: bytes, iterations: int) -> bytes:
+    """Return what a server stores to check a password with SCRAM-SHA-256 (RFC 5802)."""
+    salted = hashlib.pbkdf2_hmac("sha256", password.encode(), salt, iterations)
+    client_key = hmac.digest(salted, b"Client Key", "sha256")
+    return hashlib.sha256(client_key).digest()
 
 
 def describe_lone_passwords(context: RestoreContext, desired: Object, live: Object) -> Iterator[str]:

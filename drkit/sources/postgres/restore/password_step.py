@@ -9,14 +9,13 @@ from __future__ import annotations
 
 import base64
 import hashlib
-import hmac
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 
 from drkit.cluster.sql.session import quote_identifier, quote_literal, try_statement
 from drkit.common.values import Ref
-from drkit.sources.objects.restore.secret_passwords import PasswordStep, possible_passwords, restored_secrets
+from drkit.sources.objects.restore.secret_passwords import PasswordStep, restored_secrets_by_password, scram_stored_key
 from drkit.sources.postgres import roles, system_catalog
 from drkit.sources.postgres.client.database_access import DatabaseServer
 from drkit.sources.postgres.restore.database_steps import LoadDatabase, planned_loads, replaces_live_database
@@ -126,9 +125,7 @@ class RestoreRolePasswords(PasswordStep):
 
 def _find_logins(context: RestoreContext) -> Mapping[str, list[_Login]]:
     """Return the logins of each source with roles. A test takes some milliseconds, so the result is shared."""
-    secrets_by_password = {
-        password: name for name, secret in restored_secrets(context).items() for password in possible_passwords(secret)
-    }
+    secrets_by_password = restored_secrets_by_password(context)
 
     logins = {}
     for step in context.plan.steps_of(RestoreRolePasswords):
@@ -152,6 +149,4 @@ def is_password_of(password: str, role: str, verifier: str) -> bool:
         return verifier == "md5" + hashlib.md5((password + role).encode(), usedforsecurity=False).hexdigest()
 
     salt = base64.b64decode(scram["salt"])
-    salted = hashlib.pbkdf2_hmac("sha256", password.encode(), salt, int(scram["iterations"]))
-    client_key = hmac.digest(salted, b"Client Key", "sha256")
-    return hashlib.sha256(client_key).digest() == base64.b64decode(scram["stored_key"])
+    return scram_stored_key(password, salt, int(scram["iterations"])) == base64.b64decode(scram["stored_key"])

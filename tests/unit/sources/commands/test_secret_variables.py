@@ -1,11 +1,8 @@
-"""Where a database server's pod takes its passwords from, and what a load leaves alone."""
+"""Where a database server's pod takes its passwords from."""
 
 from __future__ import annotations
 
-import pytest
-
-from drkit.sources.commands.after_undo import SecretKey, find_added_data, find_secret_variables
-from drkit.sources.commands.details import CommandDetails
+from drkit.sources.commands.secret_variables import SecretKey, find_secret_variables
 
 
 def test_variables_are_traced_to_their_secrets() -> None:
@@ -33,10 +30,3 @@ def test_variables_are_traced_to_their_secrets() -> None:
         "B": SecretKey("mounted", "PASSWORD"),
         "C": SecretKey("one", "c"),
     }
-
-
-@pytest.mark.parametrize(("preset", "added"), [("mariadb", ["blog"]), ("mongodb", ["blog.posts", "shop.new"])])
-def test_added_data_is_what_the_load_does_not_replace(preset: str, added: list[str]) -> None:
-    backup = CommandDetails(entry={"preset": preset}, counts={"shop.orders": 1})
-    saved = backup.replace(counts={"shop.orders": 2, "shop.new": 1, "blog.posts": 1})
-    assert find_added_data(backup, saved) == added
