@@ -87,6 +87,10 @@ replace_users() {
     mv "$work/restored" "$users"
 
     connect mongorestore --drop --dir="$work/users" </dev/null
+
+    # If mongorestore has ended its own session, it has left its copy of the users.
+    log_in_again </dev/null
+    drop admin.tempusers
 }
 
 backup() {
