@@ -106,7 +106,7 @@ def can_client_start(cluster: Plane) -> bool:
     binding = {"metadata": {"name": client}, "target": {"name": "k3s-w1"}}
 
     try:
-        cluster.api.create(f"{PODS}/{client}/binding?dryRun=All", binding)
+        cluster.api._mutate("POST", f"{PODS}/{client}/binding", binding, query={"dryRun": "All"})
     except KubeRefused:
         return False
     return True

@@ -15,7 +15,15 @@ from drkit.sources.commands.mongodb_users import read_users
 from drkit.sources.commands.workload_pod import WorkloadPod, find_workload_pod
 from drkit_lab.postgres import LabPostgres
 from tests.support.kube.command_pod import CommandPod, command_pod
-from tests.support.kube.database_servers import PASSWORD, mongo_command, mongo_server, postgres_server, run_psql, run_sql, sql_server
+from tests.support.kube.database_servers import (
+    PASSWORD,
+    mongo_command,
+    mongo_server,
+    postgres_server,
+    run_psql,
+    run_sql,
+    sql_server,
+)
 
 pytestmark = pytest.mark.slow
 
