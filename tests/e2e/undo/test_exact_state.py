@@ -23,6 +23,7 @@ from drkit.sources.postgres.restore.password_step import is_password_of
 from drkit.steps.policies import Operation
 from drkit.steps.request import RestoreRequest
 from tests.support.lab.live_wiki import CNPG, WIKI, LiveWiki, live_wiki
+from tests.support.stages import variants
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -115,7 +116,6 @@ def test_bad_upgrade_goes_back_as_one_thing_and_can_be_reverted(wiki: LiveWiki) 
     assert (working_password(wiki), files(wiki)) == ("second", upgraded_files)
 
 
-@pytest.mark.hours
 def test_change_that_a_controller_takes_back_is_not_a_success(wiki: LiveWiki, monkeypatch: pytest.MonkeyPatch) -> None:
     def reconcile(*_: object) -> None:
         patch = '{"data": {"theme": "dark"}}'
@@ -143,8 +143,7 @@ def delete_namespace(wiki: LiveWiki) -> None:
     until(lambda: get_if_exists(wiki.api, WIKI) is None)
 
 
-@pytest.mark.hours
-@pytest.mark.parametrize("is_backed_up", [False, True])
+@pytest.mark.parametrize("is_backed_up", variants([False, True], in_ci=[True]))
 def test_namespace_that_was_recreated_empty_goes_back_before_its_loss(wiki: LiveWiki, is_backed_up: bool) -> None:
     delete_namespace(wiki)
     wiki.deploy()

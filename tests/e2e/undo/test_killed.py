@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from drkit.cluster import lease
 from drkit.service.status.live_cluster import read_live_findings
 from tests.support.lab.lab_commands import COLD_START_SECONDS
 from tests.support.lab.live_wiki import WIKI, LiveWiki, live_wiki
@@ -65,6 +66,7 @@ def test_undo_that_is_killed_in_each_step_loses_nothing(wiki: LiveWiki) -> None:
         make_mistake(wiki, moment)
         wiki.starts.clear()
         _, before_kill = run(wiki, UNDO, killed_in=moment)
+        wiki.api.patch(lease._PATH, {"spec": {"leaseDurationSeconds": 1}})  # saves the minute until it expires
 
         # The last steps run after the gate has opened, and status then has nothing to report about the cluster.
         (command,) = [finding.hint for finding in read_live_findings(wiki.site.config)] or [RESUME]
