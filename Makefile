@@ -57,10 +57,12 @@ test: setup ## lint, run the quick tests, and lose and restore a cluster if Dock
 		$(MAKE) stage STAGE=quick CHECKS='lint docs' DOCKER_OPTION=--no-docker; \
 	fi
 
+# These labs install and rebuild, which keeps two cores busy. Other tests beside them would run into their time limits.
 test-slow: setup ## run what CI runs after `make test`
 	@tools/prometheus
 	@tools/engine
-	@$(MAKE) stage STAGE=slow
+	@$(MAKE) stage-labs STAGE=slow
+	@$(MAKE) stage-processes STAGE=slow
 	@$(PYTEST) -m alone --junit-xml=build/alone.xml
 
 test-hours: setup ## run what CI does not run
