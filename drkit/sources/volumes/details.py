@@ -21,5 +21,13 @@ class VolumeDetails(Details):
     """The configured patterns of the paths that were left out."""
     caches: list[str] = []
     """The first few directories that were left out, because they have a CACHEDIR.TAG."""
+    dumped: list[str] = []
+    """The directories whose data a dump covers, so that their files are only the fallback. ``.`` is the volume."""
+    sqlite: list[str] = []
+    """The SQLite databases that were stored in a consistent state."""
+    copied_while_running: list[str] = []
+    """The first few files outside ``dumped`` that an application rewrote during each attempt to read them."""
+    dumped_while_running: bool = False
+    """Whether that happened to files in ``dumped``."""
     has_postgres: bool = False
     """Whether it had the files of a running PostgreSQL server."""

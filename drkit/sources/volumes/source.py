@@ -83,6 +83,8 @@ class ClaimSource(LinkedSource):
 
     Attributes:
         node: returns a connection for a node name, or None if the node's address is unknown.
+        dumped: the directories whose data a dump covers, relative to the volume's root. ``.`` is the volume.
+        stop: whether the pods that mount the claim are stopped for the last part of the backup.
     """
 
     claim: Ref
@@ -91,6 +93,8 @@ class ClaimSource(LinkedSource):
     vaults: Sequence[str] = ("cluster",)
     exclude: Sequence[str] = ()
     hooks: VolumeHooks | None = None
+    dumped: Sequence[str] = ()
+    stop: bool = False
     kind: str = KIND
 
     @property
@@ -173,6 +177,7 @@ class ClaimSource(LinkedSource):
             files=stored.files,
             bytes=stored.bytes,
             exclude=list(self.exclude),
+            dumped=list(self.dumped),
             caches=[printable_name(name) for name in stored.caches],
             has_postgres=stored.has_postgres,
             warnings=[f"{self.name}: {printable_name(text)}" for text in (*warnings, *stored.warnings)],
