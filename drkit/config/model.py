@@ -44,6 +44,7 @@ from drkit.config.sections import (
     LiveTarget,
     Model,
     NotifyConfig,
+    PodDatabase,
     PostgresqlConfig,
     RetentionPolicy,
     Secret,
@@ -58,7 +59,7 @@ from drkit.config.time_formats import Seconds
 from drkit.config.volume_section import VolumeSelector
 from drkit.config.web_section import WebConfig
 
-UNION_TAGS = frozenset({"cnpg-database", "dsn-database"}) | PATCH_TAGS
+UNION_TAGS = frozenset({"cnpg-database", "pod-database", "dsn-database"}) | PATCH_TAGS
 """Parts of pydantic's error locations that are not keys in the file."""
 _COLLECTIONS = ("copies", "databases", "volumes", "patches", "health", "targets")
 """The sections that may be null in the file, which means that they are empty."""
@@ -78,7 +79,7 @@ class Config(Model):
     trusted_keys: list[Annotated[str, Field(pattern=r"^ed25519:[A-Za-z0-9+/]{43}=$")]] = []
     """Further public keys whose signatures are accepted, such as those from before a rotation."""
     databases: list[Database] = []
-    """Databases outside the cluster, and options for CloudNativePG clusters, which are found automatically."""
+    """Databases outside the cluster, and options for PostgreSQL inside it, which is found automatically."""
     volumes: list[VolumeSelector] = []
     """The PersistentVolumeClaims whose files are backed up."""
     volume_image: Image | None = None
@@ -166,6 +167,11 @@ class Config(Model):
         return [entry for entry in self.databases if entry.continuous]
 
     @property
+    def pod_databases(self) -> list[PodDatabase]:
+        """The entries of ``databases`` for PostgreSQL servers that run in a pod, without an operator."""
+        return [entry for entry in self.databases if isinstance(entry, PodDatabase)]
+
+    @property
     def live_target(self) -> LiveTarget:
         """The cluster and the databases that are backed up, as the target ``here``."""
         servers = [node.model_copy(update={"address": node.address or node.name}) for node in self.cluster.servers]
@@ -237,8 +243,8 @@ class Config(Model):
     @property
     def unused_vaults(self) -> frozenset[str]:
         """The default vault ``cluster``, in a setup that has only databases and stores them elsewhere; else empty."""
-        has_cnpg_database = not all(isinstance(database, DsnDatabase) for database in self.databases)
-        has_cluster = bool(self.cluster.kubeconfig or self.cluster.servers or self.volumes or has_cnpg_database)
+        has_server_in_cluster = not all(isinstance(database, DsnDatabase) for database in self.databases)
+        has_cluster = bool(self.cluster.kubeconfig or self.cluster.servers or self.volumes or has_server_in_cluster)
         has_only_databases = bool(self.databases) and not has_cluster
 
         if has_only_databases and CLUSTER not in self._referenced_vaults(DATABASES):
@@ -282,6 +288,7 @@ class Config(Model):
     @model_validator(mode="after")
     def _require_unique_names(self) -> Self:
         names = [database.name for database in self.databases if isinstance(database, DsnDatabase)]
+        names += [entry.workload for entry in self.pod_databases]
         names += [entry.source for entry in self.command_sources]
 
         duplicates = sorted({name for name in names if names.count(name) > 1})

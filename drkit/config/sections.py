@@ -255,6 +255,33 @@ class CnpgDatabase(Model):
         return Ref.parse(self.cnpg)
 
 
+class PodDatabase(Model):
+    """A PostgreSQL server that runs in a workload's pod, without an operator."""
+
+    workload: str = Field(pattern=r"^[a-z0-9-]+/[a-z0-9][a-z0-9.-]*$")
+    """The workload, as ``NAMESPACE/NAME``."""
+    container: str | None = None
+    """The server's container. Default: the one in which PostgreSQL runs."""
+    user: str | None = Field(default=None, pattern=r"^[^\x00\n]+$")
+    """The role to log in as, if drkit does not find the superuser."""
+    password_env: str | None = Field(default=None, pattern=r"^[A-Za-z_][A-Za-z0-9_]*$")
+    """The container's variable that holds the password, if drkit does not find it."""
+    password_file: str | None = Field(default=None, pattern=r"^/[^\x00]+$")
+    """The file in the container that holds the password."""
+    port: int | None = Field(default=None, ge=1, le=65535)
+    """The server's port, if the container runs several servers."""
+    databases: list[str] | None = None
+    """The names of the databases to back up. Default: all."""
+    continuous: bool = False
+    """Also archive the WAL, for recovery to any second."""
+    vaults: VaultNames = [DATABASES]
+    """The vaults that each store the dumps."""
+
+    @property
+    def ref(self) -> Ref:
+        return Ref.parse(self.workload)
+
+
 class DsnDatabase(Model):
     """A PostgreSQL database reached by connection string."""
 
@@ -270,13 +297,29 @@ class DsnDatabase(Model):
     """The restore that filled the database at this address. ``drkit adopt`` sets it."""
 
 
-def source_names(database: Database) -> tuple[str, ...]:
-    """Return the source names of a database entry, or their common prefix for an entire CloudNativePG cluster."""
+def source_prefix(database: Database) -> str:
+    """Return the source of a connection string, or what the sources of a server in the cluster start with.
+
+    Examples are ``database/shop`` and ``database/postgres/main-db``.
+    """
     if isinstance(database, DsnDatabase):
-        return (f"database/{database.name}",)
-    if database.databases is None:
-        return (f"database/{database.cnpg}",)
-    return tuple(f"database/{database.cnpg}/{name}" for name in database.databases)
+        return f"database/{database.name}"
+    if isinstance(database, CnpgDatabase):
+        return f"database/{database.cnpg}"
+    return f"database/{database.workload}"
+
+
+def covers_all_databases(database: Database) -> bool:
+    """Return whether an entry stands for all databases of a server in the cluster, whatever their names."""
+    return not isinstance(database, DsnDatabase) and database.databases is None
+
+
+def source_names(database: Database) -> tuple[str, ...]:
+    """Return the source names of a database entry, or their common prefix for an entire server."""
+    prefix = source_prefix(database)
+    if isinstance(database, DsnDatabase) or database.databases is None:
+        return (prefix,)
+    return tuple(f"{prefix}/{name}" for name in database.databases)
 
 
 def source_matches(source: str, name: str) -> bool:
@@ -286,12 +329,18 @@ def source_matches(source: str, name: str) -> bool:
 
 def _database_tag(value: Any) -> str:
     """Choose the model for an entry of ``databases``, which is a mapping from the file or a model already."""
-    is_cnpg = "cnpg" in value if isinstance(value, dict) else isinstance(value, CnpgDatabase)
-    return "cnpg-database" if is_cnpg else "dsn-database"
+    keys = vars(value) if isinstance(value, Model) else value
+    if isinstance(keys, dict) and "cnpg" in keys:
+        return "cnpg-database"
+    if isinstance(keys, dict) and "workload" in keys:
+        return "pod-database"
+    return "dsn-database"
 
 
 Database = Annotated[
-    Annotated[CnpgDatabase, Tag("cnpg-database")] | Annotated[DsnDatabase, Tag("dsn-database")],
+    Annotated[CnpgDatabase, Tag("cnpg-database")]
+    | Annotated[PodDatabase, Tag("pod-database")]
+    | Annotated[DsnDatabase, Tag("dsn-database")],
     Discriminator(_database_tag),
 ]
 

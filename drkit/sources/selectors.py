@@ -19,7 +19,7 @@ from dataclasses import dataclass
 
 from drkit.common.errors import UsageError
 from drkit.config.model import Config
-from drkit.config.sections import DATABASES, CnpgDatabase, source_matches, source_names
+from drkit.config.sections import DATABASES, covers_all_databases, source_matches, source_names
 from drkit.sources.kinds import KINDS, find_kind
 from drkit.sources.objects.kind import Manifests
 from drkit.vault.points.model import Point
@@ -110,7 +110,7 @@ def _possible_databases(name: str, config: Config) -> list[str]:
     possible: list[str] = []
     for entry in config.databases:
         configured_names = source_names(entry)
-        if not isinstance(entry, CnpgDatabase) or entry.databases is not None:
+        if not covers_all_databases(entry):
             possible += configured_names
             continue
 

@@ -137,7 +137,8 @@ def _known_names(config: Config, points: Sequence[Point]) -> set[str]:
     names = {current[name] for name in seen}
 
     # List a configured CloudNativePG cluster under its own name if none of its databases was ever seen.
-    expected = {prefix for entry in config.databases for prefix in source_names(entry)}
+    required = [entry for entry in config.databases if entry not in config.pod_databases]
+    expected = {prefix for entry in required for prefix in source_names(entry)}
     never_seen = {prefix for prefix in expected if not any(source_matches(name, prefix) for name in names)}
     return names | never_seen
 

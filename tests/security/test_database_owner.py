@@ -18,7 +18,7 @@ from drkit.common.errors import SourceFailed
 from drkit.sources.k3s.datastore.external import _query_kine
 from drkit.sources.postgres import dump, system_catalog
 from drkit.sources.postgres.client.database_access import DumpSource, NetworkDatabase
-from drkit.sources.postgres.client.pod_access import PodDatabase
+from drkit.sources.postgres.client.pod_access import DatabaseInPod
 from drkit.sources.postgres.dsn_databases import GlobalsSource
 from drkit_lab.postgres import LabPostgres
 from tests.support.kube.fake_pod import LocalPod
@@ -154,7 +154,7 @@ def route(request: pytest.FixtureRequest, postgres: LabPostgres, lab_directory: 
     """Return each of the routes by which drkit reaches a database."""
     if request.param == "pod":
         pod: Any = LocalPod(postgres, lab_directory / "postgres")
-        return lambda name: PodDatabase(pod, "postgres", "main-db-1", name)
+        return lambda name: DatabaseInPod(pod, "postgres", "main-db-1", name)
     login = {"user": "archivist", "password": "archivist"} if request.param == "backup user" else {}
     return lambda name: NetworkDatabase(_configured(postgres, name, **login), None, ())
 

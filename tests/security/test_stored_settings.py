@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from drkit.sources.postgres import roles
-from drkit.sources.postgres.client.pod_access import PodDatabase
+from drkit.sources.postgres.client.pod_access import DatabaseInPod
 from drkit.sources.postgres.restore import load_and_verify
 from drkit.sources.postgres.restore import roles as restore_roles
 from drkit.sources.postgres.role_script import MAX_SCRIPT_BYTES
@@ -101,7 +101,7 @@ def test_wal_is_archived_verified_and_recovered_despite_hostile_settings(shop: S
 def test_huge_setting_of_a_role_is_left_out_of_the_roles(server: CaseServer) -> None:
     server.sql(f"set role stranger; {huge_setting('role stranger')}; alter role stranger set work_mem = '7MB'")
     pod = server.access("pod")
-    assert isinstance(pod, PodDatabase)
+    assert isinstance(pod, DatabaseInPod)
 
     for dump in (pod.globals(), roles.dump_globals(server.postgres.dsn(NAME), ())):
         assert_reported(dump.describe_gaps("globals"), ["left out: ALTER ROLE stranger SET application_name TO …"])

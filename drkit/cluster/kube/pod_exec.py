@@ -332,13 +332,13 @@ def terminate_on_eof(argv: Sequence[str], marker: str = "") -> list[str]:
     Args:
         marker: printed after the output if the program succeeds.
     """
-    supervisor = _read_script(resources.files(__package__) / "supervisor.sh")
+    supervisor = read_script(resources.files(__package__) / "supervisor.sh")
     script = f"supervisor={shlex.quote(supervisor)}\n{_START_SUPERVISOR}"
     shell_name = "watched"  # becomes $0
     return ["sh", "-c", script, shell_name, marker, *argv]
 
 
-def _read_script(file: Traversable) -> str:
+def read_script(file: Traversable) -> str:
     """Return a shell script without comments and indentation, because it travels in a URL."""
     lines = (line.lstrip() for line in file.read_text(encoding="utf-8").splitlines())
     return "\n".join(line for line in lines if line and not line.startswith("#"))

@@ -1,4 +1,4 @@
-"""PostgreSQL's client programs, run inside a CloudNativePG pod.
+"""PostgreSQL's client programs, run inside the server's pod.
 
 The owner of a database is untrusted, and can *store* settings for all of its sessions with ``ALTER DATABASE … SET``,
 such as a role, a search path or a timeout. So each program overrides them with *start-up options* in ``PGOPTIONS``.
@@ -16,7 +16,7 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 
 from drkit.cluster.cnpg import CONTAINER
@@ -27,11 +27,12 @@ from drkit.cluster.sql.session import PSQL_ARGUMENTS, PsqlSession, StatementFail
 from drkit.cluster.sql.stored_settings import OVERRIDE_STORED_SETTINGS, UNKNOWN_MAJOR, startup_options
 from drkit.common.errors import SourceFailed
 
-_READ_PASSWORD_SCRIPT = 'read -r PGPASSWORD && export PGPASSWORD && exec "$@"'  # noqa: S105 - not a password
+# The line has backslash escapes. The dot keeps a line break at the end of the password.
+_READ_PASSWORD_SCRIPT = 'IFS= read -r line && line=$(printf %b. "$line") && export PGPASSWORD="${line%.}" && exec "$@"'  # noqa: S105
 
 SOCKET_DIRECTORY = "/controller/run"
 """Where the PostgreSQL server has its socket in a CloudNativePG pod."""
-_USER = "postgres"
+LOOPBACK = "127.0.0.1"
 _MAINTENANCE_DATABASE = "postgres"
 
 _PROGRAM_SETTINGS = {**SAFE_SETTINGS, "role": "none"}
@@ -46,9 +47,24 @@ _ENABLE_CONNECTION_CHECK = """select pg_catalog.set_config(name, '2s', false) fr
 _log = logging.getLogger(__name__)
 
 
+@dataclass(frozen=True, kw_only=True)
+class LocalServer:
+    """How a program in a container logs in to the PostgreSQL server beside it. The defaults are CloudNativePG's."""
+
+    container: str = CONTAINER
+    host: str = SOCKET_DIRECTORY
+    """The directory of the socket, or a loopback address."""
+    user: str = "postgres"
+    password: str = field(default="", repr=False)
+    is_superuser: bool = True
+    launcher: tuple[str, ...] = ()
+    """The command that starts each program, with the server's variables and perhaps as the server's user."""
+    temporary_directory: str = SOCKET_DIRECTORY
+
+
 @dataclass(frozen=True)
 class PodClient:
-    """The client of one database in a pod. It connects as superuser through the local socket."""
+    """The client of one database in a pod."""
 
     kube: PodExecutor
     namespace: str
@@ -58,6 +74,7 @@ class PodClient:
     """The ``application_name`` of its sessions."""
     login: Login | None = field(default=None, kw_only=True)
     """A role to log in as instead of the superuser. It connects over TCP."""
+    server: LocalServer = field(default=LocalServer(), kw_only=True)
 
     @property
     def display_name(self) -> str:
@@ -89,7 +106,6 @@ class PodClient:
         """Start a program in the pod that prints a query's result once a second, or an empty line if the query fails.
 
         Each query has a connection of its own: an open session would delay the PostgreSQL server's smart shutdown.
-        No password is sent, so this is only for a client without ``login``.
         """
         loop = 'while :; do psql -XqtAw -c "$1" || echo; sleep 1 || exit; done'
         argv = self._client_command("sh", "-c", loop, "poll", query, options="-c search_path=")
@@ -106,7 +122,7 @@ class PodClient:
     def _open_session(self, major: int) -> PsqlSession:
         argv = self._session_command(major)
         with ExitStack() as stack:
-            running = stack.enter_context(self._start_client(terminate_on_eof(argv)))
+            running = stack.enter_context(self._execute(terminate_on_eof(argv), stdin=True))
             session = PsqlSession(running, cleanup=stack.pop_all().close)
 
         try:
@@ -133,21 +149,22 @@ class PodClient:
 
         return _with_environment(environment, "psql", *PSQL_ARGUMENTS)
 
-    def _execute(self, argv: Sequence[str], *, stdin: bool = False) -> AbstractContextManager[PodProcess]:
-        return self.kube.execute(self.namespace, self.pod, CONTAINER, argv, stdin=stdin)
-
     @contextmanager
-    def _start_client(self, argv: Sequence[str]) -> Iterator[PodProcess]:
-        """Start a program that reads stdin.
+    def _execute(self, argv: Sequence[str], *, stdin: bool = False) -> Iterator[PodProcess]:
+        """Start a program in the server's container.
 
         Arguments are logged, so a password is sent as the first line of stdin. A shell moves it to ``PGPASSWORD``.
         """
-        if self.login:
+        password = self.login.password if self.login else self.server.password
+        if password:
             argv = ["sh", "-c", _READ_PASSWORD_SCRIPT, "login", *argv]
 
-        with self._execute(list(argv), stdin=True) as running:
-            if self.login:
-                running.write(f"{self.login.password}\n".encode())
+        command = [*self.server.launcher, *argv]
+        with self.kube.execute(self.namespace, self.pod, self.server.container, command, stdin=stdin) as running:
+            if password:
+                line = password.replace("\\", "\\\\").replace("\n", "\\n")
+                with suppress(SourceFailed):  # the exit status has the reason
+                    running.write(f"{line}\n".encode())
             yield running
 
     def _client_command(
@@ -173,8 +190,8 @@ class PodClient:
         options = f"{setting_options} {startup_options(major)} {further_options}"
 
         environment = {
-            "PGHOST": SOCKET_DIRECTORY,
-            "PGUSER": _USER,
+            "PGHOST": self.server.host,
+            "PGUSER": self.server.user,
             "PGDATABASE": self.database,
             "PGAPPNAME": self.application,
             # drkit matches English error messages.
@@ -184,7 +201,8 @@ class PodClient:
 
         if self.login:
             environment["PGUSER"] = self.login.user
-            environment["PGHOST"] = "127.0.0.1"  # the socket admits only the superuser
+            environment["PGHOST"] = LOOPBACK  # the socket may admit only the superuser
+        if self.login or not self.server.is_superuser:
             environment["PGOPTIONS"] = options  # only the superuser may set lc_messages
 
         return environment

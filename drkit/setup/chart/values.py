@@ -84,6 +84,7 @@ def add_chart_settings(file: Path) -> Iterator[str]:
 
     namespaces = {cluster.namespace for cluster in cnpg.list_clusters(ChartRelease.of(config).api)}
     namespaces |= {entry.cluster.namespace for entry in config.databases if isinstance(entry, CnpgDatabase)}
+    namespaces |= {entry.ref.namespace for entry in config.pod_databases}
     if settings.namespace in namespaces:
         message = f"kubernetes.namespace: the administrators of a database in {settings.namespace} could read all keys"
         raise ConfigurationError(message, "choose a namespace that only drkit uses")

@@ -118,8 +118,9 @@ def _check_database_permissions(config: Config, api: KubeApi) -> Finding:
 
 
 def _database_namespaces(config: Config, api: KubeApi) -> list[str]:
-    """Return the namespaces with a CloudNativePG cluster or a command source, sorted."""
+    """Return the namespaces with a PostgreSQL server or a command source, sorted."""
     configured = {entry.cluster.namespace for entry in config.databases if isinstance(entry, CnpgDatabase)}
+    configured |= {entry.ref.namespace for entry in config.pod_databases}
     configured |= {entry.namespace for entry in config.command_sources}
 
     try:

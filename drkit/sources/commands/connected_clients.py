@@ -6,23 +6,24 @@ The table's format is in Linux's ``Documentation/networking/proc_net_tcp.rst``.
 
 from __future__ import annotations
 
+import os
 import re
 from ipaddress import IPv6Address, ip_address
 from typing import Final
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import list_if_served
+from drkit.cluster.kube.api import KubeClient, Object, list_if_served
 from drkit.cluster.views.pods import PodView
-from drkit.sources.commands.workload_pod import WorkloadPod
 
 _SOCKET: Final = re.compile(
     r"^ *\d+: \w+:(?P<port>\w{4}) (?P<peer>[0-9A-F]{8}|[0-9A-F]{32}):\w{4} (?P<state>\w{2}) ", re.MULTILINE
 )
 _LISTENING: Final = "0A"
 _WORD_BYTES: Final = 4
+_MAX_TABLE_BYTES: Final = 256 * 1024
 
 
-def find_client_addresses(server: WorkloadPod) -> set[str]:
+def find_client_addresses(api: KubeClient, server: Object, container: str) -> set[str]:
     """Return the addresses of the connected pods in the server's namespace.
 
     The owner of the pod can forge the table, and must not get the pods of other namespaces stopped that way.
@@ -30,9 +31,20 @@ def find_client_addresses(server: WorkloadPod) -> set[str]:
     Raises:
         SourceFailed: the table cannot be read.
     """
-    pods = list_if_served(server.api, PodView.resource.collection_path(server.entry.namespace))
+    pods = list_if_served(api, PodView.resource.collection_path(fields.namespace(server)))
     neighbors = {fields.text(entry, "ip") for pod in pods for entry in fields.items(pod, "status", "podIPs")}
-    return neighbors & parse_client_addresses(server.read_socket_table())
+    return neighbors & parse_client_addresses(_read_socket_table(api, server, container))
+
+
+def _read_socket_table(api: KubeClient, pod: Object, container: str) -> str:
+    """Return the start of the pod's ``/proc/net/tcp`` and ``tcp6``. A kernel without IPv6 has only the first."""
+    table = b""
+    with api.execute(*fields.namespaced_name(pod), container, ["sh", "-c", "cat /proc/net/tcp*"]) as running:
+        while block := os.read(running.fileno(), _MAX_TABLE_BYTES):
+            table += block[: _MAX_TABLE_BYTES - len(table)]
+        running.finish()
+
+    return table.decode(errors="replace")
 
 
 def parse_client_addresses(table: str) -> set[str]:

@@ -54,9 +54,9 @@ class CommandDetails(Details):
     server: str = ""
     """The database server's program, such as ``mariadbd``. Empty if unknown, and for SQLite or the user's commands."""
     series: str = ""
-    """The first two parts of its version, or PostgreSQL's major version."""
+    """The first two parts of its version."""
     server_arguments: list[str] = []
-    """What makes a scratch server like the original: Redis's modules, MySQL's options, or PostgreSQL's extensions."""
+    """What makes a scratch server like the original: Redis's modules, or MySQL's options."""
 
     @property
     def settings(self) -> CommandSourceConfig:

@@ -45,27 +45,36 @@ class DumpRestorer(Restorer):
 
 def _plan_dump(draft: PlanDraft, source: SourceEntry) -> None:
     """Add the step that loads a dump, or the reason why it is not loaded."""
-    old_volumes = draft.shared(OldVolumes)
     details = CommandDetails.of(source)
     claims = [Ref(details.workload.namespace, name) for name in details.claims]
 
-    reused_claims = [claim for claim in claims if claim in old_volumes.reused]
-    if reused_claims and draft.request.volumes != FROM_BACKUP:
-        _keep_newer_data(draft, source, claims, reused_claims)
-        return
-
-    claims_without_volume = [str(claim) for claim in claims if old_volumes.has_no_replacement(claim)]
-    if claims_without_volume:
-        draft.skip(source.name, f"nothing provisions a replacement for the volume of {claims_without_volume[0]}")
-        draft.empty += claims_without_volume
+    if not can_load_into_claims(draft, source, claims):
         return
 
     if draft.policies.isolates_workloads and _preset(source).is_custom:
         draft.skip(source.name, "in a rehearsal, its restore command could write to a live system")
         return
 
-    phase = _choose_phase(draft, source, old_volumes)
+    phase = choose_phase(draft, details.workload, is_only_server=_preset(source).is_server)
     _add_load(draft, phase, source, draft.request.renamed(details.workload))
+
+
+def can_load_into_claims(draft: PlanDraft, source: SourceEntry, claims: list[Ref]) -> bool:
+    """Return whether a dump is loaded into the workload with these claims. If it is not, the draft gets the reason."""
+    old_volumes = draft.shared(OldVolumes)
+
+    reused_claims = [claim for claim in claims if claim in old_volumes.reused]
+    if reused_claims and draft.request.volumes != FROM_BACKUP:
+        _keep_newer_data(draft, source, claims, reused_claims)
+        return False
+
+    claims_without_volume = [str(claim) for claim in claims if old_volumes.has_no_replacement(claim)]
+    if claims_without_volume:
+        draft.skip(source.name, f"nothing provisions a replacement for the volume of {claims_without_volume[0]}")
+        draft.empty += claims_without_volume
+        return False
+
+    return True
 
 
 def _keep_newer_data(draft: PlanDraft, source: SourceEntry, claims: list[Ref], reused_claims: list[Ref]) -> None:
@@ -81,20 +90,19 @@ def _keep_newer_data(draft: PlanDraft, source: SourceEntry, claims: list[Ref], r
             draft.empty.append(str(claim))
 
 
-def _choose_phase(draft: PlanDraft, source: SourceEntry, old_volumes: OldVolumes) -> RestorePhase:
+def choose_phase(draft: PlanDraft, workload: Ref, *, is_only_server: bool) -> RestorePhase:
     """Return a phase after the fencing if the workload, which the load starts, must not run beside the old cluster."""
     if not draft.mode.is_rebuild:
         return RestorePhase.SERVER_DATA
 
-    namespace = CommandDetails.of(source).workload.namespace
-    if any(claim.namespace == namespace for claim in old_volumes.reused):
+    if any(claim.namespace == workload.namespace for claim in draft.shared(OldVolumes).reused):
         reason = "may use a volume of the old cluster"
-    elif not _preset(source).is_server:
+    elif not is_only_server:
         reason = "may be more than a database server"
     else:
         return RestorePhase.SERVER_DATA
 
-    _log.info("loading %s only after any fencing: its workload %s", source.name, reason)
+    _log.info("starting %s only after any fencing: it %s", workload, reason)
     return RestorePhase.APPLICATION_DATA
 
 

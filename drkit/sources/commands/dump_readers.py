@@ -38,10 +38,6 @@ _MAX_NAME = 255
 _IDENTIFIER = rb"`(?>[^`]|``)++`"
 _INSERT = re.compile(rb"INSERT INTO %b (?:\((?>%b|, )++\) )?VALUES" % (_IDENTIFIER, _IDENTIFIER))
 
-# PostgreSQL: COPY public."order items" (id, total) FROM stdin;
-_COPY = re.compile(rb'COPY (?P<table>(?>"[^"]*+"|[^" ])++) ')
-_DATABASE_SECTION = re.compile(rb" database (?P<hex_name>(?:[0-9a-f]{2})+) ")
-
 # MongoDB. A field of a BSON document is a type byte, a name that ends with a zero, and the value.
 OPLOG = ".oplog"
 """The collection of a MongoDB archive that holds the writes from the time of the dump."""
@@ -215,58 +211,6 @@ def _count_rows(text: bytes, dump: io.BufferedReader) -> int:
         text = dump.readline(_BLOCK)
 
     return rows
-
-
-def read_postgres(dump: io.BufferedReader) -> DumpContents:
-    r"""Count the rows by ``DATABASE.SCHEMA.TABLE``.
-
-    ``postgres.sh`` divides the dump into sections with a random mark, which no row can imitate::
-
-        MARK roles
-        ...
-        MARK end
-        MARK database NAME_IN_HEX ...
-        -- Data for Name: orders; ...
-        COPY public.orders (id, total) FROM stdin;
-        one line for each row
-        \.
-        MARK end
-        MARK complete
-    """
-    mark = dump.readline(_MAX_NAME).removesuffix(b"roles\n")
-
-    counts: dict[str, int] = {}
-    databases: set[str] = set()
-    database = b""
-    table = ""  # empty outside of the rows of a table
-    has_data_heading = False
-    last_line = b"\n"
-
-    while line := dump.readline(_BLOCK):
-        continues_long_line = not last_line.endswith(b"\n")
-        last_line = line
-        if continues_long_line:
-            continue
-
-        if line.startswith(mark):
-            section = _DATABASE_SECTION.search(line)
-            database = bytes.fromhex(section["hex_name"].decode()) if section else b""
-            table = ""
-            if database:
-                _add_dataset(databases, database)
-        elif line == b"\\.\n":
-            table = ""
-            has_data_heading = False
-        elif table:
-            counts[table] += 1
-        elif line.startswith(b"-- Data for Name: "):
-            has_data_heading = True
-        elif has_data_heading and (statement := _COPY.match(line)):
-            table = _add_table(counts, database + b"." + statement["table"])
-
-    if last_line != mark + b"complete\n":
-        raise VerificationFailed("the SQL dump is truncated")
-    return DumpContents(counts, databases)
 
 
 def read_mongodb(dump: io.BufferedReader) -> DumpContents:

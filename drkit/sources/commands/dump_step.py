@@ -11,31 +11,32 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
-from functools import partial
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import KubeClient, get_if_exists
-from drkit.common.errors import PreflightFailed, PrerequisiteRefused, SourceFailed
+from drkit.common.errors import SourceFailed
 from drkit.common.text_format import join_truncated
 from drkit.common.values import Ref
-from drkit.common.waiting import NotReady, poll, wait_for
+from drkit.common.waiting import NotReady, wait_for
 from drkit.config.command_section import CommandSourceConfig
 from drkit.sources.commands.connected_clients import find_client_addresses
 from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.script_report import compare_counts
-from drkit.sources.commands.secret_variables import passwords_during_undo
+from drkit.sources.commands.secret_variables import password_variables, passwords_during_undo
 from drkit.sources.commands.workload_pod import (
     SavePolicy,
     WorkloadPod,
     find_workload_pod,
-    find_workloads,
-    workload_paths,
 )
-from drkit.sources.objects.gate.cluster_pods import expected_pods
-from drkit.sources.objects.gate.data_users import claims_of
-from drkit.sources.objects.gate.keeper import gatekeeper, is_server_held
-from drkit.sources.objects.restore.refused_objects import refusal_lookup
-from drkit.sources.volumes.steps import claim_path
+from drkit.sources.commands.workload_start import (
+    START_POLL_SECONDS,
+    START_SECONDS,
+    exists_before_undo,
+    is_original,
+    let_workload_start,
+    name_loading_volume,
+    require_own_storage,
+)
+from drkit.sources.objects.gate.keeper import is_server_held
 from drkit.steps.base import PARALLEL_LOADS, ConcurrencyLimit, RestoreContext, RestorePlan, Step, StepCall
 from drkit.steps.plan_contents import DataLocation, PlannedChange
 from drkit.steps.request import FROM_BACKUP, RestoreMode
@@ -46,12 +47,7 @@ from drkit.vault.points.archive_reader import stream_archive
 
 _log = logging.getLogger(__name__)
 
-_START_SECONDS = 600.0
-_START_POLL_SECONDS = 2.0
-_RECREATE_SECONDS = 20.0
-"""How long a StatefulSet may take to replace a refused claim from its template."""
 _MAX_LISTED_TABLES = 5
-_NETWORK_STORAGE = frozenset({"nfs", "cephfs", "glusterfs", "iscsi", "rbd", "fc", "csi"})
 
 
 class LoadedDump(StepResult):
@@ -91,53 +87,23 @@ class LoadDump(Step):
 
         entry = CommandDetails.of(context.sources[self.source]).settings
         try:
-            return find_client_addresses(find_workload_pod(context.shared(LiveObjects).api, entry))
+            server = find_workload_pod(context.shared(LiveObjects).api, entry)
+            return find_client_addresses(server.api, server.pod, server.container["name"])
         except SourceFailed as error:  # a server that does not run has no clients
             _log.info("finding the clients of %s only by their settings: %s", self.source, error.message)
             return set()
 
     def reason_to_wait(self, call: StepCall) -> str:
-        """Name a volume that the workload mounts and that is still being filled, or return an empty string.
-
-        If the workload is not found, any such volume in its namespace counts.
-        """
-        api = admin_api(call)
-        loading_claims = [claim for location in call.context.loading().values() for claim in location.claims]
-        workloads = find_workloads(self.workload, partial(get_if_exists, api))
-        pods = [pod for workload in workloads for pod in expected_pods(workload)]
-        recorded_claims = self.data_location(call.context).claims
-
-        for claim in loading_claims:
-            if pods:
-                may_be_mounted = any(claim in claims_of(pod) for pod in pods)
-            else:
-                may_be_mounted = claim.namespace == self.workload.namespace
-
-            if may_be_mounted or claim in recorded_claims:
-                return f"{self.workload} needs the volume {claim}"
-
-        return ""
+        return name_loading_volume(call, self.workload, CommandDetails.of(call.source).claims)
 
     def list_changes(self, context: RestoreContext) -> Iterator[PlannedChange]:
         """Yield what ``drkit undo`` shows before it asks. It first backs up the source that a change overwrites."""
         live = context.shared(LiveObjects)
-        namespace = self.workload.namespace
-
-        workloads = list(find_workloads(self.workload, partial(live.get, namespace)))
-        if not workloads and namespace not in context.plan.namespaces:
-            raise PreflightFailed(f"the workload {self.workload} was deleted too", f"drkit undo namespace/{namespace}")
-
-        claims = (live.get(namespace, claim_path(claim)) for claim in self.data_location(context).claims)
-        has_volume = any(fields.text(claim, "spec", "volumeName") for claim in claims)
-        if has_volume and not workloads and not context.request.no_save:
-            raise PreflightFailed(
-                f"the volume of {self.workload} still has its data, which cannot be saved without the workload",
-                f"restore only the objects, which keeps that data: drkit undo manifests/{namespace}",
-            )
+        exists = exists_before_undo(context, self.workload, CommandDetails.of(context.sources[self.source]).claims)
 
         # A workload that waits at the gate for this dump needs no saving: either it is new, or an interrupted undo
         # has saved its data already.
-        has_unsaved_data = bool(workloads) and not is_server_held(live.api, self.workload, self.source)
+        has_unsaved_data = exists and not is_server_held(live.api, self.workload, self.source)
         if has_unsaved_data:
             yield PlannedChange(f"replace the data of {self.workload} with {self.source}", overwrites=self.source)
         else:
@@ -162,11 +128,11 @@ class LoadDump(Step):
 
         must_start = plan.mode.is_rebuild or bool(plan.namespaces) or is_server_held(api, self.workload, self.source)
         if must_start:
-            pod = self._start_workload(api, entry, call)
+            pod = self._start_workload(entry, call)
         else:
             pod = find_target_pod(call, entry)
 
-        _require_own_storage(pod, plan)
+        require_own_storage(pod.pod, pod.data_volumes(), plan)
         result = _load_and_compare(pod, call, retry)
 
         # An application with SQLite has started on an empty database, and may have cached what it found.
@@ -176,35 +142,17 @@ class LoadDump(Step):
 
         return result
 
-    def _start_workload(self, api: KubeClient, entry: CommandSourceConfig, call: StepCall) -> WorkloadPod:
+    def _start_workload(self, entry: CommandSourceConfig, call: StepCall) -> WorkloadPod:
         """Let the workload through the gate, and wait until its database is ready."""
-        gatekeeper(call).let_server_start(self.workload)
-        self._require_not_refused(api, call)
+        let_workload_start(call, self.workload, CommandDetails.of(call.source).claims)
 
         return wait_for(
             f"a ready pod of {self.workload}",
             lambda: _find_ready_pod(call, entry),
-            seconds=_START_SECONDS,
-            interval=_START_POLL_SECONDS,
+            seconds=START_SECONDS,
+            interval=START_POLL_SECONDS,
             error=SourceFailed,
         )
-
-    def _require_not_refused(self, api: KubeClient, call: StepCall) -> None:
-        """Fail early if no pod can start, because the cluster has refused the workload or one of its claims."""
-        namespace, name = self.workload
-        claims = CommandDetails.of(call.source).claims
-        paths = {f"persistentvolumeclaims/{claim}": claim_path(Ref(namespace, claim)) for claim in claims}
-        paths |= {f"{resource}.apps/{name}": path for resource, path in workload_paths(self.workload).items()}
-
-        refusal_of = refusal_lookup(call.context)
-        for label, path in paths.items():
-            reason = refusal_of(f"manifests/{namespace}/{label}")
-            if not reason:
-                continue
-
-            recreated = poll(partial(get_if_exists, api, path), seconds=_RECREATE_SECONDS)
-            if not recreated:
-                raise PrerequisiteRefused(f"{label} was refused: {reason}", "restore the refused object")
 
     def _restart(self, pod: WorkloadPod, call: StepCall) -> None:
         name = fields.name(pod.pod)
@@ -213,7 +161,7 @@ class LoadDump(Step):
 
         if call.context.plan.policies.swaps_live_data:  # after an undo, a backup may follow at once and needs the pod
             try:
-                self._start_workload(pod.api, pod.entry, call)
+                self._start_workload(pod.entry, call)
             except SourceFailed as error:
                 call.warn(f"{call.source.name} is restored, but: {error.message}")
 
@@ -231,7 +179,8 @@ def source_config(context: RestoreContext, source: str, workload: Ref) -> Comman
 
 def find_target_pod(call: StepCall, entry: CommandSourceConfig) -> WorkloadPod:
     """Return the pod that gets a dump. In an undo, its login works with either state of a reverted Secret."""
-    return find_workload_pod(admin_api(call), entry, passwords_during_undo(call, entry))
+    passwords = passwords_during_undo(call, Ref.parse(entry.workload), password_variables(entry))
+    return find_workload_pod(admin_api(call), entry, passwords)
 
 
 def _find_ready_pod(call: StepCall, entry: CommandSourceConfig) -> WorkloadPod:
@@ -244,26 +193,6 @@ def _find_ready_pod(call: StepCall, entry: CommandSourceConfig) -> WorkloadPod:
         raise NotReady(error.message) from error
 
     return pod
-
-
-def _require_own_storage(pod: WorkloadPod, plan: RestorePlan) -> None:
-    """Keep a restored workload from overwriting the original's data, which is newer and may be in use."""
-    if _is_original(pod, plan):
-        return  # the user has confirmed that the original is overwritten
-
-    # A volume of these types names its storage in the pod's spec, which both workloads have in common.
-    shared_types = set(_NETWORK_STORAGE)
-    if plan.mode is RestoreMode.PARTIAL:
-        shared_types.add("hostPath")  # they also have the same nodes
-
-    for volume in fields.items(pod.pod, "spec", "volumes"):
-        if volume["name"] in pod.data_volumes() and shared_types & volume.keys():
-            raise SourceFailed(f"not loaded: the pod shares its volume {volume['name']} with the original workload")
-
-
-def _is_original(pod: WorkloadPod, plan: RestorePlan) -> bool:
-    new_namespaces = dict(plan.request.namespaces).values()
-    return plan.mode is RestoreMode.PARTIAL and pod.entry.namespace not in new_namespaces
 
 
 def _load_and_compare(pod: WorkloadPod, call: StepCall, retry: str) -> LoadedDump:
@@ -289,7 +218,7 @@ def _load_and_compare(pod: WorkloadPod, call: StepCall, retry: str) -> LoadedDum
 
 def _save_policy(pod: WorkloadPod, plan: RestorePlan) -> SavePolicy:
     """Return whether the pod saves its data before the load. With ``optional``, it loads even if the saving fails."""
-    if _is_original(pod, plan):
+    if is_original(pod.pod, plan):
         # With other sources in the plan, --allow-data-loss may have been given for one of those.
         accepts_loss = plan.accepts_further_loss and len(plan.sources) == 1
         return "optional" if accepts_loss else "required"

@@ -1,6 +1,6 @@
 """The steps that follow the load of a database server's dump in an undo, and give its accounts their passwords.
 
-The server's image has created its accounts from variables such as ``POSTGRES_PASSWORD``, which usually come from the
+The server's image has created its accounts from variables such as ``MYSQL_PASSWORD``, which usually come from the
 same Secret that the application reads. The server keeps a password when that Secret changes. So if the undo reverts the
 Secret, a step gives the account the reverted password.
 """
@@ -23,7 +23,7 @@ from drkit.sources.commands.dump_readers import buffered
 from drkit.sources.commands.dump_step import find_target_pod, source_config
 from drkit.sources.commands.mongodb_users import MongoUser, read_users
 from drkit.sources.commands.presets import Preset, find_preset
-from drkit.sources.commands.secret_variables import SecretKey, find_password_origins, read_passwords
+from drkit.sources.commands.secret_variables import SecretKey, find_password_origins, password_variables, read_passwords
 from drkit.sources.k3s.restore.stale_objects import SECRETS
 from drkit.sources.objects.restore.refused_objects import attempted_changes
 from drkit.sources.objects.restore.secret_passwords import (
@@ -83,7 +83,8 @@ class _DumpPasswordStep(PasswordStep):
         return find_preset(self._entry(context).preset)
 
     def _find_origins(self, context: RestoreContext) -> dict[str, SecretKey]:
-        return find_password_origins(self._entry(context), partial(get_if_exists, context.shared(LiveObjects).api))
+        get_object = partial(get_if_exists, context.shared(LiveObjects).api)
+        return find_password_origins(self.workload, password_variables(self._entry(context)), get_object)
 
     def _describe_newer_secrets(self, context: RestoreContext) -> Iterator[str]:
         """Yield a warning for each Secret with a password that has changed since the dump, and is not restored."""

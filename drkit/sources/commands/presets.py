@@ -24,23 +24,11 @@ from drkit.sources.commands.dump_readers import (
     list_collections,
     read_mongodb,
     read_mysql,
-    read_postgres,
     read_redis,
     read_sqlite,
 )
 from drkit.sources.commands.mongodb_oplog import skip_view_changes
 
-_POSTGRES_IMAGES = (
-    "postgres",
-    "postgresql",
-    "pgautoupgrade",
-    "postgis",
-    "timescaledb",
-    "timescaledb-ha",
-    "pgvector",
-    "pgvecto-rs",
-    "vchord-postgres",
-)
 _MONGODB_IMAGES = ("mongo", "mongodb", "mongodb-community-server", "percona-server-mongodb")
 
 
@@ -56,8 +44,6 @@ class Preset:
         is_server: the container is only a database server, so the dump replaces a backup of its volumes.
         exact: fewer records after a restore than at the backup mean a loss. It is false where records can expire, or
             cannot be counted at the moment of the dump.
-        files_are_useless: the files of the running database server do not count as a backup.
-        socket: the name of a scratch server's socket.
         read: checks a dump, and counts its records.
         rewrite: changes a dump before it is stored.
         count_in_server: takes the counts from the output of ``probe``, if ``read`` cannot count.
@@ -73,8 +59,6 @@ class Preset:
     images: tuple[str, ...] = ()
     is_server: bool = True
     exact: bool = True
-    files_are_useless: bool = False
-    socket: str = "s.sock"
     read: DumpFormat = field(default=lambda _: DumpContents())
     rewrite: Callable[[io.BufferedReader], Iterator[bytes]] | None = None
     count_in_server: Callable[[bytes], dict[str, int]] | None = None
@@ -151,10 +135,6 @@ class ServerProgram:
 _ADD_DIR = ", and add DIR/bin to verify.bin_dirs in drkit.yaml"
 _CONDA = "run micromamba create -p DIR -c conda-forge"
 SERVERS = {
-    "postgres": ServerProgram(
-        clients=("initdb", "psql", "pg_dump", "pg_dumpall"),
-        installation="install postgresql-{series} and the extensions from apt.postgresql.org",
-    ),
     "mariadbd": ServerProgram(
         clients=("mariadb", "mariadb-dump"),
         installation="install mariadb-server {series}, or unpack its release from mariadb.org into DIR" + _ADD_DIR,
@@ -193,22 +173,6 @@ _REDIS = Preset(
     stores_passwords=False,
 )
 PRESETS = {
-    "postgres": Preset(
-        name="postgres",
-        file_name="dump.sql",
-        images=_POSTGRES_IMAGES,
-        files_are_useless=True,
-        socket=".s.PGSQL.5432",
-        read=read_postgres,
-        password_variables=(
-            "POSTGRES_PASSWORD",
-            "POSTGRES_POSTGRES_PASSWORD",
-            "POSTGRESQL_PASSWORD",
-            "POSTGRESQL_POSTGRES_PASSWORD",
-            "POSTGRESQL_ADMIN_PASSWORD",
-        ),
-        dataset="database",
-    ),
     "mysql": _MYSQL,
     "mariadb": _MYSQL,
     "redis": _REDIS,

@@ -4,7 +4,7 @@ A preset is the shell script for one kind of database. A scratch server is a tem
 The dump is untrusted. So the scratch server can connect to nothing, and its clients have a sandbox of their own.
 
 A failure has one of two meanings. ``VerificationFailed`` blames the dump. ``PreflightFailed`` blames this machine, for
-example for a missing extension or too little memory, and leaves open whether the dump is intact.
+example for a missing plugin or too little memory, and leaves open whether the dump is intact.
 """
 
 from __future__ import annotations
@@ -33,14 +33,12 @@ from drkit.sources.commands.scratch_programs import ScratchCommand, ScratchProgr
 from drkit.sources.commands.script_report import ScriptReport, compare_counts
 from drkit.vault.points.archive_reader import stream_archive
 
+_SOCKET = "s.sock"
 _READY = re.compile(r"ready for connections|Waiting for connections|[Rr]eady to accept")
 """What the database servers log once they accept clients."""
 _DAMAGED_SNAPSHOT = re.compile(r"RDB CRC error|Short read|Internal error in RDB|Wrong signature")
-_UNLIKE_THE_ORIGINAL = re.compile(
-    r"ERROR (?:1126|1128|1273|1286|1298|1524|3185) |module data|RDB format version"
-    r"|^(?:EXTENSION|COLLATION) .*: SQLSTATE|SQLSTATE (?:42704|58P01|F0000)$"
-)
-"""The errors for a plugin, module, extension, collation, time zone or keyring that only the original may have."""
+_UNLIKE_THE_ORIGINAL = re.compile(r"ERROR (?:1126|1128|1273|1286|1298|1524|3185) |module data|RDB format version")
+"""The errors for a plugin, module, collation, time zone or keyring that only the original may have."""
 _COULD_NOT_RUN = frozenset({125, 126, 127, 132, 137})
 """Exit statuses: Docker failed (125), no usable program (126, 127), wrong processor (132), out of memory (137)."""
 _ELSEWHERE_HINT = "test it in a rehearsal, then list it under verify.skip_restore in drkit.yaml"
@@ -85,7 +83,7 @@ def _judge(call: VerifyCall, refused: list[str], lost: list[str]) -> list[Findin
     untested = [item for item in refused if _UNLIKE_THE_ORIGINAL.search(item)]
     other_refused = [item for item in refused if item not in untested]
 
-    # The other problems may only follow from the untested items, such as a table that needs a missing extension.
+    # The other problems may only follow from the untested items, such as a table that needs a missing plugin.
     if untested and (lost or other_refused):
         raise PreflightFailed(f"a scratch server cannot test {join_truncated(untested, 3)}", _ELSEWHERE_HINT)
 
@@ -166,8 +164,7 @@ class _ScratchLoad:
 
         Otherwise a hostile dump could replace it with a link that leads the clients to another database server.
         """
-        name = self._preset.socket
-        socket = (self._server_directory / name).rename(self._socket_directory / name)
+        socket = (self._server_directory / _SOCKET).rename(self._socket_directory / _SOCKET)
         if not stat.S_ISSOCK(socket.lstat().st_mode):
             raise VerificationFailed("the dump has taken over its scratch server")
 
@@ -233,7 +230,7 @@ class _ScratchLoad:
         variables = {
             "dump": self._dump,
             "scratch_server": self._details.server,
-            "scratch_socket": socket_directory / self._preset.socket,
+            "scratch_socket": socket_directory / _SOCKET,
         }
         return self._preset.command(function, *arguments, variables=variables)
 

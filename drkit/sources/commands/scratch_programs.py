@@ -1,7 +1,7 @@
 """Find the programs that can test a dump, and confine them.
 
 ``drkit verify --deep`` loads the untrusted dump into a temporary database server. That must be of the original's
-release *series*, such as MySQL 8.4 or PostgreSQL 17. ``drkit check`` only tests whether the programs can be found.
+release *series*, such as MySQL 8.4. ``drkit check`` only tests whether the programs can be found.
 
 Programs that are installed on this machine come first, and run in drkit's sandbox. Without them, the source's own image
 runs in Docker. An installation is known by its *prefix*: the directory above its ``bin``, such as ``/usr``.
@@ -44,7 +44,6 @@ _COPY_SECONDS = 600.0
 _IMAGE_REFERENCE = re.compile(r"\w[\w./:@-]*")
 # The output of --version has "Ver 8.4.2" for MySQL, "v7.0.14" for MongoDB, and "v=7.2.5" for Redis.
 _SERIES = re.compile(rb" (?:Ver |v=?)(?P<series>\d+\.\d+)")
-_POSTGRES_SERIES = re.compile(rb"\(PostgreSQL\) (?P<series>\d+)")
 
 # The container ends when its stdin closes, which the kernel does however drkit exits.
 _UNTIL_EOF = 'exec 3<&0; "$@" </dev/null 3<&- & job=$!; (cat <&3; kill -9 "$job") >/dev/null 2>&1 & wait "$job"'
@@ -160,7 +159,7 @@ ScratchPrograms = InstalledPrograms | ImagePrograms
 
 def program_directories(config: Config) -> list[Path]:
     """Return the configured directories with database servers and their clients."""
-    return [*config.verify.bin_dirs, *config.postgresql.bin_dirs]
+    return list(config.verify.bin_dirs)
 
 
 def find_programs(details: CommandDetails, bin_dirs: Sequence[Path], reporter: Reporter | None) -> ScratchPrograms:
@@ -191,8 +190,6 @@ def _find_installations(details: CommandDetails, bin_dirs: Sequence[Path]) -> li
     directories = [
         *bin_dirs,
         *(Path(entry) for entry in search_path if entry.startswith("/")),
-        *Path("/usr/lib/postgresql").glob("*/bin"),
-        *Path("/usr").glob("pgsql-*/bin"),
     ]
     directories += [directory.parent / "sbin" for directory in directories]
 
@@ -237,28 +234,12 @@ def _find_server_and_clients(details: CommandDetails, directories: Sequence[Path
             raise PreflightFailed(f"{name} is not installed on this machine", hint)
         prefixes.append(_prefix_of(clients[0]))
 
-    if missing := _missing_extensions(details, server_prefix):
-        raise PreflightFailed(f"{version} on this machine does not have the extensions {', '.join(missing)}", hint)
     return list(dict.fromkeys(prefixes))
 
 
 def _installation_hint(details: CommandDetails) -> str:
     installation = SERVERS[details.server].installation.format(series=details.series)
     return f"{installation}; or start a Docker engine that can pull the source's image"
-
-
-def _missing_extensions(details: CommandDetails, prefix: Path) -> list[str]:
-    """Return the extensions of PostgreSQL that the dump needs, and that an installation does not have."""
-    needed = {text.removeprefix("extension=") for text in details.server_arguments if text.startswith("extension=")}
-
-    share_directories = (
-        prefix / "share",
-        prefix / "share/postgresql",
-        prefix / "../../../share/postgresql" / prefix.name,  # for Debian's prefix, such as /usr/lib/postgresql/17
-    )
-    installed = {file.stem for share in share_directories for file in share.glob("extension/*.control")}
-
-    return sorted(needed - installed)
 
 
 def _find_all(name: str, directories: Sequence[Path]) -> list[Path]:
@@ -284,7 +265,7 @@ def _describe_version(program: Path) -> str:
     except (process.DeadlineExceeded, OSError):
         return ""
 
-    version = _SERIES.search(output) or _POSTGRES_SERIES.search(output)
+    version = _SERIES.search(output)
     if version is None:
         return ""
 

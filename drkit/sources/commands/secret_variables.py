@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
 
@@ -29,16 +29,21 @@ class SecretKey:
     key: str
 
 
+def password_variables(entry: CommandSourceConfig) -> list[str | None]:
+    """Return the variables from which the server of a command source may take a password."""
+    return [*find_preset(entry.preset).password_variables, entry.password_env]
+
+
 def find_password_origins(
-    entry: CommandSourceConfig, get_object: Callable[[str], Object | None]
+    workload: Ref, names: Iterable[str | None], get_object: Callable[[str], Object | None]
 ) -> dict[str, SecretKey]:
     """Return where the live workload takes each of its password variables from."""
-    pod = pod_spec(next(find_workloads(Ref.parse(entry.workload), get_object), {}))
+    pod = pod_spec(next(find_workloads(workload, get_object), {}))
 
     def list_keys(secret: str) -> Collection[str]:
-        return fields.mapping(get_object(SECRETS.object_path(entry.namespace, secret)), "data")
+        return fields.mapping(get_object(SECRETS.object_path(workload.namespace, secret)), "data")
 
-    variables = [*find_preset(entry.preset).password_variables, entry.password_env]
+    variables = list(names)
     for container in fields.items(pod, "containers"):
         variables += requirepass_variables(container)
 
@@ -58,7 +63,7 @@ def read_passwords(origins: Mapping[str, SecretKey], namespace: str, secrets: Ma
     return passwords
 
 
-def passwords_during_undo(call: StepCall, entry: CommandSourceConfig) -> OtherPasswords:
+def passwords_during_undo(call: StepCall, workload: Ref, names: Iterable[str | None]) -> OtherPasswords:
     """Return the values of each password variable before and after an undo of its Secret.
 
     The container and the server do not change at the same moment. A mounted Secret changes before the load, and so does
@@ -73,11 +78,11 @@ def passwords_during_undo(call: StepCall, entry: CommandSourceConfig) -> OtherPa
         for difference in find_final_differences(call)
         if difference.live and difference.entry.kind.kind == SECRETS.kind
     }
-    origins = find_password_origins(entry, partial(get_if_exists, admin_api(call)))
+    origins = find_password_origins(workload, names, partial(get_if_exists, admin_api(call)))
 
     passwords: dict[str, list[str]] = {}
     for secrets in (replaced, restored):
-        for variable, password in read_passwords(origins, entry.namespace, secrets).items():
+        for variable, password in read_passwords(origins, workload.namespace, secrets).items():
             passwords.setdefault(variable, []).append(password)
 
     return passwords

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import KubeClient, Object, list_if_served
+from drkit.cluster.kube.api import KubeClient
 from drkit.cluster.views.workloads import WORKLOAD_VIEWS
 from drkit.common.check_runner import warning
 from drkit.common.errors import PreflightFailed, SourceFailed
@@ -23,7 +23,7 @@ from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.dump_readers import OPLOG
 from drkit.sources.commands.presets import CUSTOM_COMMANDS, PRESETS
 from drkit.sources.commands.scratch_programs import find_programs, program_directories
-from drkit.sources.commands.workload_pod import DumpSummary, find_workload_pod
+from drkit.sources.commands.workload_pod import DumpSummary, find_workload_pod, services_of
 
 _log = logging.getLogger(__name__)
 
@@ -54,7 +54,7 @@ class CommandSource:
         """Start the dump for a backup, and yield its stream. Errors that are marked as transient are tried again."""
         try:
             pod = find_workload_pod(self.api, self.entry)
-            pod_details = pod.describe().replace(services=self._services_of(pod.pod))
+            pod_details = pod.describe().replace(services=services_of(self.api, pod.pod))
         except SourceFailed as error:
             error.transient = not error.final  # the pod or its database server may be restarting
             raise
@@ -72,15 +72,6 @@ class CommandSource:
             return set()
 
         return {Ref(self.entry.namespace, claim) for claim in claims}
-
-    def _services_of(self, pod: Object) -> list[str]:
-        names = []
-        for service in list_if_served(self.api, f"/api/v1/namespaces/{self.entry.namespace}/services"):
-            selector = fields.strings(service, "spec", "selector")
-            if selector and selector.items() <= fields.labels(pod).items():
-                names.append(fields.name(service))
-
-        return names
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -19,8 +19,10 @@ _SQLITE_FILES: Final = {
     "grafana/grafana": "/var/lib/grafana/grafana.db",
 }
 """The database file of images that use SQLite by default."""
-_PORTS: Final = {"postgres": 5432, "mariadb": 3306, "mysql": 3306, "mongodb": 27017, "redis": 6379, "valkey": 6379}
+_PORTS: Final = {"mariadb": 3306, "mysql": 3306, "mongodb": 27017, "redis": 6379, "valkey": 6379}
 """The default port of each preset's database server."""
+_POSTGRES_PORT: Final = 5432
+_POSTGRES_SERVER_VARIABLES: Final = frozenset({"PGDATA", "POSTGRES_INITDB_ARGS", "POSTGRES_HOST_AUTH_METHOD"})
 _OTHER_DATABASE: Final = frozenset({"DATABASE_URL", "GF_DATABASE_TYPE", "GF_DATABASE_URL", "UPTIME_KUMA_DB_TYPE"})
 """The variables with which the images in ``_SQLITE_FILES`` choose another database."""
 
@@ -75,11 +77,13 @@ def database_ports(workload: WorkloadView) -> dict[str, int]:
     ports: dict[str, int] = {}
     for container in workload.containers:
         default_port = _PORTS.get(preset_for_image(container.image) or "")
+        if _is_postgres_server(container):
+            default_port = _POSTGRES_PORT
         if default_port is None:
             continue
 
         declared = {port.name or str(port.container_port): port.container_port for port in container.ports}
-        is_server = not _is_client_or_standby(container) and bool(container.volume_mounts)
+        is_server = bool(container.volume_mounts)
         if declared:
             ports |= declared
         elif is_server:
@@ -88,12 +92,18 @@ def database_ports(workload: WorkloadView) -> dict[str, int]:
     return ports
 
 
+def _is_postgres_server(container: ContainerView) -> bool:
+    """Return whether a container declares PostgreSQL's port, or has a variable that no client needs."""
+    has_port = any(port.container_port == _POSTGRES_PORT for port in container.ports)
+    return has_port or any(variable.name in _POSTGRES_SERVER_VARIABLES for variable in container.env)
+
+
 def _preset_settings(container: ContainerView) -> dict[str, str]:
     """Return the keys of ``command_sources`` that dump the container's database; none if it has no known one."""
     from drkit.sources.commands.presets import preset_for_image, repository  # noqa: PLC0415 - slow to import
 
     if preset := preset_for_image(container.image):
-        return {} if _is_client_or_standby(container) else {"preset": preset}
+        return {"preset": preset}
 
     if any(variable.name in _OTHER_DATABASE for variable in container.env):
         return {}
@@ -102,13 +112,3 @@ def _preset_settings(container: ContainerView) -> dict[str, str]:
         if f"/{repository(container.image)}".endswith(f"/{image_name}"):
             return {"preset": "sqlite", "path": path}
     return {}
-
-
-def _is_client_or_standby(container: ContainerView) -> bool:
-    """Return whether a container with PostgreSQL's image runs no PostgreSQL server that could load a dump."""
-    for variable in container.env:
-        if variable.name in {"POSTGRES_REPLICATION_MODE", "POSTGRESQL_REPLICATION_MODE"} and variable.value == "slave":
-            return True
-
-    command_line = " ".join((*container.command, *container.args))
-    return "pg_dump" in command_line

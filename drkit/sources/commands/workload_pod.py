@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import KubeClient, Object, PodProcess, list_if_served
+from drkit.cluster.kube.api import KubeClient, Object, PodProcess, get_if_exists, list_if_served
 from drkit.cluster.kube.pod_exec import terminate_on_eof
 from drkit.common.errors import ConfigurationError, PodProgramFailed, SourceFailed, VerificationFailed
 from drkit.common.streams import FilteredStream, PipeReader, TeeReader, Write, background_stream
@@ -33,7 +33,7 @@ from drkit.sources.volumes.claims import pod_claims
 
 _BLOCK = 256 * 1024
 _MAX_REPORT_BYTES = 16 * 1024 * 1024
-_DATA_PATHS = ("/var/lib/m", "/var/lib/postgresql", "/home/postgres", "/data", "/bitnami")
+_DATA_PATHS = ("/var/lib/m", "/data", "/bitnami")
 """How the data directories of database images begin. The first one covers, for example, ``/var/lib/mysql``."""
 _LOADED = b"\nloaded\n"
 """The line that ``replace.sh`` prints before it waits for ``commit`` or ``revert``."""
@@ -87,12 +87,7 @@ def find_workload_pod(
     Raises:
         SourceFailed: no pod is running, or the configured container or preset does not exist.
     """
-    running_pods = []
-    for pod in list_if_served(api, f"/api/v1/namespaces/{entry.namespace}/pods"):
-        is_of_workload = f"{entry.namespace}/{_workload_name(pod)}" == entry.workload
-        if is_of_workload and _is_first_replica(api, pod) and _is_running(pod):
-            running_pods.append(pod)
-
+    running_pods = [pod for pod in list_running_pods(api, Ref.parse(entry.workload)) if _is_first_replica(api, pod)]
     if not running_pods:
         raise SourceFailed(
             f"{entry.workload} has no running pod",
@@ -101,6 +96,30 @@ def find_workload_pod(
 
     first_pod = min(running_pods, key=fields.name)
     return WorkloadPod(api, entry, first_pod, _choose_container(first_pod, entry), other_passwords or {})
+
+
+def list_running_pods(api: KubeClient, workload: Ref) -> list[Object]:
+    """Return the workload's pods that run and are not being deleted, sorted by name."""
+    pods = list_if_served(api, f"/api/v1/namespaces/{workload.namespace}/pods")
+    return sorted((pod for pod in pods if _workload_name(pod) == workload.name and _is_running(pod)), key=fields.name)
+
+
+def is_same_pod(api: KubeClient, pod: Object) -> bool:
+    """Return whether a pod still exists, and is not being deleted."""
+    current = get_if_exists(api, f"/api/v1/namespaces/{fields.namespace(pod)}/pods/{fields.name(pod)}")
+    is_terminating = bool(fields.text(current, "metadata", "deletionTimestamp"))
+    return fields.text(current, "metadata", "uid") == fields.text(pod, "metadata", "uid") and not is_terminating
+
+
+def services_of(api: KubeClient, pod: Object) -> list[str]:
+    """Return the names of the Services that select a pod."""
+    names = []
+    for service in list_if_served(api, f"/api/v1/namespaces/{fields.namespace(pod)}/services"):
+        selector = fields.strings(service, "spec", "selector")
+        if selector and selector.items() <= fields.labels(pod).items():
+            names.append(fields.name(service))
+
+    return names
 
 
 def _workload_name(pod: Object) -> str:
@@ -183,7 +202,7 @@ class WorkloadPod:
         writable = [mount for mount in fields.items(self.container, "volumeMounts") if not mount.get("readOnly")]
 
         if self.entry.path:
-            innermost = _innermost_mount(writable, self.entry.path)
+            innermost = innermost_mount(writable, self.entry.path)
             return [innermost] if innermost else []
 
         if self.preset.is_server:
@@ -207,8 +226,7 @@ class WorkloadPod:
     def _claims_of_other_containers(self) -> set[str]:
         claims: set[str] = set()
         for container in self.pod["spec"]["containers"]:
-            is_exporter = "postgres-exporter" in container.get("image", "")
-            if container["name"] != self.container["name"] and not is_exporter:
+            if container["name"] != self.container["name"]:
                 claims |= self._claims_of(fields.items(container, "volumeMounts"))
 
         return claims
@@ -217,24 +235,11 @@ class WorkloadPod:
         """Return the claims of which the container mounts a subdirectory, and whose rest may hold other data."""
         mounts = fields.items(self.container, "volumeMounts")
         subdirectory_mounts = [mount for mount in mounts if mount.get("subPath") or mount.get("subPathExpr")]
-        claims = self._claims_of(subdirectory_mounts)
-
-        # Only PostgreSQL has files_are_useless. It often mounts a subdirectory merely because initdb refuses a
-        # directory with lost+found. So its claim counts only if another mount or another workload uses it too.
-        if subdirectory_mounts and self.preset.files_are_useless:
-            other_mounts = [mount for mount in mounts if mount not in self._data_mounts()]
-            claims &= self._claims_of(other_mounts) | self._claims_of_other_workloads()
-
-        return claims
+        return self._claims_of(subdirectory_mounts)
 
     def _claims_of(self, mounts: list[Object]) -> set[str]:
         claims_by_volume = pod_claims(self.pod)
         return {claims_by_volume[mount["name"]] for mount in mounts if mount["name"] in claims_by_volume}
-
-    def _claims_of_other_workloads(self) -> set[str]:
-        pods = list_if_served(self.api, f"/api/v1/namespaces/{self.entry.namespace}/pods")
-        other_pods = (pod for pod in pods if _workload_name(pod) != _workload_name(self.pod))
-        return {claim for pod in other_pods for claim in pod_claims(pod).values()}
 
     def probe(self) -> bytes:
         """Check that the programs exist and that the database accepts the login. Return the start of the output."""
@@ -286,11 +291,6 @@ class WorkloadPod:
         """Delete a database, or a collection of MongoDB, if it exists."""
         with self._call("drop", dataset) as running:
             _drain_and_finish(running)
-
-    def read_socket_table(self) -> str:
-        """Return the start of the pod's ``/proc/net/tcp`` and ``tcp6``. A kernel without IPv6 has only the first."""
-        with self._execute(["sh", "-c", "cat /proc/net/tcp*"]) as running:
-            return _drain_and_finish(running).decode(errors="replace")
 
     def free_bytes(self) -> int | None:
         """Return the free space in the directory that receives a dump, or None if the container does not report it."""
@@ -444,7 +444,7 @@ class WorkloadPod:
         return self.api.execute(self.entry.namespace, fields.name(self.pod), self.container["name"], argv, stdin=stdin)
 
 
-def _innermost_mount(mounts: list[Object], path: str) -> Object | None:
+def innermost_mount(mounts: list[Object], path: str) -> Object | None:
     """Return the mount that has a file, or None if the file is outside of all these mounts."""
     innermost = None
     for mount in sorted(mounts, key=lambda mount: len(mount["mountPath"])):

@@ -34,7 +34,7 @@ from drkit.config.model import Config
 from drkit.config.sections import DATABASES, CnpgDatabase
 from drkit.interfaces.source import Source, SourceStream
 from drkit.sources.postgres import roles, system_catalog
-from drkit.sources.postgres.client.pod_access import PodDatabase
+from drkit.sources.postgres.client.pod_access import DatabaseInPod
 from drkit.sources.postgres.details import DumpDetails, DumpedInstance, GlobalsDetails
 from drkit.sources.postgres.dsn_databases import open_dump
 from drkit.sources.postgres.dump import DatabaseDump
@@ -208,7 +208,7 @@ class CnpgDatabaseSource:
             instance = _choose_instance(self.kube, preferred, self.database)
 
         # The dump is entered by hand, so that errors in the caller's block are not blamed on the instance.
-        access = PodDatabase(self.kube, self.cluster.namespace, instance.pod, self.database)
+        access = DatabaseInPod(self.kube, self.cluster.namespace, instance.pod, self.database)
         with _classify_errors(self.kube, instance):
             context = open_dump(access, checksums=self.content_checksums)
             stream = context.__enter__()
@@ -243,7 +243,7 @@ class CnpgGlobalsSource:
     def open(self) -> Iterator[SourceStream]:
         instance = cnpg.wait_for_instance(self.kube, self.cluster, "primary")
         with _classify_errors(self.kube, instance):
-            access = PodDatabase(self.kube, self.cluster.namespace, instance.pod, _MAINTENANCE_DATABASE)
+            access = DatabaseInPod(self.kube, self.cluster.namespace, instance.pod, _MAINTENANCE_DATABASE)
             dump = access.globals()
 
         details = GlobalsDetails(
@@ -387,7 +387,7 @@ def _wait_for_replay(replica: ManagedSession, wal_position: str) -> bool:
 def _session(
     kube: KubeClient, instance: PostgresInstance, database: str = _MAINTENANCE_DATABASE
 ) -> closing[ManagedSession]:
-    return closing(PodDatabase(kube, instance.cluster.namespace, instance.pod, database).connect())
+    return closing(DatabaseInPod(kube, instance.cluster.namespace, instance.pod, database).connect())
 
 
 def list_databases(kube: KubeClient, cluster: Ref) -> dict[str, bool]:

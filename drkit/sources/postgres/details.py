@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from typing import Any, ClassVar, NamedTuple
 
-from drkit.common.values import Value, to_document
-from drkit.config.sections import DATABASES
+from drkit.common.values import Ref, Value, to_document
+from drkit.config.sections import DATABASES, PodDatabase
 from drkit.interfaces.source import Details
 from drkit.vault.points.descriptor import SourceTraits
 
@@ -186,6 +186,35 @@ class DumpedInstance(Value):
     """``primary`` or ``replica``."""
 
 
+class PodServer(Value):
+    """The server that a dump was taken from, if it runs in a workload's pod without an operator."""
+
+    entry: dict[str, Any]
+    """How the server is found and logged in to, like an entry of ``databases``. It has no secret."""
+    directories: list[str] = []
+    """The data directory in the container, followed by those of the WAL and of tablespaces if they are elsewhere."""
+    claims: list[str] = []
+    """The names of the claims that have these directories, in the workload's namespace."""
+    services: list[str] = []
+    """The names of the Services that select the pod."""
+    databases: list[str] = []
+    """All databases of the server, including those that were not dumped."""
+    listen_addresses: str = ""
+    is_main_process: bool = False
+    """Whether the server was its container's process 1."""
+    shares_pod: bool = False
+    """Whether the pod has further containers, which may be an application."""
+
+    @property
+    def settings(self) -> PodDatabase:
+        """The validated ``entry``."""
+        return PodDatabase.model_validate(self.entry)
+
+    @property
+    def workload(self) -> Ref:
+        return Ref.parse(self.entry["workload"])
+
+
 class ServerFiles(Value):
     """The data directory of a PostgreSQL server, and what is needed to run it."""
 
@@ -212,6 +241,7 @@ class DumpDetails(Details):
         "server_identity",
         "dump_format",
         "instance",
+        "pod_server",
         *(f"properties.{name}" for name in PUBLIC_PROPERTIES),
     )
 
@@ -242,7 +272,8 @@ class DumpDetails(Details):
     continuous: bool = False
     """Whether the WAL was archived too. A restore may have another ``drkit.yaml``, which does not mention it."""
     instance: DumpedInstance = DumpedInstance()
-    """Its fields are empty for a database with a connection string."""
+    """Its fields are empty unless CloudNativePG runs the server."""
+    pod_server: PodServer | None = None
 
     @property
     def is_from_cnpg(self) -> bool:

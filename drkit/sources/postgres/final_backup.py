@@ -28,14 +28,15 @@ from drkit.common.errors import BackupFailed, DrkitError, SourceFailed
 from drkit.common.waiting import poll
 from drkit.interfaces.source import Source, UnavailableSource
 from drkit.sources.postgres.client.database_access import NetworkDatabase
-from drkit.sources.postgres.client.pod_access import PodDatabase
+from drkit.sources.postgres.client.pod_access import DatabaseInPod
 from drkit.sources.postgres.cnpg_databases import CnpgDatabaseSource, FailedSource
 from drkit.sources.postgres.dsn_databases import DatabaseSource
+from drkit.sources.postgres.pod_databases import PodDatabaseSource
 from drkit.sources.postgres.system_catalog import READ_ONLY, READ_ONLY_ADDED, READ_ONLY_REPLACED
 
 _log = logging.getLogger(__name__)
 
-_Database = DatabaseSource | CnpgDatabaseSource
+_Database = DatabaseSource | CnpgDatabaseSource | PodDatabaseSource
 
 _DISCONNECT_SECONDS = 60.0
 _ALL_ROLES = ""
@@ -196,7 +197,7 @@ def _databases(sources: Iterable[Source]) -> list[_Database]:
     for source in sources:
         if isinstance(source, CnpgDatabaseSource) and source.database == "postgres":
             _log.info("leaving %s as it is: CloudNativePG's operator needs to write to it", source.name)
-        elif isinstance(source, DatabaseSource | CnpgDatabaseSource):
+        elif isinstance(source, _Database):
             databases.append(source)
 
     return databases
@@ -205,12 +206,14 @@ def _databases(sources: Iterable[Source]) -> list[_Database]:
 @contextmanager
 def _session(source: _Database) -> Iterator[SqlSession]:
     """Open a session that can write despite the switch."""
-    access: NetworkDatabase | PodDatabase
+    access: NetworkDatabase | DatabaseInPod
     if isinstance(source, DatabaseSource):
         access = NetworkDatabase(source.dsn, staging=None, bin_dirs=())
+    elif isinstance(source, PodDatabaseSource):
+        access = source.find_client().with_database(source.database)
     else:
         pod = cnpg.wait_for_instance(source.kube, source.cluster, "primary").pod
-        access = PodDatabase(source.kube, source.cluster.namespace, pod, source.database)
+        access = DatabaseInPod(source.kube, source.cluster.namespace, pod, source.database)
 
     try:
         with closing(access.connect()) as session:

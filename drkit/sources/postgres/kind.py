@@ -4,7 +4,7 @@ Backup, verification and restore reach PostgreSQL through these two classes, who
 Every command imports this module, so the working code is imported inside the methods.
 
 A database with a connection string is the source ``database/NAME``. One that CloudNativePG runs is
-``database/NAMESPACE/CLUSTER/NAME``.
+``database/NAMESPACE/CLUSTER/NAME``, and one in any other pod is ``database/NAMESPACE/WORKLOAD/NAME``.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
 from drkit.common.values import Ref
 from drkit.config.model import Config
-from drkit.config.sections import CnpgDatabase, DsnDatabase
+from drkit.config.sections import CnpgDatabase, DsnDatabase, PodDatabase, source_prefix
 from drkit.interfaces.browsable_source import BrowsableKind, ItemState
 from drkit.interfaces.continuous_archive import ContinuousArchive, ContinuousKind
 from drkit.interfaces.source import Source
@@ -38,7 +38,7 @@ _CLOCK_TOLERANCE_SECONDS = 120
 
 
 class Databases(SourceKind[DumpDetails], ContinuousKind, BrowsableKind):
-    """One consistent dump of each database, whether CloudNativePG runs it or a connection string reaches it."""
+    """One consistent dump of each database, whether it runs in a pod or a connection string reaches it."""
 
     name = "database"
     details = DumpDetails
@@ -57,12 +57,16 @@ class Databases(SourceKind[DumpDetails], ContinuousKind, BrowsableKind):
         for entry in call.config.databases:
             if isinstance(entry, CnpgDatabase):
                 call.require_api(f"databases: {{cnpg: {entry.cnpg}}}")
+            elif isinstance(entry, PodDatabase):
+                call.require_api(f"databases: {{workload: {entry.workload}}}")
         if call.api is None:
             return external
 
         from drkit.sources.postgres.cnpg_databases import cnpg_sources
+        from drkit.sources.postgres.pod_databases import pod_sources
 
-        return [*cnpg_sources(call.config, call.api), *external]
+        in_pods = pod_sources(call.config, call.api, call.config.pod_databases)
+        return [*cnpg_sources(call.config, call.api), *in_pods, *external]
 
     def configured_names(self, config: Config) -> Iterable[str]:
         return [f"{self.name}/{entry.name}" for entry in config.databases if isinstance(entry, DsnDatabase)]
@@ -70,8 +74,8 @@ class Databases(SourceKind[DumpDetails], ContinuousKind, BrowsableKind):
     def configured_servers(self, config: Config) -> Iterator[str]:
         """Yield the prefix that the sources of each configured PostgreSQL server share."""
         for entry in config.databases:
-            server = entry.cnpg if isinstance(entry, CnpgDatabase) else entry.name
-            yield f"{self.name}/{server}"
+            if not isinstance(entry, PodDatabase):  # it has only options, and its workload may have been deleted
+                yield source_prefix(entry)
 
     def continuous_archive(self, site: Site, reporter: Reporter) -> ContinuousArchive | None:
         if not site.config.wal_databases:

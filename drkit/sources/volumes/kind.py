@@ -86,7 +86,7 @@ class Volumes(SourceKind[VolumeDetails], LinkedKind, BrowsableKind):
         if self.details.of(call.entry).has_postgres:
             raise CannotRestoreHere(
                 "it has the files of a running PostgreSQL server, and such a backup may not start",
-                "add a dump (preset: postgres) to command_sources, then list the volume under verify.skip_restore",
+                "add its workload under databases, then list the volume under verify.skip_restore",
             )
 
         self.read(call.vault, call.entry, call.task)

@@ -16,7 +16,7 @@ from drkit.drill import record
 from drkit.drill.judge.outage_breakdown import SYNC_REP
 from drkit.drill.probes.database import DATABASE
 from drkit.drill.wait_events import sample_wait_events
-from drkit.sources.postgres.client.pod_access import PodDatabase
+from drkit.sources.postgres.client.pod_access import DatabaseInPod
 from drkit_lab import postgres as lab_postgres
 from tests.support.kube.fake_pod import LocalPod
 from tests.support.waiting import until
@@ -56,7 +56,9 @@ def test_commit_that_waits_is_recorded_while_no_slot_is_free(directory: Path) ->
 
         pod = LocalPod(primary, directory / "postgres")
         log = directory / "postgres" / "log"
-        with sample_wait_events(recorder, [(Ref("postgres", "db"), PodDatabase(pod, "postgres", "db-2", "postgres"))]):
+        with sample_wait_events(
+            recorder, [(Ref("postgres", "db"), DatabaseInPod(pod, "postgres", "db-2", "postgres"))]
+        ):
             until(lambda: log.read_text().count("host=[local]") >= 3, 60, 0.1)
             waited = recorder.at()
             admin.execute("select pg_cancel_backend(pid) from pg_stat_activity where wait_event = 'SyncRep'")

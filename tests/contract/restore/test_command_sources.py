@@ -69,7 +69,7 @@ def test_failed_or_silent_command_fails_the_backup(pod: CommandPod, script: str,
 def test_refused_claim_or_workload_does_not_stop_the_restore(
     pod: CommandPod, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
-    monkeypatch.setattr("drkit.sources.commands.dump_step._RECREATE_SECONDS", -1.0)
+    monkeypatch.setattr("drkit.sources.commands.workload_start._RECREATE_SECONDS", -1.0)
     entry = pod.back_up(commands={"backup": ["echo"], "restore": ["cat"]})
     pod.earlier_results = {"objects apply": AppliedObjects(refused={f"manifests/shop/{name}": "denied"})}
     assert pod.restore(entry, MANIFESTS) == [f"{name} was refused: denied"]

@@ -13,7 +13,7 @@ import pytest
 
 from drkit.common.errors import NoSuchPoint, PreflightFailed
 from drkit.common.progress import PlainReporter
-from drkit.sources.postgres.client.pod_access import PodDatabase
+from drkit.sources.postgres.client.pod_access import DatabaseInPod
 from drkit.sources.postgres.wal import archiver, maintenance, replication
 from drkit.sources.postgres.wal.archiver import WalArchiver, archive_now
 from drkit.sources.postgres.wal.base_backups import back_up_stream
@@ -180,6 +180,6 @@ def test_wal_that_the_slot_retains_already_needs_no_free_space(shop: Shop) -> No
 
 @pytest.mark.hours
 def test_the_free_space_is_read_in_the_pod(shop: Shop) -> None:
-    pod = PodDatabase(LocalPod(shop.server, shop.home / "data"), "space", "pod", "postgres")
+    pod = DatabaseInPod(LocalPod(shop.server, shop.home / "data"), "space", "pod", "postgres")
     assert free_wal_bytes(pod) == pytest.approx(shutil.disk_usage(shop.home).free, rel=0.1)
     assert free_wal_bytes(replace(pod, kube=LocalPod(shop.server, shop.home / "missing"))) is None

@@ -12,7 +12,7 @@ import pytest
 from drkit.common.errors import RestoreFailed
 from drkit.sources.postgres import roles
 from drkit.sources.postgres.client.database_access import NetworkDatabase
-from drkit.sources.postgres.client.pod_access import PodDatabase
+from drkit.sources.postgres.client.pod_access import DatabaseInPod
 from drkit.sources.postgres.load.result import RefusedObject
 from drkit.sources.postgres.restore import load_and_verify
 from drkit.sources.postgres.restore import roles as restore_roles
@@ -40,7 +40,7 @@ def target(lab_directory: Path) -> Iterator[CaseServer]:
 def test_expiry_of_a_role_does_not_depend_on_the_date_style(source: CaseServer, target: CaseServer, route: str) -> None:
     source.create("create role clerk valid until '2027-11-01'; alter role all set datestyle = 'SQL, DMY'")
     access = source.access(route)
-    dumped = access.globals() if isinstance(access, PodDatabase) else roles.dump_globals(access.dsn, ())
+    dumped = access.globals() if isinstance(access, DatabaseInPod) else roles.dump_globals(access.dsn, ())
     restore_roles.create_roles(NetworkDatabase(target.postgres.dsn(NAME), None, ()), dumped.sql.decode(), None)
     query = "select rolvaliduntil = '2027-11-01' from pg_roles where rolname = 'clerk'"
     assert target.sql(query, "postgres") == [(True,)]

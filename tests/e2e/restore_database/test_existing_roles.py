@@ -11,7 +11,7 @@ from drkit.cluster.sql.connection import parse_dsn
 from drkit.common.errors import SourceFailed
 from drkit.sources.postgres import roles
 from drkit.sources.postgres.client import programs
-from drkit.sources.postgres.client.pod_access import PodDatabase
+from drkit.sources.postgres.client.pod_access import DatabaseInPod
 from drkit.sources.postgres.restore.roles import create_roles
 from tests.support.postgres.dump_routes import NAME, CaseServer, back_up, start_server
 from tests.support.postgres.stored_dumps import FixedDestination
@@ -48,7 +48,7 @@ def restore_roles(source: CaseServer, target: CaseServer, *, is_new_server: bool
     warnings: list[str] = []
     script = roles.dump_globals(source.postgres.dsn(NAME), ()).sql.decode()
     pod = target.access("pod")
-    assert isinstance(pod, PodDatabase)
+    assert isinstance(pod, DatabaseInPod)
     create_roles(FixedDestination(pod), script, None, warn=warnings.append, is_new_server=is_new_server)
     return warnings
 

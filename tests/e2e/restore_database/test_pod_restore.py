@@ -11,7 +11,7 @@ import pytest
 
 from drkit.cluster.sql.session import quote_identifier
 from drkit.common.errors import DrkitError, PreflightFailed, RestoreFailed, TargetNotEmpty, VerificationFailed
-from drkit.sources.postgres.client.pod_access import PodDatabase
+from drkit.sources.postgres.client.pod_access import DatabaseInPod
 from drkit.sources.postgres.restore import load_and_verify, roles, staging_database, target_database
 from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
 from drkit.sources.postgres.restore.target_database import TargetDatabase
@@ -32,7 +32,7 @@ VERIFIER = f"SCRAM-SHA-256$4096:c2FsdA==${'A' * 43}=:{'B' * 43}="
 
 
 @dataclass(frozen=True)
-class FailingOverPod(PodDatabase):
+class FailingOverPod(DatabaseInPod):
     """A server that treats every error as a failover and acts as its own successor."""
 
     def has_failed_over(self, error: DrkitError) -> bool:  # noqa: ARG002 - any error counts
@@ -46,7 +46,7 @@ class PodRestore:
     local_pod: LocalPod
     vault: MemoryVault
     entry: SourceEntry
-    pod: PodDatabase
+    pod: DatabaseInPod
 
     @property
     def target_database(self) -> TargetDatabase:
@@ -65,7 +65,7 @@ class PodRestore:
     def load(self, *, resumed: bool = False) -> None:
         load_and_verify.load_dump(self.target_database, self.origin, sessions=2, resumed=resumed)
 
-    def with_server_class(self, pod: type[PodDatabase]) -> Self:
+    def with_server_class(self, pod: type[DatabaseInPod]) -> Self:
         return replace(self, pod=pod(self.pod.kube, self.pod.namespace, self.pod.pod, self.pod.database))
 
 
@@ -76,7 +76,7 @@ def local_pod(postgres: LabPostgres, lab_directory: Path) -> LocalPod:
 
 
 def prepare_restore(kube: LocalPod, database: str, target_name: str) -> PodRestore:
-    return PodRestore(kube, *dump_to_vault(kube, database), PodDatabase(kube, "space", "pod", target_name))
+    return PodRestore(kube, *dump_to_vault(kube, database), DatabaseInPod(kube, "space", "pod", target_name))
 
 
 def test_staged_and_in_place_restores_reproduce_the_database(
@@ -264,7 +264,7 @@ def test_database_name_need_not_be_representable_in_its_encoding(
     source_name = absent_database("Œuvre")
     target_name = absent_database("Œuvre 2")
     locale = "template template0 lc_collate 'C' lc_ctype 'C'"
-    server = PodDatabase(local_pod, "space", "pod", source_name)
+    server = DatabaseInPod(local_pod, "space", "pod", source_name)
 
     with target_database.maintenance_session(server) as session:
         session.execute("create role painter")

@@ -13,14 +13,11 @@ from drkit.config.command_section import CommandSourceConfig
 from drkit.sources.commands.dump_readers import buffered
 from drkit.sources.commands.mongodb_users import read_users
 from drkit.sources.commands.workload_pod import WorkloadPod, find_workload_pod
-from drkit_lab.postgres import LabPostgres
 from tests.support.kube.command_pod import CommandPod, command_pod
 from tests.support.kube.database_servers import (
     PASSWORD,
     mongo_command,
     mongo_server,
-    postgres_server,
-    run_psql,
     run_sql,
     sql_server,
 )
@@ -38,21 +35,6 @@ def pod(tmp_path: Path) -> Iterator[CommandPod]:
 
 def workload(pod: CommandPod, preset: str) -> WorkloadPod:
     return find_workload_pod(cast("Any", pod), CommandSourceConfig(workload="shop/db", preset=preset))
-
-
-def test_postgres_role_gets_a_password_that_its_container_does_not_have(pod: CommandPod, postgres: LabPostgres) -> None:
-    pod.env |= {"POSTGRES_USER": "app", "POSTGRES_PASSWORD": PASSWORD}
-    with postgres_server(pod, postgres.bin_dir):
-        server = workload(pod, "postgres")
-        assert server.set_passwords({"POSTGRES_PASSWORD": PASSWORD}, changed=()) == []
-
-        assert server.set_passwords({"POSTGRES_PASSWORD": EARLIER}, changed=()) == ["POSTGRES_PASSWORD"]
-        assert run_psql(pod, "select user", password=EARLIER) == "app"
-
-        server.set_passwords({"POSTGRES_PASSWORD": PASSWORD}, changed=["POSTGRES_PASSWORD"])
-        assert run_psql(pod, "select user") == "app"
-
-    assert "$earlier" not in str(pod.commands)
 
 
 @pytest.mark.hours

@@ -12,7 +12,7 @@ import pytest
 from drkit.cluster.sql.session import ManagedSession, StatementFailed
 from drkit.common.errors import TargetNotEmpty
 from drkit.sources.postgres.client.database_access import NetworkDatabase
-from drkit.sources.postgres.client.pod_access import PodDatabase
+from drkit.sources.postgres.client.pod_access import DatabaseInPod
 from drkit.sources.postgres.restore import load_and_verify
 from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
 from drkit.sources.postgres.restore.staging_database import application_name, staging_name, terminate_stale_sessions
@@ -40,14 +40,14 @@ class ResumedRestore:
         server: a factory that takes a database name and an application name.
     """
 
-    server: Callable[[str, str], PodDatabase | NetworkDatabase]
+    server: Callable[[str, str], DatabaseInPod | NetworkDatabase]
     vault: MemoryVault
     entry: SourceEntry
     stack: ExitStack
 
     def target_database(self, database: str) -> TargetDatabase:
         server = self.server(database, THIS_RESTORE)
-        return TargetDatabase(FixedDestination(server) if isinstance(server, PodDatabase) else server, self.entry)
+        return TargetDatabase(FixedDestination(server) if isinstance(server, DatabaseInPod) else server, self.entry)
 
     def load(self, database: str) -> None:
         """Run the load step as if an earlier attempt had been interrupted."""
@@ -69,9 +69,9 @@ def resumed_restore(
     """Yield a restore whose server is reached inside its pod or by connection string."""
     pod = LocalPod(postgres, lab_directory / "postgres")
 
-    def server(database: str, application: str) -> PodDatabase | NetworkDatabase:
+    def server(database: str, application: str) -> DatabaseInPod | NetworkDatabase:
         if request.param == "pod":
-            return PodDatabase(pod, "space", "pod", database, application=application)
+            return DatabaseInPod(pod, "space", "pod", database, application=application)
         return NetworkDatabase(
             replace(postgres.dsn(database), application=application), None, (Path(postgres.bin_dir),)
         )

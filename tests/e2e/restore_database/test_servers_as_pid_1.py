@@ -16,7 +16,7 @@ from docker import DockerClient
 from drkit.cluster.kube import client, kubeconfig
 from drkit.cluster.kube.api import PodProcess
 from drkit.cluster.kube.pod_exec import terminate_on_eof
-from drkit.sources.postgres.client.pod_access import PodDatabase
+from drkit.sources.postgres.client.pod_access import DatabaseInPod
 from drkit.sources.postgres.wal.streams import _RELAY_SCRIPT
 from drkit_lab import running as running_lab
 from drkit_lab.postgres import LabPostgres
@@ -186,7 +186,7 @@ def read(running: PodProcess, size: int = -1) -> bytes:
 @pytest.mark.parametrize("name", POSTGRES_PODS)
 def test_programs_for_cloudnativepg_leave_postgres_alone(servers: Servers, name: str) -> None:
     kube = client.connect(kubeconfig.load_kubeconfig(Path(servers.lab["kubeconfig"])))
-    database = PodDatabase(kube, NAMESPACE, f"{name}-0", "postgres")
+    database = DatabaseInPod(kube, NAMESPACE, f"{name}-0", "postgres")
     database.connect().close()
 
     with database.dump(0, ["--table=public.pages"]) as running:
@@ -198,7 +198,7 @@ def test_programs_for_cloudnativepg_leave_postgres_alone(servers: Servers, name:
     with database.poll("select 1") as running:
         assert read(running, 1) == b"1"
 
-    relay = terminate_on_eof(["bash", "-c", _RELAY_SCRIPT])
+    relay = terminate_on_eof(["bash", "-c", _RELAY_SCRIPT, "relay", "5432"])
     for is_closed_by_server in (False, True):
         with kube.execute(NAMESPACE, database.pod, "postgres", relay, stdin=True) as running:
             running.write(bytes.fromhex("0000000804d2162f"))  # SSLRequest

@@ -176,15 +176,25 @@ def redis_server(pod: CommandPod, *options: str) -> Iterator[tuple[str, ...]]:
         yield "redis-cli", "-p", port
 
 
+def server_user() -> str:
+    """Return the user who runs ``postgres_server``."""
+    return "nobody" if os.geteuid() == 0 else getpass.getuser()
+
+
 @contextmanager
 def postgres_server(
-    pod: CommandPod, bin_dir: Path, *options: str, superuser: str = "app", local: str = "trust"
+    pod: CommandPod,
+    bin_dir: Path,
+    *options: str,
+    superuser: str = "app",
+    local: str = "trust",
+    is_standby: bool = False,
 ) -> Iterator[Path]:
     """Run initdb and a server as the official image does, or with ``local="md5"`` as Bitnami's. Yield its directory."""
     use_programs(pod, bin_dir.parent)
     with TemporaryDirectory() as name:
         directory = Path(name)
-        user = "nobody" if os.geteuid() == 0 else None
+        user = server_user() if os.geteuid() == 0 else None
         directory.chmod(0o777)
         (directory / "password").write_text(f"{PASSWORD}\n")
         (directory / "password").chmod(0o644)
@@ -192,6 +202,8 @@ def postgres_server(
         pod.env["PGDATA"] = f"{name}/data"
         initdb = ["initdb", "-N", "-U", superuser, "--pwfile=password", "--locale=C.UTF-8", f"--auth-local={local}"]
         subprocess.run([*initdb, "--auth-host=md5"], env=pod.env, user=user, cwd=name, check=True)
+        if is_standby:
+            subprocess.run(["touch", "data/standby.signal"], user=user, cwd=name, check=True)
 
         argv = ["postgres", "-F", "-h", "127.0.0.1", "-k", name, "-p", str(free_port()), *options]
         with subprocess.Popen(argv, env=pod.env, user=user, cwd=name) as child:

@@ -14,7 +14,7 @@ from typing import Any
 from drkit.cluster.sql.connection import parse_dsn
 from drkit.sources.postgres import roles
 from drkit.sources.postgres.client.database_access import NetworkDatabase
-from drkit.sources.postgres.client.pod_access import PodDatabase
+from drkit.sources.postgres.client.pod_access import DatabaseInPod
 from drkit.sources.postgres.client.programs import client_major
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.dsn_databases import open_dump
@@ -32,7 +32,7 @@ from tests.support.postgres.stored_dumps import FixedDestination, SilentTask
 from tests.support.vault.memory_vault import MemoryVault
 from tests.support.vault.verify_source import ContentReport, verify_source
 
-Access = NetworkDatabase | PodDatabase
+Access = NetworkDatabase | DatabaseInPod
 
 ROUTES = ("dsn", "pod", "directory")
 NAME = "billing"
@@ -68,7 +68,7 @@ class CaseServer:
 
     def access(self, route: str = "dsn", user: str = "") -> Access:
         if route == "pod":
-            return PodDatabase(LocalPod(self.postgres, self.directory / "postgres"), "space", "pod", NAME)
+            return DatabaseInPod(LocalPod(self.postgres, self.directory / "postgres"), "space", "pod", NAME)
         login = {"user": user, "password": f"{user}-password"} if user else {}
         staging = self.directory / "staging" if route == "directory" else None
         return NetworkDatabase(parse_dsn(self.postgres.address(NAME, **login), "dsn"), staging, ())
@@ -82,7 +82,7 @@ class CaseBackup:
     origin: DumpOrigin
 
     def target(self, access: Access) -> TargetDatabase:
-        return TargetDatabase(FixedDestination(access) if isinstance(access, PodDatabase) else access, self.entry)
+        return TargetDatabase(FixedDestination(access) if isinstance(access, DatabaseInPod) else access, self.entry)
 
     def load(self, access: Access, *, resumed: bool = False, strict: bool = False) -> LoadResult:
         return load_and_verify.load_dump(self.target(access), self.origin, sessions=2, resumed=resumed, strict=strict)

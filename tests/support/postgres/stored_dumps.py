@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from drkit.sources.postgres.client.pod_access import PodDatabase
+from drkit.sources.postgres.client.pod_access import DatabaseInPod
 from drkit.sources.postgres.dsn_databases import open_dump
 from drkit.vault.points.descriptor import SourceEntry
 from tests.support.builders import source
@@ -22,7 +22,7 @@ class SilentTask:
 class FixedDestination:
     """A destination that always resolves to the same pod."""
 
-    pod: PodDatabase
+    pod: DatabaseInPod
 
     @property
     def display_name(self) -> str:
@@ -32,14 +32,14 @@ class FixedDestination:
     def database(self) -> str:
         return self.pod.database
 
-    def server(self) -> PodDatabase:
+    def server(self) -> DatabaseInPod:
         return self.pod
 
 
 def dump_to_vault(kube: LocalPod, database: str) -> tuple[MemoryVault, SourceEntry]:
     vault = MemoryVault()
     vault.create()
-    with open_dump(PodDatabase(kube, "space", "pod", database), checksums=True) as running:
+    with open_dump(DatabaseInPod(kube, "space", "pod", database), checksums=True) as running:
         stored = vault.store(ARCHIVE, running, file_name="database.dump")
         details = running.details()
     entry = source("database/space/pair/x", archive=ARCHIVE, size=stored.size, sha256=stored.sha256, details=details)

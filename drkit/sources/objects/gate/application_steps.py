@@ -141,7 +141,8 @@ def _reason_not_to_restart(pod: Object, context: RestoreContext) -> str:
     if controller_identity(pod) is None:
         return "it has no controller, so create it again yourself"
 
-    servers = (Ref.parse(source.workload) for source in context.config.command_sources)
+    servers = [*context.plan.pending.workloads, *(entry.ref for entry in context.config.pod_databases)]
+    servers += [Ref.parse(source.workload) for source in context.config.command_sources]
     if any(belongs_to(pod, server) for server in servers) and not claims_of(pod):
         return "a restart could lose its database, which is in no claim"
     return ""

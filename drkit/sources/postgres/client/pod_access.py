@@ -1,8 +1,8 @@
-"""Dump and restore a CloudNativePG database inside its pod, as superuser over the Unix socket.
+"""Dump and restore a database inside its pod, with the image's own client programs.
 
-The image provides the user ``postgres``, matching client programs and the socket in ``/controller/run``
-(https://cloudnative-pg.io/documentation/1.25/container_images/). psql and pg_dump run in the same container,
-because a snapshot is valid on only one server.
+CloudNativePG's images provide the user ``postgres`` and the socket in ``/controller/run``
+(https://cloudnative-pg.io/documentation/1.25/container_images/). ``pod_login`` finds the login of any other server.
+psql and pg_dump run in the same container, because a snapshot is valid on only one server.
 """
 
 from __future__ import annotations
@@ -13,13 +13,14 @@ import select
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Self
 
 from drkit.cluster.kube.api import PodProcess
 from drkit.cluster.kube.pod_exec import terminate_on_eof
 from drkit.cluster.sql import session
 from drkit.cluster.sql.connection import Login
-from drkit.cluster.sql.pod_client import SOCKET_DIRECTORY, PodClient
+from drkit.cluster.sql.pod_client import PodClient
 from drkit.cluster.sql.stored_settings import UNKNOWN_MAJOR
 from drkit.common.errors import DrkitError, PreflightFailed, RestoreFailed, SourceFailed
 from drkit.sources.postgres.client.database_access import CUSTOM_FORMAT
@@ -57,7 +58,7 @@ wait
 
 
 @dataclass(frozen=True)
-class PodDatabase(PodClient):
+class DatabaseInPod(PodClient):
     """A database in a pod. It implements ``DumpSource`` and ``DatabaseServer`` of ``database_access``.
 
     ``PodClient`` provides the SQL sessions, and the methods that build a client's command and run it in the pod.
@@ -70,12 +71,14 @@ class PodDatabase(PodClient):
         return self._execute(argv)
 
     def globals(self) -> RoleDump:
-        """Dump the roles of the PostgreSQL server, including password hashes. Raises ``SourceFailed``."""
-        argv = self._client_command(
-            "pg_dumpall", "--globals-only", "--no-tablespaces", "--no-password", PGDATESTYLE="ISO"
-        )
+        """Dump the roles of the PostgreSQL server, as a superuser with password hashes. Raises ``SourceFailed``."""
+        options = ["--globals-only", "--no-tablespaces", "--no-password"]
+        if not self.server.is_superuser:
+            options.append("--no-role-passwords")
+
+        argv = self._client_command("pg_dumpall", *options, PGDATESTYLE="ISO")
         with self._execute(argv) as running:
-            roles = read_role_script(running.fileno(), passwords=True)
+            roles = read_role_script(running.fileno(), passwords=self.server.is_superuser)
             running.finish()
 
         return roles
@@ -130,7 +133,12 @@ class PodDatabase(PodClient):
             major=UNKNOWN_MAJOR,
             **MESSAGE_ENVIRONMENT,
         )
-        return PodPgRestore(start=self._start_client, program=program, label=f"pg_restore in {self.address}")
+        return PodPgRestore(
+            start=partial(self._execute, stdin=True),
+            program=program,
+            label=f"pg_restore in {self.address}",
+            directory=self.server.temporary_directory,
+        )
 
     def has_failed_over(self, error: DrkitError) -> bool:  # noqa: ARG002 - required by the protocol
         """Return false: detecting a failover is up to ``drkit.sources.postgres.restore.target_database``."""
@@ -165,6 +173,8 @@ class PodPgRestore:
     """The command for pg_restore, to which ``run`` appends its options."""
     label: str
     """What error messages call the program."""
+    directory: str
+    """Where an archive is kept that has to be a file."""
 
     def run(self, options: Sequence[str], blocks: Iterable[bytes], size: int, *, as_file: bool) -> tuple[int, bytes]:
         """Pass an archive of exactly ``size`` bytes to pg_restore, and return its exit status and stderr.
@@ -176,7 +186,7 @@ class PodPgRestore:
         """
         marker = secrets.token_hex(16)
         if as_file:
-            wrapper = ["sh", "-c", _FILE_SCRIPT, "load", str(size), marker, SOCKET_DIRECTORY]
+            wrapper = ["sh", "-c", _FILE_SCRIPT, "load", str(size), marker, self.directory]
         else:
             wrapper = ["sh", "-c", _STDIN_SCRIPT, "load", str(size), marker]
         argv = terminate_on_eof([*wrapper, *self.program, *options])

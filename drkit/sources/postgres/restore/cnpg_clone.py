@@ -25,7 +25,7 @@ from drkit.common.errors import KubeRefused, SourceFailed
 from drkit.common.values import Ref
 from drkit.common.waiting import poll
 from drkit.sources.k3s.restore.stale_objects import CLUSTERS, SECRETS
-from drkit.sources.postgres.client.pod_access import PodDatabase
+from drkit.sources.postgres.client.pod_access import DatabaseInPod
 from drkit.sources.postgres.cnpg_databases import LIST_DATABASES
 from drkit.sources.postgres.details import GlobalsDetails, ServerFiles
 from drkit.sources.postgres.restore import cnpg_recreate
@@ -254,7 +254,7 @@ def _start_donor(api: KubeClient, cluster: Ref, spec: Object, physical: ServerFi
         raise SourceFailed(f"the pod {name} did not start")
 
     _upload_files(api, cluster, physical)
-    _require_same_collations(PodDatabase(api, cluster.namespace, name, "template1"))
+    _require_same_collations(DatabaseInPod(api, cluster.namespace, name, "template1"))
 
 
 def _upload_files(api: KubeClient, cluster: Ref, physical: ServerFiles) -> None:
@@ -272,7 +272,7 @@ def _upload_files(api: KubeClient, cluster: Ref, physical: ServerFiles) -> None:
         remote.finish()
 
 
-def _require_same_collations(server: PodDatabase) -> None:
+def _require_same_collations(server: DatabaseInPod) -> None:
     """Refuse an image that may sort text differently than the original did, which would corrupt indexes."""
     with closing(server.connect()) as session:
         databases = [database for database, is_open in session.execute(LIST_DATABASES) if is_open]

@@ -1,8 +1,9 @@
 """Planning the steps that restore PostgreSQL databases and their roles. Nothing here connects to a server.
 
-A source ``database/NAMESPACE/CLUSTER/NAME`` goes into its CloudNativePG cluster. Any other database is *external*: it
-goes to the connection string that the target lists under its name. In the mode ``DATABASES`` there is no Kubernetes
-cluster, so all databases are external. A source of the kind ``globals`` has the roles of one PostgreSQL server.
+A source ``database/NAMESPACE/CLUSTER/NAME`` goes into its CloudNativePG cluster, or into the pod of its workload.
+Any other database is *external*: it goes to the connection string that the target lists under its name. In the mode
+``DATABASES`` there is no Kubernetes cluster, so all databases are external. A source of the kind ``globals`` has the
+roles of one PostgreSQL server.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from drkit.common.errors import ConfigurationError, PreflightFailed, UsageError
 from drkit.common.values import Ref
 from drkit.config.sections import LiveTarget
 from drkit.interfaces.restorer import Restorer, TableRestorer
+from drkit.sources.commands.dump_plan import can_load_into_claims, choose_phase
 from drkit.sources.objects.details import ExportDetails
 from drkit.sources.postgres.details import DumpDetails, GlobalsDetails
 from drkit.sources.postgres.dsn_databases import read_dsn
@@ -30,11 +32,12 @@ from drkit.sources.postgres.restore.database_steps import (
     VerifyDatabase,
     other_name,
 )
+from drkit.sources.postgres.restore.pod_steps import DropAddedDatabases, StartServer
 from drkit.sources.postgres.restore.table_step import RestoreTable
 from drkit.sources.postgres.restore.target_database import match_database
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.plan_findings import gap_finding
-from drkit.steps.request import LATEST, RestoreMode, TableRequest
+from drkit.steps.request import FROM_BACKUP, LATEST, RestoreMode, TableRequest
 from drkit.vault.points import selection
 from drkit.vault.points.descriptor import SourceEntry
 
@@ -53,12 +56,13 @@ class DatabaseRestorer(TableRestorer):
 
         if draft.mode is not RestoreMode.DATABASES:
             _plan_cnpg_clusters(draft)
-            databases = [source for source in databases if _cnpg_cluster(source) is None]
+            _plan_pod_servers(draft)
+            databases = [source for source in databases if _server_in_cluster(source) is None]
 
         if external := _match_databases(draft, databases):
             roles = _add_external_roles(draft, list(external.values()))
             for name, source in external.items():
-                _add_database(draft, source, name, None, roles)
+                _add_database(draft, RestorePhase.EXTERNAL_DATA, source, name, None, roles)
             _warn_of_owner_code(draft, external)
 
         # Only an undo changes the password of an existing role, and only together with a Secret.
@@ -107,11 +111,12 @@ def _check_configured_wal(draft: PlanDraft, databases: Iterable[SourceEntry]) ->
         draft.findings.append(gap_finding(refusal))
 
 
-def _add_database(draft: PlanDraft, source: SourceEntry, name: str, cluster: Ref | None, after: Sequence[str]) -> None:
-    """Add the steps for one database, which is external without a ``cluster``. It is verified before it is renamed."""
+def _add_database(
+    draft: PlanDraft, phase: RestorePhase, source: SourceEntry, name: str, cluster: Ref | None, after: Sequence[str]
+) -> str:
+    """Add the steps for one database, which is external without a ``cluster``, and return the id of the last."""
 
     def add(step_class: type[DatabaseStep], *needs: str) -> str:
-        phase = RestorePhase.DATA if cluster else RestorePhase.EXTERNAL_DATA
         return draft.add(phase, step_class(source=source.name, database=name, cluster=cluster), *needs)
 
     created = add(CreateDatabase, *after)
@@ -119,7 +124,7 @@ def _add_database(draft: PlanDraft, source: SourceEntry, name: str, cluster: Ref
     analyzed = add(AnalyzeDatabase, loaded)
     verified = add(VerifyDatabase, loaded)
     renamed = add(RenameDatabase, analyzed, verified)
-    add(RestoreProperties, renamed)
+    return add(RestoreProperties, renamed)
 
 
 def _plan_cnpg_clusters(draft: PlanDraft) -> None:
@@ -166,14 +171,67 @@ def _plan_cnpg_cluster(draft: PlanDraft, original: Ref, databases: Iterable[Sour
             continue
 
         name = source.name.removeprefix(f"database/{original}/")
-        _add_database(draft, source, other_name(request, name), cluster, after)
+        _add_database(draft, RestorePhase.DATA, source, other_name(request, name), cluster, after)
+
+
+def _plan_pod_servers(draft: PlanDraft) -> None:
+    servers: dict[Ref, list[SourceEntry]] = {}
+    for source in draft.of_kind("database"):
+        recorded = DumpDetails.of(source).pod_server
+        if recorded is None:
+            continue
+
+        claims = [Ref(recorded.workload.namespace, name) for name in recorded.claims]
+        if source.name not in draft.selected:
+            if draft.mode.is_rebuild:
+                draft.warn(f"{source.name} is skipped: its dump is not loaded")
+        elif can_load_into_claims(draft, source, claims):
+            servers.setdefault(recorded.workload, []).append(source)
+
+    for workload, databases in servers.items():
+        _plan_pod_server(draft, workload, databases)
+
+
+def _plan_pod_server(draft: PlanDraft, original: Ref, databases: Sequence[SourceEntry]) -> None:
+    """Add the steps that start a server without an operator, and load its roles and databases."""
+    request = draft.request
+    workload = request.renamed(original)
+    prefix = f"database/{original}/"
+    is_entire_server = not request.only or any(prefix.startswith(name) for name in request.only if name.endswith("/"))
+
+    if is_entire_server:
+        databases = [source for source in databases if not is_empty_maintenance(source)] or databases
+    records = [server for source in databases if (server := DumpDetails.of(source).pod_server)]
+
+    draft.pending.workloads.append(workload)
+    draft.pending.claims += sorted({Ref(workload.namespace, name) for server in records for name in server.claims})
+    if draft.policies.swaps_live_data:
+        draft.pending.offline_sources += [source.name for source in databases]
+    if request.volumes == FROM_BACKUP:
+        draft.overwrites += [source.name for source in databases]
+
+    phase = choose_phase(draft, original, is_only_server=not any(server.shares_pod for server in records))
+    after = [draft.add(phase, StartServer(workload=workload))]
+
+    if (roles := f"globals/{original}") in draft.sources:
+        step = CreateRoles(cluster=workload, source=roles, all_roles=draft.policies.creates_unused_roles)
+        after = [draft.add(phase, step, *after)]
+
+    restored = []
+    for source in databases:
+        name = other_name(request, source.name.removeprefix(prefix))
+        restored.append(_add_database(draft, phase, source, name, workload, after))
+
+    if is_entire_server and draft.policies.swaps_live_data and not request.new_name:
+        draft.add(phase, DropAddedDatabases(source=databases[0].name, workload=workload), *restored)
 
 
 def _plan_passwords(draft: PlanDraft) -> None:
     """Add a step for each server that gets roles. It follows the loads, which may log in with a current password."""
     from drkit.sources.postgres.restore.password_step import RestoreRolePasswords  # noqa: PLC0415 - slow to import
 
-    steps = [*draft.steps[RestorePhase.DATA], *draft.steps[RestorePhase.EXTERNAL_DATA]]
+    phases = (RestorePhase.DATA, RestorePhase.SERVER_DATA, RestorePhase.EXTERNAL_DATA)
+    steps = [step for phase in phases for step in draft.steps[phase]]
     loads = [step for step in steps if isinstance(step, LoadDatabase)]
 
     for roles in (step for step in steps if isinstance(step, CreateRoles)):
@@ -200,12 +258,18 @@ def _plan_handover(draft: PlanDraft) -> None:
 
 
 def _cnpg_cluster(source: SourceEntry) -> Ref | None:
-    """Return the cluster of a source named ``database/NAMESPACE/CLUSTER/NAME``, or None for an external database."""
+    """Return the cluster of a source named ``database/NAMESPACE/CLUSTER/NAME``, or None for any other database."""
     if not DumpDetails.of(source).is_from_cnpg:
         return None
 
     _kind, namespace, cluster, *_ = source.name.split("/")
     return Ref(namespace, cluster)
+
+
+def _server_in_cluster(source: SourceEntry) -> Ref | None:
+    """Return the CloudNativePG cluster or the workload of a source, or None for an external database."""
+    recorded = DumpDetails.of(source).pod_server
+    return recorded.workload if recorded else _cnpg_cluster(source)
 
 
 def _warn_of_empty_clusters(draft: PlanDraft, restored: int) -> None:
@@ -272,7 +336,7 @@ def _require_unique_destinations(target: str, databases: Sequence[str], destinat
 
 
 def is_maintenance(source: str) -> bool:
-    """Return whether a source is the ``postgres`` maintenance database of a CloudNativePG cluster."""
+    """Return whether a source is the ``postgres`` maintenance database of a server in the cluster."""
     kind, *cluster, name = source.split("/")
     return kind == "database" and bool(cluster) and name == "postgres"
 
@@ -307,8 +371,8 @@ def _select_external_roles(draft: PlanDraft, sources: Sequence[SourceEntry]) -> 
             return roles
         return [entry for entry in roles if entry.name in draft.selected or _is_server_of(entry, draft.selected)]
 
-    # In the other modes, the roles of a CloudNativePG cluster go into that cluster.
-    in_cluster = {f"globals/{_cnpg_cluster(source)}" for source in draft.of_kind("database")}
+    # In the other modes, the roles of a server in the cluster go into that server.
+    in_cluster = {f"globals/{_server_in_cluster(source)}" for source in draft.of_kind("database")}
     external = [entry for entry in roles if entry.name not in in_cluster]
 
     points = {draft.points[source.name] for source in sources}

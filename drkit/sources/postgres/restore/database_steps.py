@@ -1,4 +1,4 @@
-"""The steps that restore roles and databases, through a connection string or inside a CloudNativePG pod.
+"""The steps that restore roles and databases, through a connection string or inside the server's pod.
 
 After the roles of its server, each database takes these steps: create, load, analyze and verify, rename, and restore
 properties. The steps decide and report, and ``load_and_verify`` does the work. An *external* database is one that is
@@ -7,6 +7,9 @@ reached through a connection string.
 The dump is loaded into a *staging* database with a temporary name, unless an empty database has the final name already.
 ``drkit undo`` *swaps* the staging database with the live one, which it keeps under another name. A CloudNativePG
 cluster that is a *clone* of a server recovered from the WAL has its data already, and is only analyzed and verified.
+
+A server without an operator is *new* if the restore has started its workload. Its image has then created databases,
+perhaps with the tables of a script, and these are swapped out too.
 """
 
 from __future__ import annotations
@@ -15,29 +18,43 @@ import logging
 import shlex
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from tempfile import gettempdir
 from typing import ClassVar
 
+from drkit.cluster.kube.api import KubeClient
 from drkit.cluster.sql.session import quote_identifier, quote_literal
 from drkit.cluster.views.postgres import PostgresView
-from drkit.common.errors import ConfigurationError, DrkitError, PreflightFailed, TargetNotEmpty, UsageError
+from drkit.common.errors import (
+    ConfigurationError,
+    DrkitError,
+    PreflightFailed,
+    SourceFailed,
+    TargetNotEmpty,
+    UsageError,
+)
 from drkit.common.redaction import mask
 from drkit.common.values import Ref
 from drkit.config.sections import LiveTarget, source_matches, source_names
+from drkit.sources.commands.connected_clients import find_client_addresses
+from drkit.sources.commands.workload_start import exists_before_undo
+from drkit.sources.objects.gate.keeper import is_server_held
 from drkit.sources.objects.restore.refused_objects import AppliedObjects
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.database_access import NetworkDatabase, RestoreDestination
 from drkit.sources.postgres.client.programs import client_major
-from drkit.sources.postgres.details import DumpDetails
+from drkit.sources.postgres.details import DumpDetails, PodServer
 from drkit.sources.postgres.dsn_databases import read_dsn
 from drkit.sources.postgres.load.result import RefusedObject
 from drkit.sources.postgres.restore import live_clients, load_and_verify
 from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
+from drkit.sources.postgres.restore.pod_destination import PodDestination, login_settings, secret_passwords
 from drkit.sources.postgres.restore.roles import create_roles, missing_roles
 from drkit.sources.postgres.restore.staging_database import application_name
 from drkit.sources.postgres.restore.swap_database import (
     MAX_NAME_BYTES,
+    drop_if_empty,
     find_owner,
     kept_name,
     swap_database,
@@ -73,6 +90,15 @@ class CreatedCluster(AppliedObjects):
     cloned: bool = False
 
 
+class StartedServer(StepResult):
+    """The result of the step that starts a server without an operator."""
+
+    unmasked = ("workload",)
+
+    workload: Ref
+    is_new: bool
+
+
 class _ServerStep(Step):
     """A step that works on a PostgreSQL server."""
 
@@ -80,20 +106,28 @@ class _ServerStep(Step):
     """A clone of a recovered server has its roles and databases already."""
 
     cluster: Ref | None = None
-    """The CloudNativePG cluster; None for a server that is reached through a connection string."""
+    """The CloudNativePG cluster or the workload; None for a server that is reached through a connection string."""
 
     def is_skipped(self, context: RestoreContext) -> bool:
         clones = [created.cluster for created in context.results_of(CreatedCluster) if created.cloned]
         if self.cluster in clones and not self.runs_on_clone:
             return True
 
-        # "postgres NAMESPACE/NAME" is the id of the step RecreateCluster.
+        # "postgres NAMESPACE/NAME" is the id of the steps RecreateCluster and StartServer.
         has_no_server = isinstance(context.results.get(f"postgres {self.cluster}"), GivenUp)
         return has_no_server or super().is_skipped(context)
+
+    def reason_to_wait(self, call: StepCall) -> str:  # noqa: ARG002 - the server runs, so it has its volumes
+        return ""
+
+    def is_new_pod_server(self, context: RestoreContext) -> bool:
+        return any(result.is_new and result.workload == self.cluster for result in context.results_of(StartedServer))
 
     def destination(self, call: StepCall, database: str) -> RestoreDestination:
         if self.cluster is None:
             return call.context.shared(_external_databases)[database]
+        if recorded := recorded_pod_server(call.context, self.cluster):
+            return pod_destination(call, self.cluster, recorded, database)
 
         session = application_name(call.context.restore_id)
         return PrimaryDestination(admin_api(call), self.cluster, database, session)
@@ -115,7 +149,7 @@ class CreateRoles(_ServerStep):
     def run(self, call: StepCall) -> StepResult:
         context = call.context
         servers = self._servers(call)
-        is_new_server = self.cluster in recreated_clusters(context)
+        is_new_server = self.cluster in recreated_clusters(context) or self.is_new_pod_server(context)
 
         needed = None  # stands for all roles
         if not (self.all_roles or is_new_server):
@@ -133,7 +167,10 @@ class CreateRoles(_ServerStep):
 
         created = []
         for server in servers:
-            created += create_roles(server, script, needed, on_refusal, call.warn, is_new_server=is_new_server)
+            kept = server.roles_with_needed_password() if is_new_server and isinstance(server, PodDestination) else None
+            created += create_roles(
+                server, script, needed, on_refusal, call.warn, is_new_server=is_new_server, keep_passwords=kept
+            )
 
         return StepResult(roles_created=tuple(created))
 
@@ -165,6 +202,9 @@ class DatabaseStep(_ServerStep):
     def target(self, call: StepCall) -> TargetDatabase:
         request = call.context.request
         swaps = request.policies.swaps_live_data and self.cluster not in recreated_clusters(call.context)
+        if self.is_new_pod_server(call.context):
+            # pg_cron can only be loaded under the final name.
+            swaps = "pg_cron" not in DumpDetails.of(call.source).versions.extensions
         destination = self.destination(call, self.database)
 
         return TargetDatabase(destination, call.source, swaps=swaps, keeps_properties=bool(request.new_name))
@@ -219,7 +259,13 @@ class LoadDatabase(DatabaseStep):
     def data_location(self, context: RestoreContext) -> DataLocation:
         if self.cluster:
             others = self._other_databases_of_cluster(context)
-            return DataLocation(cluster=self.cluster, database=self.database, other_databases=others)
+            location = DataLocation(database=self.database, other_databases=others)
+            if recorded := DumpDetails.of(context.sources[self.source]).pod_server:
+                namespace = self.cluster.namespace
+                claims = tuple(Ref(namespace, name) for name in recorded.claims)
+                services = tuple(f"{namespace}/{name}" for name in recorded.services)
+                return replace(location, server=self.cluster, claims=claims, hosts=services)
+            return replace(location, cluster=self.cluster)
 
         databases = context.shared(_external_databases)
         external = databases.get(self.database)
@@ -290,8 +336,29 @@ class LoadDatabase(DatabaseStep):
             PreflightFailed: the server cannot be reached, or its Cluster is missing and is not restored.
         """
         database = self.find_live(context)
+        if database and isinstance(database.destination, PodDestination):
+            return self._addresses_in_namespace(context, database.destination)
+
         clients = live_clients.list_clients(current_server(database.destination)) if database else []
         return {client.address for client in clients if client.address}
+
+    def _addresses_in_namespace(self, context: RestoreContext, destination: PodDestination) -> set[str]:
+        """Return the pods that are or have just been connected. One that uses only other databases is left out."""
+        try:
+            primary = destination.find_primary()
+            addresses = find_client_addresses(destination.api, primary.pod, primary.container["name"])
+        except SourceFailed as error:  # a server that does not run has no clients
+            _log.info("finding the clients of %s only by their settings: %s", self.source, error.message)
+            return set()
+
+        server = current_server(destination)
+        unaffected: set[str] = set()
+        for name in self._other_databases_of_cluster(context):
+            unaffected.update(client.address for client in live_clients.list_clients(server.with_database(name)))
+        if unaffected:
+            unaffected.difference_update(client.address for client in live_clients.list_clients(server))
+
+        return addresses - unaffected
 
     def find_live(self, context: RestoreContext) -> TargetDatabase | None:
         """Return the database before any step has run, or None if the restore has yet to create its server."""
@@ -310,6 +377,13 @@ class LoadDatabase(DatabaseStep):
             return context.shared(_external_databases)[self.database]
 
         live = context.shared(LiveObjects)
+        if recorded := DumpDetails.of(context.sources[self.source]).pod_server:
+            # A workload that waits at the gate is new, or an interrupted undo has saved its data already.
+            exists = exists_before_undo(context, self.cluster, recorded.claims)
+            if not exists or is_server_held(live.api, self.cluster, self.source):
+                return None
+            return _pod_destination(context, live.api, self.cluster, recorded, self.database)
+
         namespace = self.cluster.namespace
         if live.get(namespace, PostgresView.resource.object_path(*self.cluster)):
             return PrimaryDestination(live.api, self.cluster, self.database, application_name(context.restore_id))
@@ -351,7 +425,7 @@ class LoadDatabase(DatabaseStep):
         sessions = max(1, PARALLEL_LOADS // len(context.plan.steps_of(LoadDatabase)))
 
         # A partial result replaces a live database only if the user has accepted that.
-        replaces = replaces_live_database(database)
+        replaces = not self.is_new_pod_server(context) and replaces_live_database(database)
         strict = context.request.strict or (replaces and not context.plan.accepts_further_loss)
         created = next((result for result in call.inputs if isinstance(result, CreatedDatabase)), None)
 
@@ -437,11 +511,13 @@ class RenameDatabase(DatabaseStep):
             clients = retry_on_failover(destination, lambda server, _: live_clients.list_clients(server))
 
         replaced = database.swaps and swap_database(database, kept)
-        if replaced:
-            call.note(f"the previous {name} is kept as database {kept}; drop it when you no longer need it")
-            if clients:
-                call.warn(live_clients.describe_disconnected(name, clients))
+        if replaced and clients:
+            call.warn(live_clients.describe_disconnected(name, clients))
 
+        may_be_unused = replaced and self.is_new_pod_server(call.context)
+        is_dropped = may_be_unused and drop_if_empty(current_server(destination), kept)
+        if replaced and not is_dropped:
+            call.note(f"the previous {name} is kept as database {kept}; drop it when you no longer need it")
             left_behind = retry_on_failover(
                 destination, lambda server, _: live_clients.describe_replication_left_behind(server, kept)
             )
@@ -572,8 +648,29 @@ def recreated_clusters(context: RestoreContext) -> list[Ref]:
     return [created.cluster for created in context.results_of(CreatedCluster) if not created.skipped]
 
 
+def recorded_pod_server(context: RestoreContext, workload: Ref) -> PodServer | None:
+    """Return what the backup knows about the server that gets these loads, unless CloudNativePG runs it."""
+    for load in planned_loads(context.plan, workload):
+        return DumpDetails.of(context.sources[load.source]).pod_server
+    return None
+
+
+def pod_destination(call: StepCall, workload: Ref, recorded: PodServer, database: str) -> PodDestination:
+    """Return a database in a workload. In an undo, its login works with either state of a reverted Secret."""
+    destination = _pod_destination(call.context, admin_api(call), workload, recorded, database)
+    return replace(destination, other_passwords=partial(secret_passwords, call, destination.entry))
+
+
+def _pod_destination(
+    context: RestoreContext, api: KubeClient, workload: Ref, recorded: PodServer, database: str
+) -> PodDestination:
+    entry = login_settings(context.config, recorded, workload)
+    application = application_name(context.restore_id)
+    return PodDestination(api=api, entry=entry, recorded=recorded, database=database, application=application)
+
+
 def planned_loads(plan: RestorePlan, cluster: Ref | None) -> list[LoadDatabase]:
-    """Return the loads into a CloudNativePG cluster or, with None, into external servers."""
+    """Return the loads into a server in the cluster or, with None, into external servers."""
     return [load for load in plan.steps_of(LoadDatabase) if load.cluster == cluster]
 
 

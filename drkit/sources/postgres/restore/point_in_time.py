@@ -4,7 +4,7 @@ Each selected PostgreSQL server is recovered from its WAL in a temporary *scratc
 recovery point on this machine. Whatever would give less than the user has asked for is a *loss*. Losses are errors that
 are collected, not raised, until ``PointInTimeRecovery._settle`` either raises them all or finds them accepted.
 
-The unit of recovery is a *subject*: a database with a connection string, or a CloudNativePG cluster. Subjects that need
+The unit of recovery is a *subject*: a database with a connection string, or a server in the cluster. Subjects that need
 the same base backup and time share one scratch server.
 
 A database may have been dropped by the requested time. If ``--only`` or ``drkit.yaml`` names it, that is a loss. It
@@ -29,8 +29,15 @@ from drkit.common import process
 from drkit.common.clock import format_timestamp
 from drkit.common.errors import DrkitError, NoSuchPoint, PreflightFailed, RestoreFailed
 from drkit.common.watchdog import Watchdog
-from drkit.config.sections import CnpgDatabase, Database, source_matches, source_names
-from drkit.sources.postgres.details import DATABASE_TRAITS, DumpDetails, DumpedInstance, GlobalsDetails, ServerFiles
+from drkit.config.sections import Database, covers_all_databases, source_matches, source_names, source_prefix
+from drkit.sources.postgres.details import (
+    DATABASE_TRAITS,
+    DumpDetails,
+    DumpedInstance,
+    GlobalsDetails,
+    PodServer,
+    ServerFiles,
+)
 from drkit.sources.postgres.restore import recovered_dumps
 from drkit.sources.postgres.wal.archive import WalArchive, WalListing
 from drkit.sources.postgres.wal.history import (
@@ -52,7 +59,6 @@ from drkit.sources.postgres.wal.history import (
 from drkit.sources.postgres.wal.recovery import RecoveredServer, recover
 from drkit.sources.postgres.wal.replication import MAX_SKEW_SECONDS
 from drkit.sources.postgres.wal.spool import audit_with_spools, wait_for_archivers
-from drkit.sources.postgres.wal.streams import source_of
 from drkit.sources.postgres.wal.windows import windows_for
 from drkit.steps import restore_journal
 from drkit.steps.base import RecoveryStep, RestoreContext, StepCall
@@ -131,7 +137,7 @@ def _start_recovery(context: RestoreContext) -> PointInTimeRecovery:
 
 @dataclass(frozen=True, kw_only=True)
 class _Subject:
-    """A database with a connection string or a CloudNativePG cluster, and how it is recovered."""
+    """A database with a connection string or a server in the cluster, and how it is recovered."""
 
     history: SourceHistory
     choice: RecoveryChoice
@@ -287,8 +293,8 @@ class PointInTimeRecovery:
         self._is_damaged = bool(listing.damage)
 
         config = self._archive.config
-        entries = {source_of(entry): entry for entry in config.databases}
-        sources = {source_of(entry) for entry in config.wal_databases}
+        entries = {source_prefix(entry): entry for entry in config.databases}
+        sources = {source_prefix(entry) for entry in config.wal_databases}
         for record in listing.records:
             for mark in record.marks:
                 sources.update(mark.sources)
@@ -358,7 +364,7 @@ class PointInTimeRecovery:
         required = {name for name in candidates if name in only and not name.endswith("/")}
         takes_all = False
 
-        if isinstance(entry, CnpgDatabase) and entry.databases is None:
+        if entry and covers_all_databases(entry):
             dumped = candidates & self._dumps.keys()
             are_all_decided = bool(dumped) and dumped <= self._decided
             takes_all = not are_all_decided and self._selects(f"{history.source}/")
@@ -485,7 +491,7 @@ class PointInTimeRecovery:
         self.warnings += GlobalsDetails.of(roles).warnings
 
         files = ServerFiles()
-        wants_clone = keep_files and subjects[0].takes_all
+        wants_clone = keep_files and subjects[0].takes_all and not self._find_pod_server(subjects[0], server.time)
         if wants_clone and server.can_be_cloned:
             files = recovered_dumps.export_files(server, directory)
         elif wants_clone:
@@ -567,10 +573,36 @@ class PointInTimeRecovery:
         details = DumpDetails.of(entry)
         self.warnings += details.warnings
 
-        # The planner recognizes the databases of CloudNativePG by their instance.
-        is_from_cnpg = source != history.source
-        instance = DumpedInstance(role=RECOVERED) if is_from_cnpg else DumpedInstance()
-        return entry.replace(details=details.replace(instance=instance, warnings=[]).document())
+        # The planner recognizes a database in the cluster by its pod_server, or else by its instance.
+        if pod_server := self._find_pod_server(subject, server.time):
+            details = details.replace(pod_server=pod_server.replace(databases=sorted(server.databases)))
+        elif source != history.source:
+            details = details.replace(instance=DumpedInstance(role=RECOVERED))
+
+        return entry.replace(details=details.replace(warnings=[]).document())
+
+    def _find_pod_server(self, subject: _Subject, time: datetime) -> PodServer | None:
+        """Return what the dump nearest to a time says about a server without an operator. The WAL does not have it."""
+        prefix = f"{subject.history.source}/"
+        stored_points = [point for point in self._catalog.points if not point.recovered]
+
+        for point in sorted(stored_points, key=lambda point: abs(point.created - time)):
+            if not any(entry.ok and entry.name.startswith(prefix) for entry in point.summary.sources):
+                continue
+
+            try:
+                descriptor = open_descriptor(point, self._archive.vaults, signing.load_verifier(self._archive.config))
+            except DrkitError as error:
+                _log.info("passing over point %s: %s", point.id, error.message)
+                continue
+
+            dump = next(entry for entry in descriptor.sources if entry.ok and entry.name.startswith(prefix))
+            return DumpDetails.of(dump).pod_server
+
+        for entry in self._archive.config.pod_databases:
+            if source_prefix(entry) == subject.history.source:
+                return PodServer(entry=entry.model_dump(exclude_defaults=True))
+        return None
 
     def _handle_absence(self, subject: _Subject, source: str, *, database: str, time: datetime) -> None:
         """Report a database that the recovered server does not have. If it once existed, add it to the next round."""

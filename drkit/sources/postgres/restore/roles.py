@@ -3,8 +3,9 @@
 The backup has the roles as a *globals script*, the output of ``pg_dumpall --globals-only``. Missing roles are created
 from it. What happens to an existing role depends on the PostgreSQL server:
 
-- If the restore has created the server, the CloudNativePG operator may have created some roles first. They get the
-  attributes, settings and groups of the backup, but keep a password that they already have.
+- If the restore has created the server, an operator or the image may have created some roles first. They get the
+  attributes, settings and groups of the backup. A password that CloudNativePG has set stays. In any other pod, only
+  the password stays that drkit logs in with.
 - If the server is in use, the role is not redefined, and a warning says how it differs from the backup. It does join
   those of its former groups that the restore creates. There is no warning about its password, nor about settings and
   groups that it has gained since the backup. ``password_step`` has the one case in which an undo changes the password.
@@ -13,7 +14,7 @@ from it. What happens to an existing role depends on the PostgreSQL server:
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import NamedTuple
 
 from drkit.cluster.sql.session import SqlSession, try_statement
@@ -61,6 +62,7 @@ def create_roles(
     warn: Callable[[str], None] = lambda _: None,
     *,
     is_new_server: bool = False,
+    keep_passwords: Collection[str] | None = None,
 ) -> list[str]:
     """Create the missing roles of a globals script and return their names.
 
@@ -71,6 +73,7 @@ def create_roles(
         warn: receives a message for each existing role that has joined a group, or differs from the backup.
         is_new_server: this restore has created the server. Each role of the script that exists already is then
             redefined, whatever ``only`` says.
+        keep_passwords: the redefined roles whose password stays. Default: all that have one.
     """
     names = None if only is None else set(only)
 
@@ -79,7 +82,7 @@ def create_roles(
             differences = [] if is_new_server else _describe_differences(session, script, names)
 
             session.execute("begin")
-            defined = _define_roles(session, script, names, is_new_server=is_new_server)
+            defined = _define_roles(session, script, names, keep_passwords, is_new_server=is_new_server)
             require_complete(server, defined.refused, strict=on_refusal is None)
             session.execute("commit")
             wait_for_replicas(session)
@@ -99,7 +102,14 @@ def create_roles(
     return roles.created_roles(defined.executed)
 
 
-def _define_roles(session: SqlSession, script: str, only: set[str] | None, *, is_new_server: bool) -> _DefinedRoles:
+def _define_roles(
+    session: SqlSession,
+    script: str,
+    only: set[str] | None,
+    keep_passwords: Collection[str] | None,
+    *,
+    is_new_server: bool,
+) -> _DefinedRoles:
     """Run the role statements in the open transaction.
 
     After a refusal, start over a few times: the CloudNativePG operator may be changing the same roles concurrently.
@@ -112,9 +122,11 @@ def _define_roles(session: SqlSession, script: str, only: set[str] | None, *, is
 
         existing = _list_roles(session)
         statements = roles.missing_role_statements(script, existing, only)
-        if is_new_server:
-            with_password = {name for (name,) in session.execute(_WITH_PASSWORD)}
-            statements += roles.existing_role_statements(script, existing, names=existing, keep_passwords=with_password)
+        if is_new_server and system_catalog.may_read_passwords(session):
+            kept = {name for (name,) in session.execute(_WITH_PASSWORD)}
+            if keep_passwords is not None:
+                kept.intersection_update(keep_passwords)
+            statements += roles.existing_role_statements(script, existing, names=existing, keep_passwords=kept)
 
         reasons = _try_statements(session, statements)
         if not reasons:

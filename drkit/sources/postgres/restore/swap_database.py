@@ -80,6 +80,23 @@ def find_owner(server: DatabaseServer) -> str | None:
     return str(owner)
 
 
+def drop_database(session: SqlSession, name: str) -> str:
+    """Disconnect the clients of a database and drop it. Return why PostgreSQL has refused that, or an empty string."""
+    clients = f"from pg_stat_activity where datname = {quote_literal(name)} and usename is not null"
+    try_statement(session, f"select pg_terminate_backend(pid) {clients}")
+    return try_statement(session, f"drop database if exists {quote_identifier(name)}")
+
+
+def drop_if_empty(server: DatabaseServer, name: str) -> bool:
+    """Drop a database that has no objects, and return whether that was done."""
+    with database_session(server.with_database(name)) as session:
+        if system_catalog.list_user_objects(session):
+            return False
+
+    with maintenance_session(server) as session:
+        return not drop_database(session, name)
+
+
 def swap_database(database: TargetDatabase, kept: str) -> bool:
     """Swap the staging database in, and return whether an old one has got the name ``kept``. Idempotent."""
 

@@ -13,12 +13,15 @@ from drkit.config.model import Config
 from drkit.config.sections import DsnDatabase, LiveTarget
 from drkit.interfaces.restorer import CreatedTable, RestoredTable
 from drkit.sources.postgres.client.database_access import NetworkDatabase, RestoreDestination
+from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.dsn_databases import read_dsn
 from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
+from drkit.sources.postgres.restore.pod_destination import PodDestination, login_settings
 from drkit.sources.postgres.restore.single_table import recorded_rows, restore_table, table_names
 from drkit.sources.postgres.restore.target_database import PrimaryDestination, TargetDatabase, match_database
 from drkit.steps.base import RestoreContext, Step, StepCall
 from drkit.steps.request import TableRequest
+from drkit.vault.points.descriptor import SourceEntry
 
 
 class RestoreTable(Step):
@@ -44,7 +47,7 @@ class RestoreTable(Step):
         if context.plan.target and not isinstance(context.target, LiveTarget):
             destination = _database_in_target(context, self.source)
         else:
-            destination = _live_database(context.config, self.source)
+            destination = _live_database(context.config, call.source)
 
         origin = DumpOrigin(call.vault, context.config.staging or Path(gettempdir()), call.task)
         name, rows = restore_table(TargetDatabase(destination, call.source), origin, self.request)
@@ -68,12 +71,20 @@ def _database_in_target(context: RestoreContext, source: str) -> RestoreDestinat
     return NetworkDatabase(read_dsn(entries[name], section), None, tuple(context.config.postgresql.bin_dirs))
 
 
-def _live_database(config: Config, source: str) -> RestoreDestination:
+def _live_database(config: Config, backup: SourceEntry) -> RestoreDestination:
     """Return the database that ``database/NAMESPACE/CLUSTER/NAME`` or ``database/NAME`` was backed up from."""
+    source = backup.name
+    recorded = DumpDetails.of(backup).pod_server
+
     match source.split("/", 3):
-        case [_kind, namespace, cluster, database]:
-            if api := connect_cluster(config.cluster):
-                return PrimaryDestination(api, Ref(namespace, cluster), database, APPLICATION_NAME)
+        case [_kind, namespace, name, database] if api := connect_cluster(config.cluster):
+            if recorded is None:
+                return PrimaryDestination(api, Ref(namespace, name), database, APPLICATION_NAME)
+
+            login = login_settings(config, recorded, Ref(namespace, name))
+            return PodDestination(
+                api=api, entry=login, recorded=recorded, database=database, application=APPLICATION_NAME
+            )
 
     for entry in config.databases:
         if isinstance(entry, DsnDatabase) and source == f"database/{entry.name}":

@@ -16,11 +16,10 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import KW_ONLY, dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TypeVar
 
 from drkit.cluster import cnpg
-from drkit.cluster.cnpg import PostgresInstance
 from drkit.cluster.kube.api import KubeClient, PodProcess
 from drkit.cluster.sql.connection import Login
 from drkit.cluster.sql.session import (
@@ -40,7 +39,7 @@ from drkit.common.values import Ref
 from drkit.common.waiting import poll
 from drkit.sources.postgres import extensions, system_catalog
 from drkit.sources.postgres.client.database_access import DatabaseServer, RestoreDestination
-from drkit.sources.postgres.client.pod_access import PodDatabase
+from drkit.sources.postgres.client.pod_access import DatabaseInPod
 from drkit.sources.postgres.client.programs import client_major, major_version
 from drkit.sources.postgres.details import DatabaseProperties, DumpDetails
 from drkit.sources.postgres.load.pg_restore import PgRestore
@@ -174,7 +173,7 @@ def list_reasons_to_recreate(session: SqlSession, server: DatabaseServer, databa
 
 
 def _describe_conflicts(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> list[str]:
-    belongs_to_operator = isinstance(server, PodDatabase) and server.database == "postgres"
+    belongs_to_operator = isinstance(server, DatabaseInPod) and server.database == "postgres"
     return [] if belongs_to_operator else target_fit.describe_conflicts(session, database.details)
 
 
@@ -524,12 +523,12 @@ class PrimaryDestination:
     def server(self) -> InstanceServer:
         """Return the current primary, waiting for one if necessary."""
         primary = cnpg.wait_for_instance(self.kube, self.cluster, "primary")
-        runner = WatchedPodExec(self.kube, primary)
+        runner = WatchedPodExec(self.kube, partial(cnpg.is_still_ready, self.kube, primary))
         return InstanceServer(runner, self.cluster.namespace, primary.pod, self.database, application=self.application)
 
 
 @dataclass(frozen=True)
-class InstanceServer(PodDatabase):
+class InstanceServer(DatabaseInPod):
     """A PostgreSQL server in a pod that can detect that it was restarted or replaced."""
 
     kube: WatchedPodExec
@@ -558,7 +557,8 @@ class WatchedPodExec:
     """
 
     kube: KubeClient
-    instance: PostgresInstance
+    is_unchanged: Callable[[], bool]
+    """Asks the API server whether the instance is still the one that was chosen."""
 
     @contextmanager
     def execute(
@@ -585,7 +585,7 @@ class WatchedPodExec:
     def was_replaced(self) -> bool:
         """Return whether the API server reports that the instance is no longer ready, or was restarted or replaced."""
         with suppress(SourceFailed):  # an API outage says nothing about the instance
-            return not cnpg.is_still_ready(self.kube, self.instance)
+            return not self.is_unchanged()
         return False
 
 

@@ -11,10 +11,10 @@ from drkit.common.errors import DrkitError, SourceFailed
 from drkit.common.progress import Reporter
 from drkit.common.state_files import StateFile
 from drkit.config.model import Config
-from drkit.config.sections import WAL, Database
+from drkit.config.sections import WAL, Database, source_prefix
 from drkit.sources.postgres.wal.archive import WalArchive
 from drkit.sources.postgres.wal.archiver import archive_now
-from drkit.sources.postgres.wal.streams import WalStream, configured_streams, source_of
+from drkit.sources.postgres.wal.streams import WalStream, configured_streams
 from drkit.vault.borg import open_vaults
 from drkit.vault.points.archive_names import slug
 
@@ -51,11 +51,11 @@ def _drop_abandoned_slots(config: Config, streams: list[WalStream], reporter: Re
 
     remaining = {stream.name: stream.entries[0] for stream in streams}
     abandoned = recorded.keys() - remaining.keys()
-    current_entries = {source_of(entry): entry for entry in config.databases}
+    current_entries = {source_prefix(entry): entry for entry in config.databases}
 
     for name in abandoned:
         # If only archiving was turned off, the configuration has a newer version of the entry.
-        entry = current_entries.get(source_of(recorded[name]), recorded[name])
+        entry = current_entries.get(source_prefix(recorded[name]), recorded[name])
 
         try:
             if not _drop_slot(WalStream(config, name, (entry,)), reporter):

@@ -18,7 +18,7 @@ from typing import NoReturn
 
 from drkit.common.clock import format_timestamp
 from drkit.common.errors import DrkitError, NoRepository, VerificationFailed
-from drkit.config.sections import DATABASES, WAL, Database, source_names
+from drkit.config.sections import DATABASES, WAL, Database, source_names, source_prefix
 from drkit.interfaces.continuous_archive import ArchivedPart, ChangedHistory, ContinuousStatus, StreamBackup
 from drkit.interfaces.finding_log import FindingLog
 from drkit.sources.postgres.wal.archive import WalArchive, WalListing
@@ -35,7 +35,7 @@ from drkit.sources.postgres.wal.history import (
 )
 from drkit.sources.postgres.wal.loops import archiver_loops
 from drkit.sources.postgres.wal.spool import WalSpool
-from drkit.sources.postgres.wal.streams import configured_streams, source_of
+from drkit.sources.postgres.wal.streams import configured_streams
 from drkit.sources.postgres.wal.verification import verify_archive
 from drkit.sources.postgres.wal.windows import ArchiveRecord, expired_records
 from drkit.vault.points import archive_names
@@ -146,7 +146,7 @@ def continuous_status(archive: WalArchive, now: datetime) -> tuple[ContinuousSta
 def _entry_status(
     archive: WalArchive, listing: WalListing, entry: Database, now: datetime
 ) -> Iterator[ContinuousStatus]:
-    history = read_history(listing, source_of(entry))
+    history = read_history(listing, source_prefix(entry))
     if history.periods:
         stream = history.periods[-1].stream
     else:
@@ -283,4 +283,4 @@ def _base_archives_before(archive: WalArchive, vault: str, cutoff: datetime) -> 
 
 
 def _configured_histories(archive: WalArchive, listing: WalListing) -> list[SourceHistory]:
-    return [read_history(listing, source_of(entry)) for entry in archive.config.wal_databases]
+    return [read_history(listing, source_prefix(entry)) for entry in archive.config.wal_databases]

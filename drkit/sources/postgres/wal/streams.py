@@ -5,6 +5,7 @@ A *stream* is one PostgreSQL server with its standbys. Its WAL covers all of its
 
 For CloudNativePG, a loopback port is relayed through ``pods/exec``, which backups need anyway. TLS runs from end to
 end, and drkit logs in as ``streaming_replica`` with the operator's client certificate, so the Cluster needs no change.
+A server in any other pod is reached through the same relay, with the login that its dumps use.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import re
 import select
 import socket
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -34,22 +35,25 @@ from drkit.common.errors import ConfigurationError, DrkitError, SourceFailed
 from drkit.common.state_files import StateFile
 from drkit.common.values import Ref
 from drkit.config.model import Config
-from drkit.config.sections import WAL, CnpgDatabase, Database, DsnDatabase
-from drkit.sources.postgres.client.pod_access import PodDatabase
+from drkit.config.sections import WAL, CnpgDatabase, Database, DsnDatabase, PodDatabase, source_prefix
+from drkit.sources.commands.workload_pod import is_same_pod
+from drkit.sources.postgres.client.pod_access import DatabaseInPod
+from drkit.sources.postgres.client.pod_login import find_primaries
 from drkit.sources.postgres.dsn_databases import read_dsn
 from drkit.sources.postgres.wal.replication import WalPrimary
 from drkit.vault.points import archive_names
 
 _RELAY_SCRIPT = """#!/bin/bash
-exec 3<>/dev/tcp/127.0.0.1/5432 4<&0 || exit
+exec 3<>/dev/tcp/127.0.0.1/"$1" 4<&0 || exit
 cat <&4 >&3 &
 cat <&3
 kill %1
 wait
 """
-"""Runs in the pod, and connects its standard input and output to PostgreSQL's port."""
+"""Runs in the pod, and connects its standard input and output to the port in its argument."""
 _IMAGE = re.compile(r"\w[\w./:@-]{0,500}")
 _BLOCK_BYTES = 256 * 1024
+_CNPG_PORT = 5432
 _WATCH_SECONDS = 10.0
 _SELECT_SECONDS = 1.0
 
@@ -60,7 +64,7 @@ class WalStream:
 
     config: Config
     name: str
-    """Such as ``shop`` for a connection string, or ``postgres/main-db`` for a CloudNativePG cluster."""
+    """Such as ``shop`` for a connection string, or ``postgres/main-db`` for a server in the cluster."""
     entries: tuple[Database, ...]
 
     @property
@@ -76,12 +80,15 @@ class WalStream:
 
     @contextmanager
     def connect(self) -> Iterator[WalPrimary]:
-        """Yield the current primary, without logging in yet. For CloudNativePG, its tunnel ends with the block."""
+        """Yield the current primary, without logging in yet. For a pod, its tunnel ends with the block."""
         first = self.entries[0]
         slot = "drkit_" + _short_hash(f"{self.config.cluster.name}/{self.name}")
 
         if isinstance(first, CnpgDatabase):
             with cnpg_primary(self._kube, self.config, first.cnpg, slot) as primary:
+                yield primary
+        elif isinstance(first, PodDatabase):
+            with _pod_primary(self._kube, self.config, first, slot) as primary:
                 yield primary
         else:
             yield self._dsn_primary(first, slot)
@@ -91,7 +98,7 @@ class WalStream:
 
         def read_sources() -> dict[str, str]:
             current = self._connection_strings(address)
-            if source_of(first) not in current:
+            if source_prefix(first) not in current:
                 raise SourceFailed(f"{self.name}: its connection string has changed", transient=True)
             return {source: dsn.database for source, dsn in current.items()}
 
@@ -113,17 +120,8 @@ class WalStream:
 
         They are read each time, because a secret can change while ``drkit.yaml`` does not.
         """
-        current = {source_of(entry): _try_read_dsn(entry) for entry in self.entries}
+        current = {source_prefix(entry): _try_read_dsn(entry) for entry in self.entries}
         return {source: dsn for source, dsn in current.items() if dsn and dsn.server_address == address}
-
-
-def source_of(entry: Database) -> str:
-    """Return the source of an entry, such as ``database/shop``.
-
-    For a CloudNativePG cluster, return the prefix of all its sources, such as ``database/postgres/main-db``.
-    """
-    name = entry.cnpg if isinstance(entry, CnpgDatabase) else entry.name
-    return f"database/{name}"
 
 
 def configured_streams(config: Config) -> list[WalStream]:
@@ -145,8 +143,8 @@ def configured_streams(config: Config) -> list[WalStream]:
     # Servers at a recorded address choose first, so that an entry that has moved away does not take their name along.
     for server in sorted(entries_by_server, key=lambda server: server not in recorded_names):
         entries = entries_by_server[server]
-        keys = [server, *map(source_of, entries)]
-        default_name = source_of(entries[0]).removeprefix("database/")
+        keys = [server, *map(source_prefix, entries)]
+        default_name = source_prefix(entries[0]).removeprefix("database/")
 
         candidates = [recorded_names[key] for key in keys if key in recorded_names]
         candidates += [default_name, f"{default_name}-{server}"]
@@ -165,7 +163,7 @@ def _group_by_server(config: Config) -> dict[str, list[Database]]:
     entries: dict[str, list[Database]] = {}
     for entry in config.wal_databases:
         dsn = _try_read_dsn(entry)
-        address = repr(dsn.server_address) if dsn else source_of(entry)
+        address = repr(dsn.server_address) if dsn else source_prefix(entry)
         entries.setdefault(_short_hash(address), []).append(entry)
 
     return entries
@@ -203,7 +201,16 @@ def cnpg_primary(kube: KubeClient | None, config: Config, name: str, slot: str) 
         login = {"user": "streaming_replica", "dbname": "postgres", "sslmode": "verify-ca", "gssencmode": "disable"}
         login |= _write_certificates(kube, cluster, manifest, directory)
 
-        with _tunnel(kube, instance) as port:
+        route = _Route(
+            kube=kube,
+            namespace=cluster.namespace,
+            pod=instance.pod,
+            container=cnpg.CONTAINER,
+            port=_CNPG_PORT,
+            is_current=partial(cnpg.is_still_running, kube, instance),
+        )
+
+        with _tunnel(route) as port:
             # With a password of its own, libpq cannot give the server one from ~/.pgpass or PGPASSWORD.
             dsn = Dsn({**login, "host": "127.0.0.1", "port": str(port)}, "unused")
 
@@ -217,11 +224,45 @@ def cnpg_primary(kube: KubeClient | None, config: Config, name: str, slot: str) 
                 bin_dirs=tuple(config.postgresql.bin_dirs),
                 image=image if _IMAGE.fullmatch(image) else "",
                 volume_bytes=cnpg.volume_bytes(manifest, "walStorage") or cnpg.volume_bytes(manifest),
-                free_bytes=partial(free_wal_bytes, PodDatabase(kube, cluster.namespace, instance.pod, "postgres")),
+                free_bytes=partial(free_wal_bytes, DatabaseInPod(kube, cluster.namespace, instance.pod, "postgres")),
             )
 
 
-def free_wal_bytes(pod: PodDatabase) -> int | None:
+@contextmanager
+def _pod_primary(kube: KubeClient | None, config: Config, entry: PodDatabase, slot: str) -> Iterator[WalPrimary]:
+    """Yield the primary of a workload. Its connections are closed when its pod is deleted."""
+    if kube is None:
+        raise ConfigurationError(f"{entry.workload}: cluster.kubeconfig is missing", "add cluster: {kubeconfig: …}")
+
+    server, *_ = find_primaries(kube, entry)
+    client = server.client
+    route = _Route(
+        kube=kube,
+        namespace=client.namespace,
+        pod=client.pod,
+        container=client.server.container,
+        port=server.port,
+        is_current=partial(is_same_pod, kube, server.pod),
+    )
+
+    with _tunnel(route) as port:
+        # With a password of its own, libpq cannot give the server one from ~/.pgpass or PGPASSWORD.
+        login = {"user": client.server.user, "dbname": client.database, "gssencmode": "disable"}
+        dsn = Dsn({**login, "host": "127.0.0.1", "port": str(port)}, client.server.password or "unused")
+
+        yield WalPrimary(
+            logins=[dsn],
+            login_hint=f"add to its pg_hba.conf: host replication {client.server.user} 127.0.0.1/32 scram-sha-256",
+            sources=lambda: {source_prefix(entry): ""},
+            restored_by=read_restore_id(kube),
+            label=entry.workload,
+            slot=slot,
+            bin_dirs=tuple(config.postgresql.bin_dirs),
+            free_bytes=partial(free_wal_bytes, client),
+        )
+
+
+def free_wal_bytes(pod: DatabaseInPod) -> int | None:
     """Return the free space for WAL in a pod, or None if the pod does not report it."""
     try:
         return pod.free_bytes("/pg_wal/")
@@ -248,14 +289,27 @@ def _write_certificates(kube: KubeClient, cluster: Ref, manifest: Object, direct
     }
 
 
+@dataclass(frozen=True, kw_only=True)
+class _Route:
+    """The way to a PostgreSQL server in a pod."""
+
+    kube: KubeClient
+    namespace: str
+    pod: str
+    container: str
+    port: int
+    is_current: Callable[[], bool]
+    """Asks the API server whether the pod still has the server that was chosen."""
+
+
 @contextmanager
-def _tunnel(kube: KubeClient, instance: cnpg.PostgresInstance) -> Iterator[int]:
-    """Yield a loopback port that leads to PostgreSQL in the instance's pod."""
+def _tunnel(route: _Route) -> Iterator[int]:
+    """Yield a loopback port that leads to PostgreSQL in the pod."""
     closed = threading.Event()
 
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        threading.Thread(target=_accept_clients, args=(kube, instance, listener, closed), daemon=True).start()
-        threading.Thread(target=_close_when_replaced, args=(kube, instance, closed), daemon=True).start()
+        threading.Thread(target=_accept_clients, args=(route, listener, closed), daemon=True).start()
+        threading.Thread(target=_close_when_replaced, args=(route, closed), daemon=True).start()
 
         try:
             _, port = listener.getsockname()
@@ -265,33 +319,31 @@ def _tunnel(kube: KubeClient, instance: cnpg.PostgresInstance) -> Iterator[int]:
             listener.shutdown(socket.SHUT_RDWR)
 
 
-def _accept_clients(
-    kube: KubeClient, instance: cnpg.PostgresInstance, listener: socket.socket, closed: threading.Event
-) -> None:
+def _accept_clients(route: _Route, listener: socket.socket, closed: threading.Event) -> None:
     with suppress(OSError):  # the listener was shut down
         while True:
             client, _ = listener.accept()
-            threading.Thread(target=_relay, args=(kube, instance, client, closed), daemon=True).start()
+            threading.Thread(target=_relay, args=(route, client, closed), daemon=True).start()
 
 
-def _close_when_replaced(kube: KubeClient, instance: cnpg.PostgresInstance, closed: threading.Event) -> None:
+def _close_when_replaced(route: _Route, closed: threading.Event) -> None:
     """Keep asking the API server: a node without power closes no connection, and an isolated primary still answers."""
     while not closed.wait(_WATCH_SECONDS):
         try:
-            if not cnpg.is_still_running(kube, instance):
+            if not route.is_current():
                 closed.set()
         except DrkitError:  # the tunnel leads through the API server too
             closed.set()
 
 
-def _relay(kube: KubeClient, instance: cnpg.PostgresInstance, client: socket.socket, closed: threading.Event) -> None:
+def _relay(route: _Route, client: socket.socket, closed: threading.Event) -> None:
     """Pass bytes between a client and the pod, until one of them or the tunnel closes."""
-    argv = terminate_on_eof(["bash", "-c", _RELAY_SCRIPT])
+    argv = terminate_on_eof(["bash", "-c", _RELAY_SCRIPT, "relay", str(route.port)])
 
     with (
         client,
         suppress(DrkitError, OSError),  # libpq reports the closed connection
-        kube.execute(instance.cluster.namespace, instance.pod, cnpg.CONTAINER, argv, stdin=True) as remote,
+        route.kube.execute(route.namespace, route.pod, route.container, argv, stdin=True) as remote,
     ):
         while not closed.is_set():
             readable, _, _ = select.select([client.fileno(), remote.fileno()], [], [], _SELECT_SECONDS)

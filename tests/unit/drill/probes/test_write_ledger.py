@@ -16,7 +16,7 @@ from drkit.drill import preconditions
 from drkit.drill.probes.database import DATABASE, TABLE, InstanceAccess, LedgerInstance, read_all_instances
 from drkit.drill.record import Recorder
 from drkit.sources.postgres.client.database_access import NetworkDatabase
-from drkit.sources.postgres.client.pod_access import PodDatabase
+from drkit.sources.postgres.client.pod_access import DatabaseInPod
 from drkit_lab.postgres import LabPostgres
 from tests.support.kube.fake_pod import LocalPod
 from tests.support.postgres.standby import standby
@@ -44,7 +44,9 @@ def access(request: pytest.FixtureRequest, probe_server: LabPostgres, lab_direct
     """Return access to the server, either by DSN or from inside its pod."""
     if request.param == "by address":
         return by_dsn(probe_server.dsn(DATABASE))
-    return PodDatabase(LocalPod(probe_server, lab_directory / "probed" / "postgres"), "postgres", "main-db-1", DATABASE)
+    return DatabaseInPod(
+        LocalPod(probe_server, lab_directory / "probed" / "postgres"), "postgres", "main-db-1", DATABASE
+    )
 
 
 def test_replica_that_is_not_streaming_is_reported(

@@ -13,7 +13,7 @@ from drkit.cluster.kube.api import KubeClient
 from drkit.common.errors import KubeUnreachable, SourceFailed, SourceInterrupted
 from drkit.common.retries import Backoff
 from drkit.sources.postgres import cnpg_databases
-from drkit.sources.postgres.client.pod_access import PodDatabase
+from drkit.sources.postgres.client.pod_access import DatabaseInPod
 from tests.support.kube.cnpg_instances import MAIN, FakePsql, cluster, pod
 
 REFUSED = 'connection to server on socket "/controller/run/.s.PGSQL.5432" failed: No such file or directory'
@@ -107,7 +107,7 @@ def dumps(monkeypatch: pytest.MonkeyPatch) -> None:
     """Replace pg_dump with a fake."""
 
     @contextmanager
-    def dumping(server: PodDatabase, *, checksums: bool) -> Iterator[FakeDump]:
+    def dumping(server: DatabaseInPod, *, checksums: bool) -> Iterator[FakeDump]:
         yield FakeDump(server.pod)
 
     monkeypatch.setattr(cnpg_databases, "open_dump", dumping)

@@ -1,0 +1,123 @@
+"""What every restore into a workload's pod has to know: when the workload may start, and whose storage it has.
+
+The dumps of commands use this, and so do the PostgreSQL servers that run without an operator. ``claims`` are the names
+of the claims that had the dumped data, in the workload's namespace.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from functools import partial
+
+from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import Object, get_if_exists
+from drkit.common.errors import PreflightFailed, PrerequisiteRefused, SourceFailed
+from drkit.common.values import Ref
+from drkit.common.waiting import poll
+from drkit.sources.commands.workload_pod import find_workloads, workload_paths
+from drkit.sources.objects.gate.cluster_pods import expected_pods
+from drkit.sources.objects.gate.data_users import claims_of
+from drkit.sources.objects.gate.keeper import gatekeeper
+from drkit.sources.objects.restore.refused_objects import refusal_lookup
+from drkit.sources.volumes.steps import claim_path
+from drkit.steps.base import RestoreContext, RestorePlan, StepCall
+from drkit.steps.request import RestoreMode
+from drkit.target.admin_api import admin_api
+from drkit.target.live_objects import LiveObjects
+
+START_SECONDS = 600.0
+START_POLL_SECONDS = 2.0
+_RECREATE_SECONDS = 20.0
+"""How long a StatefulSet may take to replace a refused claim from its template."""
+_NETWORK_STORAGE = frozenset({"nfs", "cephfs", "glusterfs", "iscsi", "rbd", "fc", "csi"})
+
+
+def name_loading_volume(call: StepCall, workload: Ref, claims: Collection[str]) -> str:
+    """Name a volume that the workload mounts and that is still being filled, or return an empty string.
+
+    If the workload is not found, any such volume in its namespace counts.
+    """
+    loading_claims = [claim for location in call.context.loading().values() for claim in location.claims]
+    workloads = find_workloads(workload, partial(get_if_exists, admin_api(call)))
+    pods = [pod for found in workloads for pod in expected_pods(found)]
+    recorded_claims = {Ref(workload.namespace, name) for name in claims}
+
+    for claim in loading_claims:
+        if pods:
+            may_be_mounted = any(claim in claims_of(pod) for pod in pods)
+        else:
+            may_be_mounted = claim.namespace == workload.namespace
+
+        if may_be_mounted or claim in recorded_claims:
+            return f"{workload} needs the volume {claim}"
+
+    return ""
+
+
+def exists_before_undo(context: RestoreContext, workload: Ref, claims: Collection[str]) -> bool:
+    """Return whether the live cluster has the workload.
+
+    Raises:
+        PreflightFailed: it is missing, and the plan does not create it or would overwrite data that cannot be saved.
+    """
+    live = context.shared(LiveObjects)
+    namespace = workload.namespace
+    if any(find_workloads(workload, partial(live.get, namespace))):
+        return True
+
+    if namespace not in context.plan.namespaces:
+        raise PreflightFailed(f"the workload {workload} was deleted too", f"drkit undo namespace/{namespace}")
+
+    live_claims = (live.get(namespace, claim_path(Ref(namespace, name))) for name in claims)
+    has_volume = any(fields.text(claim, "spec", "volumeName") for claim in live_claims)
+    if has_volume and not context.request.no_save:
+        raise PreflightFailed(
+            f"the volume of {workload} still has its data, which cannot be saved without the workload",
+            f"restore only the objects, which keeps that data: drkit undo manifests/{namespace}",
+        )
+
+    return False
+
+
+def let_workload_start(call: StepCall, workload: Ref, claims: Collection[str]) -> None:
+    """Let the workload through the gate, ahead of its clients.
+
+    Raises:
+        PrerequisiteRefused: no pod can start, because the cluster has refused the workload or one of its claims.
+    """
+    gatekeeper(call).let_server_start(workload)
+
+    namespace, name = workload
+    paths = {f"persistentvolumeclaims/{claim}": claim_path(Ref(namespace, claim)) for claim in claims}
+    paths |= {f"{resource}.apps/{name}": path for resource, path in workload_paths(workload).items()}
+
+    refusal_of = refusal_lookup(call.context)
+    for label, path in paths.items():
+        reason = refusal_of(f"manifests/{namespace}/{label}")
+        if not reason:
+            continue
+
+        recreated = poll(partial(get_if_exists, admin_api(call), path), seconds=_RECREATE_SECONDS)
+        if not recreated:
+            raise PrerequisiteRefused(f"{label} was refused: {reason}", "restore the refused object")
+
+
+def require_own_storage(pod: Object, data_volumes: Collection[str], plan: RestorePlan) -> None:
+    """Keep a restored workload from overwriting the original's data, which is newer and may be in use."""
+    if is_original(pod, plan):
+        return  # the user has confirmed that the original is overwritten
+
+    # A volume of these types names its storage in the pod's spec, which both workloads have in common.
+    shared_types = set(_NETWORK_STORAGE)
+    if plan.mode is RestoreMode.PARTIAL:
+        shared_types.add("hostPath")  # they also have the same nodes
+
+    for volume in fields.items(pod, "spec", "volumes"):
+        if volume["name"] in data_volumes and shared_types & volume.keys():
+            raise SourceFailed(f"not loaded: the pod shares its volume {volume['name']} with the original workload")
+
+
+def is_original(pod: Object, plan: RestorePlan) -> bool:
+    """Return whether a pod belongs to the workload that was backed up, and not to a copy or a rebuilt cluster."""
+    new_namespaces = dict(plan.request.namespaces).values()
+    return plan.mode is RestoreMode.PARTIAL and fields.namespace(pod) not in new_namespaces
