@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import signal
-from collections.abc import Callable, Iterator, Sequence
+import stat
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -17,8 +18,62 @@ from drkit.borg_internals import guard
 from drkit.borg_internals.batching import BatchingRepository
 
 _SPARSE_BLOCK_BYTES = 2 * 1024**2
+_CACHE_DISABLED = "d"
 _STAT_BLOCK_BYTES = 512
 """The unit of ``st_blocks`` (inode(7))."""
+
+
+class FoundFile:
+    """A regular file that Borg is about to store.
+
+    Attributes:
+        directory: the open directory that has the file under ``name``.
+    """
+
+    def __init__(
+        self, process_file: Callable[..., Any], chunker: _SparseAwareChunker, arguments: dict[str, Any]
+    ) -> None:
+        self.path: str = arguments["path"]
+        self.name: str = arguments["name"]
+        self.directory: int = arguments["parent_fd"]
+        status: os.stat_result = arguments["st"]
+        self.has_other_names = status.st_nlink > 1
+
+        self._process_file = process_file
+        self._chunker = chunker
+        self._arguments = arguments
+
+    def store(self, open_content: Callable[[int], int], *, use_cache: bool) -> str | None:
+        """Store the file's metadata with the content of another file, and return Borg's status letter.
+
+        Args:
+            open_content: gets the open file, and returns the one to read. It is not called for an unchanged file.
+            use_cache: whether Borg's files cache may decide that the file is unchanged, and may record it.
+        """
+        cache = self._arguments["cache"]
+        cache_mode = cache.cache_mode
+        if not use_cache:
+            cache.cache_mode = _CACHE_DISABLED
+        self._chunker.open_content = open_content
+
+        try:
+            status: str | None = self._process_file(**self._arguments)
+        finally:
+            cache.cache_mode = cache_mode
+            self._chunker.open_content = None
+        return status
+
+    def store_neighbor(self, suffix: str) -> bool:
+        """Store the regular file whose name has this suffix in addition, and return whether it exists."""
+        try:
+            status = os.lstat(self.name + suffix, dir_fd=self.directory)
+        except OSError:
+            return False
+        if not stat.S_ISREG(status.st_mode):
+            return False
+
+        self._process_file(**{**self._arguments, "path": self.path + suffix, "name": self.name + suffix, "st": status})
+        return True
 
 
 class BorgCreate:
@@ -27,11 +82,21 @@ class BorgCreate:
     Args:
         on_file: is called after each entry with its status letter and its path (``borg help create``, "Item flags").
         on_stop: is called on SIGTERM, before Borg writes a checkpoint and ends.
+        store_special: is called instead of storing a regular file in ``special_paths``. It returns the status letter.
     """
 
-    def __init__(self, *, on_file: Callable[[str | None, str], None], on_stop: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        *,
+        on_file: Callable[[str | None, str], None],
+        on_stop: Callable[[], None],
+        special_paths: Collection[str],
+        store_special: Callable[[FoundFile], str | None],
+    ) -> None:
         self._on_file = on_file
         self._on_stop = on_stop
+        self._special_paths = special_paths
+        self._store_special = store_special
 
         # Borg creates these during the run.
         self._archive: Any = None
@@ -76,6 +141,16 @@ class BorgCreate:
         # The files cache has absolute paths, and the path of a mounted volume changes with each pod.
         processors.cwd = "/"
 
+        process_file = processors.process_file
+
+        def process_any_file(**file: Any) -> Any:
+            if file["path"] in self._special_paths:
+                return self._store_special(FoundFile(process_file, processors.chunker, file))
+            return process_file(**file)
+
+        if self._special_paths:
+            processors.process_file = process_any_file
+
         # Borg keeps the new archive in a local variable, but passes one of its bound methods to the processors.
         self._archive = processors.add_item.__self__
         self._processors = processors
@@ -105,10 +180,16 @@ class _SparseAwareChunker:
     """Gives a file with large holes to Borg's fixed chunker, the only one that does not read them."""
 
     def __init__(self, default: Any) -> None:
+        self.open_content: Callable[[int], int] | None = None
+        """If set, it returns the file to read in the place of the one that Borg has opened."""
+
         self._default = default
         self._sparse = get_chunker("fixed", _SPARSE_BLOCK_BYTES, 0, sparse=True)
 
     def chunkify(self, file: None, handle: int) -> Any:
+        if self.open_content:
+            handle = self.open_content(handle)
+
         chunker = self._sparse if _has_large_holes(handle) else self._default
         return chunker.chunkify(file, handle)
 

@@ -87,9 +87,11 @@ AGENT = (
 AGENT_BACKUP = (
     Names("borg.archive:Archive", uses=("add_item", "id", "stats")),
     Names("borg.archive:FilesystemObjectProcessors", uses=("add_item", "stats"), patches=("chunker", "cwd")),
+    Names("borg.archive:FilesystemObjectProcessors", patches=("process_file",)),
     Names("borg.archive:Statistics", uses=("osize", "usize")),
     Names("borg.archiver", patches=("FilesystemObjectProcessors", "RemoteRepository")),
     Names("borg.archiver:Archiver", uses=("parse_args", "run"), patches=("print_file_status",)),
+    Names("borg.cache:LocalCache", patches=("cache_mode",)),
     Names("borg.chunker", uses=("get_chunker",)),
     Names("borg.chunker:Chunker", uses=("chunkify",)),
     Names("borg.chunker:ChunkerFixed", uses=("chunkify",)),

@@ -1,7 +1,7 @@
 """Read an untrusted SQLite database in a child process that can do nothing else.
 
-drkit counts what is in the backup of an application's database, or of k3s's datastore. The file arrives as a plain byte
-stream: ``TarInput`` only means an object with ``read``.
+drkit checks the databases in the backup of a volume, and counts what is in k3s's datastore. The latter arrives as a
+plain byte stream: ``TarInput`` only means an object with ``read``.
 
 The child opens the file, then gives up all system calls except those for memory and its open files. That needs
 neither namespaces nor Landlock, so it also works in a restricted pod. Its answer is untrusted too.
@@ -39,7 +39,6 @@ _MEBIBYTE = 1024 * 1024
 _MEMORY_BYTES = 2048 * _MEBIBYTE
 _RESERVED_BYTES = 64 * _MEBIBYTE
 """The disk space that is left for the other sources of a backup."""
-_MAX_ROWS = 2**63 - 1
 
 _BUILT_IN_COLLATIONS = frozenset({"BINARY", "NOCASE", "RTRIM"})
 _NEEDS_APPLICATION = re.compile(r"no such|unknown function|unsafe use")
@@ -48,37 +47,36 @@ _VIOLATED_CONSTRAINT = re.compile(r"CHECK constraint failed|[\w-]+ value in ")
 """The verdicts of ``quick_check`` about a row, such as "NULL value in users.name"."""
 
 
-def count_sqlite_rows(source: TarInput, parent: Path) -> dict[str, int]:
-    """Check a database and return its rows by table. It is copied to a temporary directory under ``parent``.
+def check_sqlite(path: Path) -> None:
+    """Check the pages of a database, and walk each of its tables.
+
+    Raises:
+        VerificationFailed: the database is damaged.
+        SourceFailed: this machine has no sandbox.
+    """
+    _read_in_child(path.absolute(), queries=())
+
+
+def query_sqlite(source: TarInput, parent: Path, queries: Sequence[str]) -> list[str]:
+    """Return the first column of the first row of each query, as text. The database is copied to below ``parent``.
 
     Raises:
         VerificationFailed: the database is damaged.
         SourceFailed: this machine has no room for the temporary file, or no sandbox.
     """
-    counts = _read_in_child(source, parent, queries=())
-    if not isinstance(counts, dict) or not all(map(_is_row_count, counts.values())):
-        raise VerificationFailed("the SQLite database is damaged: its row counts are invalid")
-    return counts
+    with workspace(parent) as directory:
+        path = directory.absolute() / "database"
+        _write_database(source, path, parent)
+        values = _read_in_child(path, queries)
 
-
-def query_sqlite(source: TarInput, parent: Path, queries: Sequence[str]) -> list[str]:
-    """Return the first column of the first row of each query, as text. Raises as ``count_sqlite_rows`` does."""
-    values = _read_in_child(source, parent, queries)
     if not isinstance(values, list) or len(values) != len(queries):
         raise VerificationFailed("the SQLite database is damaged: its results are invalid")
     return list(map(str, values))
 
 
-def _is_row_count(value: object) -> bool:
-    return isinstance(value, int) and 0 <= value <= _MAX_ROWS
-
-
-def _read_in_child(source: TarInput, parent: Path, queries: Sequence[str]) -> Any:
+def _read_in_child(path: Path, queries: Sequence[str]) -> Any:
     """Return the JSON data that ``main`` prints for a database. The caller must check its shape."""
-    with workspace(parent) as directory:
-        path = directory.absolute() / "database"
-        _write_database(source, path, parent)
-        result = _run_child(path, queries)
+    result = _run_child(path, queries)
 
     reason = process.tail(result.stderr) or f"exit status {result.status}"
     if result.status == _NO_SANDBOX:
@@ -117,7 +115,7 @@ def _run_child(path: Path, queries: Sequence[str]) -> process.Completed:
 
 
 def main() -> None:
-    """Print as JSON the results of ``URI QUERY…`` from the command line, or without queries the row counts."""
+    """Print as JSON the results of ``URI QUERY…`` from the command line, and without queries check the database."""
     uri, *queries = sys.argv[1:]
 
     # Opening the file outside the sandbox is safe, because SQLite parses nothing before the first query.
@@ -130,10 +128,9 @@ def main() -> None:
 
     try:
         database.executescript("PRAGMA trusted_schema = OFF; PRAGMA cell_size_check = ON; PRAGMA temp_store = MEMORY")
-        if queries:
-            json.dump([str(_first_value(database, query)) for query in queries], sys.stdout)
-        else:
-            json.dump(_check_and_count(database), sys.stdout)
+        if not queries:
+            _check(database)
+        json.dump([str(_first_value(database, query)) for query in queries], sys.stdout)
     except (sqlite3.Error, UnicodeError, MemoryError) as error:
         sys.exit(str(error) or "out of memory")
 
@@ -156,19 +153,17 @@ def _lower_limit(kind: int, limit: int) -> None:
         resource.setrlimit(kind, (limit, limit))
 
 
-def _check_and_count(database: sqlite3.Connection) -> dict[str, int]:
-    """Check the database, and return its rows by table. Views and virtual tables are left out."""
+def _check(database: sqlite3.Connection) -> None:
+    """Check the pages, and count the rows of each table. Views and virtual tables are left out."""
     tables = database.execute("SELECT name FROM sqlite_master WHERE type = 'table' AND rootpage > 0").fetchall()
 
     _define_missing_collations(database)
     _require_intact_pages(database)
 
-    counts = {}
     for (name,) in tables:
         quoted = str(name).replace('"', '""')
         query = f'SELECT count(*) FROM "{quoted}" NOT INDEXED'  # noqa: S608 - quoted above
-        counts[str(name)] = _first_value(database, query)
-    return counts
+        _first_value(database, query)
 
 
 def _define_missing_collations(database: sqlite3.Connection) -> None:

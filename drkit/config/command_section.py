@@ -36,9 +36,7 @@ class CommandSourceConfig(Model):
     container: str | None = None
     """The container that runs the commands, if the pod has several."""
     preset: str | None = None
-    """The name of built-in dump and restore commands, such as ``mariadb`` or ``sqlite``, instead of ``commands``."""
-    path: str | None = Field(default=None, pattern=r"^/[^\x00]+$")
-    """The SQLite file in the container."""
+    """The name of built-in dump and restore commands, such as ``mariadb`` or ``redis``, instead of ``commands``."""
     user: str | None = Field(default=None, pattern=r"^[^\x00\n]+$")
     """The account on the database server, if it is not the administrator that the image creates."""
     password_env: str | None = Field(default=None, pattern=r"^[A-Za-z_][A-Za-z0-9_]*$")
@@ -57,11 +55,6 @@ class CommandSourceConfig(Model):
     def _require_preset_or_commands(self) -> Self:
         if (self.preset is None) == (self.commands is None):
             raise ValueError("expected either a preset or commands: {backup: […], restore: […]}")
-
-        needs_path = self.preset == "sqlite"
-        has_path = self.path is not None
-        if needs_path != has_path:
-            raise ValueError("expected preset: sqlite and the path of its file, or neither of them")
 
         return self
 

@@ -87,7 +87,7 @@ class Config(Model):
     skip_volumes: list[str] = []
     """Shell patterns for the claims (``NAMESPACE/NAME``) that need no backup. A rebuild may leave them empty."""
     command_sources: list[CommandSourceConfig] = []
-    """Dumps of other databases, such as MariaDB or SQLite, that are created in their pods."""
+    """Dumps of other databases, such as MariaDB or Redis, that are created in their pods."""
     images: ImagesConfig = ImagesConfig()
     server_files: ServerFilesConfig = ServerFilesConfig()
     fingerprints: Literal["rows", "content"] = "rows"

@@ -55,6 +55,8 @@ class VolumeSelector(Model):
     exclude: list[_ExcludePattern] = []
     """Shell patterns for the paths to leave out, from the volume's root: ``cache``, ``*/previews``, ``**/*.tmp``."""
     hooks: VolumeHooks | None = None
+    stop: bool = False
+    """If the application keeps rewriting its files, freeze its pods while the last changes are read."""
     vaults: VaultNames = [CLUSTER]
     """The vaults that each store the files."""
 

@@ -66,9 +66,6 @@ class DataLocation:
     """The workload in whose pod a dump is loaded."""
     clients: tuple[Ref, ...] = ()
     """The workloads that were connected before an undo stopped them, each as its namespace and ``KIND/NAME``."""
-    _: KW_ONLY
-    is_embedded: bool = False
-    """Whether the server is the application itself, as with SQLite."""
 
     @property
     def namespace(self) -> str:

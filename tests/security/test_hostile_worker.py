@@ -204,5 +204,8 @@ def test_job_has_one_volume_and_no_credentials() -> None:
         mounts.cache,
     ]
     assert (pod["automountServiceAccountToken"], container["volumeMounts"][0]["readOnly"]) == (False, True)
-    assert container["securityContext"]["capabilities"] == {"drop": ["ALL"], "add": ["DAC_OVERRIDE", "FOWNER"]}
+    assert container["securityContext"]["capabilities"] == {
+        "drop": ["ALL"],
+        "add": ["DAC_OVERRIDE", "FOWNER", "SETGID", "SETUID"],
+    }
     assert not {"env", "envFrom"} & container.keys()

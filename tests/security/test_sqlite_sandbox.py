@@ -52,9 +52,10 @@ def test_damaged_or_oversized_database_is_refused(
     database: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     content = database.read_bytes()
-    assert sqlite_sandbox.count_sqlite_rows(io.BytesIO(content), tmp_path)["notes"] == 1
+    sqlite_sandbox.check_sqlite(database)
+    database.write_bytes(content[:20000])
     with pytest.raises(VerificationFailed, match="malformed"):
-        sqlite_sandbox.count_sqlite_rows(io.BytesIO(content[:20000]), tmp_path)
+        sqlite_sandbox.check_sqlite(database)
     monkeypatch.setattr(sqlite_sandbox, "_RESERVED_BYTES", shutil.disk_usage(tmp_path).total)
     with pytest.raises(SourceFailed, match="no room"):
-        sqlite_sandbox.count_sqlite_rows(io.BytesIO(content), tmp_path)
+        sqlite_sandbox.query_sqlite(io.BytesIO(content), tmp_path, ["SELECT 1"])

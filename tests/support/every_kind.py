@@ -28,6 +28,7 @@ from drkit_lab.postgres import LabPostgres
 from tests.support.k3s.directory_node import DirectoryNode
 from tests.support.k3s.kine_database import TABLE, TOKEN, put
 from tests.support.kube.command_pod import PODS, SERVICES, CommandPod, command_pod
+from tests.support.kube.database_servers import redis_server
 from tests.support.oci_images import ImageBlobs, running_pod, write_containerd
 from tests.support.toy_kind import Notes
 from tests.support.vault.engines import run_backup
@@ -59,9 +60,12 @@ class KindExample:
 class EveryKind:
     """The target ``new`` is a cluster, and ``spare`` has only a database."""
 
-    def __init__(self, directory: Path, pod: CommandPod, postgres: LabPostgres, live: str, spare: str) -> None:
+    def __init__(
+        self, directory: Path, pod: CommandPod, postgres: LabPostgres, live: str, spare: str, redis_cli: Sequence[str]
+    ) -> None:
         self.directory = directory
         self.pod = pod
+        self.redis_cli = redis_cli
         self.live_database = postgres.dsn(live)
         self.neighbor = directory / NEIGHBOR
         self.neighbor.parent.mkdir()
@@ -76,8 +80,8 @@ class EveryKind:
             with postgres.dsn(live).connect() as session:
                 session.execute(statement)
 
-        for execute in (in_postgres, self._in_sqlite):
-            execute("create table orders as select 1 as id")
+        in_postgres("create table orders as select 1 as id")
+        pod.run(*redis_cli, "set", "order", "1")
         self.examples = {
             "datastore": KindExample("datastore"),
             "server-files": KindExample("server-files/k3s-w1"),
@@ -88,7 +92,7 @@ class EveryKind:
             "database": KindExample("database/shop", lambda: in_postgres("drop table orders")),
             "globals": KindExample("globals/shop"),
             "volumes": KindExample("volumes/docfast/uploads", (cluster.path / "invoice").unlink),
-            "command": KindExample("command/shop/db", lambda: self._in_sqlite("delete from orders")),
+            "command": KindExample("command/shop/db", lambda: pod.run(*redis_cli, "flushall")),
             "notes": KindExample("notes/list", lambda: (directory / "notes/list").write_text("")),
         }
         self.vaults = {name: MemoryVault(name) for name in ("cluster", "databases")}
@@ -102,10 +106,6 @@ class EveryKind:
         write_containerd(directory / "bin", blobs, {})
         pod.memory.add(PODS, running_pod(node.name, IMAGE, image["digest"]))
 
-    def _in_sqlite(self, statement: str) -> None:
-        with closing(sqlite3.connect(self.directory / "app.db")) as database:
-            database.executescript(statement)
-
     def _create_site(self, live: str, spare: str) -> Site:
         target = {
             "servers": [{"name": "k3s-w1", "address": "127.0.0.1"}],
@@ -116,7 +116,8 @@ class EveryKind:
             "vaults": {name: {"url": name, "passphrase": {"env": "UNUSED"}} for name in self.vaults},
             "databases": [{"name": "shop", "dsn": {"file": "live"}}],
             "volumes": [{"namespace": "docfast"}],
-            "command_sources": [{"workload": "shop/db", "preset": "sqlite", "path": f"{self.directory}/app.db"}],
+            "command_sources": [{"workload": "shop/db", "preset": "redis"}],
+            "verify": {"bin_dirs": [self.pod.env["PATH"].partition(":")[0]]},
             "targets": {"new": target, "spare": {"databases": target["databases"]}},
         }
 
@@ -157,11 +158,11 @@ def create_node(directory: Path) -> DirectoryNode:
 
 @contextmanager
 def every_kind(directory: Path, postgres: LabPostgres, live: str, spare: str) -> Iterator[EveryKind]:
-    with pytest.MonkeyPatch.context() as patch, command_pod(directory) as pod:
+    with pytest.MonkeyPatch.context() as patch, command_pod(directory) as pod, redis_server(pod) as redis_cli:
         patch.setitem(KINDS, Notes.name, Notes(directory / "notes"))
         patch.setattr(AdminApi, "api", lambda *_: pod)
         patch.setattr(AdminApi, "reader", lambda *_: pod)
         patch.setenv("PATH", f"{directory}/bin:{os.environ['PATH']}")  # the k3s of the target
         for variable in ("XDG_STATE_HOME", "XDG_CACHE_HOME"):
             patch.setenv(variable, str(directory / variable))
-        yield EveryKind(directory, pod, postgres, live, spare)
+        yield EveryKind(directory, pod, postgres, live, spare, redis_cli)

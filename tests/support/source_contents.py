@@ -7,6 +7,7 @@ import gzip
 import io
 import shutil
 import sqlite3
+import subprocess
 import tarfile
 from collections.abc import Callable
 from contextlib import closing
@@ -52,7 +53,7 @@ def content_of(world: EveryKind, kind: str) -> LiveContent | MachineContent:
         "manifests": _in_config_maps(world),
         "database": _in_postgres(world),
         "volumes": _in_file(world.volume / "invoice"),
-        "command": _in_sqlite(world.directory / "app.db"),
+        "command": _in_redis(world),
     }
     return contents[kind]
 
@@ -89,16 +90,15 @@ def _read_sqlite(file: Path, query: str) -> bytes:
         return b"".join(data for (data,) in database.execute(query))
 
 
-def _in_sqlite(file: Path) -> LiveContent:
-    def write(content: bytes) -> None:
-        with closing(sqlite3.connect(file)) as database, database:
-            database.executescript("drop table if exists bulk; create table bulk (start, data)")
-            database.executemany("insert into bulk values (?, ?)", _rows(content))
+def _in_redis(world: EveryKind) -> LiveContent:
+    def run(*arguments: str, stdin: bytes = b"") -> bytes:
+        argv = [*world.redis_cli, "--raw", *arguments]
+        return subprocess.run(argv, input=stdin, env=world.pod.env, capture_output=True, check=True).stdout
 
     return LiveContent(
-        write=write,
-        read=lambda: _read_sqlite(file, "select data from bulk order by start"),
-        lose=lambda: file.write_bytes(b""),
+        write=lambda content: run("-x", "set", "bulk", stdin=content),
+        read=lambda: run("get", "bulk").removesuffix(b"\n"),
+        lose=lambda: run("flushall"),
     )
 
 

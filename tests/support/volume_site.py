@@ -26,10 +26,13 @@ from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common.clock import Clock, SystemClock
+from drkit.common.findings import Finding
 from drkit.common.progress import PlainReporter
 from drkit.common.values import Ref
 from drkit.config.sections import Target
+from drkit.interfaces.source_kind import VerifyCall
 from drkit.sources.volumes import node_agent, steps
+from drkit.sources.volumes.files import unpack_files
 from drkit.sources.volumes.source import ClaimSource
 from drkit.sources.volumes.steps import LoadVolume, MergeFiles
 from drkit.steps.base import Step
@@ -38,6 +41,7 @@ from drkit.vault.borg import BorgVault
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.points.signing import load_or_create_signer
 from drkit.vault.site import open_site
+from drkit.verify.archives import restore_or_read
 from tests.support.kube.api_server import MemoryApi, memory_api, resource
 from tests.support.restore.step_runner import MACHINE, StepRunner, make_plan
 from tests.support.waiting import until
@@ -123,8 +127,32 @@ class VolumeSite:
 
     def back_up(self, clock: Clock | None = None, **options: Any) -> SourceEntry:
         source = replace(self.cluster.source(self.node), **options)
-        (self.entry,) = create_point(self.site, [source], clock or SystemClock(), PlainReporter()).descriptor.sources
+        self.descriptor = create_point(self.site, [source], clock or SystemClock(), PlainReporter()).descriptor
+        (self.entry,) = self.descriptor.sources
         return self.entry
+
+    def extract(self) -> Path:
+        """Return a directory with the files of the newest backup."""
+        directory = self.directory / "extracted"
+        shutil.rmtree(directory, ignore_errors=True)
+        directory.mkdir()
+        with PlainReporter().task("extracting") as task:
+            unpack_files(self.site.vaults["cluster"], self.entry, ["."], directory, task)
+        return directory
+
+    def verify(self) -> list[Finding]:
+        """Return what a deep verification finds in the newest backup."""
+        reporter = PlainReporter()
+        with reporter.task("verifying") as task:
+            call = VerifyCall(
+                entry=self.entry,
+                descriptor=self.descriptor,
+                vault=self.site.vaults["cluster"],
+                config=self.site.config,
+                reporter=reporter,
+                task=task,
+            )
+            return restore_or_read(call)
 
     def lose_files(self) -> None:
         shutil.rmtree(self.root)

@@ -27,6 +27,7 @@ from drkit.service.status.sources import (
 )
 from drkit.service.status.storage_location import check_onsite_vaults
 from drkit.service.status.targets import check_targets
+from drkit.service.status.torn_volumes import check_torn_volumes
 from drkit.service.status.vaults import check_storage_boxes, check_vaults
 from drkit.service.status.verification import (
     check_unread_archives,
@@ -98,6 +99,7 @@ def _check_subjects(facts: StatusFacts, sources: Sequence[AssessedSource]) -> It
     yield from check_sources(sources)
     yield from check_points(facts)
     yield from check_uncovered_volumes(facts)
+    yield from check_torn_volumes(facts)
     yield from check_verification(facts, sources)
     yield from check_wal_archiving(facts)
     yield from check_targets(facts.targets)

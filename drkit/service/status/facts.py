@@ -255,6 +255,8 @@ class StatusFacts:
     """The sources and WAL archives that this machine has read, but could not restore."""
     restore_skipped: frozenset[str] = frozenset()
     """The sources under ``verify.skip_restore``."""
+    torn_volumes: Mapping[str, str] = field(default_factory=dict)
+    """What is doubtful about each volume whose newest backup was copied while running."""
     verification_failures: Mapping[str, str] = field(default_factory=dict)
     """The message of each failed verification on this machine that has not passed since, by its subject."""
     deep_verify_interval: float | None = None

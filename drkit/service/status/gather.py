@@ -19,6 +19,7 @@ from drkit.service.status.points import describe_points, read_regular_points
 from drkit.service.status.restores import read_full_restores, read_restores, read_unadopted_restore
 from drkit.service.status.storage_location import check_one_account, find_newest_archives, find_onsite_vaults
 from drkit.service.status.targets import read_target_findings
+from drkit.service.status.torn_volumes import read_torn_volumes
 from drkit.service.status.vaults import find_unused_vaults, read_vault_facts
 from drkit.service.status.verification import configured_deep_interval
 from drkit.sources.kinds import read_continuous_status
@@ -74,6 +75,7 @@ def gather_facts(site: Site, clock: Clock, reporter: Reporter, deliveries: Itera
         # Whether it was tested.
         failed_trials=trials,
         restore_skipped=restore_skipped,
+        torn_volumes=read_torn_volumes(site, catalog, backups),
         verification_failures={subject: problem.message for subject, problem in known_problems(cluster).read().items()},
         deep_verify_interval=configured_deep_interval(config),
         drills=read_drill_facts(cluster),

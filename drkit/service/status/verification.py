@@ -67,7 +67,7 @@ def check_verification(facts: StatusFacts, sources: Iterable[AssessedSource]) ->
         return
 
     only_read = _find_only_read(facts)
-    yield from only_read.values()
+    yield from (finding for name, finding in only_read.items() if name not in facts.torn_volumes)
 
     other_sources = [source for source in sources if source.source not in only_read]
     all_are_reported = bool(only_read) and not other_sources

@@ -1,1 +1,1 @@
-"""Backups by a command in a pod: PostgreSQL, MariaDB, MySQL, MongoDB, Redis, Valkey, SQLite and custom commands."""
+"""Backups by a command in a pod: PostgreSQL, MariaDB, MySQL, MongoDB, Redis, Valkey and custom commands."""

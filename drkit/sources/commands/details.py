@@ -26,7 +26,6 @@ class CommandDetails(Details):
         "entry.name",
         "entry.container",
         "entry.preset",
-        "entry.path",
     )
 
     entry: dict[str, Any] = {}
@@ -52,7 +51,7 @@ class CommandDetails(Details):
     """Whether the server had no further ones. MySQL hides the databases of other accounts from an ordinary one."""
 
     server: str = ""
-    """The database server's program, such as ``mariadbd``. Empty if unknown, and for SQLite or the user's commands."""
+    """The database server's program, such as ``mariadbd``. Empty if unknown, and for the user's commands."""
     series: str = ""
     """The first two parts of its version."""
     server_arguments: list[str] = []

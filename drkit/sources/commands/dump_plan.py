@@ -29,11 +29,10 @@ _log = logging.getLogger(__name__)
 # Lower stages are loaded first, because the workloads of higher ones may be their clients.
 _DATABASE_SERVER_STAGE = 0
 _CUSTOM_COMMANDS_STAGE = 1
-_APPLICATION_STAGE = 2
 
 
 class DumpRestorer(Restorer):
-    """Loads the dumps of database servers first, then those of the user's commands, then those of applications."""
+    """Loads the dumps of database servers first, and then those of the user's commands."""
 
     def plan(self, draft: PlanDraft) -> None:
         for source in sorted(draft.of_kind("command"), key=_stage):
@@ -139,8 +138,6 @@ def _stage(source: SourceEntry) -> int:
     preset = _preset(source)
     if preset.is_custom:
         return _CUSTOM_COMMANDS_STAGE
-    if preset.name == "sqlite":  # it has no database server, so its workload is the application itself
-        return _APPLICATION_STAGE
     return _DATABASE_SERVER_STAGE
 
 

@@ -10,12 +10,9 @@ import io
 import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from pathlib import Path
-from tempfile import gettempdir
 from typing import Any
 
 from drkit.common.errors import VerificationFailed
-from drkit.common.sqlite_sandbox import count_sqlite_rows
 from drkit.common.tar import TarInput
 
 
@@ -326,13 +323,3 @@ def count_redis_keys(keyspace: bytes) -> dict[str, int]:
             counts[line["database"].decode()] = int(line["keys"]) - int(line["expiring"])
 
     return counts
-
-
-def read_sqlite(dump: io.BufferedReader) -> DumpContents:
-    """Open the database in a sandbox, and count its rows."""
-    counts: dict[str, int] = {}
-    for name, rows in count_sqlite_rows(dump, Path(gettempdir())).items():
-        table = _add_table(counts, name.encode(errors="replace"))
-        counts[table] += rows
-
-    return DumpContents(counts)

@@ -78,13 +78,9 @@ class LoadDump(Step):
             claims=tuple(Ref(namespace, name) for name in dump.claims),
             hosts=tuple(f"{namespace}/{name}" for name in dump.services),
             server=self.workload,
-            is_embedded=bool(dump.settings.path),
         )
 
     def connected_addresses(self, context: RestoreContext) -> set[str]:
-        if self.data_location(context).is_embedded:  # the peers of an application are its visitors
-            return set()
-
         entry = CommandDetails.of(context.sources[self.source]).settings
         try:
             server = find_workload_pod(context.shared(LiveObjects).api, entry)
@@ -133,14 +129,7 @@ class LoadDump(Step):
             pod = find_target_pod(call, entry)
 
         require_own_storage(pod.pod, pod.data_volumes(), plan)
-        result = _load_and_compare(pod, call, retry)
-
-        # An application with SQLite has started on an empty database, and may have cached what it found.
-        # Only a file on a claim outlives the restart.
-        if must_start and entry.path and pod.claims():  # only SQLite has a path
-            self._restart(pod, call)
-
-        return result
+        return _load_and_compare(pod, call, retry)
 
     def _start_workload(self, entry: CommandSourceConfig, call: StepCall) -> WorkloadPod:
         """Let the workload through the gate, and wait until its database is ready."""
@@ -153,17 +142,6 @@ class LoadDump(Step):
             interval=START_POLL_SECONDS,
             error=SourceFailed,
         )
-
-    def _restart(self, pod: WorkloadPod, call: StepCall) -> None:
-        name = fields.name(pod.pod)
-        _log.info("restarting pod %s: it started before %s was loaded", name, self.source)
-        pod.api.delete(f"/api/v1/namespaces/{pod.entry.namespace}/pods/{name}", uid=pod.pod["metadata"]["uid"])
-
-        if call.context.plan.policies.swaps_live_data:  # after an undo, a backup may follow at once and needs the pod
-            try:
-                self._start_workload(pod.entry, call)
-            except SourceFailed as error:
-                call.warn(f"{call.source.name} is restored, but: {error.message}")
 
 
 def source_config(context: RestoreContext, source: str, workload: Ref) -> CommandSourceConfig:

@@ -24,12 +24,9 @@ _KNOWN_PHRASES = (
     # MariaDB and MySQL
     r"ERROR \d{4} \(\w{5}\)(?: at line \d+)?|error:? \d{4}|Access denied|Can't connect|Lost connection|gone away",
     r"Duplicate entry|Unknown (?:database|collation|column|storage engine)|doesn't exist|already exists|is full",
-    # Redis, MongoDB and SQLite
+    # Redis and MongoDB
     r"NOAUTH|WRONGPASS|NOPERM|LOADING|unknown command|Can't handle RDB format version \d+|Unauthorized|duplicate key",
     r"cannot dump with oplog while renames occur",
-    r"database is locked|disk image is malformed|not a database|unable to open database|readonly database",
-    r"disk I/O error|table is locked|schema has changed|locking protocol|malformed database schema",
-    r"no such (?:table|module)",
 )
 _KNOWN_PHRASE = re.compile(rf"\b(?:{'|'.join(_KNOWN_PHRASES)})(?!\w)", re.IGNORECASE)
 

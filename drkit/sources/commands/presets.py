@@ -25,7 +25,6 @@ from drkit.sources.commands.dump_readers import (
     read_mongodb,
     read_mysql,
     read_redis,
-    read_sqlite,
 )
 from drkit.sources.commands.mongodb_oplog import skip_view_changes
 
@@ -195,7 +194,6 @@ PRESETS = {
         dataset="collection",
         list_in_dump=list_collections,
     ),
-    "sqlite": Preset(name="sqlite", file_name="dump.sqlite", is_server=False, read=read_sqlite),
     None: CUSTOM_COMMANDS,
 }
 """The presets by the value of ``preset`` in ``drkit.yaml``."""

@@ -119,9 +119,6 @@ class _ScratchLoad:
             stream_archive(self._call.vault, self._call.entry, file.write, self._call.task)
         self._programs = self._programs.prepare(self._root, self._dump)
 
-        if not self._preset.is_server:  # SQLite
-            return self._load(), self._count()
-
         with self._serve():
             return self._load(), self._count()
 
@@ -218,21 +215,16 @@ class _ScratchLoad:
             argv=self._command(function, self._socket_directory),
             write=self._client_directory,
             read=self._socket_directory,
-            connects=self._preset.is_server,
+            connects=True,
         )
 
     def _command(self, function: str, socket_directory: Path) -> list[str]:
-        if self._preset.is_server:
-            arguments = self._details.load_arguments
-        else:
-            arguments = [str(self._client_directory / "restored")]  # the SQLite file
-
         variables = {
             "dump": self._dump,
             "scratch_server": self._details.server,
             "scratch_socket": socket_directory / _SOCKET,
         }
-        return self._preset.command(function, *arguments, variables=variables)
+        return self._preset.command(function, *self._details.load_arguments, variables=variables)
 
     def _require_success(self, client: subprocess.Popen[bytes]) -> None:
         self._wait(lambda: client.poll() is not None)

@@ -193,24 +193,7 @@ def _find_installations(details: CommandDetails, bin_dirs: Sequence[Path]) -> li
     ]
     directories += [directory.parent / "sbin" for directory in directories]
 
-    is_sqlite = bool(details.settings.path)
-    if is_sqlite:
-        return [_find_sqlite(bin_dirs, directories)]
     return _find_server_and_clients(details, directories)
-
-
-def _find_sqlite(bin_dirs: Sequence[Path], all_directories: Sequence[Path]) -> Path:
-    """Return the prefix of ``sqlite3``, or of Python, which includes SQLite. Every version reads every file."""
-    preferred_directories = [*bin_dirs, *map(Path, _SYSTEM_DIRECTORIES)]
-    programs = [
-        *_find_all("sqlite3", preferred_directories),
-        *_find_all("python3", preferred_directories),
-        *_find_all("sqlite3", all_directories),
-    ]
-
-    if not programs:
-        raise PreflightFailed("sqlite3 is not installed on this machine", "install sqlite3")
-    return _prefix_of(programs[0])
 
 
 def _find_server_and_clients(details: CommandDetails, directories: Sequence[Path]) -> list[Path]:

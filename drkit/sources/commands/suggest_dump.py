@@ -12,19 +12,10 @@ from typing import Any, Final
 from drkit.cluster.views.workloads import ContainerView, WorkloadView
 from drkit.config.sections import source_matches
 
-_SQLITE_FILES: Final = {
-    "vaultwarden/server": "/data/db.sqlite3",
-    "louislam/uptime-kuma": "/app/data/kuma.db",
-    "home-assistant": "/config/home-assistant_v2.db",
-    "grafana/grafana": "/var/lib/grafana/grafana.db",
-}
-"""The database file of images that use SQLite by default."""
 _PORTS: Final = {"mariadb": 3306, "mysql": 3306, "mongodb": 27017, "redis": 6379, "valkey": 6379}
 """The default port of each preset's database server."""
 _POSTGRES_PORT: Final = 5432
 _POSTGRES_SERVER_VARIABLES: Final = frozenset({"PGDATA", "POSTGRES_INITDB_ARGS", "POSTGRES_HOST_AUTH_METHOD"})
-_OTHER_DATABASE: Final = frozenset({"DATABASE_URL", "GF_DATABASE_TYPE", "GF_DATABASE_URL", "UPTIME_KUMA_DB_TYPE"})
-"""The variables with which the images in ``_SQLITE_FILES`` choose another database."""
 
 
 @dataclass(frozen=True)
@@ -100,15 +91,9 @@ def _is_postgres_server(container: ContainerView) -> bool:
 
 def _preset_settings(container: ContainerView) -> dict[str, str]:
     """Return the keys of ``command_sources`` that dump the container's database; none if it has no known one."""
-    from drkit.sources.commands.presets import preset_for_image, repository  # noqa: PLC0415 - slow to import
+    from drkit.sources.commands.presets import preset_for_image  # noqa: PLC0415 - slow to import
 
     if preset := preset_for_image(container.image):
         return {"preset": preset}
 
-    if any(variable.name in _OTHER_DATABASE for variable in container.env):
-        return {}
-
-    for image_name, path in _SQLITE_FILES.items():
-        if f"/{repository(container.image)}".endswith(f"/{image_name}"):
-            return {"preset": "sqlite", "path": path}
     return {}

@@ -198,12 +198,8 @@ class WorkloadPod:
         return {mount["name"] for mount in (*self._data_mounts(), *block_devices)}
 
     def _data_mounts(self) -> list[Object]:
-        """Return the mount of the SQLite file, or those of a known data directory, or else all writable mounts."""
+        """Return the mounts of a known data directory, or else all writable mounts."""
         writable = [mount for mount in fields.items(self.container, "volumeMounts") if not mount.get("readOnly")]
-
-        if self.entry.path:
-            innermost = innermost_mount(writable, self.entry.path)
-            return [innermost] if innermost else []
 
         if self.preset.is_server:
             data_mounts = [mount for mount in writable if mount["mountPath"].startswith(_DATA_PATHS)]
@@ -391,8 +387,7 @@ class WorkloadPod:
 
     def _volume_for_saved_data(self) -> str:
         """Return the mount path of a claim that can keep the saved data during a load, or an empty string."""
-        # The user's commands may archive or empty any volume, and the saved data with it. SQLite's load is atomic,
-        # so the saved data need not outlive the container, and the application may publish the files of its volume.
+        # The user's commands may archive or empty any volume, and the saved data with it.
         if not self.preset.is_server:
             return ""
 
@@ -404,14 +399,12 @@ class WorkloadPod:
     def _backup_arguments(self) -> list[str]:
         if self.entry.commands:
             return self.entry.commands.backup
-        return [self.entry.path] if self.entry.path else []
+        return []
 
     def _restore_arguments(self, details: CommandDetails) -> list[str]:
-        if self.preset.is_server:
-            return details.load_arguments
         if self.entry.commands:
             return self.entry.commands.restore
-        return self._backup_arguments()  # the path of the SQLite file
+        return details.load_arguments
 
     @contextmanager
     def _call(self, function: str, *arguments: str, stdin: bool = False) -> Iterator[PodProcess]:

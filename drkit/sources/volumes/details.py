@@ -3,6 +3,13 @@
 from __future__ import annotations
 
 from drkit.interfaces.source import Details
+from drkit.sources.volumes.agent.protocol import format_names
+
+COPIED_WHILE_RUNNING = "copied while running"
+QUIET_HINT = (
+    "in its entry under volumes, set stop: true for a short stop during the backup, or add hooks;"
+    " or accept it with verify.skip_restore"
+)
 
 
 class VolumeDetails(Details):
@@ -29,5 +36,11 @@ class VolumeDetails(Details):
     """The first few files outside ``dumped`` that an application rewrote during each attempt to read them."""
     dumped_while_running: bool = False
     """Whether that happened to files in ``dumped``."""
-    has_postgres: bool = False
-    """Whether it had the files of a running PostgreSQL server."""
+
+    def describe_torn_files(self) -> str:
+        """Return why an application may not be able to use these files, or an empty string if nothing says so."""
+        if self.copied_while_running:
+            return f"{COPIED_WHILE_RUNNING}, and may be inconsistent: {format_names(self.copied_while_running)}"
+        if self.dumped_while_running:
+            return f"{COPIED_WHILE_RUNNING}, and may be inconsistent: the files of its database server"
+        return ""

@@ -44,9 +44,11 @@ sleep 120; until flock --nonblock {_AGENTS} true; do flock {_AGENTS} true; sleep
 """
 
 _IMAGE_FAILURES = frozenset({"ErrImageNeverPull", "ErrImagePull", "ImagePullBackOff", "InvalidImageName"})
-_READ_CAPABILITIES = ("DAC_OVERRIDE", "FOWNER")
+_FILE_CAPABILITIES = ("DAC_OVERRIDE", "FOWNER")
 """With FOWNER, reading keeps access times as they are."""
-_WRITE_CAPABILITIES = (*_READ_CAPABILITIES, "CHOWN", "FSETID", "MKNOD", "SETFCAP")
+_READ_CAPABILITIES = (*_FILE_CAPABILITIES, "SETGID", "SETUID")
+"""The process that reads the log of an SQLite database needs these two to give up root's rights."""
+_WRITE_CAPABILITIES = (*_FILE_CAPABILITIES, "CHOWN", "FSETID", "MKNOD", "SETFCAP")
 
 _log = logging.getLogger(__name__)
 

@@ -24,7 +24,7 @@ from drkit.interfaces.linked_source import LinkedKind, RepositoryShare, ShareRes
 from drkit.interfaces.source import Source
 from drkit.interfaces.source_discovery import DiscoveryCall
 from drkit.interfaces.source_kind import Counts, PointDifference, SourceKind, VerifyCall, diff_value
-from drkit.sources.volumes.details import VolumeDetails
+from drkit.sources.volumes.details import QUIET_HINT, VolumeDetails
 from drkit.vault.base import Vault
 from drkit.vault.points.archive_reader import discard, stream_archive
 from drkit.vault.points.descriptor import SourceEntry, SourceTraits, UncoveredVolume
@@ -83,14 +83,17 @@ class Volumes(SourceKind[VolumeDetails], LinkedKind, BrowsableKind):
         return {"files": {"": volume.files}, "bytes": {"": volume.bytes}}  # the item "" is the entire volume
 
     def verify(self, call: VerifyCall) -> Iterable[Finding]:
-        if self.details.of(call.entry).has_postgres:
-            raise CannotRestoreHere(
-                "it has the files of a running PostgreSQL server, and such a backup may not start",
-                "add its workload under databases, then list the volume under verify.skip_restore",
-            )
+        from drkit.sources.volumes.verify_sqlite import verify_databases
+
+        volume = self.details.of(call.entry)
+        damaged_databases = list(verify_databases(call, volume.sqlite)) if volume.sqlite else []
+        if volume.copied_while_running and not damaged_databases:
+            raise CannotRestoreHere(f"it was {volume.describe_torn_files()}", QUIET_HINT)
 
         self.read(call.vault, call.entry, call.task)
-        return ()
+        if volume.dumped_while_running:
+            call.reporter.note(f"{call.entry.name}: its database server's files are only read; the dump is the backup")
+        return damaged_databases
 
     def read(self, vault: Vault, entry: SourceEntry, task: Task) -> None:
         """Read the record in the vault, and then the files in the linked archive that it names."""
@@ -115,6 +118,10 @@ class Volumes(SourceKind[VolumeDetails], LinkedKind, BrowsableKind):
 
     def describe(self, entry: SourceEntry) -> Iterator[str]:
         volume = self.details.of(entry)
+        if volume.sqlite:
+            yield f"consistent copies of SQLite: {', '.join(volume.sqlite)}"
+        if torn := volume.describe_torn_files():
+            yield torn
         if volume.exclude:
             yield f"left out by exclude: {', '.join(volume.exclude)}"
         if volume.caches:

@@ -70,6 +70,8 @@ class VolumeRestorer(Restorer):
         with extraction.directory() as directory:
             restored = unpack_files(extraction.vault, source, extraction.paths or ["."], directory, extraction.task)
 
+        if torn := VolumeDetails.of(source).describe_torn_files():
+            extraction.warn(f"{source.name} was {torn}")
         for problem in restored.problems:
             extraction.warn(f"{source.name}: {printable_name(problem)}")
 
@@ -100,6 +102,7 @@ def _plan_files(draft: PlanDraft, source: SourceEntry, claim: Ref, old_volumes: 
 
     target_claim = draft.request.renamed(claim)
     draft.pending.claims.append(target_claim)
+    _warn_of_torn_files(draft, source)
 
     if not draft.mode.is_rebuild:
         _plan_merge(draft, RestorePhase.DATA, source, target_claim)
@@ -116,15 +119,25 @@ def _plan_files(draft: PlanDraft, source: SourceEntry, claim: Ref, old_volumes: 
         draft.add(RestorePhase.OLD_STORAGE_DATA, LoadVolume(source=source.name, claim=target_claim, survived=True))
 
 
+def _warn_of_torn_files(draft: PlanDraft, source: SourceEntry) -> None:
+    volume = VolumeDetails.of(source)
+    if volume.copied_while_running:
+        draft.warn(f"{source.name} was {volume.describe_torn_files()}")
+
+
 def _plan_merge(draft: PlanDraft, phase: RestorePhase, source: SourceEntry, claim: Ref) -> None:
     request = draft.request
     draft.add(phase, MergeFiles(source=source.name, claim=claim, paths=request.paths))
 
-    # An undo stops the workloads of a volume, unless it restores only some paths.
-    if request.policies.swaps_live_data and not request.paths:
+    # An undo stops the workloads of a volume, unless it restores only some paths. But an application would go on
+    # using the SQLite database that it has open.
+    has_database = any(is_within(path, request.paths or ["."]) for path in VolumeDetails.of(source).sqlite)
+    if request.policies.swaps_live_data and (has_database or not request.paths):
         draft.pending.offline_sources.append(source.name)
     if request.volumes == FROM_BACKUP:
         draft.overwrites.append(source.name)
+        if has_database and not (request.policies.swaps_live_data or draft.mode.is_rebuild):
+            draft.warn(f"{source.name} has an SQLite database: stop its application first, or use drkit undo")
 
 
 def _warn_of_empty_volumes(draft: PlanDraft, old_volumes: OldVolumes) -> None:

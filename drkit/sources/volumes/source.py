@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
 
 from pydantic import Field
@@ -28,10 +29,11 @@ from drkit.sources.postgres.cnpg_databases import CnpgDatabaseSource, FailedSour
 from drkit.sources.volumes.agent_session import AgentLocation, AgentTask
 from drkit.sources.volumes.claim_access import ClaimAccess, VolumeDirectory
 from drkit.sources.volumes.claims import CLAIMS, VOLUMES, claim_key, find_uncovered_volumes, select_claims
-from drkit.sources.volumes.details import VolumeDetails
+from drkit.sources.volumes.details import QUIET_HINT, VolumeDetails
 from drkit.sources.volumes.disk import require_disk
 from drkit.sources.volumes.hooks import quiet_moment
 from drkit.sources.volumes.node_agent import NodeAgent
+from drkit.sources.volumes.stop_pods import stopped_pods
 from drkit.vault.local_state import record_path
 from drkit.vault.points.archive_names import new_point_id, slug
 from drkit.vault.points.descriptor import LinkedArchive, UncoveredVolume
@@ -39,6 +41,8 @@ from drkit.vault.points.descriptor import LinkedArchive, UncoveredVolume
 _log = logging.getLogger(__name__)
 
 KIND = "volumes"
+_MAX_READS = 3
+"""How often a volume is read that does not become quiet. Each further read takes only what has changed."""
 
 
 class StoredVolume(Value):
@@ -48,6 +52,7 @@ class StoredVolume(Value):
         listing: the digest by which the next backup recognizes the volume as unchanged; empty if it cannot.
         added: the bytes that were new to the repository.
         unreadable: the files that are missing from the archive, with the reasons.
+        was_quiet: whether files were at most added or appended to, so that reading them again would gain nothing.
     """
 
     archive: str = Field(pattern=r"^[0-9TZa-f-]{1,40}$")
@@ -57,7 +62,10 @@ class StoredVolume(Value):
     bytes: int = Field(ge=0)
     added: int = 0
     caches: list[str]
-    has_postgres: bool
+    sqlite: list[str] = []
+    was_quiet: bool = True
+    copied_while_running: list[str] = []
+    dumped_while_running: bool = False
     warnings: list[str]
     unreadable: dict[str, str] = {}
 
@@ -136,7 +144,7 @@ class ClaimSource(LinkedSource):
 
         def back_up() -> StoredVolume:
             with quiet_moment(self.api, ClaimAccess(self.api, self.claim, self.node), self.hooks):
-                return agent.run(lambda location: self._backup_task(call, previous, location), StoredVolume)
+                return self._read_until_quiet(call, agent, previous)
 
         if previous is None:
             call.create_repository()
@@ -148,10 +156,45 @@ class ClaimSource(LinkedSource):
             warn("its repository was deleted, with all its earlier backups; a new one was created")
             return back_up()
 
+    def _read_until_quiet(self, call: TransferCall, agent: NodeAgent, previous: LastBackup | None) -> StoredVolume:
+        """Return the last of up to ``_MAX_READS`` archives. ``drkit prune`` removes the earlier ones."""
+        reads = [self._read(call, agent, previous, stop=False)]
+
+        while not reads[-1].was_quiet and len(reads) < _MAX_READS:
+            may_be_torn = bool(reads[-1].copied_while_running)
+            if len(reads) > 1 and not may_be_torn:
+                break
+
+            # The pods are stopped only once, and only if reading again while they run has not helped.
+            must_stop = self.stop and len(reads) == _MAX_READS - 1
+            _log.info("reading %s again: its files have changed meanwhile", self.name)
+            reads.append(self._read(call, agent, None, stop=must_stop))
+
+        return reads[-1].replace(added=sum(read.added for read in reads))
+
+    def _read(self, call: TransferCall, agent: NodeAgent, previous: LastBackup | None, *, stop: bool) -> StoredVolume:
+        with ExitStack() as stack:
+
+            def create_task(location: AgentLocation) -> AgentTask:
+                if stop:  # only now, so that the application does not wait for a Job to start
+                    self._stop_pods(stack, agent.warn)
+                return self._backup_task(call, previous, location)
+
+            return agent.run(create_task, StoredVolume)
+
+    def _stop_pods(self, stack: ExitStack, warn: Callable[[str], None]) -> None:
+        """Stop the pods until ``stack`` ends. If that fails, a doubtful backup is still better than none."""
+        try:
+            stack.enter_context(stopped_pods(ClaimAccess(self.api, self.claim, self.node)))
+        except SourceFailed as error:
+            warn(error.message)
+
     def _backup_task(self, call: TransferCall, previous: LastBackup | None, location: AgentLocation) -> AgentTask:
         previous_archive = None
         if previous is not None:
-            previous_archive = previous.stored.model_dump(include={"archive", "archive_id", "listing"})
+            previous_archive = previous.stored.model_dump(
+                include={"archive", "archive_id", "listing", "files", "bytes", "sqlite"}
+            )
 
         return AgentTask(
             function="create:back_up",
@@ -159,6 +202,7 @@ class ClaimSource(LinkedSource):
                 "archive": new_point_id(call.clock.now()),
                 "previous": previous_archive,
                 "exclude": list(self.exclude),
+                "dumped": list(self.dumped),
                 "compression": call.repository.repository.compression,
                 "cache": location.cache,
             },
@@ -170,7 +214,7 @@ class ClaimSource(LinkedSource):
         self, stored: StoredVolume, directory: VolumeDirectory, storage_class: str, warnings: list[str]
     ) -> VolumeDetails:
         """Return the details for the descriptor. The agent's texts quote file names, so they are made printable."""
-        return VolumeDetails(
+        details = VolumeDetails(
             node=directory.node.name,
             path=directory.path,
             storage_class=storage_class,
@@ -179,10 +223,16 @@ class ClaimSource(LinkedSource):
             exclude=list(self.exclude),
             dumped=list(self.dumped),
             caches=[printable_name(name) for name in stored.caches],
-            has_postgres=stored.has_postgres,
-            warnings=[f"{self.name}: {printable_name(text)}" for text in (*warnings, *stored.warnings)],
+            sqlite=[printable_name(name) for name in stored.sqlite],
+            copied_while_running=[printable_name(name) for name in stored.copied_while_running],
+            dumped_while_running=stored.dumped_while_running,
             unreadable={printable_name(name): printable_name(reason) for name, reason in stored.unreadable.items()},
         )
+
+        texts = [printable_name(text) for text in dict.fromkeys((*warnings, *stored.warnings))]
+        if details.copied_while_running:
+            texts.append(f"{details.describe_torn_files()}; {QUIET_HINT}")
+        return details.replace(warnings=[f"{self.name}: {text}" for text in texts])
 
 
 def volume_sources(
@@ -217,7 +267,10 @@ def claim_sources(
         vaults = dict.fromkeys(vault for entry in selectors for vault in entry.vaults)
         exclude = dict.fromkeys(pattern for entry in selectors for pattern in entry.exclude)
         hooks = next((entry.hooks for entry in selectors if entry.hooks), None)
-        sources.append(ClaimSource(claim, api, node, vaults=tuple(vaults), exclude=tuple(exclude), hooks=hooks))
+        stop = any(entry.stop for entry in selectors)
+        sources.append(
+            ClaimSource(claim, api, node, vaults=tuple(vaults), exclude=tuple(exclude), hooks=hooks, stop=stop)
+        )
 
     return sources
 

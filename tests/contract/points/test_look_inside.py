@@ -54,10 +54,8 @@ def test_last_point_of_everything_that_was_deleted_is_found(world: EveryKind) ->
 
     assert history(world, "inv*ce") == {INVOICE: ["missing", good]}
     assert history(world, "shop/service/") == {"manifests/shop/Service/sql": ["missing", good]}
-    assert history(world, "orders") == {
-        "command/shop/db:orders": [newest, good],
-        "database/shop:public.orders": ["missing", good],
-    }
+    assert history(world, "orders") == {"database/shop:public.orders": ["missing", good]}
+    assert history(world, "db0") == {"command/shop/db:db0": ["missing", good]}
     assert history(world, "database/shop") == {"database/shop": [newest, good]}
 
     printed = CliRunner().invoke(app, ["find", "invoice"]).stdout
@@ -79,7 +77,7 @@ def test_console_lists_the_items_of_every_kind_under_the_names_that_find_prints(
     sources = [source.name for source in ListItems(point=point).answer(call).sources]
     assert sources == sorted(source.name for source in world.sources())
     names = {name for source in sources for name in walk(ListItems(point=point, source=source))}
-    assert {INVOICE, "manifests/shop/Service/sql", "command/shop/db:orders", "database/shop:public.orders"} <= names
+    assert {INVOICE, "manifests/shop/Service/sql", "command/shop/db:db0", "database/shop:public.orders"} <= names
     assert names == {name for source in sources for name in history(world, f"{source}?") if name not in sources}
 
 

@@ -7,9 +7,7 @@ from __future__ import annotations
 
 import os
 import select
-import sqlite3
 from collections.abc import Iterator
-from contextlib import closing
 from pathlib import Path
 from typing import Any, cast
 
@@ -28,9 +26,9 @@ from drkit.sources.objects.gate.model import Gate, GateStage
 from drkit.sources.objects.restore.refused_objects import AppliedObjects
 from drkit.vault.points.descriptor import SourceEntry
 from tests.support.kube.api_server import GATE_KINDS
-from tests.support.kube.command_pod import PODS, CommandPod, command_pod
+from tests.support.kube.command_pod import CommandPod, command_pod
+from tests.support.kube.database_servers import PASSWORD, run_sql, sql_server
 from tests.support.restore.step_runner import MANIFESTS
-from tests.support.vault.verify_source import ContentReport, verify_source
 
 
 @pytest.fixture
@@ -86,25 +84,34 @@ def test_failed_load_stops_the_restore_unless_the_loss_is_accepted(pod: CommandP
     assert "Access denied" in pod.restore(entry)[0]  # a running cluster has no clients that wait
 
 
-def back_up_rows(pod: CommandPod, path: Path, rows: int) -> SourceEntry:
-    with closing(sqlite3.connect(path)) as database, database:
-        database.executescript("DROP TABLE IF EXISTS orders; CREATE TABLE orders (id)")
-        database.executemany("INSERT INTO orders VALUES (1)", [()] * rows)
-    return pod.back_up(preset="sqlite", path=str(path))
+def back_up_rows(pod: CommandPod, rows: int) -> SourceEntry:
+    table = f"CREATE OR REPLACE TABLE orders SELECT * FROM seq_1_to_100 LIMIT {rows}"
+    run_sql(pod, "mariadb", f"CREATE DATABASE IF NOT EXISTS shop; USE shop; {table}")
+    return pod.back_up(preset="mariadb")
 
 
+@pytest.mark.slow
 def test_missing_rows_show_in_shrinkage_verification_and_restore(pod: CommandPod, tmp_path: Path) -> None:
-    full, small = (back_up_rows(pod, tmp_path / "db", rows) for rows in (100, 2))
-    (loss,) = detect_shrinkage(small, {"earlier": kind_of(full).measure(full)}, (), partial=())
-    assert loss.description == "orders: 100 → 2 rows, total: 100 → 2 rows"
-    mismatched = small.replace(details=full.details)
-    assert verify_source(pod.vault, mismatched) == ContentReport(("orders has 2 of 100 rows",))
-    assert pod.restore(mismatched, allow_data_loss=True) == ["orders has 2 of 100 rows"]
+    pod.env["MYSQL_ROOT_PASSWORD"] = PASSWORD
+    with sql_server(pod, "mariadb", tmp_path / "data"):
+        full = back_up_rows(pod, 100)
+        assert not pod.restore(full)
+        assert pod.result == LoadedDump(records=100, compared=("counts of rows",))
+
+        small = back_up_rows(pod, 2)
+        (loss,) = detect_shrinkage(small, {"earlier": kind_of(full).measure(full)}, (), partial=())
+        assert loss.description.startswith("shop.orders: 100 → 2 rows")
+
+        mismatched = small.replace(details=full.details)
+        assert "shop.orders has 2 of 100 rows" in pod.verify(mismatched).problems
+        assert pod.restore(mismatched, allow_data_loss=True) == ["shop.orders has 2 of 100 rows"]
+
+        with pytest.raises(RestoreFailed, match="empty after the load"):
+            pod.restore(back_up_rows(pod, 0).replace(details=full.details), MANIFESTS)
 
 
-def test_application_is_let_through_the_gate_loaded_and_restarted(pod: CommandPod, tmp_path: Path) -> None:
-    entry = back_up_rows(pod, tmp_path / "db", 5)
-    (tmp_path / "db").unlink()
+def test_workload_is_let_through_the_gate_and_loaded(pod: CommandPod, tmp_path: Path) -> None:
+    entry = pod.back_up(commands={"backup": ["echo", "rows"], "restore": ["dd", f"of={tmp_path}/db"]})
     api = connect(pod.memory.access)
     pod.memory.resources += GATE_KINDS
     store_gate(api, Gate(stage=GateStage.REBUILDING))
@@ -114,14 +121,14 @@ def test_application_is_let_through_the_gate_loaded_and_restarted(pod: CommandPo
     gate = read_gate(api)
     assert gate
     assert not gate.holds(pod.pod)
-    assert not pod.memory.objects[PODS.path]
+    assert (tmp_path / "db").read_text() == "rows\n"
 
 
-def test_only_a_database_server_covers_its_claim(pod: CommandPod, tmp_path: Path) -> None:
+def test_only_a_database_server_covers_its_claim(pod: CommandPod) -> None:
     pod.pod["spec"]["containers"][0]["image"] = "registry.example:5000/bitnami/mariadb:11@sha256:1"
     pod.pod["spec"]["containers"].insert(0, {"name": "web", "image": "nginx"})
     assert pod.source(preset="mysql").covered_claims() == {("shop", "data")}
-    assert not pod.source(preset="sqlite", container="db", path=f"{tmp_path}/db").covered_claims()
+    assert not pod.source(commands={"backup": ["true"], "restore": ["true"]}, container="db").covered_claims()
     pod.pod["spec"]["containers"][0]["volumeMounts"] = [{"name": "data", "mountPath": "/www"}]
     assert not pod.source(preset="mysql").covered_claims()
 
@@ -149,15 +156,8 @@ def test_program_that_exits_at_once_ends_its_output(pod: CommandPod) -> None:
             assert select.select([running], [], [], 60)[0]
 
 
-def test_database_that_stays_empty_stops_the_restore(pod: CommandPod, tmp_path: Path) -> None:
-    full, empty = (back_up_rows(pod, tmp_path / "db", rows) for rows in (5, 0))
-    with pytest.raises(RestoreFailed, match="empty after the load"):
-        pod.restore(empty.replace(details=full.details), MANIFESTS)
-
-
 def test_copy_of_a_workload_does_not_overwrite_the_original(pod: CommandPod, tmp_path: Path) -> None:
-    entry = back_up_rows(pod, tmp_path / "db", 5)
-    (tmp_path / "db").unlink()
+    entry = pod.back_up(commands={"backup": ["echo", "rows"], "restore": ["dd", f"of={tmp_path}/db"]})
     pod.pod["spec"]["volumes"] = [{"name": "data", "nfs": {"server": "nas", "path": "/live"}}]
     with pytest.raises(RestoreFailed, match="shares its volume data"):
         pod.restore(entry, MANIFESTS)
@@ -165,7 +165,7 @@ def test_copy_of_a_workload_does_not_overwrite_the_original(pod: CommandPod, tmp
     assert "shares its volume data" in pod.restore(entry, namespaces=(("live", "shop"),))[0]
     assert not (tmp_path / "db").exists()
     assert not pod.restore(entry)
-    assert pod.result == LoadedDump(records=5, compared=("counts of rows",))
+    assert (tmp_path / "db").exists()
 
 
 def test_later_pod_of_a_stateful_set_never_stands_in_for_the_first(pod: CommandPod) -> None:

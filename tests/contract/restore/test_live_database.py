@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import os
-import sqlite3
-import sys
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -123,36 +120,3 @@ def test_data_that_cannot_be_saved_is_overwritten_only_on_request(
     assert not pod.restore(entry, allow_data_loss=True)
     assert "cannot save the live data" in pod.warnings[0]
     assert data.read_text() == "backup\n"
-
-
-@pytest.mark.parametrize("damage", ["truncated", "header", "emptied"])
-def test_damaged_sqlite_file_is_replaced_and_kept(pod: CommandPod, data: Path, damage: str) -> None:
-    with closing(sqlite3.connect(data)) as app:
-        app.executescript("CREATE TABLE notes AS SELECT zeroblob(50000)")
-    entry = pod.back_up(preset="sqlite", path=str(data))
-    good = data.read_bytes()
-    damaged = {"truncated": good[:8192], "header": b"x" * 100 + good[100:], "emptied": b""}[damage]
-    data.write_bytes(damaged)
-    assert "1 of 2 rows" in pod.restore(entry.replace(details={**entry.details, "counts": {"notes": 2}}))[0]
-    assert data.read_bytes() == damaged
-    assert not pod.restore(entry)
-    assert pod.result.records == 1
-    assert b"".join(path.read_bytes() for path in data.parent.glob("*.drkit-damaged")) == damaged
-
-
-def test_sqlite_load_that_is_killed_after_its_commit_is_reverted(pod: CommandPod, data: Path) -> None:
-    """The checkpoint that follows the commit takes as long as the load."""
-    programs = data.with_name("bin")
-    programs.mkdir()
-    for name in ("sh", "cat", "rm", "mktemp", "head", "wc", "sleep", "mkfifo", "chmod", "mv", "sync", "sed"):
-        (programs / name).symlink_to(pod.run("which", name))
-    python = programs / "python3"
-    python.write_text(f'#!/bin/sh\n"{sys.executable}" "$@" && case $3 in */dump) kill -9 $$ ;; esac')
-    python.chmod(0o700)
-    pod.env["PATH"] = str(programs)
-    with closing(sqlite3.connect(data)) as app:
-        app.executescript("PRAGMA journal_mode = WAL; CREATE TABLE notes AS SELECT 'backup' AS note")
-        entry = pod.back_up(preset="sqlite", path=str(data))
-        app.executescript("UPDATE notes SET note = 'live'")
-        assert "the previous data is in place" in pod.restore(entry)[0]
-        assert app.execute("SELECT note FROM notes").fetchall() == [("live",)]

@@ -49,7 +49,9 @@ def test_excluded_files_are_neither_stored_nor_watched_nor_deleted(site: VolumeS
     assert contents(site.root).keys() == kept.keys()
 
 
-def test_files_that_move_change_and_vanish_during_the_backup_are_named(direct: VolumeSite, proxy: CuttingProxy) -> None:
+def test_files_that_move_change_and_vanish_during_the_backup_are_read_again(
+    direct: VolumeSite, proxy: CuttingProxy
+) -> None:
     root = direct.root
     (root / "inbox/contracts/2026").mkdir(parents=True)
     for name in ("changed", "vanishing", "large"):
@@ -65,10 +67,10 @@ def test_files_that_move_change_and_vanish_during_the_backup_are_named(direct: V
     proxy.cut_after(1_000_000)
     entry = direct.back_up()
     assert entry.ok
-    assert entry.details["warnings"] == [
-        f"{SOURCE}: written to while it was read: changed",
-        f"{SOURCE}: moved while it was read, and may be missing: contracts",
-    ]
+    assert entry.details["warnings"] == []
+    extracted = direct.extract()
+    assert contents(extracted) == contents(root)
+    assert (extracted / "contracts/2026").is_dir()
 
 
 def test_nested_mount_and_lost_disk_are_named(site: VolumeSite) -> None:

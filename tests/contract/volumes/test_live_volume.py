@@ -75,6 +75,7 @@ def test_database_and_logs_come_from_the_same_time(site: VolumeSite, path: str, 
 
 def test_old_log_is_not_restored_beside_a_newer_database(site: VolumeSite) -> None:
     crash_after(site, WAL + CREATE)
+    os.link(site.root / "db", site.directory / "other name")  # so the backup has the log, instead of a copy
     site.back_up()
     crash_after(site, UPDATE)
     assert notes(site) == ["live"]  # closing removes the log

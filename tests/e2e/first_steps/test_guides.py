@@ -178,7 +178,7 @@ def application(lab: Lab, image: str, name: str, script: str, *, claim: bool = F
 
 @pytest.fixture(scope="module")
 def image(workload: Lab, docker_engine: DockerClient, tmp_path_factory: pytest.TempPathFactory) -> str:
-    """Return an image with MariaDB and SQLite that the node agent-1 has."""
+    """Return an image with MariaDB that the node agent-1 has."""
     name = build_image(docker_engine)
     archive = tmp_path_factory.mktemp("image") / "image.tar"
     subprocess.run(["docker", "save", "--output", archive, name], check=True)
@@ -208,15 +208,11 @@ def test_other_databases(cluster_owner: Reader, workload: Lab, image: str) -> No
     options = "--no-defaults --user=root --datadir=/config --innodb-log-file-size=4M --skip-name-resolve"
     mariadb = f"""mariadb-install-db {options} --skip-test-db; mariadbd {options} &
         until mariadb -e 'create database shop; create table shop.orders as select 7'; do sleep 1; done"""
-    sqlite = "sqlite3 /config/home-assistant_v2.db 'create table states as select 42'"
-    with (
-        application(workload, image, "shop/mariadb", f"{mariadb}; touch /tmp/ready; wait"),
-        application(workload, image, "home/home-assistant", f"{sqlite}; touch /tmp/ready; sleep infinity"),
-    ):
+    with application(workload, image, "shop/mariadb", f"{mariadb}; touch /tmp/ready; wait"):
         cluster_owner.run_example(page)
     point = json.loads(cluster_owner.run("drkit points --json 2>/dev/null"))["points"][0]
     assert point["complete"]
-    assert {"command/shop/mariadb", "command/home/home-assistant"} <= {source["name"] for source in point["sources"]}
+    assert "command/shop/mariadb" in {source["name"] for source in point["sources"]}
 
 
 def test_point_in_time_recovery(cluster_owner: Reader, workload: Lab) -> None:

@@ -120,7 +120,6 @@ def render_config(lab: dict[str, Any], network: str) -> str:
             {"workload": "files/mariadb", "preset": "mariadb", **vaults},
             {"workload": "files/postgres", "preset": "postgres", **vaults},
             {"workload": "files/redis", "preset": "redis", **vaults},
-            {"workload": "files/notes", "preset": "sqlite", "path": "/notes/db", **vaults},
             {"workload": "files/client", "commands": commands, **vaults},
         ],
         "targets": {"live": live, **targets},
@@ -165,8 +164,7 @@ class Scenario:
         assert old.run("media", "cd /deleted; test ! -e holes; readlink deep/link") == "/nowhere"
         old.run("mariadb", "mariadb -e 'drop database shop'")
         old.run("postgres", f"{_PSQL} 'drop table pages'")
-        old.run("notes", "sqlite3 /notes/db 'delete from notes'")
-        sources = ("volumes/files/deleted", "command/files/mariadb", "command/files/notes", "command/files/postgres")
+        sources = ("volumes/files/deleted", "command/files/mariadb", "command/files/postgres")
         assert self.drkit("restore", "--to", "live", "--confirm", "lab", *(f"--only={name}" for name in sources))[
             "verified"
         ]

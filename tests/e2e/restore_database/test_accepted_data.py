@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import io
-import shutil
-import sqlite3
 from collections.abc import Iterator
-from contextlib import closing
 from functools import partial
 from pathlib import Path
 
@@ -367,38 +364,3 @@ def test_refused_mongodb_items_are_named_and_the_rest_is_restored(pod: CommandPo
     with mongo_server(pod, tmp_path / "new", replica_set=False):
         assert pod.restore(entry)[:2] == [f"the server refused {item}" for item in refused]
         assert pod.result.records == 4
-
-
-@pytest.mark.parametrize("in_use", [False, True])
-def test_sqlite_with_old_rows_and_another_page_size_comes_back(pod: CommandPod, tmp_path: Path, in_use: bool) -> None:
-    path = tmp_path / "db"
-    with closing(sqlite3.connect(path)) as app:
-        app.executescript("""PRAGMA page_size = 1024; CREATE TABLE t (a, b); INSERT INTO t VALUES (NULL, -1);
-            PRAGMA writable_schema = ON;
-            UPDATE sqlite_master SET sql = 'CREATE TABLE t (a NOT NULL, b CHECK (b > 0))'""")
-
-    entry = pod.back_up(preset="sqlite", path=str(path))
-    assert pod.verify(entry) == ContentReport()
-
-    path.unlink()
-    with closing(sqlite3.connect(path)) as app:
-        app.executescript("PRAGMA journal_mode = WAL; CREATE TABLE t (a, b)")
-        if not in_use:
-            app.close()
-        assert not pod.restore(entry)
-
-    with closing(sqlite3.connect(path)) as app:
-        assert app.execute("SELECT * FROM t").fetchall() == [(None, -1)]
-
-
-@pytest.mark.parametrize("journal", ["WAL", pytest.param("DELETE", marks=pytest.mark.hours)])
-def test_sqlite_that_is_always_locked_is_backed_up(pod: CommandPod, tmp_path: Path, journal: str) -> None:
-    (path := tmp_path / "app/db").parent.mkdir()
-    with closing(sqlite3.connect(path)) as app:
-        app.executescript(f"""PRAGMA locking_mode = EXCLUSIVE; PRAGMA journal_mode = {journal}; PRAGMA cache_size = 1;
-            CREATE TABLE t AS SELECT 1; BEGIN; INSERT INTO t VALUES (zeroblob(1000000))""")
-        entry = pod.back_up(preset="sqlite", path=str(path))
-    shutil.rmtree(path.parent)
-    assert not pod.restore(entry)
-    with closing(sqlite3.connect(path)) as app:
-        assert app.execute("SELECT * FROM t").fetchall() == [(1,)]

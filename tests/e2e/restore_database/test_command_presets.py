@@ -4,12 +4,7 @@ from __future__ import annotations
 
 import io
 import json
-import shutil
-import sqlite3
-import sys
-import threading
 from collections.abc import Iterator
-from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -31,7 +26,6 @@ from tests.support.kube.database_servers import (
 from tests.support.restore.step_runner import MANIFESTS
 from tests.support.stages import variants
 from tests.support.vault.verify_source import ContentReport
-from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -212,41 +206,3 @@ def test_mongodb(pod: CommandPod, tmp_path: Path, replica_set: bool) -> None:
         pod.run("mongodump", *login[:-1], f"--out={tmp_path}/out")
         assert "filename_1_uploadDate_1" in (tmp_path / "out/shop/fs.files.metadata.json").read_text()
     assert not pod.warnings
-
-
-@pytest.mark.parametrize("tool", ["sqlite3", "python3"])
-def test_sqlite_is_consistent_while_it_is_written(pod: CommandPod, tmp_path: Path, tool: str) -> None:
-    programs = {name: shutil.which(name) for name in (*FILE_TOOLS, "sh", "cat", "rm", "mktemp", "head", "wc")}
-    programs[tool] = (
-        sys.executable if tool == "python3" else f"{ensure_conda_environment('sqlite-3', ['sqlite 3.*'])}/bin/sqlite3"
-    )
-    for name, target in programs.items():
-        (tmp_path / name).symlink_to(str(target))
-    pod.env["PATH"] = str(tmp_path)
-    path = tmp_path / "app's data.db"
-    done = threading.Event()
-    with closing(sqlite3.connect(path, check_same_thread=False, timeout=60)) as app:
-        app.create_collation("own", lambda left, right: (left > right) - (left < right))
-        app.executescript("PRAGMA journal_mode = WAL; CREATE TABLE a (x); CREATE TABLE b (x TEXT COLLATE own UNIQUE)")
-
-        def write() -> None:
-            while not done.wait(0.001):
-                app.executescript("BEGIN; INSERT INTO a VALUES (zeroblob(20000)); INSERT INTO b VALUES (random()); END")
-
-        writer = threading.Thread(target=write)
-        writer.start()
-        try:
-            until(lambda: app.total_changes > 200)
-            entry = pod.back_up(preset="sqlite", path=str(path))
-        finally:
-            done.set()
-            writer.join()
-        counts = entry.details["counts"]
-        assert counts["a"] == counts["b"] >= 100
-        assert pod.verify(entry) == ContentReport()
-        assert_truncation_is_detected(pod, "sqlite")
-        app.executescript("DROP TABLE a")
-        fail_verification(pod, entry)
-        assert app.execute("SELECT name FROM sqlite_master WHERE type = 'table'").fetchall() == [("b",)]
-        assert not pod.restore(entry)
-        assert app.execute("SELECT count(*) FROM a").fetchone() == (counts["a"],)

@@ -37,10 +37,6 @@ def pod(tmp_path: Path) -> Iterator[CommandPod]:
 
 def back_up_one_record(pod: CommandPod, preset: str) -> SourceEntry:
     data = pod.scratch.parent / "data"
-    if preset == "sqlite":
-        pod.run("python3", "-c", f"import sqlite3; sqlite3.connect('{data}').execute('CREATE TABLE t AS SELECT 1')")
-        return pod.back_up(preset=preset, path=str(data))
-
     if preset == "redis":
         with redis_server(pod) as cli:
             pod.run(*cli, "set", "key", "content")
@@ -57,7 +53,7 @@ def back_up_one_record(pod: CommandPod, preset: str) -> SourceEntry:
         return pod.back_up(preset=preset)
 
 
-@pytest.mark.parametrize("preset", ["mariadb", "mysql", "mongodb", "redis", "sqlite"])
+@pytest.mark.parametrize("preset", ["mariadb", "mysql", "mongodb", "redis"])
 def test_dump_loads_under_landlock(pod: CommandPod, monkeypatch: pytest.MonkeyPatch, preset: str) -> None:
     """Pods and the systemd unit have no other sandbox."""
     use_sandbox(monkeypatch, LANDLOCK)
@@ -124,17 +120,15 @@ def test_own_commands_are_never_run(pod: CommandPod) -> None:
 @pytest.mark.docker
 @pytest.mark.hours
 @pytest.mark.timeout(COLD_START_SECONDS)
-@pytest.mark.parametrize("preset", ["mariadb", "sqlite"])
 def test_image_of_the_source_replaces_missing_programs(
-    pod: CommandPod, docker_engine: DockerClient, monkeypatch: pytest.MonkeyPatch, preset: str
+    pod: CommandPod, docker_engine: DockerClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("drkit.sources.commands.scratch_programs._find_all", lambda *_: [])
     image = pod.pod["spec"]["containers"][0]["image"] = build_image(docker_engine)
-    entry = back_up_one_record(pod, preset)
-    if preset == "mariadb":
-        with pytest.raises(PreflightFailed, match=r"is mariadbd .+ instead of mariadbd 5\.5") as moved:
-            pod.verify(entry.replace(details={**entry.details, "series": "5.5"}))
-        entry = entry.replace(details={**entry.details, "series": re.findall(r"\d+\.\d+", moved.value.message)[0]})
+    entry = back_up_one_record(pod, "mariadb")
+    with pytest.raises(PreflightFailed, match=r"is mariadbd .+ instead of mariadbd 5\.5") as moved:
+        pod.verify(entry.replace(details={**entry.details, "series": "5.5"}))
+    entry = entry.replace(details={**entry.details, "series": re.findall(r"\d+\.\d+", moved.value.message)[0]})
     assert pod.verify(entry) == ContentReport()
     assert not docker_engine.containers.list(all=True, filters={"label": LABEL, "ancestor": image})
 

@@ -158,7 +158,7 @@ def test_restore_overwrites_nothing_and_offers_no_resume(wiki: LiveWiki) -> None
 
 def test_nothing_is_overwritten_unless_it_was_saved(wiki: LiveWiki) -> None:
     wiki.write("oops")
-    wiki.sqlite.write_text("no database")
+    wiki.note.unlink()  # the command for its dump fails
     with pytest.raises(PreflightFailed, match="cannot save the current state"):
         undo(wiki, "wiki")
     assert (wiki.page.read_text(), wiki.query()) == ("oops", "oops")

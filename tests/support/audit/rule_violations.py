@@ -225,7 +225,7 @@ CASES = [
                 pod_spec("docfast", volumes=[{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]),
             ),
         )
-        for image in ("docker.io/bitnami/mariadb:11.4", "vaultwarden/server:1.34")
+        for image in ("docker.io/bitnami/mariadb:11.4", "valkey/valkey:9")
     ),
     *(
         Case("image-only-in-cluster", (APP,), container("docfast", image=f"{registry}/docfast:1"))

@@ -1,4 +1,4 @@
-"""The namespace ``wiki`` on a real control plane, with a volume, an SQLite file and a CloudNativePG Cluster.
+"""The namespace ``wiki`` on a real control plane, with a volume, a command source and a CloudNativePG Cluster.
 
 A thread imitates the scheduler, the kubelet, the provisioner and the operator. It binds pods through the API, so
 admission policies apply. Commands in pods run on this machine.
@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import json
 import shutil
-import sqlite3
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, cast
@@ -94,20 +93,19 @@ class LiveWiki:
         self.postgres = postgres
         self.pod = pod
         self.page = directory / "pages/uploads/a.png"
-        self.sqlite = directory / "notes/app.db"
+        self.note = directory / "notes/note"
         self.starts: list[tuple[object, object]] = []
         self._on_start: list[PodHook] = []
         self._on_stop: list[PodHook] = []
         self._heartbeat = ""
 
+        commands = {"backup": ["cat", str(self.note)], "restore": ["dd", f"of={self.note}"]}
         settings = {
             "cluster": {"name": "shop", "kubeconfig": str(cluster.running.kubeconfig)},
             "vaults": {name: {"url": str(directory / name), "passphrase": {"env": "PASSPHRASE"}} for name in _VAULTS},
             "volumes": [{"claim": f"wiki/{claim}", "optional": True} for claim in ("pages", *other_claims)],
             "shrinkage": {"ignore": ["manifests:core/configmaps"]},
-            "command_sources": [
-                {"workload": "wiki/notes", "preset": "sqlite", "path": str(self.sqlite), "optional": True}
-            ],
+            "command_sources": [{"workload": "wiki/notes", "commands": commands, "optional": True}],
         }
 
         file = directory / "drkit.yaml"
@@ -130,7 +128,7 @@ class LiveWiki:
             _object("postgresql.cnpg.io/v1", "Pooler", "pool", spec={"instances": 1, "cluster": {"name": "db"}}),
             *_workload("web", "pages", Path("/pages"), env=[{"name": "HOSTS", "value": "pool notes"}]),
             _object("v1", "Service", "notes", spec={"selector": {"app": "notes"}, "ports": [{"port": 1}]}),
-            *_workload("notes", "notes", self.sqlite.parent),
+            *_workload("notes", "notes", self.note.parent),
         ]
 
     def deploy(self) -> None:
@@ -147,16 +145,15 @@ class LiveWiki:
         until(lambda: [pod["status"]["phase"] for pod in self.plane.objects(f"{WIKI}/pods")] == ["Running"] * 3)
 
     def write(self, text: str) -> None:
-        """Write the same text to the file and both databases."""
+        """Write the same text to both files and the database."""
         script = f"drop table if exists note; create table note as select '{text}' as body"
         self.page.write_text(text)
-        with closing(sqlite3.connect(self.sqlite)) as sqlite, self.postgres.dsn("articles").connect() as session:
-            sqlite.executescript(script)
+        self.note.write_text(text)
+        with self.postgres.dsn("articles").connect() as session:
             session.execute(script)
 
     def read(self) -> list[object]:
-        with closing(sqlite3.connect(self.sqlite)) as sqlite:
-            return [self.page.read_text(), self.query(), sqlite.execute("select * from note").fetchone()[0]]
+        return [self.page.read_text(), self.query(), self.note.read_text()]
 
     def query(self, database: str = "articles") -> object:
         with self.postgres.dsn(database).connect() as session:

@@ -24,7 +24,9 @@ def test_overlapping_requests_to_stop_interrupt_borg_once(monkeypatch: pytest.Mo
         if pending:
             signal.raise_signal(pending.pop())
 
-    borg = creating.BorgCreate(on_file=lambda *_: None, on_stop=receive_pending_signal)
+    borg = creating.BorgCreate(
+        on_file=lambda *_: None, on_stop=receive_pending_signal, special_paths=(), store_special=lambda _: None
+    )
     with borg_state, borg._checkpoint_on_sigterm():
         signal.signal(signal.SIGINT, count_interrupt)
         signal.raise_signal(signal.SIGTERM)

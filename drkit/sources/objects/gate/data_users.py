@@ -84,9 +84,6 @@ def _find_clients(cluster: ClusterPods, pods: Sequence[Object], location: DataLo
         return set()
 
     candidates = [pod for pod in pods if not (is_part_of_database(pod) or provides_network(pod, cluster))]
-    if location.is_embedded:
-        # A tunnel or a dashboard in another namespace names every application, and serves all the others too.
-        candidates = [pod for pod in candidates if fields.namespace(pod) == location.namespace]
 
     config_maps = cluster.objects(ConfigMapView.resource)
     secrets = cluster.objects(SecretView.resource)

@@ -7,7 +7,8 @@ nor compare files with an archive without downloading it.
 
 ``protocol.py`` describes the conversation with drkit, and ``entry_point.py`` runs one of these tasks:
 
-- ``create.py`` backs up a volume.
+- ``create.py`` backs up a volume. ``sqlite_backup.py`` gives it consistent copies of SQLite databases, and
+  ``changes.py`` judges what has happened to the other files meanwhile.
 - ``extract.py`` fills an empty volume, or a directory on drkit's machine.
 - ``merge.py`` restores into a volume that has files, through ``staging.py``.
 - ``read.py`` lists and verifies archives, and ``export_repository.py`` packs one for a locked copy.

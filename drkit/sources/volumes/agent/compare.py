@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from drkit.borg_internals.items import Chunks, Item
 from drkit.borg_internals.local_files import current_attributes, stored_attributes
 from drkit.sources.volumes.agent.repository import OpenRepository
-from drkit.sources.volumes.agent.scan import status_of
+from drkit.sources.volumes.agent.scan import open_regular, status_of
 
 SELINUX_LABEL = b"security.selinux"
 """This attribute belongs to the node and the pod, so it is neither restored nor compared."""
@@ -60,8 +60,7 @@ def compare_chunks(repository: OpenRepository, path: str, chunks: Chunks) -> Ite
     hashed_data = None
     actual_id = b""
 
-    handle = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
-    try:
+    with open_regular(path) as handle:
         for chunk in chunks:
             repository.controller.steps += 1
             data = os.read(handle, chunk.size)
@@ -70,5 +69,3 @@ def compare_chunks(repository: OpenRepository, path: str, chunks: Chunks) -> Ite
                 actual_id = repository.borg.chunk_id(data)
 
             yield actual_id == chunk.id
-    finally:
-        os.close(handle)

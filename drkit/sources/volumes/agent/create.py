@@ -1,8 +1,8 @@
 """The task ``back_up``: run ``borg create`` in the volume, unless it is as it was at the previous backup.
 
-The volume is listed before and after Borg reads it. The differences between the two listings become warnings. If there
-are none, Borg has read every entry, and nothing changed just before the start, the archive is exactly the volume. Only
-then is the digest of the listing returned. The next backup reuses that archive if its own listing has the same digest.
+The volume is listed before and after Borg reads it, and ``changes.py`` judges the differences. If there are none, Borg
+has read every entry, and nothing changed just before the start, the archive is exactly the volume. Only then is the
+digest of the listing returned. The next backup reuses that archive if its own listing has the same digest.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import fcntl
 import os
 import shutil
 import sys
+import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -20,17 +21,22 @@ from pathlib import Path
 from typing import NamedTuple, TypedDict
 
 from drkit.borg_internals.creating import BorgCreate
+from drkit.sources.volumes.agent.changes import Changes, find_changes, is_below
 from drkit.sources.volumes.agent.controller import STOPPED, begin_stopping
 from drkit.sources.volumes.agent.protocol import Fields, TaskFailed, Total, format_names
 from drkit.sources.volumes.agent.repository import VolumeRepository
-from drkit.sources.volumes.agent.scan import NEVER_BACKED_UP, Listing, Walk, status_of
+from drkit.sources.volumes.agent.scan import NEVER_BACKED_UP, TIMESTAMP_NANOSECONDS, Listing, Walk, status_of
+from drkit.sources.volumes.agent.sqlite_backup import SqliteBackup, logs_of
+from drkit.sources.volumes.agent.sqlite_files import find_databases
 
-_TIMESTAMP_NANOSECONDS = 2 * 10**9
-"""The coarsest resolution of a file system's times. A second change within it may leave the times as they are."""
+_MAX_DATABASES = 1000
+"""The descriptor names each copy. Further databases are treated like any other file."""
 _MAX_REPORTED = 20
 _MAX_REASON_CHARACTERS = 200
 _ERROR_STATUS = "E"
 """Borg's letter for an entry that it could not read."""
+_CHANGED_STATUS = "C"
+"""Its letter for a file that changed while it read that file."""
 
 _MIN_CHECKPOINT_SECONDS = 10
 _MAX_CHECKPOINT_SECONDS = 600
@@ -42,6 +48,9 @@ class PreviousBackup(TypedDict):
     archive: str
     archive_id: str
     listing: str
+    files: int
+    bytes: int
+    sqlite: list[str]
 
 
 class _NewArchive(NamedTuple):
@@ -49,6 +58,7 @@ class _NewArchive(NamedTuple):
     added_bytes: int
     errors: dict[str, str]
     """Why Borg could not read an entry, by path."""
+    changed_during_own_read: set[str]
 
 
 def back_up(
@@ -57,6 +67,7 @@ def back_up(
     archive: str,
     previous: PreviousBackup | None,
     exclude: Sequence[str],
+    dumped: Sequence[str],
     compression: str,
     cache: str,
 ) -> Fields:
@@ -65,34 +76,59 @@ def back_up(
     Args:
         archive: the name for a new archive.
         exclude: shell-style patterns of the paths to leave out.
+        dumped: the directories whose changes are only recorded, because a dump has their data.
         cache: the directory for Borg's cache of this repository.
     """
+    controller = repository.controller
     started = time.time_ns()
-    before = Listing(Walk(repository.controller, exclude), since=started)
-    repository.controller.send(Total(before.bytes))
 
-    if previous and previous["listing"] == before.digest:
+    with _exclusive_cache(Path(cache)), tempfile.TemporaryFile(dir=cache) as spool:
+        before = Listing(Walk(controller, exclude), since=started, spool=spool)
+        controller.send(Total(before.bytes))
+
+        if previous and previous["listing"] == before.digest:
+            with repository.open() as opened:
+                if opened.has_archive(previous["archive"], previous["archive_id"]):
+                    return {"caches": before.caches[:_MAX_REPORTED], "warnings": list(_left_out(before)), **previous}
+
+        databases = find_databases(before, exclude, Path(cache))
+        sqlite = SqliteBackup(databases[:_MAX_DATABASES], Path(cache), controller)
+        created = _create_archive(repository, archive, _borg_options(before, exclude, compression), sqlite)
+
+        after = Listing(Walk(controller, exclude), since=started)
+        all_changes = find_changes(before, after)
+
+    copied_files = sqlite.copied | logs_of(list(sqlite.copied))
+    in_dumped = all_changes.select(lambda path: path not in copied_files and is_below(path, dumped))
+    changes = all_changes.select(lambda path: path not in copied_files and not is_below(path, dumped))
+    if changes.grown or changes.touched:
         with repository.open() as opened:
-            if opened.has_archive(previous["archive"], previous["archive_id"]):
-                return {**_describe(before, before), **previous}
+            changes.check_contents(opened.archive(archive, created.archive_id))
 
-    with _exclusive_cache(Path(cache)):
-        created = _create_archive(repository, archive, _borg_options(before, exclude, compression))
+    # The rules for other files do not know that a database and its logs belong together.
+    uncopied_files = {*sqlite.not_copied, *logs_of(list(sqlite.not_copied))}
+    torn = {*changes.torn_files(created.changed_during_own_read), *(changes.with_new_content & uncopied_files)}
+    moved = [path for path in after.moved_since(before) if not is_below(path, dumped)]
 
-    after = Listing(Walk(repository.controller, exclude), since=started)
-    is_settled = after.digest == before.digest and after.changed_at < started - _TIMESTAMP_NANOSECONDS
-    is_reusable = is_settled and not created.errors
+    is_settled = after.digest == before.digest and after.changed_at < started - TIMESTAMP_NANOSECONDS
+    is_reusable = is_settled and not created.errors and sqlite.not_copied.keys() <= sqlite.without_logs
 
     # It is no failure that Borg could not read an entry which the application removed or replaced meanwhile.
     unreadable = [(path, reason) for path, reason in created.errors.items() if _is_unchanged(path, since=started)]
 
     return {
-        **_describe(before, after),
         "archive": archive,
         "archive_id": created.archive_id,
         "added": created.added_bytes,
         "listing": after.digest if is_reusable else "",
+        **_count_stored(after, sqlite),
+        "caches": after.caches[:_MAX_REPORTED],
         "unreadable": dict(unreadable[:_MAX_REPORTED]),
+        "sqlite": sorted(sqlite.copied | (sqlite.without_logs - all_changes.with_new_content)),
+        "was_quiet": not (torn or moved or changes.rewritten or changes.replaced or changes.removed),
+        "copied_while_running": sorted(torn)[:_MAX_REPORTED],
+        "dumped_while_running": bool(in_dumped.with_new_content),
+        "warnings": [*_changed(changes, moved), *_not_copied(sqlite, databases, all_changes), *_left_out(after)],
     }
 
 
@@ -116,17 +152,22 @@ def _checkpoint_seconds(listing: Listing) -> int:
     return min(max(seconds_for_files, seconds_for_data, _MIN_CHECKPOINT_SECONDS), _MAX_CHECKPOINT_SECONDS)
 
 
-def _create_archive(repository: VolumeRepository, name: str, options: Sequence[str]) -> _NewArchive:
+def _create_archive(
+    repository: VolumeRepository, name: str, options: Sequence[str], sqlite: SqliteBackup
+) -> _NewArchive:
     errors: dict[str, str] = {}
+    changed = set()
 
     def note_file(status: str | None, path: str) -> None:
         repository.controller.steps += 1
-        if status == _ERROR_STATUS:
+        if status == _CHANGED_STATUS:
+            changed.add(path)
+        elif status == _ERROR_STATUS:
             # The agent keeps the end of stderr, where Borg has just logged "PATH: REASON".
             _, _, reason = str(sys.stderr).rpartition(f"{path}: ")
             errors[path] = reason.strip()[:_MAX_REASON_CHARACTERS]
 
-    borg = BorgCreate(on_file=note_file, on_stop=begin_stopping)
+    borg = BorgCreate(on_file=note_file, on_stop=begin_stopping, special_paths=sqlite.paths, store_special=sqlite.store)
     repository.controller.done_bytes = borg.processed_bytes
     repository.provide_passphrase()
     borg.run(["--lock-wait", str(repository.lock_wait), *options, f"{repository.url}::{name}", "."])
@@ -135,31 +176,39 @@ def _create_archive(repository: VolumeRepository, name: str, options: Sequence[s
         raise SystemExit(STOPPED)
     if borg.archive_id is None:
         raise TaskFailed("SourceFailed", "Borg stored no archive")
-    return _NewArchive(borg.archive_id, borg.added_bytes(), errors)
+    return _NewArchive(borg.archive_id, borg.added_bytes(), errors, changed)
 
 
-def _describe(before: Listing, after: Listing) -> Fields:
-    return {
-        "files": after.files,
-        "bytes": after.bytes,
-        "caches": after.caches[:_MAX_REPORTED],
-        "has_postgres": after.has_postgres,
-        "warnings": list(_warnings(before, after)),
-    }
+def _count_stored(listing: Listing, sqlite: SqliteBackup) -> Fields:
+    """Count the files without the logs of the copied databases. These come and go, which would look like a loss."""
+    logs = [status for status in map(status_of, logs_of(list(sqlite.copied))) if status]
+    log_bytes = sum(status.st_size for status in logs)
+    return {"files": max(listing.files - len(logs), len(sqlite.copied)), "bytes": max(listing.bytes - log_bytes, 0)}
 
 
-def _warnings(before: Listing, after: Listing) -> Iterator[str]:
-    if after.changed and after.digest != before.digest:
-        yield f"written to while it was read: {format_names(sorted(after.changed))}"
-    if moved := after.moved_since(before):
+def _changed(changes: Changes, moved: list[str]) -> Iterator[str]:
+    if changes.replaced:
+        names = format_names(sorted(changes.replaced))
+        yield f"replaced while the volume was read, and may not fit the other files: {names}"
+    if moved:
         yield f"moved while it was read, and may be missing: {format_names(moved)}"
 
-    if after.mounts:
-        yield f"on another file system, and not backed up: {format_names(after.mounts)}"
-    if "." in after.caches:
+
+def _not_copied(sqlite: SqliteBackup, databases: list[str], changes: Changes) -> Iterator[str]:
+    intact = sqlite.without_logs - changes.with_new_content
+    reasons = [f"{path} ({reason})" for path, reason in sorted(sqlite.not_copied.items()) if path not in intact]
+    reasons += [f"{path} (the volume has more than {_MAX_DATABASES})" for path in databases[_MAX_DATABASES:]]
+    if reasons:
+        yield f"SQLite databases that are stored as plain files, and are not opened in tests: {format_names(reasons)}"
+
+
+def _left_out(listing: Listing) -> Iterator[str]:
+    if listing.mounts:
+        yield f"on another file system, and not backed up: {format_names(listing.mounts)}"
+    if "." in listing.caches:
         yield "in the volume's root, so nothing else is backed up: CACHEDIR.TAG"
-    if after.too_long:
-        example = after.too_long[0]
+    if listing.too_long:
+        example = listing.too_long[0]
         yield f"nested too deeply to be restored: {example[:60]}…"
 
 

@@ -12,7 +12,6 @@ from __future__ import annotations
 import os
 import stat
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from os.path import basename
 from typing import NamedTuple
@@ -23,18 +22,11 @@ from drkit.sources.volumes.agent import compare
 from drkit.sources.volumes.agent.extract import parents, selection
 from drkit.sources.volumes.agent.protocol import Fields, TaskFailed, format_names
 from drkit.sources.volumes.agent.repository import VolumeArchive, VolumeRepository
-from drkit.sources.volumes.agent.scan import STAGING, Walk, status_of
+from drkit.sources.volumes.agent.scan import STAGING, Walk, read_head, status_of
+from drkit.sources.volumes.agent.sqlite_files import DATABASE_HEADER, JOURNAL_HEADER, LOG_SUFFIXES, WAL_HEADERS
 from drkit.sources.volumes.agent.staging import fill_staging, open_staging, publish_staged
 
-_LOG_SUFFIXES = ("-wal", "-shm", "-journal")
-_SQLITE_HEADERS = (
-    b"SQLite format 3\0",  # a database
-    bytes.fromhex("377f0682"),  # a write-ahead log with little-endian checksums
-    bytes.fromhex("377f0683"),  # the same with big-endian checksums
-    bytes.fromhex("d9d505f920a163d7"),  # a rollback journal
-)
-"""The first bytes of SQLite's files (sqlite.org/fileformat.html)."""
-_HEADER_BYTES = 16
+_SQLITE_HEADERS = (DATABASE_HEADER, *WAL_HEADERS, JOURNAL_HEADER)
 
 
 @dataclass
@@ -89,6 +81,9 @@ def merge(
         walk = Walk(repository.controller, exclude)
         sides = _read_sides(stored, paths, walk)
 
+        if prefer == "backup":
+            _renew_databases_with_foreign_logs(sides)
+
         deleted = _take_out_added(sides, walk) if exact else []
         writes, stale_logs = select_changes(sides, prefer=prefer)
         removals = [*deleted, *stale_logs]
@@ -110,7 +105,9 @@ def merge(
         if prefer == "backup":
             problems += _restore_directories(stored, sides.directories, paths)
 
-    return {"files": files, "problems": problems, "kept": format_names(sorted(kept)), "deleted": format_names(deleted)}
+    # No backup has the logs of a database that it has copied, so they are nothing that the user has added.
+    added = [name for name in deleted if sides.main_file(name) not in sides.backup or name in sides.backup]
+    return {"files": files, "problems": problems, "kept": format_names(sorted(kept)), "deleted": format_names(added)}
 
 
 # Comparing both sides
@@ -119,7 +116,7 @@ def merge(
 def _read_sides(archive: VolumeArchive, paths: Sequence[str], walk: Walk) -> Sides:
     is_requested = selection(paths)
     # Any requested path may turn out to be a database or a log, so the files that would go with it are read too.
-    companions = {_without_log_suffix(path) + suffix for path in paths for suffix in ("", *_LOG_SUFFIXES)}
+    companions = {_without_log_suffix(path) + suffix for path in paths for suffix in ("", *LOG_SUFFIXES)}
 
     sides = Sides()
     first_chunks: dict[str, Chunks] = {}
@@ -165,7 +162,8 @@ def _find_logs(names: Iterable[str], archive: VolumeArchive, first_chunks: Mappi
 
     def has_header(name: str) -> bool:
         stored_heads = archive.repository.read_chunks([chunk.id for chunk in first_chunks.get(name, ())])
-        return any(head.startswith(_SQLITE_HEADERS) for head in (_read_head(name), *stored_heads))
+        live_head = read_head(name, len(DATABASE_HEADER))
+        return any(head.startswith(_SQLITE_HEADERS) for head in (live_head, *stored_heads))
 
     candidates = {name: _without_log_suffix(name) for name in names if _without_log_suffix(name) != name}
 
@@ -184,15 +182,8 @@ def _leave_alone(sides: Sides, names: Iterable[str]) -> None:
             sides.volume.pop(name, None)
 
 
-def _read_head(name: str) -> bytes:
-    with suppress(OSError), os.fdopen(os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
-        if stat.S_ISREG(os.fstat(file.fileno()).st_mode):
-            return file.read(_HEADER_BYTES)
-    return b""
-
-
 def _without_log_suffix(name: str) -> str:
-    if not name.endswith(_LOG_SUFFIXES):
+    if not name.endswith(LOG_SUFFIXES):
         return name
 
     stem, _, _ = name.rpartition("-")
@@ -201,6 +192,15 @@ def _without_log_suffix(name: str) -> str:
 
 
 # Deciding what to change
+
+
+def _renew_databases_with_foreign_logs(sides: Sides) -> None:
+    """Have a database replaced even if only its log differs.
+
+    A running application keeps the removed log open, and would later write its pages to the file that it has open.
+    """
+    for log in _find_foreign_logs(sides):
+        sides.equal.discard(sides.main_file(log))
 
 
 def _take_out_added(sides: Sides, walk: Walk) -> list[str]:
@@ -261,7 +261,8 @@ def select_changes(sides: Sides, *, prefer: str) -> Changes:
         _refuse_any(conflicts, "files exist and differ from the backup", hint)
 
     replaced = {sides.main_file(name) for name in (*writes, *conflicts)}
-    return Changes(writes, removals=[log for log in foreign_logs if sides.main_file(log) in replaced])
+    removals = [log for log in foreign_logs if sides.main_file(log) in replaced]
+    return Changes(writes, removals)
 
 
 def _require_replaceable(sides: Sides, writes: Sequence[str], conflicts: Sequence[str]) -> None:

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import errno
 import hashlib
 import marshal
 import os
 import stat
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from itertools import chain, islice
 from os.path import basename, dirname
+from typing import IO, NamedTuple
 
 from drkit.borg_internals.local_files import CACHE_TAG, compile_pattern, is_cache_directory
 from drkit.sources.volumes.agent.controller import Controller
@@ -17,16 +19,29 @@ from drkit.sources.volumes.agent.controller import Controller
 STAGING = ".drkit-restore"
 NEVER_BACKED_UP = ("lost+found", STAGING)
 """Names in the volume's root. Even a new ext4 file system has ``lost+found``."""
+TIMESTAMP_NANOSECONDS = 2 * 10**9
+"""The coarsest resolution of a file system's times. A second change within it may leave the times as they are."""
 
 _OPEN_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 _MAX_RESTORABLE_BYTES = 4000
 """Linux limits a path to 4,096 bytes, and a restore may prefix it with its staging directory."""
 _BATCH_ENTRIES = 256
+_SIZE_BYTES = 4
 _MARSHAL_VERSION = 2
 """Later versions encode equal values differently, depending on their references."""
 
 Entry = tuple[str, os.stat_result]
 """A path and its status."""
+
+
+class FileState(NamedTuple):
+    """An entry as it was listed. Its times are in nanoseconds."""
+
+    path: str
+    inode: int
+    size: int
+    mtime: int
+    ctime: int
 
 
 class Walk:
@@ -103,26 +118,27 @@ class Listing:
 
     Args:
         since: the start of the backup, in nanoseconds since 1970.
+        spool: an empty file that keeps the entries for ``states``. They would take too much memory.
 
     Attributes:
         files: the number of regular files.
         bytes: their total size.
         digest: a hash of all names, inodes, sizes and times. Every change to a file or its metadata moves its ctime.
         changed_at: the newest ctime, in nanoseconds.
-        changed: the files with a ctime after ``since``.
+        changed: the paths of the files with a ctime around or after ``since``, by inode.
         directories: their paths by inode.
         too_long: the directories whose files no restore can create.
-        has_postgres: whether a PostgreSQL server is running on these files.
     """
 
-    def __init__(self, walk: Walk, since: int) -> None:
+    def __init__(self, walk: Walk, since: int, spool: IO[bytes] | None = None) -> None:
+        self.started = since
         self.files = 0
         self.bytes = 0
         self.changed_at = 0
-        self.changed: list[str] = []
+        self.changed: dict[int, str] = {}
         self.directories: dict[int, str] = {}
         self.too_long: list[str] = []
-        self.has_postgres = False
+        self._spool = spool
 
         hasher = hashlib.sha256()
         entries = chain([(".", os.lstat("."))], walk.below())
@@ -130,8 +146,11 @@ class Listing:
             states = [
                 (path, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns) for path, status in batch
             ]
-            hasher.update(marshal.dumps(states, _MARSHAL_VERSION))
-            self._add(batch, since)
+            encoded = marshal.dumps(states, _MARSHAL_VERSION)
+            hasher.update(encoded)
+            if spool:
+                spool.write(len(encoded).to_bytes(_SIZE_BYTES, "big") + encoded)
+            self._add(batch, since - TIMESTAMP_NANOSECONDS)
 
         self.digest = hasher.hexdigest()
         self.mounts = walk.mounts
@@ -149,19 +168,55 @@ class Listing:
                 continue
 
             if status.st_ctime_ns >= since:
-                self.changed.append(path)
-            if path.endswith("postmaster.pid"):
-                self.has_postgres = True
+                self.changed[status.st_ino] = path
 
     def _add_directory(self, path: str, status: os.stat_result) -> None:
         self.directories[status.st_ino] = path
         if len(os.fsencode(path)) > _MAX_RESTORABLE_BYTES:
             self.too_long.append(path)
 
+    def states(self) -> Iterator[FileState]:
+        """Yield all entries again, from the spool."""
+        assert self._spool is not None  # noqa: S101 - the caller has passed one
+
+        self._spool.seek(0)
+        while size := int.from_bytes(self._spool.read(_SIZE_BYTES), "big"):
+            yield from map(FileState._make, marshal.loads(self._spool.read(size)))  # noqa: S302 - written above
+
     def moved_since(self, earlier: Listing) -> list[str]:
         """Return the topmost directories that had another path in an earlier listing."""
         moved = {path for inode, path in self.directories.items() if earlier.directories.get(inode, path) != path}
         return sorted(path for path in moved if dirname(path) not in moved)
+
+
+@contextmanager
+def open_regular(path: str, directory: int | None = None) -> Iterator[int]:
+    """Open a regular file for reading, or raise ``OSError``. Nothing else that has taken its place is opened."""
+    entry = os.open(path, os.O_PATH | os.O_NOFOLLOW, dir_fd=directory)
+    try:
+        status = os.fstat(entry)
+        if not stat.S_ISREG(status.st_mode):
+            raise OSError(errno.EINVAL, f"{basename(path)} is not a regular file")
+
+        flags = os.O_RDONLY | os.O_NONBLOCK
+        try:
+            handle = os.open(f"/proc/self/fd/{entry}", flags | os.O_NOATIME)
+        except PermissionError:  # only the owner and root may keep the access time
+            handle = os.open(f"/proc/self/fd/{entry}", flags)
+    finally:
+        os.close(entry)
+
+    try:
+        yield handle
+    finally:
+        os.close(handle)
+
+
+def read_head(path: str, size: int, directory: int | None = None) -> bytes:
+    """Return the first bytes of a regular file, or none if it cannot be read."""
+    with suppress(OSError), open_regular(path, directory) as handle:
+        return os.read(handle, size)
+    return b""
 
 
 def status_of(path: str) -> os.stat_result | None:

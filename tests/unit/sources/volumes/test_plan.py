@@ -109,7 +109,7 @@ def test_volume_without_a_backup_is_no_loss_if_it_survived() -> None:
 def test_shared_storage_and_applications_wait_for_the_fence() -> None:
     assert "fence" in before(plan(NFS), LOAD)
     assert "fence" in before(plan(NFS, volumes="backup"), "merge-files shop/data")
-    assert "fence" in before(plan(now=None, preset="sqlite"), DUMP)
+    assert "fence" in before(plan(now=None, preset=None), DUMP)
 
 
 @pytest.mark.parametrize("mode", [ETCD, MANIFESTS])
@@ -154,16 +154,15 @@ def dump(name: str, preset: str | None, *claims: str) -> Any:
 
 
 def test_resumed_restore_starts_no_workload_before_the_fence_is_repeated() -> None:
-    restore = plan(others=(dump("app", "sqlite"), dump("cache", "redis")))
+    restore = plan(others=(dump("app", None), dump("cache", "redis")))
     for interrupted in ("load-dump shop/cache", "load-dump shop/app", "open-gate"):
         done = before(restore, interrupted) - {"fence", interrupted}
         assert [step.id for step in ready_steps(restore.steps, done, ())] == ["fence"]
 
 
 def test_application_starts_after_the_databases_that_it_may_use() -> None:
-    restore = plan(others=(dump("app", "sqlite"), dump("custom", None), dump("sql", "mysql")))
+    restore = plan(others=(dump("custom", None), dump("sql", "mysql")))
     assert "load-dump shop/sql" in before(restore, "load-dump shop/custom")
-    assert "load-dump shop/custom" in before(restore, "load-dump shop/app")
 
 
 def test_lost_claim_of_a_skipped_dump_counts_as_data_loss() -> None:

@@ -143,13 +143,6 @@ def test_only_the_users_of_missing_data_keep_waiting(missing: AwaitedData, expec
     assert held_by(GateStage.WAITING, [missing], *objects) == expected
 
 
-def test_shared_tunnel_does_not_wait_for_the_sqlite_file_of_one_application() -> None:
-    location = DataLocation(hosts=("shop/notes",), server=Ref("shop", "notes"), is_embedded=True)
-    callers = [workload(name, **arguments("http://notes.shop.svc")) for name in ("shop/importer", "edge/tunnel")]
-
-    assert held_by(GateStage.WAITING, [DUMP.replace(location=location)], *callers) == {"importer"}
-
-
 def test_pods_of_a_stateful_set_are_distinguished_by_their_claims() -> None:
     queue = workload("shop/queue", "StatefulSet")
     queue["spec"] |= {"replicas": 2, "volumeClaimTemplates": [{"metadata": {"name": "data"}}]}

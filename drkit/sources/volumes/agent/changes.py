@@ -1,0 +1,144 @@
+"""What happened to the files while Borg read them, and whether the archive may be torn because of it.
+
+The decision rests on what happened to a file, never on its name:
+
+- A file that is new or was only appended to is harmless. The archive has an earlier state of it.
+- A file that was *rewritten* in place may be torn, or may not fit the other files of its store.
+- A file that was *removed* beside one that has grown is the mark of a log-structured store, such as LevelDB, which has
+  merged its files. The archive may have neither the old file nor the new one.
+- A file that was *replaced* by a rename, or removed elsewhere, is complete in the archive or absent from it. That is a
+  reason to read the volume again, but not to distrust the archive.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import stat
+import struct
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, field
+from os.path import dirname
+
+from drkit.sources.volumes.agent import compare
+from drkit.sources.volumes.agent.repository import VolumeArchive
+from drkit.sources.volumes.agent.scan import FileState, Listing, status_of
+
+# From statx(2), which Python does not offer.
+_AT_FDCWD = -100
+_AT_SYMLINK_NOFOLLOW = 0x100
+_STATX_BTIME = 0x800
+_STATX = struct.Struct("I76xqI164x")
+"""The fields that the file system has filled, and the seconds and nanoseconds of the file's creation."""
+
+
+@dataclass
+class Changes:
+    """The paths of the files that existed at the start and have changed since.
+
+    Attributes:
+        touched: those of which only the metadata seems to have changed.
+    """
+
+    rewritten: set[str] = field(default_factory=set)
+    grown: set[str] = field(default_factory=set)
+    touched: set[str] = field(default_factory=set)
+    replaced: set[str] = field(default_factory=set)
+    removed: set[str] = field(default_factory=set)
+
+    @property
+    def with_new_content(self) -> set[str]:
+        return self.rewritten | self.grown | self.replaced | self.removed
+
+    def select(self, is_wanted: Callable[[str], bool]) -> Changes:
+        """Return the changes of some of the files."""
+        return Changes(**{kind: set(filter(is_wanted, paths)) for kind, paths in vars(self).items()})
+
+    def check_contents(self, archive: VolumeArchive) -> None:
+        """Count a file as rewritten unless it still starts with what the archive has of it."""
+        unchecked = self.grown | self.touched
+        for item, chunks in archive.contents():
+            if item.path not in unchecked:
+                continue
+
+            try:
+                is_prefix = all(compare.compare_chunks(archive.repository, item.path, chunks))
+            except OSError:  # it has been rotated or removed since
+                continue
+            if not is_prefix:
+                self.rewritten.add(item.path)
+
+        self.grown -= self.rewritten
+
+    def torn_files(self, changed_during_own_read: Collection[str]) -> list[str]:
+        """Return the files because of which an application may not be able to use the archive."""
+        growing_directories = {dirname(path) for path in self.grown}
+        merged = {path for path in self.removed if dirname(path) in growing_directories}
+
+        # A file that is a store by itself, and was read between two writes, is as a crash would have left it.
+        if len(self.rewritten) == 1:
+            (path,) = self.rewritten
+            has_changed_neighbor = any(dirname(other) == dirname(path) for other in self.with_new_content - {path})
+            if not has_changed_neighbor and path not in changed_during_own_read:
+                return sorted(merged)
+
+        return sorted(self.rewritten | merged)
+
+
+def find_changes(before: Listing, after: Listing) -> Changes:
+    """Compare the volume with its listing from before Borg read it. No file is opened."""
+    changes = Changes()
+    if after.digest == before.digest:
+        return changes
+
+    directories = set(before.directories.values())
+    for file in before.states():
+        if file.path in directories:
+            continue
+
+        status = status_of(file.path)
+        if status is None:
+            new_path = after.changed.get(file.inode)
+            was_renamed = new_path is not None and not _is_created_after(new_path, file)
+            if not was_renamed:
+                changes.removed.add(file.path)
+        elif (status.st_ino, status.st_size, status.st_ctime_ns) != (file.inode, file.size, file.ctime):
+            _add_change(changes, file, status)
+
+    return changes
+
+
+def _add_change(changes: Changes, file: FileState, status: os.stat_result) -> None:
+    is_same_file = status.st_ino == file.inode and not _is_created_after(file.path, file)
+    was_written = status.st_size < file.size or (status.st_size > 0 and status.st_mtime_ns != file.mtime)
+
+    if not is_same_file:
+        changes.replaced.add(file.path)
+    elif not stat.S_ISREG(status.st_mode):
+        return
+    elif status.st_size > file.size:
+        changes.grown.add(file.path)
+    elif was_written:
+        changes.rewritten.add(file.path)
+    else:
+        changes.touched.add(file.path)
+
+
+def _is_created_after(path: str, earlier: FileState) -> bool:
+    """Return whether an entry is known to be younger than a listed one. ext4 gives a free inode to the next file."""
+    try:
+        statx = ctypes.CDLL(None).statx
+    except AttributeError:  # it needs glibc 2.28
+        return False
+
+    result = ctypes.create_string_buffer(_STATX.size)
+    if statx(_AT_FDCWD, os.fsencode(path), _AT_SYMLINK_NOFOLLOW, _STATX_BTIME, result) != 0:
+        return False
+
+    filled, seconds, nanoseconds = _STATX.unpack(result.raw)
+    return bool(filled & _STATX_BTIME and seconds * 10**9 + nanoseconds > earlier.ctime)
+
+
+def is_below(path: str, directories: Sequence[str]) -> bool:
+    """Return whether a path is in one of the directories, of which ``.`` is the volume."""
+    return any(directory == "." or path.startswith(f"{directory}/") for directory in directories)
