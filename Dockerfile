@@ -25,8 +25,10 @@ RUN printf 'path-exclude=%s\n' '/usr/share/doc/*/*' '/usr/share/locale/*' '/usr/
     && apt-get clean && rm -rf /var/lib/apt/lists/* /etc/ssl/*/ssl-cert-snakeoil.* \
     && useradd --uid 10001 --user-group --home-dir /var/lib/drkit --create-home --shell /usr/sbin/nologin drkit
 
-FROM ${BUILD_BASE} AS libraries
-RUN apt-get update && apt-get install -y --no-install-recommends python3-hatchling python3-pip
+FROM ${BUILD_BASE} AS builder
+RUN apt-get update && apt-get install -y --no-install-recommends python3-cryptography python3-hatchling python3-pip
+
+FROM builder AS libraries
 # Further CA certificates in PEM format, for a proxy in front of PyPI. They stay in this stage.
 ARG CERTIFICATES=
 # The architecture of BASE as `uname -m` names it, if BUILD_BASE has another one. Bytecode is the same for all.
@@ -43,6 +45,14 @@ RUN printf '\n%s\n' "$CERTIFICATES" >> /etc/ssl/certs/ca-certificates.crt \
         $(seq -f "--platform=manylinux_2_%g_${MACHINE:-$(uname -m)}" 41 -1 17) \
     && rm -r "$site/bin" "$site/kubernetes/aio" \
     && python3 -m compileall -q -j0 "$site"
+
+# The Python and Borg that drkit brings to nodes of either architecture. With them, a restore downloads nothing.
+FROM builder AS node-runtime
+WORKDIR /src
+COPY drkit/__init__.py ./drkit/
+COPY drkit/common/__init__.py drkit/common/errors.py ./drkit/common/
+COPY drkit/node_runtime ./drkit/node_runtime
+RUN python3 -m drkit.node_runtime /node-runtime
 
 FROM libraries AS package
 COPY pyproject.toml README.md LICENSE ./
@@ -65,4 +75,5 @@ HEALTHCHECK NONE
 ENTRYPOINT ["tini", "--", "drkit"]
 CMD ["--help"]
 COPY --from=libraries /opt/drkit /opt/drkit
+COPY --from=node-runtime /node-runtime /opt/drkit/share/drkit/node-runtime
 COPY --from=package /package/opt/drkit /opt/drkit

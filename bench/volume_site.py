@@ -6,6 +6,7 @@ import ctypes
 import os
 import resource
 import shlex
+import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, replace
@@ -15,10 +16,12 @@ from bench.counting_proxy import READ, SENT, CountingProxy
 from bench.meter import Measurement, Program
 from bench.procfs import process_tree
 from bench.testbed import Testbed, borg
+from drkit.cluster.nodes.runtime import DIRECTORIES
 from drkit.common.errors import DrkitError
 from drkit_lab.storage_box_server import generate_ssh_key
 from tests.support.kube.api_server import MemoryApi, memory_api
 from tests.support.kube.api_server import resource as api_resource
+from tests.support.node_runtime import shared_runtime
 
 NAMESPACE = "bench"
 STORED = "stored"
@@ -30,7 +33,7 @@ _HOST = "kubernetes.io/hostname"
 _NODES = api_resource("nodes", "Node", namespaced=False)
 _VOLUMES = api_resource("persistentvolumes", "PersistentVolume", namespaced=False)
 _CLAIMS = api_resource("persistentvolumeclaims", "PersistentVolumeClaim")
-# The node has the same Borg as the other tools, and keeps its cache out of this machine's /var/cache.
+# The node keeps its caches out of this machine's /var/cache.
 _NODE_SHELL = """
 export PATH={programs}:$PATH
 exec unshare --mount sh -c 'mount --bind "$0" /var/cache && exec sh -c "$SSH_ORIGINAL_COMMAND"' {cache}
@@ -161,6 +164,8 @@ def open_volume_site(testbed: Testbed) -> Iterator[VolumeSite]:
 
         site = VolumeSite(testbed, api, to_box, to_nodes)
         (site.directory / "cache").mkdir(parents=True)
+        # A node gets drkit's Python and Borg only once, so that is no part of a backup's cost.
+        shutil.copytree(shared_runtime().parent, site.directory / "cache" / Path(DIRECTORIES[0]).name, symlinks=True)
         site.storage.mkdir()
         _install_keys(site)
         yield site

@@ -130,7 +130,7 @@ class BorgCreate:
     def added_bytes(self) -> int:
         """Return how much of the stored archive was new to the repository."""
         added = int(self._archive.stats.usize)
-        if hasattr(self._archive, "meta_stats"):  # Borg 1.4 counts metadata separately
+        if hasattr(self._archive, "meta_stats"):  # later versions than 1.4.0 count metadata separately
             added += self._archive.meta_stats.usize
         return added
 

@@ -25,7 +25,7 @@ _STATUSES = {
     "IntegrityError": 90,
     "DecompressionError": 92,
 }
-"""The exit statuses of Borg 1.4 by class of error. Borg 1.2 does not have them."""
+"""The exit statuses of Borg 1.4 by class of error. A ``borg serve`` of version 1.2 sends only the class."""
 
 _MISSING_FILE = re.compile(r"No such file.*/[0-9a-f]{32}/(?P<file>data/\d+/\d+|index\.\d+)\b")
 """A segment or the index of a linked repository, whose directory has a name of 32 hex digits."""

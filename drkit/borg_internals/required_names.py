@@ -12,7 +12,7 @@ from opcode import opmap
 from types import FunctionType
 from typing import NamedTuple
 
-SUPPORTED_VERSIONS = ("1.2.", "1.4.")
+_SUPPORTED_VERSION = "1.4."
 
 
 class Names(NamedTuple):
@@ -57,7 +57,7 @@ AGENT = (
     Names("borg.archive:MetadataCollector", uses=("stat_ext_attrs",)),
     Names("borg.constants", uses=("CACHE_TAG_NAME",)),
     Names("borg.crypto.key:RepoKey", uses=("decrypt", "id_hash", "logically_encrypted")),
-    Names("borg.helpers:Error", uses=("get_message",)),
+    Names("borg.helpers:Error", uses=("exit_mcode", "get_message")),
     Names("borg.helpers:Location", uses=("path", "proto")),
     Names("borg.helpers:Manifest", uses=("archives", "load")),
     Names("borg.helpers:Manifest.Operation", uses=("READ",)),
@@ -99,11 +99,8 @@ AGENT_BACKUP = (
 )
 """For the agent's ``borg create``, in addition to both other groups."""
 
-OPTIONAL = (
-    Names("borg.archive:Archive", uses=("meta_stats",)),
-    Names("borg.helpers:Error", uses=("exit_mcode",)),
-)
-"""Used if they exist. Borg 1.2 does not have them."""
+OPTIONAL = (Names("borg.archive:Archive", uses=("meta_stats",)),)
+"""Used if they exist. Borg 1.4.0 does not have them."""
 
 
 class UnsupportedBorg(Exception):
@@ -114,12 +111,12 @@ def require_names(*required: Names) -> None:
     """Import the modules that have these names. Call this before any of them is patched.
 
     Raises:
-        UnsupportedBorg: Borg is missing, has another version than 1.2 or 1.4, or does not have one of the names.
+        UnsupportedBorg: Borg is missing, has another version than 1.4, or does not have one of the names.
     """
     try:
         version = import_module("borg").__version__
-        if not version.startswith(SUPPORTED_VERSIONS):
-            raise UnsupportedBorg(f"Borg {version} is neither 1.2 nor 1.4")
+        if not version.startswith(_SUPPORTED_VERSION):
+            raise UnsupportedBorg(f"Borg {version} is not 1.4")
 
         missing = [name for names in required for name in _find_missing(names)]
     except ImportError as error:

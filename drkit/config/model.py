@@ -83,7 +83,7 @@ class Config(Model):
     volumes: list[VolumeSelector] = []
     """The PersistentVolumeClaims whose files are backed up."""
     volume_image: Image | None = None
-    """drkit's image, to read and fill volumes in Jobs. Default: ``kubernetes.image``, or else each node's own Borg."""
+    """drkit's image, to read and fill volumes in Jobs. Default: ``kubernetes.image``, or else SSH is used."""
     skip_volumes: list[str] = []
     """Shell patterns for the claims (``NAMESPACE/NAME``) that need no backup. A rebuild may leave them empty."""
     command_sources: list[CommandSourceConfig] = []

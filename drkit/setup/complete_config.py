@@ -45,7 +45,6 @@ from drkit.setup.hetzner_project import DiscoveredProject, match_project
 from drkit.setup.vault_keys import make_vault_keys, vault_login
 from drkit.sources.commands.suggest_dump import suggest_dump
 from drkit.sources.kinds import discover_sources, find_uncovered
-from drkit.sources.volumes.checks import offer_borg
 from drkit.vault.points.archive_names import slug
 
 _log = logging.getLogger(__name__)
@@ -233,17 +232,6 @@ def _add_volumes(file: Path, api: KubeApi, ask: Ask) -> Iterator[str]:
     if claims and ask(f"Back up the files of {', '.join(claims)}?"):
         _append_sources(file, {"volumes": [{"claim": claim} for claim in claims]})
         yield f"added: the files of {', '.join(claims)}"
-
-
-def install_programs(file: Path, ask: Ask) -> Iterator[str]:
-    """Offer to install Borg on the nodes, which they need to back up volumes."""
-    config = load_config(file)
-    if not (config.volumes and config.cluster.is_configured):
-        return
-
-    api = connect_cluster(config.cluster)
-    if api:
-        yield from offer_borg(config, api, ask)
 
 
 def add_target(file: Path, choices: SetupChoices) -> Iterator[str]:

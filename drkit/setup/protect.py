@@ -36,7 +36,6 @@ from drkit.setup.complete_config import (
     add_read_token,
     add_sources,
     add_target,
-    install_programs,
 )
 from drkit.setup.discover import READ_TOKEN_VARIABLE, TOKEN_FILE
 from drkit.setup.start_jobs import start_jobs
@@ -56,7 +55,6 @@ def complete_config(file: Path, choices: SetupChoices, ask: Ask) -> Iterator[Fin
     yield from _attempt("configuration", add_basics(file, choices))
     yield from _attempt("notification", add_notification(file, choices))
     yield from _attempt(SOURCES, add_sources(file, ask))
-    yield from _attempt("nodes", install_programs(file, ask))
 
     target_steps = list(_attempt("target", add_target(file, choices)))
     yield from target_steps

@@ -23,6 +23,7 @@ from pathlib import Path
 from drkit.common import process
 from drkit.common.errors import PreflightFailed
 from drkit.common.state import cache_dir, exclusive_lock, workspace
+from drkit.node_runtime.debian_mirror import apt_mirror
 from drkit_lab.image_recipes import DEBIAN_SUITE
 
 KUBERNETES_PROGRAMS = (
@@ -114,11 +115,11 @@ def install_postgresql(major: int = POSTGRESQL_MAJOR) -> Path:
         PreflightFailed: this version is not cached and cannot be downloaded.
     """
     download = partial(_download_conda, "PostgreSQL", [f"postgresql {major}.*", "pgvector", "postgis"])
-    return _install_once(f"postgresql-{major}-with-extensions", download, _cache_for_servers()) / "bin"
+    return _install_once(f"postgresql-{major}-with-extensions", download, cache_for_servers()) / "bin"
 
 
-def _cache_for_servers() -> Path:
-    """Return a cache for PostgreSQL servers. Root runs them as another user, who cannot enter root's home."""
+def cache_for_servers() -> Path:
+    """Return a cache for programs that root runs as another user, who cannot enter root's home."""
     if os.geteuid() != 0:
         return cache_dir()
 
@@ -147,14 +148,7 @@ def ensure_etcd() -> dict[str, Path]:
 @functools.cache
 def debian_mirror() -> str | None:
     """Return the Debian mirror that this machine's apt uses, or None on other distributions."""
-    argv = ["apt-get", "indextargets", "--format", "$(REPO_URI)", "Created-By: Packages", "Origin: Debian"]
-    try:
-        result = process.run(argv, deadline=30)
-    except FileNotFoundError:
-        return None
-
-    mirrors = result.stdout.decode().splitlines()
-    return next((mirror for mirror in mirrors if "security" not in mirror), None)
+    return apt_mirror()
 
 
 def _install_once(name: str, unpack: Callable[[Path, Path], object], cache: Path | None = None) -> Path:

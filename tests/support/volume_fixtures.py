@@ -7,10 +7,12 @@ from pathlib import Path
 
 import pytest
 
+from drkit.cluster.nodes import runtime
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.vault.borg import find_borg
 from drkit_lab.storage_box_server import BorgServer, generate_ssh_key
 from tests.contract.node_suite import shell_host
+from tests.support.node_runtime import shared_runtime
 from tests.support.ssh_logins import host_ssh_settings
 from tests.support.tcp_proxy import CuttingProxy, cutting_proxy
 from tests.support.volume_site import VolumeSite, volume_site
@@ -30,8 +32,9 @@ def node_host() -> Iterator[BorgServer]:
 
 
 @pytest.fixture
-def over_ssh(site: VolumeSite, node_host: BorgServer) -> Iterator[VolumeSite]:
-    """Yield a site whose node is reached over SSH, and runs the system's Borg."""
+def over_ssh(site: VolumeSite, node_host: BorgServer, monkeypatch: pytest.MonkeyPatch) -> Iterator[VolumeSite]:
+    """Yield a site whose node is reached over SSH, and has drkit's Python and Borg in its cache."""
+    monkeypatch.setattr(runtime, "DIRECTORIES", (str(shared_runtime().parent),))
     with closing(SshNode("k3s-w1", "127.0.0.1", host_ssh_settings(node_host))) as site.node:
         yield site
 

@@ -33,7 +33,7 @@ def test_only_listed_files_enter_the_build() -> None:
         if not arguments.startswith("--from=")
         for word in arguments.split()[:-1]
     }
-    assert sources == COPIED
+    assert {source.partition("/")[0] for source in sources} == COPIED
     assert not _arguments_of("ADD")
     ignored = (ROOT / ".dockerignore").read_text(encoding="utf-8").split("\n")
     rules = [line for line in ignored if line and not line.startswith("#")]

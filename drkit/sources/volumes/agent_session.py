@@ -33,12 +33,10 @@ from drkit.sources.volumes.agent.protocol import BLOCK_BYTES, Fields, Frame, enc
 from drkit.sources.volumes.repository_routes import LocalRoute, Route
 from drkit.vault.base import STALL_SECONDS
 from drkit.vault.borg import BorgVault
-from drkit.vault.borg_command import UNSUPPORTED_BORG_HINT
 
 R = TypeVar("R", bound=Value)
 _POLL_SECONDS = 0.2
 _MAX_REPORT_SECONDS = 30.0
-_NODE_BORG_HINT = "set volume_image in drkit.yaml to this version's image, or install another Borg 1.2 or 1.4 there"
 
 # The program that starts the agent. It reads a zip file of the given size from stdin into memory, and imports from it.
 # For a faster start, it turns the garbage collector off and hides pytest, which Borg imports if it is installed.
@@ -193,7 +191,7 @@ class _Session:
             has_started = True
             if isinstance(frame, protocol.Result):
                 return frame.fields
-            if isinstance(frame, protocol.Failure | protocol.BorgFailure | protocol.BorgRefused):
+            if isinstance(frame, protocol.Failure | protocol.BorgFailure):
                 raise self._error_for(frame)
             self._handle(frame)
 
@@ -232,15 +230,10 @@ class _Session:
             case _:
                 raise ValueError("a message that only drkit sends")
 
-    def _error_for(self, failure: protocol.Failure | protocol.BorgFailure | protocol.BorgRefused) -> errors.DrkitError:
+    def _error_for(self, failure: protocol.Failure | protocol.BorgFailure) -> errors.DrkitError:
         if isinstance(failure, protocol.BorgFailure):
             log = "\n".join(printable_name(line) for line in failure.log.splitlines())
             return self._route.explain(failure.status, log)
-
-        if isinstance(failure, protocol.BorgRefused):
-            message = f"cannot use the Borg of {self._location.name}: {_safe_text(failure.reason)}"
-            hint = UNSUPPORTED_BORG_HINT if self._location.is_local else _NODE_BORG_HINT
-            return errors.SourceFailed(message, hint, final=True)
 
         error_class: type[errors.DrkitError] = getattr(errors, failure.error)  # validated to be an ``ErrorName``
         return error_class(_safe_text(failure.message), _safe_text(failure.hint))

@@ -1,12 +1,7 @@
-"""What ``drkit check`` tests for volumes, and what ``drkit init`` installs for them.
-
-Borg reads a volume on its node: in a Job with drkit's image, or else over SSH with the node's own package of Borg.
-A check returns the text to show if it passes, and raises an error if it fails.
-"""
+"""What ``drkit check`` tests for volumes. A check returns the text to show if it passes, and raises if it fails."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
 
@@ -19,8 +14,7 @@ from drkit.common.errors import SourceFailed
 from drkit.config.model import Config
 from drkit.sources.volumes.claim_access import ClaimAccess
 from drkit.sources.volumes.claims import CLAIMS, select_claims
-from drkit.sources.volumes.job import uses_jobs
-from drkit.sources.volumes.node_agent import has_borg, install_borg, require_borg
+from drkit.sources.volumes.node_checks import node_checks
 from drkit.sources.volumes.source import claim_sources
 
 
@@ -31,7 +25,7 @@ def volume_checks(config: Config, api: KubeClient) -> list[CheckSpec]:
 
     return [
         CheckSpec("volumes", partial(check_volumes, config, api)),
-        CheckSpec("Borg for volumes", partial(check_borg, config, api)),
+        *node_checks(config, api, partial(_nodes_with_volumes, config, api)),
     ]
 
 
@@ -44,40 +38,6 @@ def check_volumes(config: Config, api: KubeClient) -> str:
     if is_required and not select_claims(config.volumes, list_items(api, CLAIMS)):
         raise SourceFailed("volumes: no claim has these labels", "list the claims: kubectl get pvc -A --show-labels")
     return "no selected claim has a volume yet"
-
-
-def check_borg(config: Config, api: KubeClient) -> str:
-    """Check that each node with a selected volume can run Borg, from drkit's image or from its own package."""
-    if uses_jobs(api, config):
-        return f"in Jobs with the image {config.volume_job_image}"
-
-    versions = (f"{node.name} has {require_borg(node)}" for node in _nodes_with_volumes(config, api))
-    return ", ".join(versions) or "no node has a selected volume yet"
-
-
-def offer_borg(config: Config, api: KubeClient, ask: Callable[[str], bool]) -> Iterator[str]:
-    """Install Borg on the nodes whose volumes need it, if the user agrees. Yield a line for each installation.
-
-    Args:
-        ask: gets one question for all nodes, and returns the user's answer.
-
-    Raises:
-        SourceFailed: a volume cannot be located, or an installation fails.
-    """
-    if uses_jobs(api, config):  # their image has Borg
-        return
-
-    nodes_without_borg = [node for node in _nodes_with_volumes(config, api) if not has_borg(node)]
-    if not nodes_without_borg:
-        return
-
-    names = ", ".join(node.name for node in nodes_without_borg)
-    if not ask(f"Volumes are read by Borg on their nodes. Install the package borgbackup on {names}?"):
-        return
-
-    for node in nodes_without_borg:
-        install_borg(node)
-        yield f"installed: Borg {require_borg(node)} on {node.name}"
 
 
 def _claims_with_volumes(config: Config, api: KubeClient) -> list[ClaimAccess]:

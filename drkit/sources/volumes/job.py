@@ -220,6 +220,9 @@ def _build_container(config: Config, mounts: VolumeMounts) -> Object:
         "securityContext": {
             "runAsUser": 0,
             "runAsGroup": 0,
+            # With SELinux, an ordinary container may use neither a hostPath nor the files of another pod. This type
+            # may, and it needs no relabeling, which would lock the volume's own pod out (container_selinux(8)).
+            "seLinuxOptions": {"type": "spc_t"},
             "allowPrivilegeEscalation": False,
             "readOnlyRootFilesystem": True,
             "seccompProfile": {"type": "RuntimeDefault"},

@@ -3,56 +3,42 @@
 The *agent* is drkit's Python program around Borg (``agent/``). It reads a volume for a backup, or fills it in a
 restore. Each volume has its own Borg repository beside the vault.
 
-The agent runs in a Job if drkit's image is configured, and otherwise over SSH with the node's own Borg. The node
-connects to the vault itself if the vault has a key for volumes, and otherwise its data passes through drkit. If a Job
-or a direct connection does not work, drkit warns and uses the alternative.
+The agent runs in a Job if drkit's image is configured, and otherwise over SSH, with the Python and the Borg that drkit
+brings to the node. The node connects to the vault itself if the vault has a key for volumes, and otherwise its data
+passes through drkit. If a Job or a direct connection does not work, drkit warns and uses the alternative.
 """
 
 from __future__ import annotations
 
 import logging
-import re
-import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import TypeVar
+from urllib.parse import urlsplit
+from weakref import WeakKeyDictionary
 
-from drkit.borg_internals.required_names import SUPPORTED_VERSIONS
 from drkit.cluster.kube.api import KubeClient
 from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.inventory import LocalNode
-from drkit.common import process, watchdog
-from drkit.common.errors import HostKeyError, SourceFailed, VaultUnreachable
+from drkit.cluster.nodes.runtime import ensure_python
+from drkit.common.errors import HostKeyError, VaultUnreachable
 from drkit.common.values import Value
 from drkit.config.model import Config
 from drkit.sources.volumes.agent_session import AgentLocation, AgentTask, run_agent
 from drkit.sources.volumes.claim_access import VolumeDirectory
 from drkit.sources.volumes.job import CACHE_PATH, VOLUME_PATH, JobNotStarted, VolumeMounts, start_job, uses_jobs
-from drkit.sources.volumes.repository_routes import DirectRoute, LocalRoute, RelayedRoute
+from drkit.sources.volumes.repository_routes import DirectRoute, LocalRoute, RelayedRoute, why_not_direct
 from drkit.vault.borg import BorgVault
 
 _log = logging.getLogger(__name__)
 
 R = TypeVar("R", bound=Value)
 NODE_CACHE = "/var/cache/drkit"
-INSTALL_HINT = "on that node: apt-get install borgbackup; or set volume_image in drkit.yaml"
 _PROBE_SECONDS = 60.0
-_INSTALL_SECONDS = 900.0
 
-# Runs the interpreter that the first line of the borg script names. A standalone binary of Borg has none.
-_PYTHON_OF_BORG = f"""
-python=$(head -c 200 "$(command -v borg)" 2>/dev/null | sed -n '1s/^#! *//p')
-case $python in *python*) exec $python "$@" ;; esac
-echo "Borg's package is not installed ({INSTALL_HINT})" >&2
-exit 1
-"""
-
-_INSTALL_SCRIPT = """
-command -v borg >/dev/null || ! command -v apt-get >/dev/null || flock /run/drkit-install.lock sh -c '
-    export DEBIAN_FRONTEND=noninteractive
-    apt-get update; apt-get -o DPkg::Lock::Timeout=600 install --yes --no-install-recommends borgbackup' >&2
-"""
+_relayed_hosts: WeakKeyDictionary[Node, set[str]] = WeakKeyDictionary()
+"""The hosts of vaults that a node has failed to use in this run. Its other volumes do not try again."""
 
 # Runs a command with the volume $1 mounted so that the kernel follows no symlink in it. Otherwise a running pod could
 # replace a directory with a symlink, and make root write anywhere on the node.
@@ -73,8 +59,8 @@ class NodeAgent:
     Attributes:
         warn: is called when the work takes a slower route than the configured one.
         writable: whether the task changes the volume.
-        is_new_node: whether a restore has just built the node. Then drkit installs Borg there, and fills the volume
-            even if the node cannot keep root from following symlinks.
+        is_new_node: whether a restore has just built the node. Then drkit fills the volume even if the node cannot
+            keep root from following symlinks.
     """
 
     config: Config
@@ -90,6 +76,10 @@ class NodeAgent:
         """The directory on the node for Borg's cache of this repository."""
         _, _, repository_name = self.repository.repository.url.rpartition("/")
         return f"{NODE_CACHE}/{repository_name}"
+
+    @property
+    def _vault_host(self) -> str:
+        return urlsplit(self.repository.repository.url).netloc
 
     def run(self, create_task: Callable[[AgentLocation], AgentTask], result: type[R]) -> R:
         """Run a task in the volume, and return its answer as a ``result``. Raises as ``run_agent`` does.
@@ -110,25 +100,35 @@ class NodeAgent:
                     # not mean that the node has no access, so a relay would not help.
                     if type(error) not in {VaultUnreachable, HostKeyError}:
                         raise
-                    problem = f"{location.name} cannot use the vault, so the data passes through drkit"
-                    self.warn(f"{problem}: {error.message}")
+                    self._give_up_direct_route(error)
 
             return run_agent(location, RelayedRoute(self.repository), task, result)
 
     def _direct_route(self) -> DirectRoute | None:
-        """Return the route on which the node logs in to the vault's host, or None if the vault allows none."""
+        """Return the route on which the node logs in to the vault's host, or None if there is none."""
+        node = self.directory.node
         settings = self.repository.repository
-        if not settings.url.startswith("ssh://"):
-            reason = "is on this machine"
-        elif settings.ssh.jump:
-            reason = "is behind a jump host"
-        elif not settings.ssh.volume_key:
-            reason = "has no ssh.volume_key"
+
+        if self._vault_host in _relayed_hosts.get(node, ()):
+            reason = "was out of its reach for another volume"
         else:
+            reason = why_not_direct(settings.url, settings.ssh)
+
+        if settings.ssh.volume_key and not reason:
             return DirectRoute(self.repository, settings.ssh.volume_key)
 
-        _log.info("relaying the data of %s: vault %s %s", self.directory.node.name, self.repository.name, reason)
+        _log.info("relaying the data of %s: vault %s %s", node.name, self.repository.name, reason)
         return None
+
+    def _give_up_direct_route(self, error: VaultUnreachable) -> None:
+        node = self.directory.node
+        hosts = _relayed_hosts.setdefault(node, set())
+        if self._vault_host in hosts:  # a concurrent transfer has warned
+            return
+
+        hosts.add(self._vault_host)
+        problem = f"{node.name} cannot use the vault, so the data passes through drkit"
+        self.warn(f"{problem}: {error.message}; to see what would avoid that: drkit check")
 
     @contextmanager
     def _open_location(self) -> Iterator[AgentLocation]:
@@ -147,20 +147,19 @@ class NodeAgent:
         except JobNotStarted as error:
             if self.is_new_node:
                 # This is expected: an image that is in no registry reaches a new node only with `drkit adopt`.
-                _log.info("using the Borg of the new node %s: the Job did not start", name)
+                _log.info("using SSH for the new node %s: the Job did not start", name)
             else:
-                self.warn(f"{error.message}; using the Borg of {name} instead")
+                self.warn(f"{error.message}; using SSH for {name} instead")
             return None
 
         return AgentLocation(name=name, start=job.start_python, directory=VOLUME_PATH, cache=CACHE_PATH)
 
     def _over_ssh(self) -> AgentLocation:
-        """Return how to start the agent with the node's own Borg, which is first installed on a new node."""
+        """Return how to start the agent on the node itself, which first gets drkit's Python and Borg if necessary."""
         node = self.directory.node
         path = self.directory.path
         is_local = isinstance(node, LocalNode)
-        if self.is_new_node and not is_local:
-            install_borg(node)
+        python = ensure_python(node)
 
         confine: list[str] = []
         if self.writable:
@@ -171,42 +170,8 @@ class NodeAgent:
 
         return AgentLocation(
             name=node.name,
-            start=lambda arguments: node.attach([*confine, *_python_of_borg(node), *arguments]),
+            start=lambda arguments: node.attach([*confine, python, *arguments]),
             directory=path,
             cache=str(self.repository.paths.cache / "agent") if is_local else self._cache,
             is_local=is_local,
         )
-
-
-def _python_of_borg(node: Node) -> Sequence[str]:
-    return [sys.executable] if isinstance(node, LocalNode) else ["sh", "-c", _PYTHON_OF_BORG, "sh"]
-
-
-def install_borg(node: Node) -> None:
-    """Install Borg's package on a node that has apt and no Borg, or raise ``SourceFailed``."""
-    with watchdog.own_deadline():
-        result = node.run(["sh", "-c", _INSTALL_SCRIPT], deadline=_INSTALL_SECONDS)
-    if result.status != 0:
-        raise SourceFailed(f"cannot install Borg on {node.name}: {process.tail(result.stderr)}", INSTALL_HINT)
-
-
-def has_borg(node: Node) -> bool:
-    """Return whether the node has a package of Borg 1.2 or 1.4. The agent checks the rest at the start of each task."""
-    return bool(_borg_version(node))
-
-
-def require_borg(node: Node) -> str:
-    """Return the version of the node's Borg, such as ``1.2.4``, or raise ``SourceFailed`` unless ``has_borg``."""
-    if version := _borg_version(node):
-        return version
-    raise SourceFailed(f"{node.name} has a volume, but no package of Borg 1.2 or 1.4", INSTALL_HINT)
-
-
-def _borg_version(node: Node) -> str:
-    argv = [*_python_of_borg(node), "-I", "-c", "import borg; print(borg.__version__)"]
-    output = node.run(argv, deadline=_PROBE_SECONDS).stdout.decode(errors="replace")
-
-    version = re.match(r"\d+\.\d+\.\d+", output)
-    if version is None or not output.startswith(SUPPORTED_VERSIONS):
-        return ""
-    return version.group()

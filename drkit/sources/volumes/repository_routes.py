@@ -36,6 +36,8 @@ Send = Callable[[Frame], None]
 _MAX_REQUEST_BYTES = 32 * 1024**2
 """Borg's largest object has 20 MiB."""
 _EXIT_SECONDS = 30.0
+NODE_CONNECT_SECONDS = 5
+"""A firewall drops packets without an answer. The relay always works, so a node need not wait long."""
 
 _RELAYED_METHODS = (
     b"negotiate",
@@ -116,6 +118,17 @@ class LocalRoute(Route):
         return replace(access, environment=environment, shell=self.repository.ssh_command())
 
 
+def why_not_direct(url: str, ssh: VaultSsh) -> str:
+    """Return what keeps nodes from logging in to a vault's host, such as ``is on this machine``; empty if nothing."""
+    if not url.startswith("ssh://"):
+        return "is on this machine"
+    if ssh.jump:
+        return "is behind a jump host"
+    if not ssh.volume_key:
+        return "has no ssh.volume_key"
+    return ""
+
+
 class DirectRoute(Route):
     """The node logs in to the vault's host with ``ssh.volume_key``. That key stays here, and signs only during a task.
 
@@ -147,7 +160,8 @@ class DirectRoute(Route):
         known_hosts = "".join(f"{host_keys.known_hosts_name(host, port)} {key.kind} {key.key}\n" for key in trusted)
 
         public_key = f"{self._key.get_name()} {self._key.get_base64()}"
-        return replace(access, shell=borg_command.remote_shell(VaultSsh()), login=(public_key, known_hosts))
+        shell = borg_command.remote_shell(VaultSsh(), connect_seconds=NODE_CONNECT_SECONDS)
+        return replace(access, shell=shell, login=(public_key, known_hosts))
 
     def sign(self, data: str) -> str:
         algorithm = "rsa-sha2-512" if self._key.get_name() == "ssh-rsa" else None  # the algorithm ssh-rsa uses SHA-1

@@ -1,4 +1,4 @@
-"""Copying kine's SQLite database on a local node, with python3 and with sqlite3."""
+"""Copying kine's SQLite database on a local node."""
 
 from __future__ import annotations
 
@@ -47,17 +47,6 @@ def connect(datastore: K3sServerInspection) -> sqlite3.Connection:
     return sqlite3.connect(f"{datastore.settings.database_directory}/state.db", timeout=30, check_same_thread=False)
 
 
-@pytest.fixture(params=["python3", "sqlite3"])
-def program(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
-    """Select the copy program. A broken python3 forces the fallback to sqlite3."""
-    if request.param == "sqlite3":
-        (tmp_path / "bin").mkdir()
-        (tmp_path / "bin/python3").write_text("#!/bin/sh\nexit 1\n")
-        (tmp_path / "bin/python3").chmod(0o755)
-        monkeypatch.setenv("PATH", f"{tmp_path}/bin:{os.environ['PATH']}")
-    return str(request.param)
-
-
 def copy(datastore: K3sServerInspection) -> tuple[bytes, dict[str, Any]]:
     """Return the content and details of a copy."""
     with snapshot_sqlite(LocalNode("server-1"), datastore, "20260301T120000Z-ABC") as stream:
@@ -77,16 +66,14 @@ def leftovers(datastore: K3sServerInspection) -> list[str]:
     return [name for name in os.listdir(datastore.settings.database_directory) if "drkit" in name]  # noqa: PTH208 - names
 
 
-def test_copy_is_complete_and_leaves_no_files(server: K3sServerInspection, program: str, tmp_path: Path) -> None:
+def test_copy_is_complete_and_leaves_no_files(server: K3sServerInspection, tmp_path: Path) -> None:
     content, details = copy(server)
     assert details == {"revision": 503, "rows": 503, "bootstrap": [server.bootstrap_key]}
     assert differences(content, details, tmp_path) == []
     assert leftovers(server) == []
 
 
-def test_copy_ends_and_is_consistent_while_writes_go_on(
-    server: K3sServerInspection, program: str, tmp_path: Path
-) -> None:
+def test_copy_ends_and_is_consistent_while_writes_go_on(server: K3sServerInspection, tmp_path: Path) -> None:
     """A copy that restarts at each write never ends, because this database takes longer than the pause between two."""
     with closing(connect(server)) as database, database:
         put(database, "/registry/large", value=bytes(20_000_000))
@@ -115,7 +102,7 @@ def test_copy_ends_and_is_consistent_while_writes_go_on(
     assert differences(content, details, tmp_path) == []
 
 
-def test_leftover_copy_of_a_dead_run_is_removed(server: K3sServerInspection, program: str) -> None:
+def test_leftover_copy_of_a_dead_run_is_removed(server: K3sServerInspection) -> None:
     directory = server.settings.database_directory
     for name in ("state.db.drkit-4194303-old", "state.db.drkit-note"):
         with open(f"{directory}/{name}", "wb"):  # noqa: PTH123 - the path is a string
@@ -132,7 +119,7 @@ def test_copy_of_a_run_in_another_pid_namespace_is_kept(server: K3sServerInspect
     assert leftovers(server) == ["state.db.drkit-4194303-running"]
 
 
-def test_a_damaged_database_is_refused(server: K3sServerInspection, program: str) -> None:
+def test_a_damaged_database_is_refused(server: K3sServerInspection) -> None:
     with closing(connect(server)) as database:
         database.execute("pragma wal_checkpoint(truncate)")
     path = f"{server.settings.database_directory}/state.db"

@@ -1,4 +1,4 @@
-"""A real Borg from which one name was removed is refused before any work, by the guard and by the agent on a node."""
+"""A real Borg from which one name was removed is refused before any work, by the guard and by the agent."""
 
 import sys
 from pathlib import Path
@@ -24,24 +24,11 @@ def test_guard_refuses_it(site: VolumeSite, monkeypatch: pytest.MonkeyPatch) -> 
     assert not Path(vault.repository.url).exists()
 
 
-@pytest.mark.slow
-def test_agent_refuses_it(over_ssh: VolumeSite, monkeypatch: pytest.MonkeyPatch) -> None:
-    bootstrap = agent_session._BOOTSTRAP
+def test_agent_refuses_it(site: VolumeSite, monkeypatch: pytest.MonkeyPatch) -> None:
+    removal = "import borg.archiver; del borg.archiver.FilesystemObjectProcessors"
+    monkeypatch.setattr(agent_session, "_BOOTSTRAP", f"{removal}\n{agent_session._BOOTSTRAP}")
 
-    def remove_on_the_node(name: str) -> None:
-        monkeypatch.setattr(agent_session, "_BOOTSTRAP", f"import borg.archiver; del {name}\n{bootstrap}")
-
-    (over_ssh.root / "file").write_text("content")
-    over_ssh.back_up()
-    over_ssh.lose_files()
-
-    remove_on_the_node("borg.archive.MetadataCollector")
-    with pytest.raises(DrkitError, match=r"cannot use the Borg of k3s-w1: .*\.MetadataCollector") as refusal:
-        over_ssh.load()
-    assert "volume_image" in refusal.value.hint
-    assert not list(over_ssh.root.iterdir())
-
-    remove_on_the_node("borg.archiver.FilesystemObjectProcessors")
     with pytest.raises(DrkitError, match=r"does not have borg\.archiver\.FilesystemObjectProcessors"):
-        over_ssh.back_up()
-    assert len(over_ssh.repository.archives()) == 1
+        site.back_up()
+
+    assert not site.repository.archives()

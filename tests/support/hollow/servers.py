@@ -19,10 +19,12 @@ from typing import Any
 
 import pytest
 
+from drkit.cluster.nodes.runtime import DIRECTORIES
 from drkit_lab import packages
 from drkit_lab.k3s.standin import paths
 from drkit_lab.k3s.standin_build import UNITS
 from tests.support import ROOT
+from tests.support.node_runtime import shared_runtime
 from tests.support.waiting import until
 
 _SUBNET = IPv4Network("10.9.0.0/24")
@@ -88,9 +90,10 @@ class HollowServer:
 class HollowNetwork:
     """Boots servers that accept the SSH key in ``home``, and adds their host keys to its ``known_hosts``."""
 
-    def __init__(self, home: Path, programs: dict[str, Path], clean_up: ExitStack) -> None:
+    def __init__(self, home: Path, programs: dict[str, Path], runtime: Path, clean_up: ExitStack) -> None:
         self._ssh = home / ".ssh"
         self._programs = programs
+        self._runtime = runtime
         self._clean_up = clean_up
         self._addresses = (address for address in _SUBNET.hosts() if address != _GATEWAY)
 
@@ -143,6 +146,7 @@ class HollowNetwork:
             argv += ["--ro-bind-try", shared, shared]
         if sys.base_prefix != "/usr":
             argv += ["--ro-bind", sys.base_prefix, sys.base_prefix]
+        argv += ["--bind", str(self._runtime.parent), DIRECTORIES[0]]
         for program, path in self._programs.items():
             argv += ["--ro-bind", str(path), paths.program(program)]
 
@@ -162,6 +166,7 @@ def hollow_network(home: Path) -> Iterator[HollowNetwork]:
         pytest.skip("only root can boot hollow servers")
 
     programs = {**packages.ensure_kubernetes(), **packages.ensure_etcd()}
+    runtime = shared_runtime()
 
     with _own_network_namespace(), ExitStack() as clean_up:
         _run(f"""
@@ -169,7 +174,7 @@ def hollow_network(home: Path) -> Iterator[HollowNetwork]:
             ip link add switch up address 02:00:00:00:00:01 type bridge
             ip address add {_GATEWAY}/{_SUBNET.prefixlen} dev switch""")
 
-        yield HollowNetwork(home, programs, clean_up)
+        yield HollowNetwork(home, programs, runtime, clean_up)
 
 
 @contextmanager

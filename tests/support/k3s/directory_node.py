@@ -17,11 +17,15 @@ from drkit.cluster.nodes.inventory import LocalNode
 from drkit.sources.k3s.file_archive import NodeFile, read_node_files
 from drkit.sources.k3s.server_files import ServerFilesSource
 from tests.support.lab.node_access import read_source
+from tests.support.node_runtime import shared_runtime
 
 _UNSHARE = ("unshare", "--map-root-user", "--mount")
-_ENTER = """
-cd "$1" && shift || exit 1
-for name in var run root srv etc; do mount --no-mtab --no-canonicalize --bind "./$name" "/$name" || exit 1; done
+_RUNTIME = "/run/runtime"
+_ENTER = f"""
+cd "$1" || exit 1
+if [ "$2" ]; then mkdir -p .{_RUNTIME} && mount --no-mtab --bind "$2" .{_RUNTIME} || exit 1; fi
+shift 2
+for name in var run root srv etc; do mount --no-mtab --no-canonicalize --rbind "./$name" "/$name" || exit 1; done
 PATH=/srv/bin:$PATH exec "$@"
 """
 
@@ -56,6 +60,7 @@ class DirectoryNode(LocalNode):
         return read_node_files(io.BytesIO(content)), details
 
     def _start(self, argv: Sequence[str], size: int, deadline: float | None) -> WatchedProcess:
-        # The test's interpreter may be in /root, so this uses the system's, which has Borg too.
-        argv = ["/usr/bin/python3" if word == sys.executable else word for word in argv]
-        return super()._start([*_UNSHARE, "sh", "-c", _ENTER, "sh", str(self.root), *argv], size, deadline)
+        # The test's interpreter may be in /root, so this node has the one that drkit brings to other machines.
+        runtime = str(shared_runtime()) if sys.executable in argv else ""
+        argv = [f"{_RUNTIME}/bin/python" if word == sys.executable else word for word in argv]
+        return super()._start([*_UNSHARE, "sh", "-c", _ENTER, "sh", str(self.root), runtime, *argv], size, deadline)

@@ -152,5 +152,5 @@ def test_missing_module_is_reported() -> None:
 
 def test_other_version_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("borg.__version__", "2.0.0")
-    with pytest.raises(UnsupportedBorg, match=r"2\.0\.0 is neither"):
+    with pytest.raises(UnsupportedBorg, match=r"2\.0\.0 is not"):
         require_names(*GUARD)

@@ -29,6 +29,7 @@ from typing import Any
 from drkit.cluster.k3s import API_PORT, K3sSettings
 from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.datastore_type import K3sServerInspection, require_bootstrap_key
+from drkit.cluster.nodes.runtime import ensure_python
 from drkit.common.errors import SourceFailed, VerificationFailed
 from drkit.common.sqlite_sandbox import query_sqlite
 from drkit.common.streams import FilteredStream, PipeReader, Prepared, ProcessOutput, TeeReader, Write, filter_output
@@ -157,11 +158,11 @@ for query in sys.argv[2:]:
 copy.close()
 """
 
-# Arguments: the Python program above, the label, the database directory, and then the queries.
+# Arguments: the interpreter, the Python program above, the label, the database directory, and then the queries.
 _SQLITE_SCRIPT = """
-backup=$1 point=$2
-cd "$3" || exit 1
-shift 3
+python=$1 backup=$2 point=$3
+cd "$4" || exit 1
+shift 4
 umask 077
 exec 9<.
 if flock -n 9; then rm -f -- state.db.drkit-[0-9]*-*; fi
@@ -175,18 +176,7 @@ remove() {
 trap remove EXIT
 # A signal may arrive during the EXIT trap, and a plain "exit" would abort the cleanup.
 trap 'remove; exit 143' TERM HUP INT PIPE
-if command -v python3 >/dev/null && python3 -c 'import sqlite3' 2>/dev/null; then
-    facts=$(python3 -c "$backup" "$copy" "$@") || exit 1
-elif command -v sqlite3 >/dev/null; then
-    # Without the read transaction, each write of k3s would restart the copy.
-    sqlite3 -bail state.db '.timeout 60000' 'begin; select count(*) from sqlite_master' ".backup $copy" >/dev/null ||
-        exit 1
-    sqlite3 -bail "$copy" 'pragma journal_mode = delete' >/dev/null || exit 1
-    facts=$(for query; do sqlite3 -bail "$copy" "$query" || exit 1; done) || exit 1
-else
-    echo 'neither python3 with its module sqlite3 nor the command sqlite3 is installed' >&2
-    exit 1
-fi
+facts=$("$python" -I -c "$backup" "$copy" "$@") || exit 1
 printf '%s\\n%s\\n' "$facts" "$(wc -c <"$copy")"
 cat -- "$copy"
 """
@@ -376,7 +366,8 @@ def snapshot_sqlite(node: Node, server: K3sServerInspection, label: str) -> Iter
     """
     script = REQUIRE_SPACE + _SQLITE_SCRIPT
     directory = server.settings.database_directory
-    argv = ["sh", "-c", script, "sh", _SQLITE_BACKUP_PROGRAM, sanitize_label(label), directory, *SQLITE_QUERIES]
+    python = ensure_python(node)
+    argv = ["sh", "-c", script, "sh", python, _SQLITE_BACKUP_PROGRAM, sanitize_label(label), directory, *SQLITE_QUERIES]
 
     def prepare(output: ProcessOutput) -> Prepared:
         *results, size = read_header(output, len(SQLITE_QUERIES) + 1, _SQLITE_BACKUP_SECONDS, node.name)

@@ -23,7 +23,6 @@ from drkit.borg_internals.required_names import UnsupportedBorg, require_names
 from drkit.sources.volumes.agent.controller import STOPPED, Controller, begin_stopping
 from drkit.sources.volumes.agent.protocol import (
     BorgFailure,
-    BorgRefused,
     Failure,
     Fields,
     Outcome,
@@ -48,7 +47,7 @@ def main() -> None:
         _load_borg(request)
         outcome = Result(_run_task(request, controller))
     except UnsupportedBorg as error:
-        outcome = BorgRefused(str(error))
+        outcome = Failure("SourceFailed", str(error), "install drkit again; in a Job, use the image of this version")
     except TaskFailed as error:
         outcome = error.failure
     except SystemExit as error:

@@ -9,7 +9,7 @@ Both directions carry frames. A frame is either one of the messages below as JSO
     Signature             ->
                           <-  Connect, bytes, Disconnect    if drkit relays the connection to the repository
     bytes, Disconnected   ->
-                          <-  Result, Failure, BorgFailure or BorgRefused; then the agent exits
+                          <-  Result, Failure or BorgFailure; then the agent exits
 
 drkit sends the agent's code with each request, so both sides always have the same version of this module.
 """
@@ -134,13 +134,7 @@ class BorgFailure(NamedTuple):
     log: str
 
 
-class BorgRefused(NamedTuple):
-    """The agent cannot use this machine's Borg, and has done nothing."""
-
-    reason: str
-
-
-Outcome = Result | Failure | BorgFailure | BorgRefused
+Outcome = Result | Failure | BorgFailure
 Message = Request | Total | Progress | Rows | Sign | Signature | Connect | Disconnect | Disconnected | Outcome
 Frame = Message | bytes
 _MESSAGE_CLASSES = {message_class.__name__: message_class for message_class in get_args(Message)}

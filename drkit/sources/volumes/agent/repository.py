@@ -137,7 +137,7 @@ class VolumeArchive:
 
 
 class _CheckedTree:
-    """Refuses items that would lead a restore out of its directory, which Borg 1.2 does not do.
+    """Refuses items that would lead a restore out of its directory.
 
     Each item must be in a directory that an earlier item has created, and nothing else may take a directory's name.
     So no path leads through a symlink. A hard link must refer to an earlier item.

@@ -1,0 +1,11 @@
+"""The *node runtime*: the Python and the Borg that drkit brings to a node, so that the node needs neither.
+
+It consists of Debian's own builds, with their C library and its loader. So it runs from any directory of any Linux.
+No program of it runs while it is assembled, so a machine of any type can assemble it for amd64 and for arm64.
+
+- ``debian_mirror.py`` downloads packages, and checks them against the index that ``release_signature.py`` verifies.
+- ``archive.py`` packs the necessary files into one archive, and keeps it.
+- ``cluster/nodes/runtime.py`` sends that archive to a node.
+
+drkit's image runs this package before it installs drkit. So it imports only ``common/errors.py`` and cryptography.
+"""

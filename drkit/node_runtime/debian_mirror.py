@@ -1,0 +1,127 @@
+"""Downloading packages of Debian's release from a mirror, for any architecture and without root.
+
+The mirror is untrusted. The release key signs the digest of the index, and the index has the digest of each package.
+
+Versions are not pinned, because each point release removes the packages that it replaces from all mirrors. A lock
+file would stop working within months, and the user would notice that in a disaster. Within a release, Debian only
+fixes bugs.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import lzma
+import os
+import re
+import subprocess
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from drkit.common.errors import SourceFailed
+from drkit.node_runtime.release_signature import signed_text
+
+SUITE = "trixie"
+MIRROR_VARIABLE = "DRKIT_DEBIAN_MIRROR"
+
+_PYTHON_APT_TEMPLATE = Path("/usr/share/python-apt/templates/Debian.info")
+"""Names Debian's main mirror, also on Ubuntu."""
+_MIRROR_LIST = "mirror+file:"
+_TIMEOUT_SECONDS = 60
+_MAX_FILE_BYTES = 64 * 1024**2
+_PARALLEL_DOWNLOADS = 4
+
+
+def download_packages(names: Sequence[str], architecture: str) -> list[bytes]:
+    """Return the ``.deb`` files of packages, without their dependencies.
+
+    Raises:
+        SourceFailed: no mirror is known, it cannot be reached, or it has sent something that Debian has not signed.
+    """
+    mirror = _find_mirror().rstrip("/")
+    index = _download_index(mirror, architecture)
+
+    with ThreadPoolExecutor(_PARALLEL_DOWNLOADS) as pool:
+        return list(pool.map(partial(_download_package, mirror, index), names))
+
+
+def apt_mirror() -> str | None:
+    """Return the Debian mirror that this machine's apt uses, or None on other distributions."""
+    argv = ["apt-get", "indextargets", "--format", "$(REPO_URI)", "Created-By: Packages", "Origin: Debian"]
+    try:
+        result = subprocess.run(argv, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+    except FileNotFoundError:
+        return None
+
+    mirror = next((mirror for mirror in result.stdout.splitlines() if "security" not in mirror), None)
+    if mirror is None or not mirror.startswith(_MIRROR_LIST):
+        return mirror
+
+    # Debian's cloud images list their mirrors in a file; see apt-transport-mirror(1).
+    return _search_file(Path(mirror.removeprefix(_MIRROR_LIST)), r"^(http\S+)")
+
+
+def _find_mirror() -> str:
+    mirror = os.environ.get(MIRROR_VARIABLE) or apt_mirror() or _search_file(_PYTHON_APT_TEMPLATE, r"^BaseURI: (\S+)")
+    if not mirror:
+        raise SourceFailed("this machine's apt knows no Debian mirror", final=True)
+    return mirror
+
+
+def _search_file(path: Path, pattern: str) -> str | None:
+    with suppress(OSError):
+        if match := re.search(pattern, path.read_text(encoding="utf-8"), re.MULTILINE):
+            return match[1]
+    return None
+
+
+def _download_index(mirror: str, architecture: str) -> str:
+    url = f"{mirror}/dists/{SUITE}/InRelease"
+    try:
+        release = signed_text(_download(url))
+    except ValueError as error:
+        raise SourceFailed(f"{url} is refused: {error}") from error
+
+    directory = f"main/binary-{architecture}"
+    entry = re.search(rf"^ (?P<sha256>[0-9a-f]{{64}}) +\d+ {directory}/Packages\.xz$", release, re.MULTILINE)
+    if entry is None:
+        raise SourceFailed(f"{url} has no packages for {architecture}", final=True)
+
+    # The name with the digest is right even while the mirror is updated, but not every mirror has it.
+    sha256 = entry["sha256"]
+    try:
+        index = _download_checked(f"{mirror}/dists/{SUITE}/{directory}/by-hash/SHA256/{sha256}", sha256)
+    except SourceFailed:
+        index = _download_checked(f"{mirror}/dists/{SUITE}/{directory}/Packages.xz", sha256)
+
+    return "\n" + lzma.decompress(index).decode()
+
+
+def _download_package(mirror: str, index: str, name: str) -> bytes:
+    start = index.rfind(f"\nPackage: {name}\n")
+    if start < 0:
+        raise SourceFailed(f"Debian {SUITE} has no package {name}", final=True)
+
+    paragraph = index[start : index.find("\n\n", start)]
+    fields = dict(re.findall(r"^(\w+): (.*)$", paragraph, re.MULTILINE))
+    return _download_checked(f"{mirror}/{fields['Filename']}", fields["SHA256"])
+
+
+def _download_checked(url: str, sha256: str) -> bytes:
+    content = _download(url)
+    if hashlib.sha256(content).hexdigest() != sha256:
+        raise SourceFailed(f"{url} does not have the digest that Debian has signed")
+    return content
+
+
+def _download(url: str) -> bytes:
+    import http.client  # noqa: PLC0415 - slow to import
+    import urllib.request  # noqa: PLC0415
+
+    try:
+        with urllib.request.urlopen(url, timeout=_TIMEOUT_SECONDS) as response:  # noqa: S310 - the user's own mirror
+            return bytes(response.read(_MAX_FILE_BYTES))
+    except (OSError, ValueError, http.client.HTTPException) as error:
+        raise SourceFailed(f"cannot download {url}: {error}", transient=True) from error
