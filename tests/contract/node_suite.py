@@ -23,6 +23,7 @@ from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.errors import SourceFailed, VerificationFailed
 from drkit.common.process import DeadlineExceeded
 from drkit.common.streams import ProcessOutput
+from drkit_lab.image_recipes import NODE_PYTHON
 from drkit_lab.storage_box_server import BorgServer, run_borg_server
 from tests.support.waiting import until
 
@@ -214,7 +215,7 @@ class NodeSuite:
             "import http.server as h; s = h.HTTPServer(('127.0.0.1', 0), h.SimpleHTTPRequestHandler);"
             "print(s.server_port, flush=True); s.serve_forever()"
         )
-        with node.open(["python3", "-c", serve]) as output:
+        with node.open(["sh", "-c", 'exec "$(command -v python3 || echo "$0")" -c "$1"', NODE_PYTHON, serve]) as output:
             port = int(os.read(output.fileno(), 10))
             with node.forward("127.0.0.1", port) as (host, local_port):
                 connection = http.client.HTTPConnection(host, local_port, timeout=60)

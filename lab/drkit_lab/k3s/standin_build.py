@@ -51,7 +51,7 @@ RUN apt-get update && apt-get install --yes --no-install-recommends golang-go ca
 """
 
 _LIBRARY = Path("usr/local/lib/k3s-standin")
-PRELOAD_ARGV = ("env", f"PYTHONPATH=/{_LIBRARY}", "python3", "-m", "k3s_standin.preload")
+PRELOAD_ARGV = ("env", f"PYTHONPATH=/{_LIBRARY}", image_recipes.NODE_PYTHON, "-m", "k3s_standin.preload")
 """The command that unpacks the image archives in a node's container; see ``standin/preload.py``."""
 _NODE_ETCD = Path("/opt/etcd/usr/bin")
 """Where the node's Dockerfile unpacks etcd."""
@@ -60,7 +60,7 @@ _GO_SETTINGS = {"CGO_ENABLED": "0", "GOTOOLCHAIN": "auto", "GOFLAGS": "", "GOGC"
 """Build static programs, fetch a newer Go if a module needs one, and trade memory for compile time."""
 
 _LAUNCHER = """\
-#!/usr/bin/python3
+#!/opt/lab/bin/python3
 # drkit's stand-in for k3s.
 import os
 import pathlib

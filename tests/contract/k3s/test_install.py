@@ -13,6 +13,7 @@ from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.errors import PreflightFailed
 from drkit.config.sections import K3sInstallation
 from drkit.sources.k3s.restore import install_k3s
+from drkit_lab.image_recipes import NODE_PYTHON
 from tests.support.k3s.machines import Machines
 from tests.support.k3s.nodes import Node, docker, until
 from tests.support.k3s.stepped_restore import INSTALLER, Login
@@ -46,7 +47,7 @@ def shared_machine(machines: Machines, tmp_path_factory: pytest.TempPathFactory)
         f"mkdir -p /srv/good/{version} && cd /srv/good/{version} && cp {BINARY} k3s && cp k3s k3s-arm64"
         " && sha256sum k3s* | tee sha256sum-amd64.txt >sha256sum-arm64.txt"
         " && cp -r /srv/good /srv/damaged && truncate -s 9 /srv/damaged/*/k3s*"
-        " && systemd-run python3 -m http.server --bind 127.0.0.1 --directory /srv 8000"
+        f" && systemd-run {NODE_PYTHON} -m http.server --bind 127.0.0.1 --directory /srv 8000"
     )
     until(lambda: node.run("curl", "-sf", URL).succeeded, what="the mirror")
 

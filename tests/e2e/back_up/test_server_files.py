@@ -15,6 +15,7 @@ from drkit.common.errors import SourceFailed
 from drkit.sources.k3s import file_archive
 from drkit.sources.k3s.restore.unpack_files import unpack_node_files
 from drkit.sources.k3s.server_files import ServerFilesSource
+from drkit_lab.image_recipes import NODE_PYTHON
 from tests.support.lab.lab_commands import COLD_START_SECONDS
 from tests.support.lab.node_access import connect_node, read_source, shell
 
@@ -82,12 +83,12 @@ def test_extra_paths_include_unusual_names_and_links_but_not_sockets(server: Ssh
     printf three >"$1/real/file"
     ln "$1/real/file" "$1/real/hard"
     ln -s real "$1/link"
-    python3 -c 'import socket, sys; socket.socket(socket.AF_UNIX).bind(sys.argv[1])' "$1/deep/socket"
+    "$2" -c 'import socket, sys; socket.socket(socket.AF_UNIX).bind(sys.argv[1])' "$1/deep/socket"
     """
     extra = shell(server, "mktemp -d /srv/extra.XXXXXX").strip()
 
     try:
-        shell(server, script, extra)
+        shell(server, script, extra, NODE_PYTHON)
         _, details = read_source(ServerFilesSource(server, (f"{extra}/deep", f"{extra}/link")))
     finally:
         shell(server, 'rm -r "$1"', extra)

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from drkit_lab.image_recipes import NODE_PYTHON
 from tests.support.lab.lab_commands import COLD_START_SECONDS, kubectl
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
@@ -15,7 +16,7 @@ pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_ST
 Lab = dict[str, Any]
 
 NAMESPACE = "test-cluster"
-HOST_PATHS = {"usr": "/usr", "lib": "/usr/lib", "lib64": "/usr/lib64"}
+HOST_PATHS = {"usr": "/usr", "lib": "/usr/lib", "lib64": "/usr/lib64", "opt": "/opt"}
 """The node's own programs, so that a pod has Python without an image of its own."""
 
 
@@ -62,7 +63,7 @@ def pods(lab: Lab) -> Iterator[list[str]]:
 def test_pods_resolve_lab_hosts_outside_the_cluster(lab: Lab, pods: list[str]) -> None:
     box = f"box.{lab['dns']['zone']}"
     script = f"import socket; print(socket.gethostbyname({box!r}))"
-    result = kubectl(lab, "exec", "-n", NAMESPACE, pods[0], "--", "/usr/bin/python3", "-c", script)
+    result = kubectl(lab, "exec", "-n", NAMESPACE, pods[0], "--", NODE_PYTHON, "-c", script)
     assert result.out.strip() == lab["box"]["address"], result.err
 
 

@@ -13,6 +13,7 @@ from docker.models.containers import Container
 
 from drkit_lab import containers, docker_engine, routing_config
 from drkit_lab.generated_files import ContainerFile
+from drkit_lab.image_recipes import NODE_PYTHON
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, ssh
 from tests.support.waiting import until
 
@@ -83,7 +84,7 @@ def test_health_checks_remove_and_restore_a_target_with_hetzner_timing(lab: Lab,
     address = next(node["address"] for node in lab["nodes"] if node["name"] == "agent-1")
     check = routing_config.HaproxyCheck(interval=3, timeout=1, retries=2)
     service = routing_config.HaproxyService(PORT, PORT, check)
-    ssh(lab, "agent-1", f"systemd-run --unit=lab-test python3 -m http.server {PORT}")
+    ssh(lab, "agent-1", f"systemd-run --unit=lab-test {NODE_PYTHON} -m http.server {PORT}")
 
     try:
         configure(balancer_container, routing_config.render_haproxy_config([service], {"agent-1": address}))

@@ -24,6 +24,7 @@ from drkit.providers.resource_planner import plan_resources
 from drkit_lab import containers, running
 from drkit_lab.hetzner_api.container_backend import serve_lab_api
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
+from drkit_lab.image_recipes import NODE_PYTHON
 from drkit_lab.provider import LabProvider
 from drkit_lab.topology import ContainerRole, LabTopology
 from tests.contract.provider_suite import ProviderSuite
@@ -94,7 +95,7 @@ def is_fresh(node: SshNode) -> bool:
 def serve_page(node: SshNode) -> None:
     """Serve a static page on port 80."""
     shell(node, f"mkdir -p /srv/page && echo '{PAGE}' >/srv/page/index.html")
-    shell(node, "systemd-run --unit=page python3 -m http.server 80 --directory /srv/page")
+    shell(node, f"systemd-run --unit=page {NODE_PYTHON} -m http.server 80 --directory /srv/page")
 
 
 def lab_target(**overrides: Any) -> Target:

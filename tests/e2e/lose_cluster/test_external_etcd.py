@@ -87,6 +87,7 @@ def start_etcd(cluster: SmallCluster, addresses: Mapping[str, str]) -> dict[str,
         host = find_container(cluster, name)
         unit = _UNIT.format(name=name, address=address, members=members, pki=PKI)
         containers.write_files(host, [*pki, ContainerFile("/etc/systemd/system/etcd.service", unit)])
+        run_in(host, "lab-make-mutable")
         run_in(host, "cp /opt/etcd/usr/bin/etcd* /usr/bin && systemctl enable --now --no-block etcd")
 
     containers.write_files(find_container(cluster, "server-1"), pki)

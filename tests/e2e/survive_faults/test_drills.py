@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_ST
 
 _NO_OP_NFT = """#!/bin/sh
 # Looks and checks as ever; who asks for a table gets the word that it is there.
-case "$*" in *list*|*--check*) exec /usr/sbin/nft.real "$@";; esac
+case "$*" in *list*|*--check*) exec /usr/sbin/nft "$@";; esac
 exit 0
 """
 
@@ -250,14 +250,14 @@ faults:
     )
 
     fake = base64.b64encode(_NO_OP_NFT.encode()).decode()
-    nft = "/usr/sbin/nft"
-    install = f"mv {nft} {nft}.real && echo {fake} | base64 -d >{nft} && chmod 755 {nft}"
+    nft = "/usr/local/sbin/nft"  # comes before the real one on the PATH
+    install = f"echo {fake} | base64 -d >{nft} && chmod 755 {nft}"
     assert ssh(runner.lab, "agent-1", install).status == 0
 
     try:
         status, verdict = runner.run("idle")
     finally:
-        assert ssh(runner.lab, "agent-1", "mv /usr/sbin/nft.real /usr/sbin/nft").status == 0
+        assert ssh(runner.lab, "agent-1", f"rm {nft}").status == 0
 
     assert status == INVALID
     assert "confirmed" in " ".join(verdict["reasons"])

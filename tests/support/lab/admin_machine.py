@@ -57,8 +57,8 @@ def build_admin_image(engine: DockerClient) -> str:
         *(ContextFile(path, (ROOT / path).read_bytes()) for path in paths if (ROOT / path).exists()),
     )
 
-    node = read_recipe("node")
-    return ensure_image(engine, ImageRecipe("admin-machine", node.tag, files, node), PlainReporter())
+    host = read_recipe("host")
+    return ensure_image(engine, ImageRecipe("admin-machine", host.tag, files, host), PlainReporter())
 
 
 @dataclass(frozen=True)

@@ -77,7 +77,7 @@ def host_address(machine: AdminMachine) -> str:
 def _build_image(engine: DockerClient) -> str:
     files = (
         ContextFile("Dockerfile", _DOCKERFILE.encode()),
-        ContextFile("lab-init", (RECIPES_DIRECTORY / "node/lab-init").read_bytes()),
+        ContextFile("lab-init", (RECIPES_DIRECTORY / "host/lab-init").read_bytes()),
         # This machine may reach PyPI through a proxy.
         ContextFile("certificates.pem", Path(ssl.get_default_verify_paths().cafile).read_bytes()),
     )

@@ -17,6 +17,7 @@ from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.config.sections import SshConfig
 from drkit_lab import containers, generated_files, running
+from drkit_lab.image_recipes import NODE_PYTHON
 from tests.support.lab.docker_containers import node_container
 from tests.support.waiting import until
 
@@ -37,7 +38,7 @@ ip netns exec peer ip addr add {PEER}/24 dev veth1
 ip netns exec peer ip link set veth1 up
 mkdir -p {SMALL_DISK}
 mount -t tmpfs -o size={SMALL_BYTES} none {SMALL_DISK}
-systemd-run --quiet --unit test-peer ip netns exec peer python3 -m http.server --bind {PEER} {PEER_PORT}
+systemd-run --quiet --unit test-peer ip netns exec peer {NODE_PYTHON} -m http.server --bind {PEER} {PEER_PORT}
 """
 # After a restart, the API server reports the earlier status before containerd and the kubelet run again.
 _READY = """

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
+from drkit_lab.image_recipes import NODE_PYTHON
 from drkit_lab.topology import ContainerRole, docker_name
 from tests.support.lab.world import World
 
@@ -16,12 +17,12 @@ _PHOTO_BYTES = 5_000_000
 _UNUSUAL_FILES = r"""
 printf 'of a user' >"$(printf 'two\nlines')"; ln two* 'hard link'; chown 1234:5678 'hard link'; chmod 2750 'hard link'
 truncate -s 100M holes; printf end >>holes; mkdir -m 1777 shared; ln -s /nowhere shared/link; mkfifo pipe
-python3 -c 'import os; os.setxattr("holes", "user.rating", b"5")'
+"${python:-python3}" -c 'import os; os.setxattr("holes", "user.rating", b"5")'
 """
 DESCRIBE_FILES = r"""
 stat -c '%a %u:%g' .; find . -mindepth 1 -printf '%p %y %m %U:%G %n %T@ %l\n' | sort
 find . -type f -exec sha256sum {} + | sort
-python3 -c 'import os; print(os.getxattr("holes", "user.rating"), os.stat("holes").st_blocks < 20000)'
+"${python:-python3}" -c 'import os; print(os.getxattr("holes", "user.rating"), os.stat("holes").st_blocks < 20000)'
 """
 """Prints the content and the metadata of the album in the working directory."""
 _RECEIVED = "cat /sys/class/net/eth0/statistics/rx_bytes"
@@ -48,7 +49,7 @@ class PhotoAlbum:
         self._await_pod()
         pods = json.loads(self.world.kubectl("-n", "wiki", "get", "pods", "-l", "app=photos", "-o", "json"))["items"]
         node = docker_name(self.world.lab["name"], pods[-1]["spec"]["nodeName"])
-        script = f"cd /var/lib/rancher/k3s/storage/*_wiki_photos\n{script}"
+        script = f"python={NODE_PYTHON}\ncd /var/lib/rancher/k3s/storage/*_wiki_photos\n{script}"
         return subprocess.check_output(["docker", "exec", node, "sh", "-ec", script], text=True)
 
     def add_photos(self, size: int) -> None:

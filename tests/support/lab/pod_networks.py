@@ -145,6 +145,7 @@ def ssh_addresses(cluster: SmallCluster) -> list[str]:
 
 def provide_wireguard(host: Container) -> None:
     """Install the implementation that wg-quick falls back to if the kernel has none."""
+    run_in(host, "lab-make-mutable")  # wireguard-tools come from apt
     files = packages.ensure_debian_files("wireguard-go", ["wireguard-go"], DEBIAN_SUITE)
     containers.upload_file(host, "/usr/bin/wireguard-go", files / "usr/bin/wireguard-go")
     run_in(host, f"chmod 755 /usr/bin/wireguard-go && {CREATE_TUN}")

@@ -20,17 +20,18 @@ from drkit.restore.traffic_cutover import CheckHealth, MoveBalancer, UpdateDns
 from drkit.sources.k3s.restore.node_setups import MachineStep
 from drkit.sources.k3s.restore.node_steps import MarkMachine
 from drkit.steps.base import RestorePlan, StepCall, StepCategory
+from drkit_lab.image_recipes import NODE_PYTHON
 from tests.support.lab.node_access import shell
 from tests.support.restore.planning import machine_plan
 from tests.support.restore.step_runner import make_backups, run_plan
 
 TARGET = "new-cluster"
 PAGE = "here it is"
-_SERVE = """
+_SERVE = f"""
 mkdir -p /srv/page && echo "$1" >/srv/page/health
 for port in 80 443; do
     systemctl is-active --quiet "page-$port" ||
-        systemd-run --quiet --unit="page-$port" python3 -m http.server "$port" --directory /srv/page
+        systemd-run --quiet --unit="page-$port" {NODE_PYTHON} -m http.server "$port" --directory /srv/page
 done
 """
 

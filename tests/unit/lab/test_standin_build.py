@@ -19,7 +19,7 @@ def test_reported_versions_are_the_installed_ones() -> None:
     """The stand-in, the node's Dockerfile and the recipe agree on Kubernetes and etcd."""
     assert f"v{packages.KUBERNETES_VERSION}" == KUBERNETES_VERSION
     assert f"etcd {packages.ETCD_VERSION}," in version_text()
-    assert (RECIPES_DIRECTORY / "node/Dockerfile").read_text(encoding="utf-8").count(f"={packages.ETCD_VERSION}-*") == 2
+    assert (RECIPES_DIRECTORY / "host/Dockerfile").read_text(encoding="utf-8").count(f"={packages.ETCD_VERSION}-*") == 2
 
 
 @pytest.mark.parametrize(

@@ -1,31 +1,13 @@
-# A cluster node: systemd, sshd and k3s's host requirements. lab-init and lab-boot.service recreate volatile state at
-# each boot. Persistent state is below /var, which is a volume.
+# A cluster node that offers as little as an immutable system does: no Python, no Borg, no package manager, and a
+# read-only /usr. The stand-in for k3s and the tests have a Python of their own in /opt/lab, which is not on the PATH.
 ARG BASE
 FROM ${BASE}
-RUN apt-get update \
-    && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends \
-        systemd systemd-sysv ca-certificates \
-        containerd runc containernetworking-plugins iptables ipset nftables conntrack socat ethtool \
-        iproute2 iputils-ping kmod procps curl e2fsprogs borgbackup \
-        postgresql-client-17 python3 python3-cryptography python3-yaml \
-    # etcd for the k3s stand-in. It is unpacked, not installed: a k3s node has no etcd service and no etcdctl on PATH.
-    && cd /tmp && apt-get download 'etcd-server=3.5.16-*' 'etcd-client=3.5.16-*' \
-    && for package in etcd-*.deb; do dpkg-deb --extract "$package" /opt/etcd && rm "$package" || exit; done \
-    && apt-get clean \
-    && rm -rf /var/lib/apt/lists/* /var/cache/debconf/* /var/log/*
-COPY sshd.conf /etc/ssh/sshd_config.d/lab.conf
-COPY containerd.toml /etc/containerd/config.toml
-COPY lab-init lab-boot /usr/local/sbin/
-COPY lab-boot.service lab-kmsg.service /etc/systemd/system/
-# k3s starts containerd. The masked units need a real kernel, a console or a package mirror.
-RUN chmod 755 /usr/local/sbin/lab-init /usr/local/sbin/lab-boot \
-    && : >/etc/machine-id \
-    && systemctl enable lab-boot.service lab-kmsg.service ssh.service \
-    && systemctl disable containerd.service \
-    && systemctl mask apt-daily.timer apt-daily-upgrade.timer dpkg-db-backup.timer ldconfig.service \
-        systemd-modules-load.service systemd-remount-fs.service systemd-journal-catalog-update.service \
-        getty.target console-getty.service dev-hugepages.mount sys-kernel-debug.mount sys-kernel-tracing.mount \
-        sys-fs-fuse-connections.mount
-# The signal that makes systemd halt.
-STOPSIGNAL SIGRTMIN+3
-CMD ["/usr/local/sbin/lab-init"]
+RUN rm -r /usr/bin/borg* /usr/lib/python3/dist-packages/borg* \
+    && mkdir -p /opt/lab/bin /opt/lab/lib /opt/lab/package-manager \
+    && mv /usr/bin/python3* /opt/lab/bin/ \
+    && mv /usr/lib/python3* /opt/lab/lib/ \
+    && mv /usr/bin/apt* /usr/bin/dpkg* /opt/lab/package-manager/ \
+    && /opt/lab/bin/python3 -c 'import cryptography.x509, yaml'
+COPY lab-read-only.service /etc/systemd/system/
+COPY lab-make-mutable /usr/local/sbin/
+RUN chmod 755 /usr/local/sbin/lab-make-mutable && systemctl enable lab-read-only.service
