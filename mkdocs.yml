@@ -36,6 +36,7 @@ nav:
   - Back up:
       - A cluster: guides/backup.md
       - Volumes: guides/volumes.md
+      - PostgreSQL without an operator: guides/postgresql-in-pods.md
       - Other databases: guides/other-databases.md
       - Point-in-time recovery: guides/point-in-time-recovery.md
       - Storage Box: guides/storage-box.md

@@ -67,6 +67,9 @@ metadata:
   {{- if .cnpg }}
     {{- $namespace := splitList "/" .cnpg | first }}
     {{- $_ := set $archived $namespace (or (get $archived $namespace) .continuous) }}
+  {{- else if .workload }}
+    {{- $namespace := splitList "/" .workload | first }}
+    {{- $_ := set $archived $namespace (get $archived $namespace) }}
   {{- end }}
 {{- end }}
 {{- range $namespace, $continuous := $archived }}

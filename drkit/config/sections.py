@@ -245,8 +245,8 @@ class CnpgDatabase(Model):
     """The names of the databases to back up. Default: all."""
     read_from: Literal["primary", "replica"] = "primary"
     """The instance that dumps are read from."""
-    continuous: bool = False
-    """Also archive the WAL, for recovery to any second."""
+    continuous: bool | None = None
+    """Also archive the WAL, for recovery to any second. Default: no, and ``drkit init`` offers it."""
     vaults: VaultNames = [DATABASES]
     """The vaults that each store the dumps."""
 
@@ -272,8 +272,8 @@ class PodDatabase(Model):
     """The server's port, if the container runs several servers."""
     databases: list[str] | None = None
     """The names of the databases to back up. Default: all."""
-    continuous: bool = False
-    """Also archive the WAL, for recovery to any second."""
+    continuous: bool | None = None
+    """Also archive the WAL, for recovery to any second. Default: no, and ``drkit init`` offers it."""
     vaults: VaultNames = [DATABASES]
     """The vaults that each store the dumps."""
 
@@ -289,8 +289,8 @@ class DsnDatabase(Model):
     """Identifies the database in recovery points, as ``database/NAME``."""
     dsn: Secret
     """The connection string, such as ``postgresql://USER:PASSWORD@HOST/DATABASE``."""
-    continuous: bool = False
-    """Also archive the WAL of its PostgreSQL server, for recovery to any second. Needs the REPLICATION attribute."""
+    continuous: bool | None = None
+    """Also archive its server's WAL, which needs the REPLICATION attribute. Default: no, and ``drkit init`` asks."""
     vaults: VaultNames = [DATABASES]
     """The vaults that each store the dump. Not used in a restore target."""
     restored_by: str = ""

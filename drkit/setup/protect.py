@@ -38,6 +38,7 @@ from drkit.setup.complete_config import (
     add_target,
 )
 from drkit.setup.discover import READ_TOKEN_VARIABLE, TOKEN_FILE
+from drkit.setup.offer_wal import offer_wal_archiving
 from drkit.setup.start_jobs import start_jobs
 from drkit.vault.site import Site, open_site
 from drkit.verify.run import VerifyRequest, verify
@@ -55,6 +56,7 @@ def complete_config(file: Path, choices: SetupChoices, ask: Ask) -> Iterator[Fin
     yield from _attempt("configuration", add_basics(file, choices))
     yield from _attempt("notification", add_notification(file, choices))
     yield from _attempt(SOURCES, add_sources(file, ask))
+    yield from offer_wal_archiving(file, ask)
 
     target_steps = list(_attempt("target", add_target(file, choices)))
     yield from target_steps

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import subprocess
 from collections.abc import Mapping
 from contextlib import suppress
@@ -23,6 +24,8 @@ from drkit.common.progress import Reporter
 
 LABEL = "dev.drkit.scratch"
 """The label of scratch containers. Its value identifies the parent directory of their workspace."""
+IMAGE_REFERENCE = re.compile(r"\w[\w./:@-]*")
+"""What may be passed to Docker as an image. An untrusted name could otherwise be an option."""
 VOLUME = "/var/tmp"  # noqa: S108 - in the container
 """An anonymous volume. This directory is world-writable in every image, and a new volume inherits its mode."""
 

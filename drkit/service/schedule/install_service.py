@@ -70,6 +70,12 @@ def install_schedule(config: Config, file: Path, reporter: Reporter | None = Non
     return _success(f"the scheduler is running as {unit_name}")
 
 
+def can_run_scheduler(config: Config) -> bool:
+    """Return whether drkit's own scheduler runs on this machine, or ``install_schedule`` is expected to start it."""
+    scheduler = read_scheduler_facts(config)
+    return scheduler.running or (not scheduler.external and _SYSTEMD_MARKER.is_dir())
+
+
 def find_volatile_setup(config: Config, file: Path) -> PreflightFailed | None:
     """Return an error if the next boot removes the configuration or one of its keys, and otherwise None."""
     for path in (file, *_key_files(config)):

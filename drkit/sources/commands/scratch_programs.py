@@ -41,7 +41,6 @@ _CONTAINER_USER = "65534:65534"
 _VERSION_SECONDS = 60.0
 _COPY_SECONDS = 600.0
 
-_IMAGE_REFERENCE = re.compile(r"\w[\w./:@-]*")
 # The output of --version has "Ver 8.4.2" for MySQL, "v7.0.14" for MongoDB, and "v=7.2.5" for Redis.
 _SERIES = re.compile(rb" (?:Ver |v=?)(?P<series>\d+\.\d+)")
 
@@ -171,7 +170,7 @@ def find_programs(details: CommandDetails, bin_dirs: Sequence[Path], reporter: R
     try:
         return InstalledPrograms(_find_installations(details, bin_dirs), find_sandbox())
     except PreflightFailed as missing:
-        if not _IMAGE_REFERENCE.fullmatch(details.image) or not docker_client.engine_version():
+        if not docker_client.IMAGE_REFERENCE.fullmatch(details.image) or not docker_client.engine_version():
             raise
 
         _log.info("using the image %s for the dump: this machine has no matching programs or no sandbox", details.image)

@@ -27,7 +27,7 @@ from drkit.config.sections import DsnDatabase
 from drkit.sources.postgres import cnpg_databases
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.dsn_databases import read_dsn
-from drkit.sources.postgres.wal.recovery import require_recoverable
+from drkit.sources.postgres.wal.enable import require_programs
 from drkit.sources.postgres.wal.streams import WalStream, configured_streams
 
 _SCRATCH_HINT = "for verify --deep: install postgresql-VERSION (no service is needed), or a Docker engine for this user"
@@ -134,9 +134,7 @@ def _check_wal_stream(stream: WalStream) -> str | Finding:
         server = primary.profile(session)
         received = primary.received_lsn(session)
 
-    for program in ("pg_receivewal", "pg_basebackup"):
-        programs.find_client(program, server.major, primary.bin_dirs)  # raises an error if it is missing
-    require_recoverable(stream.config, server)
+    require_programs(stream.config, server)
 
     if received is None:
         return warning("no archiver is connected", "start it: drkit schedule run")

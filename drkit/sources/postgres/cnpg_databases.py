@@ -136,7 +136,7 @@ def _cluster_sources(
     """
     selected = list(connectable) if entry is None or entry.databases is None else entry.databases
     read_from: Role = "primary" if entry is None else entry.read_from
-    continuous = entry is not None and entry.continuous
+    continuous = entry is not None and bool(entry.continuous)
     vaults = _vaults(entry)
 
     sources: list[Source] = []

@@ -191,6 +191,9 @@ class PodServer(Value):
 
     entry: dict[str, Any]
     """How the server is found and logged in to, like an entry of ``databases``. It has no secret."""
+    image: str = ""
+    preloaded_libraries: list[str] = []
+    """The server's ``shared_preload_libraries``. Empty if the login may not read that."""
     directories: list[str] = []
     """The data directory in the container, followed by those of the WAL and of tablespaces if they are elsewhere."""
     claims: list[str] = []
@@ -200,6 +203,8 @@ class PodServer(Value):
     databases: list[str] = []
     """All databases of the server, including those that were not dumped."""
     listen_addresses: str = ""
+    slot_limit_mb: int = -1
+    """The server's ``max_slot_wal_keep_size``, without which its WAL cannot be archived. -1 means no limit."""
     is_main_process: bool = False
     """Whether the server was its container's process 1."""
     shares_pod: bool = False

@@ -62,7 +62,7 @@ def dsn_sources(config: Config) -> list[Source]:
                 name=name,
                 dsn=dsn,
                 content_checksums=config.fingerprints == "content",
-                continuous=entry.continuous,
+                continuous=bool(entry.continuous),
                 staging=config.staging,
                 bin_dirs=tuple(config.postgresql.bin_dirs),
                 vaults=tuple(entry.vaults),

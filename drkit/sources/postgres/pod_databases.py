@@ -41,6 +41,7 @@ _log = logging.getLogger(__name__)
 
 _MAX_WORKERS = 4
 _BLOCK_BYTES = 256 * 1024
+_LIBRARIES = "select setting from pg_catalog.pg_settings where name = 'shared_preload_libraries'"
 _LIST_FOREIGN = "select datname from pg_catalog.pg_database where not pg_catalog.pg_has_role(datdba, 'usage')"
 
 
@@ -115,8 +116,13 @@ def _server_sources(config: Config, api: KubeClient, entry: PodDatabase) -> list
     running, *others = retry(partial(find_primaries, api, entry), if_transient(outage(RESTART_SECONDS)))
     with _session(running.client) as session:
         problems = list_databases(session)
+        slot_limit = system_catalog.read_slot_limit(session)
+        libraries = [
+            name for (value,) in session.execute(_LIBRARIES) for name in system_catalog.parse_list_setting(value)
+        ]
 
-    server = _describe_server(api, entry, running, databases=list(problems))
+    server = _describe_server(api, entry, running)
+    server = server.replace(databases=list(problems), slot_limit_mb=slot_limit, preloaded_libraries=libraries)
     warnings = tuple(
         f"{entry.workload}: pod {fields.name(other.pod)} runs a further primary, whose databases are not dumped"
         for other in others
@@ -148,15 +154,15 @@ def is_deleted(api: KubeClient, entry: PodDatabase) -> bool:
     return not (list_running_pods(api, entry.ref) or any(find_workloads(entry.ref, partial(get_if_exists, api))))
 
 
-def _describe_server(api: KubeClient, entry: PodDatabase, running: RunningServer, databases: list[str]) -> PodServer:
+def _describe_server(api: KubeClient, entry: PodDatabase, running: RunningServer) -> PodServer:
     with_container = entry.model_copy(update={"container": running.container["name"]})
 
     return PodServer(
         entry=with_container.model_dump(exclude_defaults=True, exclude={"vaults", "continuous"}),
+        image=fields.text(running.container, "image"),
         directories=list(running.directories),
         claims=running.claims,
         services=services_of(api, running.pod),
-        databases=databases,
         listen_addresses=running.listen_addresses,
         is_main_process=running.is_main_process,
         shares_pod=len(fields.items(running.pod, "spec", "containers")) > 1,
@@ -205,7 +211,7 @@ class PodDatabaseSource(_PodSource):
     @contextmanager
     def open(self) -> Iterator[SourceStream]:
         access = self.find_client().with_database(self.database)
-        details = DumpDetails(pod_server=self.server, continuous=self.entry.continuous)
+        details = DumpDetails(pod_server=self.server, continuous=bool(self.entry.continuous))
 
         with ExitStack() as stack:
             with _retrying_restarts():

@@ -272,6 +272,12 @@ def list_tables(session: SqlSession) -> list[CatalogTable]:
     return [CatalogTable(*row) for row in session.execute(_TABLES)]
 
 
+def read_slot_limit(session: SqlSession) -> int:
+    """Return ``max_slot_wal_keep_size`` in megabytes. It is -1 without a limit, and before PostgreSQL 13."""
+    query = "select setting::int from pg_catalog.pg_settings where name = 'max_slot_wal_keep_size'"
+    return next((int(limit) for (limit,) in session.execute(query)), -1)
+
+
 def server_major(session: SqlSession) -> int:
     """Return the server's major version."""
     ((major,),) = session.execute("select current_setting('server_version_num')::int / 10000")

@@ -25,17 +25,18 @@ from drkit.common import process
 from drkit.common.errors import DrkitError, PreflightFailed, RestoreFailed, VerificationFailed
 from drkit.common.findings import Finding, Severity
 from drkit.common.process import PipedProcess
+from drkit.common.sandbox import docker_client
 from drkit.common.sandbox.scratch_space import require_room
 from drkit.common.text_format import first_lines
 from drkit.interfaces.source_kind import VerifyCall
 from drkit.sources.postgres import extensions, fingerprints, roles, system_catalog
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.database_access import DIRECTORY_FORMAT, PsycopgSession
-from drkit.sources.postgres.details import DatabaseProperties, DumpDetails, GlobalsDetails
+from drkit.sources.postgres.details import DatabaseProperties, DumpDetails, GlobalsDetails, PodServer
 from drkit.sources.postgres.load.pg_restore import LocalPgRestore, StoredDump
 from drkit.sources.postgres.load.result import LoadResult, RefusedKind, RefusedObject
 from drkit.sources.postgres.load.run import DumpLoad
-from drkit.sources.postgres.scratch import start
+from drkit.sources.postgres.scratch import container, start
 from drkit.sources.postgres.scratch.server import ScratchServer
 from drkit.sources.postgres.source_settings import neutralize_session, set_statement
 from drkit.sources.postgres.stored_dump import read_globals, unpack_dump
@@ -65,6 +66,10 @@ DEFAULT_MAJOR = 17
 """The PostgreSQL version for a role dump if neither a database dump nor a local server determines it."""
 
 
+class _MissingExtensions(PreflightFailed):
+    """The scratch server does not have an extension that some rows need."""
+
+
 def verify_database(call: VerifyCall) -> list[Finding]:
     """Restore a database, and return the differences and the refused objects.
 
@@ -72,18 +77,38 @@ def verify_database(call: VerifyCall) -> list[Finding]:
         PreflightFailed: an extension, a locale or a program is missing.
         VerificationFailed: the archive does not match its descriptor, or cannot be restored.
     """
-    major = programs.client_major(DumpDetails.of(call.entry))
-    with restored_database(call, major) as (_, findings):
-        return findings
+    details = DumpDetails.of(call.entry)
+    major = programs.client_major(details)
+
+    try:
+        with restored_database(call, major) as (_, findings):
+            return findings
+    except _MissingExtensions as missing:
+        has_image = details.pod_server is not None and docker_client.IMAGE_REFERENCE.fullmatch(details.pod_server.image)
+        if not (has_image and docker_client.engine_version()):
+            raise
+        _log.info("verifying in the source's own image: %s", missing.message)
+
+        try:
+            with restored_database(call, major, original=details.pod_server) as (_, findings):
+                return findings
+        except PreflightFailed as error:
+            raise PreflightFailed(f"{missing.message}, and {error.message}", missing.hint) from error
 
 
 @contextmanager
-def restored_database(call: VerifyCall, major: int) -> Iterator[tuple[Dsn, list[Finding]]]:
-    """Do what ``verify_database`` does in a server of this version, and yield the database with the findings."""
+def restored_database(
+    call: VerifyCall, major: int, original: PodServer | None = None
+) -> Iterator[tuple[Dsn, list[Finding]]]:
+    """Do what ``verify_database`` does in a server of this version, and yield the database with the findings.
+
+    Args:
+        original: run the image of this server, which is as untrusted as the dump.
+    """
     details = DumpDetails.of(call.entry)
     database = f"verify_{call.entry.sha256[:16]}"
 
-    with _scratch_server(call, major, details.versions.extensions) as scratch:
+    with _scratch_server(call, major, details.versions.extensions, original) as scratch:
         require_room(scratch.dumps.parent.parent, details.disk_bytes)  # the directory above the server's workspace
         findings = _restore_and_compare(call, details, scratch, database)
         yield scratch.dsn(database), findings
@@ -145,12 +170,18 @@ def restore_roles(sql: str, scratch: ScratchServer) -> list[str]:
 
 
 @contextmanager
-def _scratch_server(call: VerifyCall, major: int, extension_names: Collection[str]) -> Iterator[ScratchServer]:
+def _scratch_server(
+    call: VerifyCall, major: int, extension_names: Collection[str], original: PodServer | None = None
+) -> Iterator[ScratchServer]:
     """Start a scratch server for this source alone, because code in a dump can take its server over."""
     import psycopg  # noqa: PLC0415 - see Dsn.connect
 
     config = call.config
-    server = start.start_for_extensions(major, config.postgresql, config.staging, call.reporter, extension_names)
+    if original:
+        seed = start.preloading(set(original.preloaded_libraries).intersection(extension_names))
+        server = container.start_container_server(major, original.image, config.staging, call.reporter, seed)
+    else:
+        server = start.start_for_extensions(major, config.postgresql, config.staging, call.reporter, extension_names)
 
     with server as scratch:
         try:
@@ -210,7 +241,7 @@ def _restore_and_compare(
 def _require_extensions(server: psycopg.Connection[tuple[Any, ...]], source: SourceEntry) -> None:
     details = DumpDetails.of(source)
     if missing := extensions.list_missing(server, details, details.extensions.needed_for_rows):
-        raise PreflightFailed(
+        raise _MissingExtensions(
             f"{source.name}: the scratch PostgreSQL is missing the extensions {', '.join(missing)}",
             "install their packages for this version; for a container, name an image in postgresql.scratch_image",
         )

@@ -116,9 +116,9 @@ def render_config(lab: dict[str, Any], network: str) -> str:
             name: {"url": name, "passphrase": {"file": "passphrase"}} for name in ("databases", "cluster", "offsite")
         },
         "volumes": [{"namespace": "files", "labels": {"backup": "files"}, **vaults}],
+        "databases": [{"workload": "files/postgres", "vaults": ["databases", "offsite"]}],
         "command_sources": [
             {"workload": "files/mariadb", "preset": "mariadb", **vaults},
-            {"workload": "files/postgres", "preset": "postgres", **vaults},
             {"workload": "files/redis", "preset": "redis", **vaults},
             {"workload": "files/client", "commands": commands, **vaults},
         ],
@@ -164,7 +164,8 @@ class Scenario:
         assert old.run("media", "cd /deleted; test ! -e holes; readlink deep/link") == "/nowhere"
         old.run("mariadb", "mariadb -e 'drop database shop'")
         old.run("postgres", f"{_PSQL} 'drop table pages'")
-        sources = ("volumes/files/deleted", "command/files/mariadb", "command/files/postgres")
+        sources = ("volumes/files/deleted", "command/files/mariadb")
+        self.drkit("undo", "database/files/postgres", "--confirm", "lab")
         assert self.drkit("restore", "--to", "live", "--confirm", "lab", *(f"--only={name}" for name in sources))[
             "verified"
         ]

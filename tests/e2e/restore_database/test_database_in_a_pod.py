@@ -10,6 +10,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -18,7 +19,9 @@ import pytest
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.client import HttpApi
+from drkit.common.config_location import find_config
 from drkit.common.errors import KubeRefused
+from drkit.config.loader import load_config, update_config
 from drkit.sources.objects.restore.secret_passwords import secret_values
 from drkit_lab.postgres import LabPostgres
 from tests.support import ROOT
@@ -122,6 +125,12 @@ def set_up(pod: CommandPod, monkeypatch: pytest.MonkeyPatch) -> None:
     drkit(*INIT, "--spare", "192.0.2.7", "--dns-command", "true")
 
 
+def set_up_postgres() -> None:
+    drkit("init", "--config-only", "--vault", "backups")
+    update_config(find_config(None), {("databases",): [{"workload": "default/db"}]})
+    drkit(*INIT, "--spare", "192.0.2.7", "--dns-command", "true", "--skip-volume", "default/data")
+
+
 def undo(*arguments: str) -> Any:
     return json.loads(drkit(*UNDO, *arguments, "--json").stdout)
 
@@ -146,30 +155,55 @@ def kill_undo(cluster: Plane, pod: CommandPod, function: str) -> None:
 
 @pytest.mark.parametrize("image", ["postgres"])
 def test_password_goes_back_with_its_secret(
-    sql: Callable[[str], str], cluster: Plane, pod: CommandPod, image: str, monkeypatch: pytest.MonkeyPatch
+    sql: Callable[[str], str], cluster: Plane, pod: CommandPod, image: str
 ) -> None:
-    monkeypatch.setenv("PATH", pod.env["PATH"].partition(":")[0], prepend=":")
     sql("create table note as select 'good' as body")
     cluster.kubectl("create", "secret", "generic", "db", f"--from-literal=password={PASSWORD}")
     deploy(cluster, image)
-    drkit(*INIT, "--spare", "192.0.2.7", "--dns-command", "true")
+    set_up_postgres()
+
+    sql("drop table note")
+    drkit("undo", "database/default/db/postgres:note", "--as", "earlier")
+    assert sql("table earlier") == "good"
+    sql("create table note as select 'newer' as body")
 
     sql("""create database "it's ""ä"".b" is_template true""")
     sql("create database later; alter role app password 'rotated'")
     run_psql(pod, "create table added as select 1", database="later", password="rotated")
     cluster.kubectl("patch", "secret", "db", "-p", '{"stringData": {"password": "rotated"}}')
-    assert "Secret default/db has changed since the dump" in drkit(*UNDO, "--plan").output
 
     result = undo("default/secret/db")
     assert sql("table note") == "good"
     assert result["warnings"] == []
     assert deletions(result) == ['it\'s "ä".b', "later"]
-    assert sql("select datname from pg_database order by 1").split() == ["postgres", "template0", "template1"]
+    assert sql("select datname from pg_database where datname !~ '^(drkit_before|template)'") == "postgres"
     assert result["report"]["unverified"] == []
 
     revert_undo(result)
-    assert run_psql(pod, "table note", password="rotated") == "good"
+    assert run_psql(pod, "table note", password="rotated") == "newer"
     assert run_psql(pod, "table added", database="later", password="rotated") == "1"
+
+
+@pytest.mark.parametrize("image", ["postgres"])
+def test_init_turns_on_wal_archiving_and_an_undo_goes_to_any_second(
+    sql: Callable[[str], str], cluster: Plane, pod: CommandPod, image: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pod.env["POSTGRES_PASSWORD"] = PASSWORD
+    sql("create table note as select 'dumped' as body")
+    deploy(cluster, image)
+    set_up_postgres()
+
+    monkeypatch.setattr("drkit.setup.offer_wal.can_run_scheduler", lambda _: True)  # this test archives by hand
+    assert "added: WAL archiving of default/db" in drkit("init").output
+    assert [entry.continuous for entry in load_config(find_config(None)).databases] == [True]
+
+    sql("update note set body = 'in no dump'")
+    before_mistake = datetime.now(UTC).isoformat()
+    sql("update note set body = 'oops'")
+    drkit("backup", "databases")
+
+    drkit(*UNDO, "--at", before_mistake)
+    assert sql("table note") == "in no dump"
 
 
 @pytest.mark.parametrize("image", ["mariadb", "mysql"])
@@ -287,11 +321,14 @@ def test_init_undo_and_a_killed_undo(
     sql("create schema shop; create table shop.note as select 'good' as body")
     read = partial(sql, "select body from shop.note")
     deploy(cluster, image)
-    output = drkit(*INIT, "--spare", "192.0.2.7", "--dns-command", "true").output
-    assert ("a dump of default/db" in output, "the files of" in output) == (True, False)
+    if image == "postgres":
+        set_up_postgres()
+    else:
+        output = drkit(*INIT, "--spare", "192.0.2.7", "--dns-command", "true").output
+        assert ("a dump of default/db" in output, "the files of" in output) == (True, False)
     take_escrow_away()
     drkit("status")
-    assert "load the dump in a pod of default/db" in drkit("restore", "--to", "new-cluster", "--plan").stdout
+    assert "in a pod of default/db" in drkit("restore", "--to", "new-cluster", "--plan").stdout
 
     sql("update shop.note set body = 'oops'")
     revert = json.loads(drkit(*UNDO, "--json").stdout)["revert"]
@@ -300,7 +337,8 @@ def test_init_undo_and_a_killed_undo(
     drkit(*shlex.split(revert)[1:], "--confirm", "k3s")
     assert read() == "oops"
 
-    kill_undo(cluster, pod, "commands.dump_step._judge_load")
+    verification = "postgres.restore.load_and_verify.verify_database"
+    kill_undo(cluster, pod, verification if image == "postgres" else "commands.dump_step._judge_load")
     until(lambda: not list(pod.scratch.glob("drkit.*")))
     assert (read(), can_client_start(cluster)) == ("oops", False)
     kill_undo(cluster, pod, "objects.gate.live_steps.ReleaseDataUsers.run")

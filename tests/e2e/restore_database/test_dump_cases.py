@@ -73,7 +73,7 @@ def test_case_is_restored(
 
 
 @pytest.mark.hours
-@each_case_by(("dsn", False), ("dsn", True), ("pod", False), ("directory", False))
+@each_case_by(("dsn", False), ("dsn", True), ("pod", False), ("workload", False), ("directory", False))
 def test_case_is_restored_by_the_other_routes(
     old_server: CaseServer, new_server: CaseServer, tmp_path: Path, case: str, route: str, exists: bool
 ) -> None:

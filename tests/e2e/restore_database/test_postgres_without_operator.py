@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, cast
 
 import pytest
+import yaml
 
 from drkit.common.errors import RestoreFailed, SourceFailed, TargetNotEmpty
 from drkit.common.values import Ref
@@ -16,12 +17,15 @@ from drkit.interfaces.source import UnavailableSource
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.pod_databases import OnlyStandby, probe_server
 from drkit.sources.postgres.restore import pod_steps
+from drkit.sources.postgres.wal.enable import probe_archiving, set_slot_limit
 from drkit.steps.plan_draft import RestorePhase
 from drkit.steps.request import RestoreMode
 from drkit_lab.postgres import LabPostgres
 from tests.support.kube.command_pod import CommandPod, command_pod
 from tests.support.kube.database_servers import PASSWORD, postgres_server, run_psql, server_user
 from tests.support.postgres.pod_server import back_up_server, discover, server_entry
+from tests.support.restore.step_runner import make_config
+from tests.support.runbooks import guide
 from tests.support.vault.verify_source import ContentReport, verify_source
 
 pytestmark = pytest.mark.slow
@@ -64,6 +68,7 @@ def test_server_comes_back_after_its_image_has_initialized_it(
     pod: CommandPod, postgres: LabPostgres, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with postgres_server(pod, postgres.bin_dir):
+        run_psql(pod, "alter system set max_slot_wal_keep_size = '2GB'; select pg_reload_conf()")
         run_psql(pod, AWKWARD)
         probe(pod)
         backup = back_up_server(pod)
@@ -92,6 +97,7 @@ def test_server_comes_back_after_its_image_has_initialized_it(
 
         assert (runner.unrestored, runner.texts("warning")) == ([], [])
         assert dump_all(pod) == original
+        assert run_psql(pod, "show max_slot_wal_keep_size") == "2GB"
         assert run_psql(pod, "select count(*) from notes", user="web", password="web") == "2"
         assert run_psql(pod, DATABASES) == "drkit_before_20260301t120000z_postgres o'dd \"db=1 postgres"
 
@@ -147,6 +153,18 @@ def test_custom_image_without_variables(pod: CommandPod, postgres: LabPostgres) 
         assert run_psql(pod, "table notes", user=server_user()) == "1"
 
 
+def test_login_of_the_guide(pod: CommandPod, postgres: LabPostgres) -> None:
+    example = next(block.text for block in guide("postgresql-in-pods").blocks if "password_env" in block.text)
+    (settings,) = yaml.safe_load(example)["databases"]
+    del settings["workload"]
+    pod.env["ADMIN_PASSWORD"] = pod.env.pop("POSTGRES_PASSWORD")
+
+    with postgres_server(pod, postgres.bin_dir, superuser="admin", local="md5"):
+        with pytest.raises(SourceFailed, match="cannot log in"):
+            probe(pod)
+        probe(pod, **settings)
+
+
 def test_standby_is_recognized_by_asking_it(pod: CommandPod, postgres: LabPostgres) -> None:
     with postgres_server(pod, postgres.bin_dir, is_standby=True), pytest.raises(OnlyStandby):
         probe(pod)
@@ -177,3 +195,17 @@ def test_pod_with_an_application_starts_only_after_the_fencing(pod: CommandPod, 
         backup = back_up_server(pod, container="db")
 
     assert backup.plan(RestoreMode.MANIFESTS).steps[RestorePhase.APPLICATION_DATA]
+
+
+def test_wal_can_be_received_through_the_pod(
+    pod: CommandPod, postgres: LabPostgres, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("drkit.cluster.kube.connect.connect_cluster", lambda _: pod)
+    config = make_config(postgresql={"bin_dirs": [postgres.bin_dir]})
+
+    with postgres_server(pod, postgres.bin_dir):
+        offer = probe_archiving(config, server_entry())
+        assert offer.needs_limit
+
+        set_slot_limit(offer.stream, api=None)
+        assert run_psql(pod, "show max_slot_wal_keep_size") == "1GB"

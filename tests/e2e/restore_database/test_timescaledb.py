@@ -5,13 +5,16 @@ from __future__ import annotations
 import os
 import secrets
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from docker import DockerClient
 
+from drkit.common.errors import PreflightFailed
 from drkit.common.progress import PlainReporter
 from drkit.sources.postgres.client import programs
+from drkit.sources.postgres.details import DumpDetails, PodServer
 from drkit_lab.docker_engine import LABEL
 from drkit_lab.image_build import ensure_image
 from drkit_lab.image_recipes import POSTGRES, ContextFile, ImageRecipe, read_recipe
@@ -93,3 +96,17 @@ def test_hypertable_is_restored_and_verified(server: CaseServer, image: str, tmp
     assert server.sql("select distinct tableowner from pg_tables where tablename ~ '^_hyper|^reading'") == [("meter",)]
     assert server.sql("table pg_db_role_setting") == []
     assert verify_deep(backup, scratch_image=image) == ContentReport()
+
+
+def test_server_in_a_pod_is_verified_in_its_own_image(server: CaseServer, image: str, tmp_path: Path) -> None:
+    server.create("create extension timescaledb")
+    server.sql("""create table reading (at timestamptz not null); select create_hypertable('reading', 'at');
+        insert into reading values (now())""")
+    backup = back_up(server.access(), tmp_path)
+
+    with pytest.raises(PreflightFailed, match="missing the extensions timescaledb"):
+        verify_deep(backup)
+
+    original = PodServer(entry={"workload": "shop/db"}, image=image, preloaded_libraries=["timescaledb"])
+    entry = backup.entry.replace(details=backup.entry.details | DumpDetails(pod_server=original).document())
+    assert verify_deep(replace(backup, entry=entry)) == ContentReport()

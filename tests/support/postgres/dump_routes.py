@@ -12,9 +12,11 @@ from pathlib import Path
 from typing import Any
 
 from drkit.cluster.sql.connection import parse_dsn
+from drkit.config.sections import PodDatabase
 from drkit.sources.postgres import roles
 from drkit.sources.postgres.client.database_access import NetworkDatabase
 from drkit.sources.postgres.client.pod_access import DatabaseInPod
+from drkit.sources.postgres.client.pod_login import _find_in_pod
 from drkit.sources.postgres.client.programs import client_major
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.dsn_databases import open_dump
@@ -69,6 +71,10 @@ class CaseServer:
     def access(self, route: str = "dsn", user: str = "") -> Access:
         if route == "pod":
             return DatabaseInPod(LocalPod(self.postgres, self.directory / "postgres"), "space", "pod", NAME)
+        if route == "workload":  # without an operator: drkit has to find the server and its login
+            pod = {"metadata": {"namespace": "space", "name": "pod"}, "spec": {"containers": [{"name": "db"}]}}
+            kube: Any = LocalPod(self.postgres, self.directory / "postgres" / "data")
+            return _find_in_pod(kube, PodDatabase(workload="space/pod"), pod, tuple).client.with_database(NAME)
         login = {"user": user, "password": f"{user}-password"} if user else {}
         staging = self.directory / "staging" if route == "directory" else None
         return NetworkDatabase(parse_dsn(self.postgres.address(NAME, **login), "dsn"), staging, ())

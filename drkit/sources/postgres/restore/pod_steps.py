@@ -37,6 +37,7 @@ from drkit.sources.postgres.restore.database_steps import (
 from drkit.sources.postgres.restore.pod_destination import PodDestination
 from drkit.sources.postgres.restore.swap_database import drop_database
 from drkit.sources.postgres.restore.target_database import current_server, maintenance_session
+from drkit.sources.postgres.system_catalog import read_slot_limit
 from drkit.steps.base import RestoreContext, RestorePlan, Step, StepCall
 from drkit.steps.plan_contents import PlannedChange
 from drkit.steps.results import StepResult
@@ -101,7 +102,22 @@ class StartServer(_WorkloadStep):
 
         # An earlier try of this step may have let a new workload through.
         may_have_been_held = call.is_retry and bool(plan.namespaces) and not plan.policies.swaps_live_data
-        return StartedServer(workload=self.workload, is_new=plan.mode.is_rebuild or is_held or may_have_been_held)
+        is_new = plan.mode.is_rebuild or is_held or may_have_been_held
+        if is_new and destination.recorded.slot_limit_mb >= 0:
+            _restore_slot_limit(call, destination)
+
+        return StartedServer(workload=self.workload, is_new=is_new)
+
+
+def _restore_slot_limit(call: StepCall, destination: PodDestination) -> None:
+    """Let WAL archiving continue. ``ALTER SYSTEM`` stores the limit in the data directory, and no dump has it."""
+    with maintenance_session(current_server(destination)) as session:
+        if read_slot_limit(session) >= 0:
+            return
+
+        statement = f"alter system set max_slot_wal_keep_size = {destination.recorded.slot_limit_mb}"
+        if refusal := try_statement(session, statement) or try_statement(session, "select pg_reload_conf()"):
+            call.warn(f"{destination.entry.workload} has no max_slot_wal_keep_size, which archiving needs: {refusal}")
 
 
 def _find_final_server(destination: PodDestination) -> RunningServer:

@@ -49,6 +49,13 @@ _DICTIONARIES = Path("/var/cache/postgresql")
 """Where Debian keeps the dictionaries for text search."""
 
 
+def preloading(libraries: Collection[str]) -> EmptySeed:
+    """Return the start of an empty server that preloads these libraries, and runs none of their jobs."""
+    settings = dict(WITH_TIMESCALEDB.settings) if "timescaledb" in libraries else {}
+    settings["shared_preload_libraries"] = ",".join(sorted(set(libraries) - {"pg_cron"}))
+    return EmptySeed(settings=settings)
+
+
 @contextmanager
 def start_for_extensions(
     major: int, config: PostgresqlConfig, parent: Path | None, reporter: Reporter, extensions: Collection[str]

@@ -382,17 +382,21 @@ class WalPrimary:
 
         return False
 
-    def require_safe_settings(self, session: Connection) -> None:
-        """Raise ``PreflightFailed`` if archiving could harm the server or could not be recovered. Change nothing."""
-        self._require_slot_allowed(session)
+    def require_safe_settings(self, session: Connection, *, planned_limit: int | None = None) -> None:
+        """Raise ``PreflightFailed`` if archiving could harm the server or could not be recovered. Change nothing.
+
+        Args:
+            planned_limit: the bytes that ``max_slot_wal_keep_size`` is about to be set to.
+        """
+        self._require_slot_allowed(session, planned_limit)
         self._read_clock(session)
 
-    def _require_slot_allowed(self, session: Connection) -> None:
+    def _require_slot_allowed(self, session: Connection, planned_limit: int | None = None) -> None:
         # Settings of the context "user" are left out, because the owner of any database can set them.
         query = "select name, setting from pg_settings where context <> 'user'"
         settings: dict[str, str] = dict(session.execute(query).fetchall())
 
-        limit = int(settings.get("max_slot_wal_keep_size", -1)) * _MEGABYTE
+        limit = planned_limit or int(settings.get("max_slot_wal_keep_size", -1)) * _MEGABYTE
         self._require_slot_limit(limit)
 
         # PostgreSQL enforces the limit only at checkpoints.
