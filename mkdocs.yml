@@ -35,6 +35,7 @@ nav:
   - Other tools: comparison.md
   - Back up:
       - A cluster: guides/backup.md
+      - What is protected: guides/applications.md
       - Volumes: guides/volumes.md
       - PostgreSQL without an operator: guides/postgresql-in-pods.md
       - Other databases: guides/other-databases.md

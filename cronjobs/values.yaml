@@ -9,8 +9,10 @@ kubernetes:
   image_pull_secrets: []
   # The start of the names of the existing Secrets, such as `drkit-nodes`. `drkit init` creates them.
   secret_prefix: "drkit"
-  # The namespaces in whose CloudNativePG pods drkit may run programs. `drkit init` adds those that it finds.
+  # The namespaces in whose pods drkit may run dumps and hooks. `drkit init` adds those that it finds.
   database_namespaces: []
+  # The namespaces in which drkit may start a pod that mounts an unused network volume. `drkit init` adds them.
+  volume_namespaces: []
   # Further TCP ports that the pods may connect to. `drkit init` adds those of notifications and databases.
   ports: []
   # The namespace whose pods may scrape the metrics.

@@ -88,6 +88,9 @@ metadata:
 {{- range .Values.command_sources }}
   {{- $_ := set $sources (splitList "/" .workload | first) (list $exec $clusters) }}
 {{- end }}
+{{- range .Values.kubernetes.volume_namespaces }}
+  {{- $_ := set $sources . (append (get $sources . | default list) $mount) }}
+{{- end }}
 {{- range .Values.volumes }}
   {{- $namespace := .namespace | default .claim | splitList "/" | first }}
   {{- $rules := append (get $sources $namespace | default list) $mount }}

@@ -1,5 +1,4 @@
 {{- /* The namespace of the Jobs that read volumes. They mount directories of the nodes, which the release's forbids. */}}
-{{- if .Values.volumes }}
 {{- $namespace := print .Release.Namespace "-volumes" }}
 ---
 apiVersion: v1
@@ -32,4 +31,3 @@ spec:
         {{- range include "drkit.vaultPorts" . | fromJsonArray }}
         - port: {{ . }}
         {{- end }}
-{{- end }}

@@ -40,9 +40,10 @@ from drkit.common.text_format import first_lines, shorten
 from drkit.config.model import Config
 from drkit.interfaces.linked_source import LinkedSource
 from drkit.interfaces.source import Source
+from drkit.interfaces.source_discovery import InventoryReport
 from drkit.vault.base import VaultListing
 from drkit.vault.points import archive_names, selection, signing
-from drkit.vault.points.descriptor import FAILED, Descriptor, DescriptorTooLarge, SourceEntry, UncoveredVolume
+from drkit.vault.points.descriptor import FAILED, Descriptor, DescriptorTooLarge, SourceEntry
 from drkit.vault.points.missing_archives import describe_unreadable_records, record_sealed_point, records_for_descriptor
 from drkit.vault.points.signing import Signer
 from drkit.vault.site import Site
@@ -99,16 +100,14 @@ def create_point(
     clock: Clock,
     reporter: Reporter,
     *,
-    uncovered: Sequence[UncoveredVolume] = (),
-    warnings: Sequence[str] = (),
+    inventory: InventoryReport | None = None,
     manual: ManualBackup | None = None,
     before_undo: bool = False,
 ) -> BackupOutcome:
     """Store every source, and seal the recovery point.
 
     Args:
-        uncovered: the volumes that no source backs up. The descriptor lists them.
-        warnings: messages to report, and to keep in the descriptor.
+        inventory: the applications and the volumes without a backup, for the descriptor. Its warnings are reported.
         manual: set if the user has started the backup by hand. It applies to interim points too.
         before_undo: whether the point saves what an undo is about to overwrite. Such a point is not compared with
             earlier ones, and no interim point precedes it.
@@ -120,10 +119,11 @@ def create_point(
         WrongKey: a passphrase or the signing key is wrong.
         Interrupted: a signal arrived; the stored archives were removed.
     """
+    report = inventory or InventoryReport()
 
     def seal_point(transfers: Transfers) -> BackupOutcome:
         by_vault = _sources_by_vault(sources, transfers)
-        return _store_and_seal(site, by_vault, clock, reporter, uncovered, warnings, manual, before_undo=before_undo)
+        return _store_and_seal(site, by_vault, clock, reporter, report, manual, before_undo=before_undo)
 
     with ExitStack() as stack:
         if any(isinstance(source, LinkedSource) for source in sources):
@@ -173,8 +173,7 @@ def _store_and_seal(
     sources_by_vault: Mapping[str, Sequence[Source]],
     clock: Clock,
     reporter: Reporter,
-    uncovered: Sequence[UncoveredVolume],
-    warnings: Sequence[str],
+    inventory: InventoryReport,
     manual: ManualBackup | None,
     *,
     before_undo: bool,
@@ -186,7 +185,7 @@ def _store_and_seal(
         site.lock_vaults(vaults, "drkit backup", reporter),
         closing(_NewPoint(site, sources_by_vault, clock, reporter)) as point,
     ):
-        for warning in (*warnings, *describe_unreadable_records(vaults.values(), site.slug)):
+        for warning in (*inventory.warnings, *describe_unreadable_records(vaults.values(), site.slug)):
             point.warn(warning)
 
         ready, failed = prepare_all_vaults(config, vaults, site.vaults, clock, reporter)
@@ -198,7 +197,7 @@ def _store_and_seal(
 
         with point.removed_if_interrupted(ready):
             entries = point.store_sources(ready, failed)
-            draft = point.describe(entries, uncovered, before_undo=before_undo)
+            draft = point.describe(entries, inventory, before_undo=before_undo)
             if manual is not None:
                 draft = manual.mark(draft)
 
@@ -363,9 +362,7 @@ class _NewPoint:
 
     # Describing
 
-    def describe(
-        self, stored: Sequence[SourceEntry], uncovered: Sequence[UncoveredVolume], *, before_undo: bool
-    ) -> Descriptor:
+    def describe(self, stored: Sequence[SourceEntry], inventory: InventoryReport, *, before_undo: bool) -> Descriptor:
         """Return the unsigned descriptor, or raise the reason why nothing was stored."""
         entries = tuple(self._fail_if_vault_full(entry) for entry in stored)
         used_vaults = {entry.vault for entry in entries if entry.stored}
@@ -388,7 +385,9 @@ class _NewPoint:
             sources=entries,
             versions={"drkit": __version__},
             warnings=tuple(shorten(warning) for warning in first_lines(self._warnings, _MAX_WARNINGS)),
-            volumes=tuple(uncovered),
+            volumes=inventory.uncovered,
+            applications=inventory.applications,
+            without_databases=inventory.without_databases,
             before_undo=before_undo,
             earlier=records_for_descriptor(vaults, self._cluster),
         )
@@ -427,7 +426,7 @@ class _NewPoint:
                 self._reporter.warn(error.message_with_hint)
 
     def _report_source_changes(self, vault: str, entries: Sequence[SourceEntry]) -> frozenset[str]:
-        """Warn of added and removed sources, and return the names to compare the next point with."""
+        """Warn of removed sources, and return the names to compare the next point with."""
         names_before = prepare_vaults.last_source_names(self._vaults[vault], self._cluster).read()
         warnings, source_names = selection.compare_source_names(names_before, entries)
 

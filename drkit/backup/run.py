@@ -13,11 +13,11 @@ import logging
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
-from typing import NamedTuple
 
 from pydantic import computed_field
 
 from drkit.backup.create_point import BackupOutcome, ManualBackup, create_point
+from drkit.backup.new_sources import announce_new_sources
 from drkit.backup.source_history import SourceEvent, backup_event, record_event
 from drkit.browse.inspect_points import PublicDescriptor, public_descriptor
 from drkit.common.clock import SystemClock
@@ -31,17 +31,17 @@ from drkit.config.model import Config
 from drkit.config.sections import CLUSTER, DATABASES
 from drkit.interfaces.continuous_archive import StreamBackup
 from drkit.interfaces.source import Source
-from drkit.interfaces.source_discovery import DiscoveryCall, start_discovery
+from drkit.interfaces.source_discovery import DiscoveryCall, InventoryReport, start_discovery
 from drkit.sources.kinds import (
     allow_writes,
     continuous_archives,
     discover_sources,
-    find_uncovered,
     kind_of,
+    record_inventory,
+    report_inventory,
     stop_writes,
 )
 from drkit.vault.local_state import recorded_sizes
-from drkit.vault.points.descriptor import UncoveredVolume
 from drkit.vault.site import Site
 
 _ADD_KUBECONFIG = "add cluster: {kubeconfig: …}"
@@ -72,6 +72,8 @@ class BackupReport(Value):
     unsealed: dict[str, str] = {}
     """The error of each vault in which the point could not be sealed."""
     shrinkage: tuple[Finding, ...] = ()
+    news: tuple[Finding, ...] = ()
+    """One message if the point has the first backup of a volume or a database."""
     point: PublicDescriptor | None = None
     continuous: dict[str, StreamBackup] = {}
     """The outcome of continuous archiving, by database server."""
@@ -96,13 +98,6 @@ class BackupReport(Value):
         return f"{text}; incomplete: {', '.join(failed)}"
 
 
-class _Uncovered(NamedTuple):
-    """The volumes that no source backs up, and a warning if they could not be determined."""
-
-    volumes: Sequence[UncoveredVolume] = ()
-    warnings: Sequence[str] = ()
-
-
 def backup(site: Site, request: BackupRequest, confirm: Confirm, reporter: Reporter) -> BackupReport:
     """Back up the requested sources. One that fails does not stop the others.
 
@@ -120,11 +115,11 @@ def backup(site: Site, request: BackupRequest, confirm: Confirm, reporter: Repor
     _log.info("%d of %d sources are in the requested scope", len(sources), len(available))
 
     _require_source_vaults(site.config, sources)
-    uncovered = _find_uncovered(discovery, available, request.scope)
+    inventory = _describe_cluster(discovery, request.scope)
 
     with _read_only(available, reporter) if request.final else nullcontext():
         try:
-            report = _back_up_sources(site, sources, uncovered, request.manual, reporter)
+            report = _back_up_sources(site, sources, inventory, request.manual, reporter)
         except BackupFailed:
             # If a dump failed because its database was dropped, only the continuous archive gets the last writes.
             _back_up_streams(site, request, reporter)
@@ -157,6 +152,8 @@ def _select_scope(config: Config, available: Sequence[Source], scope: str) -> li
         raise ConfigurationError(f"{problem} databases", hint)
     if scope == CLUSTER:
         raise ConfigurationError(f"{problem} kubeconfig and no cluster.servers", _ADD_KUBECONFIG)
+    if config.cluster.kubeconfig is not None:
+        raise ConfigurationError(f"{problem} {scope}", "list what a backup finds: drkit status")
     raise ConfigurationError(f"{problem} kubeconfig", _ADD_KUBECONFIG)
 
 
@@ -171,17 +168,19 @@ def _require_source_vaults(config: Config, selected: Iterable[Source]) -> None:
                 )
 
 
-def _find_uncovered(discovery: DiscoveryCall, sources: Sequence[Source], scope: str) -> _Uncovered:
-    watchdog = Watchdog(discovery.config.stall_timeout)
-    try:
-        volumes = run_isolated(watchdog, lambda: find_uncovered(discovery, sources))
-    except SourceFailed as error:
-        if scope == DATABASES:
-            # An account that is limited to a namespace cannot list volumes. The backup of the cluster reports them.
-            return _Uncovered()
-        return _Uncovered(warnings=[f"cannot determine which volumes are not backed up: {error.message}"])
+def _describe_cluster(discovery: DiscoveryCall, scope: str) -> InventoryReport:
+    """Return the inventory for the descriptor, and record it for the next backup."""
 
-    return _Uncovered(volumes=volumes)
+    def describe() -> InventoryReport:
+        record_inventory(discovery)
+
+        # An account that is limited to the databases cannot list the rest. The backup of the cluster reports it.
+        return InventoryReport() if scope == DATABASES else report_inventory(discovery)
+
+    try:
+        return run_isolated(Watchdog(discovery.config.stall_timeout), describe)
+    except SourceFailed as error:
+        return InventoryReport(warnings=(f"cannot look for new volumes and databases: {error.message}",))
 
 
 @contextmanager
@@ -193,7 +192,7 @@ def _read_only(sources: Sequence[Source], reporter: Reporter) -> Iterator[None]:
 
 
 def _back_up_sources(
-    site: Site, sources: Sequence[Source], uncovered: _Uncovered, manual: ManualBackup | None, reporter: Reporter
+    site: Site, sources: Sequence[Source], inventory: InventoryReport, manual: ManualBackup | None, reporter: Reporter
 ) -> BackupReport:
     """Create a point, and add the outcome to this machine's history, even if nothing could be sealed."""
     if not sources:
@@ -202,9 +201,7 @@ def _back_up_sources(
     cluster = site.config.cluster.name
     clock = SystemClock()
     try:
-        outcome = create_point(
-            site, sources, clock, reporter, uncovered=uncovered.volumes, warnings=uncovered.warnings, manual=manual
-        )
+        outcome = create_point(site, sources, clock, reporter, inventory=inventory, manual=manual)
     except DrkitError:
         failed = tuple(source.name for source in sources)
         record_event(cluster, SourceEvent(at=clock.now(), failed=failed))
@@ -214,7 +211,7 @@ def _back_up_sources(
     vault_sizes = recorded_sizes(site.vaults.values())
     record_event(cluster, backup_event(point.created, point.sources, vault_sizes))
 
-    return _build_report(outcome)
+    return _build_report(outcome).replace(news=announce_new_sources(cluster, point))
 
 
 def _back_up_streams(site: Site, request: BackupRequest, reporter: Reporter) -> dict[str, StreamBackup]:

@@ -16,6 +16,7 @@ from functools import partial
 
 from drkit.backup.linked_repositories import written_repositories
 from drkit.backup.source_retries import source_backoff
+from drkit.backup.vault_space import VaultSpace
 from drkit.common import process, watchdog
 from drkit.common.clock import Clock
 from drkit.common.errors import DrkitError, NoRepository, SourceFailed, SourceInterrupted, VaultConnectionLost
@@ -63,6 +64,8 @@ class Transfers:
         self._site = site
         self._clock = clock
         self._reporter = reporter
+
+        self._space = VaultSpace(site.config)
 
         self.futures: list[Future[None]] = []
         self._results: dict[tuple[str, str], Source] = {}
@@ -183,6 +186,7 @@ class Transfers:
             repository_name=repository_name,
             wait_for_turn=self._wait_for_turn,
             create_repository=partial(self._create_repository, vault, repository_name),
+            reserve_space=partial(self._space.reserve, vault),
         )
 
         with acquire_vault_lock(repository, _label(source, vault), config.vaults[vault].lock_wait, self._reporter):

@@ -157,7 +157,9 @@ def _print_report(report: BackupReport, cluster: str) -> None:
     _print_sources(report.point)
     _print_totals(report.point)
     for volume in report.point.volumes:
-        print_line(printable(f"not backed up: volume {volume}"))
+        print_line(printable(f"not backed up: volume {volume}: {volume.reason}"))
+    for finding in report.news:
+        print_line(finding.message)
 
     # A point is complete if each source is in at least one vault, even if another vault has failed to store it.
     if report.complete:

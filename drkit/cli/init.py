@@ -40,7 +40,7 @@ def init(
     upload_keys: Annotated[bool, typer.Option("--upload-keys", help="Add drkit's keys to the vault's host.")] = False,
     offsite: Annotated[bool, typer.Option("--offsite", help="This machine is only for backups.")] = False,
     skip_volume: Annotated[
-        list[str] | None, typer.Option(metavar="NS/NAME", help="A claim that needs no backup.")
+        list[str] | None, typer.Option(metavar="NS/NAME", help="A volume that needs no backup.")
     ] = None,
     spare: Annotated[list[str] | None, typer.Option(metavar="ADDRESS", help=_SPARE_HELP)] = None,
     dns_command: Annotated[str, typer.Option(metavar="PROGRAM", help="Sets a DNS record: NAME TYPE VALUE….")] = "",

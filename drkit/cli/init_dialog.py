@@ -13,7 +13,7 @@ from drkit.cli.common import print_line, print_lines, print_notice, reporter, sh
 from drkit.common.findings import Finding, Severity
 from drkit.common.progress import Reporter
 from drkit.common.text_format import printable, printable_message
-from drkit.service.status.report import render_status_text
+from drkit.service.status.report import render_applications, render_status_text
 from drkit.setup.discover import (
     DiscoveredCluster,
 )
@@ -68,12 +68,15 @@ def show_result(result: InitResult, *, as_json: bool) -> None:
     """Print the status, or the user's next step if there is no status yet."""
     if as_json:
         document = dict(result.created) if result.created else {}
+        if result.applications:
+            document["applications"] = result.applications
         if result.status is not None:
             document |= {"steps": result.steps, "status": result.status}
         show_json(document)
         return
 
     if result.status is None:
+        print_lines(render_applications(result.applications))
         print_line(f"next: {result.next_step}")
     else:
         print_lines(["", *render_status_text(result.status, brief=True)])

@@ -1,8 +1,7 @@
 """The sections ``command_sources`` and ``verify`` of ``drkit.yaml``.
 
-A command source backs up a database such as MariaDB by running its dump tool in its own pod. ``drkit verify --deep``
-tests the dump by loading it into a temporary database server. *Shrinkage* is the report that a backup has lost content
-which an earlier one had.
+A command source backs up a database such as MariaDB by running its dump tool in its own pod. Such a server is found
+without an entry. ``drkit verify --deep`` tests the dump by loading it into a temporary database server.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ class CustomCommands(Model):
 
 
 class CommandSourceConfig(Model):
-    """A dump that is created by a command in a workload's pod."""
+    """Options for the dump of a database server in a pod, or commands for a database that drkit does not know."""
 
     workload: str = Field(pattern=r"^[a-z0-9-]+/[a-z0-9][a-z0-9.-]*$")
     """The Deployment, StatefulSet or DaemonSet, as ``NAMESPACE/NAME``."""
@@ -46,8 +45,6 @@ class CommandSourceConfig(Model):
     port: int | None = Field(default=None, ge=1, le=65535)
     """The database server's port, if drkit does not find it."""
     commands: CustomCommands | None = None
-    optional: bool = False
-    """If the workload is deleted, report that as shrinkage instead of failing every backup."""
     vaults: VaultNames = [CLUSTER]
     """The vaults that each store the dump."""
 

@@ -81,13 +81,13 @@ class Config(Model):
     databases: list[Database] = []
     """Databases outside the cluster, and options for PostgreSQL inside it, which is found automatically."""
     volumes: list[VolumeSelector] = []
-    """The PersistentVolumeClaims whose files are backed up."""
+    """Options for volumes. Every claim, and every ``hostPath`` with data, is backed up without an entry too."""
     volume_image: Image | None = None
     """drkit's image, to read and fill volumes in Jobs. Default: ``kubernetes.image``, or else SSH is used."""
     skip_volumes: list[str] = []
-    """Shell patterns for the claims (``NAMESPACE/NAME``) that need no backup. A rebuild may leave them empty."""
+    """Shell patterns for the volumes (``NAMESPACE/NAME``) that need neither a backup nor a dump."""
     command_sources: list[CommandSourceConfig] = []
-    """Dumps of other databases, such as MariaDB or Redis, that are created in their pods."""
+    """Options for the dumps of MariaDB, MySQL, MongoDB and Redis, which are found automatically, and for others."""
     images: ImagesConfig = ImagesConfig()
     server_files: ServerFilesConfig = ServerFilesConfig()
     fingerprints: Literal["rows", "content"] = "rows"
@@ -135,6 +135,18 @@ class Config(Model):
     def is_remote_control(self) -> bool:
         """Whether the Helm chart runs the jobs and keeps their history, and this process is outside the cluster."""
         return self.kubernetes is not None and not self.is_in_pod
+
+    @property
+    def default_data_vaults(self) -> tuple[str, ...]:
+        """Where volumes, and dumps other than PostgreSQL's, go unless an entry names their vaults."""
+        return tuple(self.cluster.vaults[:1])
+
+    @property
+    def volume_vaults(self) -> frozenset[str]:
+        """The vaults that may store volumes; none without a cluster to find them in."""
+        if self.cluster.kubeconfig is None:
+            return frozenset()
+        return frozenset(self.default_data_vaults).union(*(entry.vaults or () for entry in self.volumes))
 
     @property
     def volume_job_image(self) -> str | None:
@@ -267,7 +279,7 @@ class Config(Model):
         if group == CLUSTER:
             names = list(self.cluster.vaults)
             for selector in self.volumes:
-                names += selector.vaults
+                names += selector.vaults or ()
             for command_source in self.command_sources:
                 names += command_source.vaults
             return names

@@ -393,8 +393,8 @@ class NotifyConfig(Model):
 
     urls: list[Secret] = []
     """Apprise URLs, such as ``mailto://…``, ``ntfy://…`` or ``slack://…``."""
-    events: list[Literal["failure", "recovery", "missed"]] = ["failure", "recovery", "missed"]
-    """The events to report: a failure, the recovery from a failure, and a missed run."""
+    events: list[Literal["failure", "recovery", "missed", "new"]] = ["failure", "recovery", "missed", "new"]
+    """The events to report: a failure, the recovery from one, a missed run, and the first backup of something new."""
     remind: Seconds = 86400.0
     """The interval between reminders of an ongoing failure."""
     ping: dict[Annotated[str, Field(pattern=r"^[a-z][a-z0-9/-]*$")], Secret] = {}

@@ -1,16 +1,15 @@
-"""Models of the section ``volumes``, which selects the PersistentVolumeClaims whose files are backed up.
-
-*Shrinkage* is the report that a backup has lost content which an earlier one had.
-"""
+"""Models of the section ``volumes``: options for volumes. Every volume is backed up without an entry too."""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from typing import Annotated, Self
 
 from pydantic import AfterValidator, Field, model_validator
 
-from drkit.config.sections import CLUSTER, Model, VaultNames
+from drkit.common.values import Ref
+from drkit.config.sections import Model, VaultNames
 from drkit.config.time_formats import Seconds
 
 _EXCLUDE = r"^/?[^/.\x00][^\x00]*$|^/?\.[^/.\x00][^\x00]*$"
@@ -30,8 +29,13 @@ class VolumeHooks(Model):
     """How long each command may take."""
 
 
+def is_exclude_pattern(pattern: str) -> bool:
+    """Return whether a pattern is valid in ``exclude``."""
+    return re.fullmatch(_EXCLUDE, pattern) is not None
+
+
 def _require_relative_pattern(pattern: str) -> str:
-    if not re.fullmatch(_EXCLUDE, pattern):
+    if not is_exclude_pattern(pattern):
         raise ValueError(f"expected a pattern that starts with a name in the volume's root, such as cache: {pattern!r}")
     return pattern
 
@@ -42,23 +46,27 @@ _ExcludePattern = Annotated[
 
 
 class VolumeSelector(Model):
-    """The claims to back up: one ``namespace/name``, or those in a namespace that match the labels."""
+    """Options for one volume, or for those in a namespace that match the labels."""
 
     claim: str | None = Field(default=None, pattern=r"^[^/]+/[^/]+$")
-    """One PersistentVolumeClaim, as ``NAMESPACE/NAME``."""
+    """One volume, as ``NAMESPACE/NAME``. It is backed up even if an exception or its size would leave it out."""
     namespace: str | None = Field(default=None, min_length=1)
-    """Selects the claims of this namespace, instead of ``claim``."""
+    """Selects the volumes of this namespace, instead of ``claim``."""
     labels: dict[str, str] = {}
     """Limits ``namespace`` to the claims that have all these labels."""
-    optional: bool = False
-    """If the claim is deleted, report that as shrinkage instead of failing every backup."""
     exclude: list[_ExcludePattern] = []
     """Shell patterns for the paths to leave out, from the volume's root: ``cache``, ``*/previews``, ``**/*.tmp``."""
     hooks: VolumeHooks | None = None
     stop: bool = False
     """If the application keeps rewriting its files, freeze its pods while the last changes are read."""
-    vaults: VaultNames = [CLUSTER]
-    """The vaults that each store the files."""
+    vaults: VaultNames | None = None
+    """The vaults that each store the files. Default: the first of ``cluster.vaults``."""
+
+    def selects(self, volume: Ref, labels: Mapping[str, str]) -> bool:
+        """Return whether the entry applies to a volume with these labels."""
+        if self.claim is not None:
+            return self.claim == str(volume)
+        return self.namespace == volume.namespace and self.labels.items() <= labels.items()
 
     @model_validator(mode="after")
     def _require_claim_or_namespace(self) -> Self:

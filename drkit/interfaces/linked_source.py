@@ -38,6 +38,8 @@ class TransferCall:
         wait_for_turn: takes the name of a machine, and waits until another transfer may run there. The turn lasts
             until the context is left.
         create_repository: creates ``repository`` if it is missing.
+        reserve_space: for a source that is new. It takes a function that returns the source's size in bytes, and
+            raises ``SourceFailed`` if the vault has no room for that.
     """
 
     config: Config
@@ -47,6 +49,7 @@ class TransferCall:
     repository_name: str
     wait_for_turn: Callable[[str], AbstractContextManager[object]]
     create_repository: Callable[[], None]
+    reserve_space: Callable[[Callable[[], int]], None]
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -73,6 +73,9 @@ class Restorer:
     restores_beside: ClassVar[bool] = False
     """``drkit undo --as`` can restore this kind beside the live data: its steps follow ``RestoreRequest.new_name``."""
 
+    def narrow(self, draft: PlanDraft) -> None:
+        """Withdraw the sources whose data this kind restores instead. Every kind is asked, before any of them plans."""
+
     def plan(self, draft: PlanDraft) -> None:
         """Add the steps for this kind. A rebuild asks every kind, and any other restore the requested ones."""
 

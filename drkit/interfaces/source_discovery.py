@@ -2,15 +2,31 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
+from typing import Any, TypeVar, cast
 
 from drkit.cluster.kube.api import KubeClient
 from drkit.cluster.nodes.base import Node
 from drkit.common.errors import ConfigurationError, SourceFailed
 from drkit.common.retries import RESTART_SECONDS, outage, retry, while_unreachable
 from drkit.config.model import Config
+from drkit.vault.points.applications import Application
+from drkit.vault.points.descriptor import UncoveredVolume
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, kw_only=True)
+class InventoryReport:
+    """What a backup records about the cluster's data, besides its sources."""
+
+    applications: tuple[Application, ...] = ()
+    uncovered: tuple[UncoveredVolume, ...] = ()
+    without_databases: bool = False
+    warnings: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -25,6 +41,20 @@ class DiscoveryCall:
     """The nodes of the control plane."""
     etcd_machines: tuple[Node, ...] = ()
     """The machines that run an external etcd. They may be nodes too."""
+    _shared: dict[object, Any] = field(default_factory=dict, init=False, compare=False, repr=False)
+
+    def shared(self, find: Callable[[DiscoveryCall], T]) -> T:
+        """Return what several kinds depend on. It is looked up once, and a ``SourceFailed`` is raised for each."""
+        if find not in self._shared:
+            try:
+                self._shared[find] = find(self)
+            except SourceFailed as error:
+                self._shared[find] = error
+
+        result = self._shared[find]
+        if isinstance(result, SourceFailed):
+            raise result
+        return cast("T", result)
 
     def require_api(self, feature: str) -> KubeClient:
         """Return the API client, or raise a ``ConfigurationError`` that names the feature."""

@@ -179,6 +179,9 @@ def _plan_table(config: Config, request: RestoreRequest, databases: Sequence[Sel
 
 def complete_draft(draft: PlanDraft) -> RestorePlan:
     """Ask the kinds for their steps, and return the ordered plan."""
+    for kind in KINDS.values():
+        kind.restorer.narrow(draft)
+
     selected_kinds = {draft.sources[name].kind for name in draft.selected}
     for name, kind in KINDS.items():
         if draft.mode.is_rebuild or name in selected_kinds:

@@ -83,8 +83,9 @@ class SourceSelector:
             return
 
         point = self.backups.catalog.find(self._request.point)
+        applications = () if point.complete else self.backups.descriptor(point).applications
         try:
-            select_point(point, only=selectors, allow_data_loss=False)
+            select_point(point, only=selectors, allow_data_loss=False, applications=applications)
         except PreflightFailed as error:
             self.gaps.append(gap_finding(error))
 

@@ -30,6 +30,8 @@ class CommandOutput(Value):
     error: ReportedError | None = None
     shrinkage: tuple[Finding, ...] = ()
     """The losses that a backup has noticed, and that the user has not accepted."""
+    news: tuple[Finding, ...] = ()
+    """What a backup has protected for the first time."""
 
     @property
     def is_transient_failure(self) -> bool:

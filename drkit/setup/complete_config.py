@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 import shutil
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -17,24 +17,19 @@ from urllib.parse import SplitResult, urlsplit
 
 import pyrage
 
-from drkit.cluster.kube.api import KubeApi
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.cluster.nodes.inventory import cluster_machines
-from drkit.cluster.views.data import ClaimView
 from drkit.cluster.views.network import IngressView
 from drkit.cluster.views.nodes import NodeView
-from drkit.cluster.views.workloads import WORKLOAD_VIEWS
 from drkit.common import state
 from drkit.common.errors import ConfigurationError, UsageError
 from drkit.common.redaction import register_secret
-from drkit.common.values import Ref
 from drkit.config import loader, secrets
 from drkit.config.loader import load_config, update_config
 from drkit.config.model import Config
 from drkit.config.references import KeyPath, find_secret_references
 from drkit.config.sections import NEW_CLUSTER, SOURCE_GROUPS, Secret
 from drkit.escrow.export_bundle import generated_key_path
-from drkit.interfaces.source_discovery import start_discovery
 from drkit.providers.hetzner import project
 from drkit.service.monitor.channels import AppriseServices, register_url_secrets
 from drkit.service.monitor.job_events import BACKUP
@@ -43,8 +38,6 @@ from drkit.setup.config_file import BACKUP_SCHEDULES
 from drkit.setup.discover import PLACEHOLDER_VAULT_URL, READ_TOKEN_VARIABLE, TOKEN_FILE, TOKEN_VARIABLE, ingress_urls
 from drkit.setup.hetzner_project import DiscoveredProject, match_project
 from drkit.setup.vault_keys import make_vault_keys, vault_login
-from drkit.sources.commands.suggest_dump import suggest_dump
-from drkit.sources.kinds import discover_sources, find_uncovered
 from drkit.vault.points.archive_names import slug
 
 _log = logging.getLogger(__name__)
@@ -187,51 +180,6 @@ def add_notification(file: Path, choices: SetupChoices) -> Iterator[str]:
         stored = _store(file, f"{prefix}.ping-url", url)
         update_config(file, {("notify", "ping", BACKUP): stored})
         yield f"stored: {stored['file']}"
-
-
-def add_sources(file: Path, ask: Ask) -> Iterator[str]:
-    """Add a dump for each known database in a pod, and then each claim that no source covers."""
-    config = load_config(file)
-    discovery = start_discovery(config)
-    api = discovery.api
-    if api is None:
-        return
-
-    source_names = [source.name for source in discover_sources(discovery)]
-    yield from _add_dumps(file, config, api, source_names, ask)
-    yield from _add_volumes(file, api, ask)
-
-
-def _add_dumps(file: Path, config: Config, api: KubeApi, source_names: list[str], ask: Ask) -> Iterator[str]:
-    workloads = [workload for view in WORKLOAD_VIEWS for workload in view.read_all(api)]
-
-    for workload in workloads:
-        if not workload.replicas:
-            continue
-
-        claims = [Ref(workload.namespace, name) for name in workload.claims.values()]
-        if claims and all(config.skips_volume(claim) for claim in claims):
-            _log.info("offering no dump of %s: skip_volumes has all its claims", workload.ref)
-            continue
-
-        suggestion = suggest_dump(workload, source_names)
-        if suggestion and ask(f"{workload.ref}: {suggestion.reason}. Back it up with a dump?"):
-            _append_sources(file, suggestion.settings)
-            source_names += [entry.source for entry in load_config(file).command_sources]
-            yield f"added: a dump of {workload.ref}"
-
-
-def _add_volumes(file: Path, api: KubeApi, ask: Ask) -> Iterator[str]:
-    # Discover again, because the dumps that were just added cover some claims.
-    discovery = start_discovery(load_config(file))
-    sources = discover_sources(discovery)
-    uncovered = {Ref(volume.namespace, volume.claim) for volume in find_uncovered(discovery, sources)}
-
-    # A raw block device has no files to back up.
-    claims = [str(claim.ref) for claim in ClaimView.read_all(api) if claim.ref in uncovered and claim.mode != "Block"]
-    if claims and ask(f"Back up the files of {', '.join(claims)}?"):
-        _append_sources(file, {"volumes": [{"claim": claim} for claim in claims]})
-        yield f"added: the files of {', '.join(claims)}"
 
 
 def add_target(file: Path, choices: SetupChoices) -> Iterator[str]:
@@ -379,14 +327,3 @@ def _store(file: Path, name: str, secret: str) -> dict[str, str]:
 def _written(file: Path, *path: str) -> list[Any]:
     """Return a list as the user wrote it, without defaults or resolved paths."""
     return loader.read_settings(loader.read_config_text(file), [path])[path] or []
-
-
-def _append_sources(file: Path, lists: Mapping[str, Sequence[Any]]) -> None:
-    """Append entries to top-level lists, such as ``volumes``.
-
-    Each gets ``optional: true``, so that a backup does not fail if the source is missing. A name that drkit has found
-    itself cannot be mistyped, so a source that is missing later was deleted.
-    """
-    for key, entries in lists.items():
-        optional_entries = [entry | {"optional": True} for entry in entries]
-        update_config(file, {(key,): [*_written(file, key), *optional_entries]})

@@ -236,9 +236,10 @@ def dsn_file(database: str) -> str:
 
 
 def _volumes_section() -> Iterator[str]:
-    yield "# `drkit init` adds new claims, and databases that run in pods."
-    yield _disabled("volumes: [{claim: wiki/pages}, {namespace: shop}]", "files")
-    yield _disabled("command_sources: [{workload: wiki/db, preset: mariadb}]", "dumps")
+    yield "# Every backup finds the volumes and databases. List only the exceptions."
+    yield _disabled("skip_volumes: [monitoring/*]", "need no backup")
+    yield _disabled("volumes: [{claim: wiki/pages, exclude: [cache]}]", "options for files")
+    yield _disabled("command_sources: [{workload: wiki/db, preset: mariadb, user: backup}]", "options for dumps")
 
 
 def _health_section(probes: Iterable[ProbedUrl]) -> Iterator[str]:

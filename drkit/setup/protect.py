@@ -7,7 +7,7 @@ Most steps are generators. Calling one does nothing yet: it runs inside ``_attem
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from drkit.backup.run import BackupRequest, backup
@@ -17,11 +17,13 @@ from drkit.common.errors import DrkitError, VerificationFailed
 from drkit.common.findings import Finding, Severity
 from drkit.common.progress import Reporter
 from drkit.config.loader import load_config, read_config_text
+from drkit.config.model import Config
 from drkit.config.sections import WAL, Secret
 from drkit.copy.run import CopyRequest, copy_backups
 from drkit.escrow.bundle import read_identity
 from drkit.escrow.export_bundle import compare_escrow, default_bundle_path, generated_key_path, last_export
 from drkit.escrow.renew_bundle import renew_bundle
+from drkit.interfaces.source_discovery import start_discovery
 from drkit.service.monitor.deliveries import assess_deliveries
 from drkit.service.monitor.notifier import Notifier
 from drkit.service.status.copies import read_copy_facts
@@ -34,19 +36,18 @@ from drkit.setup.complete_config import (
     add_basics,
     add_notification,
     add_read_token,
-    add_sources,
     add_target,
 )
 from drkit.setup.discover import READ_TOKEN_VARIABLE, TOKEN_FILE
 from drkit.setup.offer_wal import offer_wal_archiving
 from drkit.setup.start_jobs import start_jobs
+from drkit.sources.kinds import report_inventory
+from drkit.vault.points.applications import Application
 from drkit.vault.site import Site, open_site
 from drkit.verify.run import VerifyRequest, verify
 
 _log = logging.getLogger(__name__)
 
-SOURCES = "sources"
-"""The subject of the findings about added sources."""
 _FIXED_BY_A_BACKUP = ("points", "source/", "vault", "volume/", "deep-verification", "restore to ")
 """A verified backup can fix the failures in ``drkit status`` whose subject starts with one of these."""
 
@@ -55,7 +56,6 @@ def complete_config(file: Path, choices: SetupChoices, ask: Ask) -> Iterator[Fin
     """Add what is missing to the configuration. A part that fails does not stop the others."""
     yield from _attempt("configuration", add_basics(file, choices))
     yield from _attempt("notification", add_notification(file, choices))
-    yield from _attempt(SOURCES, add_sources(file, ask))
     yield from offer_wal_archiving(file, ask)
 
     target_steps = list(_attempt("target", add_target(file, choices)))
@@ -81,11 +81,10 @@ def _describe_stored_token(file: Path, token: str) -> Iterator[Finding]:
         yield Finding(severity=Severity.NOTE, subject="token", message=message, hint=hint)
 
 
-def protect(file: Path, reporter: Reporter, *, has_new_sources: bool, may_ask: bool) -> Iterator[Finding]:
+def protect(file: Path, reporter: Reporter, *, may_ask: bool) -> Iterator[Finding]:
     """Back up, test a restore, export a bundle, test the notification and start the schedule, each if it is due.
 
     Args:
-        has_new_sources: whether ``complete_config`` has just added a source, which makes a backup due.
         may_ask: whether sudo may ask for a password.
 
     Raises:
@@ -100,7 +99,7 @@ def protect(file: Path, reporter: Reporter, *, has_new_sources: bool, may_ask: b
             # the cluster would create it only after the export.
             site.vaults[WAL].create()
 
-    if has_new_sources or _needs_backup(site, reporter):
+    if _needs_backup(site, reporter):
         yield _back_up(site, reporter)
         site = open_site(file)  # the first backup has created the signing key
         yield from _attempt("verification", _verify(site, reporter))
@@ -125,7 +124,24 @@ def _needs_backup(site: Site, reporter: Reporter) -> bool:
         prefixes += ("wal/",)
 
     status, _ = read_status(site, reporter)
-    return any(finding.is_failure and finding.subject.startswith(prefixes) for finding in status.findings)
+    if any(finding.is_failure and finding.subject.startswith(prefixes) for finding in status.findings):
+        return True
+
+    return _protected_data(find_applications(site.config, reporter)) != _protected_data(status.applications)
+
+
+def find_applications(config: Config, reporter: Reporter) -> tuple[Application, ...]:
+    """Return the applications as a backup would find them now; none, with a warning, if the cluster does not answer."""
+    try:
+        return report_inventory(start_discovery(config)).applications
+    except DrkitError as error:
+        process.check_interrupt()
+        reporter.warn(f"cannot list the applications: {error.message}")
+        return ()
+
+
+def _protected_data(applications: Iterable[Application]) -> set[str]:
+    return {item.source for application in applications for item in application.data if item.source}
 
 
 def _back_up(site: Site, reporter: Reporter) -> Finding:

@@ -14,6 +14,7 @@ from functools import partial
 from drkit.common.errors import UsageError
 from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
+from drkit.config.loader import load_config
 from drkit.config.sections import DsnDatabase
 from drkit.service.status.model import ClusterStatus
 from drkit.service.status.run import read_status
@@ -30,10 +31,11 @@ from drkit.setup.discover import (
     discover_cluster,
 )
 from drkit.setup.lock import lock_setup
-from drkit.setup.protect import SOURCES, complete_config, protect
+from drkit.setup.protect import complete_config, find_applications, protect
 from drkit.setup.request import InitRequest
 from drkit.setup.vault_access import connect_vaults
 from drkit.setup.write_files import SetupRequest, SetupResult, parse_vault_location, update_schema, write_setup
+from drkit.vault.points.applications import Application
 from drkit.vault.site import open_site, read_own_config
 
 _log = logging.getLogger(__name__)
@@ -46,12 +48,14 @@ class InitResult:
     Attributes:
         created: the new configuration and its keys; None if an existing one was completed.
         next_step: what the user has to do if the command stopped after writing the configuration; otherwise empty.
+        applications: with ``--config-only``, what the first backup will protect. Otherwise the status has them.
         steps: the outcome of each step that follows the writing. A failed step has not stopped the others.
         status: the status at the end; None if there is a ``next_step``.
     """
 
     created: SetupResult | None
     next_step: str = ""
+    applications: tuple[Application, ...] = ()
     steps: tuple[Finding, ...] = ()
     status: ClusterStatus | None = None
 
@@ -73,7 +77,8 @@ def run_init(request: InitRequest, dialog: Dialog, reporter: Reporter) -> InitRe
         if request.force or not request.file.exists():
             created = _create_setup(request, dialog, reporter)
             if next_step := _find_next_step(request, created.found):
-                return InitResult(created=created, next_step=next_step)
+                applications = find_applications(load_config(file), reporter) if request.config_only else ()
+                return InitResult(created=created, next_step=next_step, applications=applications)
         else:
             _reuse_setup(request, reporter)
 
@@ -82,13 +87,12 @@ def run_init(request: InitRequest, dialog: Dialog, reporter: Reporter) -> InitRe
 
         choices = questions.read_secrets(request, dialog)
         steps = _show_steps(dialog, complete_config(file, choices, dialog.confirm))
-        has_new_sources = any(step.subject == SOURCES for step in steps)
 
         # Trusting a host key, or logging in as the user, needs an explicit yes.
         connect_vaults(file, request.host_key, partial(dialog.confirm, default=False), upload=request.upload_keys)
 
         with dialog.working() as progress:
-            outcomes = list(protect(file, progress, has_new_sources=has_new_sources, may_ask=dialog.interactive))
+            outcomes = list(protect(file, progress, may_ask=dialog.interactive))
         steps += _show_steps(dialog, outcomes)
 
         status, _ = read_status(open_site(file), reporter)

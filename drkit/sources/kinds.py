@@ -29,7 +29,7 @@ from drkit.interfaces.browsable_source import BrowsableKind, ItemState
 from drkit.interfaces.continuous_archive import ContinuousArchive, ContinuousKind, ContinuousStatus
 from drkit.interfaces.linked_source import LinkedKind
 from drkit.interfaces.source import Details, Source, UnavailableSource
-from drkit.interfaces.source_discovery import DiscoveryCall
+from drkit.interfaces.source_discovery import DiscoveryCall, InventoryReport
 from drkit.interfaces.source_kind import SourceKind
 from drkit.sources.commands.kind import Commands
 from drkit.sources.images.kind import Images
@@ -38,7 +38,7 @@ from drkit.sources.objects.kind import Manifests
 from drkit.sources.postgres.kind import Databases, Globals
 from drkit.sources.volumes.kind import Volumes
 from drkit.vault.base import Vault
-from drkit.vault.points.descriptor import Descriptor, SourceEntry, UncoveredVolume
+from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.points.selection import ExpectedSources
 from drkit.vault.site import Site
 
@@ -213,13 +213,28 @@ def allow_writes(sources: Sequence[Source]) -> list[str]:
     return Databases().reopen(sources)
 
 
-def find_uncovered(call: DiscoveryCall, sources: Sequence[Source]) -> list[UncoveredVolume]:
-    """Return the volumes whose data none of the sources backs up, except those that the configuration skips.
+def report_inventory(call: DiscoveryCall) -> InventoryReport:
+    """Return the cluster's applications and the volumes without a backup; nothing without a cluster.
 
     Raises:
-        SourceFailed: the volumes cannot be listed.
+        SourceFailed: the cluster's objects cannot be listed.
     """
-    return Volumes().find_uncovered(call, sources)
+    if call.api is None:
+        return InventoryReport()
+
+    from drkit.sources.inventory import applications  # noqa: PLC0415 - slow to import
+
+    return applications.report_inventory(call)
+
+
+def record_inventory(call: DiscoveryCall) -> None:
+    """Keep the inventory of a backup for the next one, if it could be taken."""
+    if call.api is None:
+        return
+
+    from drkit.sources.inventory import run  # noqa: PLC0415 - slow to import
+
+    run.record_inventory(call)
 
 
 def saved_images(entries: Iterable[SourceEntry]) -> frozenset[str]:
@@ -230,23 +245,3 @@ def saved_images(entries: Iterable[SourceEntry]) -> frozenset[str]:
             names.update(Images.details.of(entry).saved)
 
     return frozenset(names)
-
-
-def has_no_databases(config: Config, point: Descriptor) -> bool:
-    """Return whether it is certain that there is no database to back up, so that their vault may be empty.
-
-    That is so if none is configured, and the point's complete export of objects has no CloudNativePG cluster.
-    """
-    if config.databases:
-        return False
-
-    for entry in point.sources:
-        if entry.kind != Manifests.name or not entry.ok:
-            continue
-
-        exported_kinds = Manifests.details.of(entry).kinds
-        clusters = exported_kinds.get("postgresql.cnpg.io/clusters")
-        if exported_kinds and (clusters is None or not clusters.listed):
-            return True
-
-    return False

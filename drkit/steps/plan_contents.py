@@ -54,6 +54,8 @@ class DataLocation:
     """How pods reach the data of one source. They wait at the gate until it is loaded."""
 
     claims: tuple[Ref, ...] = ()
+    host_path: str = ""
+    """A directory of a node that pods mount without a claim."""
     hosts: tuple[str, ...] = ()
     """External host names, and Services as ``NAMESPACE/NAME``."""
     cluster: Ref | None = None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any, TypeVar, cast
@@ -138,6 +138,12 @@ class PlanDraft:
         if step.source:
             self.used_sources.append(step.source)
         return step.id
+
+    def withdraw(self, names: Iterable[str]) -> None:
+        """Plan as if these sources had no backup. Only ``Restorer.narrow`` may do that."""
+        withdrawn = set(names)
+        self.sources = {name: source for name, source in self.sources.items() if name not in withdrawn}
+        self.selected = set(self.selected) - withdrawn
 
     def warn(self, *messages: str) -> None:
         """Add warnings, which are shown before the restore and kept in its report."""

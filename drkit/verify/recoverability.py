@@ -20,6 +20,7 @@ from drkit.config.model import Config
 from drkit.config.sections import SOURCE_GROUPS, source_matches, source_names
 from drkit.sources.kinds import expected_sources, find_kind
 from drkit.vault.points import selection
+from drkit.vault.points.applications import Application
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.descriptor import RESTORED, Descriptor, SourceEntry, UncoveredVolume
 from drkit.vault.points.model import Point
@@ -96,6 +97,8 @@ class Recoverability(Value):
     problem_codes: dict[str, str] = Field(default={}, exclude=True)
     """``UNSEALED`` or ``INCOMPLETE``, for those ``problems`` that ``drkit status`` does not report as they are."""
     volumes: tuple[UncoveredVolume, ...]
+    applications: tuple[Application, ...] = ()
+    """As the newest backup of the cluster has found them."""
 
 
 def assess_recoverability(
@@ -103,8 +106,8 @@ def assess_recoverability(
 ) -> Recoverability:
     """Return the status of each source that is configured, was ever complete or is in the newest point.
 
-    ``descriptor`` is that of ``Catalog.newest_cluster_point``, and supplies the volumes that no source backs up. With
-    None, no such volume is listed.
+    ``descriptor`` is that of ``Catalog.newest_cluster_point``, and supplies the applications and the volumes that no
+    source backs up. With None, none are listed.
     """
     points = catalog.points
     configured = expected_sources(config)
@@ -124,7 +127,21 @@ def assess_recoverability(
         problems=tuple(problem.message for problem in problems),
         problem_codes={problem.message: problem.code for problem in problems if problem.code},
         volumes=descriptor.volumes if descriptor else (),
+        applications=_with_outcomes(descriptor) if descriptor else (),
     )
+
+
+def _with_outcomes(descriptor: Descriptor) -> tuple[Application, ...]:
+    """Return a point's applications with what their backup has shown, such as the SQLite databases in a volume."""
+    outcomes = {entry.name: "the last backup failed" for entry in descriptor.sources}
+    outcomes |= {entry.name: find_kind(entry.kind).summarize(entry) for entry in descriptor.sources if entry.stored}
+
+    applications = []
+    for application in descriptor.applications:
+        data = (item.replace(reason=item.reason or outcomes.get(item.source, "")) for item in application.data)
+        applications.append(application.replace(data=tuple(data)))
+
+    return tuple(applications)
 
 
 def _known_names(config: Config, points: Sequence[Point]) -> set[str]:

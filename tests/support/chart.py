@@ -146,6 +146,7 @@ EVERY_OPTION: Values = {
         "image_pull_secrets": ["registry"],
         "secret_prefix": "keys",
         "database_namespaces": ["postgres", "found"],
+        "volume_namespaces": ["blog"],
         "ports": [6432],
         "monitoring_namespace": "prometheus",
         "storage": "3Gi",

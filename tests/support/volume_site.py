@@ -168,13 +168,13 @@ class VolumeSite:
 
     def load(self, *, resumed: bool = False, survived: bool = False) -> Any:
         """Fill the volume as a rebuild does."""
-        return self._run(LoadVolume(claim=NAME, source=SOURCE, survived=survived), is_retry=resumed)
+        return self.run(LoadVolume(claim=NAME, source=SOURCE, survived=survived), is_retry=resumed)
 
     def merge(self, path: str = ".", **request: Any) -> Any:
         """Restore files into the volume while it is in use."""
-        return self._run(MergeFiles(claim=NAME, source=SOURCE, paths=(path,)), is_retry=False, **request)
+        return self.run(MergeFiles(claim=NAME, source=SOURCE, paths=(path,)), **request)
 
-    def _run(self, step: Step, *, is_retry: bool, **request: Any) -> Any:
+    def run(self, step: Step, *, is_retry: bool = False, **request: Any) -> Any:
         entry = self.entry.replace(details={**self.entry.details, "node": MACHINE.old_node})
         api = connect(self.cluster.api.access)
         plan = make_plan(step, **request)

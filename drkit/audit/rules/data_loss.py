@@ -15,7 +15,6 @@ from drkit.cluster.image_names import full_image_name, image_registry, is_saved_
 from drkit.cluster.views.postgres import CLUSTER_LABEL
 from drkit.cluster.views.workloads import ContainerView, WorkloadView
 from drkit.common.values import Ref
-from drkit.sources.commands.suggest_dump import suggest_dump
 
 _STORAGE_RUNBOOK: Final = runbook_path("volumes")
 
@@ -37,18 +36,6 @@ def _check_unreplicated(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
             fix=Fix(advice),
             data="everything since the last backup; the volume is also unavailable while the node is down",
         )
-
-
-def _check_not_dumped(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
-    """Report workloads that keep a known database, such as MariaDB, on a volume, and have no dump in the backups."""
-    for workload in snapshot.active_workloads:
-        if suggestion := suggest_dump(workload, snapshot.sources):
-            yield AuditFinding(
-                subject=workload.subject,
-                message=suggestion.reason,
-                fix=Fix("back it up with a dump", patch=suggestion.settings, patch_kind="drkit"),
-                data="the entire database",
-            )
 
 
 def _check_own_registry(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
@@ -127,14 +114,6 @@ RULES: Final = (
         title="Data exists on only one node",
         runbook=_STORAGE_RUNBOOK,
         check=_check_unreplicated,
-    ),
-    AuditRule(
-        id="database-without-dump",
-        risk=HIGH,
-        title="A database has no dump",
-        runbook=_STORAGE_RUNBOOK,
-        check=_check_not_dumped,
-        needs=(BACKUPS,),
     ),
     AuditRule(
         id="image-only-in-cluster",

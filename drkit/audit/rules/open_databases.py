@@ -20,10 +20,12 @@ from drkit.cluster.views.base import ObjectView
 from drkit.cluster.views.network import PolicyPeer, PolicyRule
 from drkit.cluster.views.pods import PodView
 from drkit.cluster.views.postgres import CLUSTER_LABEL, POOLER_LABEL, PoolerView, PostgresView
-from drkit.cluster.views.workloads import NAME_LABEL
-from drkit.sources.commands.suggest_dump import database_ports
+from drkit.cluster.views.workloads import NAME_LABEL, WorkloadView
+from drkit.config.sections import source_matches
 
 _POSTGRES_PORTS: Final = {"postgresql": 5432, "pgbouncer": 5432}
+_STANDARD_PORTS: Final = frozenset({3306, 5432, 6379, 27017})
+"""IANA's ports for MySQL, PostgreSQL, Redis and MongoDB."""
 _NAMESPACE_LABEL: Final = "kubernetes.io/metadata.name"
 
 
@@ -75,9 +77,25 @@ def _databases(snapshot: AuditSnapshot) -> Iterator[_Database]:
         yield _Database(owner=pooler, pods=pods, selector={POOLER_LABEL: pooler.name}, ports=_POSTGRES_PORTS)
 
     for workload in snapshot.active_workloads:
-        if ports := database_ports(workload):
+        if ports := _database_ports(snapshot, workload):
             pods = snapshot.pods_of(workload)
             yield _Database(owner=workload, pods=pods, selector=workload.selector_labels, ports=ports)
+
+
+def _database_ports(snapshot: AuditSnapshot, workload: WorkloadView) -> dict[str, int]:
+    """Return a workload's database ports by name, or else by number, such as ``{"mysql": 3306, "6379": 6379}``.
+
+    A workload has a database if it declares a standard port, or if the backups have found a server in it.
+    """
+    ports = (port for container in workload.containers for port in container.ports)
+    declared = {port.name or str(port.container_port): port.container_port for port in ports}
+    if standard := {name: number for name, number in declared.items() if number in _STANDARD_PORTS}:
+        return standard
+
+    dumps = (f"command/{workload.ref}", f"database/{workload.ref}")
+    if not any(source_matches(source, dump) for dump in dumps for source in snapshot.sources):
+        return {}
+    return declared or {str(number): number for number in sorted(_STANDARD_PORTS)}
 
 
 def _find_opening(snapshot: AuditSnapshot, database: _Database, pod: PodView) -> _Opening | None:

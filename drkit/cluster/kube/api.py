@@ -148,7 +148,7 @@ class KubeApi(Protocol):
         ...
 
     def pages(self, path: str, *, selector: str = "") -> Iterator[Object]:
-        """Yield the pages of a list, each with ``items`` and ``metadata.resourceVersion``.
+        """Yield the pages of a list, each with ``items`` and ``metadata.resourceVersion``. ``path`` may have a query.
 
         Raises:
             KubeExpired: the continue token expired (410), so the list is incomplete.

@@ -339,7 +339,8 @@ class HttpApi:
 
 def _page_path(path: str, query: Mapping[str, str], limit: int) -> str:
     encoded_query = urlencode({**query, "limit": limit})
-    return f"{path}?{encoded_query}"
+    separator = "&" if "?" in path else "?"
+    return f"{path}{separator}{encoded_query}"
 
 
 def _without_query(path: str) -> str:

@@ -4,7 +4,8 @@ An alert is a finding, with its subject as the key. It is reported when it start
 while it continues, and when it is resolved.
 
 Keys look like ``job/prune``, ``job/prune/missed`` or ``shrinkage/databases/POINT``. A *shrinkage* is a loss of data
-that a backup has noticed, and that the user has not accepted.
+that a backup has noticed, and that the user has not accepted. *News* of a first backup is sent like an alert, but only
+once.
 
 Nothing here sends or stores anything. The notifier calls ``alerts_from_event`` or ``alerts_from_status``, then
 ``select_changes`` and ``compose_notification``, and after the delivery ``record_sent``.
@@ -18,6 +19,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Literal, NamedTuple
 
+from drkit.backup.new_sources import NEWS
 from drkit.backup.shrinkage import SHRINKAGE_KEY_PREFIX
 from drkit.common.errors import EXIT_CODES
 from drkit.common.findings import Finding
@@ -27,7 +29,7 @@ from drkit.common.values import Timestamp
 from drkit.service.monitor.job_events import BACKUP, JobChange, JobEvent
 from drkit.service.status.model import OVERDUE, VAULTS_BUSY, ClusterStatus
 
-NotificationKind = Literal["failure", "recovery", "missed"]
+NotificationKind = Literal["failure", "recovery", "missed", "new"]
 _MAX_LINES = 10
 _MAX_LINE_LENGTH = 300
 _REMINDER_TOLERANCE = 0.98
@@ -127,7 +129,13 @@ def select_changes(
 
 
 def _kind(alert: Finding) -> NotificationKind:
+    if alert.code == NEWS:
+        return "new"
     return "missed" if alert.code == OVERDUE else "failure"
+
+
+def _problems(alerts: Iterable[Finding]) -> list[Finding]:
+    return [alert for alert in alerts if alert.code != NEWS]
 
 
 def _seconds_since(moment: datetime, now: datetime) -> float:
@@ -140,7 +148,7 @@ def record_sent(sent: SentAlerts, changes: AlertChanges, now: datetime) -> SentA
     ended = {*changes.resolved, *changes.resolved_silently}
     updated = {key: alert for key, alert in sent.items() if key not in ended}
 
-    for alert in (*changes.new, *changes.reminders):
+    for alert in _problems((*changes.new, *changes.reminders)):
         previous = sent.get(alert.subject)
         since = previous.since if previous else now
         updated[alert.subject] = SentAlert(text=sanitize_line(alert.message), since=since, at=now)
@@ -168,18 +176,17 @@ def compose_notification(cluster: str, changes: AlertChanges, sent: SentAlerts, 
 
 
 def _most_severe_kind(active: Sequence[Finding]) -> NotificationKind:
-    if not active:
-        return "recovery"
-    if any(_kind(alert) == "failure" for alert in active):
-        return "failure"
-    return "missed"
+    kinds = {_kind(alert) for alert in active}
+    by_severity: tuple[NotificationKind, ...] = ("failure", "missed", "new")
+    return next((kind for kind in by_severity if kind in kinds), "recovery")
 
 
 def _format_title(active: Sequence[Finding], changes: AlertChanges) -> str:
-    if len(active) == 1:
-        return active[0].message
+    problems = _problems(active)
+    if len(problems) > 1:
+        return f"{len(problems)} problems: {problems[0].message}"
     if active:
-        return f"{len(active)} problems: {active[0].message}"
+        return (problems or active)[0].message
 
     resolved = list(changes.resolved.values())
     if len(resolved) == 1:
@@ -215,7 +222,7 @@ def sanitize_line(text: str) -> str:
 def alerts_from_event(event: JobEvent, reported: Iterable[str] = ()) -> Observation:
     """Return an event's alerts and the keys that it resolves. ``reported`` holds the keys of open alerts."""
     active, resolved_keys = _job_alerts(event)
-    active += event.shrinkage
+    active += (*event.shrinkage, *event.news)
 
     # A successful backup reports every shrinkage that is still open. But the job backup/GROUP has seen only the vaults
     # of its own group, so it resolves no others.

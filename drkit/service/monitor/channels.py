@@ -93,6 +93,7 @@ class AppriseServices:
             "failure": apprise.NotifyType.FAILURE,
             "missed": apprise.NotifyType.WARNING,
             "recovery": apprise.NotifyType.SUCCESS,
+            "new": apprise.NotifyType.INFO,
         }
 
         # Each URL gets its own Apprise object, so that only the failed ones are retried.

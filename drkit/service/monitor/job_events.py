@@ -78,6 +78,7 @@ class JobEvent(Value):
         missed: for ``MISSED``, the number of runs that did not start.
         last_success: the end of the last successful run, which may be this one.
         shrinkage: the losses of data that a backup has noticed, and that the user has not accepted.
+        news: what a backup has protected for the first time.
     """
 
     cluster: str
@@ -96,6 +97,7 @@ class JobEvent(Value):
     missed: int = 0
     last_success: Timestamp | None = None
     shrinkage: tuple[Finding, ...] = ()
+    news: tuple[Finding, ...] = ()
 
     @property
     def needs_attention(self) -> bool:

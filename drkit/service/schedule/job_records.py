@@ -70,6 +70,7 @@ class FinishedRun(StartedRun):
         exit_code: negative for a signal; None if the process could not be started, or the scheduler has crashed.
         transient: whether the error was marked as transient.
         shrinkage: the losses of data that a backup has noticed, and that the user has not accepted.
+        news: what a backup has protected for the first time.
     """
 
     ended: Timestamp
@@ -79,6 +80,7 @@ class FinishedRun(StartedRun):
     summary: str
     transient: bool = False
     shrinkage: tuple[Finding, ...] = ()
+    news: tuple[Finding, ...] = ()
 
     @property
     def exit_status(self) -> int:

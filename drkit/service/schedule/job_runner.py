@@ -91,6 +91,7 @@ class _CommandResult(NamedTuple):
     summary: str
     transient: bool = False
     shrinkage: tuple[Finding, ...] = ()
+    news: tuple[Finding, ...] = ()
 
 
 class JobRunner:
@@ -246,6 +247,7 @@ class JobRunner:
             summary=command.summary,
             transient=command.transient,
             shrinkage=command.shrinkage,
+            news=command.news,
         )
 
         final_result = context.hand_over(result)
@@ -282,6 +284,7 @@ class JobRunner:
             summary=self._summarize(result, output),
             transient=output.is_transient_failure,
             shrinkage=output.shrinkage,
+            news=output.news,
         )
 
     def _summarize(self, result: JobProcessResult, output: CommandOutput) -> str:
@@ -363,6 +366,7 @@ def finished_event(
         failures=after.failures,
         last_success=after.last_success,
         shrinkage=result.shrinkage,
+        news=result.news,
     )
 
 

@@ -301,11 +301,11 @@ def _make_job(
 
 
 def _with_volumes(config: Config, job: ScheduledJob, *, limit: float | None) -> ScheduledJob:
-    """Mark a job as one that transfers the volumes, if any are configured.
+    """Mark a job as one that transfers the volumes, if there is a cluster that may have some.
 
     A transfer can take a day, so ``limit`` replaces the default time limit. With None, only a stall ends the job early.
     """
-    if not config.volumes:
+    if not config.volume_vaults:
         return job
     return replace(job, limit=limit or math.inf, transfers_volumes=True)
 

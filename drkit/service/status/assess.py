@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 
 from drkit.common.findings import Finding, worst_severity
+from drkit.service.status.applications import check_applications
 from drkit.service.status.copies import check_copies
 from drkit.service.status.drills import check_drills
 from drkit.service.status.escrow import ESCROW, check_escrow_facts
@@ -21,7 +22,6 @@ from drkit.service.status.restores import check_adoption, check_restores, newest
 from drkit.service.status.sources import (
     assess_sources,
     check_sources,
-    check_uncovered_volumes,
     check_wal_archiving,
     select_judgeable_sources,
 )
@@ -96,9 +96,9 @@ def _check_subjects(facts: StatusFacts, sources: Sequence[AssessedSource]) -> It
     yield from facts.live_cluster
     yield from check_adoption(facts)
     yield from check_vaults(facts)
-    yield from check_sources(sources)
+    yield from check_sources(sources, facts.status.applications)
     yield from check_points(facts)
-    yield from check_uncovered_volumes(facts)
+    yield from check_applications(facts)
     yield from check_torn_volumes(facts)
     yield from check_verification(facts, sources)
     yield from check_wal_archiving(facts)

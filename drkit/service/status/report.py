@@ -19,14 +19,17 @@ from drkit.common.text_format import (
     printable,
     printable_message,
 )
+from drkit.service.status.applications import APPLICATION_COLUMNS, application_rows
 from drkit.service.status.facts import DrillFacts, VaultFacts
 from drkit.service.status.findings import topic_of
 from drkit.service.status.model import AssessedSource, ClusterStatus, LastVerification
 from drkit.sources.kinds import find_kind
+from drkit.vault.points.applications import Application
 
 NEVER = "never"
 MAX_ROWS = 200
 
+_MAX_BRIEF_ROWS = 30
 _MAX_PER_KIND = 5
 """Lists are shortened by kind, so that many databases do not hide the only volume."""
 
@@ -51,16 +54,32 @@ def render_status_text(status: ClusterStatus, *, brief: bool = False) -> Iterato
     for label, value in activity:
         yield printable(f"{label.ljust(width)}  {value}")
 
+    yield from render_applications(status.applications, max_rows=_MAX_BRIEF_ROWS if brief else MAX_ROWS)
+
     if brief:
         yield from _format_brief_sources(status)
         yield "all details: drkit status --verbose"
         return
 
     for table in build_tables(status):
-        headings = [name.upper() for name in table.columns]
-        rows = [[printable(cell) for cell in row] for row in table.rows]
-        yield ""
-        yield from format_table(headings, rows)
+        yield from _format_table(table)
+
+
+def render_applications(applications: Sequence[Application], *, max_rows: int = MAX_ROWS) -> Iterator[str]:
+    """Yield an empty line and the table of the applications, or nothing if there are none."""
+    for table in _shorten_tables([_applications_table(applications)], max_rows):
+        yield from _format_table(table)
+
+
+def _applications_table(applications: Sequence[Application]) -> StatusTable:
+    return StatusTable("Applications", APPLICATION_COLUMNS, application_rows(applications))
+
+
+def _format_table(table: StatusTable) -> Iterator[str]:
+    headings = [name.upper() for name in table.columns]
+    rows = [[printable(cell) for cell in row] for row in table.rows]
+    yield ""
+    yield from format_table(headings, rows)
 
 
 def render_status_html(status: ClusterStatus, frame: PageFrame | None = None) -> str:
@@ -76,6 +95,7 @@ def render_status_html(status: ClusterStatus, frame: PageFrame | None = None) ->
         boxes=list(boxes.values()),
         is_overdue=_is_overdue,
         find_kind=find_kind,
+        applications=next(_shorten_tables([_applications_table(status.applications)]), None),
         tables=_shorten_tables(_common_tables(status)),
     )
 
@@ -160,9 +180,9 @@ def _common_tables(status: ClusterStatus) -> list[StatusTable]:
     ]
 
 
-def _shorten_tables(tables: Sequence[StatusTable]) -> Iterator[StatusTable]:
+def _shorten_tables(tables: Sequence[StatusTable], max_rows: int = MAX_ROWS) -> Iterator[StatusTable]:
     for table in tables:
-        shown = count_shown(len(table.rows), MAX_ROWS)
+        shown = count_shown(len(table.rows), max_rows)
         rows = list(table.rows[:shown])
 
         omitted = len(table.rows) - len(rows)

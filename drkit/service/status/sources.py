@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 
 from drkit.common.findings import Finding
 from drkit.common.text_format import format_age
-from drkit.common.values import Ref
 from drkit.config.sections import WAL
 from drkit.service.status.facts import StatusFacts
 from drkit.service.status.findings import loss, note, risk
 from drkit.service.status.model import OVERDUE, AssessedSource
+from drkit.vault.points.applications import Application, fallback_of
 from drkit.vault.points.descriptor import OK
 from drkit.verify.recoverability import UNSCHEDULED_SECONDS, max_age
 
@@ -52,8 +52,10 @@ def select_judgeable_sources(facts: StatusFacts, sources: Iterable[AssessedSourc
     return [source for source in sources if not source.unknown]
 
 
-def check_sources(sources: Iterable[AssessedSource]) -> Iterator[Finding]:
+def check_sources(sources: Sequence[AssessedSource], applications: Sequence[Application]) -> Iterator[Finding]:
     """Yield at most one finding for each source."""
+    backed_up = {source.source for source in sources if source.age is not None}
+
     for source in sources:
         name = source.source
         subject = f"source/{name}"
@@ -62,7 +64,12 @@ def check_sources(sources: Iterable[AssessedSource]) -> Iterator[Finding]:
             yield note(subject, f"{name} no longer exists; retention still applies to its backups", "drkit points")
         elif source.age is None:
             cause = f": {source.error}" if source.error else ""
-            yield loss(subject, f"{name} has no complete backup{cause}", "drkit backup")
+            files = fallback_of(name, applications)
+            if files and backed_up.issuperset(files):
+                message = f"{name} has no complete backup, so a restore would use {', '.join(files)}{cause}"
+                yield risk(subject, message, "drkit backup")
+            else:
+                yield loss(subject, f"{name} has no complete backup{cause}", "drkit backup")
         elif source.age > source.age_limit:
             age = f"{format_age(source.age)} old (limit {format_age(source.age_limit)})"
             cause = f"; the last run failed: {source.error}" if source.error else ""
@@ -70,14 +77,6 @@ def check_sources(sources: Iterable[AssessedSource]) -> Iterator[Finding]:
         elif source.result and source.result != OK:
             message = f"the last backup of {name} is incomplete: {source.error or source.result}"
             yield risk(subject, message, "drkit backup")
-
-
-def check_uncovered_volumes(facts: StatusFacts) -> Iterator[Finding]:
-    """Yield a risk for each claim that the newest backup of the cluster saw, and that no source covers."""
-    for volume in facts.status.volumes:
-        claim = Ref(volume.namespace, volume.claim)
-        hint = f"drkit init  # or --skip-volume {claim}"
-        yield risk(f"volume/{claim}", f"the volume {volume} is not backed up", hint)
 
 
 def check_wal_archiving(facts: StatusFacts) -> Iterator[Finding]:

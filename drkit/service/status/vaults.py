@@ -16,7 +16,6 @@ from drkit.service.monitor.job_events import BACKUP
 from drkit.service.status.facts import StatusFacts, VaultFacts
 from drkit.service.status.findings import loss, note, risk
 from drkit.service.status.model import VAULTS_BUSY
-from drkit.sources.kinds import has_no_databases
 from drkit.vault.points.catalog import Catalog, VaultListings
 from drkit.vault.points.descriptor import Descriptor
 from drkit.verify import read_log
@@ -71,7 +70,7 @@ def _with_storage_box(vault: VaultFacts, config: Config) -> VaultFacts:
 
 def find_unused_vaults(config: Config, newest: Descriptor | None) -> frozenset[str]:
     """Return the vaults that may be empty, because neither the configuration nor the cluster has a source for them."""
-    if newest and has_no_databases(config, newest):
+    if newest and newest.without_databases and not config.databases:
         return config.unused_vaults | {DATABASES}
 
     return config.unused_vaults

@@ -8,12 +8,12 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from urllib.parse import urlsplit
 
 from ruamel.yaml import YAML
 
-from drkit.cluster import cnpg
 from drkit.cluster.sql.connection import parse_dsn
 from drkit.common import safe_yaml
 from drkit.common.errors import ConfigurationError
@@ -22,8 +22,10 @@ from drkit.config.kubernetes_section import KubernetesConfig
 from drkit.config.loader import block_style, load_config, read_config_text, update_config
 from drkit.config.model import Config
 from drkit.config.sections import CnpgDatabase, DsnDatabase
+from drkit.interfaces.source_discovery import start_discovery
 from drkit.service.in_cluster.chart_release import ChartRelease, chart_settings
 from drkit.service.monitor.deliveries import backup_switches
+from drkit.sources.inventory.run import current_inventory
 
 VALUES_FILE = "values.yaml"
 _POSTGRESQL_PORT = 5432
@@ -69,7 +71,7 @@ def require_dead_mans_switch(config: Config) -> None:
 
 
 def add_chart_settings(file: Path) -> Iterator[str]:
-    """Add what the chart's templates cannot find out: the namespaces with databases, and the ports in secrets.
+    """Add what the chart's templates cannot find out: the namespaces with data, and the ports in secrets.
 
     The chart gives its pods access to the databases in these namespaces, and its NetworkPolicies allow these ports.
 
@@ -82,7 +84,9 @@ def add_chart_settings(file: Path) -> Iterator[str]:
     config = load_config(file)
     settings = chart_settings(config)
 
-    namespaces = {cluster.namespace for cluster in cnpg.list_clusters(ChartRelease.of(config).api)}
+    inventory = current_inventory(replace(start_discovery(config), api=ChartRelease.of(config).api))
+
+    namespaces = inventory.namespaces_with_commands()
     namespaces |= {entry.cluster.namespace for entry in config.databases if isinstance(entry, CnpgDatabase)}
     namespaces |= {entry.ref.namespace for entry in config.pod_databases}
     if settings.namespace in namespaces:
@@ -93,6 +97,11 @@ def add_chart_settings(file: Path) -> Iterator[str]:
     if new_namespaces:
         update_config(file, {("kubernetes", "database_namespaces"): [*settings.database_namespaces, *new_namespaces]})
         yield f"the pods may read the databases in {', '.join(new_namespaces)}"
+
+    new_namespaces = sorted(inventory.namespaces_with_network_volumes().difference(settings.volume_namespaces))
+    if new_namespaces:
+        update_config(file, {("kubernetes", "volume_namespaces"): [*settings.volume_namespaces, *new_namespaces]})
+        yield f"the pods may mount the unused volumes in {', '.join(new_namespaces)}"
 
     new_ports = set(_ports_in_secrets(config)).difference(settings.ports)
     if new_ports:

@@ -6,7 +6,10 @@ A check fails by raising an error. Otherwise it returns a finding, or just the m
 from __future__ import annotations
 
 import time
-from functools import partial
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import cache, partial
 
 from drkit.cluster.kube import connect
 from drkit.cluster.kube.client import HttpApi
@@ -17,16 +20,22 @@ from drkit.cluster.nodes.inventory import connect_machine
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.cluster.views.nodes import NodeView
 from drkit.common.check_runner import CheckSpec, passed, warning
-from drkit.common.errors import SourceFailed
+from drkit.common.errors import DrkitError, SourceFailed
 from drkit.common.findings import Finding
 from drkit.common.process import DeadlineExceeded, tail
+from drkit.common.text_format import join_truncated
+from drkit.config.command_section import CommandSourceConfig
 from drkit.config.model import Config
+from drkit.interfaces.source_discovery import start_discovery
 from drkit.setup.checks import vaults
 from drkit.setup.checks.permissions import permission_checks
 from drkit.sources.commands.source import check_command
+from drkit.sources.inventory.run import current_inventory, known_databases
 from drkit.sources.postgres.checks import cnpg_checks
-from drkit.sources.volumes.checks import volume_checks
+from drkit.sources.volumes.checks import Discover, volume_checks
+from drkit.vault.points.applications import Protection
 
+_MAX_LISTED = 8
 _COMMAND_SECONDS = 30.0
 _LIMITS = RequestLimits(connections=8, rate=50.0, connect_seconds=5.0, read_seconds=20.0, attempts=2)
 _SECRETS_PATH = "/api/v1/secrets"
@@ -52,12 +61,34 @@ def cluster_access_checks(config: Config) -> list[CheckSpec]:
 
     if api:
         checks += cnpg_checks(config, api)
-        checks += volume_checks(config, api)
-        for entry in config.command_sources:
-            checks.append(CheckSpec(entry.source, partial(check_command, entry, api, config)))
+        discover = cache(lambda: replace(start_discovery(config), api=api))
+        checks += volume_checks(config, api, discover)
+        checks += _dump_checks(config, api, discover)
         checks += permission_checks(config, api)
 
     return checks
+
+
+def _dump_checks(config: Config, api: HttpApi, discover: Discover) -> list[CheckSpec]:
+    """Return a check for each dump that a backup would make in a pod, and one for the servers that have none."""
+    checks = [CheckSpec("databases in pods", partial(_check_servers, discover))]
+
+    entries: Sequence[CommandSourceConfig] = config.command_sources
+    with suppress(DrkitError):  # the check above reports it
+        entries = known_databases(discover()).commands
+
+    return checks + [CheckSpec(entry.source, partial(check_command, entry, api, config)) for entry in entries]
+
+
+def _check_servers(discover: Discover) -> Finding:
+    servers = current_inventory(discover()).servers
+
+    for found in servers:
+        if found.protection is Protection.NO_DUMP:
+            return warning(f"{found.server.title} in {found.server.workload} has no dump: {found.reason}", found.hint)
+
+    dumped = [str(found.server.workload) for found in servers if found.protection is Protection.DUMP]
+    return passed(join_truncated(dumped, _MAX_LISTED) or "none found")
 
 
 def _check_api(api: HttpApi) -> str:

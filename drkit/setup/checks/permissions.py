@@ -28,6 +28,7 @@ from drkit.common.text_format import join_truncated
 from drkit.config.model import Config
 from drkit.config.sections import CnpgDatabase
 from drkit.providers.plugins import is_disposable
+from drkit.sources.inventory.record import last_inventory
 
 _MAX_LISTED = 8
 _FORBIDDEN = 403
@@ -118,10 +119,14 @@ def _check_database_permissions(config: Config, api: KubeApi) -> Finding:
 
 
 def _database_namespaces(config: Config, api: KubeApi) -> list[str]:
-    """Return the namespaces with a PostgreSQL server or a command source, sorted."""
+    """Return the namespaces with a database server that is dumped, sorted."""
     configured = {entry.cluster.namespace for entry in config.databases if isinstance(entry, CnpgDatabase)}
     configured |= {entry.ref.namespace for entry in config.pod_databases}
     configured |= {entry.namespace for entry in config.command_sources}
+    if config.kubernetes:
+        configured.update(config.kubernetes.database_namespaces)
+    if last := last_inventory(config).read():
+        configured |= {server.workload.namespace for server in last.servers}
 
     try:
         discovered = {cluster.namespace for cluster in cnpg.list_clusters(api)}
@@ -145,7 +150,7 @@ def _volume_permissions(config: Config) -> dict[ApiPermission, str]:
     """Return what the Jobs and the hooks of volumes need, each with the hint that says how to grant it."""
     hint_by_permission = {}
 
-    if config.volumes and config.volume_job_image:
+    if config.volume_job_image:
         for permission in load_permissions(VOLUME_JOBS_RBAC_FILE):
             in_job_namespace = replace(permission, namespace=config.volume_job_namespace)
             hint_by_permission[in_job_namespace] = rbac_hint(VOLUME_JOBS_RBAC_FILE)

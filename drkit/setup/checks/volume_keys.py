@@ -40,11 +40,9 @@ They stand for success, no repository, an invalid one, a missing key, a wrong pa
 
 def volume_key_checks(config: Config) -> list[CheckSpec]:
     """Return one check for each remote vault that stores volumes."""
-    vaults_with_volumes = {name for entry in config.volumes for name in entry.vaults}
-
     checks = []
     for name, vault in config.vaults.items():
-        if name in vaults_with_volumes and vault.is_remote:
+        if name in config.volume_vaults and vault.is_remote:
             action = partial(_check_keys, config, name)
             checks.append(CheckSpec(f"volume key of vault {name}", action, _CHECK_SECONDS, depends_on=f"vault {name}"))
 

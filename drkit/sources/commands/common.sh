@@ -9,6 +9,7 @@
 #   log_in              finds the credentials; runs first
 #   describe            prints "server PROGRAM VERSION", "argument FOR_SERVE" and "warning TEXT" before a backup
 #   serve               runs a scratch server on $scratch_socket
+#   role                prints "primary", "replica", or "peer" for one of several servers that have the same data
 #
 # If a load replaces only the datasets that the dump has (added_data.py):
 #   describe            also prints "dataset HEX" for each that a dump would have, and "incomplete HEX" for each that it

@@ -10,7 +10,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from drkit.common.findings import Finding
-from drkit.config.model import Config
 from drkit.interfaces.browsable_source import BrowsableKind, ItemState
 from drkit.interfaces.source import Source
 from drkit.interfaces.source_discovery import DiscoveryCall
@@ -31,7 +30,7 @@ if TYPE_CHECKING:
 
 
 class Commands(SourceKind[CommandDetails], BrowsableKind):
-    """One dump for each entry of ``command_sources``."""
+    """One dump for each database server that the inventory finds, and for each further entry of ``command_sources``."""
 
     name = "command"
     details = CommandDetails
@@ -42,18 +41,14 @@ class Commands(SourceKind[CommandDetails], BrowsableKind):
     traits = SourceTraits(removable=True, listed_with=("topology",), listed_through=("manifests",))
 
     def discover(self, call: DiscoveryCall) -> Sequence[Source]:
-        if not call.config.command_sources:
+        if call.api is None and not call.config.command_sources:
             return ()
 
-        from drkit.sources.commands.source import CommandSource, is_deleted
+        from drkit.sources.commands.source import CommandSource
+        from drkit.sources.inventory.run import known_databases
 
         api = call.require_api("command_sources: running commands in pods")
-        return [CommandSource(entry, api) for entry in call.config.command_sources if not is_deleted(entry, api)]
-
-    def configured_names(self, config: Config) -> Iterable[str]:
-        if not config.cluster.kubeconfig:
-            return []
-        return [entry.source for entry in config.command_sources if not entry.optional]
+        return [CommandSource(entry, api) for entry in known_databases(call).commands]
 
     def measure(self, entry: SourceEntry) -> Counts:
         dump = self.details.of(entry)

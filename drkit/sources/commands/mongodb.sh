@@ -93,11 +93,22 @@ replace_users() {
     drop admin.tempusers
 }
 
-backup() {
-    # Only a replica set has an oplog. This query matches no entry, but creates a file if the oplog exists.
+# Set $oplog to the option of mongodump for a member of a replica set. Only such a server has an oplog.
+# This query matches no entry, but creates a file if the oplog exists.
+find_oplog() {
     connect mongodump --db=local --collection=oplog.rs --out="$work" \
         --query='{"ts": {"$lt": {"$timestamp": {"t": 1, "i": 0}}}}'
-    if [ -e "$work/local/oplog.rs.bson" ]; then set -- --oplog; else set --; fi
+    if [ -e "$work/local/oplog.rs.bson" ]; then oplog=--oplog; else oplog=; fi
+}
+
+role() {
+    find_oplog
+    if [ "$oplog" ]; then echo peer; else echo primary; fi
+}
+
+backup() {
+    find_oplog
+    if [ "$oplog" ]; then set -- "$oplog"; else set --; fi
 
     connect mongodump --archive "$@"
 }

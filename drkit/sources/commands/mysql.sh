@@ -67,6 +67,15 @@ probe() {
     [ "$offline" = 0 ] || fail "the server does not accept network connections yet"
 }
 
+# MySQL 8.4 knows only the first statement, and MariaDB 10.4 only the second. An ordinary account may run neither.
+role() {
+    sources=$(sql -e 'SHOW REPLICA STATUS' 2>/dev/null || sql -e 'SHOW SLAVE STATUS' 2>/dev/null || :)
+    group=$(sql -e "SHOW GLOBAL VARIABLES WHERE variable_name = 'wsrep_on' AND value = 'ON'
+        OR variable_name = 'group_replication_group_name' AND value <> ''")
+
+    if [ "$group" ]; then echo peer; elif [ "$sources" ]; then echo replica; else echo primary; fi
+}
+
 # Print the SQL expression that quotes the identifier in a column.
 quoted() { printf '%s' "'\`', REPLACE($1, '\`', '\`\`'), '\`'"; }
 table_name="$(quoted table_schema), '.', $(quoted table_name)"

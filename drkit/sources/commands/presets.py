@@ -28,8 +28,6 @@ from drkit.sources.commands.dump_readers import (
 )
 from drkit.sources.commands.mongodb_oplog import skip_view_changes
 
-_MONGODB_IMAGES = ("mongo", "mongodb", "mongodb-community-server", "percona-server-mongodb")
-
 
 @dataclass(frozen=True, kw_only=True)
 class Preset:
@@ -39,8 +37,7 @@ class Preset:
         name: the name of the script, without ``.sh``. It is empty for the user's own commands.
         file_name: the name under which the dump is stored.
         unit: what the database's records are called in counts and messages.
-        images: the names of the images that run such a database, without registry, owner and tag.
-        is_server: the container is only a database server, so the dump replaces a backup of its volumes.
+        is_server: the script logs in to a database server, instead of running the user's own commands.
         exact: fewer records after a restore than at the backup mean a loss. It is false where records can expire, or
             cannot be counted at the moment of the dump.
         read: checks a dump, and counts its records.
@@ -55,7 +52,6 @@ class Preset:
     name: str
     file_name: str
     unit: str = "rows"
-    images: tuple[str, ...] = ()
     is_server: bool = True
     exact: bool = True
     read: DumpFormat = field(default=lambda _: DumpContents())
@@ -155,7 +151,6 @@ CUSTOM_COMMANDS = Preset(name="", file_name="dump", is_server=False)
 _MYSQL = Preset(
     name="mysql",
     file_name="dump.sql",
-    images=("mariadb", "mysql", "mysql-server", "percona-server"),
     read=read_mysql,
     password_variables=("MARIADB_PASSWORD", "MARIADB_ROOT_PASSWORD", "MYSQL_PASSWORD", "MYSQL_ROOT_PASSWORD"),
     dataset="database",
@@ -164,7 +159,6 @@ _REDIS = Preset(
     name="redis",
     file_name="dump.rdb",
     unit="keys",
-    images=("redis", "valkey"),
     exact=False,
     read=read_redis,
     count_in_server=count_redis_keys,
@@ -180,7 +174,6 @@ PRESETS = {
         name="mongodb",
         file_name="dump.archive",
         unit="documents",
-        images=_MONGODB_IMAGES,
         exact=False,
         read=read_mongodb,
         rewrite=skip_view_changes,
@@ -206,22 +199,3 @@ def find_preset(name: str | None) -> Preset:
         raise ConfigurationError(f"command_sources: there is no preset {name}", f"choose one of: {choices}")
 
     return PRESETS[name]
-
-
-def repository(image: str) -> str:
-    """Return an image reference without its tag and digest, such as ``registry:5000/bitnami/redis``."""
-    without_digest, _, _ = image.partition("@")
-    owner, slash, name_and_tag = without_digest.rpartition("/")
-    name, _, _ = name_and_tag.partition(":")
-    return owner + slash + name
-
-
-def preset_for_image(image: str) -> str | None:
-    """Return the name of the preset for a database server's image, or None for any other image."""
-    _, _, image_name = repository(image).rpartition("/")
-    preset_names = [name for name, preset in PRESETS.items() if image_name in preset.images]
-
-    # Of a preset's two names, such as "mysql" and "mariadb", prefer the one that the image has.
-    if image_name in preset_names:
-        return image_name
-    return preset_names[0] if preset_names else None

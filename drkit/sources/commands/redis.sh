@@ -75,6 +75,8 @@ probe() {
     cli info keyspace
 }
 
+role() { if has role:slave; then echo replica; else echo primary; fi; }
+
 list_modules() { cli module list | sed -n '/^\//p'; }
 
 describe() {

@@ -10,12 +10,10 @@ from typing import Any
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeClient
-from drkit.cluster.views.workloads import WORKLOAD_VIEWS
 from drkit.common.check_runner import warning
 from drkit.common.errors import PreflightFailed, SourceFailed
 from drkit.common.findings import Finding
 from drkit.common.streams import FilteredStream
-from drkit.common.values import Ref
 from drkit.config.command_section import CommandSourceConfig
 from drkit.config.model import Config
 from drkit.interfaces.source import SourceStream
@@ -30,7 +28,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class CommandSource:
-    """One entry of ``command_sources``."""
+    """The dump of one database server, or of the user's own command."""
 
     entry: CommandSourceConfig
     api: KubeClient
@@ -63,15 +61,6 @@ class CommandSource:
         free_bytes = pod.free_bytes()
         with pod.dump() as stream:
             yield _DumpStream(stream=stream, pod_details=pod_details, source_name=self.name, free_bytes=free_bytes)
-
-    def covered_claims(self) -> set[Ref]:
-        """Return the claims that need no backup besides this dump; none if the pod is not found."""
-        try:
-            claims = find_workload_pod(self.api, self.entry).replaced_claims()
-        except SourceFailed:
-            return set()
-
-        return {Ref(self.entry.namespace, claim) for claim in claims}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -106,22 +95,6 @@ class _DumpStream:
         return details.document()
 
 
-def is_deleted(entry: CommandSourceConfig, api: KubeClient) -> bool:
-    """Return whether the workload of an optional entry is known not to exist."""
-    if not entry.optional:
-        return False
-
-    try:
-        for view in WORKLOAD_VIEWS:
-            if any(str(workload.ref) == entry.workload for workload in view.read_all(api)):
-                return False
-    except SourceFailed:  # the dump will report that the API server fails
-        return False
-
-    _log.info("skipping %s: it is optional, and its workload no longer exists", entry.source)
-    return True
-
-
 def check_command(entry: CommandSourceConfig, api: KubeClient, config: Config) -> str | Finding:
     """Test the programs and the login for ``drkit check``.
 
@@ -132,9 +105,6 @@ def check_command(entry: CommandSourceConfig, api: KubeClient, config: Config) -
     Raises:
         SourceFailed: no pod is running, a program is missing there, or the database refuses the login.
     """
-    if is_deleted(entry, api):
-        return "the workload no longer exists"
-
     pod = find_workload_pod(api, entry)
     pod.probe()
     place = f"container {pod.container['name']} of pod {fields.name(pod.pod)}"

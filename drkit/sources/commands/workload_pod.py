@@ -26,12 +26,13 @@ from drkit.config.command_section import CommandSourceConfig
 from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.dump_readers import RewrittenDump, buffered, read_dump
 from drkit.sources.commands.output import public_command_output
-from drkit.sources.commands.presets import CUSTOM_COMMANDS, PRESETS, SERVERS, Preset, find_preset, preset_for_image
+from drkit.sources.commands.presets import CUSTOM_COMMANDS, SERVERS, Preset, find_preset
 from drkit.sources.commands.script_report import ScriptReport
 from drkit.sources.commands.server_options import server_options
 from drkit.sources.volumes.claims import pod_claims
 
 _BLOCK = 256 * 1024
+_TRIAL_BYTES = 4 * 1024 * 1024
 _MAX_REPORT_BYTES = 16 * 1024 * 1024
 _DATA_PATHS = ("/var/lib/m", "/data", "/bitnami")
 """How the data directories of database images begin. The first one covers, for example, ``/var/lib/mysql``."""
@@ -156,7 +157,7 @@ def _is_running(pod: Object) -> bool:
 
 
 def _choose_container(pod: Object, entry: CommandSourceConfig) -> Object:
-    """Return the configured container, else the one with the image of the preset's database, else the first one."""
+    """Return the configured container, else the first one that writes to a claim, else the first one."""
     containers: list[Object] = fields.items(pod, "spec", "containers")
     if entry.container:
         all_containers = [*containers, *fields.items(pod, "spec", "initContainers")]
@@ -166,14 +167,15 @@ def _choose_container(pod: Object, entry: CommandSourceConfig) -> Object:
         raise SourceFailed(f"pod {entry.namespace}/{fields.name(pod)} has no container {entry.container}", final=True)
 
     try:
-        preset = find_preset(entry.preset)
+        find_preset(entry.preset)
     except ConfigurationError as error:  # one mistyped entry must not cost the other sources their backup
         raise SourceFailed(error.message, error.hint, final=True) from error
 
-    if preset.is_server:
-        for container in containers:
-            if PRESETS[preset_for_image(container["image"])] is preset:
-                return container
+    claim_volumes = pod_claims(pod)
+    for container in containers:
+        mounts = fields.items(container, "volumeMounts")
+        if any(mount["name"] in claim_volumes and not mount.get("readOnly") for mount in mounts):
+            return container
 
     return containers[0]
 
@@ -211,36 +213,27 @@ class WorkloadPod:
         """Return the names of the claims that may hold the dumped data."""
         return sorted({claim for volume, claim in pod_claims(self.pod).items() if volume in self.data_volumes()})
 
-    def replaced_claims(self) -> list[str]:
-        """Return the claims that need no other backup, because they hold only the data of a database server."""
-        if not self.preset.is_server:
-            return []
-
-        with_other_data = self._claims_of_other_containers() | self._partly_mounted_claims()
-        return [claim for claim in self.claims() if claim not in with_other_data]
-
-    def _claims_of_other_containers(self) -> set[str]:
-        claims: set[str] = set()
-        for container in self.pod["spec"]["containers"]:
-            if container["name"] != self.container["name"]:
-                claims |= self._claims_of(fields.items(container, "volumeMounts"))
-
-        return claims
-
-    def _partly_mounted_claims(self) -> set[str]:
-        """Return the claims of which the container mounts a subdirectory, and whose rest may hold other data."""
-        mounts = fields.items(self.container, "volumeMounts")
-        subdirectory_mounts = [mount for mount in mounts if mount.get("subPath") or mount.get("subPathExpr")]
-        return self._claims_of(subdirectory_mounts)
-
-    def _claims_of(self, mounts: list[Object]) -> set[str]:
-        claims_by_volume = pod_claims(self.pod)
-        return {claims_by_volume[mount["name"]] for mount in mounts if mount["name"] in claims_by_volume}
-
     def probe(self) -> bytes:
         """Check that the programs exist and that the database accepts the login. Return the start of the output."""
         with self._call("probe", *self._backup_arguments()) as running:
             return _drain_and_finish(running)
+
+    def role(self) -> str:
+        """Return what a database server says that it is: ``primary``, ``replica`` or ``peer``."""
+        with self._call("role") as running:
+            return _drain_and_finish(running).decode(errors="replace").strip()
+
+    def try_dump(self) -> None:
+        """Check that a dump starts, and discard it. A small one runs to its end."""
+        self.probe()
+
+        with self._call("backup") as running:  # the end of this block stops the dump
+            size = 0
+            while size < _TRIAL_BYTES and (block := os.read(running.fileno(), _BLOCK)):
+                size += len(block)
+
+            if size < _TRIAL_BYTES:
+                _finish(running)
 
     def describe(self) -> CommandDetails:
         """Return what a restore needs to know about the container, and warnings about what its dump leaves out."""

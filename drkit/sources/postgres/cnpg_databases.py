@@ -68,8 +68,8 @@ class ReplicaCancelled(SourceInterrupted):
     """A replica canceled the dump to replay WAL, and would do so again (PostgreSQL, "Query Conflicts")."""
 
 
-def cnpg_sources(config: Config, kube: KubeClient) -> list[Source]:
-    """Return the database and role sources of all CloudNativePG clusters.
+def cnpg_sources(config: Config, kube: KubeClient, skipped: Collection[Ref] = ()) -> list[Source]:
+    """Return the database and role sources of all CloudNativePG clusters that are not skipped.
 
     Without permission to list all namespaces, only the configured clusters are used. A cluster that cannot be queried
     becomes a ``FailedSource``.
@@ -80,7 +80,7 @@ def cnpg_sources(config: Config, kube: KubeClient) -> list[Source]:
     except SourceFailed as error:
         return _unlisted_sources(config, entries, error)
 
-    clusters = sorted({*listed, *entries})
+    clusters = sorted({*entries, *(cluster for cluster in listed if cluster not in skipped)})
     checksums = config.fingerprints == "content"
 
     def discover(cluster: Ref) -> list[Source]:

@@ -62,11 +62,13 @@ class Databases(SourceKind[DumpDetails], ContinuousKind, BrowsableKind):
         if call.api is None:
             return external
 
+        from drkit.sources.inventory.run import known_databases
         from drkit.sources.postgres.cnpg_databases import cnpg_sources
         from drkit.sources.postgres.pod_databases import pod_sources
 
-        in_pods = pod_sources(call.config, call.api, call.config.pod_databases)
-        return [*cnpg_sources(call.config, call.api), *in_pods, *external]
+        known = known_databases(call)
+        in_pods = pod_sources(call.config, call.api, known.postgres)
+        return [*cnpg_sources(call.config, call.api, known.skipped_clusters), *in_pods, *external]
 
     def configured_names(self, config: Config) -> Iterable[str]:
         return [f"{self.name}/{entry.name}" for entry in config.databases if isinstance(entry, DsnDatabase)]

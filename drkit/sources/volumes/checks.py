@@ -2,58 +2,48 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
 from drkit.cluster.kube.access_review import VOLUMES_RBAC_FILE, load_permissions, missing_permissions
-from drkit.cluster.kube.api import KubeClient, list_items, rbac_hint
+from drkit.cluster.kube.api import KubeClient, rbac_hint
 from drkit.cluster.nodes.base import Node
-from drkit.cluster.nodes.inventory import cluster_machines, connect_machine
 from drkit.common.check_runner import CheckSpec
 from drkit.common.errors import SourceFailed
+from drkit.common.text_format import join_truncated
 from drkit.config.model import Config
+from drkit.interfaces.source_discovery import DiscoveryCall
 from drkit.sources.volumes.claim_access import ClaimAccess
-from drkit.sources.volumes.claims import CLAIMS, select_claims
+from drkit.sources.volumes.discover import claim_sources
 from drkit.sources.volumes.node_checks import node_checks
-from drkit.sources.volumes.source import claim_sources
+
+_MAX_LISTED = 8
+
+Discover = Callable[[], DiscoveryCall]
 
 
-def volume_checks(config: Config, api: KubeClient) -> list[CheckSpec]:
-    """Return the checks for the setting ``volumes``; none if it is empty."""
-    if not config.volumes:
-        return []
-
+def volume_checks(config: Config, api: KubeClient, discover: Discover) -> list[CheckSpec]:
+    """Return the checks for the volumes that a backup would find."""
     return [
-        CheckSpec("volumes", partial(check_volumes, config, api)),
-        *node_checks(config, api, partial(_nodes_with_volumes, config, api)),
+        CheckSpec("volumes", partial(check_volumes, discover)),
+        *node_checks(config, api, partial(_nodes_with_volumes, discover)),
     ]
 
 
-def check_volumes(config: Config, api: KubeClient) -> str:
-    """Return where the selected claims are, or raise ``SourceFailed``. Access to their nodes has its own checks."""
-    if claims := _claims_with_volumes(config, api):
-        return "; ".join(_describe_claim(claim) for claim in claims)
-
-    is_required = not all(entry.optional for entry in config.volumes)
-    if is_required and not select_claims(config.volumes, list_items(api, CLAIMS)):
-        raise SourceFailed("volumes: no claim has these labels", "list the claims: kubectl get pvc -A --show-labels")
-    return "no selected claim has a volume yet"
+def check_volumes(discover: Discover) -> str:
+    """Return where the volumes are, or raise ``SourceFailed``. Access to their nodes has its own checks."""
+    places = [_describe_claim(source.access) for source in claim_sources(discover())]
+    return join_truncated(places, _MAX_LISTED) or "the cluster has no volume yet"
 
 
-def _claims_with_volumes(config: Config, api: KubeClient) -> list[ClaimAccess]:
-    """Return the selected claims, except unbound ones. They can be located, but have no connection to a node."""
-    sources = claim_sources(config.volumes, api, node=lambda _: None)
-    return [ClaimAccess(api, source.claim, source.node) for source in sources]
-
-
-def _nodes_with_volumes(config: Config, api: KubeClient) -> list[Node]:
-    node_names = {claim.node_name() for claim in _claims_with_volumes(config, api)}
+def _nodes_with_volumes(discover: Discover) -> list[Node]:
+    discovery = discover()
+    node_names = {source.access.node_name() for source in claim_sources(discovery)}
 
     # The name is empty for a network volume that no pod mounts. A temporary pod may mount it on any node.
     needs_all = "" in node_names
-    machines = [machine for machine in cluster_machines(config.cluster, api) if needs_all or machine.name in node_names]
-
-    return [connect_machine(config.cluster, machine) for machine in machines]
+    return [node for node in discovery.nodes if needs_all or node.name in node_names]
 
 
 def _describe_claim(access: ClaimAccess) -> str:

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from http import HTTPStatus
+from urllib.parse import urlencode
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import DRKIT_LABELS, KubeApi, Object, list_if_served, rbac_hint
@@ -25,7 +26,16 @@ from drkit.common import process
 from drkit.common.errors import KubeRefused, NodeUnreachable, SourceFailed
 from drkit.common.values import Ref
 from drkit.common.waiting import poll
-from drkit.sources.volumes.claims import CLAIMS, VOLUMES, VolumePath, claim_key, locate_volume, node_names, pod_claims
+from drkit.sources.volumes.claims import (
+    VOLUMES,
+    HostDirectory,
+    VolumePath,
+    claim_key,
+    host_path_volumes,
+    locate_volume,
+    node_names,
+    pod_claims,
+)
 
 _log = logging.getLogger(__name__)
 
@@ -89,8 +99,12 @@ class ClaimAccess:
         Raises:
             SourceFailed: the claim is missing or unbound, or its volume is a block device or has an invalid path.
         """
-        claims = {claim_key(claim): claim for claim in list_if_served(self.api, CLAIMS)}
-        volumes = {fields.name(volume): volume for volume in list_if_served(self.api, VOLUMES)}
+        # drkit's account may list these objects, but not get them.
+        claims_path = f"/api/v1/namespaces/{self.claim.namespace}/persistentvolumeclaims"
+        claims = {claim_key(claim): claim for claim in _list_named(self.api, claims_path, self.claim.name)}
+
+        volume_name = fields.text(claims.get(self.claim), "spec", "volumeName")
+        volumes = {fields.name(volume): volume for volume in _list_named(self.api, VOLUMES, volume_name)}
 
         location = locate_volume(self.claim, claims, volumes)
         return claims[self.claim], location
@@ -162,9 +176,17 @@ class ClaimAccess:
         """Return the user's pods that mount the claim, are on a node, and are not ending."""
         return [pod for pod in self._pods() if _is_active(pod) and not _is_mount_pod(pod)]
 
+    def volumes_in(self, pod: Object) -> set[str]:
+        """Return the names under which a pod has the volume."""
+        return {volume for volume, claim in pod_claims(pod).items() if claim == self.claim.name}
+
+    def storage_class(self) -> str:
+        claim, _ = self.read()
+        return fields.text(claim, "spec", "storageClassName")
+
     def _pods(self) -> list[Object]:
         pods = list_if_served(self.api, self._pods_path)
-        return [pod for pod in pods if self.claim.name in pod_claims(pod).values()]
+        return [pod for pod in pods if self.volumes_in(pod)]
 
     def _node(self, name: str) -> Node:
         node = self.connect(name)
@@ -225,6 +247,32 @@ class ClaimAccess:
             self.api.delete(f"{self._pods_path}/{name}")
         except SourceFailed as error:
             _log.info("cannot delete pod %s, which ends at its deadline: %s", name, error.message)
+
+
+@dataclass(frozen=True)
+class HostPathAccess(ClaimAccess):
+    """Access to a ``hostPath``. Its ``claim`` is only a name."""
+
+    host: HostDirectory
+
+    def node_name(self, fallback: str = "") -> str:  # noqa: ARG002 - the node is always known
+        return self.host.node
+
+    @contextmanager
+    def open(self, *, writable: bool = False, preferred_node: str = "") -> Iterator[VolumeDirectory]:  # noqa: ARG002 - as above
+        yield VolumeDirectory(node=self._node(self.host.node), path=self.host.path, is_unpinned=not self.host.is_pinned)
+
+    def volumes_in(self, pod: Object) -> set[str]:
+        is_on_node = fields.text(pod, "spec", "nodeName") == self.host.node
+        return host_path_volumes(pod, self.host.path) if is_on_node else set()
+
+    def storage_class(self) -> str:
+        return ""
+
+
+def _list_named(api: KubeApi, path: str, name: str) -> Iterator[Object]:
+    """Have the API server select one object, so that a backup of many claims does not list all of them for each."""
+    return list_if_served(api, f"{path}?{urlencode({'fieldSelector': f'metadata.name={name}'})}")
 
 
 def _is_mount_pod(pod: Object) -> bool:

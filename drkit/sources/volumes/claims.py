@@ -1,4 +1,4 @@
-"""Which claims are backed up, where their volumes are, and which volumes no backup covers.
+"""Where the volumes of claims are, and which pods use them.
 
 These are pure functions of Kubernetes objects. A *claim* is a PersistentVolumeClaim, and a *volume* is its
 PersistentVolume. A *local* volume is a directory of a node. A *network* volume, such as NFS, may outlive the nodes.
@@ -6,8 +6,9 @@ PersistentVolume. A *local* volume is a directory of a node. A *network* volume,
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from pathlib import PurePosixPath
 from typing import Any, NamedTuple
 
 from drkit.cluster.kube import fields
@@ -15,12 +16,26 @@ from drkit.cluster.kube.api import Object
 from drkit.cluster.views.postgres import CLUSTER_LABEL
 from drkit.common.errors import SourceFailed
 from drkit.common.values import Ref
-from drkit.config.volume_section import VolumeSelector
 from drkit.vault.points.descriptor import UncoveredVolume
 
 CLAIMS = "/api/v1/persistentvolumeclaims"
 VOLUMES = "/api/v1/persistentvolumes"
 HOSTNAME_LABEL = "kubernetes.io/hostname"
+HOST_PATH_PREFIX = "hostpath_"
+"""A ``hostPath`` is named like a claim, with this in front. No claim has an underscore in its name."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class HostDirectory:
+    """A directory of a node that pods mount as a ``hostPath``, without a claim."""
+
+    node: str
+    path: str
+    is_pinned: bool
+    """Whether its pods can run only on this node."""
+
+    def __str__(self) -> str:
+        return f"{self.node}:{self.path}"
 
 
 @dataclass(frozen=True)
@@ -73,30 +88,26 @@ def pod_claims(pod: Object) -> dict[str, str]:
     return claims
 
 
-def select_claims(entries: Iterable[VolumeSelector], claims: Iterable[Object]) -> dict[Ref, list[VolumeSelector]]:
-    """Return the entries of the setting ``volumes`` that select each claim, sorted by claim.
+def host_path_volumes(pod: Object, directory: str) -> set[str]:
+    """Return the names of a pod's ``hostPath`` volumes through which it mounts a directory, or a part of it."""
+    paths = {
+        volume["name"]: fields.text(volume, "hostPath", "path")
+        for volume in fields.items(pod, "spec", "volumes")
+        if "hostPath" in volume
+    }
 
-    A claim that an entry names is selected even if it is missing, so that its backup fails, unless it is optional.
-    """
-    existing = list(claims)
+    names = set()
+    for container in (*fields.items(pod, "spec", "containers"), *fields.items(pod, "spec", "initContainers")):
+        for mount in fields.items(container, "volumeMounts"):
+            if mount["name"] in paths and mounted_host_path(paths[mount["name"]], mount).is_relative_to(directory):
+                names.add(mount["name"])
 
-    selected: dict[Ref, list[VolumeSelector]] = {}
-    for entry in entries:
-        for claim in _matching_claims(entry, existing):
-            selected.setdefault(claim, []).append(entry)
-
-    return dict(sorted(selected.items()))
+    return names
 
 
-def _matching_claims(entry: VolumeSelector, claims: Sequence[Object]) -> list[Ref]:
-    if entry.claim is not None:
-        named = Ref.parse(entry.claim)
-        if entry.optional and named not in map(claim_key, claims):
-            return []
-        return [named]
-
-    in_namespace = [claim for claim in claims if claim_key(claim).namespace == entry.namespace]
-    return [claim_key(claim) for claim in in_namespace if entry.labels.items() <= fields.labels(claim).items()]
+def mounted_host_path(path: str, mount: Object) -> PurePosixPath:
+    """Return what a container gets of its node, from the path of a ``hostPath`` and an entry of ``volumeMounts``."""
+    return PurePosixPath("/", path.lstrip("/"), fields.text(mount, "subPath"))
 
 
 def locate_volume(claim: Ref, claims: Mapping[Ref, Object], volumes: Mapping[str, Object]) -> VolumePath | None:
@@ -109,7 +120,7 @@ def locate_volume(claim: Ref, claims: Mapping[Ref, Object], volumes: Mapping[str
     if spec.get("volumeMode") == "Block":
         raise SourceFailed(
             f"the volume of {claim} is a raw block device, which has no files",
-            "remove it from `volumes`, and dump it with the application's own tool under `command_sources`",
+            "dump it with the application's own tool under `command_sources`",
         )
 
     on_node = spec.get("local") or spec.get("hostPath") or {}
@@ -196,43 +207,35 @@ def find_network_volumes(volumes: Iterable[Object], claims: Iterable[Object]) ->
         )
 
 
-def find_uncovered_volumes(
-    volumes: Iterable[Object],
-    claims: Iterable[Object],
-    pods: Iterable[Object],
-    stateful_sets: Iterable[Object],
-    covered: Collection[Ref] | None,
-    backed_up: Collection[Ref] = (),
+def describe_claims(
+    claims: Iterable[Object], pods: Iterable[Object], stateful_sets: Iterable[Object]
 ) -> list[UncoveredVolume]:
-    """Return the bound claims that no source covers, and the volumes that outlived their claim.
+    """Return the bound claims with their sizes and users, sorted.
 
     Args:
         stateful_sets: needed because a scaled-down StatefulSet keeps claims that no pod mounts.
-        covered: the CloudNativePG clusters that are backed up, or ``None`` for all.
-        backed_up: the claims whose files are backed up.
     """
     users_by_claim = _users_by_claim(pods)
     templates = list(_claim_templates(stateful_sets))
 
-    uncovered = []
-    existing_claims = set()
+    described = []
     for claim in claims:
         key = claim_key(claim)
-        existing_claims.add(key)
-
         spec = claim.get("spec") or {}
-        if not spec.get("volumeName") or _is_of_covered_database(claim, covered) or key in backed_up:
-            continue
+        if spec.get("volumeName"):
+            users = users_by_claim.get(key) or {template.owner for template in templates if template.matches(key)}
+            described.append(_describe_uncovered(key, claim, spec, used_by=users))
 
-        users = users_by_claim.get(key) or {template.owner for template in templates if template.matches(key)}
-        uncovered.append(_describe_uncovered(key, claim, spec, used_by=users))
+    return sorted(described)
 
+
+def find_released_volumes(volumes: Iterable[Object], claims: Collection[Ref]) -> Iterator[UncoveredVolume]:
+    """Yield the volumes that have outlived their claim. They keep their data, but no pod can mount them."""
     for volume in volumes:
         former_claim = _former_claim(volume)
-        if former_claim is not None and former_claim not in existing_claims:
-            uncovered.append(_describe_uncovered(former_claim, volume, volume["spec"], used_by=()))
-
-    return sorted(uncovered)
+        if former_claim is not None and former_claim not in claims:
+            described = _describe_uncovered(former_claim, volume, volume["spec"], used_by=())
+            yield replace(described, reason=f"its claim was deleted, and only {fields.name(volume)} is left")
 
 
 def _users_by_claim(pods: Iterable[Object]) -> dict[Ref, set[str]]:
@@ -269,13 +272,6 @@ def _claim_templates(stateful_sets: Iterable[Object]) -> Iterator[_ClaimTemplate
         for template in fields.items(stateful_set, "spec", "volumeClaimTemplates"):
             name_prefix = f"{template['metadata']['name']}-{name}-"
             yield _ClaimTemplate(owner=f"StatefulSet/{name}", namespace=namespace, name_prefix=name_prefix)
-
-
-def _is_of_covered_database(claim: Object, covered: Collection[Ref] | None) -> bool:
-    postgres_cluster = fields.labels(claim).get(CLUSTER_LABEL)
-    if not postgres_cluster:
-        return False
-    return covered is None or Ref(claim_key(claim).namespace, postgres_cluster) in covered
 
 
 def _former_claim(volume: Object) -> Ref | None:

@@ -21,6 +21,8 @@ class VolumeDetails(Details):
     node: str = ""
     path: str = ""
     """The volume's directory on that node."""
+    is_unpinned: bool = False
+    """Whether a pod on another node would get that node's directory instead."""
     storage_class: str = ""
     files: int = 0
     bytes: int = 0
@@ -28,14 +30,16 @@ class VolumeDetails(Details):
     """The configured patterns of the paths that were left out."""
     caches: list[str] = []
     """The first few directories that were left out, because they have a CACHEDIR.TAG."""
-    dumped: list[str] = []
-    """The directories whose data a dump covers, so that their files are only the fallback. ``.`` is the volume."""
+    dumps: dict[str, list[str]] = {}
+    """For each dump of a database in it, the paths that are only the fallback for that dump. ``.`` is the volume."""
+    has_only_dumped: bool = False
+    """Whether it had no other files."""
     sqlite: list[str] = []
     """The SQLite databases that were stored in a consistent state."""
     copied_while_running: list[str] = []
-    """The first few files outside ``dumped`` that an application rewrote during each attempt to read them."""
+    """The first few files outside ``dumps`` that an application rewrote during each attempt to read them."""
     dumped_while_running: bool = False
-    """Whether that happened to files in ``dumped``."""
+    """Whether that happened to files in ``dumps``."""
 
     def describe_torn_files(self) -> str:
         """Return why an application may not be able to use these files, or an empty string if nothing says so."""

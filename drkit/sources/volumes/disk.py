@@ -1,4 +1,4 @@
-"""Noticing that a volume's disk is not mounted. Its directory then exists, but is empty or stale.
+"""The size of a volume, and noticing that its disk is not mounted. Its directory then exists, but is empty or stale.
 
 This is checked on the node before a backup, which would store the wrong files, and before a restore, which would
 write to the wrong disk.
@@ -8,10 +8,12 @@ from __future__ import annotations
 
 from pathlib import PurePosixPath
 
+from drkit.common import process, watchdog
 from drkit.common.errors import SourceFailed
 from drkit.sources.volumes.claim_access import VolumeDirectory, parse_mount_table
 
 _PROBE_SECONDS = 60.0
+_MEASURE_SECONDS = 3600.0
 
 # The script prints three sections: the directory without symlinks, the mount table, and /etc/fstab.
 _SECTIONS = 3
@@ -52,3 +54,16 @@ def require_disk(directory: VolumeDirectory) -> str:
             )
 
     return "/"
+
+
+def measure_bytes(directory: VolumeDirectory) -> int:
+    """Return the space that a volume's files take on its disk, or 0 if the node cannot tell in time."""
+    try:
+        with watchdog.own_deadline():
+            result = directory.node.run(["du", "-skx", "--", directory.path], deadline=_MEASURE_SECONDS)
+    except process.DeadlineExceeded:
+        return 0
+
+    # du fails if a file is deleted meanwhile, and prints its total all the same.
+    kibibytes, _, _ = result.stdout.partition(b"\t")
+    return int(kibibytes) * 1024 if kibibytes.isdigit() else 0

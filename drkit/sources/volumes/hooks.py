@@ -18,11 +18,9 @@ from drkit.cluster.kube.api import KubeClient, Object, PodProcess
 from drkit.cluster.kube.pod_exec import terminate_on_eof
 from drkit.common import process
 from drkit.common.errors import SourceFailed
-from drkit.common.values import Ref
 from drkit.common.waiting import poll
 from drkit.config.volume_section import VolumeHooks
 from drkit.sources.volumes.claim_access import ClaimAccess
-from drkit.sources.volumes.claims import pod_claims
 
 _log = logging.getLogger(__name__)
 
@@ -62,7 +60,7 @@ def quiet_moment(api: KubeClient, access: ClaimAccess, hooks: VolumeHooks | None
         yield
         return
 
-    pod, container = _choose_container(pods, access.claim, hooks.container)
+    pod, container = _choose_container(pods, access, hooks.container)
     _log.info("running the hooks of %s in container %s of pod %s", access.claim, container, pod)
 
     with api.execute(access.claim.namespace, pod, container, _session_command(hooks), stdin=True) as running:
@@ -77,10 +75,10 @@ def quiet_moment(api: KubeClient, access: ClaimAccess, hooks: VolumeHooks | None
                 session.require_success("after", hooks.timeout + _STOP_SECONDS)
 
 
-def _choose_container(pods: list[Object], claim: Ref, name: str | None) -> tuple[str, str]:
+def _choose_container(pods: list[Object], access: ClaimAccess, name: str | None) -> tuple[str, str]:
     """Return the names of a pod and its container: by default the first one that mounts the claim."""
     for pod in sorted(pods, key=fields.name):
-        claim_volumes = {volume for volume, claim_name in pod_claims(pod).items() if claim_name == claim.name}
+        claim_volumes = access.volumes_in(pod)
 
         for container in fields.items(pod, "spec", "containers"):
             mounts_claim = any(mount["name"] in claim_volumes for mount in fields.items(container, "volumeMounts"))
@@ -88,7 +86,7 @@ def _choose_container(pods: list[Object], claim: Ref, name: str | None) -> tuple
                 return fields.name(pod), container["name"]
 
     raise SourceFailed(
-        f"no pod that mounts {claim} has the container {name or 'that mounts it'}", "set hooks.container"
+        f"no pod that mounts {access.claim} has the container {name or 'that mounts it'}", "set hooks.container"
     )
 
 

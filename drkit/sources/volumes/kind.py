@@ -1,4 +1,4 @@
-"""The kind ``volumes``: the files of PersistentVolumeClaims.
+"""The kind ``volumes``: the files of PersistentVolumeClaims, and of the directories that pods mount as a ``hostPath``.
 
 Backup, verification and restore reach volumes through this class; its base classes describe the methods. Every drkit
 command imports it, so the methods import the working code only when they run.
@@ -17,21 +17,22 @@ from typing import TYPE_CHECKING
 from drkit.common.errors import CannotRestoreHere
 from drkit.common.findings import Finding
 from drkit.common.progress import Task
-from drkit.common.text_format import format_size, printable_name
-from drkit.common.values import Ref, Timestamp, Value
+from drkit.common.text_format import format_size, join_truncated, printable_name
+from drkit.common.values import Timestamp, Value
 from drkit.interfaces.browsable_source import BrowsableKind, ItemState
 from drkit.interfaces.linked_source import LinkedKind, RepositoryShare, ShareResult
 from drkit.interfaces.source import Source
 from drkit.interfaces.source_discovery import DiscoveryCall
 from drkit.interfaces.source_kind import Counts, PointDifference, SourceKind, VerifyCall, diff_value
-from drkit.sources.volumes.details import QUIET_HINT, VolumeDetails
+from drkit.sources.volumes.details import COPIED_WHILE_RUNNING, QUIET_HINT, VolumeDetails
 from drkit.vault.base import Vault
 from drkit.vault.points.archive_reader import discard, stream_archive
-from drkit.vault.points.descriptor import SourceEntry, SourceTraits, UncoveredVolume
+from drkit.vault.points.descriptor import SourceEntry, SourceTraits
 
 if TYPE_CHECKING:
     from drkit.interfaces.restorer import Restorer
 
+_MAX_NAMED = 2
 _END_OF_YEAR_9999 = 253_402_300_799
 """The last Unix time that a ``datetime`` can hold. A file may have any time."""
 
@@ -46,7 +47,7 @@ class ListedFile(Value):
 
 
 class Volumes(SourceKind[VolumeDetails], LinkedKind, BrowsableKind):
-    """One linked repository for each claim that the setting ``volumes`` selects."""
+    """One linked repository for each claim and each ``hostPath`` that the inventory protects."""
 
     name = "volumes"
     details = VolumeDetails
@@ -57,26 +58,12 @@ class Volumes(SourceKind[VolumeDetails], LinkedKind, BrowsableKind):
     traits = SourceTraits(removable=True, listed_with=("topology",), listed_through=("manifests",))
 
     def discover(self, call: DiscoveryCall) -> Sequence[Source]:
-        if not call.config.volumes:
+        if call.api is None and not call.config.volumes:
             return ()
 
-        from drkit.sources.volumes.source import volume_sources
+        from drkit.sources.volumes.discover import volume_sources
 
-        nodes = {node.name: node for node in call.nodes}
-        return volume_sources(call.config.volumes, call.require_api("volumes: backing up volumes"), nodes.get)
-
-    def find_uncovered(self, call: DiscoveryCall, sources: Sequence[Source]) -> list[UncoveredVolume]:
-        """Return the volumes that no source of any kind backs up, and that the user has not chosen to skip."""
-        if call.api is None:
-            return []
-
-        from drkit.sources.volumes.source import list_uncovered_volumes
-
-        return [
-            volume
-            for volume in list_uncovered_volumes(call.api, sources)
-            if not call.config.skips_volume(Ref(volume.namespace, volume.claim))
-        ]
+        return volume_sources(call)
 
     def measure(self, entry: SourceEntry) -> Counts:
         volume = self.details.of(entry)
@@ -115,6 +102,12 @@ class Volumes(SourceKind[VolumeDetails], LinkedKind, BrowsableKind):
         from drkit.sources.volumes.files import export_repository
 
         export_repository(vault, entry, write, task)
+
+    def summarize(self, entry: SourceEntry) -> str:
+        volume = self.details.of(entry)
+        if volume.copied_while_running:
+            return COPIED_WHILE_RUNNING
+        return f"with SQLite in {join_truncated(volume.sqlite, _MAX_NAMED)}" if volume.sqlite else ""
 
     def describe(self, entry: SourceEntry) -> Iterator[str]:
         volume = self.details.of(entry)

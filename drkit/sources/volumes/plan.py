@@ -19,14 +19,18 @@ from drkit.common.values import Ref
 from drkit.interfaces.extraction import ExtractCall
 from drkit.interfaces.restorer import Contents, Restorer
 from drkit.sources.objects.gate.rebuild_steps import plan_early_release
+from drkit.sources.volumes.claims import HOST_PATH_PREFIX
 from drkit.sources.volumes.details import VolumeDetails
+from drkit.sources.volumes.dumped_files import is_all_left_to_dumps, paths_left_to_dumps, prefer_files_where_better
 from drkit.sources.volumes.files import is_within, list_volume_files, unpack_files
+from drkit.sources.volumes.host_path_step import RestoreHostPath
 from drkit.sources.volumes.steps import LoadVolume, MergeFiles, ReattachVolumes
 from drkit.sources.volumes.survivors import HETZNER_DRIVER, USE_BACKUP_HINT, OldVolumes
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.request import FROM_BACKUP, RestoreRequest
 from drkit.target.infrastructure import HETZNER
 from drkit.vault.base import Vault
+from drkit.vault.points.applications import fallback_of
 from drkit.vault.points.descriptor import SourceEntry
 
 _log = logging.getLogger(__name__)
@@ -37,6 +41,9 @@ class VolumeRestorer(Restorer):
 
     unpacks = True
 
+    def narrow(self, draft: PlanDraft) -> None:
+        prefer_files_where_better(draft)
+
     def plan(self, draft: PlanDraft) -> None:
         old_volumes = draft.shared(OldVolumes)
         _plan_old_volumes(draft, old_volumes)
@@ -44,7 +51,9 @@ class VolumeRestorer(Restorer):
         smallest_first = sorted(draft.of_kind("volumes"), key=lambda source: VolumeDetails.of(source).bytes)
         for source in smallest_first:
             claim = _subject_of(source)
-            if source.name in draft.selected:
+            if source.name in draft.selected and claim.name.startswith(HOST_PATH_PREFIX):
+                _plan_host_path(draft, source, claim)
+            elif source.name in draft.selected:
                 _plan_files(draft, source, claim, old_volumes)
             elif draft.mode.is_rebuild and claim not in old_volumes.reused:
                 draft.warn(f"{source.name} is skipped: its volume will be empty")
@@ -104,19 +113,49 @@ def _plan_files(draft: PlanDraft, source: SourceEntry, claim: Ref, old_volumes: 
     draft.pending.claims.append(target_claim)
     _warn_of_torn_files(draft, source)
 
+    # A dump is not loaded over a volume that may have newer data.
+    may_be_newer = survivor is not None and draft.request.volumes != FROM_BACKUP
+    leave_out = () if may_be_newer else paths_left_to_dumps(draft, source)
+    if is_all_left_to_dumps(source, leave_out):
+        return
+
+    merge = MergeFiles(source=source.name, claim=target_claim, paths=draft.request.paths, leave_out=leave_out)
     if not draft.mode.is_rebuild:
-        _plan_merge(draft, RestorePhase.DATA, source, target_claim)
+        _plan_merge(draft, RestorePhase.DATA, source, merge)
+    elif survivor is None and leave_out:
+        # The database server must not start for its dump before the rest of its volume is there.
+        draft.add(RestorePhase.DATA, LoadVolume(source=source.name, claim=target_claim, leave_out=leave_out))
     elif survivor is None:
         # A new volume may take hours to fill. The workloads that do not use it start without waiting for that.
         load = LoadVolume(source=source.name, claim=target_claim, survived=False)
         load_id = draft.add(RestorePhase.BACKGROUND_DATA, load)
         plan_early_release(draft, target_claim, load_id)
-    elif draft.request.volumes == FROM_BACKUP:
-        _log.info("merging %s into its old volume: nothing provisions a new one", source.name)
-        _plan_merge(draft, RestorePhase.OLD_STORAGE_DATA, source, target_claim)
-    else:
+    elif may_be_newer:
         _log.info("loading %s only if its old volume is empty: it may have newer data", source.name)
         draft.add(RestorePhase.OLD_STORAGE_DATA, LoadVolume(source=source.name, claim=target_claim, survived=True))
+    else:
+        _log.info("merging %s into its old volume: nothing provisions a new one", source.name)
+        _plan_merge(draft, RestorePhase.OLD_STORAGE_DATA, source, merge)
+
+
+def _plan_host_path(draft: PlanDraft, source: SourceEntry, name: Ref) -> None:
+    """Add the step that restores a ``hostPath``, or the reason why it is not restored."""
+    target_name = draft.request.renamed(name)
+    if target_name != name and not draft.mode.is_rebuild:
+        draft.skip(source.name, "a copy in another namespace shares this hostPath with the original")
+        return
+
+    _warn_of_torn_files(draft, source)
+    leave_out = paths_left_to_dumps(draft, source)
+
+    # A new node needs at least the directory, with its owner.
+    if is_all_left_to_dumps(source, leave_out) and not draft.mode.is_rebuild:
+        return
+
+    path = VolumeDetails.of(source).path
+    paths = draft.request.paths
+    step = RestoreHostPath(source=source.name, claim=target_name, path=path, paths=paths, leave_out=leave_out)
+    _plan_merge(draft, RestorePhase.DATA, source, step)
 
 
 def _warn_of_torn_files(draft: PlanDraft, source: SourceEntry) -> None:
@@ -125,9 +164,9 @@ def _warn_of_torn_files(draft: PlanDraft, source: SourceEntry) -> None:
         draft.warn(f"{source.name} was {volume.describe_torn_files()}")
 
 
-def _plan_merge(draft: PlanDraft, phase: RestorePhase, source: SourceEntry, claim: Ref) -> None:
+def _plan_merge(draft: PlanDraft, phase: RestorePhase, source: SourceEntry, step: MergeFiles) -> None:
     request = draft.request
-    draft.add(phase, MergeFiles(source=source.name, claim=claim, paths=request.paths))
+    draft.add(phase, step)
 
     # An undo stops the workloads of a volume, unless it restores only some paths. But an application would go on
     # using the SQLite database that it has open.
@@ -161,7 +200,12 @@ def _claims_without_backup(draft: PlanDraft) -> Iterator[tuple[Ref, Sequence[str
         yield Ref(volume.namespace, volume.claim), volume.used_by
 
     for source in draft.cluster_backup.sources:
-        if source.kind in {"volumes", "command"} and source.name not in draft.sources:
+        if source.kind not in {"volumes", "command"} or source.name in draft.sources:
+            continue
+
+        files = fallback_of(source.name, draft.cluster_backup.applications)
+        has_fallback = bool(files) and all(name in draft.sources for name in files)
+        if not has_fallback:
             yield _subject_of(source), ["a workload whose backup never succeeded"]
 
 

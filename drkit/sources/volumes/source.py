@@ -1,42 +1,38 @@
-"""Source ``volumes``: the files of a claim's volume, which Borg reads on its node. Also finds uncovered volumes.
+"""Source ``volumes``: the files of a claim or a ``hostPath``, which Borg reads on their node.
 
 A backup calls ``transfer`` for each of the source's vaults. The *agent*, drkit's program on the node, then stores the
 files in the volume's own repository beside that vault. The recovery point gets only the name and id of the archive.
-A volume is *uncovered* if no source backs it up, neither as files nor as the dump of a database.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass, field
+from functools import partial
 
 from pydantic import Field
 
-from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import KubeApi, KubeClient, list_items
+from drkit.cluster.kube.api import KubeClient
 from drkit.cluster.nodes.base import Node
 from drkit.common.errors import NoRepository, SourceFailed
 from drkit.common.state_files import StateFile
 from drkit.common.text_format import printable_name
 from drkit.common.values import Ref, Value
-from drkit.config.volume_section import VolumeHooks, VolumeSelector
+from drkit.config.volume_section import VolumeHooks
 from drkit.interfaces.linked_source import LinkedSource, Transfer, TransferCall
-from drkit.interfaces.source import Source, UnavailableSource
-from drkit.sources.commands.source import CommandSource
-from drkit.sources.postgres.cnpg_databases import CnpgDatabaseSource, FailedSource
 from drkit.sources.volumes.agent_session import AgentLocation, AgentTask
-from drkit.sources.volumes.claim_access import ClaimAccess, VolumeDirectory
-from drkit.sources.volumes.claims import CLAIMS, VOLUMES, claim_key, find_uncovered_volumes, select_claims
+from drkit.sources.volumes.claim_access import ClaimAccess, HostPathAccess, VolumeDirectory
+from drkit.sources.volumes.claims import HostDirectory
 from drkit.sources.volumes.details import QUIET_HINT, VolumeDetails
-from drkit.sources.volumes.disk import require_disk
+from drkit.sources.volumes.disk import measure_bytes, require_disk
 from drkit.sources.volumes.hooks import quiet_moment
 from drkit.sources.volumes.node_agent import NodeAgent
 from drkit.sources.volumes.stop_pods import stopped_pods
 from drkit.vault.local_state import record_path
 from drkit.vault.points.archive_names import new_point_id, slug
-from drkit.vault.points.descriptor import LinkedArchive, UncoveredVolume
+from drkit.vault.points.descriptor import LinkedArchive
 
 _log = logging.getLogger(__name__)
 
@@ -66,6 +62,7 @@ class StoredVolume(Value):
     was_quiet: bool = True
     copied_while_running: list[str] = []
     dumped_while_running: bool = False
+    has_only_dumped: bool = False
     warnings: list[str]
     unreadable: dict[str, str] = {}
 
@@ -85,34 +82,43 @@ class LastBackup(Value):
 
 @dataclass(frozen=True)
 class ClaimSource(LinkedSource):
-    """The volume of one PersistentVolumeClaim.
+    """The volume of one PersistentVolumeClaim, or a ``hostPath`` that is named like one.
 
     The volume is located on every read, because a recreated claim may be bound on another node.
 
     Attributes:
         node: returns a connection for a node name, or None if the node's address is unknown.
-        dumped: the directories whose data a dump covers, relative to the volume's root. ``.`` is the volume.
+        dumps: the paths that each dump replaces, from the volume's root. ``.`` is the volume.
         stop: whether the pods that mount the claim are stopped for the last part of the backup.
+        may_fill_vault: whether the first backup starts even if the vault seems to have no room for it.
     """
 
     claim: Ref
     api: KubeClient
     node: Callable[[str], Node | None]
+    _: KW_ONLY
+    host: HostDirectory | None = None
     vaults: Sequence[str] = ("cluster",)
     exclude: Sequence[str] = ()
     hooks: VolumeHooks | None = None
-    dumped: Sequence[str] = ()
+    dumps: Mapping[str, Sequence[str]] = field(default_factory=dict)
     stop: bool = False
+    may_fill_vault: bool = False
     kind: str = KIND
 
     @property
     def name(self) -> str:
         return f"{KIND}/{self.claim}"
 
+    @property
+    def access(self) -> ClaimAccess:
+        if self.host is None:
+            return ClaimAccess(self.api, self.claim, self.node)
+        return HostPathAccess(self.api, self.claim, self.node, self.host)
+
     def transfer(self, call: TransferCall) -> Transfer:
-        access = ClaimAccess(self.api, self.claim, self.node)
-        claim, _ = access.read()
-        storage_class = fields.text(claim, "spec", "storageClassName")
+        access = self.access
+        storage_class = access.storage_class()
 
         state_path = record_path(call.repository, slug(call.config.cluster.name), "volume")
         last_backup = StateFile[LastBackup | None](state_path, LastBackup, default=None)
@@ -126,6 +132,9 @@ class ClaimSource(LinkedSource):
             # If /mnt/disk/data was on the file system /mnt/disk and is now on /, that disk is no longer mounted.
             if previous and previous.place == place and len(disk) < len(previous.disk):
                 warnings.append(f"the disk that had its files is no longer mounted at {previous.disk}")
+
+            if previous is None and not self.may_fill_vault:
+                _require_room(call, directory)
 
             stored = self._store(call, directory, previous, warn=warnings.append)
             directory.require_mounted()
@@ -143,7 +152,7 @@ class ClaimSource(LinkedSource):
         agent = NodeAgent(config=call.config, api=self.api, directory=directory, repository=call.repository, warn=warn)
 
         def back_up() -> StoredVolume:
-            with quiet_moment(self.api, ClaimAccess(self.api, self.claim, self.node), self.hooks):
+            with quiet_moment(self.api, self.access, self.hooks):
                 return self._read_until_quiet(call, agent, previous)
 
         if previous is None:
@@ -185,7 +194,7 @@ class ClaimSource(LinkedSource):
     def _stop_pods(self, stack: ExitStack, warn: Callable[[str], None]) -> None:
         """Stop the pods until ``stack`` ends. If that fails, a doubtful backup is still better than none."""
         try:
-            stack.enter_context(stopped_pods(ClaimAccess(self.api, self.claim, self.node)))
+            stack.enter_context(stopped_pods(self.access))
         except SourceFailed as error:
             warn(error.message)
 
@@ -202,7 +211,7 @@ class ClaimSource(LinkedSource):
                 "archive": new_point_id(call.clock.now()),
                 "previous": previous_archive,
                 "exclude": list(self.exclude),
-                "dumped": list(self.dumped),
+                "dumped": [path for paths in self.dumps.values() for path in paths],
                 "compression": call.repository.repository.compression,
                 "cache": location.cache,
             },
@@ -217,11 +226,13 @@ class ClaimSource(LinkedSource):
         details = VolumeDetails(
             node=directory.node.name,
             path=directory.path,
+            is_unpinned=directory.is_unpinned,
             storage_class=storage_class,
             files=stored.files,
             bytes=stored.bytes,
             exclude=list(self.exclude),
-            dumped=list(self.dumped),
+            dumps={dump: list(paths) for dump, paths in self.dumps.items()},
+            has_only_dumped=stored.has_only_dumped,
             caches=[printable_name(name) for name in stored.caches],
             sqlite=[printable_name(name) for name in stored.sqlite],
             copied_while_running=[printable_name(name) for name in stored.copied_while_running],
@@ -235,73 +246,12 @@ class ClaimSource(LinkedSource):
         return details.replace(warnings=[f"{self.name}: {text}" for text in texts])
 
 
-def volume_sources(
-    entries: Sequence[VolumeSelector], api: KubeClient, node: Callable[[str], Node | None]
-) -> list[Source]:
-    """Return the sources for the ``volumes`` setting, or failing placeholders if the API request fails."""
+def _require_room(call: TransferCall, directory: VolumeDirectory) -> None:
+    """Raise ``SourceFailed`` if the volume is new to the vault, and does not fit into it."""
     try:
-        return list(claim_sources(entries, api, node))
-    except SourceFailed as error:
-        return [UnavailableSource(_source_name(entry), error, tuple(entry.vaults)) for entry in entries]
-
-
-def claim_sources(
-    entries: Sequence[VolumeSelector], api: KubeClient, node: Callable[[str], Node | None]
-) -> list[ClaimSource]:
-    """Return a source for each claim that the ``volumes`` setting selects, unless it has no volume yet.
-
-    A claim that several entries select gets the vaults and exclusions of all of them, and the first hooks.
-
-    Raises:
-        SourceFailed: the claims cannot be listed.
-    """
-    claims = list_items(api, CLAIMS)
-    unbound = {claim_key(claim) for claim in claims if not fields.text(claim, "spec", "volumeName")}
-
-    sources = []
-    for claim, selectors in select_claims(entries, claims).items():
-        if claim in unbound:
-            _log.info("skipping the claim %s: it has no volume yet", claim)
-            continue
-
-        vaults = dict.fromkeys(vault for entry in selectors for vault in entry.vaults)
-        exclude = dict.fromkeys(pattern for entry in selectors for pattern in entry.exclude)
-        hooks = next((entry.hooks for entry in selectors if entry.hooks), None)
-        stop = any(entry.stop for entry in selectors)
-        sources.append(
-            ClaimSource(claim, api, node, vaults=tuple(vaults), exclude=tuple(exclude), hooks=hooks, stop=stop)
-        )
-
-    return sources
-
-
-def _source_name(entry: VolumeSelector) -> str:
-    return f"{KIND}/{entry.claim or entry.namespace}"
-
-
-def list_uncovered_volumes(kube: KubeApi, sources: Collection[Source]) -> list[UncoveredVolume]:
-    """Return the volumes that no source backs up, or raise ``SourceFailed``."""
-    backed_up = {source.claim for source in sources if isinstance(source, ClaimSource)}
-    for source in sources:
-        if isinstance(source, CommandSource):
-            backed_up |= source.covered_claims()
-
-    return find_uncovered_volumes(
-        volumes=list_items(kube, VOLUMES),
-        claims=list_items(kube, CLAIMS),
-        pods=list_items(kube, "/api/v1/pods"),
-        stateful_sets=list_items(kube, "/apis/apps/v1/statefulsets"),
-        covered=_covered_postgres_clusters(sources),
-        backed_up=backed_up,
-    )
-
-
-def _covered_postgres_clusters(sources: Collection[Source]) -> set[Ref] | None:
-    """Return the CloudNativePG clusters that have a source, or None for all if a failed source names no cluster.
-
-    A failed source still covers its volumes, because the failure is reported separately.
-    """
-    clusters = [source.cluster for source in sources if isinstance(source, CnpgDatabaseSource | FailedSource)]
-    if None in clusters:
-        return None
-    return {cluster for cluster in clusters if cluster is not None}
+        call.reserve_space(partial(measure_bytes, directory))
+    except SourceFailed as no_room:
+        try:
+            call.repository.archives()  # another machine, or an interrupted transfer, may have stored most of it
+        except NoRepository:
+            raise no_room from None

@@ -50,7 +50,7 @@ LOADING_ANNOTATION = "drkit.dev/loading"
 _BIND_SECONDS = 600.0
 """Includes the time for the provisioner to start in a new cluster."""
 _PROBE_SECONDS = 60.0
-_FIRST_ENTRY_SCRIPT = 'cd -- "$1" && find . -mindepth 1 -maxdepth 1 ! -name lost+found -print -quit'
+_FIRST_ENTRY_SCRIPT = 'cd -- "$1" && find . -mindepth 1 -maxdepth 1 ! -name lost+found ! -name "$2" -print -quit'
 _BLOCKING_TAINT_EFFECTS = frozenset({"NoSchedule", "NoExecute"})
 
 _COMPARED = StepResult(compared=("volume files",))
@@ -70,6 +70,8 @@ class _ClaimStep(Step):
     limit = ConcurrencyLimit("volumes", PARALLEL_TRANSFERS)
 
     claim: Ref
+    leave_out: tuple[str, ...] = ()
+    """The paths of a database that is restored from its dump instead."""
 
     @property
     def subject(self) -> str:
@@ -110,7 +112,7 @@ class _ClaimStep(Step):
         context = call.context
         task = AgentTask(
             function=function,
-            arguments={**archive_arguments(source), **arguments},
+            arguments={**archive_arguments(source), "leave_out": list(self.leave_out), **arguments},
             progress=call.task,
             total=source.size,
             stall_seconds=context.config.stall_timeout,
@@ -158,7 +160,7 @@ class LoadVolume(_ClaimStep):
             was_interrupted = fields.text(api.get(path), "metadata", "annotations", LOADING_ANNOTATION) == restore_id
             if was_interrupted:
                 _log.info("continuing to fill %s: this restore has begun with it earlier", self.claim)
-            elif _has_files(directory):
+            elif has_files(directory):
                 return self._keep_files(call, directory)
 
             api.patch(path, _annotation_patch(LOADING_ANNOTATION, restore_id))
@@ -199,8 +201,12 @@ class MergeFiles(_ClaimStep):
     paths: tuple[str, ...] = ()
     """The files and directories to restore, from the volume's root. Empty for all files."""
 
+    @property
+    def files(self) -> str:
+        return ", ".join(self.paths) or "all files"
+
     def describe(self) -> str:
-        return f"restore {', '.join(self.paths) or 'all files'} into the volume; read them back"
+        return f"restore {self.files} into the volume; read them back"
 
     def list_changes(self, context: RestoreContext) -> Iterator[PlannedChange]:
         """Yield what ``drkit undo`` shows before it asks. It first backs up the source that a change overwrites.
@@ -217,19 +223,19 @@ class MergeFiles(_ClaimStep):
             selector = f"manifests/{namespace}/PersistentVolumeClaim/{name}"
             raise AlsoDeleted(f"the claim {self.claim}", selector, self.source)
 
-        files = ", ".join(self.paths) or "all files"
         has_volume = bool(fields.text(claim, "spec", "volumeName"))
         if not has_volume:
-            yield PlannedChange(f"restore {files} into volume {self.claim}")
+            yield PlannedChange(f"restore {self.files} into volume {self.claim}")
             return
 
-        # With needs_pods, the files can be saved only while the pods still run.
+        # A deleted claim goes with its last pod.
+        yield self.describe_overwrite(context, needs_pods=is_deleted or self._is_found_by_pods(live.api))
+
+    def describe_overwrite(self, context: RestoreContext, *, needs_pods: bool) -> PlannedChange:
+        """Return the change to an existing volume. With ``needs_pods``, it can be saved only while its pods run."""
         effect = "added files are deleted" if context.request.deletes_added else "added files stay"
-        yield PlannedChange(
-            f"overwrite {files} in volume {self.claim}; {effect}",
-            overwrites=self.source,
-            needs_pods=is_deleted or self._is_found_by_pods(live.api),  # a deleted claim goes with its last pod
-        )
+        description = f"overwrite {self.files} in volume {self.claim}; {effect}"
+        return PlannedChange(description, overwrites=self.source, needs_pods=needs_pods)
 
     def _is_found_by_pods(self, api: KubeApi) -> bool:
         """Return whether only its pods show where the volume is: a hostPath that may be on any of several nodes."""
@@ -241,13 +247,17 @@ class MergeFiles(_ClaimStep):
         is_unpinned = location is not None and not location.node
         return is_unpinned and len(inventory.list_nodes(api)) > 1
 
+    def preferred_side(self, call: StepCall, directory: VolumeDirectory) -> str:  # noqa: ARG002 - a subclass needs it
+        """Return which version of a file wins if they differ. With an empty string, the agent refuses such a file.
+
+        ``--volumes`` decides. An undo always takes the backup, because it has saved the volume.
+        """
+        request = call.context.request
+        is_protected = request.policies.existing_data is ExistingData.PROTECT
+        return request.volumes if is_protected else FROM_BACKUP
+
     def run(self, call: StepCall) -> StepResult:
         request = call.context.request
-
-        # Where a file differs, --volumes decides. An undo always takes the backup, because it has saved the volume.
-        # Without --volumes, `prefer` is empty, and the agent refuses to restore over a file that differs.
-        is_protected = request.policies.existing_data is ExistingData.PROTECT
-        prefer = request.volumes if is_protected else FROM_BACKUP
 
         # What the save has left out or could not read must not be deleted.
         saved = call.context.shared(saved_sources).get(self.source) if request.deletes_added else None
@@ -255,6 +265,7 @@ class MergeFiles(_ClaimStep):
         unsaved_patterns = VolumeDetails.of(saved).exclude if saved else []
 
         with self.open_claim(call) as directory:
+            prefer = self.preferred_side(call, directory)
             restored = self.run_agent(
                 call,
                 directory,
@@ -354,9 +365,10 @@ def choose_node(nodes: list[Object], preferred: str) -> str:
     raise RestoreFailed("no schedulable node for the volume", "check the nodes' taints: kubectl get nodes")
 
 
-def _has_files(directory: VolumeDirectory) -> bool:
-    """Return whether the volume has more than ``lost+found``. If it cannot be listed, assume that it has."""
-    result = directory.node.run(["sh", "-c", _FIRST_ENTRY_SCRIPT, "sh", directory.path], deadline=_PROBE_SECONDS)
+def has_files(directory: VolumeDirectory, *, ignoring: str = "") -> bool:
+    """Return whether the volume has more than ``lost+found`` and one further name. If in doubt, assume that it has."""
+    argv = ["sh", "-c", _FIRST_ENTRY_SCRIPT, "sh", directory.path, ignoring]
+    result = directory.node.run(argv, deadline=_PROBE_SECONDS)
     return result.status != 0 or bool(result.stdout)
 
 

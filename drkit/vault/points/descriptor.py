@@ -27,6 +27,7 @@ from typing import Any, NamedTuple, TypeVar
 from drkit.common.errors import BackupFailed, VerificationFailed
 from drkit.common.values import Timestamp, Value, to_document
 from drkit.config.sections import CLUSTER, DATABASES
+from drkit.vault.points.applications import Application
 from drkit.vault.points.signing import Signer, Verifier, decode_record, encode_record
 
 FORMAT = 2
@@ -187,6 +188,8 @@ class UncoveredVolume:
     storage_class: str
     used_by: tuple[str, ...]
     """The workloads that mount the volume, such as ``StatefulSet/name``."""
+    reason: str = ""
+    """Why it cannot be backed up."""
 
     def __str__(self) -> str:
         facts = [fact for fact in (self.size, self.storage_class, *self.used_by) if fact]
@@ -209,6 +212,10 @@ class PointContents(Value):
     warnings: tuple[str, ...] = ()
     volumes: tuple[UncoveredVolume, ...] = ()
     """The volumes that are *not* backed up. The others are among ``sources``."""
+    applications: tuple[Application, ...] = ()
+    """The inventory. A backup of only the databases has none."""
+    without_databases: bool = False
+    """The backup has looked for databases, and found none. Nothing else shows that the last one was removed."""
     shrinkage: tuple[Shrinkage, ...] = ()
     follows: tuple[str, ...] = ()
     """The ids of earlier points that have a later date than this one, because one of the clocks was wrong."""
@@ -263,6 +270,7 @@ class Descriptor(PointContents):
             complete=self.complete,
             sources=tuple(source.replace(details={}) for source in self.sources),
             sha256=sha256,
+            without_databases=self.without_databases,
             shrinkage=self.shrinkage,
             follows=self.follows,
             before_undo=self.before_undo,
@@ -283,6 +291,7 @@ class Summary(Value):
     sources: tuple[SourceEntry, ...]
     sha256: str
     """The checksum (hex) of the descriptor's full text."""
+    without_databases: bool = False
     shrinkage: tuple[Shrinkage, ...] = ()
     follows: tuple[str, ...] = ()
     before_undo: bool = False

@@ -22,6 +22,7 @@ from drkit.common.clock import format_timestamp
 from drkit.common.errors import NoSuchPoint, PreflightFailed
 from drkit.config.sections import DATABASES
 from drkit.vault.base import unconfigured_vault_error
+from drkit.vault.points.applications import Application, fallback_of
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.points.model import Point, regular_points
 
@@ -146,8 +147,13 @@ def _captured_at(source: SourceEntry, point: Point) -> datetime:
     return recorded or point.created  # very large summaries omit the times
 
 
-def select_point(point: Point, *, only: Sequence[str] = (), allow_data_loss: bool) -> RecoverySet:
+def select_point(
+    point: Point, *, only: Sequence[str] = (), allow_data_loss: bool, applications: Sequence[Application] = ()
+) -> RecoverySet:
     """Select sources from exactly one point, sorted by name.
+
+    Args:
+        applications: the point's inventory. A failed dump is no loss if the files of its database are selected too.
 
     Raises:
         PreflightFailed: a requested source is incomplete, and ``allow_data_loss`` is false.
@@ -156,9 +162,17 @@ def select_point(point: Point, *, only: Sequence[str] = (), allow_data_loss: boo
     requested = {source.name for source in point.sources if is_selected(source, only)}
     complete = {source.name for source in point.complete_sources}
 
+    def has_fallback(name: str) -> bool:
+        files = fallback_of(name, applications)
+
+        # If another database of the same server has its dump, the restore loads that, and not the files.
+        databases = [other for other in complete if other.startswith("database/")]
+        has_other_dump = any(fallback_of(other, applications) == files for other in databases)
+        return bool(files) and (requested & complete).issuperset(files) and not has_other_dump
+
     warnings: list[str] = []
     if not requested <= complete:
-        if not allow_data_loss:
+        if not (allow_data_loss or all(map(has_fallback, requested - complete))):
             raise _incomplete_point_error(point)
         warnings.append(_describe_incomplete(point))
 
@@ -364,6 +378,9 @@ def is_removed(source: SourceEntry, points: Sequence[Point], expected: ExpectedS
         if point.recovered and not server:
             continue
 
+        if point.summary.without_databases and source.traits.group == DATABASES and not server:
+            return True
+
         entries = point.summary.sources
         if _has_looked_for(source, server, entries):
             return not any(_may_stand_for(entry, source) for entry in entries)
@@ -415,7 +432,7 @@ def belongs_to(name: str, parent: str) -> bool:
 def compare_source_names(
     before: Collection[str] | None, entries: Iterable[SourceEntry]
 ) -> tuple[list[str], frozenset[str]]:
-    """Return warnings about added and removed sources of the group ``databases``, and the names for the next call.
+    """Return a warning about removed sources of the group ``databases``, and the names for the next call.
 
     Sources under a failed entry are not reported as removed, and stay among the names.
 
@@ -436,8 +453,6 @@ def compare_source_names(
     undecided = frozenset(name for name in previous if any(belongs_to(name, parent) for parent in failed))
 
     warnings: list[str] = []
-    if added := current - previous:
-        warnings.append(f"new since the last recovery point: {', '.join(sorted(added))}")
     if removed := previous - current - undecided:
         warnings.append(f"removed since the last recovery point: {', '.join(sorted(removed))}")
 

@@ -120,7 +120,7 @@ def test_command_audits_a_live_cluster_and_writes_all_formats(
     assert document["level"]["number"] == 1
     assert "one-server" in {finding["code"] for finding in document["findings"]}
     # A missing repository counts as empty. Rules about server files and the provider remain unchecked.
-    assert "database-without-dump" not in {rule["id"] for rule in document["unchecked"]}
+    assert "image-only-in-cluster" not in {rule["id"] for rule in document["unchecked"]}
     assert {"etcd-near-quota", "no-firewall"} <= {rule["id"] for rule in document["unchecked"]}
     assert page.read_text().startswith("<!DOCTYPE html>")
 

@@ -124,13 +124,9 @@ def test_workload_is_let_through_the_gate_and_loaded(pod: CommandPod, tmp_path: 
     assert (tmp_path / "db").read_text() == "rows\n"
 
 
-def test_only_a_database_server_covers_its_claim(pod: CommandPod) -> None:
-    pod.pod["spec"]["containers"][0]["image"] = "registry.example:5000/bitnami/mariadb:11@sha256:1"
-    pod.pod["spec"]["containers"].insert(0, {"name": "web", "image": "nginx"})
-    assert pod.source(preset="mysql").covered_claims() == {("shop", "data")}
-    assert not pod.source(commands={"backup": ["true"], "restore": ["true"]}, container="db").covered_claims()
-    pod.pod["spec"]["containers"][0]["volumeMounts"] = [{"name": "data", "mountPath": "/www"}]
-    assert not pod.source(preset="mysql").covered_claims()
+def test_container_that_writes_to_a_claim_runs_the_commands(pod: CommandPod) -> None:
+    pod.pod["spec"]["containers"].insert(0, {"name": "web", "image": "mariadb:11"})
+    assert find_workload_pod(cast("Any", pod), pod.source(preset="mysql").entry).container["name"] == "db"
 
 
 def test_check_needs_the_pod_and_the_program(pod: CommandPod) -> None:

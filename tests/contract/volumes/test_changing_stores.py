@@ -94,7 +94,7 @@ def test_rewritten_store_is_a_risk_until_it_is_stopped_accepted_or_dumped(site: 
         assert Severity.ERROR not in status_of_running(site)
         site.configure()
 
-        details = site.back_up(dumped=["store"]).details
+        details = site.back_up(dumps={"command/docfast/db": ["store"]}).details
         assert (details["copied_while_running"], details["dumped_while_running"], details["warnings"]) == ([], True, [])
 
         details = site.back_up(stop=True).details

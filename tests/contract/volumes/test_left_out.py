@@ -1,18 +1,14 @@
 """What a backup leaves out is configured, or named."""
 
 import os
-from pathlib import Path
 
 import pytest
 
-from drkit.cluster.kube.client import connect
-from drkit.cluster.nodes.inventory import LocalNode
-from drkit.config.volume_section import VolumeSelector
+from drkit.common.errors import BackupFailed
 from drkit.sources.kinds import kind_of
-from drkit.sources.volumes.source import volume_sources
-from tests.support.kube.api_server import memory_api
+from drkit.sources.volumes.steps import LoadVolume, MergeFiles
 from tests.support.tcp_proxy import CuttingProxy
-from tests.support.volume_site import SOURCE, Cluster, VolumeSite, contents, mounted, settle
+from tests.support.volume_site import NAME, SOURCE, VolumeSite, contents, mounted, settle
 
 pytestmark = pytest.mark.slow
 
@@ -97,9 +93,35 @@ def test_unreadable_file_makes_the_backup_partial(site: VolumeSite, monkeypatch:
         assert "Permission denied" in entry.error
 
 
-def test_claim_without_a_volume_is_passed_over(tmp_path: Path) -> None:
-    with memory_api() as api:
-        Cluster(api, tmp_path)
-        for entry in (VolumeSelector(namespace="docfast"), VolumeSelector(claim="docfast/uploads")):
-            assert not volume_sources([entry], connect(api.access), LocalNode)
-        assert volume_sources([VolumeSelector(claim="docfast/missing")], connect(api.access), LocalNode)
+def test_files_of_a_dumped_database_are_stored_but_not_restored(site: VolumeSite) -> None:
+    (site.root / "17/main").mkdir(parents=True)
+    (site.root / "17/main/PG_VERSION").write_text("17")
+    dumps = {"database/docfast/db": ["17/main"]}
+    assert site.back_up(dumps=dumps).details["has_only_dumped"]
+
+    (site.root / "17/main.log").write_text("started")
+    assert not site.back_up(dumps=dumps).details["has_only_dumped"]
+
+    site.lose_files()
+    site.run(LoadVolume(claim=NAME, source=SOURCE, leave_out=("17/main",)))
+    assert contents(site.root) == {"17/main.log": b"started"}
+
+    (site.root / "17/main").mkdir()
+    (site.root / "17/main/PG_VERSION").write_text("18")
+    site.run(MergeFiles(claim=NAME, source=SOURCE, leave_out=("17/main",)))
+    assert (contents(site.root)["17/main/PG_VERSION"], site.steps.texts("warning")) == (b"18", [])
+
+
+def test_new_volume_that_does_not_fit_is_refused_before_it_fills_the_vault(site: VolumeSite) -> None:
+    disk = site.directory / "disk"
+    disk.mkdir()
+    with (site.root / "film").open("wb") as film:
+        film.write(b"x" * 40_000_000)
+
+    with mounted(disk, "-t", "tmpfs", "-o", "size=32m", "none"):
+        site.configure({"url": str(disk / "vault")})
+        with pytest.raises(BackupFailed, match=r"it is new and has 4\d.* but vault cluster has room for"):
+            site.back_up()
+        assert not (disk / "vault-volumes").exists()
+
+        assert site.back_up(may_fill_vault=True).ok

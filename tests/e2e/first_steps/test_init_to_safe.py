@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shlex
 from collections.abc import Iterator
 from pathlib import Path
@@ -16,9 +17,6 @@ from drkit.cli.main import app
 from drkit.common.config_location import find_config
 from drkit.config import secrets
 from drkit.config.loader import load_config, update_config
-from drkit.interfaces.source_discovery import start_discovery
-from drkit.setup.complete_config import add_sources
-from drkit.sources.kinds import discover_sources
 from drkit_lab.generated_files import SERVER_TYPE
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from tests.support.hetzner.hetzner_memory import MemoryBackend
@@ -120,31 +118,14 @@ def test_cluster_elsewhere_needs_hosts_and_a_way_to_move_the_traffic(cluster: Pl
     drkit("status")
     assert "already exists" in drkit("init", "--name", "other", expect=2).stderr
 
-    add_claim(cluster, "db", Path("/srv/db"))
-    add_claim(cluster, "raw", Path("/dev/raw"), volumeMode="Block")
-    cluster.kubectl("create", "deployment", "db", "--image=mariadb:11")
-    container = {"name": "mariadb", "volumeMounts": [{"name": "data", "mountPath": "/var/lib/mysql"}]}
-    pod = {"containers": [container], "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "db"}}]}
-    cluster.kubectl("patch", "deployment", "db", "-p", json.dumps({"spec": {"template": {"spec": pod}}}))
-    file = find_config(None)
-    assert not list(add_sources(file, lambda _: False))
-    # No pod runs, so nothing shows that the dump covers the claim.
-    assert list(add_sources(file, lambda _: True)) == ["added: a dump of default/db", "added: the files of default/db"]
-    assert not list(add_sources(file, lambda _: True))
-    assert load_config(file).command_sources[0].preset == "mariadb"
-    for exists in (True, False):
-        names = [source.name for source in discover_sources(start_discovery(load_config(file)))]
-        assert ("command/default/db" in names) == exists
-        cluster.kubectl("delete", "deployment", "db", "--ignore-not-found")
-
 
 @pytest.mark.hours
 def test_claims_come_and_go(cluster: Plane, tmp_path: Path) -> None:
     (tmp_path / "k3s-w1/srv/db").mkdir()
-    (tmp_path / "k3s-w1/srv/db/postmaster.pid").write_text("1")
+    (tmp_path / "k3s-w1/srv/db/rows").write_text("1")
     add_claim(cluster, "db", Path("/srv/db"))
+    assert re.search("default .* claim db +files", drkit(*INIT, "--config-only").stdout)
     drkit(*INIT, "--spare", "192.0.2.7", "--dns-command", "true")
-    assert "deep-verification/volumes/default/db" in risks()
 
     add_claim(cluster, "raw", Path("/dev/raw"), volumeMode="Block")
     cluster.kubectl("patch", "pvc", "db", "-p", '{"metadata": {"finalizers": null}}')

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
 from dataclasses import replace
 
@@ -52,6 +53,20 @@ metadata: {name: web, namespace: shop}
 spec:
   rules: [{host: shop.example.org}]
 """
+GALLERY = """
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: gallery, namespace: default}
+spec:
+  selector: {matchLabels: {app: gallery}}
+  template:
+    metadata: {labels: {app: gallery}}
+    spec:
+      containers:
+        - {name: gallery, image: "gallery:1", volumeMounts: [{name: photos, mountPath: /photos}]}
+      volumes:
+        - {name: photos, hostPath: {path: /var/photos}}
+"""
 AWAIT_SHOP = "k3s kubectl rollout status --namespace=shop --timeout=180s deployment/web"
 ORDERS = "grüß Gott\n"
 
@@ -71,12 +86,22 @@ def test_single_server_gets_to_safe_and_comes_back_on_its_spare(owner: Site, net
         )
         for file in owner.path.glob(".config/drkit/*.escrow*"):
             file.unlink()
-        assert "k3s: SAFE" in owner.run("status").out
+        status = owner.run("status").out
+        assert "k3s: SAFE" in status
+        assert re.search(r"shop \(shop.example.org\) +claim data +files", status)
+
+        old.run("install --directory --owner=1234 --mode=700 /var/photos; cat >/var/photos/cat.jpg", ORDERS)
+        old.run("k3s kubectl apply --filename=-", GALLERY)
+        assert "new, and backed up from now on: volumes/default/hostpath_var_photos" in owner.run("backup").out
 
         old.lose()
         restore(owner)
 
     assert_shop_is_back([spare])
+    assert spare.run("stat --format='%u %a' /var/photos; cat /var/photos/cat.jpg") == f"1234 700\n{ORDERS}"
+
+    spare.run("k3s kubectl rollout status --timeout=180s deployment/gallery")
+    assert spare.run(f"cat {STARTED_PODS}/default_gallery-* | sort --unique") == "cat.jpg\n"
 
 
 @pytest.mark.hours
@@ -126,7 +151,6 @@ def configure(owner: Site, spares: list[HollowServer]) -> None:
     config = {
         "cluster": {"name": "k3s", "kubeconfig": "kubeconfig", "ssh": ssh},
         "vaults": {"cluster": {"url": "vault", "passphrase": {"env": "PASSPHRASE"}}},
-        "volumes": [{"claim": "shop/data"}],
         "targets": {"new-cluster": {"provider": "ssh", "ssh": ssh, "servers": servers}},
     }
 

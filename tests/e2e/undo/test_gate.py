@@ -54,7 +54,7 @@ def wiki(
     tmp_path_factory: pytest.TempPathFactory, lab_directory: Path, installations: dict[str, Path]
 ) -> Iterator[LiveWiki]:
     """Follows ``installations``, because it moves the cache."""
-    with live_wiki(tmp_path_factory.mktemp("wiki"), lab_directory, other_claims=[METRICS_CLAIM]) as running:
+    with live_wiki(tmp_path_factory.mktemp("wiki"), lab_directory) as running:
         running.back_up(*ALL_KINDS)
         yield running
 

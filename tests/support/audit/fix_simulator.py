@@ -129,14 +129,13 @@ def _configure_k3s(snapshot: SampleCluster, keys: Mapping[str, Any]) -> SampleCl
 
 def _configure_drkit(snapshot: SampleCluster, keys: Mapping[str, Any]) -> SampleCluster:
     """Simulate a backup with these ``drkit.yaml`` keys."""
-    dumps = (f"command/{entry['workload']}" for entry in keys.get("command_sources", ()))
     hosts = []
     for vault in keys.get("vaults", {}).values():
         _login, _, location = vault["url"].rpartition("@")
         host, _, _path = location.partition("/")
         hosts.append(host)
 
-    return replace(snapshot, sources=(*snapshot.sources, *dumps), vault_locations=(*snapshot.vault_locations, *hosts))
+    return replace(snapshot, vault_locations=(*snapshot.vault_locations, *hosts))
 
 
 def _run(snapshot: SampleCluster, line: str) -> SampleCluster:

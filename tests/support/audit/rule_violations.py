@@ -217,17 +217,6 @@ CASES = [
         ),
     ),
     *(
-        Case(
-            "database-without-dump",
-            (APP,),
-            combine(
-                container("docfast", image=image, volumeMounts=[{"name": "data", "mountPath": "/data"}]),
-                pod_spec("docfast", volumes=[{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]),
-            ),
-        )
-        for image in ("docker.io/bitnami/mariadb:11.4", "valkey/valkey:9")
-    ),
-    *(
         Case("image-only-in-cluster", (APP,), container("docfast", image=f"{registry}/docfast:1"))
         for registry in ("localhost:30500", "registry.tools.svc.cluster.local:5000")
     ),

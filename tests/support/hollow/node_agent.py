@@ -88,6 +88,8 @@ class HollowKubelet:
                 bound = self._get(f"/api/v1/persistentvolumes/{claim['spec']['volumeName']}")
                 directory = Path(bound["spec"]["local"]["path"])
                 files += [file.relative_to(directory) for file in directory.iterdir()]
+            elif source := volume.get("hostPath"):
+                files += [file.relative_to(source["path"]) for file in Path(source["path"]).glob("*")]
 
         STARTED_PODS.mkdir(exist_ok=True)
         (STARTED_PODS / f"{namespace}_{pod['metadata']['name']}").write_text("".join(f"{file}\n" for file in files))

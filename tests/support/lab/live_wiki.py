@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import shutil
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
@@ -83,7 +83,6 @@ class LiveWiki:
         cluster: Plane,
         postgres: LabPostgres,
         pod: LocalPod,
-        other_claims: Sequence[str],
         *,
         in_memory: bool,
     ) -> None:
@@ -103,9 +102,9 @@ class LiveWiki:
         settings = {
             "cluster": {"name": "shop", "kubeconfig": str(cluster.running.kubeconfig)},
             "vaults": {name: {"url": str(directory / name), "passphrase": {"env": "PASSPHRASE"}} for name in _VAULTS},
-            "volumes": [{"claim": f"wiki/{claim}", "optional": True} for claim in ("pages", *other_claims)],
+            "skip_volumes": ["wiki/notes"],
             "shrinkage": {"ignore": ["manifests:core/configmaps"]},
-            "command_sources": [{"workload": "wiki/notes", "commands": commands, "optional": True}],
+            "command_sources": [{"workload": "wiki/notes", "commands": commands}],
         }
 
         file = directory / "drkit.yaml"
@@ -254,9 +253,7 @@ class LiveWiki:
 
 
 @contextmanager
-def live_wiki(
-    directory: Path, lab_directory: Path, other_claims: Sequence[str] = (), *, in_memory: bool = True
-) -> Iterator[LiveWiki]:
+def live_wiki(directory: Path, lab_directory: Path, *, in_memory: bool = True) -> Iterator[LiveWiki]:
     """Run the wiki. Its vaults are Borg repositories unless they are ``in_memory``."""
     with ExitStack() as stack, pytest.MonkeyPatch.context() as patch:
         cluster = stack.enter_context(plane())
@@ -272,7 +269,7 @@ def live_wiki(
         cluster.make([_definition("Cluster"), _definition("Pooler")])
         cluster.kubectl("wait", "--for=condition=established", "crd", "--all")
 
-        wiki = LiveWiki(directory, cluster, server.postgres, pod, other_claims, in_memory=in_memory)
+        wiki = LiveWiki(directory, cluster, server.postgres, pod, in_memory=in_memory)
         stop = threading.Event()
         thread = threading.Thread(target=wiki.reconcile, args=(stop,))
         thread.start()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -62,14 +63,16 @@ def test_no_policy_protects_a_pod_in_the_network_of_its_node() -> None:
     assert {"hostNetwork" in finding.message for finding in rule_findings(hardened(change), OPEN)} == {True}
 
 
-def test_database_without_an_operator_is_recognized_by_its_image() -> None:
+@pytest.mark.parametrize(("port", "sources"), [(6379, ()), (7000, ("command/docfast/cache",))])
+def test_other_database_is_recognized_by_its_port_or_its_dump(port: int, sources: tuple[str, ...]) -> None:
     def change(by_kind: Objects) -> None:
         cache = workload("Deployment", "docfast", "cache")
-        cache["spec"]["template"]["spec"]["containers"][0] |= {"image": "redis:7", "ports": [{"containerPort": 6379}]}
+        cache["spec"]["template"]["spec"]["containers"][0] |= {"ports": [{"containerPort": port}]}
         by_kind["deployments.apps"].append(cache)
         by_kind["pods"] += pods(cache, "k3s-w1")
 
-    assert [finding.subject for finding in rule_findings(hardened(change), OPEN)] == ["Deployment docfast/cache"]
+    snapshot = replace(hardened(change), sources=sources)
+    assert [finding.subject for finding in rule_findings(snapshot, OPEN)] == ["Deployment docfast/cache"]
 
 
 def upgrade_message(plan: dict[str, Any]) -> str:

@@ -100,7 +100,7 @@ def test_text_lists_unchecked_rules_with_the_reason() -> None:
     without_backups = replace(hardened(), unknown={BACKUPS: "the vault did not answer"})
     output = "\n".join(audit_report.render_text(evaluate_snapshot(without_backups, "docfast")))
     assert "no findings" in output
-    assert "database-without-dump" in output.partition("NOT CHECKED")[2]
+    assert "image-only-in-cluster" in output.partition("NOT CHECKED")[2]
     assert "the vault did not answer" in output
 
 

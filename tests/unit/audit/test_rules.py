@@ -18,7 +18,7 @@ from drkit.audit.run import UncheckedRule, evaluate_snapshot
 from drkit.audit.snapshot import BACKUPS
 from drkit.common.values import to_document
 from tests.support import ROOT
-from tests.support.audit.cluster_changes import Case, add_objects, config_map, container, with_facts
+from tests.support.audit.cluster_changes import Case, add_objects, config_map, container
 from tests.support.audit.reference_cluster import Objects, SampleCluster, hardened
 from tests.support.audit.rule_violations import CASES
 
@@ -96,8 +96,7 @@ def test_patch_has_api_version_kind_and_name() -> None:
 def test_rule_with_missing_facts_is_reported_as_unchecked() -> None:
     without_backups = replace(hardened(), unknown={BACKUPS: "the vault did not answer"})
     report = evaluate_snapshot(without_backups, "docfast")
-    rules = ("database-without-dump", "image-only-in-cluster")
-    assert report.unchecked == tuple(UncheckedRule(id=rule, reason="the vault did not answer") for rule in rules)
+    assert report.unchecked == (UncheckedRule(id="image-only-in-cluster", reason="the vault did not answer"),)
     assert not report.findings
 
 
@@ -108,14 +107,6 @@ def test_workload_without_a_service_needs_no_readiness_probe() -> None:
         by_kind["services"] = [service for service in by_kind["services"] if service["metadata"]["name"] != "docfast"]
 
     assert "no-readiness-probe" not in findings_by_rule(hardened(remove_service))
-
-
-@pytest.mark.parametrize(("claim", "state"), [("data", "backed up as files only"), ("other", "not backed up")])
-def test_database_without_a_dump_reports_whether_its_files_are_backed_up(claim: str, state: str) -> None:
-    case = next(case for case in CASES if case.rule == "database-without-dump")
-    backups = with_facts(sources=(f"volumes/docfast/{claim}",))
-    (finding,) = findings_by_rule(backups(hardened(case.objects)))[case.rule]
-    assert finding.message.startswith(f"its mariadb database is {state}")
 
 
 MALFORMED_VALUES: tuple[Any, ...] = (

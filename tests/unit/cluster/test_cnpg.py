@@ -13,7 +13,7 @@ from drkit.cluster.views.postgres import PostgresView
 from drkit.common.errors import SourceFailed
 from drkit.common.values import Ref
 from drkit.sources.kinds import find_kind
-from drkit.sources.volumes.claims import find_uncovered_volumes
+from drkit.sources.volumes.claims import describe_claims, find_released_volumes
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.points.selection import compare_source_names
 from tests.support.kube.cnpg_instances import MAIN, FakePsql, cluster, pod
@@ -102,25 +102,11 @@ def test_unexplained_end_of_psql_counts_as_lost_connection(final_error: SourceFa
     assert failed.value.lost
 
 
-def claim(name: str, *, namespace: str = "app", volume: str = "pv", **labels: str) -> dict[str, Any]:
+def claim(name: str, *, namespace: str = "app") -> dict[str, Any]:
     """Return a claim that requested 1Gi and received 2Gi."""
-    spec = {"volumeName": volume, "storageClassName": "local-path", "resources": {"requests": {"storage": "1Gi"}}}
-    metadata = {"name": name, "namespace": namespace, "labels": labels}
+    spec = {"volumeName": "pv", "storageClassName": "local-path", "resources": {"requests": {"storage": "1Gi"}}}
+    metadata = {"name": name, "namespace": namespace}
     return {"metadata": metadata, "spec": spec, "status": {"capacity": {"storage": "2Gi"}}}
-
-
-def test_claims_of_backed_up_clusters_are_not_reported() -> None:
-    claims = [
-        claim("main-db-1", namespace="postgres", **{"cnpg.io/cluster": "main-db"}),
-        claim("main-db-1", namespace="elsewhere", **{"cnpg.io/cluster": "main-db"}),
-        claim("unbound", volume=""),
-    ]
-    found = find_uncovered_volumes([], claims, [], [], {MAIN})
-    assert [(volume.namespace, volume.size, volume.storage_class) for volume in found] == [
-        ("elsewhere", "2Gi", "local-path")
-    ]
-    assert find_uncovered_volumes([], claims, [], [], None) == []
-    assert find_uncovered_volumes([], claims, [], [], {MAIN}, {Ref("elsewhere", "main-db-1")}) == []
 
 
 def test_uncovered_volume_names_its_workload() -> None:
@@ -135,7 +121,7 @@ def test_uncovered_volume_names_its_workload() -> None:
     sets = [{"metadata": {"name": "queue", "namespace": "app"}, "spec": templates}]
     claims = [claim("files"), claim("alone-d"), claim("data-queue-0"), claim("data-queue-other"), claim("loose")]
 
-    found = {volume.claim: volume.used_by for volume in find_uncovered_volumes([], claims, pods, sets, ())}
+    found = {volume.claim: volume.used_by for volume in describe_claims(claims, pods, sets)}
 
     assert found == {
         "files": ("ReplicaSet/web-1",),
@@ -153,8 +139,9 @@ def test_released_volume_is_reported() -> None:
         {"metadata": {"name": "pv-1"}, "spec": spec, "status": {"phase": "Released"}},
         {"metadata": {"name": "pv-2"}, "spec": {**spec, "claimRef": None}, "status": {"phase": "Available"}},
     ]
-    found = find_uncovered_volumes(volumes, [], [], [], ())
+    found = find_released_volumes(volumes, ())
     assert [str(volume) for volume in found] == ["a/gone (5Gi, fast)"]
+    assert not list(find_released_volumes(volumes, [Ref("a", "gone")]))  # the claim was recreated
 
 
 def entry(name: str, *, ok: bool = True) -> SourceEntry:
@@ -167,16 +154,13 @@ def entry(name: str, *, ok: bool = True) -> SourceEntry:
     )
 
 
-def test_new_and_removed_sources_are_reported() -> None:
+def test_removed_sources_are_reported() -> None:
     now = [entry("database/a/b/x"), entry("globals/a/b")]
     known = frozenset({"database/a/b/x", "globals/a/b"})
     assert compare_source_names(None, now) == ([], known)
     assert compare_source_names(known, now) == ([], known)
     warnings, after = compare_source_names({"database/a/b/x", "database/c/d/y"}, now)
-    assert warnings == [
-        "new since the last recovery point: globals/a/b",
-        "removed since the last recovery point: database/c/d/y",
-    ]
+    assert warnings == ["removed since the last recovery point: database/c/d/y"]
     assert after == known
 
 

@@ -34,7 +34,7 @@ from drkit.cluster.kube.restorable import (
 )
 from drkit.common.values import Ref
 from drkit.sources.objects.restore.workloads import controller_identity, pod_spec
-from drkit.sources.volumes.claims import affinity_hostnames, find_uncovered_volumes
+from drkit.sources.volumes.claims import affinity_hostnames, describe_claims
 from drkit.vault.points.descriptor import UncoveredVolume
 
 ObjectsByKind = Mapping[Resource, list[Object]]
@@ -203,10 +203,7 @@ def move_static_volume(obj: Object, successors: Mapping[str, str]) -> Object:
 def _lost_volumes(objects: ObjectsByKind, request: CleanupRequest) -> list[UncoveredVolume]:
     """Return the claims to recreate, each with the workloads that use it."""
     claims = [claim for claim in _claims_on_old_disks(objects, request) if not _is_terminating(claim)]
-    # With nothing covered, this only describes each bound claim and finds its users.
-    volumes = find_uncovered_volumes(
-        volumes=(), claims=claims, pods=objects[PODS], stateful_sets=objects[_STATEFUL_SETS], covered=()
-    )
+    volumes = describe_claims(claims, objects[PODS], objects[_STATEFUL_SETS])
 
     return [volume for volume in volumes if (volume.namespace, volume.claim) not in request.ignored_claims]
 

@@ -29,6 +29,8 @@ WORKLOAD_KINDS: Final = {
         api_resource("batch/v1", "cronjobs", "CronJob"),
     )
 }
+SERVER_KINDS: Final = ("Deployment", "StatefulSet", "DaemonSet")
+"""The kinds of workload in whose pods a restore can load a dump."""
 
 
 class ClusterPods:
@@ -130,8 +132,14 @@ def describe_workload(workload: Ref) -> str:
     return f"{kind} {workload.namespace}/{name}"
 
 
+def without_kind(workload: Ref) -> Ref:
+    """Return a result of ``workload_of`` as a dump names its workload, such as ``shop/db``."""
+    _, name = split_workload(workload)
+    return Ref(workload.namespace, name)
+
+
 def belongs_to(pod: Object, server: Ref) -> bool:
-    """Return whether a pod belongs to the workload of a dump. Such a workload is named without its kind."""
+    """Return whether a pod belongs to the workload of a dump."""
     workload = workload_of(pod)
-    kind, name = split_workload(workload)
-    return kind in {"Deployment", "StatefulSet", "DaemonSet"} and Ref(workload.namespace, name) == server
+    kind, _ = split_workload(workload)
+    return kind in SERVER_KINDS and without_kind(workload) == server

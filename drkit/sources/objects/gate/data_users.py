@@ -29,7 +29,7 @@ from drkit.sources.objects.gate.database_clients import (
 from drkit.sources.objects.gate.model import AwaitedData
 from drkit.sources.objects.gate.required_pods import provides_network
 from drkit.sources.objects.restore.workloads import ObjectIdentity, object_identity
-from drkit.sources.volumes.claims import pod_claims
+from drkit.sources.volumes.claims import host_path_volumes, pod_claims
 from drkit.steps.plan_contents import DataLocation
 
 
@@ -65,8 +65,9 @@ def is_part_of_database(pod: Object) -> bool:
 
 def _uses_directly(pod: Object, location: DataLocation) -> bool:
     mounts_data = not claims_of(pod).isdisjoint(location.claims)
+    mounts_directory = bool(location.host_path) and bool(host_path_volumes(pod, location.host_path))
     serves_data = location.server is not None and belongs_to(pod, location.server)
-    return mounts_data or serves_data
+    return mounts_data or mounts_directory or serves_data
 
 
 def _find_connected(cluster: ClusterPods, pods: Sequence[Object], location: DataLocation) -> set[ObjectIdentity]:

@@ -16,7 +16,7 @@ import ctypes
 import os
 import stat
 import struct
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from os.path import dirname
 
@@ -137,8 +137,3 @@ def _is_created_after(path: str, earlier: FileState) -> bool:
 
     filled, seconds, nanoseconds = _STATX.unpack(result.raw)
     return bool(filled & _STATX_BTIME and seconds * 10**9 + nanoseconds > earlier.ctime)
-
-
-def is_below(path: str, directories: Sequence[str]) -> bool:
-    """Return whether a path is in one of the directories, of which ``.`` is the volume."""
-    return any(directory == "." or path.startswith(f"{directory}/") for directory in directories)

@@ -21,11 +21,11 @@ from pathlib import Path
 from typing import NamedTuple, TypedDict
 
 from drkit.borg_internals.creating import BorgCreate
-from drkit.sources.volumes.agent.changes import Changes, find_changes, is_below
+from drkit.sources.volumes.agent.changes import Changes, find_changes
 from drkit.sources.volumes.agent.controller import STOPPED, begin_stopping
 from drkit.sources.volumes.agent.protocol import Fields, TaskFailed, Total, format_names
 from drkit.sources.volumes.agent.repository import VolumeRepository
-from drkit.sources.volumes.agent.scan import NEVER_BACKED_UP, TIMESTAMP_NANOSECONDS, Listing, Walk, status_of
+from drkit.sources.volumes.agent.scan import NEVER_BACKED_UP, TIMESTAMP_NANOSECONDS, Listing, Walk, is_below, status_of
 from drkit.sources.volumes.agent.sqlite_backup import SqliteBackup, logs_of
 from drkit.sources.volumes.agent.sqlite_files import find_databases
 
@@ -85,11 +85,17 @@ def back_up(
     with _exclusive_cache(Path(cache)), tempfile.TemporaryFile(dir=cache) as spool:
         before = Listing(Walk(controller, exclude), since=started, spool=spool)
         controller.send(Total(before.bytes))
+        has_only_dumped = bool(dumped) and _has_only(before, dumped)
 
         if previous and previous["listing"] == before.digest:
             with repository.open() as opened:
                 if opened.has_archive(previous["archive"], previous["archive_id"]):
-                    return {"caches": before.caches[:_MAX_REPORTED], "warnings": list(_left_out(before)), **previous}
+                    return {
+                        **previous,
+                        "caches": before.caches[:_MAX_REPORTED],
+                        "has_only_dumped": has_only_dumped,
+                        "warnings": list(_left_out(before)),
+                    }
 
         databases = find_databases(before, exclude, Path(cache))
         sqlite = SqliteBackup(databases[:_MAX_DATABASES], Path(cache), controller)
@@ -127,9 +133,19 @@ def back_up(
         "sqlite": sorted(sqlite.copied | (sqlite.without_logs - all_changes.with_new_content)),
         "was_quiet": not (torn or moved or changes.rewritten or changes.replaced or changes.removed),
         "copied_while_running": sorted(torn)[:_MAX_REPORTED],
+        "has_only_dumped": has_only_dumped,
         "dumped_while_running": bool(in_dumped.with_new_content),
         "warnings": [*_changed(changes, moved), *_not_copied(sqlite, databases, all_changes), *_left_out(after)],
     }
+
+
+def _has_only(listing: Listing, paths: Sequence[str]) -> bool:
+    """Return whether the volume has nothing but these paths, and the directories that lead to them."""
+
+    def leads_to_them(directory: str) -> bool:
+        return directory == "." or any(path.startswith(f"{directory}/") for path in paths)
+
+    return all(is_below(entry.path, paths) or leads_to_them(entry.path) for entry in listing.states())
 
 
 def _borg_options(listing: Listing, exclude: Sequence[str], compression: str) -> list[str]:

@@ -23,7 +23,7 @@ from drkit.borg_internals.items import Chunks, Item, chunks_of, drop_extended_me
 from drkit.sources.volumes.agent import compare
 from drkit.sources.volumes.agent.protocol import Fields, TaskFailed, format_names
 from drkit.sources.volumes.agent.repository import VolumeArchive, VolumeRepository
-from drkit.sources.volumes.agent.scan import NEVER_BACKED_UP, Walk, status_of
+from drkit.sources.volumes.agent.scan import NEVER_BACKED_UP, Walk, is_below, status_of
 
 _AFFECTS_ALL_FILES = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS, errno.ESTALE, errno.ENOMEM})
 _CONTINUED_BYTES = 8 * 1024**2
@@ -31,27 +31,33 @@ _CONTINUED_BYTES = 8 * 1024**2
 _MAX_NAME_CHARACTERS = 200
 
 
-def load(repository: VolumeRepository, *, archive: str, archive_id: str) -> Fields:
+def load(repository: VolumeRepository, *, archive: str, archive_id: str, leave_out: Sequence[str]) -> Fields:
     """Fill a volume that is empty, or that an interrupted attempt has begun to fill.
 
     The caller must make sure of that, because this task deletes the entries that the archive does not have.
+
+    Args:
+        leave_out: the files and directories that are not restored.
     """
     with repository.open() as opened:
-        extraction = VolumeExtraction(opened.archive(archive, archive_id))
+        extraction = VolumeExtraction(
+            opened.archive(archive, archive_id), lambda item: not is_below(item.path, leave_out)
+        )
         extraction.run()
 
     return {"files": extraction.files, "problems": extraction.describe_problems()}
 
 
-def is_loaded(repository: VolumeRepository, *, archive: str, archive_id: str) -> Fields:
+def is_loaded(repository: VolumeRepository, *, archive: str, archive_id: str, leave_out: Sequence[str]) -> Fields:
     """Compare a volume with an archive, without changing it."""
     with repository.open() as opened:
         only_in_volume = {path for path, _ in Walk(repository.controller).below()}
 
         all_match = True
         for item, chunks in opened.archive(archive, archive_id).contents():
-            only_in_volume.discard(item.path)
-            all_match = all_match and compare.is_equal(opened, item, chunks)
+            if not is_below(item.path, leave_out):
+                only_in_volume.discard(item.path)
+                all_match = all_match and compare.is_equal(opened, item, chunks)
 
     return {"is_equal": all_match and not only_in_volume}
 

@@ -9,6 +9,7 @@ from the backup, or they all stay. A log from another time would change or corru
 
 from __future__ import annotations
 
+import glob
 import os
 import stat
 from collections.abc import Iterable, Mapping, Sequence
@@ -20,9 +21,9 @@ from drkit.borg_internals.items import Chunks, Item
 from drkit.borg_internals.local_files import CACHE_TAG
 from drkit.sources.volumes.agent import compare
 from drkit.sources.volumes.agent.extract import parents, selection
-from drkit.sources.volumes.agent.protocol import Fields, TaskFailed, format_names
+from drkit.sources.volumes.agent.protocol import STAGING, Fields, TaskFailed, format_names
 from drkit.sources.volumes.agent.repository import VolumeArchive, VolumeRepository
-from drkit.sources.volumes.agent.scan import STAGING, Walk, read_head, status_of
+from drkit.sources.volumes.agent.scan import Walk, is_below, read_head, status_of
 from drkit.sources.volumes.agent.sqlite_files import DATABASE_HEADER, JOURNAL_HEADER, LOG_SUFFIXES, WAL_HEADERS
 from drkit.sources.volumes.agent.staging import fill_staging, open_staging, publish_staged
 
@@ -66,6 +67,7 @@ def merge(
     archive_id: str,
     paths: Sequence[str],
     exclude: Sequence[str],
+    leave_out: Sequence[str],
     prefer: str,
     exact: bool,
 ) -> Fields:
@@ -73,13 +75,14 @@ def merge(
 
     Args:
         exclude: the patterns of what the backup or the save has left out. It is not deleted.
+        leave_out: the files and directories that are neither restored nor deleted.
         prefer: the side that wins if files differ: ``backup`` or ``existing``. If it is empty, they are refused.
         exact: delete what the backup does not have. Otherwise only stale logs of SQLite are deleted.
     """
     with repository.open() as opened:
         stored = opened.archive(archive, archive_id)
-        walk = Walk(repository.controller, exclude)
-        sides = _read_sides(stored, paths, walk)
+        walk = Walk(repository.controller, [*exclude, *map(_as_pattern, leave_out)])
+        sides = _read_sides(stored, paths, leave_out, walk)
 
         if prefer == "backup":
             _renew_databases_with_foreign_logs(sides)
@@ -113,7 +116,11 @@ def merge(
 # Comparing both sides
 
 
-def _read_sides(archive: VolumeArchive, paths: Sequence[str], walk: Walk) -> Sides:
+def _as_pattern(path: str) -> str:
+    return "*" if path == "." else glob.escape(path)
+
+
+def _read_sides(archive: VolumeArchive, paths: Sequence[str], leave_out: Sequence[str], walk: Walk) -> Sides:
     is_requested = selection(paths)
     # Any requested path may turn out to be a database or a log, so the files that would go with it are read too.
     companions = {_without_log_suffix(path) + suffix for path in paths for suffix in ("", *LOG_SUFFIXES)}
@@ -121,7 +128,8 @@ def _read_sides(archive: VolumeArchive, paths: Sequence[str], walk: Walk) -> Sid
     sides = Sides()
     first_chunks: dict[str, Chunks] = {}
     for item, chunks in archive.contents():
-        if is_requested(item.path) or item.path in companions:
+        is_selected = is_requested(item.path) or item.path in companions
+        if is_selected and not is_below(item.path, leave_out):
             _add_item(sides, archive, item, chunks)
             first_chunks[item.path] = chunks[:1]
 

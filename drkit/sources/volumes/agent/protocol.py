@@ -26,6 +26,9 @@ Fields = dict[str, Any]
 ErrorName = Literal["SourceFailed", "SourceInterrupted", "TargetNotEmpty", "VerificationFailed"]
 """The classes of ``drkit.common.errors`` that the agent can have drkit raise."""
 
+STAGING = ".drkit-restore"
+"""The directory in a volume's root in which a restore prepares its files."""
+
 _MAX_SHOWN_NAMES = 5
 MAX_FRAME_BYTES = 4 * 1024**2
 BLOCK_BYTES = 256 * 1024

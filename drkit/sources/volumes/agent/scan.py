@@ -15,8 +15,8 @@ from typing import IO, NamedTuple
 
 from drkit.borg_internals.local_files import CACHE_TAG, compile_pattern, is_cache_directory
 from drkit.sources.volumes.agent.controller import Controller
+from drkit.sources.volumes.agent.protocol import STAGING
 
-STAGING = ".drkit-restore"
 NEVER_BACKED_UP = ("lost+found", STAGING)
 """Names in the volume's root. Even a new ext4 file system has ``lost+found``."""
 TIMESTAMP_NANOSECONDS = 2 * 10**9
@@ -224,3 +224,8 @@ def status_of(path: str) -> os.stat_result | None:
     with suppress(OSError):
         return os.lstat(path)
     return None
+
+
+def is_below(path: str, others: Sequence[str]) -> bool:
+    """Return whether an entry is at or below one of the other paths. ``.`` stands for all that is in the volume."""
+    return path != "." and any(other in {".", path} or path.startswith(f"{other}/") for other in others)

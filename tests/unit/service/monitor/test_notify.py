@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from drkit.backup.new_sources import announce_new_sources
 from drkit.common import redaction, state
 from drkit.common.errors import ConfigurationError, DeliveryFailed
 from drkit.common.findings import Finding
@@ -30,7 +31,7 @@ from drkit.service.monitor.notifier import Notifier
 from drkit.service.schedule.job_records import JobRecord, JobStore
 from drkit.service.status.assess import assess_status
 from drkit.service.status.facts import JobFacts, VaultFacts
-from tests.support.builders import NOON, point
+from tests.support.builders import NOON, descriptor, point, source
 from tests.support.http_sink import Sink, sink
 from tests.support.monitor.facts import GOOD_POINT, make_facts
 from tests.support.monitor.notifications import Clock, Reporter, event
@@ -101,6 +102,22 @@ def test_failure_is_reported_once_then_daily_until_recovery(harness: NotifierHar
     assert "(for 1 d)" in received[1]["message"]
     assert received[3]["title"].startswith("docfast: resolved:")
     assert "resolved after 2 d 1 h" in received[3]["message"]
+
+
+def test_first_backup_of_something_new_is_reported_once(harness: NotifierHarness) -> None:
+    def back_up(*names: str) -> None:
+        harness.clock.at += 25 * HOUR
+        news = announce_new_sources("docfast", descriptor(harness.clock.at, map(source, ("topology", *names))))
+        harness.new_notifier()(event(JobChange.SUCCESS, news=news))
+
+    back_up("volumes/shop/data")
+    for _ in range(2):
+        back_up("volumes/shop/data", "volumes/wiki/pages", "command/wiki/db", "server-files/new-node")
+        back_up("volumes/shop/data")
+
+    assert [(sent["type"], sent["title"]) for sent in harness.messages()] == [
+        ("info", "docfast: new, and backed up from now on: command/wiki/db, volumes/wiki/pages")
+    ]
 
 
 def test_missed_run_is_reported_and_cleared_by_the_next_success(harness: NotifierHarness) -> None:

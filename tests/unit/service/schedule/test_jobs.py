@@ -53,7 +53,8 @@ def test_default_jobs_are_backup_prune_and_verify(tmp_path: Path) -> None:
 
 def test_jobs_that_transfer_volumes_have_no_default_limit(tmp_path: Path) -> None:
     assert not any(job.transfers_volumes for job in _jobs(tmp_path, VAULTS).values())
-    extra = 'volumes: [{claim: a/b}]\nschedule: {limit: 1h, verify: {cron: "0 5 * * *", limit: 2h}}\n'
+    extra = "cluster: {kubeconfig: ssh, servers: [{name: a, address: 192.0.2.1}]}\n"
+    extra += 'schedule: {limit: 1h, verify: {cron: "0 5 * * *", limit: 2h}}\n'
     jobs = _jobs(tmp_path, VAULTS + extra)
     assert {name: (job.limit, job.transfers_volumes) for name, job in jobs.items()} == {
         "backup/cluster": (math.inf, True),

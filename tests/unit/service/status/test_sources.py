@@ -8,7 +8,8 @@ import pytest
 
 from drkit.common.findings import Severity
 from drkit.service.status.assess import assess_status
-from drkit.service.status.model import AT_RISK, SAFE
+from drkit.service.status.model import AT_RISK, SAFE, WOULD_BE_LOST
+from drkit.vault.points.applications import Application, DataItem, Protection
 from drkit.vault.points.descriptor import UncoveredVolume
 from tests.support.builders import NOON, failed, point, source
 from tests.support.monitor.facts import GOOD_POINT, HOUR, finding_keys, make_facts
@@ -45,6 +46,27 @@ def test_dropped_database_is_not_a_risk() -> None:
     assert finding_keys(result, Severity.NOTE) == ["source/database/ns/c/old"]
     unreachable = point(NOON, [source(), failed("database/ns/c")], verified="restored")
     assert "source/database/ns/c/old" in finding_keys(assess_status(make_facts(unreachable, before)), AT_RISK)
+
+
+def test_last_database_is_removed_once_a_backup_of_the_cluster_finds_none() -> None:
+    before = point(NOON - 30 * HOUR, [source("database/shop/db/app")], verified="restored")
+    cluster = point(NOON, [source("topology")], verified="restored")
+    assert "source/database/shop/db/app" in finding_keys(assess_status(make_facts(cluster, before, names=())), AT_RISK)
+
+    without = replace(cluster, summary=cluster.summary.replace(without_databases=True))
+    assert assess_status(make_facts(without, before, names=())).verdict == SAFE
+
+
+def test_dump_that_never_succeeded_is_no_loss_if_its_files_are_backed_up() -> None:
+    files = ("volumes/shop/data",)
+    item = DataItem(type="Redis", name="db", protection=Protection.DUMP, source="command/shop/db", fallback=files)
+    facts = make_facts(point(NOON, [failed(item.source), source(*files)], verified="restored"), names=())
+    assert assess_status(facts).verdict == WOULD_BE_LOST
+
+    status = facts.status.replace(applications=(Application(name="shop", data=(item,)),))
+    result = assess_status(replace(facts, status=status))
+    assert result.verdict == AT_RISK
+    assert any("so a restore would use volumes/shop/data" in reason for reason in result.reasons)
 
 
 def test_volume_without_a_backup_is_a_risk() -> None:

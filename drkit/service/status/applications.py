@@ -1,0 +1,58 @@
+"""The applications in the status: the rows that show them, and the findings about data that is not protected."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from drkit.common.findings import Finding
+from drkit.common.text_format import join_truncated
+from drkit.common.values import Ref
+from drkit.service.status.facts import StatusFacts
+from drkit.service.status.findings import note, risk
+from drkit.vault.points.applications import Application, DataItem, Protection
+
+APPLICATION_COLUMNS = ("application", "data", "backup")
+_MAX_PUBLIC_NAMES = 2
+
+
+def application_rows(applications: Iterable[Application]) -> list[tuple[str, str, str]]:
+    """Return a row for each part of each application's data. Only its first row names the application."""
+    rows = []
+    for application in applications:
+        label = application.name
+        if application.public_names:
+            label += f" ({join_truncated(application.public_names, _MAX_PUBLIC_NAMES)})"
+
+        if not application.data:
+            rows.append((label, "none", ""))
+        for item in application.data:
+            rows.append((label, f"{item.type} {item.name}", _describe_protection(item)))
+            label = ""
+
+    return rows
+
+
+def _describe_protection(item: DataItem) -> str:
+    protection = item.protection.upper() if item.protection is Protection.NOT_COVERED else item.protection.value
+    return f"{protection}: {item.reason}" if item.reason else protection
+
+
+def check_applications(facts: StatusFacts) -> Iterator[Finding]:
+    """Yield a risk for each volume that cannot be backed up, and a note for each database that cannot be dumped.
+
+    Such a database becomes a risk through its volume, if its files were copied while it was writing them.
+    """
+    for volume in facts.status.volumes:
+        claim = Ref(volume.namespace, volume.claim)
+        message = f"the volume {volume} is not backed up: {volume.reason}"
+        yield risk(f"volume/{claim}", message, f"drkit init --skip-volume {claim}  # if it needs no backup")
+
+    for application in facts.status.applications:
+        for item in application.data:
+            if item.protection is Protection.NO_DUMP:
+                server = Ref(application.name, item.name)
+                message = f"{item.type} in {server} has no dump, so only its files are backed up: {item.reason}"
+
+                # A hint must be one line that a shell can run, so the advice becomes its comment.
+                advice = f"  # first: {'; '.join(item.hint.splitlines())}" if item.hint else ""
+                yield note(f"no-dump/{server}", message, f"drkit backup{advice}")

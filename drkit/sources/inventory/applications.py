@@ -1,0 +1,144 @@
+"""Group the inventory by application, for the user. See ``drkit.vault.points.applications`` for the model."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+
+from drkit.cluster.kube import fields
+from drkit.common.errors import ConfigurationError, SourceFailed
+from drkit.common.values import Ref
+from drkit.config.model import Config
+from drkit.config.sections import DsnDatabase
+from drkit.interfaces.source_discovery import DiscoveryCall, InventoryReport
+from drkit.sources.inventory.exceptions import BACKUP_ANNOTATION
+from drkit.sources.inventory.external_data import find_external_data
+from drkit.sources.inventory.public_names import read_public_names
+from drkit.sources.inventory.run import Inventory, current_inventory
+from drkit.sources.objects.gate.cluster_pods import without_kind
+from drkit.sources.postgres.dsn_databases import read_dsn
+from drkit.sources.volumes.claims import find_released_volumes
+from drkit.vault.points.applications import Application, DataItem, Protection
+from drkit.vault.points.descriptor import UncoveredVolume
+
+_MAX_LISTED = 50
+"""Of one namespace's public names, and of its data outside the cluster. Its owner must not fill the descriptor."""
+
+
+def report_inventory(call: DiscoveryCall) -> InventoryReport:
+    """Return the applications, and what is not protected. Raise ``SourceFailed`` if the inventory cannot be taken."""
+    inventory = current_inventory(call)
+    warnings = list(_find_mistakes(call.config, inventory))
+
+    names: Mapping[str, Sequence[str]] = {}
+    external: Mapping[str, Sequence[DataItem]] = {}
+    try:
+        api = call.require_api("finding applications")
+        names = read_public_names(api)
+        external = find_external_data(api, inventory.storage, _external_database_hosts(call.config))
+    except SourceFailed as error:
+        warnings.append(f"cannot list the public names, and the data outside the cluster: {error.message}")
+
+    items = defaultdict(list)
+    for namespace, item in _items_in_cluster(call.config, inventory):
+        items[namespace].append(item)
+
+    applications = tuple(
+        Application(
+            name=namespace,
+            public_names=tuple(names.get(namespace, ())[:_MAX_LISTED]),
+            data=(*items[namespace], *external.get(namespace, ())[:_MAX_LISTED]),
+        )
+        for namespace in sorted({*items, *names, *external})
+    )
+
+    has_postgres = any(item.source.startswith("database/") for data in items.values() for item in data)
+    has_connection_string = any(isinstance(entry, DsnDatabase) for entry in call.config.databases)
+
+    return InventoryReport(
+        applications=applications,
+        uncovered=tuple(sorted(_find_uncovered(call.config, inventory))),
+        without_databases=not (has_postgres or has_connection_string),
+        warnings=tuple(warnings),
+    )
+
+
+def _items_in_cluster(config: Config, inventory: Inventory) -> Iterator[tuple[str, DataItem]]:
+    """Yield each volume and database with its namespace."""
+    for volume in inventory.volumes:
+        yield volume.ref.namespace, volume.item
+
+    backed_up = [volume.ref for volume in inventory.volumes if volume.is_backed_up]
+    for found in inventory.servers:
+        yield found.server.workload.namespace, found.describe(backed_up)
+
+    for ref, is_backed_up in inventory.clusters.items():
+        item = DataItem(type="PostgreSQL", name=ref.name, protection=Protection.DUMP, source=f"database/{ref}")
+        if not is_backed_up:
+            item = item.replace(protection=Protection.SKIPPED, source="", reason=f"by {BACKUP_ANNOTATION}")
+        yield ref.namespace, item
+
+    recognized = {found.server.source for found in inventory.servers}
+    for workload, source in _configured_dumps(config):
+        if source not in recognized and inventory.has_workload(workload):
+            item = DataItem(type="database", name=workload.name, protection=Protection.DUMP, source=source)
+            yield workload.namespace, item
+
+
+def _configured_dumps(config: Config) -> Iterator[tuple[Ref, str]]:
+    """Yield the workload and the source of each entry that names a workload."""
+    for command in config.command_sources:
+        yield Ref.parse(command.workload), command.source
+    for database in config.pod_databases:
+        yield Ref.parse(database.workload), f"database/{database.workload}"
+
+
+def _find_mistakes(config: Config, inventory: Inventory) -> Iterator[str]:
+    """Yield warnings of exceptions that have no effect. What they name may be deleted, so this fails no backup."""
+    for volume in inventory.volumes:
+        yield from volume.options.warnings
+
+    existing = {*inventory.storage.claims, *(volume.ref for volume in inventory.volumes)}
+    for entry in config.volumes:
+        if entry.claim and Ref.parse(entry.claim) not in existing:
+            yield f"volumes in drkit.yaml names {entry.claim}, which does not exist"
+
+    for workload, _ in _configured_dumps(config):
+        if not inventory.has_workload(workload):
+            yield f"drkit.yaml names the workload {workload}, which does not exist"
+
+
+def _find_uncovered(config: Config, inventory: Inventory) -> Iterator[UncoveredVolume]:
+    """Yield the volumes that have no backup although no exception says so."""
+    dumped = {workload for workload, _ in _configured_dumps(config)}
+
+    for volume in inventory.volumes:
+        # The user's own dump is the way to back up a raw block device.
+        users = {mount.workload for mount in volume.mounts}
+        is_dumped = volume.host is None and any(without_kind(user) in dumped for user in users)
+
+        if volume.item.protection is Protection.NOT_COVERED and not is_dumped:
+            claim = inventory.storage.claims.get(volume.ref, {})
+            yield UncoveredVolume(
+                namespace=volume.ref.namespace,
+                claim=volume.ref.name,
+                size=fields.text(claim, "status", "capacity", "storage"),
+                storage_class=fields.text(claim, "spec", "storageClassName"),
+                used_by=tuple(sorted(user.name for user in users)),
+                reason=volume.item.reason,
+            )
+
+    for released in find_released_volumes(inventory.storage.volumes.values(), inventory.storage.claims):
+        if not config.skips_volume(Ref(released.namespace, released.claim)):
+            yield released
+
+
+def _external_database_hosts(config: Config) -> set[str]:
+    hosts = set()
+    for entry in config.databases:
+        if isinstance(entry, DsnDatabase):
+            with suppress(ConfigurationError):  # the database's own backup reports that
+                hosts.update(read_dsn(entry, "databases").parameters.get("host", "").split(","))
+
+    return hosts

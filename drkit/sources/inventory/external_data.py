@@ -1,0 +1,167 @@
+"""Name the data that applications keep outside the cluster: buckets, managed databases and shared file systems.
+
+No backup covers it, and the user should know. It is found in the pods' volumes and environment variables. An address
+in a configuration file is not found. A variable may come from a Secret, so only a host or a bucket is ever shown.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping
+from functools import cached_property
+
+from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import KubeApi, Object
+from drkit.cluster.views.data import ConfigMapView, SecretView
+from drkit.cluster.views.network import ServiceView
+from drkit.common.values import Ref
+from drkit.sources.inventory.storage import ClusterStorage
+from drkit.sources.objects.gate.cluster_pods import ClusterPods
+from drkit.sources.objects.restore.workloads import list_containers
+from drkit.vault.points.applications import DataItem, Protection
+
+_MAX_VALUE_LENGTH = 2000
+_HOST = r"(?P<host>[A-Za-z0-9][A-Za-z0-9.-]{0,252})"
+
+# The first pattern needs the last @, because a password may contain any character.
+_DATABASE_URL = re.compile(
+    rf"(?:jdbc:)?(?:postgres(?:ql)?|mysql|mariadb|mongodb|rediss?|sqlserver|libsql)(?:\+\w+)?://"
+    rf"(?:.*@)?{_HOST}(?:[:/?;,][^@]*)?"
+)
+_DATABASE_HOST = re.compile(rf"{_HOST}(?::\d+)?")
+_HOST_VARIABLE = re.compile(r".*(?:DB|DATABASE|POSTGRES(?:QL)?|PG|MYSQL|MARIADB|MONGO|REDIS)_*HOST(?:NAME)?")
+_BUCKET_NAME = r"(?P<bucket>[a-z0-9][a-z0-9.-]{2,62})"
+_BUCKET_URL = re.compile(rf"(?:s3|gs)://{_BUCKET_NAME}(?:/[^@]*)?")
+_BUCKET_VARIABLE = re.compile(r".*BUCKET(?:_?NAME)?")
+_ENDPOINT_VARIABLE = re.compile(r".*(?:S3|AWS|MINIO|STORAGE|BUCKET).*(?:ENDPOINT|ENDPOINT_URL|HOST)")
+_ENDPOINT = re.compile(rf"(?:https?://)?{_HOST}(?:[:/][^@]*)?")
+
+_NETWORK_VOLUMES = {"nfs": "server", "iscsi": "targetPortal", "cephfs": "path", "glusterfs": "path", "rbd": "image"}
+"""The types that a pod can mount without a claim, each with the field that says where the data is."""
+
+
+def find_external_data(
+    api: KubeApi, storage: ClusterStorage, covered_hosts: Collection[str]
+) -> dict[str, list[DataItem]]:
+    """Return the data of each namespace, or raise ``SourceFailed``.
+
+    Args:
+        covered_hosts: the database servers outside the cluster that ``databases`` in ``drkit.yaml`` backs up.
+    """
+    settings = _PodSettings(api, storage.namespaces)
+    found: dict[str, set[tuple[str, str]]] = defaultdict(set)
+
+    for mount in storage.mounts:
+        for volume_type, field in _NETWORK_VOLUMES.items():
+            if volume_type in mount.volume and mount.is_writable:
+                found[mount.workload.namespace].add((volume_type, fields.text(mount.volume, volume_type, field)))
+
+    for pod in storage.pods:
+        namespace = fields.namespace(pod)
+        for container in list_containers(pod):
+            variables = settings.variables(namespace, container)
+
+            hosts = (settings.outside_host(namespace, host) for host in _database_hosts(variables))
+            found[namespace].update(("database", host) for host in hosts if host and host not in covered_hosts)
+
+            # A bucket of a storage server in the cluster is in that server's volume.
+            if all(settings.outside_host(namespace, host) for host in _endpoint_hosts(variables)):
+                found[namespace].update(("bucket", name) for name in _buckets(variables))
+
+    return {namespace: [_describe(*place) for place in sorted(places)] for namespace, places in found.items() if places}
+
+
+def _describe(data_type: str, name: str) -> DataItem:
+    return DataItem(type=data_type, name=name, protection=Protection.NOT_COVERED, reason="it is outside the cluster")
+
+
+def _database_hosts(variables: Mapping[str, str]) -> Iterator[str]:
+    for name, value in variables.items():
+        pattern = _DATABASE_HOST if _HOST_VARIABLE.fullmatch(name) else _DATABASE_URL
+        if address := pattern.fullmatch(value):
+            yield address["host"]
+
+
+def _endpoint_hosts(variables: Mapping[str, str]) -> Iterator[str]:
+    for name, value in variables.items():
+        if _ENDPOINT_VARIABLE.fullmatch(name) and (address := _ENDPOINT.fullmatch(value)):
+            yield address["host"]
+
+
+def _buckets(variables: Mapping[str, str]) -> Iterator[str]:
+    for name, value in variables.items():
+        if url := _BUCKET_URL.fullmatch(value):
+            yield url["bucket"]
+        elif _BUCKET_VARIABLE.fullmatch(name) and re.fullmatch(_BUCKET_NAME, value):
+            yield value
+
+
+class _PodSettings:
+    """Resolves the variables and host names of pods. Each kind of object is listed only if one is needed."""
+
+    def __init__(self, api: KubeApi, namespaces: Collection[str]) -> None:
+        self._cluster = ClusterPods(api)
+        self._namespaces = namespaces
+
+    def variables(self, namespace: str, container: Object) -> dict[str, str]:
+        """Return a container's environment, with the names in upper case."""
+        variables: dict[str, str] = {}
+        for source in fields.items(container, "envFrom"):
+            variables |= self._config_map(namespace, fields.text(source, "configMapRef", "name"))
+            variables |= self._secret(namespace, fields.text(source, "secretRef", "name"))
+
+        for variable in fields.items(container, "env"):
+            variables[fields.text(variable, "name")] = self._value(namespace, variable)
+
+        return {name.upper(): value.strip() for name, value in variables.items() if len(value) <= _MAX_VALUE_LENGTH}
+
+    def outside_host(self, namespace: str, host: str) -> str:
+        """Return where a host name leads if that is outside the cluster, and otherwise an empty string."""
+        name, *domain = host.lower().removesuffix(".").split(".")
+        is_service = not domain or "svc" in domain or domain[-1] in self._namespaces
+        if is_service:
+            service = self._services.get(Ref(domain[0] if domain else namespace, name), {})
+            return fields.text(service, "spec", "externalName")
+
+        try:
+            address = ipaddress.ip_address(host)
+        except ValueError:
+            return host
+
+        is_cluster_ip = any(fields.text(service, "spec", "clusterIP") == host for service in self._services.values())
+        return "" if address.is_loopback or address.is_unspecified or is_cluster_ip else host
+
+    def _value(self, namespace: str, variable: Object) -> str:
+        if reference := fields.mapping(variable, "valueFrom", "secretKeyRef"):
+            return self._secret(namespace, fields.text(reference, "name")).get(fields.text(reference, "key"), "")
+        if reference := fields.mapping(variable, "valueFrom", "configMapKeyRef"):
+            return self._config_map(namespace, fields.text(reference, "name")).get(fields.text(reference, "key"), "")
+        return fields.text(variable, "value")
+
+    def _config_map(self, namespace: str, name: str) -> dict[str, str]:
+        return fields.strings(self._config_maps.get(Ref(namespace, name)), "data") if name else {}
+
+    def _secret(self, namespace: str, name: str) -> dict[str, str]:
+        if not name:
+            return {}
+
+        secret = SecretView.of(self._secrets.get(Ref(namespace, name)))
+        return {key: secret.decode(key).decode(errors="replace") for key in secret.data}
+
+    @cached_property
+    def _config_maps(self) -> dict[Ref, Object]:
+        return _by_ref(self._cluster.objects(ConfigMapView.resource))
+
+    @cached_property
+    def _secrets(self) -> dict[Ref, Object]:
+        return _by_ref(self._cluster.objects(SecretView.resource))
+
+    @cached_property
+    def _services(self) -> dict[Ref, Object]:
+        return _by_ref(self._cluster.objects(ServiceView.resource))
+
+
+def _by_ref(objects: list[Object]) -> dict[Ref, Object]:
+    return {Ref(*fields.namespaced_name(obj)): obj for obj in objects}

@@ -1,0 +1,219 @@
+"""Find the directories in which pods keep data on their nodes without a claim: volumes of the type ``hostPath``.
+
+A writable ``hostPath`` is an application's data unless it is shown to be something else:
+
+- a part of the node's system, which a new node has by itself;
+- the directory of a storage driver, or of a claim, whose data is backed up through the claims;
+- a socket, a device, or a directory in memory. The node reports that.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+from pathlib import PurePosixPath
+from urllib.parse import quote
+
+from drkit.cluster.kube import fields
+from drkit.cluster.nodes.base import Node
+from drkit.common.values import Ref
+from drkit.sources.inventory.ask_nodes import ask_nodes
+from drkit.sources.inventory.storage import ClusterStorage, Mount
+from drkit.sources.objects.gate.cluster_pods import is_expected
+from drkit.sources.volumes.claims import HOST_PATH_PREFIX, HOSTNAME_LABEL, HostDirectory, affinity_hostnames
+
+_log = logging.getLogger(__name__)
+
+# From the Filesystem Hierarchy Standard 3.0, and the directories of Kubernetes, k3s and CNI.
+# A directory above one of these belongs to the system too, such as / or /var/lib. One beside them does not.
+_SYSTEM_DIRECTORIES = tuple(
+    PurePosixPath(path)
+    for group in (
+        "/bin /boot /dev /lib /lib64 /proc /run /sbin /sys /var/lock /var/log /var/run",
+        "/usr/bin /usr/lib /usr/lib64 /usr/libexec /usr/local/bin /usr/sbin /usr/src /usr/share/ca-certificates",
+        "/etc/cni /etc/iscsi /etc/kubernetes /etc/pki /etc/rancher /etc/ssl /etc/sysctl.d /etc/systemd",
+        "/opt/cni /var/lib/cni /var/lib/containerd /var/lib/docker /var/lib/kubelet /var/lib/rancher",
+    )
+    for path in group.split()
+)
+_SHARED_DIRECTORIES = frozenset(map(PurePosixPath, ("/tmp", "/var/tmp")))  # noqa: S108 - only compared
+_MEMORY_FILE_SYSTEMS = frozenset({"tmpfs", "ramfs", "devtmpfs", "proc", "sysfs", "bpf", "bpf_fs", "cgroup2fs"})
+_SPECIAL_TYPES = frozenset({"Socket", "CharDevice", "BlockDevice"})
+
+# Prints one line for each argument: the file system of a directory, or what else the path is.
+_SCRIPT = """for path; do
+    if [ -d "$path" ]; then echo "directory $(stat -f -c %T -- "$path")"
+    elif [ -f "$path" ]; then echo file
+    elif [ -e "$path" ]; then echo special
+    else echo missing; fi
+done"""
+
+
+class PathType(StrEnum):
+    """What a node has at a path."""
+
+    DIRECTORY = "directory"
+    FILE = "file"
+    SPECIAL = "special"
+    """A socket, a device, or a directory that does not outlive a reboot."""
+    MISSING = "missing"
+
+
+@dataclass(frozen=True, kw_only=True)
+class HostData:
+    """A directory or a single file with an application's data, on one node."""
+
+    ref: Ref
+    """The namespace, and the name that takes the place of a claim's, such as ``hostpath_srv_uploads``."""
+    directory: HostDirectory
+    is_file: bool
+    is_of_node_agent: bool
+    """Whether only DaemonSets use it that also write to the node's system, as a network plugin does."""
+    mounts: Sequence[Mount]
+    """The mounts of this path, or of a part of it, in that namespace."""
+
+
+def find_host_data(storage: ClusterStorage, nodes: Mapping[str, Node]) -> list[HostData]:
+    """Return the data of each namespace, after one command on each node. Two namespaces may share a path."""
+    mounts_by_path = _group_by_outermost_path(_application_mounts(storage))
+    paths = sorted({path for _, path in mounts_by_path})
+    if not paths:
+        return []
+
+    types_by_node = _read_types(nodes.values(), paths)
+    node_agents = _find_node_agents(storage)
+
+    found = []
+    for (namespace, path), mounts in sorted(mounts_by_path.items()):
+        types = _types_where_used(path, mounts, types_by_node)
+        is_on_every_node = any(mount.workload_kind == "DaemonSet" for mount in mounts)
+
+        for node, path_type in sorted(types.items()):
+            name = _source_name(path, node if is_on_every_node or len(types) > 1 else "")
+            directory = HostDirectory(node=node, path=str(path), is_pinned=all(map(_is_pinned, mounts)))
+            found.append(
+                HostData(
+                    ref=Ref(namespace, name),
+                    directory=directory,
+                    is_file=path_type is PathType.FILE,
+                    is_of_node_agent=all(mount.workload in node_agents for mount in mounts),
+                    mounts=mounts,
+                )
+            )
+
+    return found
+
+
+def _application_mounts(storage: ClusterStorage) -> Iterator[tuple[PurePosixPath, Mount]]:
+    """Yield the writable mounts whose objects do not show that they are something else than data."""
+    candidates = []
+    for mount in storage.mounts:
+        is_special = fields.text(mount.volume, "hostPath", "type") in _SPECIAL_TYPES
+        if mount.host_path and mount.is_writable and not is_special and not _is_system(mount.host_path):
+            candidates.append((mount.host_path, mount))
+
+    # Only a storage driver makes mounts that the node must see. Its own namespace may mount parts of its directory.
+    driver_directories = defaultdict(set)
+    for path, mount in candidates:
+        if mount.settings.get("mountPropagation") == "Bidirectional":
+            driver_directories[mount.workload.namespace].add(path)
+
+    claim_directories = _claim_directories(storage)
+    for path, mount in candidates:
+        if _is_within(path, driver_directories[mount.workload.namespace]) or _is_within(path, claim_directories):
+            _log.info("not backing up the hostPath %s by itself: it belongs to a storage driver or a claim", path)
+        else:
+            yield path, mount
+
+
+def _find_node_agents(storage: ClusterStorage) -> set[Ref]:
+    agents = set()
+    for mount in storage.mounts:
+        writes_to_system = mount.is_writable and mount.host_path is not None and _is_system(mount.host_path)
+        if writes_to_system and mount.workload_kind == "DaemonSet":
+            agents.add(mount.workload)
+
+    return agents
+
+
+def _is_system(path: PurePosixPath) -> bool:
+    is_above_system = any(directory.is_relative_to(path) for directory in _SYSTEM_DIRECTORIES)
+    return is_above_system or _is_within(path, _SYSTEM_DIRECTORIES) or path in _SHARED_DIRECTORIES
+
+
+def _claim_directories(storage: ClusterStorage) -> set[PurePosixPath]:
+    specs = [fields.mapping(storage.volume_of(claim), "spec") for claim in storage.claims.values()]
+    paths = (fields.text(spec, "local", "path") or fields.text(spec, "hostPath", "path") for spec in specs)
+    return {PurePosixPath(path) for path in paths if path}
+
+
+def _is_within(path: PurePosixPath, directories: Collection[PurePosixPath]) -> bool:
+    return any(ancestor in directories for ancestor in (path, *path.parents))
+
+
+def _group_by_outermost_path(
+    mounts: Iterable[tuple[PurePosixPath, Mount]],
+) -> dict[tuple[str, PurePosixPath], list[Mount]]:
+    """Return the mounts by namespace and path. A mount of ``/srv/app/uploads`` joins those of ``/srv/app``."""
+    groups: dict[tuple[str, PurePosixPath], list[Mount]] = {}
+    for path, mount in sorted(mounts, key=lambda item: item[0]):  # a directory sorts before its contents
+        namespace = mount.workload.namespace
+        outermost = next((parent for parent in path.parents if (namespace, parent) in groups), path)
+        groups.setdefault((namespace, outermost), []).append(mount)
+
+    return groups
+
+
+def _read_types(nodes: Iterable[Node], paths: Sequence[PurePosixPath]) -> dict[str, dict[PurePosixPath, PathType]]:
+    """Return what each path is, for each node that answers."""
+    types_by_node = {}
+    for node, output in ask_nodes(nodes, _SCRIPT, [str(path) for path in paths]).items():
+        types = [_parse_type(line) for line in output.splitlines()]
+        if len(types) == len(paths):
+            types_by_node[node] = dict(zip(paths, types, strict=True))
+
+    return types_by_node
+
+
+def _parse_type(line: str) -> PathType:
+    """Return the type in a line of the script. Anything unexpected counts as a directory, which is backed up."""
+    word, _, file_system = line.partition(" ")
+    if file_system in _MEMORY_FILE_SYSTEMS:
+        return PathType.SPECIAL
+    return PathType(word) if word in set(PathType) else PathType.DIRECTORY
+
+
+def _types_where_used(
+    path: PurePosixPath, mounts: Sequence[Mount], types_by_node: Mapping[str, Mapping[PurePosixPath, PathType]]
+) -> dict[str, PathType]:
+    """Return the nodes that have data at a path: those of its pods or, without any pod, all on which it exists."""
+    nodes = {mount.node for mount in mounts if mount.node} or set(types_by_node)
+
+    # A node that does not answer is taken to have a directory. Its backup then fails, and says why.
+    types = {node: types_by_node.get(node, {}).get(path, PathType.DIRECTORY) for node in nodes}
+
+    data_types = {PathType.DIRECTORY}
+    if not path.is_relative_to("/etc"):  # pods often mount files such as /etc/localtime, and forget readOnly
+        data_types.add(PathType.FILE)
+    return {node: path_type for node, path_type in types.items() if path_type in data_types}
+
+
+def _is_pinned(mount: Mount) -> bool:
+    """Return whether a new pod of this workload comes to the same node. Only its template can say so."""
+    spec = fields.mapping(mount.pod, "spec")
+    if mount.workload_kind == "DaemonSet" or not is_expected(mount.pod):
+        return True
+
+    required = fields.mapping(spec, "affinity", "nodeAffinity", "requiredDuringSchedulingIgnoredDuringExecution")
+    has_one_hostname = len(affinity_hostnames({"nodeAffinity": {"required": required}})) == 1
+    return bool(mount.node) or HOSTNAME_LABEL in fields.mapping(spec, "nodeSelector") or has_one_hostname
+
+
+def _source_name(path: PurePosixPath, node: str) -> str:
+    """Return a name that no claim and no other path can have, such as ``hostpath_srv_uploads@worker-1``."""
+    segments = (quote(segment, safe="").replace("_", "%5F") for segment in path.parts[1:])
+    name = HOST_PATH_PREFIX + "_".join(segments)
+    return f"{name}@{node}" if node else name

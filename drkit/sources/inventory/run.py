@@ -1,0 +1,150 @@
+"""Take the inventory: find the volumes and databases, apply the exceptions, and group the result by application.
+
+The kinds of source ask ``current_inventory`` for their entries, so a backup looks at the cluster once. If it cannot
+look, the kinds keep to what the last backup has found, and those sources fail visibly instead of seeming removed.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+
+from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import KubeApi, list_if_served
+from drkit.cluster.views.postgres import PostgresView
+from drkit.common.errors import SourceFailed
+from drkit.common.values import Ref
+from drkit.config.command_section import CommandSourceConfig
+from drkit.config.model import Config
+from drkit.config.sections import CnpgDatabase, PodDatabase
+from drkit.interfaces.source_discovery import DiscoveryCall
+from drkit.sources.inventory.database_servers import FoundServer, find_database_servers
+from drkit.sources.inventory.dumps import command_entries, postgres_entries
+from drkit.sources.inventory.exceptions import SKIP, mode_of
+from drkit.sources.inventory.host_paths import find_host_data
+from drkit.sources.inventory.record import InventoryRecord, last_inventory
+from drkit.sources.inventory.storage import ClusterStorage, annotations_of, read_storage
+from drkit.sources.inventory.volumes import FoundVolume, find_volumes
+from drkit.sources.objects.gate.cluster_pods import SERVER_KINDS, belongs_to
+from drkit.sources.volumes.claims import find_network_volumes
+from drkit.vault.points.applications import Protection
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Inventory:
+    """The data of a cluster."""
+
+    storage: ClusterStorage
+    volumes: Sequence[FoundVolume]
+    servers: Sequence[FoundServer]
+    clusters: Mapping[Ref, bool]
+    """The CloudNativePG clusters, and whether each is backed up."""
+
+    @property
+    def record(self) -> InventoryRecord:
+        return InventoryRecord(
+            servers=tuple(found.server for found in self.servers if found.protection is Protection.DUMP),
+            volumes={volume.ref: tuple(volume.options.vaults) for volume in self.volumes if volume.is_backed_up},
+            skipped_clusters=tuple(ref for ref, is_backed_up in self.clusters.items() if not is_backed_up),
+        )
+
+    def dumps_in(self, volume: Ref) -> dict[str, list[str]]:
+        """Return the paths in a volume that each dump replaces, by the name of the dump."""
+        paths: dict[str, list[str]] = defaultdict(list)
+        for found in self.servers:
+            if found.server.source and volume in found.server.paths:
+                paths[found.server.source] += found.server.paths[volume]
+
+        return dict(paths)
+
+    def namespaces_with_commands(self) -> set[str]:
+        """Return the namespaces in whose pods a backup runs a dump or a hook."""
+        servers = [found.server for found in self.servers if found.protection is not Protection.SKIPPED]
+        namespaces = {server.workload.namespace for server in servers}
+        namespaces |= {ref.namespace for ref, is_backed_up in self.clusters.items() if is_backed_up}
+        return namespaces | {volume.ref.namespace for volume in self.volumes if volume.options.hooks}
+
+    def namespaces_with_network_volumes(self) -> set[str]:
+        """Return the namespaces in which a backup has to mount a volume while no pod does."""
+        claims = [self.storage.claims[volume.ref] for volume in self.volumes if volume.is_backed_up and not volume.host]
+        network_volumes = find_network_volumes(self.storage.volumes.values(), claims)
+        return {Ref.parse(volume.claim).namespace for volume in network_volumes}
+
+    def has_workload(self, workload: Ref) -> bool:
+        """Return whether a workload that a dump could be made in exists. Its name has no kind."""
+        refs = (Ref(workload.namespace, f"{kind}/{workload.name}") for kind in SERVER_KINDS)
+        has_pod = any(
+            belongs_to(pod, workload) for pod in self.storage.pods if fields.namespace(pod) == workload.namespace
+        )
+        return has_pod or any(ref in self.storage.workloads for ref in refs)
+
+
+@dataclass(frozen=True, kw_only=True)
+class KnownDatabases:
+    """What the kinds of database need to know, whether or not the inventory could be taken."""
+
+    postgres: Sequence[PodDatabase]
+    commands: Sequence[CommandSourceConfig]
+    skipped_clusters: Collection[Ref]
+
+
+def current_inventory(call: DiscoveryCall) -> Inventory:
+    """Return the inventory of this discovery, or raise ``SourceFailed`` if the cluster's objects cannot be listed."""
+    return call.shared(_take_inventory)
+
+
+def known_databases(call: DiscoveryCall) -> KnownDatabases:
+    """Return the database servers to dump: those of the inventory, or else those of the last backup."""
+    config = call.config
+
+    inventory = None
+    try:
+        inventory = current_inventory(call)
+    except SourceFailed as error:
+        _log.info("dumping the database servers that the last inventory has found: %s", error.message)
+
+    record = inventory.record if inventory else last_inventory(config).read() or InventoryRecord()
+
+    def exists(workload: str) -> bool:
+        return inventory is None or inventory.has_workload(Ref.parse(workload))
+
+    return KnownDatabases(
+        postgres=[entry for entry in postgres_entries(config, record.servers) if exists(entry.workload)],
+        commands=[entry for entry in command_entries(config, record.servers) if exists(entry.workload)],
+        skipped_clusters=record.skipped_clusters,
+    )
+
+
+def record_inventory(call: DiscoveryCall) -> None:
+    """Write the record. Only a backup does: other commands may look at another cluster of the same name."""
+    with suppress(SourceFailed):  # the earlier record stays
+        last_inventory(call.config).write(current_inventory(call).record)
+
+
+def _take_inventory(call: DiscoveryCall) -> Inventory:
+    config = call.config
+    api = call.require_api("finding volumes and databases")
+    nodes = {node.name: node for node in call.nodes}
+    last = last_inventory(config).read() or InventoryRecord()
+
+    storage = read_storage(api)
+    volumes = find_volumes(config, storage, find_host_data(storage, nodes))
+    servers = find_database_servers(config, api, nodes, storage, volumes, last.servers)
+    clusters = dict(_find_cnpg_clusters(config, api, storage))
+
+    return Inventory(storage=storage, volumes=volumes, servers=servers, clusters=clusters)
+
+
+def _find_cnpg_clusters(config: Config, api: KubeApi, storage: ClusterStorage) -> Iterator[tuple[Ref, bool]]:
+    configured = {entry.cluster for entry in config.databases if isinstance(entry, CnpgDatabase)}
+
+    for cluster in list_if_served(api, PostgresView.resource.path):
+        ref = Ref(*fields.namespaced_name(cluster))
+        namespace = storage.namespaces.get(ref.namespace, {})
+        mode = mode_of(annotations_of(cluster)) or mode_of(annotations_of(namespace))
+        yield ref, ref in configured or mode != SKIP

@@ -1,0 +1,109 @@
+"""Choose between the two backups of a database server in a pod: its dump, and the files in its volume.
+
+The dump is preferred, because a verification has restored it. The server then starts without its old files, and gets
+the dump. The files are used instead in three cases, and the plan says so:
+
+- The restore has no dump, because none has succeeded or none was selected.
+- The dump has failed since, and the files are newer and did not change while they were read.
+- The user has chosen the volume with ``--take``.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from datetime import timedelta
+
+from drkit.sources.volumes.details import COPIED_WHILE_RUNNING, VolumeDetails
+from drkit.steps.plan_draft import PlanDraft
+from drkit.vault.points.applications import is_part_of_dump
+from drkit.vault.points.archive_names import point_time
+from drkit.vault.points.descriptor import SourceEntry
+
+_OTHER_SCHEDULE = timedelta(hours=12)
+"""A dump on another schedule than the volumes' may be this much older without having failed."""
+
+
+def prefer_files_where_better(draft: PlanDraft) -> None:
+    """Take the dumps out of the draft whose database is restored from its files."""
+    volumes_by_dump = defaultdict(list)
+    for volume in draft.selected_of_kind("volumes"):
+        for dump in VolumeDetails.of(volume).dumps:
+            volumes_by_dump[dump].append(volume)
+
+    for dump, volumes in volumes_by_dump.items():
+        parts = _selected_parts(draft, dump)
+        if parts and _are_files_better(draft, dump, parts, volumes):
+            draft.withdraw(part.name for part in parts)
+
+
+def _are_files_better(
+    draft: PlanDraft, dump: str, parts: Sequence[SourceEntry], volumes: Sequence[SourceEntry]
+) -> bool:
+    taken = dict(draft.request.take)
+    if any(part.name in taken for part in parts):
+        return False
+    if any(volume.name in taken for volume in volumes):
+        return True
+    if not all(_has_failed_since(draft, part, volume) for part in parts for volume in volumes):
+        return False
+
+    # Several volumes were not read at the same moment.
+    if len(volumes) == 1 and not VolumeDetails.of(volumes[0]).dumped_while_running:
+        return True
+
+    options = [word for volume in volumes for word in ("--take", f"{volume.name}={draft.points[volume.name]}")]
+    draft.warn(
+        f"{dump} comes from an older dump, because its newer files may be inconsistent;"
+        f" to use those instead: {shlex.join(options)}"
+    )
+    return False
+
+
+def _has_failed_since(draft: PlanDraft, dump: SourceEntry, volume: SourceEntry) -> bool:
+    """Return whether a dump is older than the volume's backup by more than their schedules explain."""
+    dump_time = point_time(draft.points[dump.name])
+    volume_time = point_time(draft.points[volume.name])
+    if dump_time is None or volume_time is None or dump_time >= volume_time:
+        return False
+
+    newest_entries = draft.cluster_backup.sources if draft.cluster_backup else ()
+    failed = [entry.name for entry in newest_entries if not entry.stored]
+    is_known_to_have_failed = any(is_part_of_dump(dump.name, name) for name in failed)
+
+    has_same_schedule = dump.traits.group == volume.traits.group
+    return is_known_to_have_failed or has_same_schedule or volume_time - dump_time > _OTHER_SCHEDULE
+
+
+def paths_left_to_dumps(draft: PlanDraft, volume: SourceEntry) -> tuple[str, ...]:
+    """Return the paths of a volume that are not restored, and tell the user where each database comes from."""
+    details = VolumeDetails.of(volume)
+    if draft.request.paths:  # the user has named the files
+        return ()
+
+    left_out = []
+    for dump, paths in details.dumps.items():
+        if _selected_parts(draft, dump):
+            draft.note(f"the database in {volume.name} is restored from {dump}, not from its files")
+            left_out += paths
+        elif details.dumped_while_running:
+            draft.warn(f"{dump} is not used: its database comes from {volume.name}, which was {COPIED_WHILE_RUNNING}")
+        else:
+            draft.warn(f"{dump} is not used: its database comes from the files in {volume.name}")
+
+    return tuple(left_out)
+
+
+def is_all_left_to_dumps(volume: SourceEntry, left_out: Collection[str]) -> bool:
+    """Return whether no file of a volume remains without these paths."""
+    details = VolumeDetails.of(volume)
+    dumped = {path for paths in details.dumps.values() for path in paths}
+    return details.has_only_dumped and dumped.issubset(left_out)
+
+
+def _selected_parts(draft: PlanDraft, dump: str) -> list[SourceEntry]:
+    """Return the requested sources of a dump. PostgreSQL has one for each database, and one for its roles."""
+    parts = [draft.sources[name] for name in draft.selected if is_part_of_dump(name, dump)]
+    has_data = any(part.kind != "globals" for part in parts)
+    return parts if has_data else []

@@ -1,0 +1,66 @@
+"""The applications that a backup has found, and how each part of their data is protected.
+
+An *application* is a namespace with its public names, volumes and databases. Every backup of the cluster takes this
+inventory again, and stores it in its descriptor. ``drkit init``, ``drkit status`` and the console all show this model.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from enum import StrEnum
+
+from drkit.common.values import Value
+
+
+class Protection(StrEnum):
+    """What a backup does about one part of an application's data."""
+
+    FILES = "files"
+    DUMP = "dump"
+    REPLICA = "replica"
+    """It is a copy of a database that is dumped elsewhere."""
+    NO_DUMP = "no dump"
+    """It is a database that cannot be dumped. Only the files of its volume are backed up."""
+    SKIPPED = "skipped"
+    """An exception leaves it out, or it is not meant to last."""
+    NOT_COVERED = "not covered"
+    """drkit cannot back it up."""
+
+
+class DataItem(Value):
+    """A volume, a database, or data outside the cluster."""
+
+    type: str
+    """Such as ``claim``, ``hostPath``, ``PostgreSQL`` or ``bucket``."""
+    name: str
+    protection: Protection
+    source: str = ""
+    """The source that backs it up, or the start of their names: ``volumes/shop/data``, ``database/shop/db``."""
+    fallback: tuple[str, ...] = ()
+    """For a database, the sources that have its files."""
+    reason: str = ""
+    """Why it is not protected in the usual way."""
+    hint: str = ""
+
+
+class Application(Value):
+    """A namespace that has public names or data."""
+
+    name: str
+    public_names: tuple[str, ...] = ()
+    data: tuple[DataItem, ...] = ()
+
+
+def is_part_of_dump(source: str, dump: str) -> bool:
+    """Return whether a source belongs to a server's dump. ``globals/shop/db`` belongs to ``database/shop/db``."""
+    kind, _, path = source.partition("/")
+    dump_kind, _, dump_path = dump.partition("/")
+
+    is_postgres = dump_kind == "database" and kind in {"database", "globals"}
+    return source == dump or (is_postgres and f"{path}/".startswith(f"{dump_path}/"))
+
+
+def fallback_of(source: str, applications: Iterable[Application]) -> tuple[str, ...]:
+    """Return the sources that have the files of a dump's database. Any other source has none."""
+    items = (item for application in applications for item in application.data)
+    return next((item.fallback for item in items if item.fallback and is_part_of_dump(source, item.source)), ())

@@ -1,0 +1,80 @@
+"""The public names of an application, and its data outside the cluster."""
+
+from __future__ import annotations
+
+import base64
+
+import pytest
+
+from drkit.cluster.kube.api import Object
+from drkit.service.status.report import render_applications
+from drkit.sources.kinds import report_inventory
+from tests.support.kube.inventory_objects import claim, discovery, pod_spec, protections, running_pod, thing
+
+SERVICES = [
+    thing("Namespace", "data"),
+    thing("Service", "shop/db", spec={"clusterIP": "10.43.0.7"}),
+    thing("Service", "shop/managed", spec={"externalName": "db.provider.example"}),
+]
+
+
+def pod_with(**container: object) -> Object:
+    return running_pod("shop/web-0", {"containers": [{"name": "main", **container}]}, "StatefulSet/web")
+
+
+@pytest.mark.parametrize(
+    ("variables", "expected"),
+    [
+        ({"DATABASE_URL": "postgres://shop:p@ss/w:rd@db.example.org:5432/shop?sslmode=require"}, ["db.example.org"]),
+        ({"SPRING_URL": "jdbc:mysql://192.0.2.7/shop"}, ["192.0.2.7"]),
+        ({"STORE": "mongodb+srv://u:p@cluster0.example.net/"}, ["cluster0.example.net"]),
+        ({"GITEA__database__HOST": "db.example.org:5432"}, ["db.example.org"]),
+        ({"PGHOST": "managed"}, ["db.provider.example"]),
+        ({"DB_HOST": "db", "REDIS_HOST": "cache.data", "PGHOST": "10.43.0.7", "MYSQL_HOST": "127.0.0.1"}, []),
+        ({"URL": "postgres://shop@db.data.svc.cluster.local/shop", "HOME_PAGE": "https://example.org"}, []),
+        ({"S3_BUCKET": "photos", "S3_ENDPOINT": "https://objects.example.org"}, ["photos"]),
+        ({"REPLICA": "s3://archive/shop"}, ["archive"]),
+        ({"S3_BUCKET": "photos", "S3_ENDPOINT": "http://minio.data:9000"}, []),
+    ],
+)
+def test_data_outside_the_cluster_is_listed_as_not_covered(variables: dict[str, str], expected: list[str]) -> None:
+    pod = pod_with(env=[{"name": name, "value": value} for name, value in variables.items()])
+    secret = thing(
+        "Secret",
+        "shop/env",
+        data={name: base64.b64encode(value.encode()).decode() for name, value in variables.items()},
+    )
+    with_secret = pod_with(envFrom=[{"secretRef": {"name": "env"}}])
+
+    listed = {f"shop/{name}": "not covered: it is outside the cluster" for name in expected}
+    assert protections(discovery(pod, *SERVICES)) == listed
+    assert protections(discovery(with_secret, secret, *SERVICES)) == listed
+
+
+def test_database_with_a_connection_string_in_the_configuration_is_covered(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DSN", "postgres://backup@db.example.org/shop")
+    pod = pod_with(env=[{"name": "DB_HOST", "value": "db.example.org"}])
+
+    assert protections(discovery(pod, databases=[{"name": "shop", "dsn": {"env": "DSN"}}])) == {}
+
+
+def test_table_groups_names_and_data_by_namespace() -> None:
+    share = pod_spec("data")
+    share["volumes"] = [{"name": "v0", "nfs": {"server": "nas.example.org"}}]
+
+    call = discovery(
+        thing("Ingress", "shop/web", spec={"rules": [{"host": "shop.example.org"}, {}]}),
+        thing("HTTPRoute", "wiki/web", spec={"hostnames": ["wiki.example.org"]}),
+        thing("IngressRoute", "blog/web", spec={"routes": [{"match": "Host(`a.example`) || Host(`b.example`)"}]}),
+        claim("shop/uploads"),
+        running_pod("shop/player-0", share, "StatefulSet/player"),
+    )
+
+    assert list(render_applications(report_inventory(call).applications)) == [
+        "",
+        "APPLICATION                  DATA                 BACKUP",
+        "blog (a.example, b.example)  none",
+        "shop (shop.example.org)      claim uploads        files",
+        "                             nfs nas.example.org  NOT COVERED: it is outside the cluster",
+        "wiki (wiki.example.org)      none",
+    ]

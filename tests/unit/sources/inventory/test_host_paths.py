@@ -1,0 +1,108 @@
+"""Which directories of the nodes have an application's data. The nodes are this machine."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import pytest
+
+from drkit.cluster.kube.api import Object
+from drkit.cluster.nodes.inventory import LocalNode
+from drkit.interfaces.source_discovery import DiscoveryCall
+from drkit.sources.kinds import report_inventory
+from drkit.sources.volumes.discover import claim_sources
+from tests.support.kube.inventory_objects import NODE, claim, discovery, pod_spec, protections, thing, workload
+
+
+@pytest.fixture
+def disk() -> Iterator[Path]:
+    """Return a directory that is not in memory, as ``tmp_path`` may be. It has ``app/uploads``."""
+    with TemporaryDirectory(dir="/var/tmp") as name:
+        Path(name, "app/uploads").mkdir(parents=True)
+        yield Path(name)
+
+
+def on_nodes(*objects: Object, nodes: tuple[str, ...] = (NODE,)) -> DiscoveryCall:
+    return discovery(*objects, nodes=[LocalNode(name) for name in nodes])
+
+
+def backed_up(call: DiscoveryCall) -> list[str]:
+    return [str(source.host) for source in claim_sources(call) if source.host]
+
+
+def test_outermost_writable_directory_is_backed_up_once(disk: Path) -> None:
+    call = on_nodes(
+        workload("shop/web", pod_spec(f"{disk}/app/uploads", f"{disk}/app/")),
+        workload("shop/reader", pod_spec(str(disk), readOnly=True)),
+        workload("files/browser", pod_spec(f"{disk}/app", subPath="uploads")),
+    )
+
+    (source,) = claim_sources(call)
+    assert str(source.host) == f"{NODE}:{disk}/app"
+    assert source.name == f"volumes/shop/hostpath_var_tmp_{disk.name.replace('_', '%5F')}_app"
+    assert [item.source for app in report_inventory(call).applications for item in app.data] == [source.name] * 2
+
+
+def test_one_namespace_leaves_out_nothing_that_another_one_uses(disk: Path) -> None:
+    annotations = {"a": {"drkit.dev/backup": "skip"}, "b": {"drkit.dev/exclude": "uploads"}, "c": {}}
+    spec = pod_spec(f"{disk}/app")
+
+    (source,) = claim_sources(on_nodes(*(workload(f"{name}/web", spec, on_pods=annotations[name]) for name in "abc")))
+    assert (source.claim.namespace, source.exclude) == ("b", ())
+
+
+@pytest.mark.parametrize(
+    "path", ["/", "/var/lib", "/var/log/pods", "/run/containerd", "/etc", "/etc/passwd", "/dev/shm", "/tmp", "/missing"]
+)
+def test_system_of_the_node_is_no_application(path: str) -> None:
+    assert protections(on_nodes(workload("tools/agent", pod_spec(path)))) == {}
+
+
+def test_storage_drivers_claims_and_pipes_are_no_further_data(disk: Path) -> None:
+    for name in ("driver/engine", "claim/photos"):
+        (disk / name).mkdir(parents=True)
+    os.mkfifo(disk / "pipe")
+
+    call = on_nodes(
+        workload("storage/manager", pod_spec(f"{disk}/driver", mountPropagation="Bidirectional")),
+        workload("storage/engine", pod_spec(f"{disk}/driver/engine", f"{disk}/pipe")),
+        workload("shop/web", pod_spec(f"{disk}/claim/photos")),
+        claim("shop/data"),
+        thing("PersistentVolume", "pv-data", spec={"local": {"path": f"{disk}/claim"}}),
+    )
+    assert protections(call) == {"shop/data": "files"}
+
+
+def test_agent_of_the_node_is_named_and_can_ask_for_a_backup(disk: Path) -> None:
+    spec = pod_spec(f"{disk}/app", "/opt/cni/bin")
+
+    call = on_nodes(workload("network/plugin", spec, "DaemonSet"))
+    assert list(protections(call).values()) == ["skipped: it is the state of an agent of the node"]
+
+    call = on_nodes(workload("network/plugin", spec, "DaemonSet", annotations={"drkit.dev/backup": "protect"}))
+    assert backed_up(call) == [f"{NODE}:{disk}/app"]
+
+
+def test_each_node_has_its_own_source(disk: Path) -> None:
+    spec = pod_spec(f"{disk}/app")
+    sources = claim_sources(on_nodes(workload("shop/cache", spec, "DaemonSet"), nodes=("a", "b")))
+    assert [source.name.rpartition("@")[2] for source in sources] == ["a", "b"]
+
+    pinned = workload("shop/web", pod_spec(f"{disk}/app", node="b"))
+    (source,) = claim_sources(on_nodes(pinned, nodes=("a", "b")))
+    assert source.host
+    assert (source.host.node, source.host.is_pinned, "@" in source.name) == ("b", True, False)
+
+
+def test_directory_on_a_node_that_does_not_answer_stays_a_source() -> None:
+    assert backed_up(on_nodes(workload("shop/web", pod_spec("/srv/uploads", node="down")))) == ["down:/srv/uploads"]
+
+
+def test_single_file_is_named_as_not_covered(disk: Path) -> None:
+    (disk / "acme.json").touch()
+
+    (volume,) = report_inventory(on_nodes(workload("edge/proxy", pod_spec(f"{disk}/acme.json")))).uncovered
+    assert (volume.used_by, volume.reason) == (("Deployment/proxy",), "it is a single file; mount its directory")

@@ -1,0 +1,91 @@
+"""Whether a database in a pod is restored from its dump, or from the files in its volume."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from drkit.common.errors import PreflightFailed
+from drkit.sources.volumes.steps import LoadVolume
+from drkit.steps.base import RestorePlan
+from drkit.steps.plan_findings import PlanCode, messages_of
+from drkit.vault.points.applications import Application, DataItem, Protection
+from drkit.vault.points.selection import select_point
+from tests.support.builders import NOON, failed, point, source
+from tests.support.restore.planning import make_backup, reference_sources, resolve_restore
+
+DUMP = "command/shop/db"
+VOLUME = "volumes/shop/data"
+YESTERDAY = "20260228T030000Z-abc123"
+TODAY = "20260301T030000Z-abc123"
+
+
+def plan(dump_point: str | None = TODAY, take: tuple[tuple[str, str], ...] = (), **volume: Any) -> RestorePlan:
+    details = {"dumps": {DUMP: ["mysql"]}, "has_only_dumped": True, **volume}
+    sources = [*reference_sources(), source(VOLUME, details=details)]
+    if dump_point:
+        sources.append(
+            source(DUMP, details={"entry": {"workload": "shop/db", "preset": "mariadb"}, "claims": ["data"]})
+        )
+
+    return resolve_restore(make_backup(sources, points={"command": dump_point or ""}), take=take)
+
+
+def used(restore: RestorePlan) -> set[str]:
+    return {step.source for step in restore.steps} & {DUMP, VOLUME}
+
+
+def warnings(restore: RestorePlan) -> list[str]:
+    return [message for message in messages_of(restore.findings, PlanCode.WARNING) if DUMP in message]
+
+
+def test_dump_takes_the_place_of_its_files() -> None:
+    restore = plan()
+
+    assert (used(restore), warnings(restore)) == ({DUMP}, [])
+    assert f"the database in {VOLUME} is restored from {DUMP}, not from its files" in messages_of(
+        restore.findings, PlanCode.NOTE
+    )
+
+
+def test_other_files_of_the_volume_are_loaded_before_the_dump() -> None:
+    restore = plan(has_only_dumped=False)
+
+    (load,) = (step for step in restore.steps if isinstance(step, LoadVolume))
+    assert (used(restore), load.leave_out, restore.background) == ({DUMP, VOLUME}, ("mysql",), ())
+
+
+@pytest.mark.parametrize("options", [{"dump_point": None}, {"dump_point": YESTERDAY}, {"take": ((VOLUME, TODAY),)}])
+def test_files_are_used_without_a_dump_after_its_failure_and_on_request(options: dict[str, Any]) -> None:
+    restore = plan(**options)
+
+    (load,) = (step for step in restore.steps if isinstance(step, LoadVolume))
+    assert (used(restore), load.leave_out) == ({VOLUME}, ())
+    assert warnings(restore) == [f"{DUMP} is not used: its database comes from the files in {VOLUME}"]
+
+
+def test_files_that_were_copied_while_running_are_only_the_last_resort() -> None:
+    with_old_dump = plan(YESTERDAY, dumped_while_running=True)
+    (warning,) = warnings(with_old_dump)
+    assert used(with_old_dump) == {DUMP}
+    assert warning.endswith(f"to use those instead: --take {VOLUME}={TODAY}")
+
+    without_dump = plan(None, dumped_while_running=True)
+    assert warnings(without_dump) == [
+        f"{DUMP} is not used: its database comes from {VOLUME}, which was copied while running"
+    ]
+
+
+def test_point_whose_dump_has_failed_is_restored_without_accepting_a_loss() -> None:
+    item = DataItem(type="MariaDB", name="db", protection=Protection.DUMP, source=DUMP, fallback=(VOLUME,))
+    applications = [Application(name="shop", data=(item,))]
+
+    selected = select_point(
+        point(NOON, [failed(DUMP), source(VOLUME)]), allow_data_loss=False, applications=applications
+    )
+    assert [choice.source.name for choice in selected.chosen] == [VOLUME]
+
+    both_failed = point(NOON, [failed(DUMP), failed(VOLUME), source()])
+    with pytest.raises(PreflightFailed, match="is incomplete"):
+        select_point(both_failed, allow_data_loss=False, applications=applications)
