@@ -23,6 +23,7 @@ from drkit.common.values import Ref
 from drkit.common.waiting import poll
 
 ROOT = "/apis/postgresql.cnpg.io/v1"
+BARMAN_PLUGIN = "barman-cloud.cloudnative-pg.io"
 CONTAINER = "postgres"
 WAIT_SECONDS = 120.0
 """How long to wait for a primary. A failover with default settings takes about a minute."""
@@ -97,6 +98,23 @@ def current_primary(kube: KubeApi, cluster: Ref) -> PostgresInstance | str:
         SourceFailed: the cluster does not exist.
     """
     return _current_instance(kube, cluster, "primary")
+
+
+def barman_archive(cluster: Object) -> str:
+    """Return where a Cluster archives its WAL with Barman, built in or as a plugin; empty if it does not.
+
+    An archive counts even while archiving fails, because it may have worked until after the last dump.
+    """
+    name = fields.name(cluster)
+    if store := fields.mapping(cluster, "spec", "backup", "barmanObjectStore"):
+        return f"{fields.text(store, 'destinationPath')}, server {fields.text(store, 'serverName') or name}"
+
+    for plugin in fields.items(cluster, "spec", "plugins"):
+        if plugin.get("name") == BARMAN_PLUGIN and plugin.get("enabled") is not False:
+            server = fields.text(plugin, "parameters", "serverName") or name
+            return f"ObjectStore {fields.text(plugin, 'parameters', 'barmanObjectName')}, server {server}"
+
+    return ""
 
 
 def is_still_ready(kube: KubeApi, expected: PostgresInstance) -> bool:

@@ -77,6 +77,7 @@ class RecordedVolume(TypedDict):
         handle: the volume's id in its storage system.
         dynamic: a provisioner created it, and can create a replacement.
         cnpg: its CloudNativePG cluster as ``NAMESPACE/NAME``; empty if it belongs to none.
+        has_primary: it belongs to that cluster's primary, all of whose volumes are such network volumes.
     """
 
     name: str
@@ -85,6 +86,7 @@ class RecordedVolume(TypedDict):
     handle: str
     dynamic: bool
     cnpg: str
+    has_primary: bool
 
 
 class RecordedAutoscaler(TypedDict, total=False):
@@ -106,6 +108,8 @@ class ClusterTopology(TypedDict, total=False):
     missing: dict[str, str]
     """The error message of each machine that could not be inspected."""
     volumes: list[RecordedVolume]
+    barman_archives: dict[str, str]
+    """Where each CloudNativePG cluster archives its WAL with Barman, by ``NAMESPACE/NAME``."""
     autoscaler: RecordedAutoscaler
     hetzner: dict[str, list[dict[str, Any]]]
     """Documents of the Hetzner Cloud API by collection, such as ``servers``. Needs ``cluster.token``."""

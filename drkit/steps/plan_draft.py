@@ -149,6 +149,12 @@ class PlanDraft:
         """Add warnings, which are shown before the restore and kept in its report."""
         self.findings += PlanCode.WARNING.findings(*messages)
 
+    def warn_of_loss(self, message: str, hint: str) -> None:
+        """Add a warning that newer data is passed over. A real restore then needs ``--allow-data-loss``."""
+        self.warn(message)
+        if self.policies.asks_before_loss:
+            self.findings += [finding.replace(hint=hint) for finding in PlanCode.LOSS.findings(message)]
+
     def warn_of_risk(self, message: str) -> None:
         """Add a warning that matters only before the restore."""
         self.findings += PlanCode.RISK.findings(message)

@@ -15,6 +15,7 @@ from functools import partial
 from typing import cast
 
 from drkit.cluster import node_pools
+from drkit.cluster.cnpg import barman_archive
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeClient, list_if_served, list_items
 from drkit.cluster.nodes import inventory
@@ -27,6 +28,7 @@ from drkit.cluster.topology import (
     RecordedVolume,
     recorded_pools,
 )
+from drkit.cluster.views.postgres import PostgresView
 from drkit.common.errors import DrkitError, SourceFailed, VerificationFailed
 from drkit.common.streams import MemoryStream
 from drkit.config import secrets
@@ -90,6 +92,8 @@ class TopologySource:
         topology = ClusterTopology(format=FORMAT, nodes=nodes, hosts=facts, missing=errors)
         if volumes := self._network_volumes():
             topology["volumes"] = volumes
+        if archives := self._barman_archives():
+            topology["barman_archives"] = archives
         if autoscaler := self._autoscaler():
             topology["autoscaler"] = autoscaler
 
@@ -115,6 +119,13 @@ class TopologySource:
         volumes = list_if_served(self.kube, VOLUMES)
         claims = list_if_served(self.kube, CLAIMS)
         return [cast("RecordedVolume", asdict(volume)) for volume in find_network_volumes(volumes, claims)]
+
+    def _barman_archives(self) -> dict[str, str]:
+        if self.kube is None:
+            return {}
+
+        clusters = list_if_served(self.kube, PostgresView.resource.path)
+        return {fields.qualified_name(cluster): place for cluster in clusters if (place := barman_archive(cluster))}
 
     def _autoscaler(self) -> RecordedAutoscaler:
         """Return the autoscaled pools, and the nodes that have volumes. Empty if the cluster has no such pools.

@@ -61,6 +61,7 @@ class NetworkVolume:
         handle: the volume's id in its storage system.
         dynamic: a provisioner created it, and can create a replacement.
         cnpg: the CloudNativePG cluster (``NAMESPACE/NAME``) that it belongs to, if any.
+        has_primary: it belongs to that cluster's primary, all of whose volumes are such network volumes.
     """
 
     name: str
@@ -69,6 +70,7 @@ class NetworkVolume:
     handle: str = ""
     dynamic: bool = True
     cnpg: str = ""
+    has_primary: bool = False
 
 
 def claim_key(claim: Object) -> Ref:
@@ -189,22 +191,37 @@ def find_network_volumes(volumes: Iterable[Object], claims: Iterable[Object]) ->
     """Yield the bound volumes that may outlive the nodes: all except those of the types ``local`` and ``hostPath``."""
     volumes_by_name = {fields.name(volume): volume for volume in volumes}
 
+    on_network: list[tuple[Object, Object]] = []
+    partly_on_nodes = set()
     for claim in claims:
         volume = volumes_by_name.get(fields.text(claim, "spec", "volumeName"))
         if volume is None or not is_bound(claim, volume):
             continue
-        if "local" in volume["spec"] or "hostPath" in volume["spec"]:
-            continue
 
-        postgres_cluster = fields.labels(claim).get(CLUSTER_LABEL)
+        if "local" not in volume["spec"] and "hostPath" not in volume["spec"]:
+            on_network.append((claim, volume))
+        elif _is_of_primary(claim):
+            partly_on_nodes.add(_postgres_cluster(claim))
+
+    for claim, volume in on_network:
         yield NetworkVolume(
             name=fields.name(volume),
             claim=str(claim_key(claim)),
             driver=fields.text(volume, "spec", "csi", "driver"),
             handle=fields.text(volume, "spec", "csi", "volumeHandle") or fields.name(volume),
             dynamic="pv.kubernetes.io/provisioned-by" in fields.mapping(volume, "metadata", "annotations"),
-            cnpg=f"{fields.namespace(claim)}/{postgres_cluster}" if postgres_cluster else "",
+            cnpg=_postgres_cluster(claim),
+            has_primary=_is_of_primary(claim) and _postgres_cluster(claim) not in partly_on_nodes,
         )
+
+
+def _postgres_cluster(claim: Object) -> str:
+    name = fields.labels(claim).get(CLUSTER_LABEL)
+    return f"{fields.namespace(claim)}/{name}" if name else ""
+
+
+def _is_of_primary(claim: Object) -> bool:
+    return bool(_postgres_cluster(claim)) and fields.labels(claim).get("cnpg.io/instanceRole") == "primary"
 
 
 def describe_claims(

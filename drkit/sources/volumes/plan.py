@@ -86,7 +86,10 @@ class VolumeRestorer(Restorer):
 
 
 def _plan_old_volumes(draft: PlanDraft, old_volumes: OldVolumes) -> None:
-    draft.pending.claims += old_volumes.reused.keys()
+    # The pod of an adopted volume must pass the gate. Its Cluster is created only once the volume is free.
+    draft.pending.claims += [
+        claim for claim, volume in old_volumes.reused.items() if not old_volumes.is_adopted(volume)
+    ]
     draft.pending.replaced_volumes += [volume.name for volume in old_volumes.replaced.values()]
 
     hetzner_volumes = [volume for volume in old_volumes.reused.values() if volume.driver == HETZNER_DRIVER]

@@ -3,6 +3,9 @@
 A network volume may have newer data than the backup, so a rebuild *reuses* it if it can. Otherwise the volume is
 *replaced*: its claim gets a new one, and the old storage is left alone.
 
+CloudNativePG *adopts* the volumes of a cluster's primary, if all of them have survived. Its dumps are then not loaded.
+The replicas get new volumes. If drkit has archived the cluster's WAL, it recovers that instead, which it can verify.
+
 A *rebuild* is a restore that creates a new cluster. Its plan makes this decision once. The user can ask for new volumes
 with ``--volumes backup`` (``FROM_BACKUP``), or for the old ones with ``--volumes existing`` (``KEEP_EXISTING``).
 """
@@ -10,7 +13,7 @@ with ``--volumes backup`` (``FROM_BACKUP``), or for the old ones with ``--volume
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import cached_property
 
 from drkit.cluster.kube.restorable import NODE_STORAGE
@@ -20,10 +23,13 @@ from drkit.common.values import Ref
 from drkit.providers import factory
 from drkit.providers.base import ProviderVolume
 from drkit.providers.plugins import is_disposable
+from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.volumes.claims import NetworkVolume
-from drkit.steps.plan_draft import PlanDraft
-from drkit.steps.request import FROM_BACKUP, KEEP_EXISTING, RestoreMode
+from drkit.steps.plan_draft import PlanDraft, RestorePhase
+from drkit.steps.recovered_points import RECOVERED
+from drkit.steps.request import FROM_BACKUP, KEEP_EXISTING, LATEST, RestoreMode, RestoreRequest
 from drkit.target.infrastructure import HETZNER
+from drkit.vault.points.descriptor import SourceEntry
 
 _log = logging.getLogger(__name__)
 
@@ -47,14 +53,19 @@ class OldVolumes:
 
         self.reused: dict[Ref, NetworkVolume] = {}
         self.replaced: dict[Ref, NetworkVolume] = {}
+        self.adopted: dict[Ref, list[NetworkVolume]] = {}
+        """The reused volumes of each CloudNativePG cluster whose dumps are not loaded because of them."""
         if not draft.mode.is_rebuild:
             return
 
-        for entry in draft.topology.get("volumes", ()):
-            volume = NetworkVolume(**entry)
+        volumes = [NetworkVolume(**entry) for entry in draft.topology.get("volumes", ())]
+        for cluster in sorted({volume.cnpg for volume in volumes} - {""}):
+            self._decide_adoption(Ref.parse(cluster), [volume for volume in volumes if volume.cnpg == cluster])
+
+        for volume in volumes:
             claim = Ref.parse(volume.claim)
 
-            if self._should_reuse(claim, volume):
+            if self.is_adopted(volume) or self._should_reuse(claim, volume):
                 _log.info("reusing the volume %s of %s: it does not depend on the old nodes", volume.name, claim)
                 self.reused[claim] = volume
             else:
@@ -64,10 +75,51 @@ class OldVolumes:
         """Return whether a claim loses a static volume, which nothing provisions again."""
         return claim in self.replaced and not _is_replaceable(self.replaced[claim])
 
+    def is_adopted(self, volume: NetworkVolume) -> bool:
+        return any(volume in volumes for volumes in self.adopted.values())
+
+    @property
+    def owners_phase(self) -> RestorePhase:
+        """The phase in which all CloudNativePG clusters exist. One with old volumes is created after the fencing."""
+        return RestorePhase.APPLICATION_DATA if self.adopted else RestorePhase.OWNERS
+
+    @property
+    def _is_for_practice(self) -> bool:
+        """A rehearsal, or a cluster of a provider for tests, must not take a volume away from the live cluster."""
+        return not self._draft.policies.succeeds_old_cluster or is_disposable(self._target.provider)
+
+    def _decide_adoption(self, cluster: Ref, volumes: list[NetworkVolume]) -> None:
+        """Add a cluster to ``adopted``, or else name the volumes whose newer data the restore passes over."""
+        draft = self._draft
+        dumps = [draft.sources[name] for name in draft.selected if name.startswith(f"database/{cluster}/")]
+        if not dumps or self._is_for_practice or not wants_newest_data(self._request, dumps):
+            return
+        if self._request.volumes == FROM_BACKUP or self._request.renamed(cluster) != cluster:
+            return
+        if is_recovered_from_wal(dumps) and self._request.volumes != KEEP_EXISTING:
+            return
+
+        surviving = [volume for volume in volumes if self._may_exist(volume)]
+        of_primary = [volume for volume in volumes if volume.has_primary]
+
+        # The claims and volumes are created from the exported objects.
+        can_adopt = bool(of_primary) and set(of_primary) <= set(surviving) and "manifests" in draft.sources
+        if can_adopt and all(self._can_reattach(volume) for volume in of_primary if volume.driver == HETZNER_DRIVER):
+            self.adopted[cluster] = of_primary
+        elif surviving:
+            handles = ", ".join(volume.handle for volume in surviving)
+            draft.warn_of_loss(
+                f"{cluster} is restored from its dumps, although its volumes {handles} may have newer data",
+                "drkit can start only on all volumes of the primary; it leaves these alone, so that you can mount them",
+            )
+
+    def _may_exist(self, volume: NetworkVolume) -> bool:
+        if volume.driver == HETZNER_DRIVER and self._target.provider == HETZNER:
+            return volume.handle in self._hetzner_volumes
+        return not _is_on_nodes(volume)
+
     def _should_reuse(self, claim: Ref, volume: NetworkVolume) -> bool:
-        # A rehearsal, or a cluster of a provider for tests, must not take a volume away from the live cluster.
-        is_for_practice = not self._draft.policies.succeeds_old_cluster or is_disposable(self._target.provider)
-        if is_for_practice:
+        if self._is_for_practice:
             _log.info("not reusing the volume %s of %s: the new cluster is only for practice", volume.name, claim)
             return False
 
@@ -85,6 +137,9 @@ class OldVolumes:
 
     def _reason_for_new_volume(self, claim: Ref, volume: NetworkVolume) -> str | None:
         """Return why this request replaces a volume that may be intact, or None if it does not."""
+        if volume.cnpg and Ref.parse(volume.cnpg) in self.adopted:
+            return "it was a replica's at the last backup; after a later failover, it may have the newest data"
+
         has_dumps = any(name.startswith(f"database/{volume.cnpg}/") for name in self._draft.selected)
         if volume.cnpg and (self._draft.mode is RestoreMode.MANIFESTS or has_dumps):
             return "PostgreSQL is restored from its backup"
@@ -135,6 +190,17 @@ class OldVolumes:
     def _hetzner_volumes(self) -> Mapping[str, ProviderVolume]:
         """The volumes in the target's project, by id."""
         return factory.list_hetzner_volumes(self._draft.config, self._request.target)
+
+
+def wants_newest_data(request: RestoreRequest, dumps: Sequence[SourceEntry]) -> bool:
+    """Return whether the user has chosen neither a time nor a point for these dumps, and has given up none."""
+    named = {*dict(request.take), *request.give_up}
+    return request.point == LATEST and request.at is None and named.isdisjoint(dump.name for dump in dumps)
+
+
+def is_recovered_from_wal(dumps: Sequence[SourceEntry]) -> bool:
+    """Return whether drkit has archived the WAL of these dumps' server."""
+    return any(dump.vault == RECOVERED or DumpDetails.of(dump).continuous for dump in dumps)
 
 
 def _is_on_nodes(volume: NetworkVolume) -> bool:

@@ -40,6 +40,7 @@ from drkit.sources.objects.restore.steps import (
     RestoreOwners,
     VerifyObjects,
 )
+from drkit.sources.volumes.survivors import OldVolumes
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.request import RestoreMode, RestoreRequest
 from drkit.vault.base import Vault
@@ -61,7 +62,7 @@ class ObjectRestorer(Restorer):
                 draft.add(RestorePhase.OBJECTS, ApplyManifests())
             else:
                 _plan_selected_objects(draft)
-            draft.add(RestorePhase.OWNERS, RestoreOwners())
+            draft.add(draft.shared(OldVolumes).owners_phase, RestoreOwners())
 
         if MANIFESTS_SOURCE in draft.sources:
             draft.add(RestorePhase.HANDOVER, ReturnFields())

@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from drkit.cluster.cnpg import volume_bytes
+from drkit.cluster.cnpg import BARMAN_PLUGIN, volume_bytes
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.object_diff import replacing_patch
@@ -32,7 +32,6 @@ APPLIED_AFTER_LOAD: Final = frozenset(
     ("postgresql.cnpg.io", kind) for kind in ("Database", "Publication", "Subscription", "ScheduledBackup")
 )
 """The group and kind of objects that must wait for the data: the operator would act on them in the empty Cluster."""
-_BARMAN_PLUGIN: Final = "barman-cloud.cloudnative-pg.io"
 _BLOCKING_ANNOTATIONS: Final = {
     "cnpg.io/hibernation": "hibernation is turned off",
     "cnpg.io/fencedInstances": "instances are no longer fenced",
@@ -207,7 +206,7 @@ def _rename_archives(name: str, spec: Object, restore_id: str) -> Iterator[str]:
     if isinstance(plugins, list):
         spec["plugins"] = list(plugins)
         for index, plugin in enumerate(plugins):
-            if fields.at(plugin, "isWALArchiver") or fields.at(plugin, "name") == _BARMAN_PLUGIN:
+            if fields.at(plugin, "isWALArchiver") or fields.at(plugin, "name") == BARMAN_PLUGIN:
                 parameters = fields.mapping(plugin, "parameters")
                 spec["plugins"][index] = {**plugin, "parameters": {**parameters, "serverName": new_name(parameters)}}
                 yield _describe_rename(parameters, new_name(parameters), name)

@@ -35,8 +35,10 @@ from drkit.sources.postgres.restore.database_steps import (
 from drkit.sources.postgres.restore.pod_steps import DropAddedDatabases, StartServer
 from drkit.sources.postgres.restore.table_step import RestoreTable
 from drkit.sources.postgres.restore.target_database import match_database
+from drkit.sources.volumes.survivors import USE_BACKUP_HINT, OldVolumes, is_recovered_from_wal, wants_newest_data
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.plan_findings import gap_finding
+from drkit.steps.recovered_points import RECOVERED
 from drkit.steps.request import FROM_BACKUP, LATEST, RestoreMode, TableRequest
 from drkit.vault.points import selection
 from drkit.vault.points.descriptor import SourceEntry
@@ -137,12 +139,51 @@ def _plan_cnpg_clusters(draft: PlanDraft) -> None:
             draft.warn(f"{source.name} is skipped, and its cluster is not recreated for it")
 
     for cluster, databases in clusters.items():
-        _plan_cnpg_cluster(draft, cluster, databases)
+        if cluster in draft.shared(OldVolumes).adopted:
+            _plan_adoption(draft, cluster, databases)
+        else:
+            _plan_cnpg_cluster(draft, cluster, databases)
+            _name_barman_archive(draft, cluster, databases)
     if draft.pending.clusters:
         _plan_handover(draft)
 
     if not draft.request.only and "manifests" in draft.sources:
         _warn_of_empty_clusters(draft, len(clusters))
+
+
+def _plan_adoption(draft: PlanDraft, cluster: Ref, databases: Sequence[SourceEntry]) -> None:
+    """Add the step that starts a cluster on its old volumes, which have its roles and all its databases."""
+    from drkit.sources.postgres.restore.cnpg_adoption import AdoptVolumes, DumpedState  # noqa: PLC0415 - slow to import
+
+    volumes = draft.shared(OldVolumes).adopted[cluster]
+    handles = ", ".join(volume.handle for volume in volumes)
+    draft.warn(f"the dumps of {cluster} are not loaded: its volume {handles} has newer data; {USE_BACKUP_HINT}")
+
+    # A server that was recovered from the WAL has run transactions of its own, so its counter proves nothing.
+    dumps = {}
+    for source in databases:
+        state = DumpedState.of(DumpDetails.of(source))
+        name = source.name.removeprefix(f"database/{cluster}/")
+        dumps[name] = state.replace(xmin=0) if source.vault == RECOVERED else state
+
+    claims = {Ref.parse(volume.claim).name: volume.name for volume in volumes}
+    draft.pending.clusters.append(cluster)
+    draft.used_sources.append("manifests")
+    draft.add(RestorePhase.OLD_STORAGE_DATA, AdoptVolumes(cluster=cluster, volumes=claims, dumps=dumps))
+
+
+def _name_barman_archive(draft: PlanDraft, cluster: Ref, databases: Sequence[SourceEntry]) -> None:
+    """Report a loss if a rebuild loads dumps, although CloudNativePG has archived the WAL that followed them."""
+    archive = draft.topology.get("barman_archives", {}).get(str(cluster))
+    if not archive or not draft.policies.succeeds_old_cluster or is_recovered_from_wal(databases):
+        return
+
+    if wants_newest_data(draft.request.replace(at=None), databases):
+        draft.warn_of_loss(
+            f"{cluster} is restored from its dumps, although its Barman archive may have newer data ({archive})",
+            "the archive is left alone: after the restore, recover from it with the Cluster's bootstrap.recovery;"
+            " before a loss, let drkit archive the WAL too: set continuous: true in its entry under databases",
+        )
 
 
 def _plan_cnpg_cluster(draft: PlanDraft, original: Ref, databases: Iterable[SourceEntry]) -> None:
@@ -248,12 +289,13 @@ def _plan_handover(draft: PlanDraft) -> None:
     from drkit.sources.objects.restore import steps  # noqa: PLC0415 - slow to import
     from drkit.sources.postgres.restore import cnpg_handover  # noqa: PLC0415 - slow to import
 
+    owners_phase = draft.shared(OldVolumes).owners_phase
     if draft.mode is RestoreMode.ETCD:
-        draft.add(RestorePhase.OWNERS, steps.RestoreOwners())
+        draft.add(owners_phase, steps.RestoreOwners())
     elif draft.mode is RestoreMode.PARTIAL:
         draft.add(RestorePhase.SERVER_DATA, steps.ApplyDatabaseObjects())
 
-    draft.add(RestorePhase.OWNERS, cnpg_handover.RestoreBootstrap())
+    draft.add(owners_phase, cnpg_handover.RestoreBootstrap())
     draft.add(RestorePhase.HANDOVER, cnpg_handover.AwaitDatabaseReplicas())
 
 

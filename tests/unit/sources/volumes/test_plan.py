@@ -10,6 +10,8 @@ import pytest
 from drkit.common.errors import PreflightFailed, UsageError
 from drkit.common.values import Ref, from_document, to_document
 from drkit.providers.base import ProviderVolume
+from drkit.sources.postgres.restore.cnpg_adoption import AdoptVolumes
+from drkit.sources.postgres.restore.database_steps import planned_loads
 from drkit.sources.volumes.claims import NetworkVolume
 from drkit.sources.volumes.steps import LoadVolume
 from drkit.steps.base import RestorePlan
@@ -34,6 +36,7 @@ def plan(
     now: ProviderVolume | None = ON_OLD_SERVER,
     preset: str | None = "mariadb",
     others: tuple[Any, ...] = (),
+    recorded: dict[str, Any] | None = None,
     **options: Any,
 ) -> RestorePlan:
     details = {"entry": {"workload": "shop/db", "preset": preset}, "claims": ["data"], "services": ["sql"]}
@@ -41,6 +44,7 @@ def plan(
         [*reference_sources(), *others, source("volumes/shop/data"), source("command/shop/db", details=details)]
     )
     topology = {**backup.topology, "volumes": [asdict(volume)], "hetzner": {"servers": [{"id": 1, "name": "other"}]}}
+    topology |= recorded or {}
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("drkit.providers.factory.list_hetzner_volumes", lambda *_: {"7": now} if now else {})
         return from_document(RestorePlan, to_document(resolve_restore(replace(backup, topology=topology), **options)))
@@ -98,6 +102,62 @@ def test_backup_fills_a_new_volume_and_the_old_one_is_left_alone(options: dict[s
 def test_older_data_is_not_used_silently(options: dict[str, Any], message: str) -> None:
     with pytest.raises(PreflightFailed, match=message):
         plan(**options)
+
+
+PRIMARY = replace(HCLOUD, claim="postgres/main-db-1", cnpg=MAIN, has_primary=True)
+REPLICA = replace(HCLOUD, name="pv-2", claim="postgres/main-db-2", handle="8", cnpg=MAIN)
+WITH_WAL = source(f"database/{MAIN}/docfast", details={"instance": {"role": "primary"}, "continuous": True})
+
+
+def loads_dumps(restore: RestorePlan) -> bool:
+    return bool(planned_loads(restore, Ref.parse(MAIN)))
+
+
+def losses_of_main(restore: RestorePlan) -> list[str]:
+    return [loss for loss in restore.losses if loss.startswith(MAIN)]
+
+
+@pytest.mark.parametrize("mode", [ETCD, MANIFESTS])
+def test_cloudnative_pg_starts_on_the_volume_of_its_primary_after_the_fence(mode: str) -> None:
+    recorded = {"volumes": [asdict(PRIMARY), asdict(REPLICA)], "barman_archives": {MAIN: "s3://wal"}}
+    restore = plan(mode=mode, recorded=recorded)
+
+    (adoption,) = restore.steps_of(AdoptVolumes)
+    assert adoption.volumes == {"main-db-1": "pv"}
+    assert {"fence", REATTACH} <= before(restore, adoption.id)
+    assert all(adoption.id in before(restore, later) for later in ("owners", "bootstrap", "open-gate"))
+    assert not loads_dumps(restore)
+    assert not losses_of_main(restore)
+
+    assert (restore.pending.reattached_volumes, restore.pending.replaced_volumes) == ([7], ["pv-2"])
+    assert Ref.parse(PRIMARY.claim) not in restore.pending.claims, "the gate would hold the primary"
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"now": None}, {"volumes": "backup"}, {"expires": TOMORROW}, {"point": "older"}, {"others": (WITH_WAL,)}],
+)
+def test_dumps_are_loaded_if_the_volume_is_lost_or_not_wanted(options: dict[str, Any]) -> None:
+    restore = plan(PRIMARY, **options)
+    assert loads_dumps(restore)
+    assert (losses_of_main(restore), restore.pending.replaced_volumes) == ([], ["pv"])
+
+
+def test_newer_data_of_cloudnative_pg_is_not_passed_over_silently() -> None:
+    lost_primary = {"volumes": [asdict(replace(PRIMARY, handle="9")), asdict(replace(REPLICA, handle="7"))]}
+    (loss,) = losses_of_main(plan(recorded=lost_primary))
+    assert "its volumes 7 may have newer data" in loss
+
+    archive = {"barman_archives": {MAIN: "s3://wal"}}
+    (loss,) = losses_of_main(plan(recorded=archive))
+    assert "Barman archive may have newer data (s3://wal)" in loss
+    assert not losses_of_main(plan(recorded=archive, expires=TOMORROW))
+    assert not losses_of_main(plan(recorded=archive, others=(WITH_WAL,)))
+
+
+def test_restore_names_files_that_were_copied_while_running() -> None:
+    torn = source("volumes/shop/search", details={"copied_while_running": ["index/data"]})
+    assert "copied while running, and may be inconsistent: index/data" in str(plan(others=(torn,)).warnings)
 
 
 def test_volume_without_a_backup_is_no_loss_if_it_survived() -> None:
