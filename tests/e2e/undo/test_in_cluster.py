@@ -158,11 +158,12 @@ def test_restore_overwrites_nothing_and_offers_no_resume(wiki: LiveWiki) -> None
 
 def test_nothing_is_overwritten_unless_it_was_saved(wiki: LiveWiki) -> None:
     wiki.write("oops")
-    wiki.note.unlink()  # the command for its dump fails
+    wiki.note.write_text("damaged")
     with pytest.raises(PreflightFailed, match="cannot save the current state"):
         undo(wiki, "wiki")
     assert (wiki.page.read_text(), wiki.query()) == ("oops", "oops")
     wiki.wait_for_pods()
+    wiki.note.unlink()
     undo(wiki, "wiki", no_save=True)
     assert wiki.read() == ["good"] * 3
 

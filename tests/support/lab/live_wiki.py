@@ -98,7 +98,8 @@ class LiveWiki:
         self._on_stop: list[PodHook] = []
         self._heartbeat = ""
 
-        commands = {"backup": ["cat", str(self.note)], "restore": ["dd", f"of={self.note}"]}
+        dump = 'if [ -e "$0" ]; then grep -vx damaged "$0"; else echo empty; fi'
+        commands = {"backup": ["sh", "-c", dump, str(self.note)], "restore": ["dd", f"of={self.note}"]}
         settings = {
             "cluster": {"name": "shop", "kubeconfig": str(cluster.running.kubeconfig)},
             "vaults": {name: {"url": str(directory / name), "passphrase": {"env": "PASSPHRASE"}} for name in _VAULTS},
@@ -152,7 +153,7 @@ class LiveWiki:
             session.execute(script)
 
     def read(self) -> list[object]:
-        return [self.page.read_text(), self.query(), self.note.read_text()]
+        return [self.page.read_text(), self.query(), self.note.read_text().strip()]
 
     def query(self, database: str = "articles") -> object:
         with self.postgres.dsn(database).connect() as session:
