@@ -117,10 +117,12 @@ class PlanDraft:
         """Whether the steps so far load an entire source in the cluster, under its own name.
 
         Single files, and a database under another name, are restored while the application keeps its data.
+        The exception is a file that the application must not have open, which makes its source an offline one.
         """
         phases = (steps for phase, steps in self.steps.items() if phase is not RestorePhase.EXTERNAL_DATA)
         loads_into_cluster = any(step.loads_source for steps in phases for step in steps)
-        return loads_into_cluster and not self.request.paths and not self.request.new_name
+        only_some_files = bool(self.request.paths) and not self.pending.offline_sources
+        return loads_into_cluster and not only_some_files and not self.request.new_name
 
     def of_kind(self, kind: str) -> list[SourceEntry]:
         """Return the available sources of one kind, sorted by name."""

@@ -46,7 +46,7 @@ def test_application_works_after_the_loss_of_its_data(
                     configure(site, application, old)
                     site.run("backup")
                 if application.has_volume:
-                    volume.back_up()
+                    assert volume.back_up().details["copied_while_running"] == []
 
                 application.write(endpoint, "written after the backup")
                 with pytest.raises(AssertionError, match="written after the backup"):

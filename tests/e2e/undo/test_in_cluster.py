@@ -5,7 +5,9 @@ from __future__ import annotations
 import os
 import shlex
 import shutil
+import sqlite3
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -99,6 +101,24 @@ def test_deleted_file_is_found_and_the_application_keeps_running(wiki: LiveWiki)
 
     wiki.page.write_text("good")
     other.unlink()
+    wiki.back_up(*CLUSTER_KINDS)
+
+
+def test_application_is_stopped_for_the_undo_of_its_sqlite_database(wiki: LiveWiki) -> None:
+    path = wiki.page.with_name("app.db")
+    starts = len(wiki.starts)
+
+    with closing(sqlite3.connect(path)) as application:
+        application.executescript("PRAGMA journal_mode = WAL; CREATE TABLE notes AS SELECT 'good' AS body")
+        wiki.back_up(*CLUSTER_KINDS)
+        application.executescript("UPDATE notes SET body = 'oops'")
+        undo(wiki, "wiki/pages:uploads/app.db")
+
+    assert len(wiki.starts) == starts + 1
+    with closing(sqlite3.connect(path)) as restored:
+        assert restored.execute("SELECT body FROM notes").fetchall() == [("good",)]
+
+    path.unlink()
     wiki.back_up(*CLUSTER_KINDS)
 
 

@@ -249,8 +249,8 @@ def _restored_namespaces(context: RestoreContext) -> set[str]:
 
 
 def _waiting_namespaces(context: RestoreContext) -> set[str]:
-    """Return the namespaces in which pods wait for the restored data. For single files, no pod does."""
-    if context.request.paths:
+    """Return the namespaces in which pods wait for the restored data. For most single files, no pod does."""
+    if context.request.paths and not context.plan.pending.offline_sources:
         return set()
 
     gate = Gate(stage=GateStage.RESTORING, awaits=tuple(planned_data(context)))
