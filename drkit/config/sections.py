@@ -249,6 +249,8 @@ class CnpgDatabase(Model):
     """Also archive the WAL, for recovery to any second. Default: no, and ``drkit init`` offers it."""
     vaults: VaultNames = [DATABASES]
     """The vaults that each store the dumps."""
+    optional: bool = False
+    """If the Cluster is deleted, fail no job. ``drkit init`` sets this for a Cluster that it has found."""
 
     @property
     def cluster(self) -> Ref:
@@ -307,6 +309,11 @@ def source_prefix(database: Database) -> str:
     if isinstance(database, CnpgDatabase):
         return f"database/{database.cnpg}"
     return f"database/{database.workload}"
+
+
+def may_be_deleted(database: Database) -> bool:
+    """Return whether an entry has only options for a server that drkit finds itself, so that it is never missing."""
+    return isinstance(database, PodDatabase) or (isinstance(database, CnpgDatabase) and database.optional)
 
 
 def covers_all_databases(database: Database) -> bool:

@@ -24,7 +24,7 @@ from itertools import takewhile
 from drkit.backup.settle_shrinkage import settle_shrinkage
 from drkit.common.errors import DrkitError
 from drkit.common.progress import Reporter
-from drkit.common.values import Value
+from drkit.common.values import Ref, Value
 from drkit.interfaces.restorer import CreatedTable, RestoredTable
 from drkit.restore.assess_plan import assess_plan, require_ready
 from drkit.restore.attempt import start_attempt
@@ -117,7 +117,7 @@ def settle_alarms(site: Site, backups: Backups, plan: RestorePlan, changes: Sequ
         return
 
     sources = {planned.source for planned in plan.sources}
-    creates_server = any(change.creates and change.creates.name.startswith(_CLUSTERS) for change in changes)
+    creates_server = any(_is_server(change.creates, plan) for change in changes if change.creates)
 
     try:
         for archive in continuous_archives(site, backups.reporter):
@@ -128,6 +128,13 @@ def settle_alarms(site: Site, backups: Backups, plan: RestorePlan, changes: Sequ
     # Single files leave the rest of their source as it was, so they cannot make it shrink.
     restored = {} if plan.request.paths else backups.archives(backups.planned(plan))
     settle_shrinkage(site, backups.catalog, _points_with_undone_shrinkage(backups, plan), restored, backups.reporter)
+
+
+def _is_server(created: Ref, plan: RestorePlan) -> bool:
+    """Return whether an object, given as its namespace and ``KIND/NAME``, runs a database that the plan loads."""
+    kind, _, name = created.name.partition("/")
+    is_workload = kind.endswith(".apps") and Ref(created.namespace, name) in plan.pending.workloads
+    return is_workload or created.name.startswith(_CLUSTERS)
 
 
 def preview_undo(site: Site, request: RestoreRequest, reporter: Reporter) -> UndoPreview:

@@ -59,7 +59,7 @@ def _find_undecided(discovery: DiscoveryCall) -> list[Database]:
 
     for source in Databases().discover(discovery):
         if isinstance(source, CnpgDatabaseSource):
-            entries.append(CnpgDatabase(cnpg=str(source.cluster)))
+            entries.append(CnpgDatabase(cnpg=str(source.cluster), optional=True))
         elif isinstance(source, PodDatabaseSource):
             entries.append(source.entry)
 
@@ -96,5 +96,8 @@ def _write_answer(file: Path, entry: Database, *, continuous: bool) -> None:
         return
 
     written = loader.read_settings(loader.read_config_text(file), [("databases",)])["databases",] or []
-    new_entry: Mapping[str, Any] = {**entry.model_dump(exclude_defaults=True), "continuous": continuous}
+    new_entry: Mapping[str, Any] = {
+        **entry.model_dump(exclude_defaults=True, exclude={"container"}),
+        "continuous": continuous,
+    }
     loader.update_config(file, {("databases",): [*written, new_entry]})

@@ -17,7 +17,7 @@ from drkit.browse.renamed_sources import current_names
 from drkit.common.findings import Finding
 from drkit.common.values import Timestamp, Value
 from drkit.config.model import Config
-from drkit.config.sections import SOURCE_GROUPS, source_matches, source_names
+from drkit.config.sections import SOURCE_GROUPS, may_be_deleted, source_matches, source_names
 from drkit.sources.kinds import expected_sources, find_kind
 from drkit.vault.points import selection
 from drkit.vault.points.applications import Application
@@ -154,7 +154,7 @@ def _known_names(config: Config, points: Sequence[Point]) -> set[str]:
     names = {current[name] for name in seen}
 
     # List a configured CloudNativePG cluster under its own name if none of its databases was ever seen.
-    required = [entry for entry in config.databases if entry not in config.pod_databases]
+    required = [entry for entry in config.databases if not may_be_deleted(entry)]
     expected = {prefix for entry in required for prefix in source_names(entry)}
     never_seen = {prefix for prefix in expected if not any(source_matches(name, prefix) for name in names)}
     return names | never_seen

@@ -128,6 +128,9 @@ def replication_checks(config: Config) -> list[CheckSpec]:
 
 
 def _check_wal_stream(stream: WalStream) -> str | Finding:
+    if stream.is_deleted():
+        return "the server no longer exists"
+
     with stream.connect() as primary, primary.session() as session:
         primary.require_safe_settings(session)
         primary.identify(session)

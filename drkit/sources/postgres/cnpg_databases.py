@@ -77,6 +77,7 @@ def cnpg_sources(config: Config, kube: KubeClient, skipped: Collection[Ref] = ()
     entries = {entry.cluster: entry for entry in config.databases if isinstance(entry, CnpgDatabase)}
     try:
         listed = _list_clusters(kube, entries)
+        entries = {cluster: entry for cluster, entry in entries.items() if cluster in listed or not entry.optional}
     except SourceFailed as error:
         return _unlisted_sources(config, entries, error)
 
@@ -106,7 +107,7 @@ def _list_clusters(kube: KubeClient, configured: Collection[Ref]) -> list[Ref]:
     except KubeRefused as error:
         if error.status == HTTPStatus.FORBIDDEN and configured:
             _log.info("using only the configured CloudNativePG clusters: the API server forbids listing all")
-            return []
+            return list(configured)
         raise
 
 

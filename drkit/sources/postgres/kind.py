@@ -18,7 +18,7 @@ from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
 from drkit.common.values import Ref
 from drkit.config.model import Config
-from drkit.config.sections import CnpgDatabase, DsnDatabase, PodDatabase, source_prefix
+from drkit.config.sections import CnpgDatabase, DsnDatabase, PodDatabase, may_be_deleted, source_prefix
 from drkit.interfaces.browsable_source import BrowsableKind, ItemState
 from drkit.interfaces.continuous_archive import ContinuousArchive, ContinuousKind
 from drkit.interfaces.source import Source
@@ -76,7 +76,7 @@ class Databases(SourceKind[DumpDetails], ContinuousKind, BrowsableKind):
     def configured_servers(self, config: Config) -> Iterator[str]:
         """Yield the prefix that the sources of each configured PostgreSQL server share."""
         for entry in config.databases:
-            if not isinstance(entry, PodDatabase):  # it has only options, and its workload may have been deleted
+            if not may_be_deleted(entry):
                 yield source_prefix(entry)
 
     def continuous_archive(self, site: Site, reporter: Reporter) -> ContinuousArchive | None:

@@ -9,16 +9,17 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from drkit.cluster import cnpg
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeClient, get_if_exists
 from drkit.cluster.sql.session import SqlSession, StatementFailed, indicates_server_loss
 from drkit.common import process
-from drkit.common.errors import SourceFailed, SourceInterrupted
+from drkit.common.errors import KubeRefused, SourceFailed, SourceInterrupted
 from drkit.common.isolated_work import run_isolated
 from drkit.common.retries import RESTART_SECONDS, if_transient, outage, retry
 from drkit.common.streams import MemoryStream
@@ -35,7 +36,7 @@ from drkit.sources.postgres.details import DumpDetails, GlobalsDetails, PodServe
 from drkit.sources.postgres.dsn_databases import open_dump
 from drkit.sources.postgres.dump import LOCK_SECONDS
 
-__all__ = ["OnlyStandby", "PodDatabaseSource", "list_databases", "pod_sources", "probe_server"]
+__all__ = ["OnlyStandby", "PodDatabaseSource", "is_workload_deleted", "list_databases", "pod_sources", "probe_server"]
 
 _log = logging.getLogger(__name__)
 
@@ -69,6 +70,7 @@ def probe_server(api: KubeClient, entry: PodDatabase) -> None:
         OnlyStandby: the workload has only standbys.
         SourceFailed: a program is missing, or the login or a dump has failed.
     """
+    _require_own_name(api, entry)
     server, *_ = find_primaries(api, entry)
     client = server.client
     client.globals()
@@ -104,15 +106,24 @@ def list_databases(session: SqlSession) -> dict[str, str]:
     return problems
 
 
+def _require_own_name(api: KubeClient, entry: PodDatabase) -> None:
+    """Refuse a workload whose sources would have the names of a CloudNativePG cluster's."""
+    with suppress(KubeRefused):
+        if entry.ref in cnpg.list_clusters(api):
+            message = f"the workload {entry.workload} has the same name as a CloudNativePG cluster"
+            raise SourceFailed(message, "rename one of them, or back the workload up with a dsn under databases")
+
+
 def _superuser_hint(entry: PodDatabase) -> str:
     return f"name a superuser: databases: [{{workload: {entry.workload}, user: ROLE, password_env: VARIABLE}}]"
 
 
 def _server_sources(config: Config, api: KubeClient, entry: PodDatabase) -> list[Source]:
-    if is_deleted(api, entry):
+    if is_workload_deleted(api, entry):
         _log.info("skipping the databases of %s: the workload no longer exists", entry.workload)
         return []
 
+    _require_own_name(api, entry)
     running, *others = retry(partial(find_primaries, api, entry), if_transient(outage(RESTART_SECONDS)))
     with _session(running.client) as session:
         problems = list_databases(session)
@@ -149,7 +160,7 @@ def _server_sources(config: Config, api: KubeClient, entry: PodDatabase) -> list
     return [*sources, roles_source]
 
 
-def is_deleted(api: KubeClient, entry: PodDatabase) -> bool:
+def is_workload_deleted(api: KubeClient, entry: PodDatabase) -> bool:
     """Return whether the entry's workload no longer exists. Raises ``SourceFailed`` if the API server fails."""
     return not (list_running_pods(api, entry.ref) or any(find_workloads(entry.ref, partial(get_if_exists, api))))
 

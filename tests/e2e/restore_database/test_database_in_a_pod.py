@@ -155,8 +155,18 @@ def kill_undo(cluster: Plane, pod: CommandPod, function: str) -> None:
 
 @pytest.mark.parametrize("image", ["postgres"])
 def test_password_goes_back_with_its_secret(
-    sql: Callable[[str], str], cluster: Plane, pod: CommandPod, image: str
+    sql: Callable[[str], str], cluster: Plane, pod: CommandPod, image: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    def execute_with_current_secret(_: HttpApi, *arguments: Any, **options: Any) -> Any:
+        """Stand in for a kubelet that updates a mounted Secret at once."""
+        secret = cluster.api.get("/api/v1/namespaces/default/secrets/db")
+        pod.env["POSTGRES_PASSWORD"] = secret_values(secret)["password"]
+        return pod.execute(*arguments, **options)
+
+    monkeypatch.setattr(HttpApi, "execute", execute_with_current_secret)
+    Path(pod.env["PGDATA"], "pg_hba.conf").write_text("local all all md5\nhost all all 127.0.0.1/32 md5\n")
+    sql("select pg_reload_conf()")
+
     sql("create table note as select 'good' as body")
     cluster.kubectl("create", "secret", "generic", "db", f"--from-literal=password={PASSWORD}")
     deploy(cluster, image)
@@ -204,6 +214,11 @@ def test_init_turns_on_wal_archiving_and_an_undo_goes_to_any_second(
 
     drkit(*UNDO, "--at", before_mistake)
     assert sql("table note") == "in no dump"
+
+    cluster.kubectl("delete", "deployment", "db")
+    until(lambda: len(cluster.objects(PODS)) == 1)
+    drkit("backup")
+    drkit("schedule", "wal-lag")
 
 
 @pytest.mark.parametrize("image", ["mariadb", "mysql"])

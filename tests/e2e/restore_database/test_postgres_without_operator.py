@@ -21,7 +21,7 @@ from drkit.sources.postgres.wal.enable import probe_archiving, set_slot_limit
 from drkit.steps.plan_draft import RestorePhase
 from drkit.steps.request import RestoreMode
 from drkit_lab.postgres import LabPostgres
-from tests.support.kube.command_pod import CommandPod, command_pod
+from tests.support.kube.command_pod import PODS, CommandPod, command_pod
 from tests.support.kube.database_servers import PASSWORD, postgres_server, run_psql, server_user
 from tests.support.postgres.pod_server import back_up_server, discover, server_entry
 from tests.support.restore.step_runner import make_config
@@ -154,7 +154,7 @@ def test_custom_image_without_variables(pod: CommandPod, postgres: LabPostgres) 
 
 
 def test_login_of_the_guide(pod: CommandPod, postgres: LabPostgres) -> None:
-    example = next(block.text for block in guide("postgresql-in-pods").blocks if "password_env" in block.text)
+    (example,) = re.findall(r"(?s)```yaml\n(.*?)```", guide("postgresql-in-pods").text)
     (settings,) = yaml.safe_load(example)["databases"]
     del settings["workload"]
     pod.env["ADMIN_PASSWORD"] = pod.env.pop("POSTGRES_PASSWORD")
@@ -163,6 +163,29 @@ def test_login_of_the_guide(pod: CommandPod, postgres: LabPostgres) -> None:
         with pytest.raises(SourceFailed, match="cannot log in"):
             probe(pod)
         probe(pod, **settings)
+
+
+@pytest.mark.hours
+def test_copy_goes_into_its_own_pod_and_never_onto_the_originals_disk(pod: CommandPod, postgres: LabPostgres) -> None:
+    options: dict[str, Any] = {"only": ("database/shop/",), "namespaces": (("shop", "copy"),)}
+    with postgres_server(pod, postgres.bin_dir):
+        run_psql(pod, "create table notes as select 1")
+        backup = back_up_server(pod)
+
+    pod.delete("/api/v1/namespaces/shop/pods/db-5f7-x")
+    copy = {**pod.pod, "metadata": {**pod.pod["metadata"], "namespace": "copy"}}
+    pod.memory.add(PODS, copy)
+
+    with postgres_server(pod, postgres.bin_dir):
+        backup.restore(pod, RestoreMode.PARTIAL, **options)
+        assert run_psql(pod, "table notes") == "1"
+
+        pod.delete("/api/v1/namespaces/copy/pods/db-5f7-x")
+        pod.memory.add(
+            PODS, {**copy, "spec": {**copy["spec"], "volumes": [{"name": "data", "hostPath": {"path": "/"}}]}}
+        )
+        with pytest.raises(RestoreFailed, match="shares its volume data with the original"):
+            backup.restore(pod, RestoreMode.PARTIAL, **options)
 
 
 def test_standby_is_recognized_by_asking_it(pod: CommandPod, postgres: LabPostgres) -> None:

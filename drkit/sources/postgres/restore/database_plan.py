@@ -248,7 +248,7 @@ def _plan_pod_server(draft: PlanDraft, original: Ref, databases: Sequence[Source
     draft.pending.claims += sorted({Ref(workload.namespace, name) for server in records for name in server.claims})
     if draft.policies.swaps_live_data:
         draft.pending.offline_sources += [source.name for source in databases]
-    if request.volumes == FROM_BACKUP:
+    if draft.mode.is_rebuild and request.volumes == FROM_BACKUP:
         draft.overwrites += [source.name for source in databases]
 
     phase = choose_phase(draft, original, is_only_server=not any(server.shares_pod for server in records))

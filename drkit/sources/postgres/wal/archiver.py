@@ -171,7 +171,7 @@ class WalArchiver:
             failure = as_stream_error(self._stream, error)
             slot_dropped = isinstance(error, SlotDropped)
             attempt = BatchAttempt(started=started, error=failure.message, hint=failure.hint, slot_dropped=slot_dropped)
-            self.spool.last_attempt.write(attempt)
+            self.spool.last_attempt.write(attempt.replace(server_deleted=self._stream.is_deleted()))
             raise
 
     def wait(self, since: float, *, failed: bool) -> bool:

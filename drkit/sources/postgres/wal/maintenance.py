@@ -62,6 +62,10 @@ class ContinuousWal:
             try:
                 mark, base = back_up_stream(self.archive, stream)
             except Exception as failure:  # noqa: BLE001 - see as_stream_error
+                if stream.is_deleted():
+                    _log.info("archiving no WAL of %s: the server was deleted", stream.name)
+                    continue
+
                 error = as_stream_error(stream, failure)
                 reporter.warn(f"continuous archiving failed: {error.message_with_hint}")
                 results[stream.name] = StreamBackup(error=error.message)
@@ -152,9 +156,13 @@ def _entry_status(
     else:
         stream = history.source.removeprefix("database/")  # the name that a new stream gets
 
+    spool = WalSpool(archive, stream)
+    if spool.last_attempt.read().server_deleted:
+        return
+
     lag = _lag_seconds(history, now)
     damage = _damage_of_streams(listing, {stream, *history.streams})
-    archiver_problems = _archiver_problems(WalSpool(archive, stream), lag)
+    archiver_problems = _archiver_problems(spool, lag)
 
     if history.changes:
         hint = "drkit runbook earlier-time"

@@ -80,6 +80,8 @@ class BatchAttempt(Value):
     error: str = ""
     hint: str = ""
     slot_dropped: bool = False
+    server_deleted: bool = False
+    """The error is no problem; see ``WalStream.is_deleted``."""
 
 
 class WalSpool:

@@ -35,11 +35,12 @@ from drkit.common.errors import ConfigurationError, DrkitError, SourceFailed
 from drkit.common.state_files import StateFile
 from drkit.common.values import Ref
 from drkit.config.model import Config
-from drkit.config.sections import WAL, CnpgDatabase, Database, DsnDatabase, PodDatabase, source_prefix
+from drkit.config.sections import WAL, CnpgDatabase, Database, DsnDatabase, PodDatabase, may_be_deleted, source_prefix
 from drkit.sources.commands.workload_pod import is_same_pod
 from drkit.sources.postgres.client.pod_access import DatabaseInPod
 from drkit.sources.postgres.client.pod_login import find_primaries
 from drkit.sources.postgres.dsn_databases import read_dsn
+from drkit.sources.postgres.pod_databases import is_workload_deleted
 from drkit.sources.postgres.wal.replication import WalPrimary
 from drkit.vault.points import archive_names
 
@@ -92,6 +93,19 @@ class WalStream:
                 yield primary
         else:
             yield self._dsn_primary(first, slot)
+
+    def is_deleted(self) -> bool:
+        """Return whether the server is known to be gone, and its entry allows that. What was archived stays."""
+        first = self.entries[0]
+        if not may_be_deleted(first):
+            return False
+
+        with suppress(DrkitError):
+            if self._kube and isinstance(first, CnpgDatabase):
+                return first.cluster not in cnpg.list_clusters(self._kube)
+            if self._kube and isinstance(first, PodDatabase):
+                return is_workload_deleted(self._kube, first)
+        return False
 
     def _dsn_primary(self, first: DsnDatabase, slot: str) -> WalPrimary:
         address = read_dsn(first, "databases").server_address
