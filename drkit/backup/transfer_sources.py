@@ -12,6 +12,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future, wait
 from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import partial
 
 from drkit.backup.linked_repositories import written_repositories
@@ -26,7 +27,7 @@ from drkit.common.retries import INTERRUPTION, Backoff, retry
 from drkit.common.waiting import poll
 from drkit.common.watchdog import Watchdog
 from drkit.interfaces.linked_source import PARALLEL_TRANSFERS, LinkedSource, Transfer, TransferCall, TransferredSource
-from drkit.interfaces.source import Source, UnavailableSource
+from drkit.interfaces.source import DispensableSource, Source, UnavailableSource
 from drkit.vault.local_state import acquire_vault_lock, missing_repository_error
 from drkit.vault.site import Site
 
@@ -228,7 +229,17 @@ def _label(source: Source, vault: str) -> str:
     return f"transferring {source.name}"
 
 
+@dataclass(frozen=True, kw_only=True)
+class _FailedTransfer(UnavailableSource):
+    """Stands for a linked source whose transfer has failed, perhaps because it was deleted meanwhile."""
+
+    source: Source
+
+    def reason_to_omit(self) -> str:
+        return self.source.reason_to_omit() if isinstance(self.source, DispensableSource) else ""
+
+
 def _failed(source: Source, error: DrkitError) -> Source:
     """Return a source that reports the error as ``SourceFailed``: its own repository has failed, not the vault."""
     failure = SourceFailed(error.message, error.hint, transient=error.transient)
-    return UnavailableSource(source.name, failure, source.vaults)
+    return _FailedTransfer(source.name, failure, source.vaults, source=source)

@@ -99,15 +99,20 @@ class ClaimAccess:
         Raises:
             SourceFailed: the claim is missing or unbound, or its volume is a block device or has an invalid path.
         """
-        # drkit's account may list these objects, but not get them.
-        claims_path = f"/api/v1/namespaces/{self.claim.namespace}/persistentvolumeclaims"
-        claims = {claim_key(claim): claim for claim in _list_named(self.api, claims_path, self.claim.name)}
+        claim = self.find_claim()
+        claims = {self.claim: claim} if claim else {}
 
-        volume_name = fields.text(claims.get(self.claim), "spec", "volumeName")
+        volume_name = fields.text(claim, "spec", "volumeName")
         volumes = {fields.name(volume): volume for volume in _list_named(self.api, VOLUMES, volume_name)}
 
         location = locate_volume(self.claim, claims, volumes)
         return claims[self.claim], location
+
+    def find_claim(self) -> Object | None:
+        """Return the claim, or None if it does not exist."""
+        path = f"/api/v1/namespaces/{self.claim.namespace}/persistentvolumeclaims"
+        claims = _list_named(self.api, path, self.claim.name)
+        return next((claim for claim in claims if claim_key(claim) == self.claim), None)
 
     def node_name(self, fallback: str = "") -> str:
         """Return the node that has the volume, or ``fallback`` if a pod has to mount it first.
@@ -271,7 +276,7 @@ class HostPathAccess(ClaimAccess):
 
 
 def _list_named(api: KubeApi, path: str, name: str) -> Iterator[Object]:
-    """Have the API server select one object, so that a backup of many claims does not list all of them for each."""
+    """Have the API server select one object of a list. drkit's account may list all kinds, but not get them."""
     return list_if_served(api, f"{path}?{urlencode({'fieldSelector': f'metadata.name={name}'})}")
 
 

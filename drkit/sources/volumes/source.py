@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import KW_ONLY, dataclass, field
 from functools import partial
 
@@ -115,6 +115,12 @@ class ClaimSource(LinkedSource):
         if self.host is None:
             return ClaimAccess(self.api, self.claim, self.node)
         return HostPathAccess(self.api, self.claim, self.node, self.host)
+
+    def reason_to_omit(self) -> str:
+        with suppress(SourceFailed):  # then it is not known to be deleted
+            if self.host is None and self.access.find_claim() is None:
+                return "its claim was deleted during the backup"
+        return ""
 
     def transfer(self, call: TransferCall) -> Transfer:
         access = self.access

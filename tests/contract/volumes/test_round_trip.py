@@ -6,11 +6,14 @@ import os
 import re
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from drkit.backup.create_point import create_point
 from drkit.cluster.kube.api import Object
+from drkit.common.clock import SystemClock
 from drkit.common.errors import BackupFailed, NoSuchPoint, RestoreFailed
 from drkit.common.progress import PlainReporter
 from drkit.common.values import Ref
@@ -141,8 +144,11 @@ def test_volume_that_is_not_a_node_directory_fails_the_source(site: VolumeSite) 
             site.back_up()
 
 
-def test_unknown_node_and_missing_claim_are_reported(site: VolumeSite) -> None:
+def test_unknown_node_fails_the_backup_and_a_claim_that_was_just_deleted_does_not(site: VolumeSite) -> None:
     with pytest.raises(BackupFailed, match="is on k3s-w1, which is not a node"):
         site.back_up(node=lambda _: None)
-    with pytest.raises(BackupFailed, match="claim docfast/other not found"):
-        site.back_up(claim=Ref("docfast", "other"))
+
+    source = site.cluster.source(site.node)
+    sources = [replace(source, claim=Ref("docfast", "deleted")), source]
+    point = create_point(site.site, sources, SystemClock(), PlainReporter()).descriptor
+    assert [(entry.name, entry.ok) for entry in point.sources] == [(source.name, True)]
