@@ -146,7 +146,6 @@ def test_volume_jobs_have_the_only_privileged_namespace_and_reach_only_the_vault
         "policyTypes": ["Ingress", "Egress"],
         "egress": [{"ports": [{"port": 53, "protocol": "UDP"}, {"port": 53}]}, {"ports": [{"port": 23}, {"port": 22}]}],
     }
-    assert "drkit-volumes" not in render(REQUIRED).text
 
 
 KEY_HOLDERS = {

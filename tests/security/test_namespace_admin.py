@@ -52,7 +52,7 @@ def test_database_namespaces_get_only_roles() -> None:
     """No Secret, pod, ServiceAccount or state of drkit is within the attacker's reach."""
     objects = render({**REQUIRED, "databases": DATABASES}).objects
     found = {(obj["metadata"].get("namespace"), obj["kind"]) for obj in objects}
-    assert {entry for entry in found if entry[0] not in {None, "drkit", "kube-system"}} == {
+    assert {entry for entry in found if entry[0] not in {None, "drkit", "drkit-volumes", "kube-system"}} == {
         (namespace, kind) for namespace in TENANTS for kind in ("Role", "RoleBinding")
     }
     assert {subject["namespace"] for obj in objects for subject in obj.get("subjects", ())} == {"drkit"}

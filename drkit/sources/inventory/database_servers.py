@@ -42,6 +42,7 @@ from drkit.sources.inventory.server_processes import (
 from drkit.sources.inventory.storage import ClusterStorage, Mount
 from drkit.sources.inventory.volumes import FoundVolume
 from drkit.sources.objects.gate.cluster_pods import SERVER_KINDS, without_kind
+from drkit.sources.volumes.details import parts_of_dump
 from drkit.vault.points.applications import DataItem, Protection
 
 _log = logging.getLogger(__name__)
@@ -76,6 +77,7 @@ class FoundServer:
             name=self.server.workload.name,
             protection=self.protection,
             source=self.server.source,
+            parts=parts_of_dump(self.server.source) if self.protection is Protection.DUMP else (),
             fallback=tuple(f"volumes/{volume}" for volume in backed_up if volume in self.server.paths),
             reason=self.reason,
             hint=self.hint,

@@ -15,9 +15,9 @@ from collections import defaultdict
 from collections.abc import Collection, Sequence
 from datetime import timedelta
 
-from drkit.sources.volumes.details import COPIED_WHILE_RUNNING, VolumeDetails
+from drkit.sources.volumes.details import COPIED_WHILE_RUNNING, VolumeDetails, parts_of_dump
 from drkit.steps.plan_draft import PlanDraft
-from drkit.vault.points.applications import is_part_of_dump
+from drkit.vault.points.applications import is_among
 from drkit.vault.points.archive_names import point_time
 from drkit.vault.points.descriptor import SourceEntry
 
@@ -70,7 +70,7 @@ def _has_failed_since(draft: PlanDraft, dump: SourceEntry, volume: SourceEntry) 
 
     newest_entries = draft.cluster_backup.sources if draft.cluster_backup else ()
     failed = [entry.name for entry in newest_entries if not entry.stored]
-    is_known_to_have_failed = any(is_part_of_dump(dump.name, name) for name in failed)
+    is_known_to_have_failed = any(is_among(dump.name, parts_of_dump(name)) for name in failed)
 
     has_same_schedule = dump.traits.group == volume.traits.group
     return is_known_to_have_failed or has_same_schedule or volume_time - dump_time > _OTHER_SCHEDULE
@@ -103,7 +103,7 @@ def is_all_left_to_dumps(volume: SourceEntry, left_out: Collection[str]) -> bool
 
 
 def _selected_parts(draft: PlanDraft, dump: str) -> list[SourceEntry]:
-    """Return the requested sources of a dump. PostgreSQL has one for each database, and one for its roles."""
-    parts = [draft.sources[name] for name in draft.selected if is_part_of_dump(name, dump)]
+    """Return the requested sources of a dump; none if they are only the roles of a PostgreSQL server."""
+    parts = [draft.sources[name] for name in draft.selected if is_among(name, parts_of_dump(dump))]
     has_data = any(part.kind != "globals" for part in parts)
     return parts if has_data else []

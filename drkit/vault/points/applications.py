@@ -36,6 +36,8 @@ class DataItem(Value):
     protection: Protection
     source: str = ""
     """The source that backs it up, or the start of their names: ``volumes/shop/data``, ``database/shop/db``."""
+    parts: tuple[str, ...] = ()
+    """For a database, the names of the sources of its dump; see ``is_among``."""
     fallback: tuple[str, ...] = ()
     """For a database, the sources that have its files."""
     reason: str = ""
@@ -51,16 +53,12 @@ class Application(Value):
     data: tuple[DataItem, ...] = ()
 
 
-def is_part_of_dump(source: str, dump: str) -> bool:
-    """Return whether a source belongs to a server's dump. ``globals/shop/db`` belongs to ``database/shop/db``."""
-    kind, _, path = source.partition("/")
-    dump_kind, _, dump_path = dump.partition("/")
-
-    is_postgres = dump_kind == "database" and kind in {"database", "globals"}
-    return source == dump or (is_postgres and f"{path}/".startswith(f"{dump_path}/"))
+def is_among(source: str, names: Iterable[str]) -> bool:
+    """Return whether a source has one of the names. A name that ends with a slash stands for all below it."""
+    return any(source == name or (name.endswith("/") and source.startswith(name)) for name in names)
 
 
 def fallback_of(source: str, applications: Iterable[Application]) -> tuple[str, ...]:
     """Return the sources that have the files of a dump's database. Any other source has none."""
     items = (item for application in applications for item in application.data)
-    return next((item.fallback for item in items if item.fallback and is_part_of_dump(source, item.source)), ())
+    return next((item.fallback for item in items if item.fallback and is_among(source, item.parts)), ())

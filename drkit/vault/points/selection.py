@@ -162,17 +162,18 @@ def select_point(
     requested = {source.name for source in point.sources if is_selected(source, only)}
     complete = {source.name for source in point.complete_sources}
 
-    def has_fallback(name: str) -> bool:
-        files = fallback_of(name, applications)
+    def has_fallback(failed: SourceEntry) -> bool:
+        files = fallback_of(failed.name, applications)
 
         # If another database of the same server has its dump, the restore loads that, and not the files.
-        databases = [other for other in complete if other.startswith("database/")]
-        has_other_dump = any(fallback_of(other, applications) == files for other in databases)
+        similar = [source.name for source in point.complete_sources if source.kind == failed.kind]
+        has_other_dump = any(fallback_of(name, applications) == files for name in similar)
         return bool(files) and (requested & complete).issuperset(files) and not has_other_dump
 
     warnings: list[str] = []
     if not requested <= complete:
-        if not (allow_data_loss or all(map(has_fallback, requested - complete))):
+        incomplete = [source for source in point.sources if source.name in requested - complete]
+        if not (allow_data_loss or all(map(has_fallback, incomplete))):
             raise _incomplete_point_error(point)
         warnings.append(_describe_incomplete(point))
 

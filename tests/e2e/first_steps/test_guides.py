@@ -208,7 +208,7 @@ def test_other_databases(cluster_owner: Reader, workload: Lab, image: str) -> No
     options = "--no-defaults --user=root --datadir=/config --innodb-log-file-size=4M --skip-name-resolve"
     mariadb = f"""mariadb-install-db {options} --skip-test-db; mariadbd {options} &
         until mariadb -e 'create database shop; create table shop.orders as select 7'; do sleep 1; done"""
-    with application(workload, image, "shop/mariadb", f"{mariadb}; touch /tmp/ready; wait"):
+    with application(workload, image, "shop/mariadb", f"{mariadb}; touch /tmp/ready; wait", claim=True):
         cluster_owner.run_example(page)
     point = json.loads(cluster_owner.run("drkit points --json 2>/dev/null"))["points"][0]
     assert point["complete"]

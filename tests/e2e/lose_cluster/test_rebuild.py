@@ -12,6 +12,7 @@ import pytest
 from tests.support.hollow.node_agent import STARTED_PODS, STORAGE
 from tests.support.hollow.servers import HollowNetwork, HollowServer, hollow_network
 from tests.support.http_sink import sink
+from tests.support.runbooks import guide
 from tests.support.site import PASSPHRASE, Site
 
 pytestmark = pytest.mark.slow
@@ -86,7 +87,7 @@ def test_single_server_gets_to_safe_and_comes_back_on_its_spare(owner: Site, net
         )
         for file in owner.path.glob(".config/drkit/*.escrow*"):
             file.unlink()
-        status = owner.run("status").out
+        status = owner.run_block(guide("applications").blocks[0]).out
         assert "k3s: SAFE" in status
         assert re.search(r"shop \(shop.example.org\) +claim data +files", status)
 

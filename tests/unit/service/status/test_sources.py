@@ -59,8 +59,8 @@ def test_last_database_is_removed_once_a_backup_of_the_cluster_finds_none() -> N
 
 def test_dump_that_never_succeeded_is_no_loss_if_its_files_are_backed_up() -> None:
     files = ("volumes/shop/data",)
-    item = DataItem(type="Redis", name="db", protection=Protection.DUMP, source="command/shop/db", fallback=files)
-    facts = make_facts(point(NOON, [failed(item.source), source(*files)], verified="restored"), names=())
+    item = DataItem(type="Redis", name="db", protection=Protection.DUMP, parts=("command/shop/db",), fallback=files)
+    facts = make_facts(point(NOON, [failed(*item.parts), source(*files)], verified="restored"), names=())
     assert assess_status(facts).verdict == WOULD_BE_LOST
 
     status = facts.status.replace(applications=(Application(name="shop", data=(item,)),))

@@ -78,7 +78,7 @@ def test_files_that_were_copied_while_running_are_only_the_last_resort() -> None
 
 
 def test_point_whose_dump_has_failed_is_restored_without_accepting_a_loss() -> None:
-    item = DataItem(type="MariaDB", name="db", protection=Protection.DUMP, source=DUMP, fallback=(VOLUME,))
+    item = DataItem(type="MariaDB", name="db", protection=Protection.DUMP, parts=(DUMP,), fallback=(VOLUME,))
     applications = [Application(name="shop", data=(item,))]
 
     selected = select_point(
