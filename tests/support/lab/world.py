@@ -114,7 +114,6 @@ class World:
             ("HCLOUD_TOKEN (not shown", self.api.token),
             ("NOTIFY_URL (not shown", f"json://{self.inbox.address}/message"),
             ("PING_URL (not shown", f"http://{self.inbox.address}/ping"),
-            ("Back up the files of wiki/pages", ""),
             ("Archive the WAL of postgres/main-db", "n"),
             ("has the host key", "y"),
             ("append-only keys", "y"),
