@@ -1,4 +1,4 @@
-"""Run an application in a lab. Its database is in the sample workload's PostgreSQL, or in ``deploy_postgres``'s."""
+"""Run an application in a lab. Its database is in a plain pod beside it."""
 
 from __future__ import annotations
 
@@ -13,14 +13,13 @@ from docker import DockerClient
 
 from drkit.common.progress import PlainReporter
 from drkit_lab.image_build import ensure_image, ensure_layer
-from drkit_lab.image_recipes import BASE_IMAGE, POSTGRES, ContextFile, ImageLayer, ImageRecipe
-from drkit_lab.workload import artifacts
+from drkit_lab.image_recipes import BASE_IMAGE, POSTGRES, REPOSITORY, ContextFile, ImageLayer, ImageRecipe, read_recipe
 from tests.support.applications.application import PASSWORD, Application, Endpoint, Place, database_statements
 from tests.support.lab.lab_commands import kubectl
-from tests.support.lab.lost_cluster import CLUSTER, NAMESPACE, Lab
+from tests.support.lab.lost_cluster import Lab
 from tests.support.waiting import until
 
-CLAIM = "data"
+_CLAIM = "data"
 """The claim in the namespace of each application that has a volume."""
 _DIRECTORY = Path(__file__).parent
 _START_SECONDS = 600
@@ -39,29 +38,31 @@ def build_image(engine: DockerClient, application: Application) -> str:
             shutil.copy(installation, root / application.name)
 
     # The path in the cache changes with the version.
-    return ensure_layer(engine, ImageLayer(application.name, base, str(installation), write_files), PlainReporter())
+    layer = ImageLayer(application.name, base, str(installation), write_files)
+    return _rename(engine, ensure_layer(engine, layer, PlainReporter()))
 
 
-def deploy_postgres(lab: Lab, images: Mapping[str, str]) -> None:
-    """Start one instance under the stand-in for CloudNativePG. ``images`` is from ``artifacts.ensure_images``."""
-    timeout = f"--timeout={_START_SECONDS}s"
-    _kubectl(lab, "create", "-f", "-", stdin=f"{artifacts.read_crds()}\n---\n{artifacts.render_operator(images)}")
-    _kubectl(lab, "wait", "--for=condition=Established", "crd/clusters.postgresql.cnpg.io", timeout)
-
-    cluster = Template((_DIRECTORY / "postgres.yaml").read_text()).substitute(image=images[POSTGRES])
-    _kubectl(lab, "create", "-f", "-", stdin=cluster)
-
-    ready = ("-n", NAMESPACE, "get", "cluster", CLUSTER, "-o", "jsonpath={.status.readyInstances}")
-    until(lambda: kubectl(lab, *ready).out == "1", _START_SECONDS, 5)
+def build_postgres_image(engine: DockerClient) -> str:
+    """Return the tag of an image with PostgreSQL."""
+    return _rename(engine, ensure_image(engine, read_recipe(POSTGRES), PlainReporter()))
 
 
-def deploy(lab: Lab, application: Application, image: str) -> int:
-    """Create the application's database and objects, and return its node port. The nodes must have the image."""
-    if application.has_database:
-        commands = [f"--command={statement}" for statement in database_statements(application)]
-        _kubectl(lab, "-n", NAMESPACE, "exec", f"service/{CLUSTER}-rw", "-c", "postgres", "--", "psql", *commands)
+def _rename(engine: DockerClient, tag: str) -> str:
+    """Give an image a second name, which says nothing about its content."""
+    _, _, digest = tag.partition(":")
+    anonymous = f"{REPOSITORY}/service:{digest}"
+    engine.images.get(tag).tag(anonymous)
+    return anonymous
 
+
+def deploy(lab: Lab, application: Application, image: str, postgres_image: str) -> int:
+    """Create the application's objects and its database, and return its node port. The nodes must have the images."""
     _kubectl(lab, "create", "-f", "-", stdin=render_objects(application, image))
+
+    if application.has_database:
+        statements = "\n".join(database_statements(application))
+        values = {"name": application.name, "image": postgres_image, "statements": statements}
+        _kubectl(lab, "create", "-f", "-", stdin=_render("postgres.yaml", values))
 
     name = application.name
     return int(_kubectl(lab, "-n", name, "get", "service", name, "-o", "jsonpath={.spec.ports[0].nodePort}"))
@@ -81,12 +82,12 @@ def render_objects(application: Application, image: str) -> str:
         installation=Path("/", name),
         settings=Path("/settings"),
         volume=Path("/data"),
-        database_url=f"postgresql://{name}:{PASSWORD}@{CLUSTER}-rw.{NAMESPACE}/{name}",
+        database_url=f"postgresql://{name}:{PASSWORD}@backend/{name}",
         address="0.0.0.0",  # noqa: S104 - inside the pod
         port=8080,
     )
     launch = application.launch(place)
-    storage = {"persistentVolumeClaim": {"claimName": CLAIM}} if application.has_volume else {"emptyDir": {}}
+    storage = {"persistentVolumeClaim": {"claimName": _CLAIM}} if application.has_volume else {"emptyDir": {}}
     values = {
         "name": name,
         "image": image,
@@ -98,18 +99,22 @@ def render_objects(application: Application, image: str) -> str:
         "volume": {"name": "data", **storage},
     }
 
-    template = Template((_DIRECTORY / "objects.yaml").read_text())
-    documents = [template.substitute({key: json.dumps(value) for key, value in values.items()})]
+    documents = [_render("objects.yaml", values)]
     if application.has_volume:
         documents.append(json.dumps(_claim(name)))
     return "---\n".join(documents)
+
+
+def _render(file: str, values: Mapping[str, object]) -> str:
+    template = Template((_DIRECTORY / file).read_text())
+    return template.substitute({key: json.dumps(value) for key, value in values.items()})
 
 
 def _claim(namespace: str) -> dict[str, Any]:
     return {
         "apiVersion": "v1",
         "kind": "PersistentVolumeClaim",
-        "metadata": {"name": CLAIM, "namespace": namespace},
+        "metadata": {"name": _CLAIM, "namespace": namespace},
         "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}},
     }
 

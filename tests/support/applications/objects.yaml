@@ -1,9 +1,7 @@
 # One application in the lab. in_lab.py replaces each variable with JSON.
 apiVersion: v1
 kind: Namespace
-metadata:
-  name: $name
-  labels: {docfast.dev/uses-database: "yes"} # for the network policy of the lab's PostgreSQL
+metadata: {name: $name}
 ---
 apiVersion: v1
 kind: Secret
@@ -39,7 +37,7 @@ spec:
         - {name: settings, secret: {secretName: settings}}
         - $volume
       containers:
-        - name: $name
+        - name: main
           image: $image
           command: $argv
           envFrom: [{secretRef: {name: environment}}]
