@@ -177,6 +177,7 @@ def test_node_behind_a_firewall_waits_once_and_check_names_the_rule(
 
 @pytest.mark.hours
 @pytest.mark.alone
+@pytest.mark.timeout(1800)
 def test_volume_is_backed_up_and_restored_by_the_other_architecture(
     site: VolumeSite, cache: Path, node_host: BorgServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
