@@ -113,12 +113,22 @@ def _find_uncovered(config: Config, inventory: Inventory) -> Iterator[UncoveredV
     """Yield the volumes that have no backup although no exception says so."""
     dumped = {workload for workload, _ in _configured_dumps(config)}
 
+    without_dump = {
+        ref for found in inventory.servers if found.protection is Protection.NO_DUMP for ref in found.server.paths
+    }
+
     for volume in inventory.volumes:
         # The user's own dump is the way to back up a raw block device.
         users = {mount.workload for mount in volume.mounts}
         is_dumped = volume.host is None and any(without_kind(user) in dumped for user in users)
 
-        if volume.item.protection is Protection.NOT_COVERED and not is_dumped:
+        reason = ""
+        if volume.item.protection is Protection.NOT_COVERED:
+            reason = volume.item.reason
+        elif volume.options.skipped_by and volume.options.keeps_dumps and volume.ref in without_dump:
+            reason = f"its database has no dump, and {volume.options.skipped_by} leaves out its files"
+
+        if reason and not is_dumped:
             claim = inventory.storage.claims.get(volume.ref, {})
             yield UncoveredVolume(
                 namespace=volume.ref.namespace,
@@ -126,7 +136,7 @@ def _find_uncovered(config: Config, inventory: Inventory) -> Iterator[UncoveredV
                 size=fields.text(claim, "status", "capacity", "storage"),
                 storage_class=fields.text(claim, "spec", "storageClassName"),
                 used_by=tuple(sorted(user.name for user in users)),
-                reason=volume.item.reason,
+                reason=reason,
             )
 
     for released in find_released_volumes(inventory.storage.volumes.values(), inventory.storage.claims):

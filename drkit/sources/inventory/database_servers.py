@@ -24,10 +24,8 @@ from drkit.cluster.nodes.base import Node
 from drkit.cluster.views.postgres import CLUSTER_LABEL
 from drkit.common import process
 from drkit.common.errors import SourceFailed
-from drkit.common.isolated_work import run_isolated
 from drkit.common.text_format import shorten
 from drkit.common.values import Ref
-from drkit.common.watchdog import Watchdog
 from drkit.config.model import Config
 from drkit.sources.inventory.dumps import Role, ask_roles, choose_source, is_configured, try_dump
 from drkit.sources.inventory.record import DatabaseServer
@@ -40,6 +38,7 @@ from drkit.sources.inventory.server_processes import (
     find_server_processes,
 )
 from drkit.sources.inventory.storage import ClusterStorage, Mount
+from drkit.sources.inventory.time_limit import TimeLimit
 from drkit.sources.inventory.volumes import FoundVolume
 from drkit.sources.objects.gate.cluster_pods import SERVER_KINDS, without_kind
 from drkit.sources.volumes.details import parts_of_dump
@@ -131,8 +130,10 @@ def find_database_servers(
         candidate.server = candidate.server.replace(source=source)
         taken_names.add(source)
 
+    limit = TimeLimit(_PROBE_SECONDS)
+
     def probe(candidate: _Candidate) -> FoundServer:
-        return _probe(config, api, candidate, earlier.get(candidate.server.key))
+        return _probe(config, api, candidate, earlier.get(candidate.server.key), limit)
 
     with process.thread_pool(_MAX_WORKERS, "probe databases") as pool:
         found = [*pool.map(probe, candidates), *absent]
@@ -211,7 +212,9 @@ def _may_come_back(server: DatabaseServer, storage: ClusterStorage, processes: S
     return bool(mounts) and not runs_something_else
 
 
-def _probe(config: Config, api: KubeClient, candidate: _Candidate, earlier: DatabaseServer | None) -> FoundServer:
+def _probe(
+    config: Config, api: KubeClient, candidate: _Candidate, earlier: DatabaseServer | None, limit: TimeLimit
+) -> FoundServer:
     server = candidate.server
     is_wanted = is_configured(config, server)
 
@@ -221,7 +224,7 @@ def _probe(config: Config, api: KubeClient, candidate: _Candidate, earlier: Data
 
     try:
         ask = partial(_ask_instances, config, api, candidate, is_trusted=is_wanted or earlier is not None)
-        return run_isolated(Watchdog(_PROBE_SECONDS), ask)
+        return limit.run(server.workload.namespace, ask)
     except SourceFailed as error:
         _log.info("the database server in %s does not answer as it should: %s", server.workload, error.message)
         if earlier is not None or is_wanted:
@@ -269,23 +272,27 @@ def _ask_instances(config: Config, api: KubeClient, candidate: _Candidate, *, is
 
 
 def _is_only_user(instance: _Instance, server: DatabaseServer, volumes: Iterable[FoundVolume]) -> bool:
-    """Return whether no other workload can have files of its own in a server's directories."""
-    if server.preset == POSTGRES:  # it refuses to be set up in a directory that has other files
-        return True
-
+    """Return whether no other program can have files of its own in a server's directories."""
     for volume in volumes:
         directories = [PurePosixPath(path) for path in instance.paths.get(volume.ref, ())]
         for mount in volume.mounts:
             root = volume.path_of(mount)
-            is_other_writer = without_kind(mount.workload) != server.workload and mount.is_writable
-            if (
-                is_other_writer
-                and root is not None
-                and any(root.is_relative_to(directory) for directory in directories)
-            ):
+            if root is not None and any(_has_own_files(mount, root, server, directory) for directory in directories):
                 return False
 
     return True
+
+
+def _has_own_files(mount: Mount, root: PurePosixPath, server: DatabaseServer, directory: PurePosixPath) -> bool:
+    """Return whether a mount of ``root`` stands for files in a server's directory that are not in its dump."""
+    is_same_workload = without_kind(mount.workload) == server.workload
+
+    # Sidecars of the server mount its directory too. PostgreSQL refuses to be set up beside other files.
+    if root == directory:
+        return mount.is_writable and not is_same_workload and server.preset != POSTGRES
+
+    is_server = is_same_workload and mount.container == server.container
+    return root.is_relative_to(directory) and not is_server
 
 
 def _merge(instances: Iterable[_Instance]) -> _Paths:

@@ -35,6 +35,8 @@ _EXCLUDE_ANNOTATION = "drkit.dev/exclude"
 _BEFORE_ANNOTATION = "drkit.dev/before-backup"
 _AFTER_ANNOTATION = "drkit.dev/after-backup"
 _MAX_PATTERNS = 50
+_MAX_LIST_LENGTH = 4096
+"""A longer annotation is ignored. Each volume of a namespace would carry it into the descriptor."""
 
 _VELERO_LABEL = "velero.io/exclude-from-backup"
 _VELERO_ANNOTATION = "backup.velero.io/backup-volumes-excludes"
@@ -165,11 +167,16 @@ def _find_mistakes(owners: VolumeOwners) -> Iterator[str]:
     for written in _all_annotations(owners):
         if BACKUP_ANNOTATION in written and not mode_of(written):
             yield f"{owners.ref}: ignoring the annotation {BACKUP_ANNOTATION}: expected one of {', '.join(_MODES)}"
+        if len(written.get(_EXCLUDE_ANNOTATION, "")) > _MAX_LIST_LENGTH:
+            yield f"{owners.ref}: ignoring the annotation {_EXCLUDE_ANNOTATION}: it is too long"
 
     if not all(map(is_exclude_pattern, _annotated_patterns(owners))):
         yield f"{owners.ref}: ignoring a pattern in {_EXCLUDE_ANNOTATION}: expected a name in the volume's root first"
 
 
 def _split_list(text: str) -> list[str]:
+    if len(text) > _MAX_LIST_LENGTH:
+        return []
+
     items = (item.strip() for item in re.split(r"[,\n]", text))
     return [item for item in items if item]

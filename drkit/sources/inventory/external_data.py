@@ -16,12 +16,14 @@ from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object
 from drkit.cluster.views.data import ConfigMapView, SecretView
 from drkit.cluster.views.network import ServiceView
+from drkit.common.text_format import printable, shorten
 from drkit.common.values import Ref
 from drkit.sources.inventory.storage import ClusterStorage
 from drkit.sources.objects.gate.cluster_pods import ClusterPods
 from drkit.sources.objects.restore.workloads import list_containers
 from drkit.vault.points.applications import DataItem, Protection
 
+_MAX_NAME_LENGTH = 256
 _MAX_VALUE_LENGTH = 2000
 _HOST = r"(?P<host>[A-Za-z0-9][A-Za-z0-9.-]{0,252})"
 
@@ -30,11 +32,13 @@ _DATABASE_URL = re.compile(
     rf"(?:jdbc:)?(?:postgres(?:ql)?|mysql|mariadb|mongodb|rediss?|sqlserver|libsql)(?:\+\w+)?://"
     rf"(?:.*@)?{_HOST}(?:[:/?;,][^@]*)?"
 )
+_URL_PARAMETERS = re.compile(r"[?;][\w.-]+=.*", re.DOTALL)
+"""They may have a password with an @, whose end would be taken for the host."""
 _DATABASE_HOST = re.compile(rf"{_HOST}(?::\d+)?")
 _HOST_VARIABLE = re.compile(r".*(?:DB|DATABASE|POSTGRES(?:QL)?|PG|MYSQL|MARIADB|MONGO|REDIS)_*HOST(?:NAME)?")
 _BUCKET_NAME = r"(?P<bucket>[a-z0-9][a-z0-9.-]{2,62})"
 _BUCKET_URL = re.compile(rf"(?:s3|gs)://{_BUCKET_NAME}(?:/[^@]*)?")
-_BUCKET_VARIABLE = re.compile(r".*BUCKET(?:_?NAME)?")
+_BUCKET_VARIABLE = re.compile(r".*(?<!BIT)BUCKET(?:_?NAME)?")  # TOKEN_BITBUCKET has a secret
 _ENDPOINT_VARIABLE = re.compile(r".*(?:S3|AWS|MINIO|STORAGE|BUCKET).*(?:ENDPOINT|ENDPOINT_URL|HOST)")
 _ENDPOINT = re.compile(rf"(?:https?://)?{_HOST}(?:[:/][^@]*)?")
 
@@ -74,13 +78,14 @@ def find_external_data(
 
 
 def _describe(data_type: str, name: str) -> DataItem:
-    return DataItem(type=data_type, name=name, protection=Protection.NOT_COVERED, reason="it is outside the cluster")
+    shown = printable(shorten(name, _MAX_NAME_LENGTH))
+    return DataItem(type=data_type, name=shown, protection=Protection.NOT_COVERED, reason="it is outside the cluster")
 
 
 def _database_hosts(variables: Mapping[str, str]) -> Iterator[str]:
     for name, value in variables.items():
         pattern = _DATABASE_HOST if _HOST_VARIABLE.fullmatch(name) else _DATABASE_URL
-        if address := pattern.fullmatch(value):
+        if address := pattern.fullmatch(_URL_PARAMETERS.sub("", value)):
             yield address["host"]
 
 
@@ -115,7 +120,12 @@ class _PodSettings:
         for variable in fields.items(container, "env"):
             variables[fields.text(variable, "name")] = self._value(namespace, variable)
 
-        return {name.upper(): value.strip() for name, value in variables.items() if len(value) <= _MAX_VALUE_LENGTH}
+        # The time of the patterns grows with the square of the length.
+        return {
+            name.upper(): value.strip()
+            for name, value in variables.items()
+            if len(name) <= _MAX_NAME_LENGTH and len(value) <= _MAX_VALUE_LENGTH
+        }
 
     def outside_host(self, namespace: str, host: str) -> str:
         """Return where a host name leads if that is outside the cluster, and otherwise an empty string."""

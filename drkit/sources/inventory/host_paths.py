@@ -3,14 +3,13 @@
 A writable ``hostPath`` is an application's data unless it is shown to be something else:
 
 - a part of the node's system, which a new node has by itself;
-- the directory of a storage driver, or of a claim, whose data is backed up through the claims;
 - a socket, a device, or a directory in memory. The node reports that.
+
+``volumes.py`` then leaves out the directories of claims, and skips those of storage drivers and of agents of the node.
 """
 
 from __future__ import annotations
 
-import logging
-from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
@@ -25,8 +24,6 @@ from drkit.sources.inventory.storage import ClusterStorage, Mount
 from drkit.sources.objects.gate.cluster_pods import is_expected
 from drkit.sources.volumes.claims import HOST_PATH_PREFIX, HOSTNAME_LABEL, HostDirectory, affinity_hostnames
 
-_log = logging.getLogger(__name__)
-
 # From the Filesystem Hierarchy Standard 3.0, and the directories of Kubernetes, k3s and CNI.
 # A directory above one of these belongs to the system too, such as / or /var/lib. One beside them does not.
 _SYSTEM_DIRECTORIES = tuple(
@@ -36,9 +33,17 @@ _SYSTEM_DIRECTORIES = tuple(
         "/usr/bin /usr/lib /usr/lib64 /usr/libexec /usr/local/bin /usr/sbin /usr/src /usr/share/ca-certificates",
         "/etc/cni /etc/iscsi /etc/kubernetes /etc/pki /etc/rancher /etc/ssl /etc/sysctl.d /etc/systemd",
         "/opt/cni /var/lib/cni /var/lib/containerd /var/lib/docker /var/lib/kubelet /var/lib/rancher",
+        "/usr/share/zoneinfo /var/lib/dbus",
     )
     for path in group.split()
 )
+_DATA_DIRECTORIES = frozenset(
+    map(PurePosixPath, ("/run/media", "/var/lib/docker/volumes", "/var/lib/rancher/k3s/storage"))
+)
+"""They are inside the system's directories, but what is below them is data."""
+_LOG_DIRECTORY = PurePosixPath("/var/log")
+_POD_SECURITY_LABEL = "pod-security.kubernetes.io/enforce"
+_LEVELS_WITHOUT_HOST_PATHS = frozenset({"baseline", "restricted"})
 _SHARED_DIRECTORIES = frozenset(map(PurePosixPath, ("/tmp", "/var/tmp")))  # noqa: S108 - only compared
 _MEMORY_FILE_SYSTEMS = frozenset({"tmpfs", "ramfs", "devtmpfs", "proc", "sysfs", "bpf", "bpf_fs", "cgroup2fs"})
 _SPECIAL_TYPES = frozenset({"Socket", "CharDevice", "BlockDevice"})
@@ -71,7 +76,9 @@ class HostData:
     directory: HostDirectory
     is_file: bool
     is_of_node_agent: bool
-    """Whether only DaemonSets use it that also write to the node's system, as a network plugin does."""
+    """Whether only DaemonSets use it that also write to the node's system, or read its logs."""
+    is_of_storage_driver: bool
+    """Whether a pod makes mounts in it that the node must see."""
     mounts: Sequence[Mount]
     """The mounts of this path, or of a part of it, in that namespace."""
 
@@ -100,6 +107,7 @@ def find_host_data(storage: ClusterStorage, nodes: Mapping[str, Node]) -> list[H
                     directory=directory,
                     is_file=path_type is PathType.FILE,
                     is_of_node_agent=all(mount.workload in node_agents for mount in mounts),
+                    is_of_storage_driver=any(_propagates_mounts(mount, path) for mount in mounts),
                     mounts=mounts,
                 )
             )
@@ -109,45 +117,42 @@ def find_host_data(storage: ClusterStorage, nodes: Mapping[str, Node]) -> list[H
 
 def _application_mounts(storage: ClusterStorage) -> Iterator[tuple[PurePosixPath, Mount]]:
     """Yield the writable mounts whose objects do not show that they are something else than data."""
-    candidates = []
     for mount in storage.mounts:
         is_special = fields.text(mount.volume, "hostPath", "type") in _SPECIAL_TYPES
-        if mount.host_path and mount.is_writable and not is_special and not _is_system(mount.host_path):
-            candidates.append((mount.host_path, mount))
+        is_data = mount.is_writable and not is_special and not _is_forbidden(mount, storage)
+        if mount.host_path and is_data and not _is_system(mount.host_path):
+            yield mount.host_path, mount
 
-    # Only a storage driver makes mounts that the node must see. Its own namespace may mount parts of its directory.
-    driver_directories = defaultdict(set)
-    for path, mount in candidates:
-        if mount.settings.get("mountPropagation") == "Bidirectional":
-            driver_directories[mount.workload.namespace].add(path)
 
-    claim_directories = _claim_directories(storage)
-    for path, mount in candidates:
-        if _is_within(path, driver_directories[mount.workload.namespace]) or _is_within(path, claim_directories):
-            _log.info("not backing up the hostPath %s by itself: it belongs to a storage driver or a claim", path)
-        else:
-            yield path, mount
+def _is_forbidden(mount: Mount, storage: ClusterStorage) -> bool:
+    """Return whether Pod Security would refuse a template's pods with a ``hostPath``. It accepts any template."""
+    namespace = storage.namespaces.get(mount.workload.namespace, {})
+    return is_expected(mount.pod) and fields.labels(namespace).get(_POD_SECURITY_LABEL) in _LEVELS_WITHOUT_HOST_PATHS
+
+
+def _propagates_mounts(mount: Mount, path: PurePosixPath) -> bool:
+    return mount.host_path == path and mount.settings.get("mountPropagation") == "Bidirectional"
 
 
 def _find_node_agents(storage: ClusterStorage) -> set[Ref]:
     agents = set()
     for mount in storage.mounts:
-        writes_to_system = mount.is_writable and mount.host_path is not None and _is_system(mount.host_path)
-        if writes_to_system and mount.workload_kind == "DaemonSet":
+        if mount.host_path is None or mount.workload_kind != "DaemonSet":
+            continue
+
+        writes_to_system = mount.is_writable and _is_system(mount.host_path)
+        if writes_to_system or mount.host_path.is_relative_to(_LOG_DIRECTORY):
             agents.add(mount.workload)
 
     return agents
 
 
 def _is_system(path: PurePosixPath) -> bool:
+    if not _DATA_DIRECTORIES.isdisjoint(path.parents):
+        return False
+
     is_above_system = any(directory.is_relative_to(path) for directory in _SYSTEM_DIRECTORIES)
     return is_above_system or _is_within(path, _SYSTEM_DIRECTORIES) or path in _SHARED_DIRECTORIES
-
-
-def _claim_directories(storage: ClusterStorage) -> set[PurePosixPath]:
-    specs = [fields.mapping(storage.volume_of(claim), "spec") for claim in storage.claims.values()]
-    paths = (fields.text(spec, "local", "path") or fields.text(spec, "hostPath", "path") for spec in specs)
-    return {PurePosixPath(path) for path in paths if path}
 
 
 def _is_within(path: PurePosixPath, directories: Collection[PurePosixPath]) -> bool:

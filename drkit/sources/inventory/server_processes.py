@@ -14,6 +14,7 @@ import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import PurePosixPath
 from typing import NamedTuple
 
@@ -23,11 +24,13 @@ from drkit.cluster.nodes.base import Node
 from drkit.common.errors import SourceFailed
 from drkit.common.streams import PipeReader
 from drkit.sources.inventory.ask_nodes import ask_nodes
+from drkit.sources.inventory.time_limit import TimeLimit
 
 _log = logging.getLogger(__name__)
 
 POSTGRES = "postgres"
 _MAX_OUTPUT_BYTES = 1024 * 1024
+_CONTAINER_SECONDS = 20.0
 
 ContainerKey = tuple[str, str, str]
 """The namespace, the pod and the container."""
@@ -60,15 +63,16 @@ _ENGINES = {
 
 # The argument is a pattern for the names of processes. A child of such a process is passed over, because PostgreSQL has
 # one for each connection. The open files are MongoDB's lock, and InnoDB's redo log, which may be in another volume.
+# A pod chooses the names of its processes and directories, and the echo of dash would make a new line of their "\n".
 _SCRIPT = r"""
 for comm in $(grep -lxE "$1" /proc/[0-9]*/comm 2>/dev/null); do
     process=${comm%/comm}
     { read -r name <"$comm" && read -r _ _ _ parent _ <"$process/stat"; } 2>/dev/null || continue
-    if grep -qx "$name" "/proc/$parent/comm" 2>/dev/null; then continue; fi
+    if grep -qxF -e "$name" "/proc/$parent/comm" 2>/dev/null; then continue; fi
 
-    echo "process $name $(tr '\n' ' ' <"$process/cgroup")"
-    echo "directory $(readlink "$process/cwd" | head -n 1)"
-    echo "part $(readlink "$process/cwd/pg_wal" | head -n 1)"
+    printf 'process %s %s\n' "$name" "$(tr '\n' ' ' <"$process/cgroup")"
+    printf 'directory %s\n' "$(readlink "$process/cwd" | head -n 1)"
+    printf 'part %s\n' "$(readlink "$process/cwd/pg_wal" | head -n 1)"
     ls -l "$process/fd" | sed -nE 's,.* -> (/.*)/(mongod\.lock|ib_logfile0|#innodb_redo/.*)$,part \1,p'
 done 2>/dev/null
 exit 0
@@ -142,30 +146,35 @@ def find_server_processes(
             for container_id in server.container_ids:
                 by_node_and_id[node, container_id].append(server)
 
+    limit = TimeLimit(_CONTAINER_SECONDS)
     found: ServersByContainer = {}
     for container in containers:
         node = fields.text(container.pod, "spec", "nodeName")
         if container.id and node in outputs:
             found[container.key] = by_node_and_id[node, container.id]
-        elif not container.id and (inside := _ask_container(api, container, pattern)) is not None:
+        elif not container.id and (inside := _ask_container(api, container, pattern, limit)) is not None:
             found[container.key] = list(parse_processes(inside))
 
     return found
 
 
-def _ask_container(api: KubeClient, container: Container, pattern: str) -> str | None:
+def _ask_container(api: KubeClient, container: Container, pattern: str, limit: TimeLimit) -> str | None:
     try:
-        with api.execute(*container.key, ["sh", "-c", _SCRIPT, "sh", pattern]) as running:
-            reader = PipeReader(running.fileno())
-            output = b""
-            while len(output) < _MAX_OUTPUT_BYTES and (block := reader.read(_MAX_OUTPUT_BYTES)):
-                output += block
-
-            if len(output) < _MAX_OUTPUT_BYTES:
-                running.finish()
+        return limit.run(fields.namespace(container.pod), partial(_run_script, api, container, pattern))
     except SourceFailed as error:
         _log.info("cannot look for a database server in %s: %s", "/".join(container.key), error.message)
         return None
+
+
+def _run_script(api: KubeClient, container: Container, pattern: str) -> str:
+    with api.execute(*container.key, ["sh", "-c", _SCRIPT, "sh", pattern]) as running:
+        reader = PipeReader(running.fileno())
+        output = b""
+        while len(output) < _MAX_OUTPUT_BYTES and (block := reader.read(_MAX_OUTPUT_BYTES)):
+            output += block
+
+        if len(output) < _MAX_OUTPUT_BYTES:
+            running.finish()
 
     return output.decode(errors="replace")
 

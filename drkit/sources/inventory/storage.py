@@ -6,10 +6,12 @@ keeps its data and its annotations.
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import islice
 from pathlib import PurePosixPath
 
 from drkit.cluster.kube import fields
@@ -27,6 +29,10 @@ from drkit.sources.objects.restore.workloads import controller_identity, list_co
 from drkit.sources.volumes.claims import CLAIMS, VOLUMES, claim_key, mounted_host_path, pod_claims
 
 _WORKLOAD_KINDS = ("Deployment", "StatefulSet", "DaemonSet", "CronJob", "Job")
+_OBJECT_NAME = re.compile(r"[a-z0-9][a-z0-9.-]{0,252}")
+_MAX_EXPECTED_PODS = 20
+"""Of one StatefulSet, which may ask for billions. Its existing pods all count."""
+_MAX_PATH_LENGTH = 4096
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -68,11 +74,15 @@ class Mount:
         name = pod_claims(self.pod).get(self.volume["name"])
         return Ref(self.workload.namespace, name) if name else None
 
-    @property
+    @cached_property
     def host_path(self) -> PurePosixPath | None:
         """The directory or file of the node that the container gets, for a volume of the type ``hostPath``."""
         path = fields.text(self.volume, "hostPath", "path")
-        return mounted_host_path(path, self.settings) if path else None
+
+        # The API server accepts paths that no node can have, and that no command can take as an argument.
+        written = path + self.sub_path
+        is_possible = len(written) < _MAX_PATH_LENGTH and "\0" not in written
+        return mounted_host_path(path, self.settings) if path and is_possible else None
 
     @property
     def sub_path(self) -> str:
@@ -94,7 +104,10 @@ class ClusterStorage:
 
     @cached_property
     def mounts(self) -> list[Mount]:
-        expected = [pod for workload in self.workloads.values() for pod in expected_pods(workload)]
+        expected: list[Object] = []
+        for workload in self.workloads.values():
+            expected += islice(expected_pods(workload), _MAX_EXPECTED_PODS)
+
         return [mount for pod in (*self.pods, *expected) for mount in self._mounts_of(pod)]
 
     @cached_property
@@ -134,6 +147,12 @@ class ClusterStorage:
     def _outermost_workload(self, pod: Object) -> Ref:
         """Return the pod's workload. For a Job, that is its CronJob if it has one."""
         workload = workload_of(pod)
+
+        # The author of a pod can write anything into its ownerReferences.
+        _, name = split_workload(workload)
+        if not _OBJECT_NAME.fullmatch(name):
+            return Ref(workload.namespace, f"Pod/{fields.name(pod)}")
+
         if workload not in self.workloads:
             return workload
 

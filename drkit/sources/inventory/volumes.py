@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import PurePosixPath
 
@@ -14,7 +14,7 @@ from drkit.config.model import Config
 from drkit.sources.inventory.exceptions import VolumeOptions, VolumeOwners, find_options
 from drkit.sources.inventory.host_paths import HostData
 from drkit.sources.inventory.storage import ClusterStorage, Mount
-from drkit.sources.volumes.claims import HostDirectory
+from drkit.sources.volumes.claims import HostDirectory, affinity_hostnames, is_bound
 from drkit.vault.points.applications import DataItem, Protection
 
 
@@ -45,8 +45,46 @@ class FoundVolume:
 
 def find_volumes(config: Config, storage: ClusterStorage, host_data: Sequence[HostData]) -> list[FoundVolume]:
     """Return the volumes of the applications, except the claims that have no volume yet and those of CloudNativePG."""
-    host_volumes = [_describe_host_data(config, storage, data) for data in host_data]
-    return [*_find_claims(config, storage), *_share_directories(host_volumes)]
+    claims = list(_find_claims(config, storage))
+    directories = list(
+        _claim_directories(storage, skipped={volume.ref for volume in claims if not volume.is_backed_up})
+    )
+
+    outside_claims = [data for data in host_data if not any(directory.covers(data) for directory in directories)]
+    host_volumes = [_describe_host_data(config, storage, data) for data in outside_claims]
+    return [*claims, *_share_directories(host_volumes)]
+
+
+@dataclass(frozen=True, kw_only=True)
+class _ClaimDirectory:
+    """The directory of a claim's local volume."""
+
+    claim: Ref
+    path: PurePosixPath
+    nodes: Collection[str]
+    """Empty if it may be on any node."""
+    is_skipped: bool
+
+    def covers(self, data: HostData) -> bool:
+        """Return whether the claim decides about a ``hostPath``. It cannot skip the data of another namespace."""
+        if self.is_skipped and self.claim.namespace != data.ref.namespace:
+            return False
+
+        is_on_same_node = not self.nodes or data.directory.node in self.nodes
+        return is_on_same_node and PurePosixPath(data.directory.path).is_relative_to(self.path)
+
+
+def _claim_directories(storage: ClusterStorage, skipped: Collection[Ref]) -> Iterator[_ClaimDirectory]:
+    for ref, claim in storage.claims.items():
+        volume = storage.volume_of(claim)
+        path = fields.text(volume, "spec", "local", "path") or fields.text(volume, "spec", "hostPath", "path")
+        if not path or not is_bound(claim, volume):
+            continue
+
+        # The hostname label of a node may differ from its name, which the claim's pods have.
+        nodes = {mount.node for mount in storage.mounts_by_claim.get(ref, ()) if mount.node}
+        nodes.update(affinity_hostnames(volume["spec"]))
+        yield _ClaimDirectory(claim=ref, path=PurePosixPath(path), nodes=nodes, is_skipped=ref in skipped)
 
 
 def _find_claims(config: Config, storage: ClusterStorage) -> Iterator[FoundVolume]:
@@ -89,6 +127,8 @@ def _describe_host_data(config: Config, storage: ClusterStorage, data: HostData)
     item = DataItem(type="hostPath", name=str(data.directory), protection=Protection.FILES)
     if options.skipped_by:
         item = item.replace(protection=Protection.SKIPPED, reason=f"by {options.skipped_by}")
+    elif data.is_of_storage_driver and not options.is_requested:
+        item = item.replace(protection=Protection.SKIPPED, reason="it is the directory of a storage driver")
     elif data.is_of_node_agent and not options.is_requested:
         item = item.replace(protection=Protection.SKIPPED, reason="it is the state of an agent of the node")
     elif data.is_file:

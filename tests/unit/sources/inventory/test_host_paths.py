@@ -33,6 +33,17 @@ def backed_up(call: DiscoveryCall) -> list[str]:
     return [str(source.host) for source in claim_sources(call) if source.host]
 
 
+def local_volume(path: Path, node: str = NODE) -> Object:
+    """Return the volume of the claim ``shop/data``."""
+    on_node = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": [node]}]}
+    spec = {
+        "local": {"path": str(path)},
+        "claimRef": {"namespace": "shop", "name": "data"},
+        "nodeAffinity": {"required": {"nodeSelectorTerms": [on_node]}},
+    }
+    return thing("PersistentVolume", "pv-data", spec=spec)
+
+
 def test_outermost_writable_directory_is_backed_up_once(disk: Path) -> None:
     call = on_nodes(
         workload("shop/web", pod_spec(f"{disk}/app/uploads", f"{disk}/app/")),
@@ -71,9 +82,23 @@ def test_storage_drivers_claims_and_pipes_are_no_further_data(disk: Path) -> Non
         workload("storage/engine", pod_spec(f"{disk}/driver/engine", f"{disk}/pipe")),
         workload("shop/web", pod_spec(f"{disk}/claim/photos")),
         claim("shop/data"),
-        thing("PersistentVolume", "pv-data", spec={"local": {"path": f"{disk}/claim"}}),
+        local_volume(disk / "claim"),
     )
-    assert protections(call) == {"shop/data": "files"}
+    assert protections(call) == {
+        "shop/data": "files",
+        f"storage/{NODE}:{disk}/driver": "skipped: it is the directory of a storage driver",
+    }
+
+
+def test_claim_covers_only_what_its_backup_has(disk: Path) -> None:
+    web = workload("blog/web", pod_spec(f"{disk}/app/uploads", node=NODE))
+    skipped = claim("shop/data", annotations={"drkit.dev/backup": "skip"})
+    uploads = [f"{NODE}:{disk}/app/uploads"]
+
+    assert backed_up(on_nodes(web, claim("shop/data"), local_volume(disk))) == []
+    assert backed_up(on_nodes(web, skipped, local_volume(disk))) == uploads
+    assert backed_up(on_nodes(web, claim("other/data"), local_volume(disk))) == uploads
+    assert backed_up(on_nodes(web, claim("shop/data"), local_volume(disk, node="other"))) == uploads
 
 
 def test_agent_of_the_node_is_named_and_can_ask_for_a_backup(disk: Path) -> None:
@@ -106,3 +131,40 @@ def test_single_file_is_named_as_not_covered(disk: Path) -> None:
 
     (volume,) = report_inventory(on_nodes(workload("edge/proxy", pod_spec(f"{disk}/acme.json")))).uncovered
     assert (volume.used_by, volume.reason) == (("Deployment/proxy",), "it is a single file; mount its directory")
+
+
+@pytest.mark.parametrize(
+    ("path", "is_data"),
+    [
+        ("/var/lib/rancher/k3s/storage/shop", True),
+        ("/var/lib/docker/volumes/shop/_data", True),
+        ("/run/media/admin/disk", True),
+        ("/var/lib/rancher/k3s/storage", False),
+        ("/usr/share/zoneinfo/Europe/Berlin", False),
+    ],
+)
+def test_data_inside_the_directories_of_the_system_is_backed_up(path: str, *, is_data: bool) -> None:
+    assert bool(backed_up(on_nodes(workload("shop/web", pod_spec(path, node="down"))))) == is_data
+
+
+def test_collector_of_logs_is_an_agent_of_the_node(disk: Path) -> None:
+    spec = pod_spec(f"{disk}/app", "/var/log/pods")
+    spec["containers"][0]["volumeMounts"][1]["readOnly"] = True
+
+    call = on_nodes(workload("logs/collector", spec, "DaemonSet"))
+    assert list(protections(call).values()) == ["skipped: it is the state of an agent of the node"]
+
+
+def test_template_that_can_have_no_pod_does_not_take_over_a_directory(disk: Path) -> None:
+    call = on_nodes(
+        thing("Namespace", "guest", labels={"pod-security.kubernetes.io/enforce": "baseline"}),
+        workload("guest/web", pod_spec(str(disk))),
+        workload("shop/web", pod_spec(f"{disk}/app")),
+    )
+    assert [source.claim.namespace for source in claim_sources(call)] == ["shop"]
+
+
+@pytest.mark.parametrize("path", ["/srv/\0", "/srv/" + "a" * 200_000], ids=["NUL", "long"])
+def test_impossible_path_costs_no_other_backup(disk: Path, path: str) -> None:
+    call = on_nodes(workload("guest/web", pod_spec(path)), workload("shop/web", pod_spec(f"{disk}/app")))
+    assert backed_up(call) == [f"{NODE}:{disk}/app"]

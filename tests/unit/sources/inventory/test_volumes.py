@@ -133,3 +133,17 @@ def test_volumes_of_the_last_backup_fail_if_the_claims_cannot_be_listed() -> Non
 
         record_inventory(discovery(DATA))
         assert failed_sources() == ["volumes/shop/data"]
+
+
+def test_stateful_set_with_billions_of_replicas_is_no_burden() -> None:
+    huge = workload("shop/web", pod_spec("data"), "StatefulSet")
+    huge["spec"]["replicas"] = 2**31 - 1
+
+    assert protections(discovery(DATA, huge)) == {"shop/data": "files"}
+
+
+def test_overlong_list_of_patterns_leaves_nothing_out() -> None:
+    call = discovery(claim("shop/data", annotations={"drkit.dev/exclude": "cache," + "a" * 200_000}))
+
+    assert [source.exclude for source in claim_sources(call)] == [()]
+    assert report_inventory(call).warnings == ("shop/data: ignoring the annotation drkit.dev/exclude: it is too long",)
