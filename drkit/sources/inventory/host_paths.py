@@ -22,6 +22,7 @@ from drkit.common.values import Ref
 from drkit.sources.inventory.ask_nodes import ask_nodes
 from drkit.sources.inventory.storage import ClusterStorage, Mount
 from drkit.sources.objects.gate.cluster_pods import is_expected
+from drkit.sources.objects.restore.workloads import controller_identity
 from drkit.sources.volumes.claims import HOST_PATH_PREFIX, HOSTNAME_LABEL, HostDirectory, affinity_hostnames
 
 # From the Filesystem Hierarchy Standard 3.0, and the directories of Kubernetes, k3s and CNI.
@@ -78,7 +79,7 @@ class HostData:
     is_of_node_agent: bool
     """Whether only DaemonSets use it that also write to the node's system, or read its logs."""
     is_of_storage_driver: bool
-    """Whether a pod makes mounts in it that the node must see."""
+    """Whether a pod makes mounts in it that the node must see, or it has the state of such a driver's servers."""
     mounts: Sequence[Mount]
     """The mounts of this path, or of a part of it, in that namespace."""
 
@@ -92,11 +93,14 @@ def find_host_data(storage: ClusterStorage, nodes: Mapping[str, Node]) -> list[H
 
     types_by_node = _read_types(nodes.values(), paths)
     node_agents = _find_node_agents(storage)
+    storage_servers = _find_storage_servers(storage)
 
     found = []
     for (namespace, path), mounts in sorted(mounts_by_path.items()):
         types = _types_where_used(path, mounts, types_by_node)
         is_on_every_node = any(mount.workload_kind == "DaemonSet" for mount in mounts)
+        has_driver_mounts = any(_propagates_mounts(mount) and mount.host_path == path for mount in mounts)
+        has_driver_state = all(mount.workload in storage_servers for mount in mounts)
 
         for node, path_type in sorted(types.items()):
             name = _source_name(path, node if is_on_every_node or len(types) > 1 else "")
@@ -107,7 +111,7 @@ def find_host_data(storage: ClusterStorage, nodes: Mapping[str, Node]) -> list[H
                     directory=directory,
                     is_file=path_type is PathType.FILE,
                     is_of_node_agent=all(mount.workload in node_agents for mount in mounts),
-                    is_of_storage_driver=any(_propagates_mounts(mount, path) for mount in mounts),
+                    is_of_storage_driver=has_driver_mounts or has_driver_state,
                     mounts=mounts,
                 )
             )
@@ -130,8 +134,18 @@ def _is_forbidden(mount: Mount, storage: ClusterStorage) -> bool:
     return is_expected(mount.pod) and fields.labels(namespace).get(_POD_SECURITY_LABEL) in _LEVELS_WITHOUT_HOST_PATHS
 
 
-def _propagates_mounts(mount: Mount, path: PurePosixPath) -> bool:
-    return mount.host_path == path and mount.settings.get("mountPropagation") == "Bidirectional"
+def _propagates_mounts(mount: Mount) -> bool:
+    return mount.settings.get("mountPropagation") == "Bidirectional"
+
+
+def _find_storage_servers(storage: ClusterStorage) -> set[Ref]:
+    """Return the workloads that an operator runs beside a storage driver. Their state describes the old disks."""
+    namespaces = {mount.workload.namespace for mount in storage.mounts if _propagates_mounts(mount)}
+    return {
+        ref
+        for ref, workload in storage.workloads.items()
+        if ref.namespace in namespaces and controller_identity(workload)
+    }
 
 
 def _find_node_agents(storage: ClusterStorage) -> set[Ref]:

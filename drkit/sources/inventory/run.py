@@ -133,9 +133,9 @@ def _take_inventory(call: DiscoveryCall) -> Inventory:
     last = last_inventory(config).read() or InventoryRecord()
 
     storage = read_storage(api)
-    volumes = find_volumes(config, storage, find_host_data(storage, nodes))
-    servers = find_database_servers(config, api, nodes, storage, volumes, last.servers)
     clusters = dict(_find_cnpg_clusters(config, api, storage))
+    volumes = find_volumes(config, storage, find_host_data(storage, nodes), clusters)
+    servers = find_database_servers(config, api, nodes, storage, volumes, last.servers)
 
     return Inventory(storage=storage, volumes=volumes, servers=servers, clusters=clusters)
 

@@ -11,7 +11,6 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from itertools import islice
 from pathlib import PurePosixPath
 
 from drkit.cluster.kube import fields
@@ -30,8 +29,6 @@ from drkit.sources.volumes.claims import CLAIMS, VOLUMES, claim_key, mounted_hos
 
 _WORKLOAD_KINDS = ("Deployment", "StatefulSet", "DaemonSet", "CronJob", "Job")
 _OBJECT_NAME = re.compile(r"[a-z0-9][a-z0-9.-]{0,252}")
-_MAX_EXPECTED_PODS = 20
-"""Of one StatefulSet, which may ask for billions. Its existing pods all count."""
 _MAX_PATH_LENGTH = 4096
 
 
@@ -104,10 +101,7 @@ class ClusterStorage:
 
     @cached_property
     def mounts(self) -> list[Mount]:
-        expected: list[Object] = []
-        for workload in self.workloads.values():
-            expected += islice(expected_pods(workload), _MAX_EXPECTED_PODS)
-
+        expected = [pod for workload in self.workloads.values() for pod in expected_pods(workload)]
         return [mount for pod in (*self.pods, *expected) for mount in self._mounts_of(pod)]
 
     @cached_property

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import PurePosixPath
@@ -31,7 +32,7 @@ class FoundVolume:
 
     @property
     def is_backed_up(self) -> bool:
-        """Whether it is a source of its own. A ``hostPath`` may be inside the source of another namespace."""
+        """Whether it is a source of its own. A ``hostPath`` may be the source of another namespace."""
         return self.item.protection is Protection.FILES and self.item.source == f"volumes/{self.ref}"
 
     def path_of(self, mount: Mount) -> PurePosixPath | None:
@@ -43,16 +44,18 @@ class FoundVolume:
         return PurePosixPath(mount.sub_path)
 
 
-def find_volumes(config: Config, storage: ClusterStorage, host_data: Sequence[HostData]) -> list[FoundVolume]:
+def find_volumes(
+    config: Config, storage: ClusterStorage, host_data: Sequence[HostData], cnpg_clusters: Collection[Ref]
+) -> list[FoundVolume]:
     """Return the volumes of the applications, except the claims that have no volume yet and those of CloudNativePG."""
-    claims = list(_find_claims(config, storage))
-    directories = list(
-        _claim_directories(storage, skipped={volume.ref for volume in claims if not volume.is_backed_up})
-    )
+    claims = list(_find_claims(config, storage, cnpg_clusters))
+    skipped = {volume.ref for volume in claims if not volume.is_backed_up}
+    directories = list(_claim_directories(storage, skipped))
 
     outside_claims = [data for data in host_data if not any(directory.covers(data) for directory in directories)]
-    host_volumes = [_describe_host_data(config, storage, data) for data in outside_claims]
-    return [*claims, *_share_directories(host_volumes)]
+    host_volumes = _share_directories([_describe_host_data(config, storage, data) for data in outside_claims])
+
+    return [*claims, *(_without_inner_sources(volume, host_volumes, directories) for volume in host_volumes)]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -87,7 +90,7 @@ def _claim_directories(storage: ClusterStorage, skipped: Collection[Ref]) -> Ite
         yield _ClaimDirectory(claim=ref, path=PurePosixPath(path), nodes=nodes, is_skipped=ref in skipped)
 
 
-def _find_claims(config: Config, storage: ClusterStorage) -> Iterator[FoundVolume]:
+def _find_claims(config: Config, storage: ClusterStorage, cnpg_clusters: Collection[Ref]) -> Iterator[FoundVolume]:
     for ref, claim in sorted(storage.claims.items()):
         if not fields.text(claim, "spec", "volumeName"):
             continue
@@ -97,8 +100,9 @@ def _find_claims(config: Config, storage: ClusterStorage) -> Iterator[FoundVolum
         owners = VolumeOwners(ref=ref, namespace=namespace, mounts=mounts, claim=claim, volume=storage.volume_of(claim))
         options = find_options(config, owners)
 
-        # CloudNativePG's claims are listed as its databases.
-        belongs_to_no_application = CLUSTER_LABEL in fields.labels(claim) or config.is_own_claim(ref)
+        # CloudNativePG's claims are listed as its databases. A claim keeps the label when its Cluster is deleted.
+        cnpg_cluster = Ref(ref.namespace, fields.labels(claim).get(CLUSTER_LABEL, ""))
+        belongs_to_no_application = cnpg_cluster in cnpg_clusters or config.is_own_claim(ref)
         if belongs_to_no_application and not options.is_named:
             continue
 
@@ -141,19 +145,46 @@ def _describe_host_data(config: Config, storage: ClusterStorage, data: HostData)
 
 def _share_directories(volumes: Sequence[FoundVolume]) -> list[FoundVolume]:
     """Back up a directory that several namespaces use only once. None of them may leave out files of the others."""
-    shared = {volume.ref: volume for volume in volumes}
+    backed_up = [volume for volume in volumes if volume.is_backed_up]
 
-    owners: dict[tuple[str, PurePosixPath], Ref] = {}
-    directories = [(volume.host, volume) for volume in volumes if volume.host and volume.is_backed_up]
-    for host, volume in sorted(directories, key=lambda pair: (PurePosixPath(pair[0].path), pair[1].ref)):
-        path = PurePosixPath(host.path)
-        owner = next((owners[host.node, up] for up in (path, *path.parents) if (host.node, up) in owners), None)
-        if owner is None:
-            owners[host.node, path] = volume.ref
-            continue
+    shared = []
+    for volume in volumes:
+        same = [other.ref for other in backed_up if _place(other) == _place(volume)]
+        is_seen_by_others = len(same) > 1 or any(_path_inside(other, *_place(volume)) for other in backed_up)
 
-        shared[volume.ref] = replace(volume, item=volume.item.replace(source=f"volumes/{owner}"))
-        if not shared[owner].options.is_named:
-            shared[owner] = replace(shared[owner], options=replace(shared[owner].options, exclude=()))
+        if not volume.is_backed_up:
+            shared.append(volume)
+        elif volume.ref != min(same):
+            shared.append(replace(volume, item=volume.item.replace(source=f"volumes/{min(same)}")))
+        elif is_seen_by_others and not volume.options.is_named:
+            shared.append(replace(volume, options=replace(volume.options, exclude=())))
+        else:
+            shared.append(volume)
 
-    return list(shared.values())
+    return shared
+
+
+def _without_inner_sources(
+    volume: FoundVolume, host_volumes: Sequence[FoundVolume], directories: Sequence[_ClaimDirectory]
+) -> FoundVolume:
+    """Leave out the directories inside a ``hostPath`` that are backed up by themselves, with their own options."""
+    places = [_place(other) for other in host_volumes if other.is_backed_up]
+    for directory in directories:
+        if not directory.is_skipped:
+            places += [(node, directory.path) for node in directory.nodes]
+
+    inner_paths = {path for node, inner in places if (path := _path_inside(volume, node, inner))}
+    exclude = (*volume.options.exclude, *sorted(map(glob.escape, inner_paths)))
+    return replace(volume, options=replace(volume.options, exclude=exclude))
+
+
+def _place(volume: FoundVolume) -> tuple[str, PurePosixPath]:
+    """Return the node and the path of a ``hostPath``."""
+    assert volume.host  # noqa: S101 - narrows the type
+    return volume.host.node, PurePosixPath(volume.host.path)
+
+
+def _path_inside(volume: FoundVolume, node: str, path: PurePosixPath) -> str:
+    """Return a directory's path from the root of a ``hostPath``, or an empty string if it is not below that root."""
+    own_node, root = _place(volume)
+    return str(path.relative_to(root)) if node == own_node and root in path.parents else ""

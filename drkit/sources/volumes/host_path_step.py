@@ -12,7 +12,7 @@ from drkit.sources.volumes.claim_access import VolumeDirectory
 from drkit.sources.volumes.details import VolumeDetails
 from drkit.sources.volumes.disk import require_disk
 from drkit.sources.volumes.steps import MergeFiles, choose_node, has_files
-from drkit.steps.base import RestoreContext, StepCall
+from drkit.steps.base import ConcurrencyLimit, RestoreContext, StepCall
 from drkit.steps.plan_contents import DataLocation, PlannedChange
 from drkit.steps.request import FROM_BACKUP
 from drkit.target.admin_api import admin_api
@@ -27,6 +27,8 @@ class RestoreHostPath(MergeFiles):
     """
 
     action = "restore-host-path"
+    # One hostPath may be inside another. And the loads of claims may wait for a storage server that needs this step.
+    limit = ConcurrencyLimit("host paths", 1)
 
     path: str
 

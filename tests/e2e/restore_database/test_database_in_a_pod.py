@@ -340,7 +340,7 @@ def test_init_undo_and_a_killed_undo(
         set_up_postgres()
     else:
         output = drkit(*INIT, "--spare", "192.0.2.7", "--dns-command", "true").output
-        assert ("a dump of default/db" in output, "the files of" in output) == (True, False)
+        assert re.search(r"MariaDB db +dump", output)
     take_escrow_away()
     drkit("status")
     assert "in a pod of default/db" in drkit("restore", "--to", "new-cluster", "--plan").stdout

@@ -32,6 +32,9 @@ WORKLOAD_KINDS: Final = {
 SERVER_KINDS: Final = ("Deployment", "StatefulSet", "DaemonSet")
 """The kinds of workload in whose pods a restore can load a dump."""
 
+_MAX_REPLICAS = 200
+"""The expected pods of one StatefulSet, which may ask for billions. Its existing pods all count."""
+
 
 class ClusterPods:
     """A cluster at one moment. Each kind is listed once, when it is first needed."""
@@ -91,7 +94,7 @@ def expected_pods(workload: Object) -> Iterator[Object]:
         return
 
     first_ordinal = fields.integer(workload, "spec", "ordinals", "start")
-    replicas = max(fields.integer(workload, "spec", "replicas"), 1)
+    replicas = min(max(fields.integer(workload, "spec", "replicas"), 1), _MAX_REPLICAS)
     for ordinal in range(first_ordinal, first_ordinal + replicas):
         pod_name = f"{name}-{ordinal}"
         volumes = [*fields.items(spec, "volumes"), *_generated_volumes(workload, pod_name)]

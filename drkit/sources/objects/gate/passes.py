@@ -51,7 +51,7 @@ class PodVerdicts:
 
         used = self._data_users.get(object_identity(pod), [])
         is_all_loaded = bool(used) and all(data.key in self._loaded for data in used)
-        if is_all_loaded and (self._is_called_by_server(pod) or self._required.is_component(pod)):
+        if is_all_loaded and self._is_needed_early(pod, used):
             return []
 
         if self._gate.stage is not GateStage.RESTORING:
@@ -120,6 +120,14 @@ class PodVerdicts:
                 f"system:serviceaccount:{namespace}:{name}" for namespace, name in self._required.provisioners
             ),
         )
+
+    def _is_needed_early(self, pod: Object, used: Sequence[AwaitedData]) -> bool:
+        """Return whether the restore of other data may wait for a pod that has data of its own."""
+        has_only_node_state = all(data.location.host_path for data in used)
+        if has_only_node_state and pod in self._required:
+            return True
+
+        return self._is_called_by_server(pod) or self._required.is_component(pod)
 
     def _is_server(self, pod: Object) -> bool:
         return any(belongs_to(pod, server) for server in self._gate.servers)

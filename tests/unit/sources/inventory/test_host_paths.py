@@ -48,13 +48,27 @@ def test_outermost_writable_directory_is_backed_up_once(disk: Path) -> None:
     call = on_nodes(
         workload("shop/web", pod_spec(f"{disk}/app/uploads", f"{disk}/app/")),
         workload("shop/reader", pod_spec(str(disk), readOnly=True)),
-        workload("files/browser", pod_spec(f"{disk}/app", subPath="uploads")),
+        workload("tools/browser", pod_spec(str(disk), subPath="app")),
     )
 
     (source,) = claim_sources(call)
     assert str(source.host) == f"{NODE}:{disk}/app"
     assert source.name == f"volumes/shop/hostpath_var_tmp_{disk.name.replace('_', '%5F')}_app"
     assert [item.source for app in report_inventory(call).applications for item in app.data] == [source.name] * 2
+
+
+def test_directory_inside_another_is_backed_up_once_with_its_own_options(disk: Path) -> None:
+    annotations = {"drkit.dev/backup": "stop", "drkit.dev/exclude": "*"}
+    call = on_nodes(
+        workload("files/browser", pod_spec(str(disk))),
+        workload("blog/web", pod_spec(f"{disk}/app/uploads"), on_pods=annotations),
+        claim("shop/data"),
+        local_volume(disk / "claim[1]"),
+    )
+
+    inner, outer = (source for source in claim_sources(call) if source.host)
+    assert (inner.claim.namespace, inner.stop, inner.exclude) == ("blog", True, ())
+    assert outer.exclude == ("app/uploads", "claim[[]1]")
 
 
 def test_one_namespace_leaves_out_nothing_that_another_one_uses(disk: Path) -> None:
@@ -88,6 +102,15 @@ def test_storage_drivers_claims_and_pipes_are_no_further_data(disk: Path) -> Non
         "shop/data": "files",
         f"storage/{NODE}:{disk}/driver": "skipped: it is the directory of a storage driver",
     }
+
+
+def test_state_of_a_storage_operator_is_not_brought_to_new_disks(disk: Path) -> None:
+    owner = {"kind": "DiskCluster", "name": "disks", "controller": True}
+    monitor = workload("storage/monitor", pod_spec(f"{disk}/app"), ownerReferences=[owner])
+    plugin = workload("storage/plugin", pod_spec("/var/lib/kubelet", mountPropagation="Bidirectional"), "DaemonSet")
+
+    assert list(protections(on_nodes(monitor)).values()) == ["files"]
+    assert list(protections(on_nodes(monitor, plugin)).values()) == ["skipped: it is the directory of a storage driver"]
 
 
 def test_claim_covers_only_what_its_backup_has(disk: Path) -> None:

@@ -231,6 +231,24 @@ def test_only_pods_that_the_restore_needs_start_as_soon_as_their_volume_is_loade
     assert held(decide(gate, *objects, loaded=(FILES,)), ListedObjects(*objects)) == {"web"}
 
 
+def test_helper_of_a_storage_driver_starts_as_soon_as_its_host_path_is_restored() -> None:
+    state = AwaitedData(source="volumes/disks/hostpath_srv", location=DataLocation(host_path="/srv"))
+    with_state = {
+        "volumes": [{"name": "state", "hostPath": {"path": "/srv"}}],
+        "containers": [{"name": "main", "volumeMounts": [{"name": "state"}]}],
+    }
+    objects = [
+        workload("disks/driver", serviceAccountName="driver"),
+        *cluster_role("disks/driver", "", "persistentvolumes", "create"),
+        workload("disks/server", **with_state),
+        workload("shop/web", **with_state),
+    ]
+    gate = Gate(stage=GateStage.REBUILDING, awaits=(state,))
+
+    assert held(decide(gate, *objects), ListedObjects(*objects)) == {"server", "web"}
+    assert held(decide(gate, *objects, loaded=(state,)), ListedObjects(*objects)) == {"web"}
+
+
 def test_storage_driver_runs_no_scheduled_backups_during_a_rebuild() -> None:
     objects = [
         workload("disks/driver", serviceAccountName="driver"),
