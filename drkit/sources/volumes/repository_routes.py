@@ -38,6 +38,8 @@ _MAX_REQUEST_BYTES = 32 * 1024**2
 _EXIT_SECONDS = 30.0
 NODE_CONNECT_SECONDS = 5
 """A firewall drops packets without an answer. The relay always works, so a node need not wait long."""
+_LINGER_AFTER_FAILURE = shlex.join(["sh", "-c", '"$@" || { sleep 1; exit 255; }', "sh"])
+"""Borg stops reading ssh's messages when ssh's output ends. Without them, a firewall looks like a lost connection."""
 
 _RELAYED_METHODS = (
     b"negotiate",
@@ -160,7 +162,8 @@ class DirectRoute(Route):
         known_hosts = "".join(f"{host_keys.known_hosts_name(host, port)} {key.kind} {key.key}\n" for key in trusted)
 
         public_key = f"{self._key.get_name()} {self._key.get_base64()}"
-        shell = borg_command.remote_shell(VaultSsh(), connect_seconds=NODE_CONNECT_SECONDS)
+        ssh = borg_command.remote_shell(VaultSsh(), connect_seconds=NODE_CONNECT_SECONDS)
+        shell = f"{_LINGER_AFTER_FAILURE} {ssh}"
         return replace(access, shell=shell, login=(public_key, known_hosts))
 
     def sign(self, data: str) -> str:
