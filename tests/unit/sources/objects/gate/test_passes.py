@@ -233,7 +233,7 @@ def test_only_pods_that_the_restore_needs_start_as_soon_as_their_volume_is_loade
 
 def test_helper_of_a_storage_driver_starts_as_soon_as_its_host_path_is_restored() -> None:
     state = AwaitedData(source="volumes/disks/hostpath_srv", location=DataLocation(host_path="/srv"))
-    with_state = {
+    with_state: Object = {
         "volumes": [{"name": "state", "hostPath": {"path": "/srv"}}],
         "containers": [{"name": "main", "volumeMounts": [{"name": "state"}]}],
     }
