@@ -120,14 +120,17 @@ def set_secret(cluster: Plane, name: str, **values: str) -> None:
     cluster.make([{"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": values}])
 
 
-def set_up(pod: CommandPod, monkeypatch: pytest.MonkeyPatch) -> None:
+def set_up(pod: CommandPod, monkeypatch: pytest.MonkeyPatch, preset: str) -> None:
+    """Run ``init`` with an entry for the server. The inventory does not find it, because its pod is on no node."""
     monkeypatch.setenv("PATH", pod.env["PATH"].partition(":")[0], prepend=":")
-    drkit(*INIT, "--spare", "192.0.2.7", "--dns-command", "true")
-
-
-def set_up_postgres() -> None:
     drkit("init", "--config-only", "--vault", "backups")
-    update_config(find_config(None), {("databases",): [{"workload": "default/db"}]})
+
+    entry = {"workload": "default/db"}
+    if preset == "postgres":
+        update_config(find_config(None), {("databases",): [entry]})
+    else:
+        update_config(find_config(None), {("command_sources",): [{**entry, "preset": preset}]})
+
     drkit(*INIT, "--spare", "192.0.2.7", "--dns-command", "true", "--skip-volume", "default/data")
 
 
@@ -170,7 +173,7 @@ def test_password_goes_back_with_its_secret(
     sql("create table note as select 'good' as body")
     cluster.kubectl("create", "secret", "generic", "db", f"--from-literal=password={PASSWORD}")
     deploy(cluster, image)
-    set_up_postgres()
+    set_up(pod, monkeypatch, image)
 
     sql("drop table note")
     drkit("undo", "database/default/db/postgres:note", "--as", "earlier")
@@ -201,7 +204,7 @@ def test_init_turns_on_wal_archiving_and_an_undo_goes_to_any_second(
     pod.env["POSTGRES_PASSWORD"] = PASSWORD
     sql("create table note as select 'dumped' as body")
     deploy(cluster, image)
-    set_up_postgres()
+    set_up(pod, monkeypatch, image)
 
     monkeypatch.setattr("drkit.setup.offer_wal.can_run_scheduler", lambda _: True)  # this test archives by hand
     assert "added: WAL archiving of default/db" in drkit("init").output
@@ -227,7 +230,7 @@ def test_added_databases_are_deleted_if_a_dump_can_save_them(
 ) -> None:
     sql("create schema shop; create table shop.note as select 'good' as body; create schema unused")
     deploy(cluster, image)
-    set_up(pod, monkeypatch)
+    set_up(pod, monkeypatch, image)
     before = set(sql("show databases").split())
 
     sql("""create schema `shop.``ä`; create table `shop.``ä`.added as select 1 as n; create schema blank;
@@ -268,7 +271,7 @@ def test_mongodb_goes_back_with_its_users(
 
         set_secret(cluster, "db", password=PASSWORD, url="mongodb://app:first-app@db/shop")
         deploy(cluster, "mongo", "MONGO_INITDB_ROOT_PASSWORD")
-        set_up(pod, monkeypatch)
+        set_up(pod, monkeypatch, "mongodb")
 
         run("shop", insert="added.later", documents=[{"_id": "new"}])
         run("shop", create="recent", viewOn="orders", pipeline=[])
@@ -314,7 +317,7 @@ def test_redis_accepts_the_earlier_password_without_a_restart(
         pod.run(*cli, "-a", PASSWORD, "set", "note", "good")
         set_secret(cluster, "db", password=PASSWORD)
         deploy(cluster, "redis", variable, "--requirepass", f"$({variable})")
-        set_up(pod, monkeypatch)
+        set_up(pod, monkeypatch, "redis")
 
         pod.run(*cli, "-a", PASSWORD, stdin="select 3\nset added 1\nconfig set requirepass rotated\n")
         set_secret(cluster, "db", password="rotated")
@@ -332,15 +335,10 @@ def test_redis_accepts_the_earlier_password_without_a_restart(
 def test_init_undo_and_a_killed_undo(
     sql: Callable[[str], str], cluster: Plane, pod: CommandPod, image: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("PATH", pod.env["PATH"].partition(":")[0], prepend=":")
     sql("create schema shop; create table shop.note as select 'good' as body")
     read = partial(sql, "select body from shop.note")
     deploy(cluster, image)
-    if image == "postgres":
-        set_up_postgres()
-    else:
-        output = drkit(*INIT, "--spare", "192.0.2.7", "--dns-command", "true").output
-        assert re.search(r"MariaDB db +dump", output)
+    set_up(pod, monkeypatch, image)
     take_escrow_away()
     drkit("status")
     assert "in a pod of default/db" in drkit("restore", "--to", "new-cluster", "--plan").stdout
