@@ -24,6 +24,7 @@ _NO_BUFFERS = {
     "_MEMORY_BYTES",  # a resource limit of a sandbox
     "_DEFAULT_QUOTA_BYTES",  # a setting of etcd
     "_MERGE_BYTES",  # how much WAL goes into one archive
+    "_DEFAULT_LIMIT_BYTES",  # a setting of PostgreSQL
 }
 
 
