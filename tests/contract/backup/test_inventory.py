@@ -59,8 +59,8 @@ class Shop:
 
     def adopt(self, program: str) -> None:
         """Move this test's server into the container's control group."""
-        pid = subprocess.check_output(["pgrep", "--parent", str(os.getpid()), "--exact", program], text=True)
-        (self._group / "cgroup.procs").write_text(pid.split()[-1])
+        pid = subprocess.check_output(["pgrep", "--newest", f"--parent={os.getpid()}", "-x", program], text=True)
+        (self._group / "cgroup.procs").write_text(pid)
 
     def discover(self, **settings: Any) -> DiscoveryCall:
         return DiscoveryCall(make_config(**settings), cast("Any", self.pod), (LocalNode(NODE),))

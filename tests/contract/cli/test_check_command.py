@@ -111,17 +111,13 @@ def test_healthy_cluster_passes_and_is_not_modified(config: Config, api: MemoryA
 
 
 @AS_ROOT
-def test_selected_volumes_must_exist(config: Config, api: MemoryApi, host: BorgServer) -> None:
+def test_volumes_are_found_without_a_setting(config: Config, api: MemoryApi, host: BorgServer) -> None:
     config.cluster(api, host)
-    config.document["volumes"] = [{"namespace": "docfast", "labels": {"backup": "files"}}]
     api.resources += [CLAIMS, VOLUMES]
-    claim: dict[str, Any] = {"metadata": {"namespace": "docfast", "name": "uploads", "labels": {}}, "spec": {}}
+    claim: dict[str, Any] = {"metadata": {"namespace": "docfast", "name": "uploads"}, "spec": {}}
     api.add(CLAIMS, claim)
     api.add(VOLUMES)
-    assert "no claim has these labels" in config.check(expect=3)["volumes"]["message"]
-
-    claim["metadata"]["labels"]["backup"] = "files"
-    assert "no selected claim has a volume yet" in config.check()["volumes"]["message"]
+    assert config.check()["volumes"]["message"] == "the cluster has no volume yet"
 
     claim["spec"]["volumeName"] = "pv-1"
     required = [{"key": "kubernetes.io/hostname", "operator": "In", "values": ["k3s-w1"]}]

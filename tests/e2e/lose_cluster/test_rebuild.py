@@ -66,7 +66,7 @@ spec:
       containers:
         - {name: gallery, image: "gallery:1", volumeMounts: [{name: photos, mountPath: /photos}]}
       volumes:
-        - {name: photos, hostPath: {path: /var/photos}}
+        - {name: photos, hostPath: {path: /mnt/photos}}
 """
 AWAIT_SHOP = "k3s kubectl rollout status --namespace=shop --timeout=180s deployment/web"
 ORDERS = "grüß Gott\n"
@@ -91,15 +91,15 @@ def test_single_server_gets_to_safe_and_comes_back_on_its_spare(owner: Site, net
         assert "k3s: SAFE" in status
         assert re.search(r"shop \(shop.example.org\) +claim data +files", status)
 
-        old.run("install --directory --owner=1234 --mode=700 /var/photos; cat >/var/photos/cat.jpg", ORDERS)
+        old.run("install --directory --owner=1234 --mode=700 /mnt/photos; cat >/mnt/photos/cat.jpg", ORDERS)
         old.run("k3s kubectl apply --filename=-", GALLERY)
-        assert "new, and backed up from now on: volumes/default/hostpath_var_photos" in owner.run("backup").out
+        assert "new, and backed up from now on: volumes/default/hostpath_mnt_photos" in owner.run("backup").out
 
         old.lose()
         restore(owner)
 
     assert_shop_is_back([spare])
-    assert spare.run("stat --format='%u %a' /var/photos; cat /var/photos/cat.jpg") == f"1234 700\n{ORDERS}"
+    assert spare.run("stat --format='%u %a' /mnt/photos; cat /mnt/photos/cat.jpg") == f"1234 700\n{ORDERS}"
 
     spare.run("k3s kubectl rollout status --timeout=180s deployment/gallery")
     assert spare.run(f"cat {STARTED_PODS}/default_gallery-* | sort --unique") == "cat.jpg\n"

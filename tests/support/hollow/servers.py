@@ -106,8 +106,12 @@ class HollowNetwork:
         disk = Path(self._clean_up.enter_context(tempfile.TemporaryDirectory()))
         self._write_disk(disk, address)
 
+        # The first disk may be in memory, where drkit expects no application's data.
+        data_disk = Path(self._clean_up.enter_context(tempfile.TemporaryDirectory(dir="/var/tmp")))
+
         cgroup = self._clean_up.enter_context(_own_cgroup())
-        sandbox = subprocess.Popen(self._boot_command(name, disk, cgroup), stdout=subprocess.PIPE, env={"PATH": _PATH})
+        argv = self._boot_command(name, disk, data_disk, cgroup)
+        sandbox = subprocess.Popen(argv, stdout=subprocess.PIPE, env={"PATH": _PATH})
         assert sandbox.stdout is not None
         self._clean_up.callback(sandbox.stdout.close)
 
@@ -134,7 +138,7 @@ class HollowNetwork:
         with (self._ssh / "known_hosts").open("a") as known_hosts:
             known_hosts.write(f"{address} {host_key}")
 
-    def _boot_command(self, name: str, disk: Path, cgroup: Path) -> list[str]:
+    def _boot_command(self, name: str, disk: Path, data_disk: Path, cgroup: Path) -> list[str]:
         """Return the command that starts systemd as systemd.io/CONTAINER_INTERFACE describes."""
         argv = ["sh", "-c", f'echo $$ >{cgroup}/cgroup.procs && exec "$@" 3>&1 >&2', "sh"]
         argv += ["bwrap", "--die-with-parent", "--json-status-fd", "3", "--as-pid-1", "--hostname", name]
@@ -142,6 +146,7 @@ class HollowNetwork:
         argv += ["--setenv", "container", "bwrap"]
 
         argv += ["--bind", str(disk), "/", "--ro-bind", "/usr", "/usr", "--bind", f"{disk}/usr/local", "/usr/local"]
+        argv += ["--bind", str(data_disk), "/mnt"]
         for shared in (*_FILES_OF_THIS_MACHINE, str(ROOT), sys.prefix):
             argv += ["--ro-bind-try", shared, shared]
         if sys.base_prefix != "/usr":
