@@ -28,7 +28,7 @@ CONFIG = """\
 vaults:
   cluster: {url: cluster, passphrase: {env: A}}
   databases: {url: databases, passphrase: {env: B}}
-volumes: [{claim: wiki/pages}]
+cluster: {kubeconfig: kubeconfig}
 """
 VOLUME_KEY = ("vaults", "cluster", "ssh", "volume_key")
 VOLUME_OPTIONS = 'restrict,command="borg serve --append-only --restrict-to-path k3s/cluster-volumes"'
