@@ -193,9 +193,11 @@ def confine_like_a_job(site: VolumeSite, monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setattr(site.node, "attach", lambda argv: attach([*prefix, "--no-new-privs", *argv]))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["WAL", "DELETE"])
-@pytest.mark.parametrize(("megabytes", "backups"), [(10, 1), pytest.param(100, 20, marks=pytest.mark.hours)])
+@pytest.mark.parametrize(
+    ("megabytes", "backups"),
+    [pytest.param(10, 1, marks=pytest.mark.slow), pytest.param(100, 20, marks=pytest.mark.hours)],
+)
 def test_every_backup_of_a_busy_database_is_sound(
     on_disk: Path, monkeypatch: pytest.MonkeyPatch, record_property: Any, mode: str, megabytes: int, backups: int
 ) -> None:
