@@ -15,7 +15,7 @@ help: ## show this list
 
 setup: ## install what is missing; leaves the command at .venv/bin/drkit
 	@tools/setup
-	@$(PYTHON_ENV)/python -m compileall -qq -j0 drkit lab .venv/lib || true # some packages ship files that are not valid Python
+	@$(PYTHON_ENV)/python -m compileall -qq -j0 -x /cloudflare/ drkit lab .venv/lib || true # some packages ship files that are not valid Python
 
 demo: ## back up a cluster in containers, destroy it and restore it
 	@tools/setup --demo

@@ -37,7 +37,7 @@ from tests.support.security.simulation import Simulation
 from tests.support.site import Site
 from tests.support.stages import not_applicable
 
-pytest_plugins = ["tests.support.stages"]
+pytest_plugins = ["tests.support.cloudflare_account", "tests.support.stages"]
 
 _numbers = itertools.count(1)
 _TEST_LAB_NAME = re.compile(r"test-(\d+)(-.*)?")
@@ -296,5 +296,6 @@ def _own_state(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
         patch.setenv("DRKIT_INSTALL_SERVICE", "0")
         patch.setenv("DRKIT_RETRY_SECONDS", "0")  # what a test breaks stays broken, unless it tests the retries
         patch.setenv("HCLOUD_ENDPOINT", "http://127.0.0.1:1")  # a test without a stand-in must not reach Hetzner
+        patch.setenv("CLOUDFLARE_BASE_URL", "http://127.0.0.1:1")
         patch.delenv("HETZNER_ENDPOINT", raising=False)
         yield

@@ -148,6 +148,8 @@ def for_component(config: Config, component: str) -> Config:
         changes[("staging",)] = Path(tempfile.gettempdir())
     if component not in _WITH_COPY_KEYS:
         changes[("copies",)] = {}
+    if component in _WITHOUT_NODE_KEYS:
+        changes[("dns",)] = []
 
     for name in config.vaults:
         if component not in _WITH_PRUNE_KEYS:

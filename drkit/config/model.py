@@ -22,6 +22,7 @@ from pydantic import BaseModel, Field, PrivateAttr, model_validator
 from drkit.common.values import Ref
 from drkit.config.command_section import CommandSourceConfig, VerifyConfig
 from drkit.config.copy_section import CopyConfig
+from drkit.config.dns_section import DnsAccount
 from drkit.config.failover_section import FailoverConfig
 from drkit.config.health_section import HealthUrl
 from drkit.config.image_section import ImagesConfig
@@ -61,7 +62,7 @@ from drkit.config.web_section import WebConfig
 
 UNION_TAGS = frozenset({"cnpg-database", "pod-database", "dsn-database"}) | PATCH_TAGS
 """Parts of pydantic's error locations that are not keys in the file."""
-_COLLECTIONS = ("copies", "databases", "volumes", "patches", "health", "targets")
+_COLLECTIONS = ("copies", "databases", "volumes", "patches", "health", "dns", "targets")
 """The sections that may be null in the file, which means that they are empty."""
 _BYTES_PER_STALL_TIMEOUT = 100e6
 
@@ -106,6 +107,8 @@ class Config(Model):
     failover: FailoverConfig | None = None
     health: list[HealthUrl] = []
     """URLs that must respond after a restore and during drills."""
+    dns: list[DnsAccount] = []
+    """Accounts at the DNS providers of the cluster's public names. Zones in the Hetzner project need no entry."""
     drills: DrillsConfig = DrillsConfig()
     schedule: ScheduleConfig = ScheduleConfig()
     kubernetes: KubernetesConfig | None = None

@@ -216,7 +216,7 @@ class _Collector:
             description=_DESCRIPTION_BY_KEY.get(key, "a secret"),
             content=content,
             config_path=reference.config_path,
-            essential=section in {"vaults", "copies"} or key == "token",
+            essential=section in {"vaults", "copies", "dns"} or key == "token",
             track_changes=key not in _VOLATILE_KEYS,
         )
         self._items.append(collected)

@@ -434,6 +434,9 @@ class DnsRecordSet:
     kind: str
     values: tuple[str, ...]
     ttl: int | None = None
+    _: KW_ONLY
+    proxied: bool = False
+    """Whether the name resolves to Cloudflare's proxy, which forwards requests to ``values``."""
 
 
 @dataclass(frozen=True)

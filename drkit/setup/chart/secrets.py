@@ -52,6 +52,7 @@ _GROUP_BY_SECTION = {
     "cluster": "nodes",
     "copies": "copies",
     "databases": "databases",
+    "dns": "nodes",
     "drills": "provider",
     "notify": "service",
     "targets": "provider",
