@@ -79,6 +79,8 @@ def format_plan(plan: PlanPreview, *, brief: bool = False) -> list[str]:
 
     lines = [f"restore to {plan.target}{mode} uses:", *_source_table(plan, pools)]
     lines += [f"warning: {printable_message(warning)}" for warning in plan.warnings]
+    for step in plan.manual_steps:
+        lines += [f"manual step: {printable_message(step.message)}", f"    hint: {printable(step.hint)}"]
     lines += [f"note: {printable_message(note)}" for note in plan.notes]
     lines += ["", "steps:"]
     lines += _step_list(plan, pools) if brief else _step_table(plan)

@@ -53,6 +53,46 @@ class RecordedInterface(TypedDict):
     addresses: list[str]
 
 
+class RecordedMount(TypedDict):
+    """A file system on another disk than the system's. ``size`` is in bytes, or 0 if it is unknown."""
+
+    path: str
+    type: str
+    size: int
+
+
+class RecordedExport(TypedDict):
+    """A directory that a node serves over NFS, such as ``{"path": "/srv/nfs", "owner": "0:0", "mode": "755"}``."""
+
+    path: str
+    owner: str
+    mode: str
+
+
+class RecordedListener(TypedDict):
+    """A systemd service that accepts TCP connections from outside the machine, with its lowest port."""
+
+    name: str
+    port: int
+
+
+class RecordedHost(TypedDict, total=False):
+    """What a machine has outside k3s."""
+
+    ssh_user: str
+    ssh_port: int
+    mounts: list[RecordedMount]
+    network_mounts: list[str]
+    pools: list[str]
+    """The devices that a storage system divides itself, such as ``/dev/sdb (ceph_bluestore)``."""
+    units: list[str]
+    """The enabled services and timers."""
+    storage_clients: list[str]
+    """``mount.nfs`` and ``mount.cifs`` if they are installed, and ``iscsiadm`` if its daemon runs."""
+    exports: list[RecordedExport]
+    listeners: list[RecordedListener]
+
+
 class MachineFacts(TypedDict, total=False):
     """What a machine's operating system reports. Sizes are in bytes. ``inventory.inspect_machine`` has an example."""
 
@@ -66,6 +106,7 @@ class MachineFacts(TypedDict, total=False):
     interfaces: list[RecordedInterface]
     routes: list[dict[str, Any]]
     """In the format of ``ip -json route``."""
+    host: RecordedHost
 
 
 class RecordedVolume(TypedDict):
@@ -78,6 +119,8 @@ class RecordedVolume(TypedDict):
         dynamic: a provisioner created it, and can create a replacement.
         cnpg: its CloudNativePG cluster as ``NAMESPACE/NAME``; empty if it belongs to none.
         has_primary: it belongs to that cluster's primary, all of whose volumes are such network volumes.
+        nfs_server: the address or name of its NFS server, which has it at ``nfs_path``.
+        nfs_node: the node that is this server; empty if none is.
     """
 
     name: str
@@ -87,6 +130,10 @@ class RecordedVolume(TypedDict):
     dynamic: bool
     cnpg: str
     has_primary: bool
+    storage_class: str
+    nfs_server: str
+    nfs_path: str
+    nfs_node: str
 
 
 class RecordedAutoscaler(TypedDict, total=False):
@@ -108,6 +155,8 @@ class ClusterTopology(TypedDict, total=False):
     missing: dict[str, str]
     """The error message of each machine that could not be inspected."""
     volumes: list[RecordedVolume]
+    storage_classes: dict[str, dict[str, Any]]
+    """The provisioner of each StorageClass, and its settings."""
     barman_archives: dict[str, str]
     """Where each CloudNativePG cluster archives its WAL with Barman, by ``NAMESPACE/NAME``."""
     autoscaler: RecordedAutoscaler
@@ -123,6 +172,25 @@ def recorded_node(topology: ClusterTopology, name: str) -> RecordedNode | None:
 def recorded_facts(topology: ClusterTopology, machine: str) -> MachineFacts:
     """Return the facts about a machine; empty if it was not inspected."""
     return topology.get("hosts", {}).get(machine, {})
+
+
+def recorded_host(topology: ClusterTopology, machine: str) -> RecordedHost:
+    """Return what a machine had outside k3s; empty if it was not inspected."""
+    return recorded_facts(topology, machine).get("host", {})
+
+
+def host_addresses(topology: ClusterTopology, machine: str) -> set[str]:
+    """Return the IP addresses of a machine's interfaces and of its Node."""
+    addresses = set()
+    for interface in recorded_facts(topology, machine).get("interfaces", ()):
+        for cidr in interface["addresses"]:
+            address, _, _prefix_length = cidr.partition("/")
+            addresses.add(address)
+
+    if node := recorded_node(topology, machine):
+        addresses |= {entry["address"] for entry in node.get("addresses", ()) if entry["type"].endswith("IP")}
+
+    return addresses
 
 
 def recorded_pools(topology: ClusterTopology) -> list[str]:

@@ -66,7 +66,7 @@ class SshConfig(Model):
     """SSH settings for a machine. Unset values use OpenSSH's defaults."""
 
     user: str | None = None
-    """The user to log in as. drkit needs root on the nodes."""
+    """The user to log in as. On the nodes it must be root, or have sudo without a password."""
     key: Path | None = None
     """The private key. Default: ssh-agent, then the keys in ``~/.ssh``."""
     known_hosts: Path | None = None
@@ -504,7 +504,10 @@ class Target(Model):
     network: str | None = None
     """The name of the private network for the new machines."""
     open_ports: list[Annotated[str, Field(pattern=r"^\d{1,5}(-\d{1,5})?/(tcp|udp)$")]] = []
-    """Further public ports, such as ``25/tcp``, in the firewall that drkit creates for machines without one."""
+    """Further public ports, such as ``25/tcp``, in the firewall that drkit creates for machines without one.
+
+    The SSH port is also opened beside an inherited firewall that blocks it.
+    """
     allow_no_firewall: bool = False
     """Accepts public Hetzner servers without a firewall. Their API, kubelet and etcd ports are then public."""
     dns: list[str | DnsName] = []
@@ -512,7 +515,13 @@ class Target(Model):
     no_traffic: bool = False
     """Tells ``drkit status`` that there is no traffic to move: none is public, or the cluster opens a tunnel."""
     ssh: SshConfig = SshConfig()
-    """The SSH login for the target's nodes. Default: ``cluster.ssh``, without its user and port for new machines."""
+    """The SSH login for the target's nodes. Default: ``cluster.ssh``, but as root on new machines."""
+    host_setup: Secret | None = None
+    """Your script (``#!``) or ``#cloud-config``. It runs as root on each new node, before k3s is installed."""
+    host_handled: list[str] = []
+    """The services, mounts and storage classes that ``host_setup`` provides, or that the cluster does not need."""
+    storage_classes: dict[str, str] = {}
+    """For a storage class that cannot work on the new machines, the one to use instead: ``{ceph: local-path}``."""
     k3s: K3sInstallation = K3sInstallation()
     tailscale: TailscaleSetup = TailscaleSetup()
     datastore_endpoint: Secret | None = None

@@ -50,6 +50,7 @@ _DESCRIPTION_BY_KEY = {
     "token": "a provider API token",
     "dsn": "the address of a database, with its password",
     "age_key": "the key that opens a locked copy",
+    "host_setup": "the setup of new machines",
     "known_hosts": "host keys",
     "kubeconfig": "the cluster's kubeconfig",
 }

@@ -171,6 +171,8 @@ def _command_settings(config: Config) -> Iterator[tuple[str, object]]:
         for record in target.dns:
             if isinstance(record, DnsName):
                 yield f"targets.{name}.dns", record.command
+        if target.host_setup:
+            yield f"targets.{name}.host_setup", target.host_setup.file or target.host_setup.env
         for key, value in target.k3s.model_dump(exclude_defaults=True).items():
             yield f"targets.{name}.k3s.{key}", value
 

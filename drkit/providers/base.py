@@ -175,6 +175,7 @@ class DesiredResources:
         expires: when a rehearsal's resources expire (RFC 3339, UTC). Empty for a real restore.
         volumes: the provider's ids of the volumes that the cluster keeps using.
         old_resources: resources that identify the old cluster's project.
+        cloud_config: the user's own settings for cloud-init on the nodes. They may contain secrets.
 
     Raises:
         ValueError: the restore's id is not a valid label value.
@@ -195,6 +196,7 @@ class DesiredResources:
     expires: str = ""
     volumes: tuple[int, ...] = ()
     old_resources: tuple[OldResource, ...] = ()
+    cloud_config: Mapping[str, Any] = field(default_factory=dict, repr=False)
 
     def __post_init__(self) -> None:
         if not _RESTORE_ID.fullmatch(self.restore_id):
@@ -220,6 +222,7 @@ class DesiredMachine:
         old_addresses: the old machine's public addresses according to the provider.
         swap: bytes of swap space.
         ssh_port: the port of sshd, or None for the default.
+        sudo_users: the accounts beside root that get the restore's SSH keys, and sudo without a password.
     """
 
     name: str
@@ -238,6 +241,7 @@ class DesiredMachine:
     old_addresses: tuple[str, ...] = ()
     swap: int = 0
     ssh_port: int | None = None
+    sudo_users: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)

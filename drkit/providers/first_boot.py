@@ -36,7 +36,15 @@ from drkit.cluster.nodes.base import Node
 from drkit.common.errors import ProviderFailed
 from drkit.common.process import tail
 from drkit.common.redaction import register_secret
-from drkit.providers.base import SSH_PORT, DesiredMachine, DesiredNetwork, Provider, ProvisionedMachine
+from drkit.providers.base import (
+    ETCD,
+    SSH_PORT,
+    DesiredMachine,
+    DesiredNetwork,
+    DesiredResources,
+    Provider,
+    ProvisionedMachine,
+)
 
 KEY_TYPE = "ssh-ed25519"
 HOST_KEY_LABEL = "drkit-host-key"
@@ -141,7 +149,7 @@ def generate_host_key() -> HostKeyPair:
     return HostKeyPair(public, register_secret(private))
 
 
-def render_user_data(key: HostKeyPair, **settings: object) -> str:
+def render_user_data(key: HostKeyPair, /, **settings: object) -> str:
     """Return a new machine's cloud-config: its host key, no login by password, and further ``settings``.
 
     Login keys are passed through the API's ``ssh_keys``. Without one, Hetzner would email a root password.
@@ -154,15 +162,17 @@ def render_user_data(key: HostKeyPair, **settings: object) -> str:
     }
 
     # JSON values are valid YAML.
-    lines = [f"{name}: {json.dumps(value)}\n" for name, value in config.items()]
+    lines = [f"{name}: {json.dumps(value, ensure_ascii=False)}\n" for name, value in config.items()]
     return "#cloud-config\n" + "".join(lines)
 
 
-def cloud_config_settings(server: DesiredMachine, network: DesiredNetwork | None) -> dict[str, Any]:
+def cloud_config_settings(
+    server: DesiredMachine, network: DesiredNetwork | None, desired: DesiredResources
+) -> dict[str, Any]:
     """Return the top-level keys of a machine's cloud-config, apart from its host key.
 
-    Hetzner does not return the old machine's ``user_data``. These are the settings from it that clusters created by
-    kube-hetzner and hetzner-k3s depend on. Format: https://docs.cloud-init.io/en/latest/reference/modules.html.
+    These are the settings that must be in force before drkit can log in. A node also gets the user's own.
+    Format: https://docs.cloud-init.io/en/latest/reference/modules.html.
     """
     # On MicroOS the last partition is /var. On other images both paths name the root partition.
     config: dict[str, Any] = {"growpart": {"devices": ["/", "/var"]}}
@@ -179,7 +189,24 @@ def cloud_config_settings(server: DesiredMachine, network: DesiredNetwork | None
         config["write_files"] = [{"path": "/etc/ssh/sshd_config.d/drkit.conf", "content": f"Port {server.ssh_port}\n"}]
         config["runcmd"] = [_RESTART_SSHD.format(port=server.ssh_port)]
 
-    return config
+    if server.sudo_users:
+        # Ubuntu has a group "admin", so a user of that name cannot get a group of its own.
+        account = {"sudo": "ALL=(ALL) NOPASSWD:ALL", "shell": "/bin/bash", "no_user_group": True}
+        keys = [key.public_key for key in desired.keys]
+        config["users"] = [{"name": name, "ssh_authorized_keys": keys, **account} for name in server.sudo_users]
+        config["disable_root"] = False
+
+    return config if server.role == ETCD else _merge(config, desired.cloud_config)
+
+
+def _merge(own: Mapping[str, Any], of_user: Mapping[str, Any]) -> dict[str, Any]:
+    """Append the user's lists to drkit's. Any other value of the user replaces that of drkit."""
+    merged = dict(own)
+    for key, value in of_user.items():
+        are_lists = isinstance(value, list) and isinstance(own.get(key), list)
+        merged[str(key)] = own[key] + value if are_lists else value
+
+    return merged
 
 
 def replace_bootstrap_key(

@@ -70,10 +70,12 @@ class OwnFirewallPlan(NamedTuple):
     Attributes:
         nodes: names of the machines with a public address that inherit no Hetzner firewall from the backup.
         ports: the ports that are open to everyone, such as ``443/tcp``.
+        without_ssh: names of the machines whose inherited firewalls block the SSH port.
     """
 
     nodes: list[str]
     ports: list[str]
+    without_ssh: Sequence[str] = ()
 
 
 def plan_resources(
@@ -120,7 +122,9 @@ def plan_own_firewall(topology: ClusterTopology, target: Target, replaced_nodes:
     planner = _ResourcePlanner(
         topology, target, restore_id="plan", section="", replaced_nodes=replaced_nodes, replace=False
     )
-    return OwnFirewallPlan(nodes=planner.unprotected_machines(), ports=planner.public_ports())
+    return OwnFirewallPlan(
+        nodes=planner.unprotected_machines(), ports=planner.public_ports(), without_ssh=planner.machines_without_ssh()
+    )
 
 
 def for_rehearsal(desired: DesiredResources, expires: str) -> DesiredResources:
@@ -244,6 +248,15 @@ class _ResourcePlanner:
             for name in needing_firewall:
                 machines[name] = replace(machines[name], firewalls=(own_firewall.name,))
 
+        ssh_port = f"{self._target.ssh.port or SSH_PORT}/tcp"
+        if ssh_port in self._target.open_ports and (without_ssh := self.machines_without_ssh()):
+            # The inherited firewalls stay as they are, because other servers may be behind them.
+            opening = firewall_rules.own_firewall(self._restore_id, [ssh_port])
+            opening = replace(opening, name=f"{opening.name}-ssh")
+            firewalls.append(opening)
+            for name in without_ssh:
+                machines[name] = replace(machines[name], firewalls=(*machines[name].firewalls, opening.name))
+
         return DesiredResources(
             restore_id=self._restore_id,
             servers=tuple(machines.values()),
@@ -268,6 +281,18 @@ class _ResourcePlanner:
             return []
 
         return [machine.name for machine in self._machines if machine.is_public and not self._firewalls(machine)]
+
+    def machines_without_ssh(self) -> list[str]:
+        """Return the names of the public machines that inherit firewalls, none of which admits the SSH port."""
+        port = self._target.ssh.port or SSH_PORT
+
+        admitting = set()
+        for firewall in map(_parse_firewall, self._recorded("firewalls")):
+            if any(firewall_rules.allows_port(rule, port) for rule in firewall.rules):
+                admitting.add(firewall.name)
+
+        inherited = {machine.name: self._firewalls(machine) for machine in self._machines if machine.is_public}
+        return [name for name, firewalls in inherited.items() if firewalls and admitting.isdisjoint(firewalls)]
 
     def public_ports(self) -> list[str]:
         """Return the ports for SSH, for the web, for a load balancer without a private network, and the user's."""
@@ -379,6 +404,7 @@ class _ResourcePlanner:
         inherited_labels = naming.without_drkit_labels(old_server.get("labels") or {})
         old_public_addresses = project.resource_addresses({"public_net": old_server.get("public_net")})
         facts = self._machine_facts.get(self._old_name(machine.name), {})
+        users = {self._target.ssh.user or "", facts.get("host", {}).get("ssh_user", "")}
 
         return DesiredMachine(
             name=self._new_names[machine.name],
@@ -396,6 +422,7 @@ class _ResourcePlanner:
             old_addresses=tuple(sorted(old_public_addresses)),
             swap=facts.get("swap", 0),
             ssh_port=self._target.ssh.port,
+            sudo_users=tuple(sorted(users - {"", "root"})),
         )
 
     def _machine_defaults(self) -> _MachineDefaults:

@@ -34,6 +34,7 @@ from drkit.restore.request_checks import check_given_up
 from drkit.restore.traffic_cutover import describe_unmoved_traffic
 from drkit.steps.base import RestorePlan
 from drkit.steps.executor import step_classes
+from drkit.steps.plan_findings import PlanCode, with_code
 from drkit.steps.request import RestoreRequest
 from drkit.steps.target_lock import running_restores
 
@@ -54,6 +55,7 @@ class PlanAssessment:
     recoveries: list[str] = field(default_factory=list)
     step_warnings: list[str] = field(default_factory=list)
     """What the steps will warn about, as far as the backups show it."""
+    manual_steps: tuple[Finding, ...] = ()
     unmoved_traffic: str = ""
     """Why a rebuild would not move the traffic. Empty if it would, or if the plan replaces no cluster."""
 
@@ -107,13 +109,14 @@ def _refusals_of_new_plan(config: Config, plan: RestorePlan) -> list[DrkitError]
     refusals: list[DrkitError] = []
     if unfinished := _find_unfinished(config, plan):
         refusals.append(unfinished)
+    refusals += [PreflightFailed(found.message, found.hint) for found in with_code(plan.findings, PlanCode.REFUSAL)]
     if plan.losses and not plan.request.allow_data_loss:
         refusals.append(LossNotAccepted(plan.losses, plan.choices))
     return refusals
 
 
 def _check_steps(backups: Backups, plan: RestorePlan) -> PlanAssessment:
-    assessment = PlanAssessment()
+    assessment = PlanAssessment(manual_steps=plan.manual_steps)
     with ExitStack() as stack, assessment.collecting():
         context = backups.context(plan, stack, restore_id="plan")
 
@@ -231,6 +234,12 @@ def _assess_target(backups: Backups, name: str, *, probe: bool) -> tuple[Finding
         severity = Severity.OK
         message = "the plan is ready"
         hint = ""
+
+    if assessment.manual_steps:
+        start = f"a {subject} would" if severity is Severity.OK else f"{message}; it would also"
+        message = f"{start} need manual steps: {'; '.join(step.message for step in assessment.manual_steps)}"
+        hint = hint or f"drkit restore --to {name} --plan"
+        severity = Severity.WARNING
 
     other_causes = (LossNotAccepted, NoSuchPoint, VaultLocked, _UnfinishedRestore)
     is_blocked = not all(isinstance(error, other_causes) for error in assessment.refusals)

@@ -118,6 +118,8 @@ class Attempt:
         plan = plan.after(self._recoveries)  # those steps are done, but the report has to list them
         for warning in (*plan.warnings, *plan.risks):
             self._backups.reporter.warn(warning)
+        for step in plan.manual_steps:
+            self._backups.reporter.warn(f"manual step: {step.message}")
 
         context = self._context(plan)
         executor = PlanExecutor(context, self._record, report_waiting_pods)

@@ -37,7 +37,7 @@ def write_host_keys(file: Path, config: Config, history: RestoreHistory) -> SshC
     """
     target = get_target(config, history.plan.target)
     old = config.cluster.ssh
-    ssh = target_ssh_settings(target.ssh, old, creates_machines=target.creates_machines)
+    ssh = target_ssh_settings(target, old)
     port = ssh.port or host_keys.SSH_PORT
 
     keys: dict[str, tuple[str, ...]] = {}

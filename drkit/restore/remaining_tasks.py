@@ -51,6 +51,9 @@ def manual_tasks(plan: RestorePlan, history: RestoreHistory) -> Iterator[Finding
     if records:
         yield Finding(severity=Severity.CRITICAL, message=f"set these DNS records: {'; '.join(records)}")
 
+    for step in plan.manual_steps:
+        yield step.replace(hint="")
+
     for step_result in history.results.values():
         yield from step_result.tasks
 

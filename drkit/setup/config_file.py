@@ -121,7 +121,7 @@ def _cluster_section(discovery: DiscoveredCluster) -> Iterator[str]:
     else:
         yield _disabled("  kubeconfig: kubeconfig", "a file, or `ssh` to use a k3s server's admin account")
 
-    yield _line(f"  ssh: {_format_login(discovery.login)}", "root login for all nodes")
+    yield _line(f"  ssh: {_format_login(discovery.login)}", "root, or a user with sudo")
     yield from _node_entries(discovery)
 
     comment = "Hetzner Cloud API token; read-only is enough"

@@ -280,7 +280,8 @@ def _test_login(member: NodeView, login: SshLogin) -> Finding | None:
             node.close()
 
     if result.stdout.strip() != b"0":
-        return Finding(subject=subject, message="the SSH user is not root", hint="log in as root: --ssh-user root")
+        hint = "give that user sudo without a password, or log in as root: --ssh-user root"
+        return Finding(subject=subject, message="the SSH user cannot become root", hint=hint)
     return None
 
 

@@ -276,6 +276,11 @@ class RestorePlan(Value):
     def warnings(self) -> tuple[str, ...]:
         return messages_of(self.findings, PlanCode.WARNING)
 
+    @computed_field  # type: ignore[prop-decorator]
+    @property
+    def manual_steps(self) -> tuple[Finding, ...]:
+        return tuple(with_code(self.findings, PlanCode.MANUAL))
+
     @property
     def risks(self) -> tuple[str, ...]:
         return messages_of(self.findings, PlanCode.RISK)

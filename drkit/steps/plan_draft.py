@@ -157,6 +157,14 @@ class PlanDraft:
         if self.policies.asks_before_loss:
             self.findings += [finding.replace(hint=hint) for finding in PlanCode.LOSS.findings(message)]
 
+    def refuse(self, message: str, hint: str) -> None:
+        """Keep the plan from running. Unlike an error, this lets ``--plan`` show it."""
+        self.findings += [finding.replace(hint=hint) for finding in PlanCode.REFUSAL.findings(message)]
+
+    def require_by_hand(self, step: str, hint: str) -> None:
+        """Add a manual step, in the imperative. ``hint`` says how the user can make it unnecessary."""
+        self.findings += [finding.replace(hint=hint) for finding in PlanCode.MANUAL.findings(step)]
+
     def warn_of_risk(self, message: str) -> None:
         """Add a warning that matters only before the restore."""
         self.findings += PlanCode.RISK.findings(message)

@@ -18,6 +18,10 @@ class PlanCode(StrEnum):
     """The plan leaves data behind. It is shown, but runs only with ``--allow-data-loss``."""
     CHOICE = auto()
     """Advice on how to lose less, such as to use ``--at``. It is shown before the hints of the ``LOSS`` findings."""
+    REFUSAL = auto()
+    """The plan cannot succeed with the target's settings. It is shown, but does not run."""
+    MANUAL = auto()
+    """A step that the cluster may need, and that drkit does not take. With one, the status is not SAFE."""
     WARNING = auto()
     """A problem that does not stop the restore, and also appears in its report."""
     RISK = auto()
@@ -31,9 +35,9 @@ class PlanCode(StrEnum):
 
     @property
     def _severity(self) -> Severity:
-        if self in {PlanCode.GAP, PlanCode.LOSS}:
+        if self in {PlanCode.GAP, PlanCode.LOSS, PlanCode.REFUSAL}:
             return Severity.ERROR
-        if self in {PlanCode.WARNING, PlanCode.RISK}:
+        if self in {PlanCode.WARNING, PlanCode.RISK, PlanCode.MANUAL}:
             return Severity.WARNING
         return Severity.NOTE
 

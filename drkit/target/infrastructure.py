@@ -25,7 +25,8 @@ from drkit.providers.resource_planner import for_rehearsal, plan_resources
 from drkit.steps.base import RestoreContext, RestorePlan
 from drkit.steps.plan_contents import PlannedMachine
 from drkit.steps.request import RestoreMode
-from drkit.target.machines import TargetMachines, authorized_key
+from drkit.target.host_setup import read_host_setup
+from drkit.target.machines import TargetMachines, authorized_key, with_ssh_settings
 
 SSH = "ssh"
 HETZNER = "hetzner"
@@ -40,7 +41,8 @@ class Infrastructure:
     """
 
     def __init__(self, context: RestoreContext) -> None:
-        self.desired = desired_resources(context)
+        setup = read_host_setup(context.plan.target, context.target)
+        self.desired = replace(desired_resources(context), cloud_config=setup.cloud_config)
         self.provider = factory.create_provider(context.config, context.plan.target, context.reporter)
 
     def ensure_machine(self, machine: str) -> ProvisionedMachine:
@@ -80,7 +82,8 @@ def desired_resources(context: RestoreContext) -> DesiredResources:
     if context.target.creates_machines:
         keys.append(authorized_key(f"targets.{context.plan.target}", ssh))
 
-    return resources_for_plan(context.plan, context.target, context.topology, context.restore_id, keys)
+    target = with_ssh_settings(context.target, context.config.cluster.ssh)
+    return resources_for_plan(context.plan, target, context.topology, context.restore_id, keys)
 
 
 def resources_for_plan(

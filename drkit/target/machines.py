@@ -25,7 +25,7 @@ from drkit.cluster.nodes.ssh import SshNode
 from drkit.common import process
 from drkit.common.errors import ConfigurationError
 from drkit.common.state import workspace
-from drkit.config.sections import Server, SshConfig
+from drkit.config.sections import Server, SshConfig, Target
 from drkit.providers.base import SSH_PORT, ProvisionedMachine
 from drkit.providers.naming import original_name
 from drkit.steps.base import RestoreContext
@@ -103,9 +103,7 @@ class TargetMachines:
 
         self.planned = {machine.name: machine for machine in context.plan.machines}
         """The machines that become nodes; empty in a restore into a running cluster."""
-        self.ssh = target_ssh_settings(
-            context.target.ssh, context.config.cluster.ssh, creates_machines=self._creates_machines
-        )
+        self.ssh = target_ssh_settings(context.target, context.config.cluster.ssh)
 
         self._nodes: dict[str, Node] = {}
         self._lock = threading.Lock()
@@ -211,22 +209,24 @@ class TargetMachines:
         return self.ssh.model_copy(update={"known_hosts": path})
 
 
-def target_ssh_settings(target: SshConfig, cluster: SshConfig, *, creates_machines: bool) -> SshConfig:
+def target_ssh_settings(target: Target, cluster: SshConfig) -> SshConfig:
     """Return the target's SSH settings or, if it has none at all, those of the backed-up cluster.
 
-    Machines that drkit creates inherit only the key, known_hosts and jump host, and their user defaults to root.
+    On machines that drkit creates, the user defaults to root. At Hetzner the port defaults to the cluster's, because
+    the inherited firewall may admit no other.
     """
-    target_has_settings = any(value is not None for _, value in target)
-    if target_has_settings:
-        settings = target
-    elif creates_machines:
-        settings = SshConfig(key=cluster.key, known_hosts=cluster.known_hosts, jump=cluster.jump)
-    else:
-        settings = cluster
+    target_has_settings = any(value is not None for _, value in target.ssh)
+    settings = target.ssh if target_has_settings else cluster
+    if not target.creates_machines:
+        return settings
 
-    if creates_machines and settings.user is None:
-        return settings.model_copy(update={"user": _ROOT})
-    return settings
+    inherited_port = cluster.port if target.provider == "hetzner" else None
+    return settings.model_copy(update={"user": target.ssh.user or _ROOT, "port": target.ssh.port or inherited_port})
+
+
+def with_ssh_settings(target: Target, cluster: SshConfig) -> Target:
+    """Return the target with the result of ``target_ssh_settings``, as a plan of its resources needs it."""
+    return target.model_copy(update={"ssh": target_ssh_settings(target, cluster)})
 
 
 def authorized_key(section: str, ssh: SshConfig) -> str:

@@ -115,6 +115,14 @@ printf "\\ndrkit: ended with %s\\n" "$status" >&5
 exit "$status"
 """
 
+# Arguments: PROGRAM [ARGUMENT…]. sudo clears the environment, in which scripts look for the port of the connection.
+_AS_ROOT = """
+if [ "$(id -u)" != 0 ] && sudo -n true </dev/null >/dev/null 2>&1; then
+    exec sudo -n -H -- env "SSH_CONNECTION=$SSH_CONNECTION" "$@"
+fi
+exec "$@"
+"""
+
 _FILE_TIMEOUT_SECONDS = 60.0
 _EXIT_NOT_FOUND = 3
 _EXIT_WRONG_SIZE = 4
@@ -327,6 +335,11 @@ def watcher_command(argv: Sequence[str], *, size: int = 0, deadline: float | Non
         seconds = round(deadline) + 1
 
     return ["sh", "-c", _WATCHER, "sh", str(seconds), str(size), *argv]
+
+
+def as_root(command: Sequence[str]) -> list[str]:
+    """Wrap a watcher in sudo. If that needs a password, the watcher runs as the user, which ``drkit check`` reports."""
+    return ["sh", "-c", _AS_ROOT, "sh", *command]
 
 
 class WatcherChild(Protocol):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 import re
 import socket
 import subprocess
@@ -17,7 +18,7 @@ from operator import attrgetter, itemgetter
 from typing import Any, Final
 
 from drkit.cluster.kube.api import KubeApi, Object, list_items
-from drkit.cluster.nodes.base import Node, WatchedNode, WatchedProcess, watcher_command
+from drkit.cluster.nodes.base import Node, WatchedNode, WatchedProcess, as_root, watcher_command
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.cluster.topology import (
     MachineFacts,
@@ -155,7 +156,8 @@ def connect_node(name: str, address: str, ssh: SshConfig) -> Node:
     # Behind a jump host, the address belongs to another network, even if this machine has the same one.
     if not ssh.jump and is_local_address(address):
         _log.info("using no SSH for node %s: its address belongs to this machine", name)
-        return LocalNode(name)
+        needs_sudo = ssh.user not in {None, "root"} and os.geteuid() != 0
+        return LocalNode(name, sudo=True) if needs_sudo else LocalNode(name)
 
     return SshNode(name, address, ssh)
 
@@ -183,10 +185,18 @@ def _can_listen(family: int, sockaddr: tuple[object, ...]) -> bool:
 class LocalNode(WatchedNode):
     """The node that drkit itself runs on."""
 
+    def __init__(self, name: str, *, sudo: bool = False) -> None:
+        super().__init__(name)
+        self._sudo = sudo
+
     def _start(self, argv: Sequence[str], size: int, deadline: float | None) -> WatchedProcess:
+        watcher = watcher_command(argv, size=size, deadline=deadline)
+        if self._sudo:
+            watcher = as_root(watcher)
+
         # The watcher is a shell script that terminates the program when drkit dies. The kernel kills drkit's direct
         # children at that moment, so the watcher is forked off to survive.
-        command = ["setsid", "--fork", "--wait", *watcher_command(argv, size=size, deadline=deadline)]
+        command = ["setsid", "--fork", "--wait", *watcher]
         child = process.spawn(command, env=process.clean_environment(), stdin=subprocess.PIPE)
         return WatchedProcess(child, self.name, argv, self._lost_status_error)
 

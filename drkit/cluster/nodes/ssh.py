@@ -21,7 +21,7 @@ from io import FileIO
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from drkit.cluster.nodes.base import WatchedNode, WatchedProcess, watcher_command
+from drkit.cluster.nodes.base import WatchedNode, WatchedProcess, as_root, watcher_command
 from drkit.common import process
 from drkit.common.errors import NodeUnreachable
 from drkit.common.streams import widen_pipe, write_all
@@ -72,8 +72,12 @@ class SshNode(WatchedNode):
             yield "127.0.0.1", local_port
 
     def _start(self, argv: Sequence[str], size: int, deadline: float | None) -> WatchedProcess:
+        watcher = watcher_command(argv, size=size, deadline=deadline)
+        if self._ssh.user != "root":
+            watcher = as_root(watcher)
+
         # The login shell splits this into arguments again, and "exec" replaces that shell.
-        command = "exec " + shlex.join(watcher_command(argv, size=size, deadline=deadline))
+        command = "exec " + shlex.join(watcher)
 
         # Log in first: in the thread that opens the session, a failed login would only show as a lost status.
         self._connect()

@@ -3,23 +3,41 @@
 A restore only detaches them from the old Hetzner servers (``old_servers.detach_volumes``), and notes each volume's
 former server in its labels. The new cluster's CSI driver attaches them, and ``require_attachable`` checks that it can.
 A teardown gives them back with ``revert_volume``.
+
+A volume that a node has mounted itself is not handed over. ``ensure_disk`` creates a new one in its place.
 """
 
 from __future__ import annotations
 
+import hashlib
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 from drkit.common.errors import PreflightFailed
 from drkit.providers import naming
 from drkit.providers.base import REVERTED, DesiredResources, ProviderVolume, ResourceResult
 from drkit.providers.hetzner import project
-from drkit.providers.hetzner.cloud_api import HetznerApi, find_by_id, is_created_by, labels_of
+from drkit.providers.hetzner.cloud_api import (
+    NOT_UNIQUE,
+    HetznerApi,
+    find_by_id,
+    is_created_by,
+    labels_of,
+    require_resource,
+)
 from drkit.providers.hetzner.original_states import OriginalVolume
 from drkit.providers.hetzner.servers import location_name
 
 if TYPE_CHECKING:
     from hcloud.volumes import BoundVolume
+
+
+class Disk(NamedTuple):
+    """A volume to create for a mount point. ``file_system`` is ``ext4`` or ``xfs``."""
+
+    path: str
+    gibibytes: int
+    file_system: str
 
 
 def fetch_volumes(api: HetznerApi, **filters: str) -> list[BoundVolume]:
@@ -77,6 +95,26 @@ def require_attachable(api: HetznerApi, desired: DesiredResources) -> None:
                 f"Hetzner volume {volume_id} is attached to {owner}, which may be using it",
                 f"power off {owner}, run hcloud volume detach {volume_id}, then continue with --resume",
             )
+
+
+def ensure_disk(api: HetznerApi, desired: DesiredResources, server_name: str, disk: Disk) -> str:
+    """Create or adopt a volume, attach it to a new Hetzner server, and return its device there."""
+    server = require_resource(api.client.servers, server_name)
+    digest = hashlib.sha256(f"{server.id} {disk.path}".encode()).hexdigest()
+    name = f"{server_name[:50]}-{digest[:8]}"  # Hetzner allows 64 characters
+    labels = naming.mark_created(desired.restore_id, expires=desired.expires)
+
+    request = {"size": disk.gibibytes, "format": disk.file_system, "location": location_name(server)}
+
+    # The name has the server's id in it, so only an earlier attempt can have taken it.
+    api.run_action(partial(api.post_raw, "/volumes", {**request, "name": name, "labels": labels}), ignore=[NOT_UNIQUE])
+
+    (volume,) = fetch_volumes(api, name=name)
+    api.wait_for_actions(volume.get_actions(status=["running"]))
+    if attached_server(volume) != server.id:
+        _attach(api, volume, cast("int", server.id))
+
+    return str(volume.linux_device)
 
 
 def revert_volume(api: HetznerApi, volume: BoundVolume) -> ResourceResult:

@@ -75,6 +75,18 @@ def is_own_firewall(name: str) -> bool:
     return re.fullmatch(r"drkit-[0-9a-f]{6}", naming.original_name(name)) is not None
 
 
+def allows_port(rule: FirewallRule, port: int) -> bool:
+    """Return whether a rule admits TCP to the port. A rule's port looks like ``22``, ``1024-5000`` or ``any``."""
+    if rule.direction != "in" or rule.protocol != "tcp":
+        return False
+
+    if not rule.port or rule.port == "any":
+        return True
+
+    first, _, last = rule.port.partition("-")
+    return int(first) <= port <= int(last or first)
+
+
 def names_any(rules: Iterable[FirewallRule], addresses: Iterable[str]) -> bool:
     """Return whether a rule names one of these addresses. A wider range that contains one does not count."""
     named = {_server_address(cidr) for rule in rules for cidr in (*rule.source_ips, *rule.destination_ips)}

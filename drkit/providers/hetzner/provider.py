@@ -154,6 +154,11 @@ class HetznerProvider:
         with parsing_responses():
             return cloud_volumes.list_volumes(self._api)
 
+    def ensure_disk(self, desired: DesiredResources, server: str, disk: cloud_volumes.Disk) -> str:
+        """Create or adopt the formatted volume for a mount point of a new server, attach it, and return its device."""
+        with parsing_responses():
+            return cloud_volumes.ensure_disk(self._api, desired, server, disk)
+
     def take_over_volumes(self, desired: DesiredResources) -> None:
         with parsing_responses():
             old_servers.detach_volumes(self._api, desired)
@@ -396,7 +401,7 @@ def _check_ssh_access(api: HetznerApi, desired: DesiredResources) -> Iterator[st
 
         port = server.ssh_port or SSH_PORT
         rules = (rule for name in server.firewalls for rule in rules_by_firewall[name])
-        if not any(_allows_port(rule, port) for rule in rules):
+        if not any(firewall_rules.allows_port(rule, port) for rule in rules):
             yield (
                 f"firewall {', '.join(server.firewalls)} blocks SSH port {port} of new machines:"
                 " open it, or set the target's ssh.port to an open port"
@@ -408,18 +413,6 @@ def _effective_rules(api: HetznerApi, desired: DesiredResources) -> dict[str, tu
     planned = {firewall.name: firewall.rules for firewall in desired.firewalls}
     existing = {str(firewall.name): tuple(firewall.rules or ()) for firewall in api.client.firewalls.get_all()}
     return planned | existing
-
-
-def _allows_port(rule: FirewallRule, port: int) -> bool:
-    """Return whether a rule admits TCP to the port. A rule's port looks like ``22``, ``1024-5000`` or ``any``."""
-    if rule.direction != "in" or rule.protocol != "tcp":
-        return False
-
-    if not rule.port or rule.port == "any":
-        return True
-
-    first, _, last = rule.port.partition("-")
-    return int(first) <= port <= int(last or first)
 
 
 def _check_vswitches(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:

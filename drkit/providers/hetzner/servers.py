@@ -166,7 +166,7 @@ def _prepare_order(
     api: HetznerApi, lookups: SharedLookups, desired: DesiredResources, spec: DesiredMachine
 ) -> _ServerOrder:
     network = lookups.get("network", lambda: current_network(api, desired))
-    cloud_config = first_boot.cloud_config_settings(spec, network)
+    cloud_config = first_boot.cloud_config_settings(spec, network, desired)
 
     # Servers with the same firewalls and placement group have the same options.
     options_key = (spec.firewalls, spec.placement_group)

@@ -115,7 +115,7 @@ def _check_machine(config: Config, machine: NodeView) -> Finding:
 
 
 def _inspect_machine(connection: Node, machine: NodeView) -> Finding:
-    """Require a login as root, warn of a wrong clock, and report the version of k3s or of the kernel."""
+    """Require root or sudo, warn of a wrong clock, and report the version of k3s or of the kernel."""
     version_command = ["k3s", "--version"] if machine.is_server else ["uname", "-srm"]
     details = [_first_output_line(connection, version_command)]
 
@@ -123,7 +123,7 @@ def _inspect_machine(connection: Node, machine: NodeView) -> Finding:
     if uid != "0":
         raise SourceFailed(
             f"{machine.name}: {machine.address}: drkit logs in as uid {uid}, but needs root",
-            "set cluster: {ssh: {user: root}} and add drkit's key to /root/.ssh/authorized_keys on the node",
+            "give that user sudo without a password, or set cluster: {ssh: {user: root}}",
         )
 
     if machine.is_server:

@@ -35,7 +35,7 @@ from drkit.providers.hetzner.provider import preflight_warnings
 from drkit.providers.plugins import is_disposable
 from drkit.providers.resource_planner import CONTROL_PLANE, plan_resources
 from drkit.sources.kinds import kind_of
-from drkit.target.machines import assign_old_nodes, authorized_key, target_ssh_settings
+from drkit.target.machines import assign_old_nodes, authorized_key, target_ssh_settings, with_ssh_settings
 from drkit.vault.borg import open_vaults
 from drkit.vault.points import catalog, signing
 
@@ -112,7 +112,7 @@ def availability_checks(config: Config) -> list[CheckSpec]:
 
 def _check_availability(config: Config, name: str, topology: _NewestTopology) -> Finding:
     document, warnings = topology.get()
-    target = config.targets[name]
+    target = with_ssh_settings(config.targets[name], config.cluster.ssh)
     section = f"targets.{name}"
 
     # Before the first backup, one machine is enough to test the settings of the target.
@@ -250,7 +250,7 @@ def target_checks(config: Config) -> list[CheckSpec]:
 
 
 def _check_target(config: Config, name: str, target: Target) -> Finding:
-    ssh = target_ssh_settings(target.ssh, config.cluster.ssh, creates_machines=True)
+    ssh = target_ssh_settings(target, config.cluster.ssh)
     authorized_key(f"targets.{name}", ssh)  # raises if there is no key to give to new machines
 
     unset_keys = [key for key in _INHERITED_SETTINGS if getattr(target, key) is None]

@@ -10,14 +10,14 @@ import logging
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from typing import cast
 
 from drkit.cluster import node_pools
 from drkit.cluster.cnpg import barman_archive
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import KubeClient, list_if_served, list_items
+from drkit.cluster.kube.api import KubeClient, Object, list_if_served, list_items
 from drkit.cluster.nodes import inventory
 from drkit.cluster.nodes.base import Node
 from drkit.cluster.topology import (
@@ -26,17 +26,21 @@ from drkit.cluster.topology import (
     RecordedAutoscaler,
     RecordedNode,
     RecordedVolume,
+    host_addresses,
+    recorded_host,
     recorded_pools,
 )
 from drkit.cluster.views.postgres import PostgresView
 from drkit.common.errors import DrkitError, SourceFailed, VerificationFailed
 from drkit.common.streams import MemoryStream
 from drkit.config import secrets
-from drkit.config.sections import ClusterConfig
+from drkit.config.sections import ClusterConfig, SshConfig
 from drkit.interfaces.source import SourceStream
 from drkit.providers.hetzner import project
 from drkit.sources.k3s.details import TopologyDetails
+from drkit.sources.k3s.host.record import inspect_host
 from drkit.sources.volumes.claims import CLAIMS, VOLUMES, affinity_hostnames, find_network_volumes, node_names
+from drkit.sources.volumes.storage_classes import STORAGE_CLASSES, definition_of
 from drkit.vault.base import Vault
 from drkit.vault.points.archive_reader import stream_archive
 from drkit.vault.points.descriptor import SourceEntry
@@ -68,6 +72,7 @@ class TopologySource:
     vaults: Sequence[str] = ("cluster",)
     file_name: str = "topology.json"
     etcd_addresses: Sequence[str] = ()
+    ssh: SshConfig = field(default_factory=SshConfig)
 
     @contextmanager
     def open(self) -> Iterator[SourceStream]:
@@ -90,8 +95,10 @@ class TopologySource:
             raise SourceFailed("no machine is reachable: " + "; ".join(errors.values()))
 
         topology = ClusterTopology(format=FORMAT, nodes=nodes, hosts=facts, missing=errors)
-        if volumes := self._network_volumes():
+        if volumes := self._network_volumes(_nfs_nodes(topology)):
             topology["volumes"] = volumes
+        if classes := self._storage_classes():
+            topology["storage_classes"] = classes
         if archives := self._barman_archives():
             topology["barman_archives"] = archives
         if autoscaler := self._autoscaler():
@@ -112,13 +119,21 @@ class TopologySource:
         nodes = list_items(self.kube, "/api/v1/nodes")
         return sorted((inventory.describe_node(node) for node in nodes), key=lambda node: node["name"])
 
-    def _network_volumes(self) -> list[RecordedVolume]:
+    def _network_volumes(self, nfs_nodes: dict[str, str]) -> list[RecordedVolume]:
         if self.kube is None:
             return []
 
         volumes = list_if_served(self.kube, VOLUMES)
         claims = list_if_served(self.kube, CLAIMS)
-        return [cast("RecordedVolume", asdict(volume)) for volume in find_network_volumes(volumes, claims)]
+        found = find_network_volumes(volumes, claims)
+        located = (replace(volume, nfs_node=nfs_nodes.get(volume.nfs_server, "")) for volume in found)
+        return [cast("RecordedVolume", asdict(volume)) for volume in located]
+
+    def _storage_classes(self) -> dict[str, Object]:
+        if self.kube is None:
+            return {}
+
+        return {fields.name(found): definition_of(found) for found in list_if_served(self.kube, STORAGE_CLASSES.path)}
 
     def _barman_archives(self) -> dict[str, str]:
         if self.kube is None:
@@ -152,7 +167,7 @@ class TopologySource:
     def _inspect_machines(self, pod_ranges: set[str]) -> tuple[dict[str, MachineFacts], dict[str, str]]:
         """Inspect all machines in parallel, and return the facts and the error messages by name."""
         with ThreadPoolExecutor(_MAX_WORKERS, "topology") as pool:
-            futures = {machine.name: pool.submit(inventory.inspect_machine, machine) for machine in self.machines}
+            futures = {machine.name: pool.submit(self._inspect, machine) for machine in self.machines}
 
         facts = {}
         errors = {}
@@ -164,12 +179,21 @@ class TopologySource:
 
         return facts, errors
 
+    def _inspect(self, machine: Node) -> MachineFacts:
+        return {**inventory.inspect_machine(machine), "host": inspect_host(machine, self.ssh)}
+
     def _addresses(self, nodes: list[RecordedNode], facts: dict[str, MachineFacts]) -> set[str]:
         addresses = inventory.node_ip_addresses(nodes).union(self.etcd_addresses)
         for machine_facts in facts.values():
             addresses |= inventory.machine_addresses(machine_facts)
 
         return addresses
+
+
+def _nfs_nodes(topology: ClusterTopology) -> dict[str, str]:
+    """Return the nodes that have exports, by each of their addresses and by their names."""
+    servers = [node["name"] for node in topology["nodes"] if recorded_host(topology, node["name"]).get("exports")]
+    return {address: node for node in servers for address in (node, *host_addresses(topology, node))}
 
 
 def topology_details(topology: ClusterTopology) -> TopologyDetails:

@@ -25,14 +25,15 @@ from drkit.common.tar import EntryReader, EntryType, TarEntry, TarInput, TarWrit
 
 _CHUNK_BYTES = 256 * 1024
 
-# Arguments: the number of required paths, these paths, and then the patterns.
+# Arguments: the host's patterns, the number of required paths, these paths, and then the patterns.
 # POSIX sh has no arrays, so each loop takes arguments from the front of "$@" and appends its results to the end.
 # With an empty IFS, an unquoted pattern is expanded, but not split at spaces.
 # Afterwards, "$@" has the paths to archive, relative to /.
 _SELECT_PATHS = r"""
 export LC_ALL=C
-required_left=$1
-shift
+of_host=$1
+required_left=$2
+shift 2
 arguments_left=$#
 while [ "$required_left" -gt 0 ]; do
     if ! [ -e "$1" ] && ! [ -L "$1" ]; then echo "server_files.extra: $1 not found" >&2; exit 1; fi
@@ -50,6 +51,8 @@ while [ "$arguments_left" -gt 0 ]; do
     arguments_left=$((arguments_left - 1))
 done
 if [ "$#" -eq 0 ]; then echo 'no k3s files found' >&2; exit 1; fi
+IFS=' '
+for file in $of_host; do if [ -f "$file" ] && [ ! -L "$file" ]; then set -- "$@" "$file"; fi; done
 cd / || exit 1
 for file; do set -- "$@" "./${file#/}"; shift; done
 """
@@ -81,15 +84,17 @@ _ATTRIBUTE_LABELS = {"sha256": "content", "link": "link target"}
 _MAX_MANIFEST_BYTES = 64 * 1024 * 1024
 
 
-def archive_command(patterns: Sequence[str], required: Sequence[str]) -> list[str]:
+def archive_command(patterns: Sequence[str], required: Sequence[str], of_host: Sequence[str] = ()) -> list[str]:
     """Return the command that writes a tar of a node's files to stdout.
 
     Args:
         patterns: absolute glob patterns, which need not match.
         required: absolute paths that must exist, such as those of ``server_files.extra``. Directories are included
             recursively, and a link with its target.
+        of_host: further patterns, without spaces. Their files do not show that the machine has k3s.
     """
-    return ["sh", "-c", _SELECT_PATHS + _PACK_PATHS, "sh", str(len(required)), *required, *dict.fromkeys(patterns)]
+    arguments = [" ".join(of_host), str(len(required)), *required, *dict.fromkeys(patterns)]
+    return ["sh", "-c", _SELECT_PATHS + _PACK_PATHS, "sh", *arguments]
 
 
 def repack(

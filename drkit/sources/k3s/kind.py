@@ -195,7 +195,12 @@ class Topology(SourceKind[TopologyDetails]):
         machines = tuple(dict.fromkeys((*call.nodes, *call.etcd_machines)))
         etcd_addresses = [member.address for member in cluster.etcd if member.address]
         source = TopologySource(
-            call.api, machines, project_reader(cluster), vaults=cluster.vaults, etcd_addresses=etcd_addresses
+            call.api,
+            machines,
+            project_reader(cluster),
+            vaults=cluster.vaults,
+            etcd_addresses=etcd_addresses,
+            ssh=cluster.ssh,
         )
         return [source]
 

@@ -1,4 +1,4 @@
-"""Source ``server-files``: the files needed to rebuild k3s on a node, plus configured extra files.
+"""Source ``server-files``: the files needed to rebuild k3s on a node, those of its host, and configured extra files.
 
 A node is read in two passes. The first fetches the configuration of k3s and the files that it refers to. That
 configuration says where k3s keeps its other files, which the second pass streams as a tar. The archive holds both.
@@ -27,6 +27,7 @@ from drkit.common.tar import TarEntry
 from drkit.interfaces.source import SourceStream
 from drkit.sources.k3s import file_archive, referenced_files
 from drkit.sources.k3s.details import ServerFilesDetails
+from drkit.sources.k3s.host import files as host_files
 from drkit.sources.k3s.network.tailscale import find_login
 from drkit.vault.base import Vault
 from drkit.vault.points.archive_reader import open_checked
@@ -102,7 +103,7 @@ class ServerFilesSource:
             SourceFailed: the node cannot be reached, or a required file cannot be read.
         """
         config = self._read_config()
-        command = file_archive.archive_command(config.backup_patterns(), self.extra)
+        command = file_archive.archive_command(config.backup_patterns(), self.extra, host_files.PATTERNS)
         tailscale_details = config.describe_tailscale()
 
         def repack(incoming: PipeReader, write: Write) -> dict[str, Any]:
@@ -206,7 +207,7 @@ class _K3sConfigFiles:
     def _fetch(self, patterns: Sequence[str]) -> None:
         result = self._node.run(["sh", "-c", _READ_SCRIPT, "sh", *patterns], deadline=_TIMEOUT_SECONDS)
         if result.status != 0:
-            raise SourceFailed(f"{process.tail(result.stderr)} (drkit must log in as root)")
+            raise SourceFailed(f"{process.tail(result.stderr)} (drkit needs root, or sudo without a password)")
 
         fields = result.stdout.decode(errors="surrogateescape").split("\0")[:-1]
         records = zip(fields[::3], fields[1::3], fields[2::3], strict=True)

@@ -33,15 +33,16 @@ def diff_topology(old: SourceEntry, new: SourceEntry, vaults: Mapping[str, Vault
             changes.append(PointDifference(source=new.name, item=resource, change="removed"))
         else:
             changed_fields = diff_mappings(new.name, resource, before[resource], after[resource])
-            changes += map(_hide_annotation, changed_fields)
+            changes += map(_hide_free_form, changed_fields)
 
     return changes
 
 
-def _hide_annotation(change: PointDifference) -> PointDifference:
-    """Hide the one free-form part of a topology. k3s copies its arguments and environment into annotations."""
+def _hide_free_form(change: PointDifference) -> PointDifference:
+    """Hide the free-form parts of a topology. k3s copies its arguments and environment into annotations."""
     # An item is a resource and a field, such as "nodes[k3s-w1] annotations.k3s.io/node-args".
-    if " annotations." not in change.item:
+    is_driver_setting = "storage_classes." in change.item and not change.item.endswith(".provisioner")
+    if " annotations." not in change.item and not is_driver_setting:
         return change
 
     return change.replace(

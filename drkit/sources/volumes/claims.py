@@ -62,6 +62,8 @@ class NetworkVolume:
         dynamic: a provisioner created it, and can create a replacement.
         cnpg: the CloudNativePG cluster (``NAMESPACE/NAME``) that it belongs to, if any.
         has_primary: it belongs to that cluster's primary, all of whose volumes are such network volumes.
+        nfs_server: the address or name of its NFS server, which has it at ``nfs_path``.
+        nfs_node: the node that is this server; empty if none is.
     """
 
     name: str
@@ -71,6 +73,10 @@ class NetworkVolume:
     dynamic: bool = True
     cnpg: str = ""
     has_primary: bool = False
+    storage_class: str = ""
+    nfs_server: str = ""
+    nfs_path: str = ""
+    nfs_node: str = ""
 
 
 def claim_key(claim: Object) -> Ref:
@@ -204,6 +210,7 @@ def find_network_volumes(volumes: Iterable[Object], claims: Iterable[Object]) ->
             partly_on_nodes.add(_postgres_cluster(claim))
 
     for claim, volume in on_network:
+        nfs_server, nfs_path = _nfs_location(volume["spec"])
         yield NetworkVolume(
             name=fields.name(volume),
             claim=str(claim_key(claim)),
@@ -212,7 +219,20 @@ def find_network_volumes(volumes: Iterable[Object], claims: Iterable[Object]) ->
             dynamic="pv.kubernetes.io/provisioned-by" in fields.mapping(volume, "metadata", "annotations"),
             cnpg=_postgres_cluster(claim),
             has_primary=_is_of_primary(claim) and _postgres_cluster(claim) not in partly_on_nodes,
+            storage_class=fields.text(volume, "spec", "storageClassName"),
+            nfs_server=nfs_server,
+            nfs_path=nfs_path,
         )
+
+
+def _nfs_location(spec: Object) -> tuple[str, str]:
+    """Return the server and the path of an NFS volume, built in or of csi-driver-nfs. Both are empty for any other."""
+    attributes = {key.lower(): value for key, value in fields.strings(spec, "csi", "volumeAttributes").items()}
+    if "server" in attributes and "share" in attributes:
+        path = PurePosixPath("/", attributes["share"], attributes.get("subdir", "").lstrip("/"))
+        return attributes["server"], str(path)
+
+    return fields.text(spec, "nfs", "server"), fields.text(spec, "nfs", "path")
 
 
 def _postgres_cluster(claim: Object) -> str:

@@ -25,6 +25,7 @@ from drkit.sources.volumes.dumped_files import is_all_left_to_dumps, paths_left_
 from drkit.sources.volumes.files import is_within, list_volume_files, unpack_files
 from drkit.sources.volumes.host_path_step import RestoreHostPath
 from drkit.sources.volumes.steps import LoadVolume, MergeFiles, ReattachVolumes
+from drkit.sources.volumes.storage_classes import check_storage
 from drkit.sources.volumes.survivors import HETZNER_DRIVER, USE_BACKUP_HINT, OldVolumes
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.request import FROM_BACKUP, RestoreRequest
@@ -47,6 +48,7 @@ class VolumeRestorer(Restorer):
     def plan(self, draft: PlanDraft) -> None:
         old_volumes = draft.shared(OldVolumes)
         _plan_old_volumes(draft, old_volumes)
+        check_storage(draft, old_volumes)
 
         smallest_first = sorted(draft.of_kind("volumes"), key=lambda source: VolumeDetails.of(source).bytes)
         for source in smallest_first:

@@ -25,11 +25,12 @@ from drkit.common.waiting import NotReady, wait_for
 from drkit.interfaces.linked_source import PARALLEL_TRANSFERS
 from drkit.sources.volumes.agent_session import AgentTask
 from drkit.sources.volumes.claim_access import ClaimAccess, VolumeDirectory
-from drkit.sources.volumes.claims import VOLUMES
+from drkit.sources.volumes.claims import VOLUMES, claim_key
 from drkit.sources.volumes.details import VolumeDetails
 from drkit.sources.volumes.disk import require_disk
 from drkit.sources.volumes.files import RestoredFiles, archive_arguments, open_repository, spellings
 from drkit.sources.volumes.node_agent import NodeAgent
+from drkit.sources.volumes.storage_waits import awaiting_storage
 from drkit.steps.base import ConcurrencyLimit, RestoreContext, Step, StepCall
 from drkit.steps.plan_contents import DataLocation, PlannedChange
 from drkit.steps.policies import ExistingData
@@ -90,19 +91,23 @@ class _ClaimStep(Step):
         nodes = inventory.list_nodes(api)
         successor = machines.successors().get(old_node, old_node)
         preferred_node = choose_node(nodes, successor)
-        _bind_claim(api, self.claim, preferred_node)
 
-        with ExitStack() as connections:
+        with ExitStack() as connections, ExitStack() as mount:
             access = ClaimAccess(api, self.claim, cache(lambda name: connect_target_node(name, call, connections)))
 
-            with access.open(writable=True, preferred_node=preferred_node) as directory:
-                # Only a rebuild has planned machines. Its new nodes have no directory for a static local volume yet.
-                if machines.planned and not directory.is_mount:
-                    directory.node.pipe(["mkdir", "-m", "0777", "-p", "--", directory.path], (), size=0)
+            with awaiting_storage(
+                api, call.context, self.claim.namespace, lambda claim: claim_key(claim) == self.claim
+            ):
+                _bind_claim(api, self.claim, preferred_node)
+                directory = mount.enter_context(access.open(writable=True, preferred_node=preferred_node))
 
-                require_disk(directory)
-                yield directory
-                directory.require_mounted()
+            # Only a rebuild has planned machines. Its new nodes have no directory for a static local volume yet.
+            if machines.planned and not directory.is_mount:
+                directory.node.pipe(["mkdir", "-m", "0777", "-p", "--", directory.path], (), size=0)
+
+            require_disk(directory)
+            yield directory
+            directory.require_mounted()
 
     def run_agent(
         self, call: StepCall, directory: VolumeDirectory, function: str, result: type[R], **arguments: object

@@ -16,7 +16,7 @@ import logging
 from collections.abc import Mapping, Sequence
 from functools import cached_property
 
-from drkit.cluster.kube.restorable import NODE_STORAGE
+from drkit.cluster.kube.restorable import stores_on_nodes
 from drkit.cluster.topology import hetzner_resources
 from drkit.common.errors import PreflightFailed
 from drkit.common.values import Ref
@@ -65,7 +65,9 @@ class OldVolumes:
         for volume in volumes:
             claim = Ref.parse(volume.claim)
 
-            if self.is_adopted(volume) or self._should_reuse(claim, volume):
+            if volume.nfs_node and not volume.dynamic and not self._is_for_practice:
+                _log.info("filling the volume %s of %s again: it moves with its NFS server", volume.name, claim)
+            elif self.is_adopted(volume) or self._should_reuse(claim, volume):
                 _log.info("reusing the volume %s of %s: it does not depend on the old nodes", volume.name, claim)
                 self.reused[claim] = volume
             else:
@@ -204,9 +206,9 @@ def is_recovered_from_wal(dumps: Sequence[SourceEntry]) -> bool:
 
 
 def _is_on_nodes(volume: NetworkVolume) -> bool:
-    """Return whether the volume's driver keeps its data on the cluster's own disks, as Longhorn does."""
-    return any(name in volume.driver for name in NODE_STORAGE)
+    """Return whether the volume's data is on the cluster's own disks, as with Longhorn or an NFS server on a node."""
+    return bool(volume.nfs_node) or stores_on_nodes(volume.driver)
 
 
 def _is_replaceable(volume: NetworkVolume) -> bool:
-    return volume.dynamic or HETZNER_DRIVER in volume.driver or _is_on_nodes(volume)
+    return volume.dynamic or HETZNER_DRIVER in volume.driver or stores_on_nodes(volume.driver)

@@ -31,6 +31,7 @@ from drkit_lab.hetzner_api.resource_handlers import (
     balancer_document,
     create_balancer,
     create_rrset,
+    create_volume,
     delete_balancer,
     delete_resource,
     delete_rrset,
@@ -340,6 +341,8 @@ def _create(project: SimulatedProject, collection: str, body: Document) -> Docum
         return server_handlers.create_server(project, body)
     if collection == "load_balancers":
         return create_balancer(project, body)
+    if collection == "volumes":
+        return create_volume(project, body)
     if collection == "zones":
         zone = add_zone(project, str(body["name"]), mode=body["mode"])
         return {"zone": zone, "action": project.start_action("create_zone").document()}

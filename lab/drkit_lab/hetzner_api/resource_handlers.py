@@ -16,6 +16,8 @@ from drkit_lab.routing_config import HaproxyCheck
 
 # The days of API changes that Hetzner has announced. They are compared with the simulated day.
 _SUBNET_TYPE_SERVER_REMOVED = "2027-04-15"
+_VOLUME_SIZES = range(10, 10241)
+"""In GB."""
 _VOLUME_SERVER_REMOVED = "2027-10-27"
 """From this day on, a volume has only the field ``assignee``, and no longer ``server``."""
 
@@ -163,6 +165,22 @@ CREATE_HANDLERS: dict[str, Callable[[SimulatedProject, Document], Document]] = {
     "floating_ips": create_floating_ip,
 }
 """The handlers that return only the new resource, by collection. The router builds the response around it."""
+
+
+def create_volume(project: SimulatedProject, body: Document) -> Document:
+    """Handle ``POST /volumes`` for a detached volume. The stand-in has no storage behind it."""
+    if body["size"] not in _VOLUME_SIZES:
+        raise invalid_input("size", "must be between 10 and 10240")
+    if body.get("format") not in {None, "ext4", "xfs"}:
+        raise invalid_input("format", "must be ext4 or xfs")
+
+    locations = {location["name"]: location for location in product_catalog.locations()}
+    settings = {"size": body["size"], "format": body.get("format"), "location": locations[body["location"]]}
+    volume = project.add("volumes", body, server=None, status="creating", **settings)
+
+    resource = ("volume", volume["id"])
+    action = project.start_action("create_volume", resource, effect=lambda: volume.update(status="available"))
+    return {"volume": volume_document(project, volume), "action": action.document(), "next_actions": []}
 
 
 def volume_document(project: SimulatedProject, volume: Document) -> Document:

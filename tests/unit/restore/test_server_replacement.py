@@ -10,7 +10,7 @@ import pytest
 
 from drkit.cluster.nodes.inventory import LocalNode, connect_machine
 from drkit.cluster.views.nodes import NodeView
-from drkit.config.sections import ClusterConfig, Server, SshConfig
+from drkit.config.sections import ClusterConfig, Server, SshConfig, Target
 from drkit.providers.base import HEALTHY, UNHEALTHY, OldMachineStatus, ProvisionedMachine, TargetHealth
 from drkit.restore import old_cluster, provision
 from drkit.restore.provision import build_new_node
@@ -83,15 +83,17 @@ def test_server_round_trips_through_the_journal() -> None:
 
 
 def test_ssh_settings_come_from_the_target_or_else_the_cluster() -> None:
-    """A newly created server inherits the key but not the user or port."""
-    target_ssh = SshConfig(key=None, port=2222)
+    """A new Hetzner server inherits all but the user."""
     old = SshConfig(user="admin", port=2200, key=Path("id"), jump="bastion")
-    assert target_ssh_settings(target_ssh, old, creates_machines=True) == SshConfig(user="root", port=2222)
-    assert target_ssh_settings(SshConfig(), old, creates_machines=True) == SshConfig(
-        user="root", key=Path("id"), jump="bastion"
-    )
-    assert target_ssh_settings(SshConfig(), old, creates_machines=False) == old
-    assert target_ssh_settings(SshConfig(), SshConfig(), creates_machines=False) == SshConfig()
+
+    def at_hetzner(ssh: SshConfig) -> SshConfig:
+        return target_ssh_settings(Target(provider="hetzner", ssh=ssh), old)
+
+    assert at_hetzner(SshConfig()) == SshConfig(user="root", port=2200, key=Path("id"), jump="bastion")
+    assert at_hetzner(SshConfig(port=2222)) == SshConfig(user="root", port=2222)
+    assert at_hetzner(SshConfig(user="ops")) == SshConfig(user="ops", port=2200)
+    assert target_ssh_settings(Target(), old) == old
+    assert target_ssh_settings(Target(), SshConfig()) == SshConfig()
 
 
 def test_public_key_file_is_used_without_opening_the_private_key(tmp_path: Path) -> None:

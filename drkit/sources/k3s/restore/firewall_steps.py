@@ -31,6 +31,7 @@ from drkit.common.errors import ConfigurationError, RestoreFailed
 from drkit.common.redaction import register_secret
 from drkit.common.text_format import join_truncated, printable
 from drkit.common.waiting import poll
+from drkit.providers.base import SSH_PORT
 from drkit.providers.hetzner.provider import HetznerProvider
 from drkit.providers.resource_planner import OwnFirewallPlan, plan_own_firewall
 from drkit.sources.k3s.details import ServerFilesDetails
@@ -43,7 +44,7 @@ from drkit.steps.plan_contents import PlannedMachine
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.results import StepResult
 from drkit.target.infrastructure import HETZNER, Infrastructure, machine_target
-from drkit.target.machines import NETWORK_STEP_ID, TargetMachines, ip_family
+from drkit.target.machines import NETWORK_STEP_ID, TargetMachines, ip_family, target_ssh_settings, with_ssh_settings
 
 QUERY_SECONDS = 90.0
 """The IP query server caches its answer for 30 seconds."""
@@ -77,6 +78,7 @@ def plan_firewalls(draft: PlanDraft, file_source: str, marked: Mapping[PlannedMa
     if has_local_firewall:
         _warn_of_ipv6(draft)
     _warn_of_own_firewall(draft, has_local_firewall=has_local_firewall)
+    _require_open_ssh_port(draft)
 
     ready = list(marked.values())
     if has_local_firewall:
@@ -86,6 +88,18 @@ def plan_firewalls(draft: PlanDraft, file_source: str, marked: Mapping[PlannedMa
     # A resumed restore repeats the network step, which creates drkit's own firewall, but not the steps in between.
     # So the update has to wait for the network step directly.
     return [draft.add(RestorePhase.NODES, UpdateFirewalls(), NETWORK_STEP_ID, *ready)]
+
+
+def _require_open_ssh_port(draft: PlanDraft) -> None:
+    """Name a firewall that would shut drkit out. The old nodes were then reached through a VPN or a private network."""
+    port = target_ssh_settings(draft.target, draft.config.cluster.ssh).port or SSH_PORT
+    blocked = _preview_own_firewall(draft).without_ssh
+
+    if blocked and f"{port}/tcp" not in draft.target.open_ports:
+        draft.require_by_hand(
+            f"open SSH port {port} in the Hetzner firewall of {join_truncated(blocked, _MAX_NAMES)}",
+            f"to let drkit open it on the new machines, set targets.{draft.request.target}.open_ports: [{port}/tcp]",
+        )
 
 
 def _warn_of_ipv6(draft: PlanDraft) -> None:
@@ -102,7 +116,7 @@ def _warn_of_ipv6(draft: PlanDraft) -> None:
 
 def _warn_of_own_firewall(draft: PlanDraft, *, has_local_firewall: bool) -> None:
     """Tell the user which machines end up with drkit's own firewall, or with none."""
-    unprotected, ports = _preview_own_firewall(draft)
+    unprotected, ports, _ = _preview_own_firewall(draft)
     if has_local_firewall:
         etcd_machines = [member.name for member in draft.etcd_members if member.role == "etcd"]
         unprotected = [name for name in etcd_machines if name in unprotected]
@@ -131,9 +145,10 @@ def _warn_of_own_firewall(draft: PlanDraft, *, has_local_firewall: bool) -> None
 
 def _preview_own_firewall(draft: PlanDraft) -> OwnFirewallPlan:
     replaced_nodes = {machine.name: machine.old_node for machine in draft.all_machines}
+    target = with_ssh_settings(draft.target, draft.config.cluster.ssh)
 
     try:
-        return plan_own_firewall(draft.topology, machine_target(draft.target, draft.all_machines), replaced_nodes)
+        return plan_own_firewall(draft.topology, machine_target(target, draft.all_machines), replaced_nodes)
     except ConfigurationError:
         # The step that creates the machines reports this error. Until then there is no firewall to warn of.
         return OwnFirewallPlan(nodes=[], ports=[])

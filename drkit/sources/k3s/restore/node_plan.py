@@ -1,6 +1,6 @@
 """Planning the nodes of a rebuilt cluster: which machine replaces which node, and the order in which they start.
 
-1. Every machine is claimed for the restore, and gets k3s, its firewall, its VPN and its files.
+1. Every machine is claimed for the restore, and gets its disks, k3s, its firewall, its VPN, its services and its files.
 2. The first k3s server gets the datastore, and starts only its API server, so that stale objects can be removed. Then
    the gate closes, and it restarts with all components. In mode ``manifests`` there is no datastore: it simply starts,
    and the gate closes before any object is applied.
@@ -40,6 +40,7 @@ from drkit.sources.k3s.etcd_hosts.steps import (
     choose_etcd_members,
     choose_etcd_source,
 )
+from drkit.sources.k3s.host.plan import name_the_rest, plan_before_k3s, plan_features
 from drkit.sources.k3s.referenced_files import missing_file_warning
 from drkit.sources.k3s.restore.autoscaler import plan_autoscaler, without_autoscaled
 from drkit.sources.k3s.restore.firewall_steps import plan_firewalls
@@ -131,6 +132,7 @@ class NodeRestorer(MachineRestorer):
         if datastore is DatastoreType.EXTERNAL_ETCD:
             draft.etcd_members = choose_etcd_members(draft)
 
+        name_the_rest(draft, file_sources)
         prepared = _prepare_machines(draft, file_sources)
         started = _start_first_server(draft, datastore, prepared[first_server])
         joined = _join_nodes(draft, datastore, started, prepared)
@@ -280,7 +282,8 @@ def _prepare_machines(draft: PlanDraft, file_sources: Mapping[PlannedMachine, st
 
     installed = {}
     for machine in draft.machines:
-        installed[machine] = add(InstallK3s(machine=machine, version=version), marked[machine])
+        host_ready = plan_before_k3s(draft, machine, marked[machine])
+        installed[machine] = add(InstallK3s(machine=machine, version=version), host_ready)
 
     firewalls_updated = plan_firewalls(draft, file_sources[draft.machines[0]], marked)
     all_machines_ready = firewalls_updated or list(marked.values())
@@ -291,7 +294,9 @@ def _prepare_machines(draft: PlanDraft, file_sources: Mapping[PlannedMachine, st
         step = WriteNodeFiles(machine=machine, source=source, with_token=draft.mode is RestoreMode.ETCD)
         # The files wait for all machines, because they may refer to the new address of any other node. They wait for
         # k3s's installer, because it removes the service's unit and environment, tokens included, and writes its own.
-        prepared[machine] = add(step, *all_machines_ready, installed[machine], *connected)
+        # The host's features wait for the same: exports name other nodes, and SELinux modules extend that of k3s.
+        needs = (*all_machines_ready, installed[machine], *connected)
+        prepared[machine] = add(step, *needs, *plan_features(draft, machine, source, *needs))
 
     return prepared
 

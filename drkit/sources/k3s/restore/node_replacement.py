@@ -29,6 +29,7 @@ from drkit.common.redaction import register_secret
 from drkit.sources.k3s import referenced_files
 from drkit.sources.k3s.etcd_hosts.settings import RestoredEtcd
 from drkit.sources.k3s.file_archive import NodeFile
+from drkit.sources.k3s.host import files as host_files
 from drkit.sources.k3s.network.cni_settings import interface_replacer, rewrite_manifest_file
 from drkit.sources.k3s.network.tailscale import with_key
 from drkit.sources.k3s.restore.config_editor import K3sConfigEditor
@@ -404,7 +405,7 @@ def _with_new_addresses(file: NodeFile, new_addresses: Mapping[str, str]) -> Nod
 
 def describe_skipped_files(old: OldNode, restored: Mapping[str, NodeFile]) -> list[str]:
     """Return a note that lists the user's archived files that no setting refers to, or no note if there are none."""
-    handled = set(restored)
+    handled = {*restored, *host_files.matching(old.files, host_files.PATTERNS)}
     if local_firewall.SSH_NETWORKS in old.files:
         # The local firewall has steps of its own.
         handled.update(local_firewall.FILES)

@@ -22,6 +22,7 @@ from drkit.cluster import k3s
 from drkit.cluster.nodes.base import Node
 from drkit.cluster.topology import (
     ClusterTopology,
+    host_addresses,
 )
 from drkit.cluster.views.nodes import CONTROL_PLANE_LABEL
 from drkit.config import secrets
@@ -193,6 +194,17 @@ class NodeSetups:
         """Return the new address for each old one. The ``server`` steps of all machines must be done."""
         new_nodes = {name: self._machines.machine(name) for name in self._planned}
         return map_addresses(pair_nodes(self._planned, self.old_nodes(), new_nodes))
+
+    def host_addresses(self) -> dict[str, str]:
+        """Return the new address for each old one, including those that k3s did not use. See ``rebuild_settings``."""
+        addresses = {}
+        for name, machine in self._planned.items():
+            new_by_family = {ip_family(address): address for address in self._machines.machine(name).internal}
+            for old in host_addresses(self._context.topology, machine.old_node):
+                if ip_family(old) in new_by_family:
+                    addresses[old] = new_by_family[ip_family(old)]
+
+        return addresses | self.rebuild_settings().addresses
 
     def join_addresses(self) -> dict[str, str]:
         """Return the new address for each old one through which a node may have joined.

@@ -30,6 +30,7 @@ from drkit.sources.k3s.restore.node_setups import DATASTORE, MachineStep, NodeSe
 from drkit.sources.k3s.restore.stale_objects import CleanupPlan, CleanupRequest
 from drkit.sources.postgres.restore import cnpg_recreate
 from drkit.sources.postgres.restore.database_steps import planned_databases
+from drkit.sources.volumes.storage_moves import move_restored_storage, remind_of_moves, storage_moves
 from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
 from drkit.target.admin_api import admin_api
 from drkit.target.infrastructure import checking_machines, connect_existing_machine
@@ -154,6 +155,7 @@ class RemoveStaleObjects(Step):
         request = _cleanup_request(api, context)
         cluster_api.require_restored_datastore(api, request.backup_time)
 
+        move_restored_storage(api, storage_moves(context))
         cleanup = cluster_api.remove_stale_objects(api, request)
         _report_cleanup(call, cleanup)
         _rewrite_cni(api, call)
@@ -252,6 +254,8 @@ class LabelNodes(Step):
         _wait_for_nodes(call, node_names.values())
         for machine_name, node_name in node_names.items():
             cluster_api.set_labels(admin_api(call), node_name, setups.for_node(machine_name).labels)
+
+        remind_of_moves(call)
 
         setup = setups.for_node(machines.first)
         address = machines.created[machines.first].server.address

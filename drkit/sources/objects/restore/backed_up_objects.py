@@ -33,6 +33,7 @@ from drkit.sources.objects.restore.selection import (
     select_objects,
     spool_objects,
 )
+from drkit.sources.volumes.storage_moves import storage_moves
 from drkit.steps.base import RestoreContext
 from drkit.steps.request import RestoreRequest
 from drkit.target.live_objects import MissingFromBackup
@@ -208,10 +209,21 @@ class BackedUpObjects:
 def admission_filter(context: RestoreContext) -> Transform:
     """Return the transform that adapts a backed-up object to the target, or excludes it by returning None.
 
-    It moves the pod network's settings and static volumes to the new nodes. A rehearsal then isolates the object from
+    It moves the pod network's settings and the storage to the new nodes. A rehearsal then isolates the object from
     the live cluster, whereas a real restore leaves out the volumes that it replaces. In a running cluster, the objects
     with which Flux and Argo CD deploy are created paused.
     """
+    moves = storage_moves(context)
+    adapt_to_target = _target_filter(context)
+
+    def admit(obj: Object) -> Object | None:
+        moved = moves.adapt(obj)
+        return None if moved is None else adapt_to_target(moved)
+
+    return admit
+
+
+def _target_filter(context: RestoreContext) -> Transform:
     successors = context.shared(TargetMachines).successors()  # the name of each new node, by the old one
 
     def move_to_new_nodes(obj: Object) -> Object:

@@ -15,8 +15,9 @@ from dataclasses import replace
 from typing import Final
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import get_if_exists
+from drkit.cluster.kube.api import Object, get_if_exists
 from drkit.cluster.kube.api_errors import DENIALS
+from drkit.cluster.views.postgres import CLUSTER_LABEL
 from drkit.common.errors import KubeRefused, PreflightFailed, PrerequisiteRefused
 from drkit.common.values import Ref
 from drkit.sources.k3s.restore.stale_objects import CLUSTERS, POOLERS, SECRETS
@@ -28,6 +29,7 @@ from drkit.sources.postgres.restore.cnpg_clone import create_or_clone
 from drkit.sources.postgres.restore.cnpg_recreate import is_created_by
 from drkit.sources.postgres.restore.cnpg_spec import ReplacementCluster, build_replacement, find_incompatibilities
 from drkit.sources.postgres.restore.database_steps import CreatedCluster, planned_databases, planned_loads
+from drkit.sources.volumes.storage_waits import awaiting_storage
 from drkit.steps.base import RestoreContext, RestorePlan, Step, StepCall
 from drkit.steps.request import RestoreMode
 from drkit.target.admin_api import admin_api
@@ -121,8 +123,12 @@ class RecreateCluster(Step):
                 f"Cluster {self.cluster}: its CRD or namespace was refused: {reason}", _CREATE_HINT
             )
 
+        def is_own(claim: Object) -> bool:
+            return fields.labels(claim).get(CLUSTER_LABEL) == self.cluster.name
+
         try:
-            cloned = create_or_clone(api, call, self.cluster, replacement)
+            with awaiting_storage(api, call.context, self.cluster.namespace, is_own):
+                cloned = create_or_clone(api, call, self.cluster, replacement)
         except KubeRefused as error:
             if error.status in DENIALS:
                 raise PrerequisiteRefused(
