@@ -500,7 +500,7 @@ class Target(Model):
     etcd: list[str | Server] = []
     """The machines for an external etcd, in the same form; a node's name puts a member there. Default: as backed up."""
     load_balancer: str | None = None
-    """The name of the load balancer that gets the new machines as targets."""
+    """An existing load balancer for the sites. Those that the backup has recorded move without this setting."""
     network: str | None = None
     """The name of the private network for the new machines."""
     open_ports: list[Annotated[str, Field(pattern=r"^\d{1,5}(-\d{1,5})?/(tcp|udp)$")]] = []

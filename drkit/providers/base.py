@@ -38,6 +38,8 @@ AGENT = "agent"
 ETCD = "etcd"
 
 SSH_PORT = 22
+WEB_PORTS = (80, 443)
+_API_PORT = 6443
 
 _RESTORE_ID = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 """A valid label value: up to 63 characters, with no hyphen at either end."""
@@ -72,7 +74,7 @@ class Provider(Protocol):
         """Create or adopt the network, firewalls, SSH keys and placement groups.
 
         This also changes the old cluster's resources. It detaches the volumes from old machines that are off, and keeps
-        the load balancer from selecting the new machines by their labels. With ``replace``, it removes the load
+        the load balancers from selecting the new machines by their labels. With ``replace``, it removes the load
         balancer targets whose public addresses the new machines take over.
         """
         ...
@@ -110,22 +112,18 @@ class Provider(Protocol):
         ...
 
     def fence(self, desired: DesiredResources) -> tuple[OldMachineStatus, ...]:
-        """Remove the old machines from the load balancer, power them off and return their status.
+        """Remove the old machines from the load balancers, power them off and return their status.
 
         A provider that cannot do this reports them as not off.
         """
         ...
 
-    def ensure_load_balancer(self, desired: DesiredResources) -> ProvisionedLoadBalancer | None:
-        """Create or adopt the load balancer, and route it and the Floating IPs to the new machines.
-
-        Returns:
-            None if the cluster has no load balancer.
-        """
+    def ensure_load_balancers(self, desired: DesiredResources) -> tuple[ProvisionedLoadBalancer, ...]:
+        """Create or adopt each load balancer, and route it to the new machines."""
         ...
 
-    def target_health(self, desired: DesiredResources) -> tuple[TargetHealth, ...]:
-        """Return the load balancer's health status of the new machines."""
+    def target_health(self, desired: DesiredResources, balancer: DesiredLoadBalancer) -> tuple[TargetHealth, ...]:
+        """Return the health of the new machines at one of ``desired.balancers``."""
         ...
 
     def get_dns_record(self, name: str, kind: str) -> DnsRecordSet | None:
@@ -187,7 +185,7 @@ class DesiredResources:
     network: DesiredNetwork | None = None
     firewalls: tuple[DesiredFirewall, ...] = ()
     placement_groups: tuple[str, ...] = ()
-    balancer: DesiredLoadBalancer | None = None
+    balancers: tuple[DesiredLoadBalancer, ...] = ()
     floating_ips: tuple[DesiredFloatingIp, ...] = ()
     alternatives: tuple[MachineFallback, ...] = ()
     old_servers: tuple[OldMachine, ...] = ()
@@ -295,7 +293,8 @@ class DesiredLoadBalancer:
         targets: names of the new machines that receive traffic.
         selector: the label selector of the old targets. Empty if they were listed individually.
         private: whether targets are reached by their private addresses.
-        managed_by_cluster: whether the cluster's cloud controller manages the load balancer.
+        service_uid: the Service for which the cluster's cloud controller manages it, as in the backup. Empty if none.
+        degraded_ports: for each port that had unhealthy targets at the backup, the number of the other targets.
         ipv6: whether targets are reached by their public IPv6 addresses.
         primary_addresses: names of its Primary IPs, which are reused if they still exist.
     """
@@ -311,9 +310,36 @@ class DesiredLoadBalancer:
     _: KW_ONLY
     private: bool = False
     public: bool = True
-    managed_by_cluster: bool = False
+    service_uid: str = ""
+    degraded_ports: Mapping[int, int] = field(default_factory=dict)
     ipv6: bool = False
     primary_addresses: tuple[str, ...] = ()
+
+    @property
+    def is_recorded(self) -> bool:
+        """Whether the backup has its settings."""
+        return bool(self.kind)
+
+    @property
+    def ports(self) -> set[int]:
+        """The ports that it listens on, as far as they are recorded."""
+        return {service["listen_port"] for service in self.services}
+
+    @property
+    def dead_ports(self) -> set[int]:
+        """The ports at which every target was unhealthy at the backup."""
+        return {port for port, count in self.degraded_ports.items() if count == 0}
+
+    @property
+    def may_serve_web(self) -> bool:
+        """Whether it has a port for HTTP or HTTPS that does not lead to the API server, or its ports are unknown."""
+        others = [service for service in self.services if service["destination_port"] != _API_PORT]
+        return not self.is_recorded or any(service["listen_port"] in WEB_PORTS for service in others)
+
+    @property
+    def serves_api(self) -> bool:
+        """Whether it listens on the port of Kubernetes' API server, or forwards to that."""
+        return any(_API_PORT in {service["listen_port"], service["destination_port"]} for service in self.services)
 
 
 @dataclass(frozen=True)
@@ -322,6 +348,8 @@ class DesiredFloatingIp:
 
     name: str
     server: str
+    addresses: tuple[str, ...]
+    """What the machine must accept: the IPv4 address, or the used addresses of the IPv6 network."""
 
 
 @dataclass(frozen=True)

@@ -15,7 +15,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
+from ipaddress import ip_address, ip_network
 from typing import Any, NamedTuple
 
 from drkit.cluster.kube import fields
@@ -33,6 +35,7 @@ from drkit.providers.base import (
     ETCD,
     SERVER,
     SSH_PORT,
+    WEB_PORTS,
     DesiredFirewall,
     DesiredFloatingIp,
     DesiredLoadBalancer,
@@ -57,11 +60,8 @@ CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
 EXAMPLE_SERVER = {"server_type": "cx23", "location": "fsn1", "image": "debian-13"}
 """The values that hints suggest for a Hetzner target."""
 
-_CLOUD_CONTROLLER_LABEL = "hcloud-ccm/service-uid"
-"""Hetzner's cloud controller puts this label on the load balancers that it manages."""
 _IDENTIFYING_COLLECTIONS = ("networks", "load_balancers", "firewalls", "placement_groups", "ssh_keys")
 """The resources by which the old cluster's project is recognized when its machines no longer exist."""
-_WEB_PORTS = (80, 443)
 
 
 class OwnFirewallPlan(NamedTuple):
@@ -130,7 +130,7 @@ def plan_own_firewall(topology: ClusterTopology, target: Target, replaced_nodes:
 def for_rehearsal(desired: DesiredResources, expires: str) -> DesiredResources:
     """Adapt the resources for a rehearsal, which must take no traffic from the live cluster.
 
-    The load balancer, Floating IPs and volumes are left alone. The new machines do not inherit the old ones' labels,
+    The load balancers, Floating IPs and volumes are left alone. The new machines do not inherit the old ones' labels,
     because a load balancer's selector would match them. Where a firewall's rules would have to change, the rehearsal
     gets a separate firewall.
 
@@ -140,7 +140,7 @@ def for_rehearsal(desired: DesiredResources, expires: str) -> DesiredResources:
     desired = _with_separate_firewalls(desired, _firewalls_naming_old_machines(desired))
     machines = tuple(replace(machine, labels={naming.NODE_NAME: machine.node_name}) for machine in desired.servers)
 
-    return replace(desired, servers=machines, balancer=None, floating_ips=(), volumes=(), expires=expires)
+    return replace(desired, servers=machines, balancers=(), floating_ips=(), volumes=(), expires=expires)
 
 
 def _firewalls_naming_old_machines(desired: DesiredResources) -> list[str]:
@@ -264,7 +264,7 @@ class _ResourcePlanner:
             network=self._network(),
             firewalls=tuple(firewalls),
             placement_groups=tuple(str(group["name"]) for group in self._recorded("placement_groups")),
-            balancer=self._balancer(),
+            balancers=self._balancers(),
             floating_ips=tuple(self._floating_ips()),
             alternatives=tuple(
                 MachineFallback(fallback.server_type, fallback.location) for fallback in self._target.alternatives
@@ -295,11 +295,11 @@ class _ResourcePlanner:
         return [name for name, firewalls in inherited.items() if firewalls and admitting.isdisjoint(firewalls)]
 
     def public_ports(self) -> list[str]:
-        """Return the ports for SSH, for the web, for a load balancer without a private network, and the user's."""
-        tcp_ports = [self._target.ssh.port or SSH_PORT, *_WEB_PORTS]
+        """Return the ports for SSH, for the web, for load balancers without a private network, and the user's."""
+        tcp_ports = [self._target.ssh.port or SSH_PORT, *WEB_PORTS]
 
-        balancer = self._balancer()
-        if balancer is not None and not balancer.private:
+        over_public_network = [balancer for balancer in self._balancers() if not balancer.private]
+        for balancer in over_public_network:
             for service in balancer.services:
                 tcp_ports.extend((service["destination_port"], service["health_check"].get("port")))
 
@@ -517,19 +517,27 @@ class _ResourcePlanner:
             return None
         return DesiredNetwork(name)  # the backup does not have its settings, so it must exist already
 
-    def _balancer(self) -> DesiredLoadBalancer | None:
+    def _balancers(self) -> tuple[DesiredLoadBalancer, ...]:
+        """Return the load balancer that the target names, followed by all others of the cluster."""
+        recorded = {document["name"]: self._plan_balancer(document) for document in self._recorded("load_balancers")}
+
         name = self._target.load_balancer or default_balancer(self._provider)
-        recorded = self._choose_recorded("load_balancers", name, setting="load_balancer")
-        if recorded is not None:
-            targets = self._balancer_targets(recorded.get("targets", ()))
-            balancer = _parse_load_balancer(recorded, self._target.location, targets)
-            return replace(balancer, primary_addresses=self._primary_ips(recorded, "load_balancer"))
-
         if name is None:
-            return None
+            return tuple(recorded.values())
 
-        # The backup does not have its settings, so it must exist already.
-        return DesiredLoadBalancer(name, targets=self._balancer_targets(old_targets=()))
+        # If the backup does not have its settings, it must exist already.
+        named = recorded.pop(name, None) or DesiredLoadBalancer(name, targets=self._balancer_targets(old_targets=()))
+        return (named, *recorded.values())
+
+    def _plan_balancer(self, document: Raw) -> DesiredLoadBalancer:
+        targets = self._balancer_targets(document.get("targets", ()))
+        balancer = _parse_load_balancer(document, self._target.location, targets)
+
+        # The target may have more k3s servers than the old cluster had, and an agent cannot answer for them.
+        if balancer.serves_api and not balancer.may_serve_web:
+            targets = tuple(self._new_names[machine.name] for machine in self._machines_with_role(SERVER))
+
+        return replace(balancer, targets=targets, primary_addresses=self._primary_ips(document, "load_balancer"))
 
     def _choose_recorded(self, collection: str, name: str | None, *, setting: str) -> Raw | None:
         """Return the recorded resource with this name, or the only one if no name is given. None if there is none.
@@ -558,7 +566,8 @@ class _ResourcePlanner:
         for address in self._recorded("floating_ips"):
             machine = by_old_id.get(address.get("server"))
             if machine is not None:
-                yield DesiredFloatingIp(str(address["name"]), self._new_names[machine.name])
+                in_use = _used_addresses(address["ip"], self._machine_addresses(self._old_name(machine.name)))
+                yield DesiredFloatingIp(str(address["name"]), self._new_names[machine.name], in_use)
 
     # Helpers of all parts.
 
@@ -570,6 +579,21 @@ class _ResourcePlanner:
 
     def _config_error(self, key: str, expected: str) -> ConfigurationError:
         return ConfigurationError(f"{self._section}.{key}: expected {expected}")
+
+
+def _used_addresses(floating_ip: str, old_addresses: Iterable[str]) -> tuple[str, ...]:
+    """Return the old machine's addresses within a Floating IP, which for IPv6 is a network, or else the first one."""
+    network = ip_network(floating_ip, strict=False)
+
+    used = []
+    for address in sorted(old_addresses):
+        with suppress(ValueError):  # a node may report anything
+            plain = ip_address(ip_address(address).packed)  # without a zone, which may be any text
+            if plain in network:
+                used.append(str(plain))
+
+    first = next(iter(network.hosts()))
+    return tuple(used) or (str(first),)
 
 
 def _parse_network(network: Raw) -> DesiredNetwork:
@@ -608,7 +632,8 @@ def _parse_load_balancer(balancer: Raw, new_location: str | None, targets: tuple
         selector=selectors[0] if selectors else "",
         private=any(target.get("use_private_ip") for target in old_targets),
         public=bool(public_net.get("enabled", True)),
-        managed_by_cluster=_CLOUD_CONTROLLER_LABEL in labels,
+        service_uid=labels.get(project.SERVICE_UID_LABEL, ""),
+        degraded_ports={int(port): count for port, count in balancer.get(project.DEGRADED_PORTS, {}).items()},
         ipv6=any(project.target_ipv6(target) for target in old_targets),
     )
 

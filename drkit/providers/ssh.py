@@ -10,6 +10,7 @@ from datetime import datetime
 
 from drkit.common.errors import PreflightFailed
 from drkit.providers.base import (
+    DesiredLoadBalancer,
     DesiredResources,
     DnsChange,
     DnsRecordSet,
@@ -52,9 +53,9 @@ class SshProvider:
                 "two machines of the target have the same address", "give each machine its own address"
             )
 
-        if desired.balancer is not None:
+        if desired.balancers:
             raise PreflightFailed(
-                f"the provider ssh has no load balancer {desired.balancer.name}",
+                f"the provider ssh has no load balancer {desired.balancers[0].name}",
                 "remove load_balancer from the target, and route traffic to the machines by hand",
             )
 
@@ -94,10 +95,10 @@ class SshProvider:
         """Report the status only. This provider cannot power machines off."""
         return self.old_machine_statuses(desired)
 
-    def ensure_load_balancer(self, desired: DesiredResources) -> ProvisionedLoadBalancer | None:
-        return None
+    def ensure_load_balancers(self, desired: DesiredResources) -> tuple[ProvisionedLoadBalancer, ...]:
+        return ()
 
-    def target_health(self, desired: DesiredResources) -> tuple[TargetHealth, ...]:
+    def target_health(self, desired: DesiredResources, balancer: DesiredLoadBalancer) -> tuple[TargetHealth, ...]:
         return ()
 
     def get_dns_record(self, name: str, kind: str) -> DnsRecordSet | None:

@@ -221,5 +221,4 @@ def _may_have_traffic(context: RestoreContext, *, address_reused: bool) -> bool:
 
 def _has_managed_balancer(context: RestoreContext) -> bool:
     """Return whether the new cluster's cloud controller takes over the load balancer as soon as it starts."""
-    balancer = context.shared(Infrastructure).desired.balancer
-    return balancer is not None and balancer.managed_by_cluster
+    return any(balancer.service_uid for balancer in context.shared(Infrastructure).desired.balancers)

@@ -21,6 +21,7 @@ from drkit.common.process import DeadlineExceeded
 from drkit.common.waiting import NotReady, wait_for
 from drkit.providers import first_boot
 from drkit.providers.base import ADOPTED, ProvisionedMachine
+from drkit.providers.hetzner.provider import HetznerProvider
 from drkit.restore.architecture import check_existing_machines, check_server_types
 from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.plan_contents import PlannedMachine, Role
@@ -28,7 +29,7 @@ from drkit.steps.plan_draft import PlanDraft
 from drkit.steps.request import RestoreMode
 from drkit.steps.results import Reminder
 from drkit.target.admin_api import admin_api
-from drkit.target.infrastructure import HETZNER, Infrastructure
+from drkit.target.infrastructure import HETZNER, Infrastructure, SharedResources
 from drkit.target.machines import NETWORK_STEP_ID, CreatedMachine, NewNode, TargetMachines, ip_family, machine_step_id
 
 BOOT_SECONDS = 600.0
@@ -77,7 +78,7 @@ class CreateNetwork(Step):
     def describe(self) -> str:
         return self.title if self.firewall else "create or adopt network, subnet and SSH key"
 
-    def run(self, call: StepCall) -> None:
+    def run(self, call: StepCall) -> SharedResources:
         infrastructure = call.context.shared(Infrastructure)
         for resource in infrastructure.provider.ensure_shared_resources(infrastructure.desired):
             if resource.outcome == ADOPTED:
@@ -87,6 +88,10 @@ class CreateNetwork(Step):
                     f"the network {resource.name} is new: update the network and token in the Secret kube-system/hcloud"
                     " as soon as the API is up, because no pods are scheduled until Hetzner's cloud controller works"
                 )
+
+        if isinstance(infrastructure.provider, HetznerProvider):
+            return SharedResources(api_addresses=infrastructure.provider.prepare_load_balancers(infrastructure.desired))
+        return SharedResources()
 
 
 class CreateMachine(Step):

@@ -9,8 +9,8 @@ A source is *given up* if the restore goes on without it. Its pods stay at the g
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Sequence
+from contextlib import suppress
 from enum import StrEnum
 
 from drkit.cluster import health_urls
@@ -19,22 +19,19 @@ from drkit.common.errors import PreflightFailed, RestoreFailed
 from drkit.common.process import DeadlineExceeded
 from drkit.common.waiting import poll
 from drkit.config.sections import DnsName
-from drkit.providers.base import CREATED, HEALTHY, DnsRecordSet, TargetHealth
+from drkit.providers.base import DnsRecordSet
 from drkit.providers.plugins import default_balancer
 from drkit.restore.fencing import CutoverStep, MovedTraffic
+from drkit.restore.move_balancers import MoveBalancer
+from drkit.restore.site_health import NO_HEALTH_URL, ingress_addresses, patience, unless_data_is_given_up
 from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.plan_draft import PlanDraft
 from drkit.steps.results import OldDnsRecord
 from drkit.target.infrastructure import HETZNER, Infrastructure
-from drkit.target.machines import TargetMachines, ip_family
+from drkit.target.machines import ip_family
 
-_HEALTHY_SECONDS = 300.0
-"""Several times the load balancer's retries times its check interval, 45 s with Hetzner's defaults."""
-_OUTAGE_PATIENCE = 0.2
-"""The share of that time to wait if the user has given up data, so that the site may never become healthy."""
 _COMMAND_SECONDS = 120.0
 _RECORD_FAMILIES = {"A": 4, "AAAA": 6}
-_NO_HEALTH_URL = "no health URL shows whether the site works without it"
 
 
 def traffic_steps(draft: PlanDraft) -> list[Step]:
@@ -75,55 +72,6 @@ def describe_unmoved_traffic(context: RestoreContext) -> str:
     return f"drkit knows no DNS zone and no command for {', '.join(manual)}" if manual else ""
 
 
-class MoveBalancer(CutoverStep):
-    """Points the load balancer at the new machines. Fails if a port gets no healthy target."""
-
-    action = "balancer"
-    title = "move floating IPs; wait for healthy load balancer targets"
-
-    def reason_to_wait(self, call: StepCall) -> str:
-        """Ask the nodes directly. If they give no answer, the site can be checked only through the load balancer."""
-        if not call.context.config.health:
-            return _NO_HEALTH_URL
-
-        addresses = _ingress_addresses(call.context)
-        for check in call.context.config.health:
-            if outage := health_urls.describe_outage(check, addresses):
-                return outage
-        return ""
-
-    def move_traffic(self, call: StepCall) -> MovedTraffic:
-        infrastructure = call.context.shared(Infrastructure)
-        is_early = bool(call.context.loading())
-        provider = infrastructure.provider
-        desired = infrastructure.desired
-
-        balancer = provider.ensure_load_balancer(desired)
-        for floating in desired.floating_ips:
-            # Hetzner routes the packets to the machine, but its OS accepts them only if the address is configured.
-            call.warn(
-                f"the floating IP {floating.name} now points to {floating.server}: on that machine, run as root"
-                " ip address add ADDRESS/32 dev eth0, and add the address to the network configuration"
-            )
-        if balancer is None:  # the cluster has only Floating IPs
-            return MovedTraffic()
-
-        statuses = poll(
-            lambda: provider.target_health(desired),
-            until=lambda current: not unhealthy_targets(current, balancer.targets),
-            seconds=_patience(call),
-        )
-        if unhealthy := unhealthy_targets(statuses, balancer.targets):
-            if not is_early:  # otherwise the ingress controller may be waiting for its volume; CheckHealth follows
-                with _unless_data_is_given_up(call):
-                    _require_healthy_ports(balancer.name, statuses, unhealthy, _patience(call))
-            call.warn(f"load balancer {balancer.name}: {', '.join(unhealthy)}")
-
-        # Users reach a newly created load balancer only once DNS points to it.
-        is_new_entry = balancer.outcome == CREATED and not desired.floating_ips
-        return MovedTraffic(addresses=balancer.addresses, is_new_entry=is_new_entry)
-
-
 class CheckHealth(Step):
     """Waits until every health URL responds at the addresses that DNS will point to."""
 
@@ -140,47 +88,19 @@ class CheckHealth(Step):
         return "; ".join(_find_problems(call.context))
 
     def run(self, call: StepCall) -> None:
-        problems = poll(lambda: _find_problems(call.context), until=lambda found: not found, seconds=_patience(call))
+        problems = poll(lambda: _find_problems(call.context), until=lambda found: not found, seconds=patience(call))
         if problems:
-            with _unless_data_is_given_up(call):
+            with unless_data_is_given_up(call):
                 raise RestoreFailed(
-                    "\n".join([f"not healthy after {_patience(call):.0f} s:", *problems]),
+                    "\n".join([f"not healthy after {patience(call):.0f} s:", *problems]),
                     "investigate with kubectl; DNS records were not changed",
                 )
 
 
 def _find_problems(context: RestoreContext) -> list[str]:
-    addresses = _ingress_addresses(context)
+    addresses = ingress_addresses(context)
     problems = [health_urls.check_any_address(check, addresses) for check in context.config.health]
     return [problem for problem in problems if problem]
-
-
-def _expects_outage(call: StepCall) -> bool:
-    """Return whether a source is given up, and the user has agreed to that with an option."""
-    request = call.context.request
-    return bool(call.context.given_up and (request.accept_failures or request.give_up))
-
-
-def _patience(call: StepCall) -> float:
-    return _HEALTHY_SECONDS * _OUTAGE_PATIENCE if _expects_outage(call) else _HEALTHY_SECONDS
-
-
-@contextmanager
-def _unless_data_is_given_up(call: StepCall) -> Iterator[None]:
-    """Report a failed health check in the block as a partial restore, and go on, if the user has given up data.
-
-    Otherwise one workload that waits for its data would hold back the traffic of all others.
-    """
-    try:
-        yield
-    except RestoreFailed as error:
-        if _expects_outage(call):
-            call.partial(call.step.id, reason=error.message, retry="check again once the waiting pods run")
-            return
-
-        if call.context.given_up:
-            error.hint += "\nif the missing data is the cause, move the traffic anyway: --resume --allow-data-loss"
-        raise
 
 
 class DnsOutcome(StrEnum):
@@ -223,10 +143,10 @@ class UpdateDns(CutoverStep):
 
     def reason_to_wait(self, call: StepCall) -> str:
         # The health check may have passed in an earlier attempt.
-        return "; ".join(_find_problems(call.context)) if call.context.config.health else _NO_HEALTH_URL
+        return "; ".join(_find_problems(call.context)) if call.context.config.health else NO_HEALTH_URL
 
     def move_traffic(self, call: StepCall) -> UpdatedDns:
-        addresses = _ingress_addresses(call.context)
+        addresses = ingress_addresses(call.context)
         commands = {entry.name: entry.command for entry in call.context.target.dns if isinstance(entry, DnsName)}
         by_type = _group_by_record_type(addresses)
 
@@ -266,39 +186,6 @@ def _warn_of_stale_record(call: StepCall, name: str, kind: str) -> None:
         if stale is not None:
             old = " ".join(stale.values)
             call.warn(f"{name} {kind} still points to {old}, and the new cluster has no such address: remove it")
-
-
-def _ingress_addresses(context: RestoreContext) -> tuple[str, ...]:
-    """Return the load balancer's addresses, else those of the agents, else those of the k3s servers."""
-    for balancer in context.results_of(MovedTraffic):
-        if balancer.addresses:
-            return balancer.addresses
-
-    machines = [machine for machine in context.plan.machines if machine.role == "agent"] or context.plan.machines
-    nodes = (context.shared(TargetMachines).machine(machine.name) for machine in machines)
-    return tuple(address for node in nodes for address in node.external or node.internal)
-
-
-def unhealthy_targets(statuses: Iterable[TargetHealth], targets: Iterable[str]) -> list[str]:
-    """Describe the load balancer targets that are unhealthy or have no status."""
-    checks = list(statuses)
-    unhealthy = [f"{check.target} port {check.port} {check.status}" for check in checks if check.status != HEALTHY]
-    reported = {check.target for check in checks}
-    return unhealthy + [f"{target} unknown" for target in targets if target not in reported]
-
-
-def _require_healthy_ports(
-    name: str, statuses: Iterable[TargetHealth], unhealthy: Sequence[str], seconds: float
-) -> None:
-    checks = list(statuses)
-    ports = {check.port for check in checks}
-    served = {check.port for check in checks if check.status == HEALTHY}
-
-    if not served or ports - served:
-        raise RestoreFailed(
-            f"load balancer {name}: no healthy target after {seconds:.0f} s: {', '.join(unhealthy)}",
-            "check that the ingress controller runs on these nodes and passes the load balancer's health check",
-        )
 
 
 def _group_by_record_type(addresses: Sequence[str]) -> dict[str, tuple[str, ...]]:

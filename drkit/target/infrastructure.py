@@ -25,12 +25,22 @@ from drkit.providers.resource_planner import for_rehearsal, plan_resources
 from drkit.steps.base import RestoreContext, RestorePlan
 from drkit.steps.plan_contents import PlannedMachine
 from drkit.steps.request import RestoreMode
+from drkit.steps.results import StepResult
 from drkit.target.host_setup import read_host_setup
 from drkit.target.machines import TargetMachines, authorized_key, with_ssh_settings
 
 SSH = "ssh"
 HETZNER = "hetzner"
 """The built-in providers."""
+
+
+class SharedResources(StepResult):
+    """The result of the step that provides what the machines share."""
+
+    unmasked = ("api_addresses",)
+
+    api_addresses: tuple[str, ...] = ()
+    """The addresses of the load balancers in front of the API server."""
 
 
 class Infrastructure:

@@ -33,6 +33,7 @@ from drkit.providers.base import (
     SERVER,
     UNHEALTHY,
     UNKNOWN,
+    DesiredLoadBalancer,
     DesiredResources,
     DnsChange,
     DnsRecordSet,
@@ -187,7 +188,7 @@ class LabProvider:
             def without_old_machines(targets: Mapping[str, str]) -> Mapping[str, str]:
                 return {name: address for name, address in targets.items() if address not in old_addresses}
 
-            if desired.balancer is not None:
+            if desired.balancers:
                 self._update_targets(lab, desired.restore_id, without_old_machines)
 
             for container in old_containers:
@@ -195,23 +196,21 @@ class LabProvider:
 
         return self.old_machine_statuses(desired)
 
-    def ensure_load_balancer(self, desired: DesiredResources) -> ProvisionedLoadBalancer | None:
-        if desired.balancer is None:
-            return None
+    def ensure_load_balancers(self, desired: DesiredResources) -> tuple[ProvisionedLoadBalancer, ...]:
+        if not desired.balancers:
+            return ()
 
+        (balancer,) = desired.balancers  # the preflight check has refused all but the lab's own
         with _open_lab(self._engine, self._lab_name) as lab:
-            targets = {name: self._address(lab, desired, name) for name in desired.balancer.targets}
+            targets = {name: self._address(lab, desired, name) for name in balancer.targets}
             self._update_targets(lab, desired.restore_id, lambda _: targets)
             address = lab.first(ContainerRole.BALANCER).address
 
-        return ProvisionedLoadBalancer(desired.balancer.name, (address,), ADOPTED, desired.balancer.targets)
+        return (ProvisionedLoadBalancer(balancer.name, (address,), ADOPTED, balancer.targets),)
 
-    def target_health(self, desired: DesiredResources) -> tuple[TargetHealth, ...]:
-        if desired.balancer is None:
-            return ()
-
+    def target_health(self, desired: DesiredResources, balancer: DesiredLoadBalancer) -> tuple[TargetHealth, ...]:  # noqa: ARG002 - part of the interface
         with _open_lab(self._engine, self._lab_name) as lab:
-            return read_target_health(self._container(lab, ContainerRole.BALANCER), desired.balancer.targets)
+            return read_target_health(self._container(lab, ContainerRole.BALANCER), balancer.targets)
 
     def get_dns_record(self, name: str, kind: str) -> DnsRecordSet | None:
         _require_ipv4_record(name, kind)
@@ -274,8 +273,9 @@ class LabProvider:
                 )
 
         balancer = lab.first(ContainerRole.BALANCER).member
-        if desired.balancer is not None and desired.balancer.name != balancer:
-            problems.append(f"load balancer {desired.balancer.name}: the lab only has {balancer}")
+        for requested in desired.balancers:
+            if requested.name != balancer:
+                problems.append(f"load balancer {requested.name}: the lab only has {balancer}")
 
         return problems
 

@@ -59,15 +59,11 @@ class ProviderSuite:
         provider.ensure_shared_resources(desired)
         for server in desired.servers:
             provider.ensure_machine(desired, server.name)
-        balancer = provider.ensure_load_balancer(desired)
-        assert balancer == provider.ensure_load_balancer(desired)
-        if balancer is None:
-            assert desired.balancer is None
-            assert provider.target_health(desired) == ()
-        else:
-            assert desired.balancer is not None
-            assert set(balancer.targets) == set(desired.balancer.targets)
-            assert {health.target for health in provider.target_health(desired)} <= set(balancer.targets)
+        balancers = provider.ensure_load_balancers(desired)
+        assert balancers == provider.ensure_load_balancers(desired)
+        for requested, balancer in zip(desired.balancers, balancers, strict=True):
+            assert set(balancer.targets) == set(requested.targets)
+            assert {health.target for health in provider.target_health(desired, requested)} <= set(balancer.targets)
 
     def test_dns_change_is_idempotent_and_reverted_by_destroy(
         self, provider: Provider, desired: DesiredResources, name: str
@@ -109,7 +105,7 @@ class ProviderSuite:
         provider.ensure_shared_resources(desired)
         for server in desired.servers:
             provider.ensure_machine(desired, server.name)
-        provider.ensure_load_balancer(desired)
+        provider.ensure_load_balancers(desired)
         assert provider.destroy("another-restore") == ()
         removed = provider.destroy(desired.restore_id)
         assert provider.destroy(desired.restore_id) == ()

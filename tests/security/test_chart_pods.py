@@ -157,7 +157,7 @@ KEY_HOLDERS = {
     "billing.dsn": ALL,
     **dict.fromkeys(("cluster.passphrase", "cluster.key", "far.passphrase", "far.key"), ALL - {"backup-databases"}),
     "signing.key": ALL - {"backup-databases", "prune"},
-    **dict.fromkeys(("root.key", "read.token"), ALL - WITHOUT_API - {"backup-databases"}),
+    **dict.fromkeys(("root.key", "read.token", "dns.token"), ALL - WITHOUT_API - {"backup-databases"}),
     **{f"{name}.volume-key": ALL - WITHOUT_API - {"backup-databases"} for name in EVERY_OPTION["vaults"]},
     "write.token": WITH_FAULTS | {"service", "rehearsal"},
     **{f"{name}.prune-key": {"prune", "check"} for name in EVERY_OPTION["vaults"]},

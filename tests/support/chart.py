@@ -139,6 +139,7 @@ EVERY_OPTION: Values = {
         "ping": {"backup/cluster": {"file": "ping.url"}},
     },
     "metrics": {"push": "http://pushgateway.monitoring:9091", "textfile": "/var/lib/drkit.prom"},
+    "dns": [{"provider": "cloudflare", "token": {"file": "dns.token"}}],
     "targets": {"new-cluster": {"provider": "hetzner", "token": {"file": "write.token"}}},
     "kubernetes": {
         "namespace": "backup",

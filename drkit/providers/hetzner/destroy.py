@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 from drkit.common.errors import ProviderFailed
 from drkit.providers import naming
 from drkit.providers.base import REMOVED, RETAINED, REVERTED, ResourceResult
-from drkit.providers.hetzner import cloud_volumes, dns_records, firewall_rules, load_balancer, servers
+from drkit.providers.hetzner import cloud_volumes, dns_records, firewall_rules, load_balancer, project, servers
 from drkit.providers.hetzner.cloud_api import HetznerApi, find_by_id, is_created_by, kind_name, labels_of
 from drkit.providers.hetzner.load_balancer import HetznerTarget, routes_to
 from drkit.providers.hetzner.original_states import (
@@ -183,7 +183,7 @@ def _revert_old_servers(api: HetznerApi, restore_id: str) -> Iterator[ResourceRe
     # Primary IP could not become a target.
     for balancer in api.client.load_balancers.get_all(label_selector=changed_by_restore):
         _revert_balancer(api, balancer)
-        balancer.update(labels=naming.unmark_changed(labels_of(balancer)))
+        balancer.update(labels=_original_labels(balancer))
         yield ResourceResult("load balancer", str(balancer.name), REVERTED)
 
     for volume in cloud_volumes.fetch_volumes(api, label_selector=changed_by_restore):
@@ -193,6 +193,17 @@ def _revert_old_servers(api: HetznerApi, restore_id: str) -> Iterator[ResourceRe
         original: OriginalServer = naming.original_state(labels_of(server))
         server.update(name=original["name"], labels=naming.unmark_changed(labels_of(server)))
         yield ResourceResult("server", original["name"], REVERTED)
+
+
+def _original_labels(balancer: BoundLoadBalancer) -> dict[str, str]:
+    """Return the labels without drkit's marks, and with the UID by which the old cluster's controller finds it."""
+    original: OriginalBalancer = naming.original_state(labels_of(balancer))
+
+    labels = naming.unmark_changed(labels_of(balancer))
+    if "service_uid" in original:
+        labels[project.SERVICE_UID_LABEL] = original["service_uid"]
+
+    return labels
 
 
 def _revert_balancer(api: HetznerApi, balancer: BoundLoadBalancer) -> None:

@@ -1,4 +1,4 @@
-"""The load balancer and Floating IPs that route traffic to the cluster.
+"""The load balancers and Floating IPs that route traffic to the cluster.
 
 A load balancer sends traffic to its *targets*. A target names one Hetzner server, an address, or a label selector that
 stands for all servers with those labels.
@@ -6,6 +6,9 @@ stands for all servers with those labels.
 Selectors need care, because the new servers inherit the labels of the old ones. ``exclude_new_servers`` runs before
 the new servers are created, and keeps traffic away from them. ``ensure_load_balancer`` is the *cutover* near the end of
 the restore. After it, no old server may receive traffic.
+
+Hetzner's cloud controller sets the targets of a Service's load balancer as soon as it starts, and orders a new one if
+it finds none. So ``prepare_load_balancers`` records or recreates such a load balancer before the first node starts.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ from drkit.providers import naming
 from drkit.providers.base import (
     ADOPTED,
     CREATED,
+    DesiredFloatingIp,
     DesiredLoadBalancer,
     DesiredResources,
     ProvisionedLoadBalancer,
@@ -69,25 +73,57 @@ class HetznerTarget(NamedTuple):
     ipv6: str = ""
 
 
-def ensure_load_balancer(api: HetznerApi, desired: DesiredResources) -> ProvisionedLoadBalancer | None:
-    """Route the Floating IPs and the load balancer to the new Hetzner servers, and remove all other targets.
+def prepare_load_balancers(api: HetznerApi, desired: DesiredResources) -> tuple[str, ...]:
+    """Create or adopt the load balancers that k3s and the cloud controller need at their start. No target changes.
 
     Returns:
-        None if the cluster has no load balancer.
+        The public and private addresses of those that lead to the API server.
     """
-    _assign_floating_ips(api, desired)
+    api_addresses: list[str] = []
 
-    spec = desired.balancer
-    if spec is None:
-        return None
+    for spec in desired.balancers:
+        if not (spec.service_uid or spec.serves_api):
+            continue
 
-    balancer = find_by_name(api.client.load_balancers, spec.name) or _create(api, spec, desired)
+        balancer = _find_or_create(api, spec, desired)
+        if spec.serves_api:
+            api_addresses += (*servers.public_addresses(balancer), *servers.private_addresses(balancer))
+
+        # An earlier restore may have left the UID of its own Service. One that this restore has set must stay.
+        if spec.service_uid and not _is_linked_by(balancer, desired.restore_id):
+            link_to_service(api, balancer, desired.restore_id, spec.service_uid)
+
+    return tuple(api_addresses)
+
+
+def _is_linked_by(balancer: BoundLoadBalancer, restore_id: str) -> bool:
+    labels = labels_of(balancer)
+    if labels.get(naming.CHANGED_BY) != restore_id:
+        return is_created_by(balancer, restore_id)
+
+    original: OriginalBalancer = naming.original_state(labels)
+    return original.get("service_uid") != labels.get(project.SERVICE_UID_LABEL)
+
+
+def link_to_service(api: HetznerApi, balancer: BoundLoadBalancer, restore_id: str, service_uid: str) -> None:
+    """Record a load balancer's original state, and let the cloud controller find it for the Service with this UID."""
+    labels = _labels_with_original_state(api, balancer, restore_id)
+    balancer.update(labels={**labels, project.SERVICE_UID_LABEL: service_uid})
+
+
+def ensure_load_balancer(
+    api: HetznerApi, spec: DesiredLoadBalancer, desired: DesiredResources
+) -> ProvisionedLoadBalancer:
+    """Route a load balancer to the new Hetzner servers, and remove the targets outside the new cluster."""
+    balancer = _find_or_create(api, spec, desired)
     record_original_state(api, balancer, desired.restore_id)
 
     targets = _desired_targets(api, spec, desired)
     if spec.private and desired.network is not None:
         network = require_resource(api.client.networks, desired.network.name)
         move_to_network(api, balancer, network)
+    if spec.service_uid:
+        targets |= _added_by_controller(api, balancer, desired.restore_id)
     _replace_targets(api, balancer, targets)
 
     public_addresses = servers.public_addresses(balancer) if spec.public else ()
@@ -99,13 +135,36 @@ def ensure_load_balancer(api: HetznerApi, desired: DesiredResources) -> Provisio
     )
 
 
-def _assign_floating_ips(api: HetznerApi, desired: DesiredResources) -> None:
+def _added_by_controller(api: HetznerApi, balancer: BoundLoadBalancer, restore_id: str) -> set[HetznerTarget]:
+    """Return the targets of the new cluster's controller. It would add a removed one only when a node changes."""
+    current = set(read_targets(api, balancer))
+    if is_created_by(balancer, restore_id):
+        return current
+
+    balancer.reload()
+    original: OriginalBalancer = naming.original_state(labels_of(balancer))
+    original_targets = [HetznerTarget(*target) for target in original["targets"]]
+
+    # exclude_new_servers may have replaced a selector with the old servers that it matched.
+    earlier_ids = {
+        server.id
+        for server in api.client.servers.get_all()
+        if not is_created_by(server, restore_id) and any(routes_to(target, server) for target in original_targets)
+    }
+    return {target for target in current if target.kind == "server" and target.value not in earlier_ids}
+
+
+def assign_floating_ips(api: HetznerApi, desired: DesiredResources) -> list[DesiredFloatingIp]:
+    """Assign the Floating IPs to the new Hetzner servers, and return those that still exist."""
+    existing = []
+
     for floating_ip in desired.floating_ips:
         address = find_by_name(api.client.floating_ips, floating_ip.name)
         if address is None:
             api.reporter.warn(f"Floating IP {floating_ip.name} no longer exists")
             continue
 
+        existing.append(floating_ip)
         new_server = require_resource(api.client.servers, floating_ip.server)
         current_id = address.server.id if address.server else None
         if current_id == new_server.id:
@@ -117,6 +176,20 @@ def _assign_floating_ips(api: HetznerApi, desired: DesiredResources) -> None:
             address.update(labels=naming.mark_changed(desired.restore_id, labels_of(address), original))
 
         api.run_action(partial(address.assign, new_server))
+
+    return existing
+
+
+def moved_floating_addresses(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:
+    """Yield the addresses of the Floating IPs that lead to this restore's Hetzner servers by now."""
+    for floating_ip in desired.floating_ips:
+        address = find_by_name(api.client.floating_ips, floating_ip.name)
+        if address is not None and address.server is not None and is_created_by(address.server, desired.restore_id):
+            yield from floating_ip.addresses
+
+
+def _find_or_create(api: HetznerApi, spec: DesiredLoadBalancer, desired: DesiredResources) -> BoundLoadBalancer:
+    return find_by_name(api.client.load_balancers, spec.name) or _create(api, spec, desired)
 
 
 def _create(api: HetznerApi, spec: DesiredLoadBalancer, desired: DesiredResources) -> BoundLoadBalancer:
@@ -138,6 +211,8 @@ def _create(api: HetznerApi, spec: DesiredLoadBalancer, desired: DesiredResource
         api.reporter.warn(f"{spec.name} is in {spec.location}: {warning}")
 
     def create(name: str, labels: dict[str, str]) -> object:
+        if spec.service_uid:
+            labels = {**labels, project.SERVICE_UID_LABEL: spec.service_uid}
         return api.post_raw("/load_balancers", {**body, "name": name, "labels": labels})
 
     return ensure_resource(api, api.client.load_balancers, spec.name, create, desired)
@@ -189,14 +264,15 @@ def _replace_targets(api: HetznerApi, balancer: BoundLoadBalancer, targets: set[
 
 
 def exclude_new_servers(api: HetznerApi, desired: DesiredResources) -> None:
-    """Keep the old load balancer's label selectors from matching new Hetzner servers that have no data yet.
+    """Keep the old load balancers' label selectors from matching new Hetzner servers that have no data yet.
 
     Each such selector is replaced with the servers that it matches now, so current traffic is unaffected.
     """
-    balancer = find_preexisting(api, desired)
-    if balancer is None:
-        return
+    for balancer in find_preexisting(api, desired):
+        _replace_selectors(api, balancer, desired)
 
+
+def _replace_selectors(api: HetznerApi, balancer: BoundLoadBalancer, desired: DesiredResources) -> None:
     all_servers = api.client.servers.get_all()
     selectors = [target for target in read_targets(api, balancer) if target.kind == "label_selector"]
 
@@ -216,16 +292,12 @@ def exclude_new_servers(api: HetznerApi, desired: DesiredResources) -> None:
         remove_target(api, balancer, selector)
 
 
-def find_preexisting(api: HetznerApi, desired: DesiredResources) -> BoundLoadBalancer | None:
-    """Return the cluster's load balancer if it exists and this restore has not created it."""
-    if desired.balancer is None:
-        return None
-
-    balancer = find_by_name(api.client.load_balancers, desired.balancer.name)
-    if balancer is None or is_created_by(balancer, desired.restore_id):
-        return None
-
-    return balancer
+def find_preexisting(api: HetznerApi, desired: DesiredResources) -> Iterator[BoundLoadBalancer]:
+    """Yield the cluster's load balancers that exist, except those that this restore has created."""
+    for spec in desired.balancers:
+        balancer = find_by_name(api.client.load_balancers, spec.name)
+        if balancer is not None and not is_created_by(balancer, desired.restore_id):
+            yield balancer
 
 
 def record_original_state(api: HetznerApi, balancer: BoundLoadBalancer, restore_id: str) -> None:
@@ -233,16 +305,24 @@ def record_original_state(api: HetznerApi, balancer: BoundLoadBalancer, restore_
 
     Only a restore's first call records anything, and only if the load balancer existed before the restore.
     """
+    labels = _labels_with_original_state(api, balancer, restore_id)
+    if labels != labels_of(balancer):
+        balancer.update(labels=labels)
+
+
+def _labels_with_original_state(api: HetznerApi, balancer: BoundLoadBalancer, restore_id: str) -> dict[str, str]:
     balancer.reload()
     is_recorded = labels_of(balancer).get(naming.CHANGED_BY) == restore_id
     if is_recorded or is_created_by(balancer, restore_id):
-        return
+        return dict(labels_of(balancer))
 
     attachments = balancer.private_net or ()
     networks = [NetworkAttachment(network=id_of(attachment.network), ip=attachment.ip) for attachment in attachments]
     original = OriginalBalancer(targets=read_targets(api, balancer), networks=networks)
+    if service_uid := labels_of(balancer).get(project.SERVICE_UID_LABEL):
+        original["service_uid"] = service_uid
 
-    balancer.update(labels=naming.mark_changed(restore_id, labels_of(balancer), original))
+    return naming.mark_changed(restore_id, labels_of(balancer), original)
 
 
 def move_to_network(api: HetznerApi, balancer: BoundLoadBalancer, network: BoundNetwork, ip: str | None = None) -> None:
@@ -324,12 +404,9 @@ def routes_to(target: HetznerTarget, server: BoundServer) -> bool:
             return target.value in servers.all_addresses(server)
 
 
-def get_target_health(api: HetznerApi, desired: DesiredResources) -> Iterator[TargetHealth]:
-    """Yield the load balancer's health status for each new Hetzner server and port."""
-    if desired.balancer is None:
-        return
-
-    balancer = require_resource(api.client.load_balancers, desired.balancer.name)
+def get_target_health(api: HetznerApi, desired: DesiredResources, name: str) -> Iterator[TargetHealth]:
+    """Yield a load balancer's health status for each new Hetzner server and port."""
+    balancer = require_resource(api.client.load_balancers, name)
     yield from health_of(balancer.targets or (), created_servers(api, desired.restore_id))
 
 

@@ -73,12 +73,11 @@ def _find_old_servers(api: HetznerApi, desired: DesiredResources) -> dict[OldMac
 
 
 def fence(api: HetznerApi, desired: DesiredResources) -> None:
-    """Remove the old Hetzner servers from the load balancer, power them off, and detach their volumes."""
-    balancer = load_balancer.find_preexisting(api, desired)
+    """Remove the old Hetzner servers from the load balancers, power them off, and detach their volumes."""
     old_servers = _find_old_servers(api, desired).values()
     _log.info("fencing the old Hetzner servers in this project: %d of %d", len(old_servers), len(desired.old_servers))
 
-    if balancer is not None:
+    for balancer in load_balancer.find_preexisting(api, desired):
         load_balancer.record_original_state(api, balancer, desired.restore_id)
         for target in load_balancer.read_targets(api, balancer):
             if any(routes_to(target, server) for server in old_servers):

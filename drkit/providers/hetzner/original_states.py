@@ -7,7 +7,7 @@ them. Their keys are therefore a stored format. Other resources are named by the
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, TypedDict
+from typing import Any, NotRequired, TypedDict
 
 
 class OriginalServer(TypedDict):
@@ -46,6 +46,8 @@ class OriginalBalancer(TypedDict):
 
     targets: Sequence[Sequence[Any]]
     networks: list[NetworkAttachment]
+    service_uid: NotRequired[str]
+    """The Service for which the cloud controller managed it."""
 
 
 class OriginalRecordSet(TypedDict):

@@ -16,6 +16,7 @@ from typing import Any
 from drkit.cluster.kube import fields
 from drkit.common.errors import ProviderFailed, SourceFailed
 from drkit.common.progress import PlainReporter
+from drkit.providers.base import UNHEALTHY
 from drkit.providers.hetzner.cloud_api import HetznerApi, parsing_responses
 
 ProjectResources = dict[str, list[dict[str, Any]]]
@@ -33,6 +34,11 @@ COLLECTIONS = (
     "volumes",
     "zones",
 )
+
+SERVICE_UID_LABEL = "hcloud-ccm/service-uid"
+"""Hetzner's cloud controller finds the load balancer of a Service by this label."""
+DEGRADED_PORTS = "drkit_degraded_ports"
+"""The key that drkit adds to a load balancer with unhealthy targets: ``{"443": 0}`` if none was left at that port."""
 
 _DEFAULT_ENDPOINT = "https://api.hetzner.cloud/v1"
 _ENDPOINT_VARIABLE = "HCLOUD_ENDPOINT"
@@ -153,9 +159,25 @@ def _normalize(collection: str, resources: Iterable[Mapping[str, Any]]) -> list[
         stable = {key: value for key, value in resource.items() if key not in volatile}
         if collection == "load_balancers":
             stable["targets"] = [_without_health(target) for target in stable.get("targets", [])]
+            if degraded := _degraded_ports(resource):
+                stable[DEGRADED_PORTS] = degraded
         normalized.append(stable)
 
     return sorted(normalized, key=lambda resource: (str(resource.get("name")), json.dumps(resource.get("id"))))
+
+
+def _degraded_ports(balancer: Mapping[str, Any]) -> dict[str, int]:
+    """Return for each port with unhealthy targets how many others it has. An unknown status is not unhealthy."""
+    targets = [member for target in balancer.get("targets", []) for member in target.get("targets") or [target]]
+    checks = [check for target in targets for check in target.get("health_status") or []]
+
+    degraded = {}
+    for service in balancer.get("services", []):
+        statuses = [check["status"] for check in checks if check["listen_port"] == service["listen_port"]]
+        if UNHEALTHY in statuses:
+            degraded[str(service["listen_port"])] = len(statuses) - statuses.count(UNHEALTHY)
+
+    return degraded
 
 
 def _without_health(target: Mapping[str, Any]) -> dict[str, Any]:

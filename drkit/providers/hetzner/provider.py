@@ -18,6 +18,7 @@ from drkit.common.progress import Reporter
 from drkit.providers import naming
 from drkit.providers.base import (
     SSH_PORT,
+    DesiredFloatingIp,
     DesiredLoadBalancer,
     DesiredResources,
     DnsChange,
@@ -124,7 +125,8 @@ class HetznerProvider:
 
     def machine_addresses(self, desired: DesiredResources) -> frozenset[str]:
         with parsing_responses():
-            return servers.created_machine_addresses(self._api, desired.restore_id)
+            own_addresses = servers.created_machine_addresses(self._api, desired.restore_id)
+            return own_addresses.union(load_balancer.moved_floating_addresses(self._api, desired))
 
     def running_machines(self, restore_id: str) -> dict[str, frozenset[str]]:
         with parsing_responses():
@@ -170,13 +172,29 @@ class HetznerProvider:
 
         return self.old_machine_statuses(desired)
 
-    def ensure_load_balancer(self, desired: DesiredResources) -> ProvisionedLoadBalancer | None:
+    def prepare_load_balancers(self, desired: DesiredResources) -> tuple[str, ...]:
+        """Provide the load balancers that must exist before k3s starts, and return the addresses of the API's."""
         with parsing_responses():
-            return load_balancer.ensure_load_balancer(self._api, desired)
+            return load_balancer.prepare_load_balancers(self._api, desired)
 
-    def target_health(self, desired: DesiredResources) -> tuple[TargetHealth, ...]:
+    def link_load_balancer(self, desired: DesiredResources, name: str, service_uid: str) -> None:
+        """Hand a load balancer to the new cluster's cloud controller, for the Service with this UID."""
         with parsing_responses():
-            return tuple(load_balancer.get_target_health(self._api, desired))
+            balancer = require_resource(self._api.client.load_balancers, name)
+            load_balancer.link_to_service(self._api, balancer, desired.restore_id, service_uid)
+
+    def ensure_load_balancers(self, desired: DesiredResources) -> tuple[ProvisionedLoadBalancer, ...]:
+        with parsing_responses():
+            return tuple(load_balancer.ensure_load_balancer(self._api, spec, desired) for spec in desired.balancers)
+
+    def assign_floating_ips(self, desired: DesiredResources) -> list[DesiredFloatingIp]:
+        """Assign the Floating IPs to the new machines, and return those that still exist."""
+        with parsing_responses():
+            return load_balancer.assign_floating_ips(self._api, desired)
+
+    def target_health(self, desired: DesiredResources, balancer: DesiredLoadBalancer) -> tuple[TargetHealth, ...]:
+        with parsing_responses():
+            return tuple(load_balancer.get_target_health(self._api, desired, balancer.name))
 
     def get_dns_record(self, name: str, kind: str) -> DnsRecordSet | None:
         with parsing_responses():
@@ -201,9 +219,9 @@ def _find_conflicts(api: HetznerApi, desired: DesiredResources) -> Iterator[str]
     if network is not None and not network.ip_range and not _exists(api.client.networks, network.name):
         yield f"network {network.name}: not found, and the backup does not contain its settings"
 
-    balancer = desired.balancer
-    if balancer is not None and not balancer.kind and not _exists(api.client.load_balancers, balancer.name):
-        yield f"load balancer {balancer.name}: not found, and the backup does not contain its settings"
+    for balancer in desired.balancers:
+        if not balancer.is_recorded and not _exists(api.client.load_balancers, balancer.name):
+            yield f"load balancer {balancer.name}: not found, and the backup does not contain its settings"
 
     yield from old_servers.find_name_conflicts(api, desired)
 
@@ -246,8 +264,8 @@ def _adoptable_resources(api: HetznerApi, desired: DesiredResources) -> Iterator
     for group in desired.placement_groups:
         yield api.client.placement_groups, group_name(api, desired, group)
 
-    if desired.balancer is not None:
-        yield api.client.load_balancers, desired.balancer.name
+    for balancer in desired.balancers:
+        yield api.client.load_balancers, balancer.name
 
 
 def preflight_warnings(api: HetznerApi, desired: DesiredResources) -> tuple[str, ...]:
@@ -262,8 +280,7 @@ def preflight_warnings(api: HetznerApi, desired: DesiredResources) -> tuple[str,
     """
     warnings = [
         *_check_servers(api, desired),
-        *_check_balancer_type(api, desired),
-        *_check_balancer(api, desired),
+        *_check_balancers(api, desired),
         *_check_internet_access(api, desired),
         *_check_ssh_access(api, desired),
         *_check_vswitches(api, desired),
@@ -317,32 +334,33 @@ def _warn_of_removal(subject: str, removal: datetime | None) -> Iterator[str]:
         yield f"{subject} cannot be ordered after {removal:%Y-%m-%d}"
 
 
-def _check_balancer_type(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:
+def _check_balancers(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:
+    for balancer in desired.balancers:
+        yield from _check_balancer_type(api, balancer)
+        yield from _check_balancer(api, desired, balancer)
+
+
+def _check_balancer_type(api: HetznerApi, balancer: DesiredLoadBalancer) -> Iterator[str]:
     """Check that the load balancer's type can be ordered. If the load balancer exists, only warn."""
-    if desired.balancer is None or not desired.balancer.kind:
+    if not balancer.is_recorded:
         return
 
-    subject = f"load balancer type {desired.balancer.kind}"
-    offer = find_by_name(api.client.load_balancer_types, desired.balancer.kind)
+    subject = f"load balancer type {balancer.kind}"
+    offer = find_by_name(api.client.load_balancer_types, balancer.kind)
 
     if offer is not None and not server_types.is_retired(offer):
         yield from _warn_of_removal(subject, server_types.removal_date(offer))
-    elif _exists(api.client.load_balancers, desired.balancer.name):
-        yield f"{subject} can no longer be ordered: {desired.balancer.name} cannot be recreated if it is lost"
+    elif _exists(api.client.load_balancers, balancer.name):
+        yield f"{subject} can no longer be ordered: {balancer.name} cannot be recreated if it is lost"
     else:
         raise PreflightFailed(
             f"{subject} can no longer be ordered",
-            f"create the load balancer {desired.balancer.name} with its "
-            "services in the Hetzner Console, then try again",
+            f"create the load balancer {balancer.name} with its services in the Hetzner Console, then try again",
         )
 
 
-def _check_balancer(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:
+def _check_balancer(api: HetznerApi, desired: DesiredResources, spec: DesiredLoadBalancer) -> Iterator[str]:
     """Find what Hetzner would refuse only at the cutover: targets in another network zone, and missing certificates."""
-    spec = desired.balancer
-    if spec is None:
-        return
-
     existing = find_by_name(api.client.load_balancers, spec.name)
     if existing is not None and existing.location is not None:
         _require_targets_in_zone(api, desired, spec, existing.location.network_zone)

@@ -18,8 +18,8 @@ from drkit.common.redaction import register_secret
 from drkit.common.waiting import NotReady, wait_for
 from drkit.config.sections import K3sInstallation, SshConfig
 from drkit.providers.base import SERVER, SSH_PORT, DesiredResources, Provider, ProvisionedMachine
+from drkit.restore.move_balancers import unhealthy_targets
 from drkit.restore.provision import wait_for_addresses, wait_for_ssh
-from drkit.restore.traffic_cutover import unhealthy_targets
 from drkit.sources.k3s.restore import install_k3s
 from drkit.target.machines import NewNode
 from drkit_lab.acceptance.cluster_software import Components
@@ -157,11 +157,11 @@ def _kubectl_until_done(k3s_server: Node, *arguments: str, stdin: str = "") -> s
 
 def _create_balancer(provider: Provider, desired: DesiredResources) -> str:
     """Create the load balancer, wait until its targets are healthy, and return its public address."""
-    balancer = provider.ensure_load_balancer(desired)
-    assert balancer is not None  # noqa: S101 - it is part of the plan
+    (requested,) = desired.balancers
+    (balancer,) = provider.ensure_load_balancers(desired)
 
     def require_healthy() -> None:
-        if problems := unhealthy_targets(provider.target_health(desired), balancer.targets):
+        if problems := unhealthy_targets(provider.target_health(desired, requested), requested):
             raise NotReady(", ".join(problems))
 
     wait_for("the load balancer", require_healthy, seconds=_READY_SECONDS, interval=_POLL_SECONDS)

@@ -130,7 +130,7 @@ class AcceptanceProject:
             keys=(SshKey(RUN, key_without_comment),),
             network=DesiredNetwork(name="k3s-net", ip_range="10.0.0.0/16", subnets=(subnet,)),
             firewalls=(firewall,),
-            balancer=balancer,
+            balancers=(balancer,),
         )
 
     def delete_servers(self) -> None:

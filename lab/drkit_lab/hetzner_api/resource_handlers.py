@@ -408,11 +408,19 @@ def _set_up_public_net(project: SimulatedProject, balancer: Document, body: Docu
 
 
 def _parse_service(requested: Mapping[str, Any]) -> Document:
-    check = dict(requested.get("health_check") or {})
+    # hetzner-k3s sends no health check, and Hetzner's cloud controller sends one without its times.
+    default = {
+        "protocol": "tcp",
+        "port": requested.get("destination_port"),
+        "interval": 15,
+        "timeout": 10,
+        "retries": 3,
+    }
+    check = {**default, **(requested.get("health_check") or {})}
     try:
         # The constructor refuses the values that Hetzner refuses.
         HaproxyCheck(interval=check["interval"], timeout=check["timeout"], retries=check["retries"])
-    except (KeyError, ValueError) as error:
+    except ValueError as error:
         raise invalid_input("health_check", str(error)) from error
 
     return {"proxyprotocol": False, **requested, "health_check": check}
@@ -536,14 +544,8 @@ def _balancer_changes(project: SimulatedProject, balancer: Document, command: st
                 raise ErrorResponse(404, "load_balancer_target_not_found", "there is no such target")
             return {"targets": remaining}
 
-        case "update_service":
-            services_by_port = {service["listen_port"]: service for service in balancer["services"]}
-            port = body["listen_port"]
-            if port not in services_by_port:
-                raise invalid_input("listen_port", "has no service")
-
-            services_by_port[port] = _parse_service({**services_by_port[port], **body})
-            return {"services": list(services_by_port.values())}
+        case "add_service" | "update_service" | "delete_service":
+            return {"services": _changed_services(balancer, command, body)}
 
         case "attach_to_network":
             network = project.get_resource("networks", int(body["network"]))
@@ -560,6 +562,28 @@ def _balancer_changes(project: SimulatedProject, balancer: Document, command: st
 
         case _:
             raise ErrorResponse(404, "not_found", f"this stand-in does not support {command}")
+
+
+def _changed_services(balancer: Document, command: str, body: Document) -> list[Document]:
+    services_by_port = {service["listen_port"]: service for service in balancer["services"]}
+    port = body["listen_port"]
+
+    if command == "add_service":
+        if port in services_by_port:
+            raise ErrorResponse(412, "source_port_already_used", "the source port is already in use")
+        return [*balancer["services"], _parse_service(body)]
+
+    if port not in services_by_port:
+        raise invalid_input("listen_port", "has no service")
+
+    if command == "delete_service":
+        del services_by_port[port]
+    else:
+        current = services_by_port[port]
+        check = {**current["health_check"], **body.get("health_check", {})}
+        services_by_port[port] = _parse_service({**current, **body, "health_check": check})
+
+    return list(services_by_port.values())
 
 
 def delete_balancer(project: SimulatedProject, balancer: Document) -> Document:

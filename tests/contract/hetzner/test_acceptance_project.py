@@ -53,7 +53,7 @@ def create(provider: Provider, desired: DesiredResources) -> None:
     provider.ensure_shared_resources(desired)
     for server in desired.servers:
         provider.ensure_machine(desired, server.name)
-    provider.ensure_load_balancer(desired)
+    provider.ensure_load_balancers(desired)
 
 
 def test_cost_is_stated_and_nothing_is_created_without_a_yes(

@@ -43,8 +43,7 @@ def test_existing_resources_are_adopted(
 
     for server in desired.servers:
         provider.ensure_machine(desired, server.name)
-    balancer = provider.ensure_load_balancer(desired)
-    assert balancer is not None
+    (balancer,) = provider.ensure_load_balancers(desired)
     assert (balancer.addresses, balancer.outcome) == ((before["public_net"]["ipv4"]["ip"],), ADOPTED)
     assert len(api.project.resources["load_balancers"]) == 1
     assert {spec.name for spec in machines.specs.values()} == {
@@ -64,7 +63,7 @@ def test_missing_resources_are_recreated_identically(api: HetznerStandIn, provid
     provider.ensure_shared_resources(desired)
     for planned in desired.servers:
         provider.ensure_machine(desired, planned.name)
-    provider.ensure_load_balancer(desired)
+    provider.ensure_load_balancers(desired)
 
     for collection, keys in (
         ("networks", ("name", "ip_range", "subnets", "routes")),
@@ -243,7 +242,7 @@ def test_floating_ip_moves_to_the_new_server_and_destroy_reverts_it(
     desired = requested_resources(old_cluster.topology(api))
     provider.ensure_shared_resources(desired)
     servers = {server.name: provider.ensure_machine(desired, server.name) for server in desired.servers}
-    provider.ensure_load_balancer(desired)
+    provider.assign_floating_ips(desired)
 
     entry = hcloud_client.floating_ips.get_by_name("entry")
     assert entry is not None

@@ -45,7 +45,7 @@ def provision(provider: HetznerProvider, desired: DesiredResources) -> None:
     provider.ensure_shared_resources(desired)
     for server in desired.servers:
         provider.ensure_machine(desired, server.name)
-    assert provider.ensure_load_balancer(desired) is None
+    assert provider.ensure_load_balancers(desired) == ()
 
 
 def test_rehearsal_does_not_change_the_live_cluster(api: HetznerStandIn, provider: HetznerProvider) -> None:

@@ -17,7 +17,7 @@ import pytest
 from drkit.cluster.health_urls import check_health_url
 from drkit.common.errors import PreflightFailed, RestoreFailed, TargetNotEmpty
 from drkit.config.health_section import HealthUrl
-from drkit.providers.base import DesiredFloatingIp, DnsRecordSet, OldMachine
+from drkit.providers.base import DnsRecordSet, OldMachine
 from drkit.restore import teardown
 from drkit.restore.fencing import FencedCluster, MovedTraffic, probe_old_cluster
 from drkit.restore.traffic_cutover import CheckHealth
@@ -44,7 +44,7 @@ def machines() -> MemoryBackend:
 def api(machines: MemoryBackend, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[HetznerStandIn]:
     """Run the stand-in and point the environment at it."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
-    monkeypatch.setattr("drkit.restore.traffic_cutover._HEALTHY_SECONDS", 0.2)  # healthy at once, or never
+    monkeypatch.setattr("drkit.restore.site_health._HEALTHY_SECONDS", 0.2)  # healthy at once, or never
     with serve_api(machines, TOKEN) as running:
         monkeypatch.setenv("HCLOUD_ENDPOINT", running.endpoint)
         monkeypatch.setenv("HCLOUD_TOKEN", TOKEN)
@@ -239,22 +239,6 @@ def test_traffic_moves_although_a_site_has_no_data(
             CheckHealth(through_balancer=True)
         )
     assert "answers 503" in case.unrestored[0][1]
-
-
-def test_floating_ip_is_moved_without_a_load_balancer(api: HetznerStandIn, tmp_path: Path, port: int) -> None:
-    case = start_restore(api, tmp_path, port)
-    hcloud_client = client(api)
-    hcloud_client.floating_ips.create("ipv4", name="entry", server=hcloud_client.servers.get_by_name("k3s-w1"))
-    server_name = case.server("k3s-w1").name
-    case.shared.desired = replace(
-        case.shared.desired, balancer=None, floating_ips=(DesiredFloatingIp("entry", server_name),)
-    )
-    assert case.run("balancer") == MovedTraffic()
-    entry = hcloud_client.floating_ips.get_by_name("entry")
-    assert entry is not None
-    assert entry.server is not None
-    assert entry.server.name == server_name
-    assert any(kind == "warning" and f"entry now points to {server_name}" in value for kind, value in case.messages)
 
 
 def test_dns_records_are_journaled_before_they_are_changed(

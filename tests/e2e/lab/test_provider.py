@@ -192,9 +192,12 @@ def provision_and_check(
             assert servers[old_name] == provider.ensure_machine(desired, server.name)
             assert shell(node, "cat /etc/hostname").strip() == server.name
             serve_page(node)
-    assert provider.ensure_load_balancer(desired) is not None
+    assert provider.ensure_load_balancers(desired)
+    (balancer,) = desired.balancers
     until(
-        lambda: {target.status for target in provider.target_health(desired) if target.port == 80} == {HEALTHY},
+        lambda: (
+            {target.status for target in provider.target_health(desired, balancer) if target.port == 80} == {HEALTHY}
+        ),
         every=0.3,
     )
     until(lambda: fetch_page(private_lab).strip() == PAGE, every=0.1)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from drkit.config.loader import load_config
 from drkit.providers.base import ProvisionedMachine
@@ -49,8 +50,13 @@ class Restore(StepRunner):
 
 def start_restore(api: HetznerStandIn, tmp_path: Path, port: int, name: str = "k3s-mgr") -> Restore:
     """Return a restore whose servers are already created."""
-    document = create_old_cluster(api)
+    return restore_topology(api, tmp_path, create_old_cluster(api), port, name)
 
+
+def restore_topology(
+    api: HetznerStandIn, tmp_path: Path, document: dict[str, Any], port: int = 1, name: str = "k3s-mgr"
+) -> Restore:
+    """Return such a restore for a variant of the reference cluster, which exists already."""
     (tmp_path / "id.pub").write_text(f"{old_cluster.KEY}\n")
     (tmp_path / "drkit.yaml").write_text(CONFIG.replace("NAME", name).replace("PORT", str(port)))
     config = load_config(tmp_path / "drkit.yaml")

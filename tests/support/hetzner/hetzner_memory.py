@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from drkit.common.errors import DrkitError
+from drkit.providers.naming import original_name
 from drkit_lab.hetzner_api.project_state import BackendServerSpec, Document, ReservedAddresses, SimulatedProject
 from drkit_lab.hetzner_api.storage_box_handlers import create_storage_box
 from drkit_lab.routing_config import HaproxyService
@@ -23,6 +24,8 @@ class MemoryBackend:
         self.balancers: dict[int, tuple[tuple[HaproxyService, ...], dict[int, str]]] = {}
         self.healthy = True
         """Whether running servers pass health checks."""
+        self.failing: set[tuple[str, int]] = set()
+        """The nodes and listen ports whose checks fail, on the old server and on its replacement."""
         self._numbers = itertools.count(1)
         self._lock = threading.Lock()
 
@@ -61,10 +64,14 @@ class MemoryBackend:
     def health(self, balancer_id: int) -> Mapping[tuple[int, int], bool]:
         services, targets = self.balancers.get(balancer_id, ((), {}))
         return {
-            (target, service.listen): self.healthy and target in self.running
+            (target, service.listen): self._passes_check(target, service.listen)
             for service in services
             for target in targets
         }
+
+    def _passes_check(self, server_id: int, port: int) -> bool:
+        is_up = self.healthy and server_id in self.running
+        return is_up and (original_name(self.specs[server_id].name), port) not in self.failing
 
     def set_dns_records(self, records: Mapping[str, Sequence[str]]) -> None:
         self.dns_records = {name: tuple(values) for name, values in records.items()}

@@ -128,6 +128,22 @@ def create_old_cluster(api: HetznerStandIn, *, by_label: bool = True) -> dict[st
     return topology(api)
 
 
+def add_api_balancer(api: HetznerStandIn, selector: str, network: str = "k3s-net") -> None:
+    """Create the load balancer k3s-api as hetzner-k3s does (src/hetzner/load_balancer/create.cr)."""
+    cloud = client(api)
+    check = LoadBalancerHealthCheck("tcp", 6443, 15, 10, 3)
+    masters = LoadBalancerTargetLabelSelector(selector)
+
+    cloud.load_balancers.create(
+        "k3s-api",
+        LoadBalancerType(name="lb11"),
+        services=[LoadBalancerService("tcp", 6443, 6443, proxyprotocol=False, health_check=check)],
+        targets=[LoadBalancerTarget("label_selector", label_selector=masters, use_private_ip=True)],
+        location=Location(name="nbg1"),
+        network=cloud.networks.get_by_name(network),
+    ).action.wait_until_finished()
+
+
 def topology(api: HetznerStandIn) -> dict[str, Any]:
     """Return the document that the ``topology`` source stores for the cluster."""
     project = read_project(api.token, api.endpoint)

@@ -22,9 +22,11 @@ def run_restore_steps(provider: HetznerProvider, desired: DesiredResources) -> l
     """Make all provider calls of a restore in order, and return the new servers."""
     provider.check(desired)
     provider.ensure_shared_resources(desired)
+    provider.prepare_load_balancers(desired)
     servers = [provider.ensure_machine(desired, server.name) for server in desired.servers]
     provider.fence(desired)
-    provider.ensure_load_balancer(desired)
+    provider.ensure_load_balancers(desired)
+    provider.assign_floating_ips(desired)
     provider.set_dns_record(desired.restore_id, DnsRecordSet(APEX, "A", ("198.51.100.9",)))
     provider.set_dns_record(desired.restore_id, DnsRecordSet(f"www.{APEX}", "A", ("198.51.100.9",)))
     return servers

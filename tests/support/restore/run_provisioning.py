@@ -16,7 +16,8 @@ from drkit.config.loader import load_config
 from drkit.config.model import Config
 from drkit.restore import provision
 from drkit.restore.fencing import Fence
-from drkit.restore.traffic_cutover import CheckHealth, MoveBalancer, UpdateDns
+from drkit.restore.move_balancers import MoveBalancer
+from drkit.restore.traffic_cutover import CheckHealth, UpdateDns
 from drkit.sources.k3s.restore.node_setups import MachineStep
 from drkit.sources.k3s.restore.node_steps import MarkMachine
 from drkit.steps.base import RestorePlan, StepCall, StepCategory

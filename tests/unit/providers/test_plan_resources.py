@@ -227,7 +227,6 @@ def test_unnamed_image_is_requested_by_id() -> None:
         ({}, {"servers": ["a"], "server_type": "cax11"}, "image"),
         ({}, {"servers": ["a"], "agents": ["a"], "server_type": "cax11"}, "each name once"),
         (document(networks=[{"name": "a"}, {"name": "b"}]), {}, "one of a, b"),
-        (document(load_balancers=[{"name": "a"}, {"name": "b"}]), {}, "one of a, b"),
     ],
 )
 def test_missing_target_setting_is_named_in_the_error(
@@ -251,8 +250,8 @@ def test_target_settings_suffice_if_the_backup_has_no_servers() -> None:
     )
     assert desired.network is not None
     assert (desired.network.name, desired.network.ip_range) == ("n", "")
-    assert desired.balancer is not None
-    assert (desired.balancer.kind, desired.balancer.targets) == ("", (desired.servers[1].name,))
+    (balancer,) = desired.balancers
+    assert (balancer.kind, balancer.targets) == ("", (desired.servers[1].name,))
 
 
 def test_ssh_target_needs_no_hetzner_resources() -> None:
@@ -260,6 +259,6 @@ def test_ssh_target_needs_no_hetzner_resources() -> None:
     desired = plan_resources(
         as_topology(document(networks=[{"name": "a"}])), target, "restore-1", [], section="targets.spare"
     )
-    assert (desired.network, desired.firewalls, desired.placement_groups, desired.balancer) == (None, (), (), None)
+    assert (desired.network, desired.firewalls, desired.placement_groups, desired.balancers) == (None, (), (), ())
     assert [machine.name for machine in desired.servers] == ["s1"]
     assert [machine.name for machine in desired.old_servers] == ["k3s-w1", "k3s-mgr"]

@@ -105,7 +105,7 @@ def test_volatile_fields_and_ordering_are_ignored() -> None:
     second["servers"].reverse()
     second["servers"][0]["ingoing_traffic"] = 10**9
     second["load_balancers"][0]["targets"][0]["targets"] = []
-    for target, status in ((first, "healthy"), (second, "unhealthy")):
+    for target, status in ((first, "healthy"), (second, "unknown")):
         target["load_balancers"][0]["targets"][0]["health_status"] = [{"listen_port": 443, "status": status}]
     addresses = {"10.0.0.1", "10.0.0.2"}
     assert select_cluster_resources(first, [], addresses) == select_cluster_resources(second, [], addresses)

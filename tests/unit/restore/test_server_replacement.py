@@ -11,10 +11,17 @@ import pytest
 from drkit.cluster.nodes.inventory import LocalNode, connect_machine
 from drkit.cluster.views.nodes import NodeView
 from drkit.config.sections import ClusterConfig, Server, SshConfig, Target
-from drkit.providers.base import HEALTHY, UNHEALTHY, OldMachineStatus, ProvisionedMachine, TargetHealth
+from drkit.providers.base import (
+    HEALTHY,
+    UNHEALTHY,
+    DesiredLoadBalancer,
+    OldMachineStatus,
+    ProvisionedMachine,
+    TargetHealth,
+)
 from drkit.restore import old_cluster, provision
+from drkit.restore.move_balancers import unhealthy_targets
 from drkit.restore.provision import build_new_node
-from drkit.restore.traffic_cutover import unhealthy_targets
 from drkit.steps.restore_journal import StatusEntry, read_history
 from drkit.steps.restore_summaries import RunStatus
 from drkit.target.machines import CreatedMachine, NewNode, assign_old_nodes, read_public_key, target_ssh_settings
@@ -210,7 +217,8 @@ def test_restore_proceeds_only_if_the_old_cluster_is_dead(
 
 def test_unhealthy_and_unknown_targets_are_reported() -> None:
     known = [TargetHealth("a", 80, HEALTHY), TargetHealth("a", 443, UNHEALTHY)]
-    assert unhealthy_targets(known, ["a", "b"]) == ["a port 443 unhealthy", "b unknown"]
+    balancer = DesiredLoadBalancer("lb", targets=("a", "b"))
+    assert unhealthy_targets(known, balancer) == ["a port 443 unhealthy", "b unknown"]
 
 
 def test_changed_addresses_and_certificates_are_reported() -> None:

@@ -96,6 +96,7 @@ class RebuildSettings:
         tailscale_key: replaces the key in ``vpn-auth``; empty to keep it.
         without_vpn: the nodes stay out of the tailnet, where they would compete for the routes of the live cluster.
         mesh_files: the configuration of WireGuard, by new node name.
+        api_addresses: those of the load balancers in front of the API server. A recreated one has new addresses.
     """
 
     pairs: tuple[tuple[OldNode, NewNode], ...]
@@ -107,6 +108,7 @@ class RebuildSettings:
     external_etcd: RestoredEtcd | None = None
     tailscale_key: str = field(default="", repr=False)
     without_vpn: bool = False
+    api_addresses: tuple[str, ...] = ()
     mesh_files: Mapping[str, Mapping[str, NodeFile]] = field(default_factory=dict, repr=False)
 
     @property

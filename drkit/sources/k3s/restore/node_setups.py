@@ -46,6 +46,7 @@ from drkit.steps.plan_contents import PlannedMachine
 from drkit.steps.request import RestoreMode
 from drkit.steps.results import StepResult
 from drkit.target.admin_api import ConfiguredApi
+from drkit.target.infrastructure import SharedResources
 from drkit.target.machines import NewNode, TargetMachines, ip_family
 from drkit.vault.points.archive_reader import open_checked
 from drkit.vault.points.descriptor import SourceEntry
@@ -299,9 +300,11 @@ class NodeSetups:
         with self._lock:
             if self._rebuild is None:
                 created = self._machines.created
+                shared = self._context.results_of(SharedResources)
                 self._rebuild = replace(
                     self._datastore_settings(),
                     tailscale_key=self.tailscale_key() if self._context.results_of(JoinedTailnet) else "",
+                    api_addresses=shared[0].api_addresses if shared else (),
                     without_vpn=self._context.policies.isolates_workloads,
                     mesh_files={created[name].node.name: mesh_files(links) for name, links in self.mesh().items()},
                 )

@@ -412,7 +412,7 @@ def _rewrite_datastore(rebuild: RebuildSettings, changes: _ChangeLog) -> None:
 
 
 def _rewrite_tls_san(machine: NewNode, rebuild: RebuildSettings, changes: _ChangeLog) -> None:
-    """Make the API server's certificate valid for the new node names, and for the machine's addresses."""
+    """Make the API server's certificate valid for the new node names, the machine and its load balancers."""
 
     def rename_node(key: str, value: str) -> str:
         return rebuild.names.get(value, value) if key == "tls-san" else value
@@ -420,7 +420,7 @@ def _rewrite_tls_san(machine: NewNode, rebuild: RebuildSettings, changes: _Chang
     editor = changes.editor
     before = editor.value("tls-san")
     editor.replace(rename_node)
-    added = editor.extend("tls-san", [machine.name, *machine.addresses])
+    added = editor.extend("tls-san", [machine.name, *machine.addresses, *rebuild.api_addresses])
 
     if added:
         changes.note(f"tls-san now includes {', '.join(added)}")

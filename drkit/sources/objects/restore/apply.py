@@ -94,7 +94,7 @@ class ObjectsRefused(RestoreFailed):
         self.summary = summary
 
 
-def apply(
+def apply(  # noqa: PLR0913 - all but two are optional
     api: KubeApi,
     objects: SpooledObjects,
     transform: Transform = lambda obj: obj,
@@ -104,6 +104,7 @@ def apply(
     in_use: bool = False,
     defer_limits: bool = False,
     exact: bool = False,
+    after_services: Callable[[], None] = lambda: None,
 ) -> ApplySummary:
     """Apply all objects. Safe to repeat.
 
@@ -115,6 +116,7 @@ def apply(
         in_use: the cluster is in use, so no exemptions are made.
         defer_limits: leave quotas, limits and policies to a later call, because more objects and pods will follow.
         exact: also remove the fields that were added since the backup.
+        after_services: called once the Services exist, and before any workload is applied.
 
     Raises:
         ObjectsRefused: some objects were rejected, and all others were applied.
@@ -136,6 +138,9 @@ def apply(
         if refused and not in_use:
             run.apply_with_exemptions(refused)
         run.conclude(phase)
+
+        if phase is ApplyPhase.SERVICES:
+            after_services()
 
     return run.outcome()
 

@@ -15,7 +15,7 @@ one, from ``admission_filter``: it adapts an object to the target, and isolates 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
@@ -45,6 +45,7 @@ from drkit.sources.objects.restore.running_cluster import (
     waiting_for_data,
 )
 from drkit.sources.objects.restore.selection import MANIFESTS_SOURCE, ObjectEntry, SpooledObjects
+from drkit.sources.objects.restore.service_balancers import link_balancers
 from drkit.sources.objects.restore.verification import find_missing, verify_objects
 from drkit.sources.objects.restore.workloads import REPLICATED_KINDS
 from drkit.sources.postgres.restore.cnpg_spec import APPLIED_AFTER_LOAD, restored_cluster
@@ -105,6 +106,7 @@ class _ApplyStep(Step):
             in_use=not is_new_cluster,
             defer_limits=is_new_cluster,
             exact=swaps_live_data,
+            after_services=lambda: link_balancers(call, backup.load()),
         )
 
         for message in backup.warnings:
@@ -438,6 +440,7 @@ def try_apply(
     in_use: bool,
     defer_limits: bool = False,
     exact: bool = False,
+    after_services: Callable[[], None] = lambda: None,
 ) -> ApplyOutcome:
     """Call ``apply``, which explains the options, but return the refused objects instead of raising an error.
 
@@ -446,7 +449,15 @@ def try_apply(
         KubeRefused: the live objects cannot be read.
     """
     try:
-        summary = apply(api, objects, transform, in_use=in_use, defer_limits=defer_limits, exact=exact)
+        summary = apply(
+            api,
+            objects,
+            transform,
+            in_use=in_use,
+            defer_limits=defer_limits,
+            exact=exact,
+            after_services=after_services,
+        )
     except ObjectsRefused as error:
         return ApplyOutcome(error.summary, error.refused)
 

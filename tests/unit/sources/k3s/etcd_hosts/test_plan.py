@@ -51,8 +51,8 @@ def test_hosts_are_created_like_the_old_ones_and_fenced_but_are_no_nodes() -> No
         **dict.fromkeys(HOSTS, "cax21"),
     }
     assert {server.name for server in desired.old_servers} == {"s1", *HOSTS}
-    assert desired.balancer
-    assert desired.balancer.targets == (desired.servers[0].name,)
+    (balancer,) = desired.balancers
+    assert balancer.targets == (desired.servers[0].name,)
 
 
 @pytest.mark.parametrize(
