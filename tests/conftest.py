@@ -37,7 +37,7 @@ from tests.support.security.simulation import Simulation
 from tests.support.site import Site
 from tests.support.stages import not_applicable
 
-pytest_plugins = ["tests.support.cloudflare_account", "tests.support.stages"]
+pytest_plugins = ["tests.support.cloudflare_account", "tests.support.stages", "tests.support.traffic.public_dns"]
 
 _numbers = itertools.count(1)
 _TEST_LAB_NAME = re.compile(r"test-(\d+)(-.*)?")

@@ -35,7 +35,7 @@ _OPTION_GROUPS = {
         "Safety": "--plan --resume --strict --confirm --allow-data-loss --give-up",
         "The old cluster": "--switch-off --replace --old-is-dead",
         "On a new machine": "--escrow --identity",
-        "Rarely needed": "--from-vault --expect-point --no-adopt",
+        "Rarely needed": "--from-vault --expect-point --no-adopt --manual-dns",
     },
     "rehearse": {
         "The rehearsal": "--to --point --keep --for",

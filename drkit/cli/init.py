@@ -45,7 +45,7 @@ def init(
     spare: Annotated[list[str] | None, typer.Option(metavar="ADDRESS", help=_SPARE_HELP)] = None,
     dns_command: Annotated[str, typer.Option(metavar="PROGRAM", help="Sets a DNS record: NAME TYPE VALUE….")] = "",
     no_traffic: Annotated[
-        bool, typer.Option("--no-traffic", help="The cluster has no public traffic to move.")
+        bool, typer.Option("--no-traffic", help="No name points at the nodes, or needs to move.")
     ] = False,
     external: Annotated[bool, typer.Option("--external-schedule", help="Another scheduler runs the jobs.")] = False,
     kubernetes: Annotated[bool, typer.Option("--kubernetes", help=_KUBERNETES_HELP)] = False,
@@ -60,7 +60,7 @@ def init(
 
     Writes drkit.yaml, backs up, tests a restore, exports the keys, sends a test message, installs the schedule, and
     shows the status. Run it again to add what is missing. Stores $HCLOUD_TOKEN, $NOTIFY_URL (an Apprise URL) and
-    $PING_URL (a dead man's switch) in files; on a terminal, asks for them.
+    $PING_URL (a dead man's switch) in files; on a terminal, asks for them. Also stores $CLOUDFLARE_API_TOKEN.
     """
     from drkit.cli.init_dialog import TerminalDialog, show_result
     from drkit.config.model import config_schema

@@ -35,6 +35,7 @@ from drkit.cli.restore_options import (
     FromVaultOption,
     GiveUpOption,
     IdentityOption,
+    ManualDnsOption,
     ModeOption,
     NamespaceOption,
     NoAdoptOption,
@@ -92,6 +93,7 @@ def restore(
     replace: ReplaceOption = False,
     old_is_dead: OldIsDeadOption = False,
     switch_off: SwitchOffOption = False,
+    manual_dns: ManualDnsOption = False,
     escrow: EscrowOption = None,
     identity: IdentityOption = None,
     no_adopt: NoAdoptOption = False,
@@ -127,6 +129,7 @@ def restore(
         replace_servers=replace,
         switch_off=switch_off,
         old_is_dead=old_is_dead,
+        manual_dns=manual_dns,
     )
     check_options(request, resuming=resume)  # before an error in the configuration can hide this one
 

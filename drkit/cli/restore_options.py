@@ -110,6 +110,9 @@ OldIsDeadOption = Annotated[
 SwitchOffOption = Annotated[
     bool, typer.Option("--switch-off", help="Power off the remaining old machines once the data is restored.")
 ]
+ManualDnsOption = Annotated[
+    bool, typer.Option("--manual-dns", help="List the DNS records to change, and contact no DNS provider.")
+]
 EscrowOption = Annotated[
     Path | None, typer.Option(metavar="BUNDLE", help="Take drkit.yaml and all keys from this escrow bundle.")
 ]

@@ -150,7 +150,7 @@ def _counted(name: str, count: int) -> str:
 
 
 def adopt_if_due(site: Site, report: RestoreReport, identity: Identity | None) -> RestoreReport:
-    """If the restore has moved the traffic, point ``drkit.yaml`` at the new cluster and back that up.
+    """After a rebuild, point ``drkit.yaml`` at the new cluster and back that up.
 
     Return the report with the result. ``identity`` is the private key of the escrow bundle, if the user gave one.
     """

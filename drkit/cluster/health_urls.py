@@ -1,10 +1,11 @@
-"""Requests to the health URLs of ``drkit.yaml``.
+"""Requests to the health URLs of ``drkit.yaml``, and to the cluster's public names.
 
 Each request goes to an address that the caller chooses, with the URL's host name for HTTP and TLS. So a new cluster can
 be checked before DNS points to it.
 
 - ``check_health_url`` tells whether the site works at one address, as after a restore or an upgrade.
 - ``describe_outage`` tells a restore whether to wait before it moves the load balancer to the new nodes.
+- ``request_site`` gets the answer that a backup records, and ``compare_answer`` tells whether a site gives it again.
 - ``probe_health_urls`` takes its addresses from DNS instead. It tells whether any cluster still serves users, as when a
   restore must be sure that the old cluster is off.
 
@@ -19,10 +20,12 @@ import ssl
 from collections.abc import Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
+from functools import cache
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from drkit.cluster.tcp_banner import WrongBanner, require_banner
+from drkit.common.values import Value
 from drkit.config.health_section import HealthUrl
 
 _HTTP_SECONDS = 10.0
@@ -48,6 +51,46 @@ class _Answer(NamedTuple):
     status: int
     """The HTTP status. For a TCP service, the expected banner counts as 200, and another one as 500."""
     description: str
+
+
+class SiteAnswer(Value):
+    """How a site has answered a request, without following redirects."""
+
+    url: str
+    status: int
+    has_valid_certificate: bool = False
+
+
+def request_site(url: str, address: str, *, seconds: float = _HTTP_SECONDS) -> SiteAnswer:
+    """Request a URL from ``address``, or raise ``OSError``. An invalid certificate is a part of the answer."""
+    try:
+        with suppress(ssl.SSLCertVerificationError):
+            status = _fetch_status(url, address, seconds=seconds)
+            return SiteAnswer(url=url, status=status, has_valid_certificate=url.startswith("https:"))
+
+        return SiteAnswer(url=url, status=_fetch_status(url, address, seconds=seconds, verify=False))
+    except (http.client.HTTPException, ValueError) as error:
+        raise ConnectionError(f"no valid HTTP response ({type(error).__name__})") from error
+
+
+def compare_answer(expected: SiteAnswer, addresses: Sequence[str]) -> str:
+    """Return how a site differs from an earlier answer, or an empty string if it gives that at any address."""
+    problems = []
+    for address in addresses:
+        try:
+            actual = request_site(expected.url, address)
+        except OSError as error:
+            problems.append(f"{expected.url} at {address}: {error}")
+            continue
+
+        if actual.status != expected.status:
+            problems.append(f"{expected.url} at {address} answers {actual.status} instead of {expected.status}")
+        elif expected.has_valid_certificate and not actual.has_valid_certificate:
+            problems.append(f"{expected.url} at {address} no longer has a valid certificate")
+        else:
+            return ""
+
+    return "; ".join(problems) or f"{expected.url}: no address to connect to"
 
 
 def check_health_url(check: HealthUrl, address: str) -> str:
@@ -102,9 +145,11 @@ def probe_health_urls(checks: Iterable[HealthUrl]) -> tuple[HealthEndpoint, ...]
     a TCP connection on which nothing arrives.
     """
     checks = list(checks)
+    urls = [check.url for check in checks]
+
     probes = []
     with ThreadPoolExecutor(_PARALLEL_REQUESTS, "health") as pool:
-        for check, addresses in zip(checks, pool.map(resolve_url, checks), strict=True):
+        for check, addresses in zip(checks, pool.map(resolve_url, urls), strict=True):
             for address in addresses:
                 responds = pool.submit(_cluster_responds, check, address)
                 probes.append((HealthEndpoint(check.url, address), responds))
@@ -112,10 +157,10 @@ def probe_health_urls(checks: Iterable[HealthUrl]) -> tuple[HealthEndpoint, ...]
     return tuple(endpoint for endpoint, responds in probes if responds.result())
 
 
-def resolve_url(check: HealthUrl) -> list[str]:
+def resolve_url(url: str) -> list[str]:
     """Return the addresses of the URL's host; none if its name cannot be resolved."""
     try:
-        records = socket.getaddrinfo(urlsplit(check.url).hostname, None, type=socket.SOCK_STREAM)
+        records = socket.getaddrinfo(urlsplit(url).hostname, None, type=socket.SOCK_STREAM)
     except _HTTP_ERRORS:
         return []
 
@@ -143,7 +188,7 @@ def _request(check: HealthUrl, address: str) -> _Answer:
     return _Answer(http.client.OK, "")
 
 
-def _fetch_status(url: str, address: str) -> int:
+def _fetch_status(url: str, address: str, *, seconds: float = _HTTP_SECONDS, verify: bool = True) -> int:
     parts = urlsplit(url)
     host = parts.hostname or ""
     _user, _, host_header = parts.netloc.rpartition("@")
@@ -154,10 +199,26 @@ def _fetch_status(url: str, address: str) -> int:
     if parts.query:
         path += f"?{parts.query}"
 
-    with closing(http.client.HTTPConnection(host, port, timeout=_HTTP_SECONDS)) as connection:
-        connection.sock = socket.create_connection((address, port), timeout=_HTTP_SECONDS)
+    with closing(http.client.HTTPConnection(host, port, timeout=seconds)) as connection:
+        connection.sock = socket.create_connection((address, port), timeout=seconds)
         if uses_tls:
-            connection.sock = ssl.create_default_context().wrap_socket(connection.sock, server_hostname=host)
+            connection.sock = _tls_context(verify=verify).wrap_socket(connection.sock, server_hostname=host)
 
         connection.request("GET", path, headers={"Host": host_header, "Connection": "close"})
         return connection.getresponse().status
+
+
+@cache
+def _verifying_context(_authorities: ssl.DefaultVerifyPaths) -> ssl.SSLContext:
+    """Read the authorities only once, because that takes longer than a request."""
+    return ssl.create_default_context()
+
+
+def _tls_context(*, verify: bool) -> ssl.SSLContext:
+    if verify:
+        return _verifying_context(ssl.get_default_verify_paths())
+
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    return context

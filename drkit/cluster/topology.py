@@ -162,6 +162,8 @@ class ClusterTopology(TypedDict, total=False):
     autoscaler: RecordedAutoscaler
     hetzner: dict[str, list[dict[str, Any]]]
     """Documents of the Hetzner Cloud API by collection, such as ``servers``. Needs ``cluster.token``."""
+    traffic: dict[str, Any]
+    """The public names; see ``drkit.traffic.model``."""
 
 
 def recorded_node(topology: ClusterTopology, name: str) -> RecordedNode | None:

@@ -6,19 +6,26 @@ During a shutdown, ``process.pause`` raises ``KeyboardInterrupt``, which the fun
 from __future__ import annotations
 
 import logging
+import threading
 import time
-from collections.abc import Callable, Sized
+from collections import deque
+from collections.abc import Callable, Mapping, Sized
+from concurrent.futures import Future, wait
+from operator import not_
 from typing import TypeVar
 
 from drkit.common import process, watchdog
 from drkit.common.errors import DrkitError
 
 T = TypeVar("T")
+K = TypeVar("K")
 C = TypeVar("C", bound=Sized)
 
 # The pauses of poll_with_backoff, in seconds.
 _FIRST_INTERVAL = 0.1
 _MAX_INTERVAL = 5.0
+
+_MAX_THREADS = 32
 
 _log = logging.getLogger(__name__)
 
@@ -83,6 +90,35 @@ def poll(read: Callable[[], T], *, until: Callable[[T], object] = bool, seconds:
 
         with watchdog.own_deadline():  # the pause must not count as work that has stalled
             process.pause(min(interval, remaining))
+
+
+def run_within(seconds: float, tasks: Mapping[K, Callable[[], T]]) -> dict[K, T]:
+    """Run tasks in parallel and in order. Return the results of those that end in time, or raise a task's error.
+
+    This is for work that cannot be interrupted, such as a lookup in DNS or a response that arrives byte by byte. Its
+    threads are left behind. Unlike those of an executor, they do not keep the process from ending.
+    """
+    outcomes = {key: Future[T]() for key in tasks}
+    waiting = deque(tasks)
+
+    def work() -> None:
+        while True:
+            try:
+                key = waiting.popleft()
+            except IndexError:
+                return
+
+            try:
+                outcomes[key].set_result(tasks[key]())
+            except Exception as error:  # noqa: BLE001 - the caller gets it
+                outcomes[key].set_exception(error)
+
+    for _ in range(min(_MAX_THREADS, len(tasks))):
+        threading.Thread(target=work, name="bounded", daemon=True).start()
+
+    poll(lambda: wait(outcomes.values(), _FIRST_INTERVAL).not_done, until=not_, seconds=seconds, interval=0.0)
+    waiting.clear()
+    return {key: outcome.result() for key, outcome in outcomes.items() if outcome.done()}
 
 
 def poll_with_backoff(read_pending: Callable[[], C], *, seconds: float, items: int | None = None) -> C:

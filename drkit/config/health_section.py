@@ -23,6 +23,14 @@ class HealthUrl(Model):
     """For ``tcp``: start with a PROXY header. Leave it off behind a load balancer that adds one."""
 
     @property
+    def host(self) -> str:
+        """The URL's host name in lower case; empty if it is malformed."""
+        try:
+            return urlsplit(self.url).hostname or ""
+        except ValueError:
+            return ""
+
+    @property
     def is_tcp(self) -> bool:
         """Whether the service is checked over plain TCP or TLS, and not with an HTTP request."""
         return self.url.startswith(("tcp://", "tls://"))

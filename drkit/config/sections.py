@@ -430,15 +430,6 @@ class AlternativeConfig(Model):
         return self
 
 
-class DnsName(Model):
-    """A DNS name of the cluster that a command updates."""
-
-    name: str = Field(min_length=1)
-    """The fully qualified name, such as ``www.example.org``."""
-    command: list[str] = Field(min_length=1)
-    """The program and arguments that update the records. drkit appends NAME TYPE VALUE…."""
-
-
 DownloadUrl = Annotated[str, Field(pattern=r"^https?://[^\s@]+$")]
 """Without credentials: it becomes an argument of a program on the node."""
 
@@ -510,10 +501,12 @@ class Target(Model):
     """
     allow_no_firewall: bool = False
     """Accepts public Hetzner servers without a firewall. Their API, kubelet and etcd ports are then public."""
-    dns: list[str | DnsName] = []
-    """Updated last. A name without a command is updated in the provider's zones, or else listed as a manual step."""
-    no_traffic: bool = False
-    """Tells ``drkit status`` that there is no traffic to move: none is public, or the cluster opens a tunnel."""
+    dns: list[Annotated[str, Field(pattern=r"^(\*\.)?[a-z0-9_][a-z0-9_.-]*[a-z0-9]$")]] = []
+    """Names to point at the new cluster although no backup has followed them to the old one. Others move anyway."""
+    dns_command: list[str] = []
+    """A program and its arguments, for the records that drkit cannot change itself. drkit appends NAME TYPE VALUE…."""
+    external_names: list[str] = []
+    """Shell patterns for names that point outside the cluster and need no change, as behind your own router."""
     ssh: SshConfig = SshConfig()
     """The SSH login for the target's nodes. Default: ``cluster.ssh``, but as root on new machines."""
     host_setup: Secret | None = None

@@ -26,7 +26,7 @@ from drkit.common.values import Timestamp, Value
 from drkit.config import loader
 from drkit.config.model import Config
 from drkit.config.references import find_secret_references
-from drkit.config.sections import DnsName, Secret
+from drkit.config.sections import Secret
 from drkit.escrow import bundle, printout
 from drkit.escrow.bundle import CONFIG, Bundle, Identity, fingerprint_items
 from drkit.escrow.collect_keys import collect_local_key_material
@@ -168,11 +168,9 @@ def _command_settings(config: Config) -> Iterator[tuple[str, object]]:
             yield f"command_sources.{index}.commands.{name}", command
 
     for name, target in config.targets.items():
-        for record in target.dns:
-            if isinstance(record, DnsName):
-                yield f"targets.{name}.dns", record.command
         if target.host_setup:
             yield f"targets.{name}.host_setup", target.host_setup.file or target.host_setup.env
+        yield f"targets.{name}.dns_command", target.dns_command
         for key, value in target.k3s.model_dump(exclude_defaults=True).items():
             yield f"targets.{name}.k3s.{key}", value
 

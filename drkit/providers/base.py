@@ -431,6 +431,8 @@ class ProvisionedLoadBalancer:
     addresses: tuple[str, ...]
     outcome: str
     targets: tuple[str, ...]
+    private: tuple[str, ...] = ()
+    """Its addresses in the private network."""
 
 
 @dataclass(frozen=True)

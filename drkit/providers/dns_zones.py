@@ -9,15 +9,14 @@ from __future__ import annotations
 import logging
 import os
 import pkgutil
-import threading
 from collections.abc import Callable
-from concurrent.futures import Future, wait
 from http import HTTPStatus
 from typing import Any, TypeVar
 
 from drkit.common.errors import ConfigurationError, DrkitError, ProviderFailed
 from drkit.common.redaction import mask_credentials
 from drkit.common.retries import RESTART_SECONDS, is_transient_status, retry, while_unreachable
+from drkit.common.waiting import run_within
 from drkit.config import secrets
 from drkit.config.dns_section import CLOUDFLARE, DnsAccount
 from drkit.providers.base import DnsRecordSet
@@ -86,7 +85,16 @@ class DnsZones:
         self._options = options
         self._seconds = seconds
         self._zone_names: list[str] | None = None
+        self._writable_zones: set[str] = set()
         self._records_by_zone: dict[str, tuple[DnsRecordSet, ...]] = {}
+
+    def zone_names(self) -> list[str]:
+        """Return the zones that the account names, or else all that its credential sees."""
+        if self._zone_names is None:
+            listed = self._account.zones or self._call("list the zones", _list_zones)
+            self._zone_names = [_normalize(zone) for zone in listed]
+
+        return self._zone_names
 
     def records(self, name: str) -> tuple[DnsRecordSet, ...] | None:
         """Return all A, AAAA, CNAME and TXT sets of the most specific zone that contains ``name``.
@@ -125,8 +133,9 @@ class DnsZones:
         Only Cloudflare shows without a change that a credential is read-only.
         """
         zone_name = self._require_zone(name)
-        if self._account.provider == CLOUDFLARE:
+        if self._account.provider == CLOUDFLARE and zone_name not in self._writable_zones:
             self._call(f"change records in {zone_name}", lambda client: _delete_unused_record(client, zone_name))
+            self._writable_zones.add(zone_name)
 
     def _require_zone(self, name: str) -> str:
         zone_name = self._find_zone(name)
@@ -138,11 +147,7 @@ class DnsZones:
         return zone_name
 
     def _find_zone(self, name: str) -> str | None:
-        if self._zone_names is None:
-            listed = self._account.zones or self._call("list the zones", _list_zones)
-            self._zone_names = [_normalize(zone) for zone in listed]
-
-        containing = [zone for zone in self._zone_names if f".{_normalize(name)}".endswith(f".{zone}")]
+        containing = [zone for zone in self.zone_names() if f".{_normalize(name)}".endswith(f".{zone}")]
         return max(containing, key=len, default=None)
 
     def _call(self, action: str, work: Callable[[Any], T]) -> T:
@@ -150,17 +155,17 @@ class DnsZones:
         failure = f"cannot {action} at {self._account.provider}"
 
         def attempt() -> T:
-            # Some providers send their requests without a timeout.
-            outcome = _start_in_thread(lambda: work(self._new_client()))
-            if wait([outcome], self._seconds).not_done:
-                raise ProviderFailed(f"{failure}: no answer within {self._seconds:g} s", "try again later")
-
             try:
-                return outcome.result()
+                # Some providers send their requests without a timeout.
+                results = run_within(self._seconds, {action: lambda: work(self._new_client())})
             except DrkitError:
                 raise
             except Exception as error:  # the errors of the providers have no common base class
                 raise self._explain(failure, error) from error
+
+            if not results:
+                raise ProviderFailed(f"{failure}: no answer within {self._seconds:g} s", "try again later")
+            return results[action]
 
         _log.debug("asking %s to %s", self._account.provider, action)
         return retry(attempt, while_unreachable(RESTART_SECONDS))
@@ -346,20 +351,6 @@ def _reason(error: BaseException) -> str:
     if isinstance(cause, OSError) and cause.strerror and cause.filename is None:
         return cause.strerror
     return str(error) or type(error).__name__
-
-
-def _start_in_thread(work: Callable[[], T]) -> Future[T]:
-    """Start work in a thread that, unlike one of an executor, does not keep the process from ending."""
-    outcome = Future[T]()
-
-    def run() -> None:
-        try:
-            outcome.set_result(work())
-        except Exception as error:  # noqa: BLE001 - the caller gets it
-            outcome.set_exception(error)
-
-    threading.Thread(target=run, name="dns", daemon=True).start()
-    return outcome
 
 
 def _normalize(name: str) -> str:

@@ -31,7 +31,6 @@ from drkit.restore.open_backups import Backups
 from drkit.restore.prepare import build_first_plan
 from drkit.restore.previous_runs import find_conflicting, read_previous
 from drkit.restore.request_checks import check_given_up
-from drkit.restore.traffic_cutover import describe_unmoved_traffic
 from drkit.steps.base import RestorePlan
 from drkit.steps.executor import step_classes
 from drkit.steps.plan_findings import PlanCode, with_code
@@ -56,15 +55,10 @@ class PlanAssessment:
     step_warnings: list[str] = field(default_factory=list)
     """What the steps will warn about, as far as the backups show it."""
     manual_steps: tuple[Finding, ...] = ()
-    unmoved_traffic: str = ""
-    """Why a rebuild would not move the traffic. Empty if it would, or if the plan replaces no cluster."""
 
     @property
     def warnings(self) -> list[str]:
-        warnings = [*self.recoveries, *self.step_warnings]
-        if self.unmoved_traffic:
-            warnings.append(f"the traffic will not move: {self.unmoved_traffic}")
-        return warnings
+        return [*self.recoveries, *self.step_warnings]
 
     def raise_first_refusal(self) -> None:
         if self.refusals:
@@ -132,9 +126,6 @@ def _check_steps(backups: Backups, plan: RestorePlan) -> PlanAssessment:
         for planned_step in plan.steps:
             with assessment.collecting():
                 assessment.step_warnings += planned_step.preview_warnings(context)
-
-        if plan.takes_over:
-            assessment.unmoved_traffic = describe_unmoved_traffic(context)
 
     return assessment
 
@@ -227,9 +218,6 @@ def _assess_target(backups: Backups, name: str, *, probe: bool) -> tuple[Finding
         hint = f"drkit restore --to {name} --plan"
         if any(isinstance(error, MissingProviderToken) for error in probed):
             hint = "HCLOUD_TOKEN=… drkit init"
-    elif probe and assessment.unmoved_traffic and not backups.config.targets[name].no_traffic:
-        message = f"a {subject} would not move the traffic: {assessment.unmoved_traffic}"
-        hint = "drkit init --dns-command PROGRAM  # or --no-traffic"
     else:
         severity = Severity.OK
         message = "the plan is ready"
@@ -238,7 +226,7 @@ def _assess_target(backups: Backups, name: str, *, probe: bool) -> tuple[Finding
     if assessment.manual_steps:
         start = f"a {subject} would" if severity is Severity.OK else f"{message}; it would also"
         message = f"{start} need manual steps: {'; '.join(step.message for step in assessment.manual_steps)}"
-        hint = hint or f"drkit restore --to {name} --plan"
+        hint = hint or assessment.manual_steps[0].hint
         severity = Severity.WARNING
 
     other_causes = (LossNotAccepted, NoSuchPoint, VaultLocked, _UnfinishedRestore)

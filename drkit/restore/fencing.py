@@ -28,6 +28,7 @@ from drkit.steps.request import RestoreRequest
 from drkit.steps.results import StepResult
 from drkit.target.infrastructure import Infrastructure
 from drkit.target.machines import TargetMachines
+from drkit.traffic.moves import TrafficPlan
 
 _log = logging.getLogger(__name__)
 
@@ -125,11 +126,6 @@ class MovedTraffic(StepResult):
     is_new_entry: bool = False
     """The addresses are those of a newly created load balancer, to which no DNS record points yet."""
 
-    @property
-    def has_moved(self) -> bool:
-        """Whether this step has sent users to the new cluster."""
-        return not self.is_new_entry
-
 
 class CutoverStep(Step):
     """A step that sends users to the new cluster. It fails if the old one has come back since it was fenced."""
@@ -162,7 +158,7 @@ def probe_old_cluster(context: RestoreContext) -> old_cluster.OldClusterState:
     """Collect evidence about the old cluster without changing anything. New machines may have reused its addresses."""
     infrastructure = context.shared(Infrastructure)
     cluster = context.config.cluster
-    checks = context.config.health
+    checks = _conclusive_health_urls(context)
 
     api_url = ""
     if isinstance(cluster.kubeconfig, Path) and cluster.kubeconfig.exists():
@@ -181,7 +177,8 @@ def probe_old_cluster(context: RestoreContext) -> old_cluster.OldClusterState:
     if _may_have_traffic(context, address_reused=address_reused):
         _log.info("not probing the health URLs for the old cluster: the new one may answer them already")
     else:
-        serving = [answer for answer in health_urls.probe_health_urls(checks) if answer.address not in new_addresses]
+        answers = health_urls.probe_health_urls(check for check in checks if not _may_have_moved(context, check))
+        serving = [answer for answer in answers if answer.address not in new_addresses]
 
     return old_cluster.OldClusterState(
         endpoints=endpoints,
@@ -191,6 +188,24 @@ def probe_old_cluster(context: RestoreContext) -> old_cluster.OldClusterState:
         inconclusive=inconclusive,
         serving=tuple(serving),
     )
+
+
+def traffic_plan(context: RestoreContext) -> TrafficPlan:
+    """Return how each public name moves. Steps get it through ``context.shared``."""
+    return TrafficPlan(context.topology, context.target)
+
+
+def _conclusive_health_urls(context: RestoreContext) -> list[HealthUrl]:
+    """Return the health URLs whose answer is a sign of life. A proxy redirects to its login without any cluster."""
+    moves = context.shared(traffic_plan).moves
+    from_proxy = {name for name, planned in moves.items() if planned.may_be_answered_by_proxy}
+    return [check for check in context.config.health if check.host not in from_proxy]
+
+
+def _may_have_moved(context: RestoreContext, check: HealthUrl) -> bool:
+    """Return whether the new cluster's own pods may have taken a URL over, as a tunnel does after the fence."""
+    planned = context.shared(traffic_plan).moves.get(check.host)
+    return planned is not None and planned.arrives_unaided and Fence().id in context.results
 
 
 def _new_addresses(context: RestoreContext) -> set[str]:

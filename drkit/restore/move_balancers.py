@@ -14,22 +14,14 @@ from drkit.common.errors import RestoreFailed
 from drkit.common.text_format import join_truncated
 from drkit.common.waiting import poll
 from drkit.providers.base import CREATED, HEALTHY, DesiredLoadBalancer, TargetHealth
-from drkit.restore.fencing import CutoverStep, MovedTraffic
+from drkit.restore.fencing import CutoverStep
 from drkit.restore.floating_ips import move_floating_ips
-from drkit.restore.site_health import NO_HEALTH_URL, ingress_addresses, patience, unless_data_is_given_up
+from drkit.restore.new_addresses import MovedBalancers, NewAddresses
+from drkit.restore.site_health import NO_HEALTH_URL, patience, unless_data_is_given_up
 from drkit.steps.base import StepCall
 from drkit.target.infrastructure import Infrastructure
 
 _MAX_LISTED = 6
-
-
-class MovedBalancers(MovedTraffic):
-    """``addresses`` are those for the cluster's sites. They are empty if only the API has a load balancer."""
-
-    unmasked = ("by_name",)
-
-    by_name: dict[str, tuple[str, ...]] = {}
-    """The addresses of each load balancer, by its name in the backup. They are private if it has no public ones."""
 
 
 class MoveBalancer(CutoverStep):
@@ -43,7 +35,7 @@ class MoveBalancer(CutoverStep):
         if not call.context.config.health:
             return NO_HEALTH_URL
 
-        addresses = ingress_addresses(call.context)
+        addresses = NewAddresses(call).of_nodes()
         for check in call.context.config.health:
             if outage := health_urls.describe_outage(check, addresses):
                 return outage
@@ -60,14 +52,13 @@ class MoveBalancer(CutoverStep):
         for balancer in desired.balancers:
             _await_targets(call, balancer, is_early=is_early)
 
-        by_name = {name: balancer.addresses for name, balancer in moved.items()}
         entry = site_balancer(desired.balancers)
         if entry is None:
-            return MovedBalancers(addresses=floating_addresses, by_name=by_name)
+            return MovedBalancers(addresses=floating_addresses, by_name=moved)
 
         # Users reach a newly created load balancer only once DNS points to it.
         is_new_entry = moved[entry.name].outcome == CREATED and not floating_addresses
-        return MovedBalancers(addresses=by_name[entry.name], is_new_entry=is_new_entry, by_name=by_name)
+        return MovedBalancers(addresses=moved[entry.name].addresses, is_new_entry=is_new_entry, by_name=moved)
 
 
 def site_balancer(balancers: Sequence[DesiredLoadBalancer]) -> DesiredLoadBalancer | None:

@@ -8,8 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from drkit.common.findings import Finding, Severity
-from drkit.restore.fencing import FencedCluster, MovedTraffic
-from drkit.restore.traffic_cutover import UpdatedDns
+from drkit.restore.fencing import FencedCluster
 from drkit.steps.base import RestorePlan
 from drkit.steps.recovered_points import RECOVERED
 from drkit.steps.restore_journal import RestoreHistory
@@ -34,11 +33,6 @@ def pending_adoption(plan: RestorePlan, history: RestoreHistory) -> tuple[Findin
     if waiting:
         return (NOT_ADOPTED.replace(hint=f"restore {', '.join(waiting)}, then: drkit adopt"),)
 
-    cutovers = history.results_of(MovedTraffic)
-    if not any(cutover.has_moved for cutover in cutovers):
-        address = next((cutover.addresses[0] for cutover in cutovers if cutover.addresses), "it")
-        return (NOT_ADOPTED.replace(hint=f"send your users to {address}, then: drkit adopt"),)
-
     return (NOT_ADOPTED,)
 
 
@@ -46,13 +40,6 @@ def manual_tasks(plan: RestorePlan, history: RestoreHistory) -> Iterator[Finding
     """Yield what drkit cannot do, most urgent first."""
     if not plan.policies.succeeds_old_cluster:  # nothing may be pointed at a rehearsal
         return
-
-    records = [record for result in history.results_of(UpdatedDns) for record in result.by_hand]
-    if records:
-        yield Finding(severity=Severity.CRITICAL, message=f"set these DNS records: {'; '.join(records)}")
-
-    for step in plan.manual_steps:
-        yield step.replace(hint="")
 
     for step_result in history.results.values():
         yield from step_result.tasks

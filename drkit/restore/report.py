@@ -204,7 +204,7 @@ def build_report(plan: RestorePlan, history: RestoreHistory) -> RestoreReport:
         reissue=_texts(history, "reissue"),
         adoption=pending_adoption(plan, history) if finished else (),
         manual_tasks=tuple(manual_tasks(plan, history)) if finished else (),
-        old_records=_old_records(history),
+        old_records=old_records_of(history),
         steps=tuple(run.replace(critical=run.id in critical.steps) for run in done),
         aborted=tuple(run for run in runs if not run.completed),
         critical_path=critical,
@@ -273,7 +273,7 @@ def _texts(history: RestoreHistory, message_type: str) -> tuple[str, ...]:
     return tuple(dict.fromkeys(str(message.value) for message in messages if message.message_type == message_type))
 
 
-def _old_records(history: RestoreHistory) -> tuple[OldDnsRecord, ...]:
+def old_records_of(history: RestoreHistory) -> tuple[OldDnsRecord, ...]:
     """Return the first record per name and type, because a retried step sees its own change."""
     records: dict[tuple[str, str], OldDnsRecord] = {}
     for message in history.entries_of(StepMessage):

@@ -66,7 +66,7 @@ def _check_target(target: Target, request: RestoreRequest) -> None:
         raise UsageError(f"{request.target} has only databases, and a rehearsal needs a cluster")
     if target.databases_only and request.has_cluster_options:
         raise UsageError(
-            "--mode, --namespace, --replace, --old-is-dead, --switch-off, --volumes:"
+            "--mode, --namespace, --replace, --old-is-dead, --switch-off, --manual-dns, --volumes:"
             f" {request.target} has only databases, so these options do not apply"
         )
 

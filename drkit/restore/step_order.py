@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from drkit.restore.fencing import Fence
 from drkit.restore.pod_network import CheckPodNetwork
 from drkit.restore.provision import CheckApi, provision_steps
-from drkit.restore.traffic_cutover import dns_steps, traffic_steps
+from drkit.restore.traffic_cutover import plan_cutover
 from drkit.steps.base import Step
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
 
@@ -62,8 +62,10 @@ def order_steps(draft: PlanDraft) -> tuple[Step, ...]:
     verified = graph.add(phases[RestorePhase.FINAL_STATE], after=released)
     connected = graph.add([CheckPodNetwork()] if draft.mode.is_rebuild else (), after=running, awaits=released)
     if takes_over:
-        serving = graph.add(traffic_steps(draft), after=connected, awaits=released)
-        graph.add(dns_steps(draft), after=serving, awaits=verified)
+        cutover = plan_cutover(draft)
+        serving = graph.add(cutover.serving, after=connected, awaits=released)
+        moved = graph.add(cutover.dns, after=serving, awaits=verified)
+        graph.add(cutover.comparison, after=moved + verified)
 
     graph.add(phases[RestorePhase.HANDOVER], after=verified)
     return tuple(graph.steps)

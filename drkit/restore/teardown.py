@@ -17,10 +17,11 @@ from drkit.providers import factory, naming
 from drkit.providers.base import Provider, ResourceResult
 from drkit.restore.fencing import Fence
 from drkit.restore.previous_runs import find_destroyable, read_previous
+from drkit.restore.report import old_records_of
 from drkit.restore.request_checks import get_target
-from drkit.restore.traffic_cutover import UpdateDns
+from drkit.restore.update_dns import UpdateDns, revert_records
 from drkit.sources.kinds import kind_of
-from drkit.steps.restore_journal import record_status
+from drkit.steps.restore_journal import read_history, record_status
 from drkit.steps.restore_summaries import RestoreSummary, RunStatus, journal_paths, read_summaries, restore_time
 from drkit.steps.target_lock import lock_target
 from drkit.vault.points.model import Point
@@ -77,7 +78,9 @@ def destroy_restore(config: Config, provider: Provider, restore_id: str) -> tupl
     if summary:  # there is none if another machine started the restore
         record_status(summary, RunStatus.DESTROYED)
 
-    resources = provider.destroy(restore_id)
+    # DNS comes first: the provider gives the addresses of deleted machines to other customers.
+    changes = old_records_of(read_history(summary.path)) if summary and config.dns else ()
+    resources = (*revert_records(config, changes), *provider.destroy(restore_id))
     if summary:
         record_status(summary, RunStatus.REMOVED)
 
@@ -132,7 +135,7 @@ def _signs_of_use(config: Config, restore_id: str, servers: Mapping[str, frozens
     # These two signs count even if no health URL answers: a production cluster that is down still has the newest data.
     if summary and summary.succeeded and not summary.expires:
         yield "it finished, and its machines are running"
-    if summary and UpdateDns(names=()).id in summary.completed_steps:  # volumes may load for hours after that
+    if summary and UpdateDns().id in summary.completed_steps:  # volumes may load for hours after that
         yield "it has moved the traffic, and its machines are running"
 
     for server in config.cluster.servers:

@@ -19,28 +19,40 @@ import pyrage
 
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.cluster.nodes.inventory import cluster_machines
-from drkit.cluster.views.network import IngressView
 from drkit.cluster.views.nodes import NodeView
 from drkit.common import state
 from drkit.common.errors import ConfigurationError, UsageError
 from drkit.common.redaction import register_secret
+from drkit.common.text_format import join_truncated
 from drkit.config import loader, secrets
+from drkit.config.dns_section import CLOUDFLARE, DnsAccount
 from drkit.config.loader import load_config, update_config
 from drkit.config.model import Config
 from drkit.config.references import KeyPath, find_secret_references
 from drkit.config.sections import NEW_CLUSTER, SOURCE_GROUPS, Secret
 from drkit.escrow.export_bundle import generated_key_path
+from drkit.providers.dns_zones import open_zones
 from drkit.providers.hetzner import project
 from drkit.service.monitor.channels import AppriseServices, register_url_secrets
 from drkit.service.monitor.job_events import BACKUP
 from drkit.setup.checks.hetzner import probe_token
 from drkit.setup.config_file import BACKUP_SCHEDULES
-from drkit.setup.discover import PLACEHOLDER_VAULT_URL, READ_TOKEN_VARIABLE, TOKEN_FILE, TOKEN_VARIABLE, ingress_urls
-from drkit.setup.hetzner_project import DiscoveredProject, match_project
+from drkit.setup.discover import (
+    DNS_TOKEN_VARIABLE,
+    PLACEHOLDER_VAULT_URL,
+    READ_TOKEN_VARIABLE,
+    TOKEN_FILE,
+    TOKEN_VARIABLE,
+)
+from drkit.setup.hetzner_project import match_project
 from drkit.setup.vault_keys import make_vault_keys, vault_login
+from drkit.sources.k3s.cluster_topology import TopologySource, project_reader
+from drkit.traffic.moves import TrafficPlan
 from drkit.vault.points.archive_names import slug
 
 _log = logging.getLogger(__name__)
+
+_ZONES_SHOWN = 5
 
 Changes = dict[KeyPath, Any]
 """New values by their path in the file, such as ``("vaults", "cluster", "url")``. None removes a key."""
@@ -64,6 +76,8 @@ class SetupChoices:
     token: str = field(default="", repr=False)
     """A Hetzner Cloud token that may write. ``read_token`` is a read-only one for the backups."""
     read_token: str = field(default="", repr=False)
+    dns_token: str = field(default="", repr=False)
+    """A token of Cloudflare that may edit DNS records."""
     notify_url: str = field(default="", repr=False)
     ping_url: str = field(default="", repr=False)
     """The dead man's switch: a service that backups ping, and that alerts the user if the pings stop."""
@@ -158,7 +172,7 @@ def check_token(config: Config, token: str) -> None:
     """Raise ``DrkitError`` unless the token may write to the cluster's Hetzner project."""
     probe_token(register_secret(token), TOKEN_VARIABLE, needs_write=True)
     nodes = cluster_machines(config.cluster, connect_cluster(config.cluster))
-    _require_project(TOKEN_VARIABLE, token, nodes, ())
+    _require_project(TOKEN_VARIABLE, token, nodes)
 
 
 def add_notification(file: Path, choices: SetupChoices) -> Iterator[str]:
@@ -182,16 +196,34 @@ def add_notification(file: Path, choices: SetupChoices) -> Iterator[str]:
         yield f"stored: {stored['file']}"
 
 
+def add_dns_account(file: Path, token: str) -> Iterator[str]:
+    """Test and store a token of Cloudflare. It replaces that of an earlier ``drkit init``."""
+    config = load_config(file)
+    if not (token and config.cluster.is_configured):
+        return
+
+    # A wrong token must not replace one that works, so it is tested before it is stored.
+    zones = open_zones(DnsAccount(provider=CLOUDFLARE, token=Secret(env=DNS_TOKEN_VARIABLE))).zone_names()
+    if not zones:
+        raise ConfigurationError(f"{DNS_TOKEN_VARIABLE}: the token sees no zone", "give it access to your zones")
+
+    stored = _store(file, f"{slug(config.cluster.name)}.dns-token", token)
+    replaced = (stored, {"env": DNS_TOKEN_VARIABLE})
+    accounts = _written(file, "dns")
+    earlier = next((account for account in accounts if account.get("token") in replaced), {"provider": CLOUDFLARE})
+    others = [account for account in accounts if account is not earlier]
+
+    update_config(file, {("dns",): [*others, {**earlier, "token": stored}]})
+    yield f"stored: {stored['file']}, for {join_truncated(zones, _ZONES_SHOWN)}"
+
+
 def add_target(file: Path, choices: SetupChoices) -> Iterator[str]:
     """Add the target for a rebuild, and the way in which it gets the traffic."""
     before = load_config(file)
     if not before.cluster.is_configured:
         return
 
-    api = connect_cluster(before.cluster)
-    nodes = cluster_machines(before.cluster, api)
-    ingresses = IngressView.read_all(api) if api else []
-    hosts = [urlsplit(url).netloc for url in ingress_urls(ingresses)]
+    nodes = cluster_machines(before.cluster, connect_cluster(before.cluster))
 
     if choices.spares:
         name = NEW_CLUSTER
@@ -199,17 +231,16 @@ def add_target(file: Path, choices: SetupChoices) -> Iterator[str]:
     else:
         name = next(iter(before.rebuild_targets), NEW_CLUSTER)
         if name not in before.targets or before.targets[name].provider == "hetzner":
-            update_config(file, _hetzner_settings(file, name, choices.token, nodes, hosts))
+            update_config(file, _hetzner_settings(file, name, choices.token, nodes))
 
     if name not in load_config(file).targets:
         _log.info("adding no target: neither a token nor --spare was given")
         return
 
     if choices.no_traffic:
-        update_config(file, {("targets", name, "no_traffic"): True})
+        update_config(file, {("targets", name, "external_names"): ["*"]})
     if choices.dns_command:
-        entries = _written(file, "targets", name, "dns") or hosts
-        update_config(file, {("targets", name, "dns"): _dns_entries(entries, choices.dns_command)})
+        update_config(file, _dns_command_settings(load_config(file), name, choices.dns_command))
 
     after = load_config(file)
     if after.targets[name] != before.targets.get(name):
@@ -220,9 +251,8 @@ def _describe_target(config: Config, name: str) -> str:
     target = config.targets[name]
     description = f"target {name}: provider {target.provider or 'ssh'}"
 
-    dns_names = [entry if isinstance(entry, str) else entry.name for entry in target.dns]
-    if dns_names:
-        description += f"; a rebuild changes the DNS of {', '.join(dns_names)}"
+    if target.dns:
+        description += f"; a rebuild also changes the DNS of {', '.join(target.dns)}"
     return description
 
 
@@ -235,7 +265,7 @@ def add_read_token(file: Path, token: str) -> Iterator[str]:
     _, can_write = probe_token(register_secret(token), READ_TOKEN_VARIABLE, needs_write=False)
     if can_write:
         raise ConfigurationError(f"{READ_TOKEN_VARIABLE}: the token can write", "use one with the permission Read")
-    _require_project(READ_TOKEN_VARIABLE, token, cluster_machines(cluster, connect_cluster(cluster)), ())
+    _require_project(READ_TOKEN_VARIABLE, token, cluster_machines(cluster, connect_cluster(cluster)))
 
     stored = _store(file, f"{slug(cluster.name)}.read-token", token)
     update_config(file, {("cluster", "token"): stored})
@@ -261,7 +291,7 @@ def _spare_settings(config: Config, nodes: Sequence[NodeView], addresses: Sequen
     }
 
 
-def _hetzner_settings(file: Path, name: str, token: str, nodes: Sequence[NodeView], hosts: Sequence[str]) -> Changes:
+def _hetzner_settings(file: Path, name: str, token: str, nodes: Sequence[NodeView]) -> Changes:
     """Store the token, and return what a target at Hetzner still needs.
 
     Hetzner servers, network and load balancer are left out: a restore takes them from the backup.
@@ -271,9 +301,9 @@ def _hetzner_settings(file: Path, name: str, token: str, nodes: Sequence[NodeVie
 
     config = load_config(file)
     probe_token(register_secret(token), TOKEN_VARIABLE, needs_write=True)
-    resources = _require_project(TOKEN_VARIABLE, token, nodes, hosts)
+    _require_project(TOKEN_VARIABLE, token, nodes)
 
-    defaults: Changes = {("targets", name, "provider"): "hetzner", ("targets", name, "dns"): list(resources.dns)}
+    defaults: Changes = {("targets", name, "provider"): "hetzner"}
     token_paths: list[KeyPath] = [("cluster", "token"), ("targets", name, "token")]
     if config.drills.provider is None and name not in config.targets:
         defaults["drills", "provider"] = "hetzner"
@@ -281,7 +311,7 @@ def _hetzner_settings(file: Path, name: str, token: str, nodes: Sequence[NodeVie
 
     # Fill in only the settings that the file does not have, so that what the user has written stays.
     written = loader.read_settings(loader.read_config_text(file), [*defaults, *token_paths])
-    changes = {path: value for path, value in defaults.items() if value and written[path] is None}
+    changes = {path: value for path, value in defaults.items() if written[path] is None}
     token_paths = [path for path in token_paths if written[path] is None]
 
     # Two kinds of reference get the new token all the same: {env: HCLOUD_TOKEN}, because the scheduler does not have
@@ -297,25 +327,27 @@ def _hetzner_settings(file: Path, name: str, token: str, nodes: Sequence[NodeVie
     return changes
 
 
-def _require_project(variable: str, token: str, nodes: Sequence[NodeView], hosts: Sequence[str]) -> DiscoveredProject:
-    matched = match_project(project.read_project(token, project.cloud_endpoint()), nodes, hosts)
-    if matched is None:
+def _require_project(variable: str, token: str, nodes: Sequence[NodeView]) -> None:
+    if match_project(project.read_project(token, project.cloud_endpoint()), nodes) is None:
         raise ConfigurationError(
             f"{variable}: no Hetzner server of its project belongs to the cluster", "check the token"
         )
-    return matched
 
 
-def _dns_entries(entries: Sequence[Any], command: str) -> list[dict[str, Any]]:
-    """Return a target's ``dns``: the names of ``entries``, each to be changed by the command."""
+def _dns_command_settings(config: Config, target: str, command: str) -> Changes:
+    """Return the command, and the names that it changes although drkit cannot see that they lead to the cluster."""
     program = shutil.which(command)
     if program is None:
         raise UsageError(f"--dns-command {command}: no such program")
-    if not entries:
-        raise UsageError("--dns-command: no Ingress has a host", "without public traffic: drkit init --no-traffic")
 
-    names = dict.fromkeys(entry if isinstance(entry, str) else entry["name"] for entry in entries)
-    return [{"name": name, "command": [str(Path(program).absolute())]} for name in names]
+    source = TopologySource(connect_cluster(config.cluster), (), project_reader(config.cluster), config=config)
+    moves = TrafficPlan(source.collect(), config.targets[target]).moves
+    hidden = [name for name, planned in moves.items() if planned.obstacle and planned.name.is_hidden]
+
+    return {
+        ("targets", target, "dns_command"): [str(Path(program).absolute())],
+        ("targets", target, "dns"): sorted({*config.targets[target].dns, *hidden}) or None,
+    }
 
 
 def _store(file: Path, name: str, secret: str) -> dict[str, str]:

@@ -252,7 +252,7 @@ def _health_section(probes: Iterable[ProbedUrl]) -> Iterator[str]:
             yield _line(entry, probe.message)
         else:
             # Line breaks in the URL are already escaped, so they cannot end the comment.
-            yield _disabled(entry, f"guessed from an Ingress; {probe.message}")
+            yield _disabled(entry, f"guessed from a route; {probe.message}")
 
     if not healthy_first:
         yield _disabled("  - {url: https://example.org/health}", "ideally one that also tests the database")
@@ -351,7 +351,6 @@ def _hetzner_target(project: DiscoveredProject, servers: list[str], agents: list
             yield _disabled(f"    {key}: …", comment)
 
     yield _disabled("    alternatives: [{location: fsn1}]", "fallbacks if the server type is sold out")
-    yield _disabled(f"    dns: {_flow_list(project.dns)}", "DNS names to point at the new cluster as the last step")
 
 
 def yaml_scalar(text: object) -> str:

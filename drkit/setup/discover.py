@@ -7,7 +7,7 @@ contains no secrets. The field names of the result are the keys of ``drkit init 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import KW_ONLY, dataclass, field, replace
 from functools import partial
@@ -29,7 +29,6 @@ from drkit.cluster.nodes import inventory
 from drkit.cluster.nodes.inventory import connect_node
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.cluster.nodes.ssh_connection import default_key_files
-from drkit.cluster.views.network import IngressView
 from drkit.cluster.views.nodes import NodeView
 from drkit.common import process
 from drkit.common.errors import DrkitError
@@ -42,12 +41,14 @@ from drkit.setup.hetzner_project import (
     DiscoveredProject,
     match_project,
 )
+from drkit.traffic.routes import HostRoute, front_page_urls, read_routes
 
 T = TypeVar("T")
 
 
 TOKEN_VARIABLE = "HCLOUD_TOKEN"  # noqa: S105 - the variable that the hcloud CLI uses, not a token
 READ_TOKEN_VARIABLE = "HCLOUD_READ_TOKEN"  # noqa: S105 - a name
+DNS_TOKEN_VARIABLE = "CLOUDFLARE_API_TOKEN"  # noqa: S105 - the variable that Cloudflare's tools use
 
 # The files that drkit init creates beside the configuration.
 PASSPHRASE_FILE = "{vault}.passphrase"  # noqa: S105 - the name of a file
@@ -306,8 +307,10 @@ def _discover_databases(kube: HttpApi, cluster: Ref, search: _Search) -> tuple[s
 
 
 def _discover_health_urls(kube: HttpApi, search: _Search) -> tuple[ProbedUrl, ...]:
-    ingresses: list[IngressView] = search.attempt("Ingresses", lambda: IngressView.read_all(kube), [])
-    return probe_ingresses(ingresses)
+    routes: list[HostRoute] = search.attempt("public names", partial(read_routes, kube), [])
+
+    with ThreadPoolExecutor(_MAX_WORKERS, "health_urls") as pool:
+        return tuple(pool.map(probe_url, front_page_urls(routes)[:_MAX_URLS]))
 
 
 def _discover_project(options: InitOptions, nodes: Sequence[NodeView], search: _Search) -> DiscoveredProject | None:
@@ -329,29 +332,6 @@ def _discover_project(options: InitOptions, nodes: Sequence[NodeView], search: _
         message = "none of its Hetzner servers belongs to the cluster"
         search.missing.append(Finding(subject=subject, message=message, hint="check the token"))
     return matched
-
-
-def ingress_urls(ingresses: Iterable[IngressView]) -> tuple[str, ...]:
-    """Return the sorted URLs of the Ingress hosts, skipping wildcards and invalid names."""
-    urls = set()
-    for ingress in ingresses:
-        tls_hosts = {host for entry in ingress.tls for host in entry.hosts}
-        for rule in ingress.rules:
-            if rule.host and _is_plain_host_name(rule.host):
-                scheme = "https" if rule.host in tls_hosts else "http"
-                urls.add(f"{scheme}://{rule.host}/")
-
-    return tuple(sorted(urls))
-
-
-def _is_plain_host_name(host: str) -> bool:
-    return host.isascii() and all(label.replace("-", "").isalnum() for label in host.split("."))
-
-
-def probe_ingresses(ingresses: Iterable[IngressView]) -> tuple[ProbedUrl, ...]:
-    """Request the URL of each Ingress host once."""
-    with ThreadPoolExecutor(_MAX_WORKERS, "health_urls") as pool:
-        return tuple(pool.map(probe_url, ingress_urls(ingresses)[:_MAX_URLS]))
 
 
 def probe_url(url: str) -> ProbedUrl:

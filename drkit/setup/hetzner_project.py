@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from fnmatch import fnmatchcase
 from typing import Any
 
 from drkit.cluster.kube import fields
@@ -27,19 +26,12 @@ class DiscoveredProject:
     load_balancer: str = ""
     balancer_address: str = ""
     network: str = ""
-    dns: tuple[str, ...] = ()
-    """The names in the project's zones through which clients reach the cluster."""
 
 
-def match_project(
-    resources: project.ProjectResources, nodes: Sequence[NodeView], hosts: Sequence[str] = ()
-) -> DiscoveredProject | None:
+def match_project(resources: project.ProjectResources, nodes: Sequence[NodeView]) -> DiscoveredProject | None:
     """Return the resources of a Hetzner project that the cluster uses, or None if no Hetzner server matches a node.
 
     Hetzner servers are matched by name or public address. Malformed API fields count as missing.
-
-    Args:
-        hosts: the host names of the Ingresses. Without them, ``dns`` has only names that point at the load balancer.
     """
     names = {node.name for node in nodes}
     addresses = {node.address for node in nodes}
@@ -66,35 +58,11 @@ def match_project(
         load_balancer=fields.text(balancer, "name"),
         balancer_address=_public_address(balancer),
         network=fields.text(network, "name"),
-        dns=_find_dns_names(resources.get("zones", []), balancer, servers, hosts),
     )
 
 
 def _public_address(resource: Any) -> str:
     return fields.text(resource, "public_net", "ipv4", "ip")
-
-
-def _find_dns_names(zones: Iterable[Any], balancer: Any, servers: list[Any], hosts: Sequence[str]) -> tuple[str, ...]:
-    """Return the names that point at the load balancer, and those that point at nodes and have an Ingress.
-
-    Any namespace can claim a host in an Ingress, so a name that points elsewhere is never included.
-    """
-    balancer_addresses = {_public_address(balancer)}
-    cluster_addresses = balancer_addresses | {_public_address(server) for server in servers}
-
-    names = set()
-    for zone in zones:
-        for record_set in fields.items(zone, "rrsets"):
-            # The name @ is the zone itself.
-            name = f"{fields.text(record_set, 'name')}.{fields.text(zone, 'name')}".removeprefix("@.")
-            addresses = {fields.text(record, "value") for record in fields.items(record_set, "records")}
-
-            has_ingress = any(fnmatchcase(host, name) for host in hosts)  # the record may be a wildcard
-            allowed = cluster_addresses if has_ingress else balancer_addresses
-            if addresses and addresses <= allowed:
-                names.add(name)
-
-    return tuple(sorted(names))
 
 
 def _target_ids(balancer: Any) -> set[int]:

@@ -34,6 +34,7 @@ from drkit.setup.complete_config import (
     Ask,
     SetupChoices,
     add_basics,
+    add_dns_account,
     add_notification,
     add_read_token,
     add_target,
@@ -58,6 +59,7 @@ def complete_config(file: Path, choices: SetupChoices, ask: Ask) -> Iterator[Fin
     yield from _attempt("notification", add_notification(file, choices))
     yield from offer_wal_archiving(file, ask)
 
+    yield from _attempt("dns", add_dns_account(file, choices.dns_token))
     target_steps = list(_attempt("target", add_target(file, choices)))
     yield from target_steps
     yield from _attempt("token", add_read_token(file, choices.read_token))

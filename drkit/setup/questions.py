@@ -23,6 +23,7 @@ from drkit.service.monitor.deliveries import backup_switches
 from drkit.setup.complete_config import SetupChoices, check_notify_url, check_ping_url, check_token
 from drkit.setup.dialog import Dialog
 from drkit.setup.discover import (
+    DNS_TOKEN_VARIABLE,
     NO_NODES,
     READ_TOKEN_VARIABLE,
     TOKEN_VARIABLE,
@@ -198,8 +199,14 @@ def read_secrets(request: InitRequest, dialog: Dialog) -> SetupChoices:
         purpose = "A service such as healthchecks.io tells you if backups stop."
         ping_url = _ask_until_valid(dialog, "PING_URL", ping_url, purpose, check_ping_url)
 
-    read_token = from_environment(READ_TOKEN_VARIABLE)
-    return replace(request.choices, token=token, read_token=read_token, notify_url=notify_url, ping_url=ping_url)
+    return replace(
+        request.choices,
+        token=token,
+        read_token=from_environment(READ_TOKEN_VARIABLE),
+        dns_token=from_environment(DNS_TOKEN_VARIABLE),
+        notify_url=notify_url,
+        ping_url=ping_url,
+    )
 
 
 def _ask_until_valid(dialog: Dialog, variable: str, value: str, purpose: str, check: Callable[[str], None]) -> str:

@@ -60,6 +60,8 @@ class RestoreRequest(Value):
     """Power off the old machines last, once the data is restored and verified."""
     old_is_dead: bool = False
     """Neither check nor fence the old cluster."""
+    manual_dns: bool = False
+    """Contact no DNS provider, and list the records for the user to change."""
     point: str = LATEST
     at: datetime | None = None
     """Use the newest state of each source at or before this time."""
@@ -125,7 +127,7 @@ class RestoreRequest(Value):
     def has_cluster_options(self) -> bool:
         """Whether an option is given that applies only to the restore of a cluster."""
         options = (self.old_is_dead, self.switch_off, self.volumes, self.mode, self.namespaces, self.expires)
-        return self.replace_servers or any(options)
+        return self.replace_servers or self.manual_dns or any(options)
 
     @property
     def powers_off_after_loading(self) -> bool:
@@ -146,6 +148,7 @@ class RestoreRequest(Value):
         """Return this request plus the options given with ``--resume``, which apply to that attempt only."""
         return self.replace(
             old_is_dead=self.old_is_dead or later.old_is_dead,
+            manual_dns=self.manual_dns or later.manual_dns,
             switch_off=self.switch_off or later.switch_off,
             strict=later.strict or (self.strict and not later.allow_data_loss),
             allow_data_loss=self.allow_data_loss or later.allow_data_loss,

@@ -69,6 +69,7 @@ class OldDnsRecord:
     name: str
     type: str
     values: tuple[str, ...]
+    new_values: tuple[str, ...] = ()
 
     def __str__(self) -> str:
         values = " ".join(self.values) or "(did not exist)"

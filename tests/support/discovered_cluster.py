@@ -19,6 +19,6 @@ REFERENCE = DiscoveredCluster(
     ),
     postgres={Ref("postgres", "main-db"): ("docfast",)},
     health_urls=(ProbedUrl("https://docfast.example/", healthy=True, message="HTTP 200"),),
-    project=DiscoveredProject("cax11", "nbg1", "debian-12", "k3s-lb", "192.0.2.20", "k3s-net", ("docfast.example",)),
+    project=DiscoveredProject("cax11", "nbg1", "debian-12", "k3s-lb", "192.0.2.20", "k3s-net"),
     vault="ssh://u1-sub1@box.example:23/./k3s",
 )

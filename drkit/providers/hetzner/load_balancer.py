@@ -132,6 +132,7 @@ def ensure_load_balancer(
         addresses=public_addresses or servers.private_addresses(balancer),
         outcome=CREATED if is_created_by(balancer, desired.restore_id) else ADOPTED,
         targets=spec.targets,
+        private=servers.private_addresses(balancer),
     )
 
 

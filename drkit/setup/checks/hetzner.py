@@ -51,7 +51,7 @@ _INVALID_REQUEST_CODES = frozenset({"invalid_input", "json_error", "unprocessabl
 _log = logging.getLogger(__name__)
 
 
-class _NewestTopology:
+class NewestTopology:
     """The newest backed-up topology, read once and shared by all targets."""
 
     def __init__(self, config: Config) -> None:
@@ -95,7 +95,7 @@ def availability_checks(config: Config) -> list[CheckSpec]:
         _log.info("not checking what the targets can order: the token of a disposable cluster is not sent to Hetzner")
         return []
 
-    topology = _NewestTopology(config)
+    topology = NewestTopology(config)
     checks = []
     for name, target in config.targets.items():
         if target.provider == "hetzner":
@@ -110,7 +110,7 @@ def availability_checks(config: Config) -> list[CheckSpec]:
     return checks
 
 
-def _check_availability(config: Config, name: str, topology: _NewestTopology) -> Finding:
+def _check_availability(config: Config, name: str, topology: NewestTopology) -> Finding:
     document, warnings = topology.get()
     target = with_ssh_settings(config.targets[name], config.cluster.ssh)
     section = f"targets.{name}"

@@ -30,6 +30,7 @@ from drkit.setup.checks import hetzner, service, vaults
 from drkit.setup.checks.cluster import cluster_access_checks
 from drkit.setup.checks.copies import copy_checks
 from drkit.setup.checks.credentials import local_credential_checks
+from drkit.setup.checks.dns import dns_checks
 from drkit.setup.checks.ssh_keys import ssh_key_checks
 from drkit.setup.checks.volume_keys import volume_key_checks
 from drkit.sources.postgres.checks import database_checks, replication_checks, scratch_checks
@@ -90,7 +91,7 @@ def run_all_checks(config: Config, file: Path) -> CheckReport:
     results += _wait_for(running_security)
 
     # These follow the other checks of the vaults, because they read the topology from a vault.
-    running_availability = runner.start(hetzner.availability_checks(config))
+    running_availability = runner.start([*hetzner.availability_checks(config), *dns_checks(config)])
     results += _wait_for(running_availability)
 
     if config.targets or config.cluster.is_configured:

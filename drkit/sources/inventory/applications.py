@@ -14,11 +14,11 @@ from drkit.config.sections import DsnDatabase
 from drkit.interfaces.source_discovery import DiscoveryCall, InventoryReport
 from drkit.sources.inventory.exceptions import BACKUP_ANNOTATION
 from drkit.sources.inventory.external_data import find_external_data
-from drkit.sources.inventory.public_names import read_public_names
 from drkit.sources.inventory.run import Inventory, current_inventory
 from drkit.sources.objects.gate.cluster_pods import without_kind
 from drkit.sources.postgres.dsn_databases import read_dsn
 from drkit.sources.volumes.claims import find_released_volumes
+from drkit.traffic.routes import hosts_by_namespace, read_routes
 from drkit.vault.points.applications import Application, DataItem, Protection
 from drkit.vault.points.descriptor import UncoveredVolume
 
@@ -35,7 +35,7 @@ def report_inventory(call: DiscoveryCall) -> InventoryReport:
     external: Mapping[str, Sequence[DataItem]] = {}
     try:
         api = call.require_api("finding applications")
-        names = read_public_names(api)
+        names = hosts_by_namespace(read_routes(api))
         external = find_external_data(api, inventory.storage, _external_database_hosts(call.config))
     except SourceFailed as error:
         warnings.append(f"cannot list the public names, and the data outside the cluster: {error.message}")

@@ -30,17 +30,25 @@ from drkit.cluster.topology import (
     recorded_host,
     recorded_pools,
 )
+from drkit.cluster.views.network import ServiceView
 from drkit.cluster.views.postgres import PostgresView
 from drkit.common.errors import DrkitError, SourceFailed, VerificationFailed
 from drkit.common.streams import MemoryStream
+from drkit.common.values import to_document
 from drkit.config import secrets
+from drkit.config.model import Config
 from drkit.config.sections import ClusterConfig, SshConfig
 from drkit.interfaces.source import SourceStream
 from drkit.providers.hetzner import project
 from drkit.sources.k3s.details import TopologyDetails
 from drkit.sources.k3s.host.record import inspect_host
+from drkit.sources.objects.gate.cluster_pods import ClusterPods
+from drkit.sources.objects.gate.tunnel_connectors import find_tunnel_connectors
 from drkit.sources.volumes.claims import CLAIMS, VOLUMES, affinity_hostnames, find_network_volumes, node_names
 from drkit.sources.volumes.storage_classes import STORAGE_CLASSES, definition_of
+from drkit.traffic.model import recorded_traffic
+from drkit.traffic.routes import read_routes
+from drkit.traffic.survey import TrafficObjects, survey_traffic
 from drkit.vault.base import Vault
 from drkit.vault.points.archive_reader import stream_archive
 from drkit.vault.points.descriptor import SourceEntry
@@ -62,6 +70,7 @@ class TopologySource:
         project: reads the cluster's Hetzner project. None without a token.
         etcd_addresses: the addresses of an external etcd's members. They identify the Hetzner server of a member that
             is down, which has no Node object to take an address from.
+        config: has the accounts at DNS providers. Without it, the public names are not recorded.
     """
 
     kube: KubeClient | None
@@ -73,6 +82,7 @@ class TopologySource:
     file_name: str = "topology.json"
     etcd_addresses: Sequence[str] = ()
     ssh: SshConfig = field(default_factory=SshConfig)
+    config: Config | None = None
 
     @contextmanager
     def open(self) -> Iterator[SourceStream]:
@@ -81,13 +91,14 @@ class TopologySource:
         Raises:
             SourceFailed: an API request failed, or neither the cluster's API nor any machine provided data.
         """
-        topology = self._collect()
+        topology = self.collect()
         content = json.dumps(topology, indent=1, sort_keys=True, ensure_ascii=False).encode() + b"\n"
 
         with MemoryStream(content, topology_details(topology).document()) as stream:
             yield stream
 
-    def _collect(self) -> ClusterTopology:
+    def collect(self) -> ClusterTopology:
+        """Return the document that ``open`` stores."""
         nodes = self._nodes()
         pod_ranges = {cidr for node in nodes for cidr in node["pod_cidrs"]}
         facts, errors = self._inspect_machines(pod_ranges)
@@ -104,11 +115,16 @@ class TopologySource:
         if autoscaler := self._autoscaler():
             topology["autoscaler"] = autoscaler
 
+        resources = self.project() if self.project else {}
         if self.project is None:
             _log.info("recording no Hetzner resources: cluster.token is not set")
         else:
             names = {node["name"] for node in nodes} | {machine.name for machine in self.machines}
-            topology["hetzner"] = project.select_cluster_resources(self.project(), names, self._addresses(nodes, facts))
+            topology["hetzner"] = project.select_cluster_resources(resources, names, self._addresses(nodes, facts))
+
+        if self.config is not None:
+            traffic = survey_traffic(self.config, topology, self._traffic_objects(), resources.get("zones", ()))
+            topology["traffic"] = to_document(traffic)
 
         return topology
 
@@ -118,6 +134,19 @@ class TopologySource:
 
         nodes = list_items(self.kube, "/api/v1/nodes")
         return sorted((inventory.describe_node(node) for node in nodes), key=lambda node: node["name"])
+
+    def _traffic_objects(self) -> TrafficObjects:
+        if self.kube is None:
+            return TrafficObjects()
+
+        cluster = ClusterPods(self.kube)
+        pods = cluster.existing()
+        return TrafficObjects(
+            routes=read_routes(self.kube),
+            services=cluster.objects(ServiceView.resource),
+            ready_pods=[pod for pod in pods if fields.has_condition(pod, "Ready")],
+            connectors=find_tunnel_connectors(pods, cluster),
+        )
 
     def _network_volumes(self, nfs_nodes: dict[str, str]) -> list[RecordedVolume]:
         if self.kube is None:
@@ -208,6 +237,7 @@ def topology_details(topology: ClusterTopology) -> TopologyDetails:
         for name, reason in topology["missing"].items()
         if not node_pools.is_autoscaled(name, pools)
     ]
+    warnings += [f"topology: public names may be missing: {problem}" for problem in recorded_traffic(topology).problems]
 
     return TopologyDetails(counts=counts, warnings=warnings)
 

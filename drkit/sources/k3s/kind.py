@@ -201,6 +201,7 @@ class Topology(SourceKind[TopologyDetails]):
             vaults=cluster.vaults,
             etcd_addresses=etcd_addresses,
             ssh=cluster.ssh,
+            config=call.config,
         )
         return [source]
 

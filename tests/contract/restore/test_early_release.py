@@ -18,7 +18,8 @@ from drkit.common.waiting import poll
 from drkit.restore.fencing import Fence
 from drkit.restore.move_balancers import MoveBalancer
 from drkit.restore.pod_network import CheckPodNetwork
-from drkit.restore.traffic_cutover import CheckHealth, UpdateDns
+from drkit.restore.site_health import CheckHealth
+from drkit.restore.update_dns import UpdateDns
 from drkit.sources.commands.dump_step import LoadDump
 from drkit.sources.objects.gate.admission_policy import store_gate
 from drkit.sources.objects.gate.keeper import gatekeeper, planned_data
@@ -92,8 +93,7 @@ class Rebuild:
         self.runner: StepRunner
 
         patch.setattr("drkit.cluster.health_urls._fetch_status", self._status)
-        for module in ("move_balancers", "traffic_cutover"):
-            patch.setattr(f"drkit.restore.{module}.ingress_addresses", lambda _: ("192.0.2.1",))
+        patch.setattr("drkit.restore.new_addresses.NewAddresses.of_nodes", lambda _: ("192.0.2.1",))
         patch.setattr("drkit.restore.site_health._HEALTHY_SECONDS", 0.01)
         patch.setattr("drkit.steps.early_start.ASK_AGAIN_SECONDS", 0.0)
         patch.setattr("drkit.steps.executor._POLL_SECONDS", 0.02)

@@ -64,8 +64,9 @@ def test_both_are_fenced_moved_and_reverted(api: HetznerStandIn, tmp_path: Path)
     moved = case.run(MoveBalancer())
     manager, *workers = (f"server {case.server(name).name}" for name in old_cluster.NODES)
     assert targets(api) == {"k3s-api": [manager], "k3s-lb": workers}
-    assert moved.by_name == {name: (balancer(api, name).public_net.ipv4.ip,) for name in before}
-    assert moved.addresses == moved.by_name["k3s-lb"]
+    addresses = {name: result.addresses for name, result in moved.by_name.items()}
+    assert addresses == {name: (balancer(api, name).public_net.ipv4.ip,) for name in before}
+    assert moved.addresses == addresses["k3s-lb"]
 
     case.shared.provider.destroy(old_cluster.RESTORE)
     assert project_state(api)["balancers"] == before

@@ -17,10 +17,10 @@ import pytest
 from drkit.cluster.health_urls import check_health_url
 from drkit.common.errors import PreflightFailed, RestoreFailed, TargetNotEmpty
 from drkit.config.health_section import HealthUrl
-from drkit.providers.base import DnsRecordSet, OldMachine
+from drkit.providers.base import OldMachine
 from drkit.restore import teardown
 from drkit.restore.fencing import FencedCluster, MovedTraffic, probe_old_cluster
-from drkit.restore.traffic_cutover import CheckHealth
+from drkit.restore.site_health import CheckHealth
 from drkit.steps.restore_journal import StatusEntry
 from drkit.steps.restore_summaries import RunStatus
 from drkit.steps.results import GivenUp, OldDnsRecord
@@ -252,29 +252,15 @@ def test_dns_records_are_journaled_before_they_are_changed(
 
     first = case.run("dns")
 
-    assert first.records == {
-        "docfast.dev A": "changed",
-        "shop.example.org A": "by hand",
-        "www.example.org A": "by command",
-    }
-    assert case.messages[0] == ("old-record", OldDnsRecord("docfast.dev", "A", tuple(old)))
-    assert ("note", "update this DNS record manually: shop.example.org A 203.0.113.9") in case.messages
-    assert (tmp_path / "calls").read_text() == "www.example.org A 203.0.113.9\n"
+    assert first.records == {"docfast.dev A": "changed", "shop.example.org A": "by hand"}
+    assert case.messages[0] == ("old-record", OldDnsRecord("docfast.dev", "A", tuple(old), ("203.0.113.9",)))
+    assert [task.message for task in first.tasks] == ["set these DNS records: shop.example.org A 203.0.113.9"]
     assert old_cluster.project_state(api)["records"]["@.docfast.dev A"] == ["203.0.113.9"]
-
     assert case.run("dns") == first
 
-
-def test_aaaa_record_that_still_points_to_the_old_cluster_is_reported(
-    api: HetznerStandIn, tmp_path: Path, port: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.chdir(tmp_path)
-    case = start_restore(api, tmp_path, port)
-    case.shared.provider.set_dns_record("earlier", DnsRecordSet("docfast.dev", "AAAA", ("2001:db8::1",)))
-    case.results["balancer"] = MovedTraffic(addresses=("203.0.113.9",))
-    case.run("dns")
-    warnings = [value for kind, value in case.messages if kind == "warning"]
-    assert [warning.partition(":")[0] for warning in warnings] == ["docfast.dev AAAA still points to 2001"]
+    target = case.context.target.model_copy(update={"dns_command": ["sh", "-c", 'echo "$@" >>calls', "sh"]})
+    assert case.with_config(targets={"new": target}).run("dns").tasks == ()
+    assert (tmp_path / "calls").read_text() == "shop.example.org A 203.0.113.9\n"
 
 
 def test_destroy_is_idempotent_and_finishes_the_journal(api: HetznerStandIn, tmp_path: Path, port: int) -> None:

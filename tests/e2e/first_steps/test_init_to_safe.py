@@ -61,6 +61,7 @@ def api() -> Iterator[HetznerStandIn]:
 
 
 @pytest.mark.hours
+@pytest.mark.usefixtures("public_dns")
 def test_cluster_at_hetzner(
     cluster: Plane, api: HetznerStandIn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -111,9 +112,9 @@ def test_cluster_at_hetzner(
 def test_cluster_elsewhere_needs_hosts_and_a_way_to_move_the_traffic(cluster: Plane) -> None:
     assert "there is no target new-cluster" in drkit(*INIT[:-2]).stdout
     assert "has no spare machines" in drkit(*INIT, "--spare", "127.0.0.1").stdout  # as after an adoption
-    assert "would not move the traffic" in drkit("init", "--spare", "192.0.2.7").stdout
-    assert "the traffic will not move" in drkit("restore", "--to", "new-cluster", "--plan").stdout
-    drkit("init", "--dns-command", "true")
+    assert "would need manual steps: move the traffic" in drkit("init", "--spare", "192.0.2.7").stdout
+    assert "manual step: move the traffic" in drkit("restore", "--to", "new-cluster", "--plan").stdout
+    drkit("init", "--no-traffic")
     take_escrow_away()
     drkit("status")
     assert "already exists" in drkit("init", "--name", "other", expect=2).stderr
@@ -125,7 +126,7 @@ def test_claims_come_and_go(cluster: Plane, tmp_path: Path) -> None:
     (tmp_path / "k3s-w1/srv/db/rows").write_text("1")
     add_claim(cluster, "db", Path("/srv/db"))
     assert re.search("default .* claim db +files", drkit(*INIT, "--config-only").stdout)
-    drkit(*INIT, "--spare", "192.0.2.7", "--dns-command", "true")
+    drkit(*INIT, "--spare", "192.0.2.7", "--no-traffic")
 
     add_claim(cluster, "raw", Path("/dev/raw"), volumeMode="Block")
     cluster.kubectl("patch", "pvc", "db", "-p", '{"metadata": {"finalizers": null}}')

@@ -25,7 +25,6 @@ from drkit.escrow.bundle import read_identity
 from drkit.escrow.open_bundle import decrypt_bundle
 from drkit.restore.fencing import MovedTraffic
 from drkit.restore.report import build_report
-from drkit.restore.traffic_cutover import UpdatedDns
 from drkit.setup.adoption.switch_config import revert_config, switch_config
 from drkit.sources.k3s.restore.stale_objects import build_restore_record
 from drkit.steps.results import GivenUp, StepResult
@@ -175,8 +174,6 @@ def test_interrupted_adoption_is_completed_by_the_next(machine: Machine, fault: 
     ("results", "options", "expected"),
     [
         ([], ["--no-adopt"], "drkit adopt"),
-        ([MovedTraffic(addresses=("192.0.2.9",), is_new_entry=True)], [], "send your users to 192.0.2.9"),
-        ([UpdatedDns(addresses=("192.0.2.9",), records={"a.test A": "by hand"})], [], "records: a.test A 192.0.2.9"),
         ([MovedTraffic(), GivenUp(sources=("database/shop",))], [], "restore database/shop, then: drkit adopt"),
     ],
 )

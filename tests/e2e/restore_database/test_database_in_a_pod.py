@@ -131,7 +131,7 @@ def set_up(pod: CommandPod, monkeypatch: pytest.MonkeyPatch, preset: str) -> Non
     else:
         update_config(find_config(None), {("command_sources",): [{**entry, "preset": preset}]})
 
-    drkit(*INIT, "--spare", "192.0.2.7", "--dns-command", "true", "--skip-volume", "default/data")
+    drkit(*INIT, "--spare", "192.0.2.7", "--no-traffic", "--skip-volume", "default/data")
 
 
 def undo(*arguments: str) -> Any:

@@ -26,7 +26,7 @@ vaults: {databases: {url: vault, passphrase: {env: HCLOUD_TOKEN}}}
 targets:
   new: {provider: hetzner, token: {env: HCLOUD_TOKEN}, load_balancer: k3s-lb, ssh: {key: id},
         server_type: cax11, image: debian-13, location: nbg1,
-        dns: [docfast.dev, shop.example.org, {name: www.example.org, command: [sh, -c, 'echo "$@" >>calls', sh]}]}
+        dns: [docfast.dev, shop.example.org]}
 """
 
 

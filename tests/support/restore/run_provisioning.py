@@ -17,7 +17,8 @@ from drkit.config.model import Config
 from drkit.restore import provision
 from drkit.restore.fencing import Fence
 from drkit.restore.move_balancers import MoveBalancer
-from drkit.restore.traffic_cutover import CheckHealth, UpdateDns
+from drkit.restore.site_health import CheckHealth
+from drkit.restore.update_dns import UpdateDns
 from drkit.sources.k3s.restore.node_setups import MachineStep
 from drkit.sources.k3s.restore.node_steps import MarkMachine
 from drkit.steps.base import RestorePlan, StepCall, StepCategory

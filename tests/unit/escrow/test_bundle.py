@@ -203,10 +203,8 @@ def test_commands_in_a_bundle_are_rejected_or_reported() -> None:
         open_bundle.configured_commands(bundle_with_config(FULL))
     plain = FULL.replace("{command: [pass, show, vault]}", "{file: keys/a}")
     assert open_bundle.configured_commands(bundle_with_config(plain)) == ()
-    named = plain.replace(
-        'servers: [a]}\n  "new', "servers: [a], dns: [{name: a.example, command: [./set, 'it is']}]}\n  \"new"
-    )
-    assert open_bundle.configured_commands(bundle_with_config(named)) == ("targets.new one.dns: ./set 'it is'",)
+    named = plain.replace('servers: [a]}\n  "new', "servers: [a], dns_command: [./set, 'it is']}\n  \"new")
+    assert open_bundle.configured_commands(bundle_with_config(named)) == ("targets.new one.dns_command: ./set 'it is'",)
 
 
 def test_newer_format_is_reported() -> None:

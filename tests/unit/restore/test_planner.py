@@ -15,7 +15,7 @@ from drkit.common.values import Ref
 from drkit.config.model import Config
 from drkit.restore.provision import CreateMachine
 from drkit.restore.request_checks import check_request
-from drkit.restore.traffic_cutover import UpdateDns
+from drkit.restore.update_dns import UpdateDns
 from drkit.sources.k3s.restore.node_setups import WriteNodeFiles
 from drkit.sources.k3s.restore.node_steps import InstallK3s
 from drkit.sources.postgres.restore.database_steps import CreateRoles, planned_loads
@@ -59,7 +59,8 @@ def test_reference_cluster_is_restored_unchanged() -> None:
     assert databases(plan) == ["docfast", "docfast_staging"]
     assert {step.version for step in plan.steps_of(InstallK3s)} == {"v1.34.4+k3s1"}
     assert {"balancer", "health", "patches"} & set(actions(plan)) == {"balancer", "health"}
-    assert plan.steps_of(UpdateDns)[0].names == ("docfast.dev",)
+    assert plan.steps_of(UpdateDns)
+    assert "docfast.dev: drkit changes the DNS record" in plan.notes
     assert "topology" in {planned.source for planned in plan.sources}
 
 
@@ -298,5 +299,5 @@ def test_rehearsal_in_the_live_cluster_is_refused_before_a_vault_is_opened() -> 
 
 
 def test_omitted_postgres_database_is_explained() -> None:
-    (note,) = resolve_restore(make_backup(reference_sources())).notes
+    (note,) = [note for note in resolve_restore(make_backup(reference_sources())).notes if "DNS" not in note]
     assert note.startswith(f"database/{MAIN}/postgres is left out: it is empty")

@@ -151,7 +151,7 @@ def test_json_has_the_keys_that_scripts_use() -> None:
     assert document["started"] == "2026-03-01T12:00:00Z"
     assert {step["status"] for step in document["steps"]} == {"done"}
     assert any(step["critical"] for step in document["steps"])
-    assert document["old_records"] == [{"name": "docfast.dev", "type": "A", "values": ["192.0.2.10"]}]
+    assert document["old_records"] == [{"name": "docfast.dev", "type": "A", "values": ["192.0.2.10"], "new_values": []}]
 
 
 def test_failed_restore_is_not_reported_as_verified() -> None:

@@ -13,14 +13,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from ruamel.yaml import YAML
 
-from drkit.cluster.views.network import IngressView
 from drkit.common.errors import UsageError
 from drkit.common.findings import Finding
 from drkit.common.values import Ref
 from drkit.config.loader import load_config
 from drkit.config.model import Config, config_schema
 from drkit.setup.config_file import make_passphrase, render_config, write_config
-from drkit.setup.discover import DiscoveredCluster, ProbedUrl, SshLogin, ingress_urls
+from drkit.setup.discover import DiscoveredCluster, ProbedUrl, SshLogin
 from drkit.setup.hetzner_project import DiscoveredProject, match_project
 from tests.support import ROOT
 from tests.support.cluster_views import make_node
@@ -77,7 +76,6 @@ FOUND = st.builds(
             load_balancer=TRICKY_TEXT,
             balancer_address=TRICKY_TEXT,
             network=TRICKY_TEXT,
-            dns=st.lists(TRICKY_TEXT, max_size=2).map(tuple),
         ),
     ),
     vault=st.sampled_from(["", "/srv/vault", "/srv/a b: #", "ssh://u1@box.example:23/./k3s"]),
@@ -224,7 +222,6 @@ def test_project_resources_are_selected_through_the_cluster_servers() -> None:
         make_node("k3s-mgr", ["control-plane"], ["192.0.2.10"]),
         make_node("other-name", [], ["192.0.2.11"]),
     ]
-    records = {"@": "192.0.2.11", "node": "192.0.2.11", "mail": "192.0.2.99"}
     ours = {"server_type": {"name": "cax11"}, "image": {"name": "debian-12"}, "private_net": [{"network": 5}]}
     project = {
         "servers": [
@@ -236,28 +233,14 @@ def test_project_resources_are_selected_through_the_cluster_servers() -> None:
         "load_balancers": [
             {"name": "k3s-lb", "targets": [{"type": "label_selector", "targets": [{"server": {"id": 2}}]}]},
             {"name": "mail-lb", "targets": [{"type": "server", "server": {"id": 3}}]},
-        ],
-        "zones": [
-            {
-                "id": 9,
-                "name": "docfast.example",
-                "rrsets": [{"name": name, "records": [{"value": value}]} for name, value in records.items()],
-            },
             "nonsense",
         ],
     }
-    hosts = ["docfast.example", "mail.docfast.example"]
 
-    found = match_project(project, machines, hosts)  # type: ignore[arg-type]  # malformed API response
+    found = match_project(project, machines)  # type: ignore[arg-type]  # malformed API response
 
-    assert found == DiscoveredProject("cax11", "nbg1", "debian-12", "k3s-lb", "", "k3s-net", ("docfast.example",))
+    assert found == DiscoveredProject("cax11", "nbg1", "debian-12", "k3s-lb", "", "k3s-net")
     assert match_project(project, machines[:0]) is None  # type: ignore[arg-type]
-
-
-def test_health_urls_are_derived_from_valid_ingress_hosts() -> None:
-    rules = [{"host": "a.example"}, {"host": "*.example"}, {"host": "b.example"}, {"host": "x/../y"}, {}, "nonsense"]
-    ingress = {"spec": {"tls": [{"hosts": ["a.example"]}], "rules": rules}}
-    assert ingress_urls([IngressView.of(ingress)]) == ("http://b.example/", "https://a.example/")
 
 
 def test_schema_describes_every_key() -> None:

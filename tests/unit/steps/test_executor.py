@@ -32,7 +32,7 @@ from drkit.common.state_files import Journal
 from drkit.common.values import Ref, from_document, to_document
 from drkit.providers.base import ProvisionedMachine
 from drkit.restore.report import RestoreReport, find_critical_path
-from drkit.restore.traffic_cutover import UpdatedDns
+from drkit.restore.update_dns import UpdatedDns
 from drkit.sources.postgres.restore.database_steps import CreatedCluster, LoadDatabase, LoadedDatabase
 from drkit.steps import executor
 from drkit.steps.base import RestoreContext, RestorePlan, Step, StepCall, sort_steps

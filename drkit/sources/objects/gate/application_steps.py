@@ -11,12 +11,10 @@ from collections.abc import Collection, Iterable, Iterator
 from functools import partial
 from operator import not_
 from typing import Final
-from urllib.parse import urlsplit
 
 from drkit.cluster.health_urls import check_any_address, resolve_url
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists
-from drkit.cluster.views.network import IngressView
 from drkit.common.values import Ref
 from drkit.common.waiting import poll
 from drkit.config.health_section import HealthUrl
@@ -43,6 +41,7 @@ from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.results import StepResult
 from drkit.target.admin_api import admin_api
 from drkit.target.live_objects import LiveObjects
+from drkit.traffic.routes import HostRoute, read_routes
 
 READY_SECONDS: Final = 300.0
 """How long an application may take to start. It includes the time to pull an earlier image."""
@@ -186,7 +185,7 @@ class CheckApplications(Step):
 
         if not unready:
             namespaces = {*call.context.plan.namespaces, *(workload.namespace for workload in workloads)}
-            _check_sites(call, _sites_of(namespaces, call.context.config.health, cluster))
+            _check_sites(call, _sites_of(namespaces, call.context.config.health, read_routes(api)))
 
 
 def _affected_workloads(context: RestoreContext, cluster: ClusterPods) -> set[Ref]:
@@ -233,16 +232,15 @@ def _unready_reason(api: KubeApi, workload: Ref) -> str:
     return unready_reason(live) if live else ""
 
 
-def _sites_of(namespaces: Collection[str], checks: Iterable[HealthUrl], cluster: ClusterPods) -> list[HealthUrl]:
+def _sites_of(namespaces: Collection[str], checks: Iterable[HealthUrl], routes: Iterable[HostRoute]) -> list[HealthUrl]:
     """Return the health URLs, except those that are known to be served by other namespaces only."""
     namespaces_by_host = defaultdict(set)
-    for ingress in map(IngressView.of, cluster.objects(IngressView.resource)):
-        for backend in ingress.backends():
-            namespaces_by_host[backend.host].add(ingress.namespace)
+    for route in routes:
+        namespaces_by_host[route.host].add(route.namespace)
 
     sites = []
     for check in checks:
-        serving = namespaces_by_host.get(urlsplit(check.url).hostname or "")
+        serving = namespaces_by_host.get(check.host)
         if serving is None or not serving.isdisjoint(namespaces):
             sites.append(check)
 
@@ -251,8 +249,8 @@ def _sites_of(namespaces: Collection[str], checks: Iterable[HealthUrl], cluster:
 
 def _check_sites(call: StepCall, checks: Iterable[HealthUrl]) -> None:
     for check in checks:
-        host = urlsplit(check.url).hostname
-        addresses = resolve_url(check)
+        host = check.host
+        addresses = resolve_url(check.url)
         if not addresses:
             call.warn(f"the site {host} was not checked: this machine cannot resolve its name")
             continue

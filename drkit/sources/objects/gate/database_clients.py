@@ -180,6 +180,15 @@ def find_workloads_that_name(
     return {object_identity(workload) for workload in workloads if _mentions(workload, pattern, texts)}
 
 
+def read_settings(
+    workloads: Iterable[Object], config_maps: Iterable[Object], secrets: Iterable[Object]
+) -> Iterator[tuple[Object, str]]:
+    """Yield each workload with its arguments, variables, ConfigMaps and Secrets as one text, which is secret."""
+    texts = _texts_by_source(config_maps, secrets)
+    for workload in workloads:
+        yield workload, "\n".join(_settings(workload, texts))
+
+
 def config_selectors(workload: Object) -> set[str]:
     """Return the ConfigMaps and Secrets that a workload reads, each like ``manifests/shop/secrets/db``."""
     return {

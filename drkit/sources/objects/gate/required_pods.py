@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
+from functools import cached_property
 from typing import Final
 
 from drkit.cluster.kube import fields
@@ -30,7 +31,9 @@ from drkit.sources.objects.gate.account_permissions import (
     service_account,
 )
 from drkit.sources.objects.gate.cluster_pods import ClusterPods, split_workload, workload_of
+from drkit.sources.objects.gate.tunnel_connectors import find_tunnel_connectors
 from drkit.sources.objects.restore.workloads import selects
+from drkit.traffic.external_dns import find_external_dns
 
 _KUBE_SYSTEM: Final = "kube-system"
 _CLUSTER_DNS: Final = Ref(_KUBE_SYSTEM, "kube-dns")
@@ -54,6 +57,8 @@ class RequiredPods:
     """Answers ``pod in required`` for the existing and expected ``pods`` of a cluster."""
 
     def __init__(self, cluster: ClusterPods, pods: Sequence[Object]) -> None:
+        self._cluster = cluster
+        self._pods = pods
         namespaces = {fields.namespace(pod) for pod in pods}
 
         self.provisioners = accounts_with(PROVIDES_STORAGE, cluster)
@@ -81,7 +86,9 @@ class RequiredPods:
 
         if self.disrupts_rebuild(pod) or _is_scheduled(pod):
             return False
-        return _sets_up_nodes(pod) or self._is_helper(pod)
+
+        looks_required = _sets_up_nodes(pod) or self._is_helper(pod)
+        return looks_required and not self._attracts_users(pod)
 
     def disrupts_rebuild(self, pod: Object) -> bool:
         """Return whether a pod would apply Git, drain nodes, or back up a cluster that is only partly restored."""
@@ -92,6 +99,14 @@ class RequiredPods:
         if _is_scheduled(pod):
             return False
         return service_account(pod) in self._accounts or any(selects(service, pod) for service in self._services)
+
+    def _attracts_users(self, pod: Object) -> bool:
+        """Return whether a pod would take users from the old cluster, through a tunnel or by changing DNS."""
+        return str(workload_of(pod)) in self._tunnels or bool(find_external_dns([pod]))
+
+    @cached_property
+    def _tunnels(self) -> set[str]:
+        return {connector.workload for connector in find_tunnel_connectors(self._pods, self._cluster)}
 
     def _is_helper(self, pod: Object) -> bool:
         if not self._installations.isdisjoint(_installations_of(pod)):

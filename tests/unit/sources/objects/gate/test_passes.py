@@ -18,6 +18,7 @@ from tests.support.kube.gate_objects import (
     pod_of,
     workload,
 )
+from tests.support.traffic.route_objects import TUNNEL_CREDENTIALS, TUNNEL_TOKEN
 
 DATABASE = Ref("shop", "db")
 FILES = AwaitedData(source="volumes/shop/files", location=DataLocation(claims=(Ref("shop", "files"),)))
@@ -91,6 +92,17 @@ def test_neighbors_of_a_webhook_wait_unless_they_are_installed_with_it() -> None
     ]
 
     assert held_by(GateStage.REBUILDING, [], *objects) == {"tunnel", "records", "vpn", "addresses"}
+
+
+@pytest.mark.parametrize(
+    "settings", [["--token", TUNNEL_TOKEN], [TUNNEL_CREDENTIALS], ["--source=ingress", "--provider=cloudflare"]]
+)
+def test_pod_that_takes_users_waits_for_the_fence_even_if_it_looks_required(settings: list[str]) -> None:
+    node_files = [{"name": "authorities", "hostPath": {"path": "/etc/ssl"}}]
+    pod = workload("kube-system/a", "DaemonSet", volumes=node_files, **arguments(*settings))
+
+    assert held_by(GateStage.REBUILDING, [], pod) == {"a"}
+    assert held_by(GateStage.LOADING, [FILES], pod) == set()
 
 
 @pytest.mark.parametrize(

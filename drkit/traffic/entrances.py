@@ -1,0 +1,178 @@
+"""The addresses at which requests enter the cluster, and what has each one."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from ipaddress import ip_address, ip_interface, ip_network
+
+from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import Object
+from drkit.cluster.nodes.inventory import machine_addresses, node_ip_addresses
+from drkit.cluster.topology import ClusterTopology, RecordedNode, hetzner_resources, recorded_facts
+from drkit.providers.hetzner import project
+from drkit.target.machines import ip_family
+from drkit.traffic.model import Entrance, EntranceKind
+from drkit.traffic.routes import published_addresses
+
+CLOUDFLARE_TUNNELS = ".cfargotunnel.com"
+"""Follows a tunnel's id in its host name. Such a name has no address: only Cloudflare's proxy can reach it."""
+
+_WEB_PORTS = frozenset({80, 443})
+_ADDRESS_ANNOTATION = "loadbalancerips"
+"""The end of the annotations with which a Service asks MetalLB or kube-vip for an address."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class TunnelConnector:
+    """A workload that opens a tunnel.
+
+    Attributes:
+        workload: such as ``network/Deployment/cloudflared``.
+        address: the host name to which the tunnel's DNS records point.
+        hosts: the public names in its settings. Empty if only the tunnel's provider has them.
+    """
+
+    workload: str
+    address: str
+    hosts: tuple[str, ...] = ()
+
+
+class Entrances:
+    """Tells what in the cluster has an address."""
+
+    def __init__(
+        self, topology: ClusterTopology, services: Sequence[Object], connectors: Sequence[TunnelConnector]
+    ) -> None:
+        # The first match wins. A floating IP is also on a node's interface, and a Service may publish a node's address.
+        known = [
+            *_balancer_entrances(topology),
+            *_floating_entrances(topology),
+            *(entrance for node in topology.get("nodes", ()) for entrance in _node_entrances(topology, node)),
+            *_virtual_entrances(topology, services),
+            *_interface_entrances(topology),
+        ]
+        self._networks = [(ip_network(entrance.address, strict=False), entrance) for entrance in known]
+        self._tunnels = {connector.address: connector.workload for connector in connectors}
+        self._pinned_by = {address: service for service in services for address in _fixed_addresses(service)}
+
+    def identify(self, address: str) -> Entrance:
+        """Return the entrance with this IP address or host name. Its kind is ``OUTSIDE`` if there is none."""
+        if address in self._tunnels:
+            return Entrance(kind=EntranceKind.TUNNEL, address=address, owner=self._tunnels[address])
+
+        if ip_family(address):
+            parsed = ip_address(address)
+            service = self._pinned_by.get(address)
+            pinned_by = f"Service {fields.qualified_name(service)}" if service else ""
+
+            for network, entrance in self._networks:
+                if parsed in network:
+                    return entrance.replace(address=str(parsed), pinned_by=pinned_by)
+
+        return Entrance(kind=EntranceKind.OUTSIDE, address=address)
+
+
+def find_ingress_nodes(pods: Iterable[Object]) -> set[str]:
+    """Return the nodes on which a ready pod has the node's own port 80 or 443.
+
+    That covers host ports, the host's network, and the pods through which ServiceLB of k3s publishes a Service.
+    """
+    nodes = set()
+    for pod in pods:
+        ports = [
+            port for container in fields.items(pod, "spec", "containers") for port in fields.items(container, "ports")
+        ]
+        has_web_port = any(fields.integer(port, "hostPort") in _WEB_PORTS for port in ports)
+        if has_web_port and fields.has_condition(pod, "Ready"):
+            nodes.add(fields.text(pod, "spec", "nodeName"))
+
+    return nodes
+
+
+def _balancer_entrances(topology: ClusterTopology) -> Iterator[Entrance]:
+    for balancer in hetzner_resources(topology, "load_balancers"):
+        yield from _hetzner_entrances(EntranceKind.BALANCER, balancer["name"], balancer)
+
+
+def _floating_entrances(topology: ClusterTopology) -> Iterator[Entrance]:
+    for floating_ip in hetzner_resources(topology, "floating_ips"):
+        yield Entrance(kind=EntranceKind.FLOATING_IP, address=floating_ip["ip"], owner=floating_ip["name"])
+
+
+def _hetzner_entrances(kind: EntranceKind, owner: str, resource: Object) -> Iterator[Entrance]:
+    """Yield the addresses of a Hetzner server or load balancer. A server's IPv6 address is its complete network."""
+    for family in ("ipv4", "ipv6"):
+        if address := fields.text(resource, "public_net", family, "ip"):
+            yield Entrance(kind=kind, address=address, owner=owner)
+
+    for attachment in fields.items(resource, "private_net"):
+        yield Entrance(kind=kind, address=attachment["ip"], owner=owner, is_private=True)
+
+
+def _node_entrances(topology: ClusterTopology, node: RecordedNode) -> Iterator[Entrance]:
+    """Yield a node's addresses. Hetzner's word replaces the node's own, which could claim those of other servers."""
+    name = node["name"]
+
+    if server := _hetzner_server_of(topology, node):
+        for primary_ip in hetzner_resources(topology, "primary_ips"):
+            if project.assignee(primary_ip) == server["id"] and not primary_ip.get("auto_delete"):
+                yield Entrance(kind=EntranceKind.PRIMARY_IP, address=primary_ip["ip"], owner=name)
+
+        yield from _hetzner_entrances(EntranceKind.NODE, name, server)
+        return
+
+    for address in sorted(filter(ip_family, node_ip_addresses([node]))):
+        is_external = {"type": "ExternalIP", "address": address} in node["addresses"]
+        is_private = not (is_external or ip_address(address).is_global)
+        yield Entrance(kind=EntranceKind.NODE, address=address, owner=name, is_private=is_private)
+
+
+def _hetzner_server_of(topology: ClusterTopology, node: RecordedNode) -> Object | None:
+    servers = hetzner_resources(topology, "servers")
+    addresses = node_ip_addresses([node]) | machine_addresses(recorded_facts(topology, node["name"]))
+
+    by_name = [server for server in servers if server["name"] == node["name"]]
+    by_address = [server for server in servers if addresses & project.resource_addresses(server)]
+    return next(iter(by_name or by_address), None)
+
+
+def _interface_entrances(topology: ClusterTopology) -> Iterator[Entrance]:
+    """Yield the public addresses that Kubernetes may not list, such as those of IPv6."""
+    at_hetzner = {node["name"] for node in topology.get("nodes", ()) if _hetzner_server_of(topology, node)}
+
+    for name, facts in topology.get("hosts", {}).items():
+        if name in at_hetzner:
+            continue
+
+        for address in sorted(filter(ip_family, machine_addresses(facts))):
+            if ip_address(address).is_global:
+                yield Entrance(kind=EntranceKind.NODE, address=address, owner=name)
+
+
+def _virtual_entrances(topology: ClusterTopology, services: Iterable[Object]) -> Iterator[Entrance]:
+    """Yield the addresses of Services that lie in a network which the nodes share with their neighbors."""
+    node_addresses = set(filter(ip_family, node_ip_addresses(topology.get("nodes", []))))
+
+    networks = set()
+    for facts in topology.get("hosts", {}).values():
+        for interface in facts.get("interfaces", ()):
+            for cidr in interface["addresses"]:
+                address, _, _prefix_length = cidr.partition("/")
+                if address in node_addresses:
+                    networks.add(ip_interface(cidr).network)
+
+    for service in services:
+        for address in filter(ip_family, published_addresses(service)):
+            for network in networks:
+                if ip_address(address) in network:
+                    yield Entrance(kind=EntranceKind.VIRTUAL_IP, address=address, owner=str(network))
+
+
+def _fixed_addresses(service: Object) -> Iterator[str]:
+    yield from map(str, fields.items(service, "spec", "externalIPs"))
+    yield fields.text(service, "spec", "loadBalancerIP")
+
+    for key, value in fields.strings(service, "metadata", "annotations").items():
+        if key.lower().endswith(_ADDRESS_ANNOTATION):
+            yield from value.replace(",", " ").split()

@@ -1,0 +1,1 @@
+"""Public names, against the stand-ins for Cloudflare and Hetzner."""

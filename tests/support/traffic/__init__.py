@@ -1,0 +1,1 @@
+"""Public names, and the services outside a cluster that lead to them."""
