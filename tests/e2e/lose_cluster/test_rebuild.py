@@ -9,9 +9,11 @@ from dataclasses import replace
 
 import pytest
 
+from tests.support.hollow.host_programs import APT, admit_only_sudo_user, install
 from tests.support.hollow.node_agent import STARTED_PODS, STORAGE
 from tests.support.hollow.servers import HollowNetwork, HollowServer, hollow_network
 from tests.support.http_sink import sink
+from tests.support.k3s import hosts
 from tests.support.runbooks import guide
 from tests.support.site import PASSPHRASE, Site
 
@@ -78,11 +80,16 @@ def test_single_server_gets_to_safe_and_comes_back_on_its_spare(owner: Site, net
     old.start_k3s(FIRST_SERVER)
     deploy_shop(owner, [old])
 
+    install(old, hosts.hetzner_k3s() | hosts.iscsi_client() | hosts.extra_disks("/mnt"))
+    install(spare, APT)
+    for server in (old, spare):
+        admit_only_sudo_user(server, "admin")
+
     with sink() as inbox:
         owner.environment["NOTIFY_URL"] = f"json://{inbox.address}/message"
         owner.environment["PING_URL"] = f"http://{inbox.address}/ping"
         owner.run(
-            *("init", "--no-input", "--kubeconfig=kubeconfig", "--external-schedule"),
+            *("init", "--no-input", "--kubeconfig=kubeconfig", "--external-schedule", "--ssh-user=admin"),
             *(f"--vault={owner.vault}", "--offsite", f"--spare={spare.address}", "--dns-command=true"),
         )
         for file in owner.path.glob(".config/drkit/*.escrow*"):
@@ -99,6 +106,7 @@ def test_single_server_gets_to_safe_and_comes_back_on_its_spare(owner: Site, net
         restore(owner)
 
     assert_shop_is_back([spare])
+    assert spare.run("systemctl is-active iscsid; cat /etc/iscsi/initiatorname.iscsi") == f"active\n{hosts.INITIATOR}"
     assert spare.run("stat --format='%u %a' /mnt/photos; cat /mnt/photos/cat.jpg") == f"1234 700\n{ORDERS}"
 
     spare.run("k3s kubectl rollout status --timeout=180s deployment/gallery")

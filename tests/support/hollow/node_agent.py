@@ -6,6 +6,8 @@ running, but starts nothing. A pod that should run to completion fails, because 
 
 from __future__ import annotations
 
+import shutil
+import subprocess
 import sys
 from datetime import UTC, datetime
 from pathlib import Path
@@ -18,6 +20,8 @@ from drkit_lab.k3s.standin.settings import StandInSettings
 STORAGE = paths.DATA / "storage"
 STARTED_PODS = Path("/var/log/started-pods")
 """Has a file ``NAMESPACE_POD`` for each pod, which lists the files that its volumes had when it started."""
+CSI_VOLUMES = Path("/mnt/csi")
+"""Has a directory for each volume of a CSI driver, by its handle. Only a test creates one."""
 
 _HOSTNAME_LABEL = "kubernetes.io/hostname"
 _PROVISIONER = "rancher.io/local-path"
@@ -60,8 +64,12 @@ class HollowKubelet:
         self._kube.create("/api/v1/nodes", node)
 
     def _report_node_status(self) -> None:
+        addresses = [{"type": "InternalIP", "address": self._node.address}]
+        if self._settings.node_external_ip not in {"", self._node.address}:
+            addresses.append({"type": "ExternalIP", "address": self._settings.node_external_ip})
+
         status = {
-            "addresses": [{"type": "InternalIP", "address": self._node.address}],
+            "addresses": addresses,
             "capacity": {"pods": "110", "cpu": "2", "memory": "4Gi"},
             "conditions": [{"type": "Ready", "status": "True", "lastHeartbeatTime": _now()}],
             "nodeInfo": {"kubeletVersion": VERSION},
@@ -86,13 +94,41 @@ class HollowKubelet:
             if source := volume.get("persistentVolumeClaim"):
                 claim = self._get(f"/api/v1/namespaces/{namespace}/persistentvolumeclaims/{source['claimName']}")
                 bound = self._get(f"/api/v1/persistentvolumes/{claim['spec']['volumeName']}")
-                directory = Path(bound["spec"]["local"]["path"])
+                directory = self._mount(bound, pod)
                 files += [file.relative_to(directory) for file in directory.iterdir()]
             elif source := volume.get("hostPath"):
                 files += [file.relative_to(source["path"]) for file in Path(source["path"]).glob("*")]
 
         STARTED_PODS.mkdir(exist_ok=True)
         (STARTED_PODS / f"{namespace}_{pod['metadata']['name']}").write_text("".join(f"{file}\n" for file in files))
+
+    def _mount(self, volume: Object, pod: Object) -> Path:
+        """Return a volume's directory. A network volume is a bind mount, so an NFS server must be this node."""
+        spec = volume["spec"]
+        if "local" in spec:
+            return Path(spec["local"]["path"])
+
+        name = volume["metadata"]["name"]
+        plugins = Path("/var/lib/kubelet/pods", pod["metadata"]["uid"], "volumes")
+        if "csi" in spec:
+            source = CSI_VOLUMES / spec["csi"]["volumeHandle"]
+            target = plugins / "kubernetes.io~csi" / name / "mount"
+        else:
+            source = self._exported_path(spec["nfs"])
+            target = plugins / "kubernetes.io~nfs" / name
+
+        target.mkdir(parents=True, exist_ok=True)
+        subprocess.run(["mount", "--bind", source.resolve(strict=True), target], check=True)
+        return target
+
+    def _exported_path(self, share: Object) -> Path:
+        directory, clients = Path("/var/lib/nfs/etab").read_text().split()
+        path = Path(share["path"])
+
+        is_served = share["server"] == self._node.address and path.is_relative_to(directory)
+        if not (is_served and clients.startswith(f"{self._node.address}(") and shutil.which("mount.nfs")):
+            raise PermissionError(f"cannot mount {share}")
+        return path
 
     def _get(self, path: str) -> Object:
         found = self._kube.get(path)
@@ -108,6 +144,10 @@ def _provision_volumes(admin: NodeApiClient, node: str) -> None:
         metadata = claim["metadata"]
         selected_node = metadata.get("annotations", {}).get("volume.kubernetes.io/selected-node")
         if selected_node != node or claim["spec"].get("volumeName"):
+            continue
+
+        storage_class = admin.get(f"/apis/storage.k8s.io/v1/storageclasses/{claim['spec'].get('storageClassName')}")
+        if (storage_class or {}).get("provisioner") != _PROVISIONER:
             continue
 
         name = f"pvc-{metadata['uid']}"

@@ -39,11 +39,13 @@ _FILES = {
     "etc/group": "root:*:0:\n",
     "etc/hosts": "127.0.0.1 localhost\n",
     "etc/machine-id": "",
-    "etc/ssh/sshd_config": "UsePAM no\nStrictModes no\nPasswordAuthentication no\n",
+    "etc/ssh/sshd_config": "Include sshd_config.d/*.conf\nUsePAM no\nStrictModes no\nPasswordAuthentication no\n",
     "units/sysinit.target": "[Unit]\nWants=systemd-journald.service\nAfter=systemd-journald.service\n",
     "units/basic.target": "[Unit]\n",
     "units/multi-user.target": "[Unit]\nWants=ssh.service\n",
-    "units/ssh.service": "[Service]\nRuntimeDirectory=sshd\nExecStart=/usr/sbin/sshd -D -e\n",
+    "units/ssh.service": (
+        "[Service]\nRuntimeDirectory=sshd\nExecStart=/usr/sbin/sshd -D -e\nExecReload=kill -HUP $MAINPID\n"
+    ),
     "units/systemd-journald.service": (
         "[Unit]\nDefaultDependencies=no\n"
         f"[Service]\nType=notify\nStandardOutput=null\nExecStart={_SYSTEMD}/systemd-journald\n"
@@ -100,9 +102,12 @@ class HollowNetwork:
         self._ssh.mkdir()
         _generate_key(self._ssh / "id_ed25519")
 
-    def boot(self, name: str) -> HollowServer:
+    def reserve_address(self) -> str:
+        return str(next(self._addresses))
+
+    def boot(self, name: str, address: str = "") -> HollowServer:
         """Return a server on which k3s is installed, but has never run."""
-        address = str(next(self._addresses))
+        address = address or self.reserve_address()
         disk = Path(self._clean_up.enter_context(tempfile.TemporaryDirectory()))
         self._write_disk(disk, address)
 

@@ -1,0 +1,247 @@
+"""Whole rebuilds of clusters that rely on their hosts, on hollow servers."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hcloud.firewalls import FirewallRule
+from hcloud.images import Image
+from hcloud.locations import Location
+from hcloud.networks import NetworkSubnet
+from hcloud.server_types import ServerType
+
+from drkit.config.loader import edit_config
+from drkit_lab.hetzner_api.http_server import HetznerStandIn
+from tests.support.hetzner.old_cluster import client
+from tests.support.hollow.hetzner_backend import HollowBackend, hollow_hetzner
+from tests.support.hollow.host_programs import APT, MICROOS_IMAGE, SERVED_EXPORTS, install
+from tests.support.hollow.node_agent import CSI_VOLUMES, STORAGE
+from tests.support.hollow.servers import HollowNetwork, HollowServer, hollow_network
+from tests.support.http_sink import sink
+from tests.support.k3s import hosts
+from tests.support.k3s.installations import CONFIG, ETCD, INSTALLATIONS, Host
+from tests.support.runbooks import guide
+from tests.support.site import Site
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.hours
+
+TOKEN = "a-token-for-tests"
+ORDERS = "grüß Gott\n"
+
+
+@pytest.mark.parametrize("customized", [False, True], ids=["defaults", "port-disk-and-cloud-config"])
+def test_kube_hetzner_comes_back_from_the_escrow_bundle(
+    owner: Site, network: HollowNetwork, tmp_path_factory: pytest.TempPathFactory, *, customized: bool
+) -> None:
+    port = 2220 if customized else 22
+
+    with hollow_hetzner(network, boot_microos) as (api, backend):
+        server, agent = create_kube_hetzner(owner, api, backend, port)
+        agent.run("mkdir -p /mnt/data/shop; cat >/mnt/data/shop/orders", ORDERS)
+        deploy(server, {"hostPath": {"path": "/mnt/data/shop"}})
+        if customized:
+            install(agent, hosts.extra_disks("/mnt/data"))
+
+        endpoints = dict.fromkeys(("HCLOUD_ENDPOINT", "HETZNER_ENDPOINT"), api.endpoint)
+        owner.environment.update(endpoints, HCLOUD_TOKEN=api.token)
+        init(owner, server, f"--ssh-port={port}")
+        if customized:
+            (owner.path / "setup").write_text("#cloud-config\nruncmd: [touch /etc/from-the-owner]\n")
+            set_target(owner, host_setup={"file": str(owner.path / "setup")})
+            owner.run("init", "--no-input")
+
+        blank = replace(owner, path=tmp_path_factory.mktemp("blank"), environment=endpoints)
+        bundle = take_escrow(owner, blank.path)
+        assert "k3s: SAFE" in owner.run("status").out
+
+        for old in client(api).servers.get_all():
+            old.delete().wait_until_finished(max_retries=3000)
+        shutil.rmtree(owner.path / ".config")
+        (owner.path / ".ssh/id_ed25519").unlink()
+        (owner.path / "setup").unlink(missing_ok=True)
+
+        result = blank.run("restore", "--to=new-cluster", f"--escrow={bundle}", "--confirm=k3s", "--json")
+        assert result.json()["verified"] is True
+        assert hosts.USER_DATA_SECRET not in result.out + result.err
+
+        agent, server = sorted((backend.servers[number] for number in backend.running), key=lambda new: new.name)
+        server.run("k3s kubectl rollout status --timeout=180s deployment/web")
+        assert agent.run("cat /mnt/data/shop/orders") == ORDERS
+        assert ("HC_Volume" in agent.run("findmnt --target /mnt/data")) == customized
+
+        for new in (server, agent):
+            assert_is_like_kube_hetzner(new)
+            assert f":{port} " in new.run("ss -ltn")
+            assert ("from-the-owner" in new.run("ls /etc")) == customized
+
+
+@pytest.mark.parametrize("mode", ["etcd", "manifests"])
+def test_nfs_server_moves_and_ceph_is_replaced(owner: Site, network: HollowNetwork, mode: str) -> None:
+    old = network.boot("old")
+    spare = network.boot("spare")
+    install(spare, APT)
+    install(old, APT | hosts.nfs_server("/mnt/nfs", old.address) | hosts.ceph_disk())
+    old.run("apt-get install nfs-kernel-server; exportfs -r; chown 65534 /mnt/nfs")
+    start_redis(old)
+
+    old.start_k3s({"cluster-init": True, "token": TOKEN})
+    for directory in ("/mnt/nfs/media", f"{CSI_VOLUMES}/1"):
+        old.run(f"mkdir -p {directory}; cat >{directory}/orders", ORDERS)
+    apply(old, hosts.nfs_storage("default/media", server=old.address, path="/mnt/nfs/media"))
+    apply(old, hosts.csi_storage("default/data", class_name="ceph-block", driver="rook-ceph.rbd.csi.ceph.com"))
+    deploy(old, *({"persistentVolumeClaim": {"claimName": name}} for name in ("media", "data")))
+
+    init(owner, old, f"--spare={spare.address}", expect=None)
+    take_escrow(owner, owner.path)
+    page = guide("host")
+    plan = owner.run_block(page.blocks[0]).out
+    assert "manual step: set up redis-server.service (port 6379) as on old" in plan
+    assert "storage_classes: {ceph-block: local-path}" in plan
+    assert "k3s: SAFE" not in owner.run("status", expect=None).out
+
+    set_target(owner, storage_classes={"ceph-block": "local-path"})
+    owner.run("init", "--no-input", expect=None)
+    take_escrow(owner, owner.path)
+    status = owner.run("status", expect=None).out
+    assert "k3s: SAFE" not in status
+    assert "would need manual steps: set up redis-server.service" in status
+
+    set_target(owner, host_handled=["redis-server.service"])
+    owner.run("init", "--no-input")
+    take_escrow(owner, owner.path)
+    assert "k3s: SAFE" in owner.run("status").out
+
+    old.lose()
+    report = owner.run("restore", "--to=new-cluster", f"--mode={mode}", "--json").json()
+
+    assert report["verified"] is True
+    assert f"the NFS server {old.address} is now at {spare.address}" in str(report["todo"])
+    spare.run("k3s kubectl rollout status --timeout=180s deployment/web")
+    assert spare.run(f"cat {SERVED_EXPORTS}") == f"/mnt/nfs {spare.address}(rw,no_root_squash)\n"
+    assert spare.run("stat --format=%u /mnt/nfs") == "65534\n"
+    assert spare.run(f"cat /mnt/nfs/media/orders {STORAGE}/*_default_data/orders") == 2 * ORDERS
+
+
+def boot_microos(server: HollowServer) -> None:
+    install(server, MICROOS_IMAGE)
+    server.run("systemctl enable --quiet --now rebootmgr")
+
+
+def create_kube_hetzner(owner: Site, api: HetznerStandIn, backend: HollowBackend, port: int) -> list[HollowServer]:
+    """Return a tainted control plane node and an agent, in a private network and behind a firewall."""
+    cloud = client(api)
+    rules = [FirewallRule("in", "tcp", ["0.0.0.0/0"], port=str(number)) for number in (port, 6443)]
+    shared: dict[str, Any] = {
+        "networks": [cloud.networks.create("k3s", "10.0.0.0/8", [NetworkSubnet("10.0.0.0/16", "cloud", "eu-central")])],
+        "firewalls": [cloud.firewalls.create("k3s", rules).firewall],
+        "ssh_keys": [cloud.ssh_keys.create("k3s", (owner.path / ".ssh/id_ed25519.pub").read_text().strip())],
+        "location": Location(name="nbg1"),
+    }
+
+    servers: list[HollowServer] = []
+    join = ""
+    for name in ("k3s-control-plane-abc", "k3s-agent-xyz"):
+        created: Any = cloud.servers.create(name, ServerType(name="cx23"), Image(name="debian-13"), **shared)
+        for action in (created.action, *created.next_actions):
+            action.wait_until_finished(max_retries=3000)
+
+        server = backend.servers[created.server.id]
+        private = backend.specs[created.server.id].addresses.private
+        k3s_files = INSTALLATIONS["kube-hetzner"].files(
+            Host(name=name, address=private, token=TOKEN, datastore=ETCD, join=join)
+        )
+
+        # A hollow server has both addresses on one interface, and no cloud controller reports the public one.
+        settings = k3s_files[CONFIG].replace("eth1", "eth0") + f"node-external-ip: {server.address}\n"
+        if not join:
+            settings = settings.replace("[]", '["node-role.kubernetes.io/control-plane:NoSchedule"]')
+            settings = settings.replace(f'["{private}"]', f'["{server.address}"]')
+
+        sshd = {"/etc/ssh/sshd_config.d/kube-hetzner.conf": f"Port {port}\n"}
+        install(server, k3s_files | {CONFIG: settings} | hosts.kube_hetzner() | sshd)
+        server.run("systemctl daemon-reload; systemctl disable --quiet --now rebootmgr; systemctl restart ssh")
+        server.run(f"systemctl enable --quiet --now {'k3s-agent' if join else 'k3s'} || {{ journalctl >&2; false; }}")
+
+        with (owner.path / ".ssh/known_hosts").open("a") as known_hosts:
+            known_hosts.write(f"[{server.address}]:{port} {server.run('cat /etc/ssh/*.pub')}")
+
+        servers.append(server)
+        join = join or private
+
+    return servers
+
+
+def assert_is_like_kube_hetzner(server: HollowServer) -> None:
+    expected = hosts.kube_hetzner()
+    for path in ("/etc/transactional-update.conf", f"{hosts.SELINUX_STORE}/modules/400/kube_hetzner_selinux/cil"):
+        assert server.run(f"cat {path}") == expected[path]
+
+    assert server.run(f"cat {hosts.SELINUX_STORE}/booleans.local") == "virt_use_samba=1\ndomain_kernel_load_modules=1\n"
+    assert server.run("systemctl is-active iscsid rebootmgr").split() == ["active", "inactive"]
+    assert hosts.USER_DATA_SECRET not in server.run(f"cat {hosts.USER_DATA}")
+
+
+def start_redis(server: HollowServer) -> None:
+    """Start a service that only listens, and another one that no pod can reach."""
+    for name, address in (("redis-server", "0.0.0.0:6379"), ("exim4", "127.0.0.1:25")):
+        unit = f"[Service]\nExecStart=systemd-socket-activate --listen={address} true\n"
+        install(server, {f"/etc/systemd/system/{name}.service": unit})
+        server.run(f"systemctl start {name}")
+
+    until(lambda: ":6379" in server.run("ss -ltn"))
+
+
+def apply(server: HollowServer, objects: list[dict[str, Any]]) -> None:
+    server.run("k3s kubectl apply --filename=-", json.dumps({"apiVersion": "v1", "kind": "List", "items": objects}))
+
+
+def deploy(server: HollowServer, *sources: dict[str, Any]) -> None:
+    volumes = [{"name": f"data-{number}", **source} for number, source in enumerate(sources)]
+    mounts = [{"name": volume["name"], "mountPath": f"/{volume['name']}"} for volume in volumes]
+    pod = {"containers": [{"name": "web", "image": "nginx:1", "volumeMounts": mounts}], "volumes": volumes}
+
+    labels = {"app": "web"}
+    spec = {"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}}
+    apply(server, [{"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "web"}, "spec": spec}])
+    server.run("k3s kubectl rollout status --timeout=180s deployment/web")
+
+
+def init(owner: Site, server: HollowServer, *options: str, expect: int | None = 0) -> None:
+    (owner.path / "kubeconfig").write_text(server.kubeconfig())
+    basics = ("--no-input", "--name=k3s", "--kubeconfig=kubeconfig", "--external-schedule", "--no-traffic")
+    owner.run("init", *basics, f"--vault={owner.vault}", "--offsite", *options, expect=expect)
+
+
+def set_target(owner: Site, **settings: object) -> None:
+    file = owner.path / ".config/drkit/drkit.yaml"
+    changes: Any = {("targets", "new-cluster", key): value for key, value in settings.items()}
+    file.write_text(edit_config(file.read_text(), changes))
+
+
+def take_escrow(owner: Site, directory: Path) -> Path:
+    """Move the bundle and its key away from the configuration, and return the bundle."""
+    for file in owner.path.glob(".config/drkit/*.escrow*"):
+        shutil.move(file, directory / file.name)
+
+    return next(directory.glob("*.age"))
+
+
+@pytest.fixture
+def network(site: Site) -> Iterator[HollowNetwork]:
+    with hollow_network(site.path) as opened:
+        yield opened
+
+
+@pytest.fixture
+def owner(site: Site, network: HollowNetwork) -> Iterator[Site]:
+    """Return a site whose commands and inbox are on the network of the servers."""
+    with sink() as inbox:
+        urls = {"NOTIFY_URL": f"json://{inbox.address}/message", "PING_URL": f"http://{inbox.address}/ping"}
+        yield replace(site, forked=False, environment={**site.environment, **urls})

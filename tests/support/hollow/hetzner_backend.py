@@ -1,0 +1,108 @@
+"""Hollow servers behind the stand-in for Hetzner's API, with a stand-in for cloud-init.
+
+That runs ``ssh_keys``, ``write_files`` and ``runcmd``, and ignores all other keys. A volume is a real loop device.
+Firewalls filter nothing, and load balancers exist only in memory.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+import pytest
+from ruamel.yaml import YAML
+
+from drkit_lab.hetzner_api import http_server
+from drkit_lab.hetzner_api.project_state import Document, ReservedAddresses, SimulatedProject
+from drkit_lab.hetzner_api.resource_handlers import start_volume_action
+from tests.support.hetzner.hetzner_memory import MemoryBackend
+from tests.support.hetzner.restore_steps import TOKEN
+from tests.support.hollow.host_programs import install
+from tests.support.hollow.servers import HollowNetwork, HollowServer
+from tests.support.k3s.hosts import BIN, USER_DATA
+
+
+class HollowBackend(MemoryBackend):
+    """``image`` prepares each server before its cloud-init runs. A server that was stopped cannot start again."""
+
+    def __init__(self, network: HollowNetwork, image: Callable[[HollowServer], None], clean_up: ExitStack) -> None:
+        super().__init__()
+        self.servers: dict[int, HollowServer] = {}
+        self._network = network
+        self._image = image
+        self._clean_up = clean_up
+
+    def reserve(self, name: str) -> ReservedAddresses:
+        return ReservedAddresses(self._network.reserve_address(), super().reserve(name).private)
+
+    def start(self, server_id: int) -> None:
+        assert server_id not in self.servers
+        spec = self.specs[server_id]
+
+        server = self._network.boot(spec.name, spec.addresses.public)
+        self.servers[server_id] = server
+        server.run(f"ip address add {spec.addresses.private}/16 dev eth0")
+        server.run("cat >/root/.ssh/authorized_keys", "\n".join(spec.authorized_keys))
+
+        self._image(server)
+        _run_cloud_init(server, spec.user_data)
+        super().start(server_id)
+
+    def stop(self, server_id: int) -> None:
+        self.servers[server_id].lose()
+        super().stop(server_id)
+
+    def remove(self, server_id: int) -> None:
+        self.stop(server_id)
+        super().remove(server_id)
+
+    def attach(self, server_id: int, volume: Document) -> None:
+        """Give a server the device of a new volume. Whatever its size, it has 32 MB."""
+        file = self._clean_up.enter_context(tempfile.NamedTemporaryFile())  # noqa: SIM115 - the stack closes it
+        file.truncate(32 * 2**20)
+        subprocess.run([f"mkfs.{volume['format']}", "-q", file.name], check=True)
+
+        loop = subprocess.check_output(["losetup", "--find", "--show", file.name], text=True).strip()
+        self._clean_up.callback(subprocess.run, ["losetup", "--detach", loop], check=True)
+
+        self.servers[server_id].run(f"""
+            mount -o remount,bind,dev /dev
+            mkdir -p /dev/disk/by-id
+            mknod /dev/disk/by-id/scsi-0HC_Volume_{volume["id"]} b 7 {loop.removeprefix("/dev/loop")}""")
+
+
+@contextmanager
+def hollow_hetzner(
+    network: HollowNetwork, image: Callable[[HollowServer], None]
+) -> Iterator[tuple[http_server.HetznerStandIn, HollowBackend]]:
+    """Serve an empty project on the network."""
+    with ExitStack() as clean_up, pytest.MonkeyPatch.context() as patch:
+        backend = HollowBackend(network, image, clean_up)
+
+        def act_on_volume(project: SimulatedProject, volume: Document, command: str, body: Document) -> Document:
+            answer = start_volume_action(project, volume, command, body)
+            if command == "attach":
+                backend.attach(body.get("server") or body["assignee"]["id"], volume)
+            return answer
+
+        patch.setattr(http_server, "start_volume_action", act_on_volume)
+        with http_server.serve_api(backend, TOKEN) as api:
+            yield api, backend
+
+
+def _run_cloud_init(server: HollowServer, user_data: str) -> None:
+    config: Any = YAML(typ="safe").load(user_data) or {}
+
+    files = {entry["path"]: entry["content"] for entry in config.get("write_files", ())}
+    install(server, {**files, USER_DATA: user_data})
+
+    if keys := config.get("ssh_keys"):
+        server.run("cat >/etc/ssh/ssh_host_ed25519_key; rm /etc/ssh/*.pub", keys["ed25519_private"])
+        server.run("systemctl restart ssh")
+
+    # The commands are one script, whose status is that of the last.
+    status = server.run("sh >&2 && echo 0 || echo 1", "\n".join(config.get("runcmd", ())))
+    install(server, {f"{BIN}/cloud-init": f"#!/bin/sh\nexit {status}"})
