@@ -14,13 +14,15 @@ import hashlib
 import json
 import threading
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, Resource, get_if_exists, list_if_served, patch_if_exists
 from drkit.cluster.kube.restorable import provisioner
 from drkit.cluster.topology import host_addresses, recorded_host
 from drkit.cluster.views.base import api_resource
+from drkit.common.errors import KubeRefused, RestoreFailed
+from drkit.common.waiting import NotReady, wait_for
 from drkit.providers.plugins import is_disposable
 from drkit.sources.k3s.restore.node_setups import NodeSetups
 from drkit.sources.k3s.restore.stale_objects import CONFIG_MAPS, VOLUMES, WORKLOADS, path_of
@@ -37,6 +39,7 @@ _RECORDS = "/api/v1/namespaces/kube-system/configmaps"
 _LONGHORN_DRIVER = "driver.longhorn.io"
 _LONGHORN_WEBHOOKS = frozenset({"longhorn-webhook-validator", "longhorn-webhook-mutator"})
 """They refuse changes of volumes and claims while Longhorn is down. Its manager creates them when it starts."""
+_WEBHOOK_SECONDS = 30.0
 _WEBHOOK_KINDS = tuple(
     api_resource("admissionregistration.k8s.io/v1", f"{kind.lower()}s", kind, namespaced=False)
     for kind in ("ValidatingWebhookConfiguration", "MutatingWebhookConfiguration")
@@ -126,19 +129,26 @@ def storage_moves(context: RestoreContext) -> StorageMoves:
 def move_restored_storage(api: KubeApi, moves: StorageMoves) -> None:
     """Adapt the objects of a restored datastore, while no controller runs. Idempotent."""
     if moves.resets_longhorn:
-        _adapt_all(api, moves, *_WEBHOOK_KINDS, *_LONGHORN_KINDS)
+        _reset_longhorn(api, moves)
 
     if moves.nfs_servers:
         with_mutable_pods = [kind for kind in WORKLOADS if kind.kind != "Job"]
         _adapt_all(api, moves, STORAGE_CLASSES, VOLUMES, *with_mutable_pods)
 
-    replace_classes(api, moves)
+    if moves.classes:
+        _adapt_all(api, moves, STORAGE_CLASSES)
 
 
 def replace_classes(api: KubeApi, moves: StorageMoves) -> None:
-    """Give the cluster's storage classes their new definitions. Idempotent and thread-safe."""
-    if moves.classes:
-        _adapt_all(api, moves, STORAGE_CLASSES)
+    """Replace the classes of a running cluster that still have their old driver. Idempotent and thread-safe."""
+    if not moves.classes:
+        return
+
+    # A rehearsal has added its labels to the parameters of a class that was replaced from the start.
+    drivers = {fields.name(live): live["provisioner"] for live in list_if_served(api, STORAGE_CLASSES.path)}
+    outdated = {name: new for name, new in moves.classes.items() if drivers.get(name) != new["provisioner"]}
+    if outdated:
+        _adapt_all(api, replace(moves, classes=outdated), STORAGE_CLASSES)
 
 
 def remind_of_moves(call: StepCall) -> None:
@@ -176,6 +186,19 @@ def _is_longhorn_state(obj: Object) -> bool:
     if any(obj.get("kind") == kind.kind for kind in _WEBHOOK_KINDS):
         return fields.name(obj) in _LONGHORN_WEBHOOKS
     return any((fields.api_group(obj), obj.get("kind")) == (kind.group, kind.kind) for kind in _LONGHORN_KINDS)
+
+
+def _reset_longhorn(api: KubeApi, moves: StorageMoves) -> None:
+    def remove_state() -> None:
+        try:
+            _adapt_all(api, moves, *_WEBHOOK_KINDS, *_LONGHORN_KINDS)
+        except KubeRefused as error:  # the API server calls a deleted webhook for another moment
+            raise NotReady(error.message) from error
+
+    hint = "restore with --mode manifests, which leaves these records out"
+    wait_for(
+        "the removal of Longhorn's records", remove_state, seconds=_WEBHOOK_SECONDS, error=RestoreFailed, hint=hint
+    )
 
 
 def _adapt_all(api: KubeApi, moves: StorageMoves, *kinds: Resource) -> None:
