@@ -48,6 +48,7 @@ nav:
   - Restore:
       - A namespace, file or database: guides/undo.md
       - A cluster: guides/restore.md
+      - Disks and services of nodes: guides/host.md
       - PostgreSQL: guides/databases.md
       - Kubernetes objects: guides/objects.md
   - Rehearse:

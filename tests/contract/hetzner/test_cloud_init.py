@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import subprocess
+from dataclasses import replace
 from typing import Any
 
 import pytest
 from ruamel.yaml import YAML
 
+from drkit.providers.hetzner.cloud_volumes import Disk
 from drkit.providers.hetzner.provider import HetznerProvider
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.support.hetzner.hetzner_memory import MemoryBackend
-from tests.support.hetzner.old_cluster import create_old_cluster, requested_resources
+from tests.support.hetzner.old_cluster import KEY, RESTORE, create_old_cluster, requested_resources
 from tests.support.hetzner.resources import create_first_server, find_resource
 
 # A server with an empty /etc, whose private address arrives after the service has started, and without default route.
@@ -90,3 +92,46 @@ def test_blocked_ssh_port_is_reported(api: HetznerStandIn, provider: HetznerProv
     find_resource(api, "firewalls", "k3s-fw")["rules"][0]["port"] = "2220-2229"
     assert "blocks SSH port 22" in " ".join(provider.check(requested_resources(document)))
     assert "blocks" not in " ".join(provider.check(requested_resources(document, ssh={"port": 2222})))
+
+
+def test_ssh_port_is_opened_only_on_request_and_for_new_servers(api: HetznerStandIn, provider: HetznerProvider) -> None:
+    desired = requested_resources(create_old_cluster(api), ssh={"port": 2222}, open_ports=["2222/tcp"])
+
+    assert "blocks" not in " ".join(provider.check(desired))
+    server = create_first_server(provider, desired)
+
+    assert len(find_resource(api, "servers", server.name)["public_net"]["firewalls"]) == 2
+    assert [rule["port"] for rule in find_resource(api, "firewalls", "k3s-fw")["rules"]] == ["22"]
+
+
+def test_old_user_and_the_owners_settings_are_added(
+    api: HetznerStandIn, provider: HetznerProvider, machines: MemoryBackend
+) -> None:
+    document = create_old_cluster(api)
+    document["hosts"] = {"k3s-mgr": {"host": {"ssh_user": "admin"}}}
+    own = {"runcmd": ["echo grüß"], "ssh_keys": {"ed25519_public": "of the old node"}}
+
+    create_first_server(provider, replace(requested_resources(document, ssh={"port": 2222}), cloud_config=own))
+
+    config = user_data(machines)
+    (user,) = config["users"]
+    restart_sshd, own_command = config["runcmd"]
+    assert (user["name"], user["ssh_authorized_keys"]) == ("admin", [KEY])
+    assert "2222" in restart_sshd
+    assert own_command == "echo grüß"
+    assert config["ssh_keys"]["ed25519_public"].startswith("ssh-ed25519 ")
+
+
+def test_disk_is_created_once_and_removed_by_a_teardown(api: HetznerStandIn, provider: HetznerProvider) -> None:
+    desired = requested_resources(create_old_cluster(api))
+    server = create_first_server(provider, desired)
+
+    devices = {provider.ensure_disk(desired, server.name, Disk("/var/longhorn", 100, "xfs")) for _ in range(2)}
+
+    (volume,) = api.project.resources["volumes"].values()
+    assert devices == {f"/dev/disk/by-id/scsi-0HC_Volume_{volume['id']}"}
+    assert (volume["size"], volume["format"]) == (100, "xfs")
+    assert volume["server"] == find_resource(api, "servers", server.name)["id"]
+
+    provider.destroy(RESTORE)
+    assert not api.project.resources["volumes"]

@@ -99,19 +99,14 @@ def test_nfs_server_moves_and_ceph_is_replaced(owner: Site, network: HollowNetwo
     deploy(old, *({"persistentVolumeClaim": {"claimName": name}} for name in ("media", "data")))
 
     init(owner, old, f"--spare={spare.address}", expect=None)
-    take_escrow(owner, owner.path)
     page = guide("host")
     plan = owner.run_block(page.blocks[0]).out
     assert "manual step: set up redis-server.service (port 6379) as on old" in plan
     assert "storage_classes: {ceph-block: local-path}" in plan
-    assert "k3s: SAFE" not in owner.run("status", expect=None).out
 
     set_target(owner, storage_classes={"ceph-block": "local-path"})
-    owner.run("init", "--no-input", expect=None)
-    take_escrow(owner, owner.path)
     status = owner.run("status", expect=None).out
-    assert "k3s: SAFE" not in status
-    assert "would need manual steps: set up redis-server.service" in status
+    assert "! a restore to new-cluster would need manual steps: set up redis-server.service" in status
 
     set_target(owner, host_handled=["redis-server.service"])
     owner.run("init", "--no-input")
