@@ -31,11 +31,11 @@ _COMMAND_GROUPS = {
 _OPTION_GROUPS = {
     "restore": {
         "What to restore": "--point --at --take --only --path --volumes --mode",
-        "Where to restore": "--to --namespace",
+        "Where to restore": "--to --kubeconfig --namespace",
         "Safety": "--plan --resume --strict --confirm --allow-data-loss --give-up",
         "The old cluster": "--switch-off --replace --old-is-dead",
         "On a new machine": "--escrow --identity",
-        "Rarely needed": "--from-vault --expect-point --no-adopt --manual-dns",
+        "Rarely needed": "--from-vault --expect-point --no-adopt --manual-dns --no-save",
     },
     "rehearse": {
         "The rehearsal": "--to --point --keep --for",

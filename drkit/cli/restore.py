@@ -35,10 +35,12 @@ from drkit.cli.restore_options import (
     FromVaultOption,
     GiveUpOption,
     IdentityOption,
+    KubeconfigOption,
     ManualDnsOption,
     ModeOption,
     NamespaceOption,
     NoAdoptOption,
+    NoSaveOption,
     OldIsDeadOption,
     OnlyOption,
     PathOption,
@@ -75,6 +77,7 @@ def add_to(app: typer.Typer) -> None:
 def restore(
     ctx: typer.Context,
     to: TargetOption = "",
+    kubeconfig: KubeconfigOption = None,
     only: OnlyOption = None,
     path: PathOption = None,
     point: PointOption = "latest",
@@ -97,6 +100,7 @@ def restore(
     escrow: EscrowOption = None,
     identity: IdentityOption = None,
     no_adopt: NoAdoptOption = False,
+    no_save: NoSaveOption = False,
     confirm: ConfirmOption = "",
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
@@ -108,7 +112,7 @@ def restore(
             raise UsageError("--escrow and --config cannot be combined")
         reporter().note(f"opening {escrow}")
 
-    from drkit.restore.request_checks import check_options
+    from drkit.restore.request_checks import check_options, check_refill_options
     from drkit.steps.request import RestoreRequest, parse_paths
 
     request = RestoreRequest(
@@ -130,8 +134,11 @@ def restore(
         switch_off=switch_off,
         old_is_dead=old_is_dead,
         manual_dns=manual_dns,
+        no_save=no_save,
     )
     check_options(request, resuming=resume)  # before an error in the configuration can hide this one
+    check_refill_options(request, has_kubeconfig=kubeconfig is not None)
+    has_target = bool(to or kubeconfig)
 
     # If the restore fails, the hint that suggests --resume gets these options too.
     ctx.with_resource(resuming_with(_options_for_resume(escrow, identity, no_adopt=no_adopt)))
@@ -141,7 +148,7 @@ def restore(
             from drkit.cli.restore_escrow import open_configuration, open_identity
 
             key = open_identity(escrow, identity)
-            restores_nothing = plan or not to  # then the bundle's keys must not stay on this machine
+            restores_nothing = plan or not has_target  # then the bundle's keys must not stay on this machine
             config_file = open_configuration(escrow, key, confirm, stack, temporary=restores_nothing)
             repeat_config_in_hints(ctx, None if restores_nothing else config_file)
         elif identity:
@@ -149,17 +156,17 @@ def restore(
 
             key = read_identity(identity)
 
-        if not to:
+        if not has_target:
             raise missing_target_error(config_file)
 
         site = _open_for_restore(config_file, from_vault, started)
         from drkit.cli.restore_output import adopt_if_due, preview_restore, run_restore, show_plan, show_report
 
         if plan:
-            show_plan(preview_restore(site, request, resume=resume), as_json=as_json)
+            show_plan(preview_restore(site, request, resume=resume, kubeconfig=kubeconfig), as_json=as_json)
             return
 
-        report = run_restore(site, request, confirm, resume=resume)
+        report = run_restore(site, request, confirm, resume=resume, kubeconfig=kubeconfig)
         if not no_adopt:
             report = adopt_if_due(site, report, key)
         show_report(report, as_json=as_json)

@@ -116,6 +116,11 @@ ManualDnsOption = Annotated[
 EscrowOption = Annotated[
     Path | None, typer.Option(metavar="BUNDLE", help="Take drkit.yaml and all keys from this escrow bundle.")
 ]
+KubeconfigOption = Annotated[
+    Path | None,
+    typer.Option(metavar="FILE", help="Restore into this cluster, which your own tools have rebuilt."),
+]
+NoSaveOption = Annotated[bool, typer.Option("--no-save", help="Do not save what is overwritten.")]
 NoAdoptOption = Annotated[
     bool, typer.Option("--no-adopt", help="Leave drkit.yaml as it is, and take no backup of the new cluster.")
 ]

@@ -6,10 +6,12 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cache
+from pathlib import Path
 
 import typer
 
 from drkit.cli.common import is_verbose, print_lines, reporter, require_cluster_name, show_json
+from drkit.cli.undo import approving
 from drkit.common.config_option import add_config_option
 from drkit.common.errors import PreflightFailed, SourceFailed
 from drkit.common.progress import Reporter
@@ -45,20 +47,44 @@ def reporting(site: Site, confirmation: str = "") -> Iterator[tuple[Callable[[st
         yield confirm, progress
 
 
-def preview_restore(site: Site, request: RestoreRequest, *, resume: bool) -> PlanPreview:
-    """Return the plan of a new or an interrupted restore."""
+def preview_restore(
+    site: Site, request: RestoreRequest, *, resume: bool, kubeconfig: Path | None = None
+) -> PlanPreview:
+    """Return the plan of a new or an interrupted restore. With a kubeconfig, that is the refill of its cluster."""
     with reporter() as progress:
         if resume:
-            return run.preview_resume(site, request, progress)
+            return run.preview_resume(site, request.as_refill() if kubeconfig else request, progress)
+        if kubeconfig:
+            from drkit.restore.refill_run import preview_refill
+
+            return preview_refill(site, request, kubeconfig, progress)
         return run.preview_restore(site, request, progress)
 
 
-def run_restore(site: Site, request: RestoreRequest, confirmation: str, *, resume: bool) -> RestoreReport:
-    """Start or continue a restore, with progress and prompts."""
+def run_restore(
+    site: Site, request: RestoreRequest, confirmation: str, *, resume: bool, kubeconfig: Path | None = None
+) -> RestoreReport:
+    """Start or continue a restore, with progress and prompts. With a kubeconfig, refill its cluster."""
+    if kubeconfig:
+        return _run_refill(site, request, kubeconfig, confirmation, resume=resume)
+
     with reporting(site, confirmation) as (ask, progress):
         if resume:
             return run.resume(site, request, ask, progress)
         return run.restore(site, request, ask, progress)
+
+
+def _run_refill(
+    site: Site, request: RestoreRequest, kubeconfig: Path, confirmation: str, *, resume: bool
+) -> RestoreReport:
+    from drkit.restore.refill_run import refill_cluster, resume_refill
+
+    if resume:
+        with reporting(site, confirmation) as (ask, progress):
+            return resume_refill(site, request, kubeconfig, ask, progress)
+
+    with approving(site, request, confirmation) as (approve, progress):
+        return refill_cluster(site, request, kubeconfig, approve, progress)
 
 
 def show_plan(plan: PlanPreview, *, as_json: bool) -> None:
@@ -82,6 +108,9 @@ def format_plan(plan: PlanPreview, *, brief: bool = False) -> list[str]:
     for step in plan.manual_steps:
         lines += [f"manual step: {printable_message(step.message)}", f"    hint: {printable(step.hint)}"]
     lines += [f"note: {printable_message(note)}" for note in plan.notes]
+    if plan.changes:
+        lines += ["", "changes:", *(f"  {printable(change)}" for change in plan.changes)]
+
     lines += ["", "steps:"]
     lines += _step_list(plan, pools) if brief else _step_table(plan)
     if not plan.refusals:

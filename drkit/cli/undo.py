@@ -6,8 +6,8 @@ changes first. A single table needs no approval, because it is created beside th
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -31,6 +31,7 @@ from drkit.cli.restore_options import (
     AtOption,
     ExpectPointOption,
     FromVaultOption,
+    NoSaveOption,
     PointOption,
     TakeOption,
     parse_restore_time,
@@ -42,6 +43,7 @@ from drkit.common.redaction import mask
 from drkit.common.text_format import format_age, format_table, printable, printable_message
 
 if TYPE_CHECKING:
+    from drkit.common.progress import Reporter
     from drkit.interfaces.restorer import RestoredTable
     from drkit.restore.undo_run import UndoPreview, UndoResult
     from drkit.steps.request import RestoreRequest
@@ -77,7 +79,7 @@ def undo(
     take: TakeOption = None,
     from_vault: FromVaultOption = "",
     expect_point: ExpectPointOption = None,
-    no_save: Annotated[bool, typer.Option("--no-save", help="Do not save what is overwritten.")] = False,
+    no_save: NoSaveOption = False,
     keep_added: Annotated[
         bool, typer.Option("--keep-added", help="Keep the files and objects that were added since the backup.")
     ] = False,
@@ -115,16 +117,20 @@ def undo(
         _show_preview(preview, as_json=as_json)
         return
 
-    result = _ask_and_undo(site, request, confirm)
+    with approving(site, request, confirm) as (approve, progress):
+        result = undo_run.undo(site, request, approve, progress)
+
     if result.table:
         _show_table(result.table, as_json=as_json)
     else:
         _show_result(result, as_json=as_json)
 
 
-def _ask_and_undo(site: Site, request: RestoreRequest, confirmation: str) -> UndoResult:
-    from drkit.restore import undo_run
-
+@contextmanager
+def approving(
+    site: Site, request: RestoreRequest, confirmation: str
+) -> Iterator[tuple[Callable[[UndoPreview], None], Reporter]]:
+    """Yield a function that shows the changes and requires the cluster's name, and the progress reporter."""
     progress = reporter()
     with ExitStack() as shown:
 
@@ -136,7 +142,7 @@ def _ask_and_undo(site: Site, request: RestoreRequest, confirmation: str) -> Und
             shown.enter_context(progress)
 
         shown.enter_context(progress)
-        return undo_run.undo(site, request, approve, progress)
+        yield approve, progress
 
 
 def _format_preview(preview: UndoPreview) -> Iterator[str]:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from drkit.common import process, state
-from drkit.common.errors import ConfigurationError, HostKeyError, VaultUnreachable
+from drkit.common.errors import ConfigurationError, HostKeyError, NodeUnreachable, VaultUnreachable
 
 if TYPE_CHECKING:
     from drkit.config.sections import VaultSsh
@@ -54,6 +54,14 @@ class HostKey:
     def line(self) -> str:
         """The line for known_hosts."""
         return f"{self.host} {self.kind} {self.key}"
+
+
+class UntrustedHostKey(NodeUnreachable):
+    """A node or a jump host has ``offered`` a key that known_hosts does not have."""
+
+    def __init__(self, message: str, hint: str, offered: HostKey) -> None:
+        super().__init__(message, hint, final=True)
+        self.offered = offered
 
 
 def parse_host_keys(text: str) -> tuple[HostKey, ...]:

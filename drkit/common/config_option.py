@@ -24,7 +24,7 @@ _CHANGE_OF_DIRECTORY = re.compile(r"(?<![^\s`])cd ")
 """The word ``cd`` at the start of the text, or after white space or a backtick."""
 _NAMES_A_FILE = re.compile(r"[^\n;,&|`]* --(?:config|escrow)\b")
 """The arguments of a command that already has ``--config`` or ``--escrow``."""
-_RESUME = re.compile(r"drkit restore --to \S+ --resume")
+_RESUME = re.compile(r"drkit restore --(?:to|kubeconfig) (?:'[^']*'|\S+) --resume")
 
 
 class _Suggestion(NamedTuple):

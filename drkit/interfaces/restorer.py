@@ -14,8 +14,9 @@ from drkit.cluster.topology import (
 )
 from drkit.common.values import Value
 from drkit.interfaces.extraction import ExtractCall
-from drkit.steps.base import Step
+from drkit.steps.base import RestoreContext, Step
 from drkit.steps.plan_draft import PlanDraft
+from drkit.steps.refill import Refill
 from drkit.steps.request import RestoreMode, RestoreRequest, TableRequest
 from drkit.steps.results import StepResult
 from drkit.vault.base import Vault
@@ -72,6 +73,10 @@ class Restorer:
     """``extract`` always writes a directory."""
     restores_beside: ClassVar[bool] = False
     """``drkit undo --as`` can restore this kind beside the live data: its steps follow ``RestoreRequest.new_name``."""
+
+    def survey(self, context: RestoreContext, refill: Refill) -> Refill:
+        """Look at a cluster that the user has rebuilt, and add what this kind finds there. Change nothing."""
+        return refill
 
     def narrow(self, draft: PlanDraft) -> None:
         """Withdraw the sources whose data this kind restores instead. Every kind is asked, before any of them plans."""

@@ -15,7 +15,7 @@ from __future__ import annotations
 import logging
 from abc import abstractmethod
 from collections.abc import Sequence
-from functools import partial
+from dataclasses import replace
 from pathlib import Path
 
 from drkit.cluster import health_urls
@@ -166,28 +166,17 @@ def probe_old_cluster(context: RestoreContext) -> old_cluster.OldClusterState:
 
     new_addresses = _new_addresses(context)
     candidates = old_cluster.list_old_endpoints(cluster, api_url, context.topology, old_cluster.resolve_host)
-    endpoints = tuple(endpoint for endpoint in candidates if endpoint.addresses.isdisjoint(new_addresses))
-    address_reused = len(endpoints) < len(candidates)
-
-    routes = old_cluster.read_routes()
-    is_conclusive = partial(old_cluster.is_timeout_conclusive, routes=routes, has_health_urls=bool(checks))
-    inconclusive = tuple(endpoint for endpoint in endpoints if not any(map(is_conclusive, endpoint.addresses)))
+    probed = old_cluster.probe_machines(candidates, new_addresses, has_health_urls=bool(checks))
 
     serving = []
-    if _may_have_traffic(context, address_reused=address_reused):
+    if _may_have_traffic(context, address_reused=probed.address_reused):
         _log.info("not probing the health URLs for the old cluster: the new one may answer them already")
     else:
         answers = health_urls.probe_health_urls(check for check in checks if not _may_have_moved(context, check))
         serving = [answer for answer in answers if answer.address not in new_addresses]
 
-    return old_cluster.OldClusterState(
-        endpoints=endpoints,
-        responding=old_cluster.probe_endpoints(endpoints),
-        servers=infrastructure.provider.old_machine_statuses(infrastructure.desired),
-        address_reused=address_reused,
-        inconclusive=inconclusive,
-        serving=tuple(serving),
-    )
+    servers = infrastructure.provider.old_machine_statuses(infrastructure.desired)
+    return replace(probed, servers=servers, serving=tuple(serving))
 
 
 def traffic_plan(context: RestoreContext) -> TrafficPlan:

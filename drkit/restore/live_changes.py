@@ -125,8 +125,15 @@ class LiveData:
         except DrkitError as error:
             message = f"cannot save the current state, so it was not changed: {error.message}"
             refusal = PreflightFailed(message, error.hint)
-            refusal.add_hint("name only what was lost; or overwrite it without a backup: --no-save")
+            remedy = (
+                "repeat the command once the pods are ready" if context.request.refill else "name only what was lost"
+            )
+            refusal.add_hint(f"{remedy}; or overwrite it without a backup: --no-save")
             raise refusal from error
+
+        if context.request.refill:  # until the adoption, drkit undo would write to the old cluster
+            context.reporter.note(f"what the new cluster has now is saved in point {point}")
+            return
 
         selectors = self._selectors
         if context.request.paths:  # they all belong to one volume

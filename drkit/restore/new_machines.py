@@ -22,10 +22,12 @@ def list_machines(history: RestoreHistory, role: Role) -> list[dict[str, str]]:
 
     The role ``etcd`` gives all members of an external etcd, including those that are also nodes.
     """
-    plan = history.plan
-    chosen = plan.etcd_members if role == "etcd" else [machine for machine in plan.machines if machine.role == role]
+    all_machines = CreatedMachine.all_of(history)
+    chosen = (
+        history.plan.etcd_members if role == "etcd" else [machine for machine in all_machines if machine.role == role]
+    )
 
-    machines = (created for machine, created in CreatedMachine.all_of(history).items() if machine in chosen)
+    machines = (created for machine, created in all_machines.items() if machine in chosen)
     return [{"name": created.node.name, "address": created.server.address} for created in machines]
 
 
@@ -35,7 +37,7 @@ def write_host_keys(file: Path, config: Config, history: RestoreHistory) -> SshC
     The file keeps the existing entries, such as those of jump hosts. Entries for a new machine's addresses are
     replaced, because an old node may have had the same address.
     """
-    target = get_target(config, history.plan.target)
+    target = config.live_target if history.plan.request.refill else get_target(config, history.plan.target)
     old = config.cluster.ssh
     ssh = target_ssh_settings(target, old)
     port = ssh.port or host_keys.SSH_PORT

@@ -27,6 +27,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass
+from functools import partial
 from http.client import HTTPS_PORT
 from ipaddress import IPv4Network, IPv6Network, ip_address
 from pathlib import Path
@@ -193,6 +194,22 @@ def resolve_host(host: str) -> frozenset[str]:
 
     addresses = [str(socket_address[0]) for *_, socket_address in records]
     return frozenset({host, *addresses})
+
+
+def probe_machines(
+    candidates: Sequence[OldEndpoint], new_addresses: Collection[str], *, has_health_urls: bool
+) -> OldClusterState:
+    """Return what the probes show, without the provider's report. New machines may have reused old addresses."""
+    endpoints = tuple(endpoint for endpoint in candidates if endpoint.addresses.isdisjoint(new_addresses))
+    is_conclusive = partial(is_timeout_conclusive, routes=read_routes(), has_health_urls=has_health_urls)
+
+    return OldClusterState(
+        endpoints=endpoints,
+        responding=probe_endpoints(endpoints),
+        servers=(),
+        address_reused=len(endpoints) < len(candidates),
+        inconclusive=tuple(endpoint for endpoint in endpoints if not any(map(is_conclusive, endpoint.addresses))),
+    )
 
 
 def probe_endpoints(candidates: Sequence[OldEndpoint]) -> tuple[OldEndpoint, ...]:

@@ -160,6 +160,11 @@ def _plan_steps(
         draft.topology = backups.topology(sources)
         draft.cluster_backup = backups.descriptor(cluster_source.point)
 
+    if request.refill:
+        draft.topology = backups.topology(sources)
+        draft.cluster_backup = backups.descriptor(available[rebuilding_kinds()[RestoreMode.MANIFESTS]].point)
+        draft.warn(*request.refill.warnings)
+
     plan = complete_draft(draft)
     return plan, [available[name] for name in dict.fromkeys(draft.used_sources)]
 

@@ -70,8 +70,9 @@ def build_first_plan(backups: Backups, request: RestoreRequest) -> RestorePlan:
     plan = _plan_with_recovery(backups, request)
 
     # An extraction notices a missing path by itself, and a check would read all names in the volume a second time.
+    # A refill has taken its items from the backup.
     extracts_paths = request.operation is Operation.EXTRACT and request.paths
-    if not extracts_paths:
+    if not (extracts_paths or request.refill):
         require_items(backups, request)
 
     return plan

@@ -1,6 +1,6 @@
 """Which earlier restore ``--resume``, ``drkit teardown`` and ``drkit adopt`` refer to.
 
-The functions take a target's restores, newest first. A *rebuild* sets up a cluster on machines. A later restore of
+The functions take a target's restores, newest first. A *rebuild* sets up or refills a cluster. A later restore of
 single items never hides a rebuild. A summary has these states:
 
 - ``succeeded``: all steps are done.
@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from drkit.config.model import Config
+from drkit.steps.refill import REFILL_TARGET
 from drkit.steps.restore_summaries import RestoreSummary, journal_paths, read_summaries, read_summary
 
 
@@ -94,4 +95,5 @@ def _is_incomplete(summary: RestoreSummary) -> bool:
 
 
 def _rebuilds(restores: Iterable[RestoreSummary]) -> list[RestoreSummary]:
-    return [summary for summary in restores if summary.plan.machines and not summary.plan.is_provisional]
+    final = [summary for summary in restores if not summary.plan.is_provisional]
+    return [summary for summary in final if summary.plan.machines or summary.plan.target == REFILL_TARGET]

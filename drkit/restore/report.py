@@ -32,6 +32,8 @@ class PlanPreview(RestorePlan):
     """A plan, and the reasons to refuse it that are known before it runs."""
 
     refusals: tuple[Finding, ...] = ()
+    changes: tuple[str, ...] = ()
+    """What a refill changes in its cluster."""
 
 
 class StepReport(Value):

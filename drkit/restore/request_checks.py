@@ -6,7 +6,7 @@ import difflib
 
 from drkit.common.errors import ConfigurationError, UsageError
 from drkit.config.model import Config
-from drkit.config.sections import LiveTarget, Target
+from drkit.config.sections import LIVE_TARGET, LiveTarget, Target
 from drkit.interfaces.restorer import TableRestorer
 from drkit.sources.kinds import find_kind
 from drkit.steps.base import RestorePlan
@@ -22,7 +22,8 @@ def check_request(config: Config, request: RestoreRequest, *, resuming: bool = F
         ConfigurationError: the target is not configured.
     """
     check_options(request, resuming=resuming)
-    if request.target or request.operation is Operation.RESTORE:
+    names_target = request.target and request.operation is not Operation.REFILL
+    if names_target or request.operation is Operation.RESTORE:
         _check_target(get_target(config, request.target), request)
 
     # Catch a malformed table name before the vaults are opened. With --where and --as, the selector must name a table,
@@ -52,6 +53,22 @@ def check_options(request: RestoreRequest, *, resuming: bool = False) -> None:
         raise UsageError("--old-is-dead and --switch-off cannot be combined")
     if not request.policies.succeeds_old_cluster and (request.volumes or request.replace_servers):
         raise UsageError("a rehearsal takes nothing over from the live cluster; omit --volumes and --replace")
+
+
+def check_refill_options(request: RestoreRequest, *, has_kubeconfig: bool) -> None:
+    """Raise ``UsageError`` for an option of ``drkit restore`` that needs ``--kubeconfig``, or does not go with it."""
+    if not has_kubeconfig:
+        if request.no_save and request.target != LIVE_TARGET:
+            raise UsageError("--no-save needs --kubeconfig")
+        return
+
+    if request.target or request.only or request.mode or request.namespaces:
+        raise UsageError("--kubeconfig restores all data into that cluster; omit --to, --only, --mode and --namespace")
+    if request.replace_servers or request.switch_off:
+        raise UsageError(
+            "--kubeconfig cannot be combined with --replace or --switch-off",
+            "power off the old machines with your own tools",
+        )
 
 
 def _may_have_paths(selector: str) -> bool:

@@ -60,8 +60,8 @@ def restore(site: Site, request: RestoreRequest, confirm: Confirm, reporter: Rep
 
 def resume(site: Site, request: RestoreRequest, confirm: Confirm, reporter: Reporter) -> RestoreReport:
     """Continue the last interrupted restore to the request's target, with the plan in its journal."""
-    interrupted, plan = _find_interrupted(site.config, request)
-    backups = _reopen_backups(site, request, interrupted, plan, reporter)
+    interrupted, plan = find_interrupted(site.config, request)
+    backups = reopen_backups(site, request, interrupted, plan, reporter)
     check_given_up(plan)
 
     # Only the new options are checked. The user has confirmed the plan's own --replace or --switch-off already, and by
@@ -96,12 +96,12 @@ def preview_restore(site: Site, request: RestoreRequest, reporter: Reporter) -> 
 
 def preview_resume(site: Site, request: RestoreRequest, reporter: Reporter) -> PlanPreview:
     """Return the plan that ``resume`` would continue."""
-    interrupted, plan = _find_interrupted(site.config, request)
-    backups = _reopen_backups(site, request, interrupted, plan, reporter)
+    interrupted, plan = find_interrupted(site.config, request)
+    backups = reopen_backups(site, request, interrupted, plan, reporter)
     return _preview(backups, plan, resuming=True)
 
 
-def _reopen_backups(
+def reopen_backups(
     site: Site, request: RestoreRequest, interrupted: RestoreSummary, plan: RestorePlan, reporter: Reporter
 ) -> Backups:
     """Open the backups for a resumed restore, including what it has recovered from the WAL so far.
@@ -129,7 +129,7 @@ def _preview(backups: Backups, plan: RestorePlan, *, resuming: bool = False) -> 
     return PlanPreview(**dict(plan), refusals=tuple(refusals.values()))
 
 
-def _find_interrupted(config: Config, request: RestoreRequest) -> tuple[RestoreSummary, RestorePlan]:
+def find_interrupted(config: Config, request: RestoreRequest) -> tuple[RestoreSummary, RestorePlan]:
     """Return the restore to continue, and its plan with the options that were given for this attempt."""
     check_request(config, request, resuming=True)
 
@@ -160,7 +160,9 @@ def _approve(backups: Backups, plan: RestorePlan, confirm: Confirm) -> None:
 
 def _confirm_consequences(config: Config, plan: RestorePlan, given: RestoreRequest, confirm: Confirm) -> None:
     """Ask before overwriting data, and before the options in ``given`` end the old cluster. Declining raises."""
-    if plan.policies.swaps_live_data:
+    if plan.request.refill:
+        confirm("this continues the restore into the rebuilt cluster, which overwrites its current data")
+    elif plan.policies.swaps_live_data:
         confirm(f"this continues the undo of {', '.join(plan.request.only)}, which overwrites the current data")
     elif plan.overwrites and plan.policies.existing_data is ExistingData.PROTECT:
         confirm(f"the backup of {', '.join(plan.overwrites)} overwrites the current data on {plan.target}")

@@ -84,7 +84,11 @@ def undo(site: Site, request: RestoreRequest, approve: Callable[[UndoPreview], N
     preparation = prepare(site, request, Operation.UNDO, reporter)
     if preparation.request.table:
         return _restore_table(preparation)
+    return run_undo(site, preparation, approve)
 
+
+def run_undo(site: Site, preparation: Preparation, approve: Callable[[UndoPreview], None]) -> UndoResult:
+    """Have the changes of a plan for the live cluster approved, save what they overwrite, and make them."""
     backups = preparation.backups
     plan, first_preview = _compare_with_live(preparation)
     if not first_preview.changes and not plan.is_provisional:
@@ -114,6 +118,8 @@ def undo(site: Site, request: RestoreRequest, approve: Callable[[UndoPreview], N
 def settle_alarms(site: Site, backups: Backups, plan: RestorePlan, changes: Sequence[PlannedChange]) -> None:
     """End the alarms about the loss that a verified undo has repaired, and prevent those about the undo itself."""
     if plan.request.new_name:  # the live data has stayed as it was
+        return
+    if plan.request.refill:  # its record in the cluster explains the new servers, as after a rebuild
         return
 
     sources = {planned.source for planned in plan.sources}
@@ -203,6 +209,9 @@ def _describe_earlier_saves(backups: Backups, plan: RestorePlan) -> Iterator[str
 
     If that undo was interrupted, the live data may be half overwritten. Only its point then has the state from before.
     """
+    if plan.request.refill:  # what an interrupted one has saved is the empty cluster
+        return
+
     interrupted_since = _start_of_interrupted_undos(backups, plan.target)
     saves = [point for point in backups.catalog.points if point.summary.before_undo]
 

@@ -308,8 +308,15 @@ class RestorePlan(Value):
         return tuple(dict.fromkeys((*self.machines, *self.etcd_members)))
 
     @property
+    def command(self) -> str:
+        """The start of a command that restores to the same target."""
+        if self.request.refill:
+            return shlex.join(["drkit", "restore", "--kubeconfig", str(self.request.refill.kubeconfig)])
+        return f"drkit restore --to {self.target}"
+
+    @property
     def resume_command(self) -> str:
-        return f"drkit restore --to {self.target} --resume"
+        return f"{self.command} --resume"
 
     @property
     def takes_over(self) -> bool:

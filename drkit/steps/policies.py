@@ -1,4 +1,4 @@
-"""How a restore, a rehearsal, an undo, a single table and an extraction differ.
+"""How a restore, a rehearsal, an undo, a refill, a single table and an extraction differ.
 
 They share the planner and the steps. A step never asks which command is running: it asks the plan's policies what has
 to happen. ``decide_policies`` is the only place that connects the two.
@@ -15,6 +15,7 @@ class Operation(StrEnum):
 
     RESTORE = auto()
     UNDO = auto()
+    REFILL = auto()
     TABLE = auto()
     EXTRACT = auto()
 
@@ -67,6 +68,8 @@ def decide_policies(operation: Operation, *, expires: bool) -> Policies:
             return Policies()
         case Operation.UNDO:
             return Policies(existing_data=ExistingData.SWAP, searches_for_deleted=True, creates_unused_roles=False)
+        case Operation.REFILL:
+            return Policies(existing_data=ExistingData.SWAP)
         case Operation.TABLE:
             return Policies(keeps_journal=False)
         case Operation.EXTRACT:

@@ -17,6 +17,7 @@ from drkit.common.values import Ref, Timestamp, Value
 from drkit.config.model import Config
 from drkit.config.sections import Target
 from drkit.steps.policies import Operation, Policies, decide_policies
+from drkit.steps.refill import REFILL_TARGET, Refill
 
 LATEST = "latest"
 FROM_BACKUP = "backup"
@@ -107,6 +108,9 @@ class RestoreRequest(Value):
     is_before_loss: bool = False
     """``at`` is not the user's: it is when a lost namespace or Cluster was created again. The WAL may end earlier."""
 
+    refill: Refill | None = None
+    """The cluster that the user's own tools have rebuilt, once a refill has looked at it."""
+
     @property
     def policies(self) -> Policies:
         return decide_policies(self.operation, expires=self.expires is not None)
@@ -116,6 +120,11 @@ class RestoreRequest(Value):
         """Whether what was added since the backup is deleted. drkit deletes only what it has saved."""
         is_entire_source = not self.paths or self.is_revert
         return self.policies.swaps_live_data and is_entire_source and not (self.keep_added or self.no_save)
+
+    @property
+    def kept_sources(self) -> set[str]:
+        """The sources that a refill does not load, because the user prefers the data that the cluster has."""
+        return set(self.refill.used_data) if self.refill and self.volumes == KEEP_EXISTING else set()
 
     @property
     def has_plan_options(self) -> bool:
@@ -140,6 +149,10 @@ class RestoreRequest(Value):
             return config.live_target
         return config.all_targets[self.target]
 
+    def as_refill(self) -> RestoreRequest:
+        """Return the user's options as those of a refill."""
+        return self.replace(operation=Operation.REFILL, target=REFILL_TARGET)
+
     def renamed(self, name: Ref) -> Ref:
         """Return the name that an object of the backup gets in the target."""
         return Ref(dict(self.namespaces).get(name.namespace, name.namespace), name.name)
@@ -152,6 +165,7 @@ class RestoreRequest(Value):
             switch_off=self.switch_off or later.switch_off,
             strict=later.strict or (self.strict and not later.allow_data_loss),
             allow_data_loss=self.allow_data_loss or later.allow_data_loss,
+            no_save=self.no_save or later.no_save,
             give_up=(*self.give_up, *later.give_up),
             accept_failures=later.allow_data_loss,
         )

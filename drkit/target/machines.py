@@ -30,6 +30,7 @@ from drkit.providers.base import SSH_PORT, ProvisionedMachine
 from drkit.providers.naming import original_name
 from drkit.steps.base import RestoreContext
 from drkit.steps.plan_contents import PlannedMachine, Role
+from drkit.steps.refill import Refill
 from drkit.steps.restore_journal import RestoreHistory, read_history
 from drkit.steps.restore_summaries import journal_paths, read_summaries
 from drkit.steps.results import StepResult
@@ -80,9 +81,30 @@ class CreatedMachine(StepResult):
 
     @staticmethod
     def all_of(history: RestoreHistory) -> dict[PlannedMachine, CreatedMachine]:
-        """Return the machines that a restore has provisioned, starting with the first k3s server."""
+        """Return the machines that a restore has provisioned or refilled, starting with the first k3s server."""
+        if refill := history.plan.request.refill:
+            return _machines_of(refill)
+
         results = {machine: history.results.get(machine_step_id(machine.name)) for machine in history.plan.all_machines}
         return {machine: result for machine, result in results.items() if isinstance(result, CreatedMachine)}
+
+
+def _machines_of(refill: Refill) -> dict[PlannedMachine, CreatedMachine]:
+    old_nodes = {new: old for old, new in refill.successors.items()}
+
+    machines = {}
+    for node in refill.nodes:
+        role: Role = "server" if node.is_server else "agent"
+        planned = PlannedMachine(name=node.name, role=role, old_node=old_nodes.get(node.name, ""))
+
+        # A node could report the address of another one, and must not get its key trusted there.
+        foreign = {address for other in refill.nodes if other != node for address in (other.address, *other.ips)}
+        own_ips = tuple(ip for ip in node.ips if ip not in foreign)
+
+        server = ProvisionedMachine(node.name, node.name, node.address, host_keys=node.host_keys)
+        machines[planned] = CreatedMachine(server=server, node=NewNode(node.name, role, own_ips))
+
+    return machines
 
 
 def machine_step_id(machine: str) -> str:
@@ -157,6 +179,9 @@ class TargetMachines:
 
     def successors(self) -> dict[str, str]:
         """Return the name of the new node that replaces each old one, as in ``{"k3s-w1": "k3s-w1-r3fa9c2"}``."""
+        if refill := self._context.request.refill:
+            return refill.successors
+
         successors = {}
         for name, new_node in self.node_names().items():
             if old_node := self.planned[name].old_node:

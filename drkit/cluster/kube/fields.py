@@ -60,6 +60,17 @@ def strings(obj: Any, *path: str) -> dict[str, str]:
     return {key: value for key, value in mapping(obj, *path).items() if isinstance(value, str)}
 
 
+def all_texts(value: object) -> Iterator[str]:
+    """Yield the strings in a part of an object, at any depth."""
+    if isinstance(value, str):
+        yield value
+    elif isinstance(value, dict):
+        yield from all_texts(list(value.values()))
+    elif isinstance(value, list):
+        for element in value:
+            yield from all_texts(element)
+
+
 def condition(obj: Any, kind: str) -> dict[str, Any]:
     """Return the status condition of a type such as ``Ready``, or an empty mapping."""
     conditions = items(obj, "status", "conditions")

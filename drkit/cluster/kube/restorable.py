@@ -328,13 +328,13 @@ def _skip_lease(obj: Object, metadata: Mapping[str, Any]) -> str:
         return ""
 
     # A chart ships a Lease if its controller is not allowed to create one, so such a Lease must be restored.
-    if _is_declared(metadata) and metadata.get("namespace") != "kube-node-lease":
+    if is_declared(metadata) and metadata.get("namespace") != "kube-node-lease":
         return ""
 
     return SkipRule.NODE_STATE
 
 
-def _is_declared(metadata: Mapping[str, Any]) -> bool:
+def is_declared(metadata: Mapping[str, Any]) -> bool:
     """Return whether kubectl, Helm or server-side apply has written the object."""
     if _LAST_APPLIED in fields.mapping(metadata, "annotations"):
         return True

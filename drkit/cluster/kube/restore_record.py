@@ -24,13 +24,19 @@ def query_restore_id(kube: KubeClient) -> str:
         KubeUnreachable: the API does not respond.
         KubeRefused: the API returns an error.
     """
+    return query_restore_record(kube).get("restore", "")
+
+
+def query_restore_record(kube: KubeClient) -> dict[str, str]:
+    """Return the data of the ConfigMap, which is empty if there is none. Raises as ``query_restore_id`` does."""
     # The account for backups may list ConfigMaps, but not get one.
     response = kube.get(f"/api/v1/namespaces/kube-system/configmaps?fieldSelector=metadata.name%3D{RESTORE_RECORD}")
 
     config_maps = fields.items(response, "items")
     if not config_maps:
-        return ""
-    return fields.text(config_maps[0], "data", "restore")
+        return {}
+
+    return fields.strings(config_maps[0], "data")
 
 
 def read_restore_id(kube: KubeClient) -> str:

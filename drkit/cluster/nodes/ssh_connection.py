@@ -280,7 +280,8 @@ def _check_host_key(
     if trusted:
         hint += "; a changed key can be an attack"
 
-    raise NodeUnreachable("\n".join(lines), hint, final=True)
+    offered_key = host_keys.HostKey(hop.host, offered.get_name(), offered.get_base64())
+    raise host_keys.UntrustedHostKey("\n".join(lines), hint, offered_key)
 
 
 def _authenticate(hop: _Hop, transport: _Transport, key_file: Path | None) -> None:

@@ -45,6 +45,7 @@ from drkit.setup.adoption.stale_settings import find_stale_settings
 from drkit.setup.adoption.switch_config import switch_config
 from drkit.setup.lock import lock_setup
 from drkit.setup.start_jobs import start_jobs
+from drkit.steps.refill import REFILL_TARGET
 from drkit.steps.restore_journal import RestoreHistory, open_journal, read_history
 from drkit.vault.points.archive_names import slug
 from drkit.vault.site import Site, open_site
@@ -76,7 +77,8 @@ def adopt_cluster(file: Path, identity: Identity | None, reporter: Reporter) -> 
     conflicting = find_conflicting(restores)
     if conflicting and not conflicting.finished:
         target = conflicting.plan.target
-        raise PreflightFailed(f"the restore to {target} is unfinished", f"drkit restore --to {target} --resume")
+        option = "--kubeconfig FILE" if target == REFILL_TARGET else f"--to {target}"
+        raise PreflightFailed(f"the restore to {target} is unfinished", f"drkit restore {option} --resume")
 
     restore = find_adoptable(config, restores) or find_database_restore(config, restores)
     if restore is None:

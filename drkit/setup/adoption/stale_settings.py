@@ -40,7 +40,7 @@ def find_stale_settings(config: Config, file: Path, history: RestoreHistory) -> 
     if target.datastore_endpoint or target.databases or uses_existing_machines:
         yield _warning(f"targets.{name} is now in use", "give it unused machines or databases for the next disaster")
 
-    if history.plan.machines:  # empty if only databases were restored
+    if CreatedMachine.all_of(history):  # empty if only databases were restored
         yield from _check_other_config(config, file, history)
         yield from _check_tokens(config, target, history)
 

@@ -56,7 +56,7 @@ def switch_config(file: Path, history: RestoreHistory) -> None:
 
         if config.cluster.restored_by == history.restore_id:
             _log.info("keeping the cluster's settings: they were switched to restore %s before", history.restore_id)
-        elif history.plan.machines:  # empty if only databases were restored
+        elif CreatedMachine.all_of(history):  # empty if only databases were restored
             changes = _Switch(file, config, history).prepare()
 
             previous = loader.read_settings(loader.read_config_text(file), changes)

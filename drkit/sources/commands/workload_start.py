@@ -14,7 +14,7 @@ from drkit.cluster.kube.api import Object, get_if_exists
 from drkit.common.errors import PreflightFailed, PrerequisiteRefused, SourceFailed
 from drkit.common.values import Ref
 from drkit.common.waiting import poll
-from drkit.sources.commands.workload_pod import find_workloads, workload_paths
+from drkit.sources.commands.workload_pod import find_workloads, list_running_pods, workload_paths
 from drkit.sources.objects.gate.cluster_pods import expected_pods
 from drkit.sources.objects.gate.data_users import claims_of
 from drkit.sources.objects.gate.keeper import gatekeeper
@@ -55,13 +55,16 @@ def name_loading_volume(call: StepCall, workload: Ref, claims: Collection[str]) 
 
 
 def exists_before_undo(context: RestoreContext, workload: Ref, claims: Collection[str]) -> bool:
-    """Return whether the live cluster has the workload.
+    """Return whether the live cluster has the workload. In a refill, it must also run.
 
     Raises:
         PreflightFailed: it is missing, and the plan does not create it or would overwrite data that cannot be saved.
     """
     live = context.shared(LiveObjects)
     namespace = workload.namespace
+    if context.request.refill:  # a server that waits for a missing Secret has never had any data
+        return bool(list_running_pods(live.api, workload))
+
     if any(find_workloads(workload, partial(live.get, namespace))):
         return True
 
@@ -104,12 +107,13 @@ def let_workload_start(call: StepCall, workload: Ref, claims: Collection[str]) -
 
 def require_own_storage(pod: Object, data_volumes: Collection[str], plan: RestorePlan) -> None:
     """Keep a restored workload from overwriting the original's data, which is newer and may be in use."""
-    if is_original(pod, plan):
+    is_new_cluster = plan.mode.is_rebuild or plan.request.refill
+    if is_original(pod, plan) and not is_new_cluster:
         return  # the user has confirmed that the original is overwritten
 
     # A volume of these types names its storage in the pod's spec, which both workloads have in common.
     shared_types = set(_NETWORK_STORAGE)
-    if plan.mode is RestoreMode.PARTIAL:
+    if not is_new_cluster:
         shared_types.add("hostPath")  # they also have the same nodes
 
     for volume in fields.items(pod, "spec", "volumes"):

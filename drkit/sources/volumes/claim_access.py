@@ -177,6 +177,13 @@ class ClaimAccess:
             with process.cleaning_up():
                 self._delete_pod(pod_name)
 
+    def find_directory(self, preferred_node: str) -> VolumeDirectory | None:
+        """Return the claim's directory, or None if a pod would have to mount it first. Nothing is changed."""
+        claim, location = self.read()
+        if location is None:
+            return self._find_mount(self.workload_pods(), claim, writable=False)
+        return VolumeDirectory(node=self._node(self.node_name(preferred_node)), path=location.path)
+
     def workload_pods(self) -> list[Object]:
         """Return the user's pods that mount the claim, are on a node, and are not ending."""
         return [pod for pod in self._pods() if _is_active(pod) and not _is_mount_pod(pod)]

@@ -38,7 +38,17 @@ class RestoreHostPath(MergeFiles):
     def data_location(self, context: RestoreContext) -> DataLocation:  # noqa: ARG002 - the path is a field
         return DataLocation(claims=(self.claim,), host_path=self.path)
 
+    def live_source(self, context: RestoreContext) -> str:
+        refill = context.request.refill
+        name, _, old_node = self.source.partition("@")  # a path that several nodes have is named after its node
+        return f"{name}@{refill.host_path_nodes[self.source]}" if refill and old_node else self.source
+
     def list_changes(self, context: RestoreContext) -> Iterator[PlannedChange]:
+        refill = context.request.refill
+        if refill and self.source in refill.empty_host_paths:
+            yield PlannedChange(f"restore {self.files} into {self.path} on {refill.host_path_nodes[self.source]}")
+            return
+
         # Without its pods, a backup cannot tell which node's directory this is.
         yield self.describe_overwrite(context, needs_pods=True)
 
@@ -47,7 +57,8 @@ class RestoreHostPath(MergeFiles):
         details = VolumeDetails.of(call.source)
         nodes = inventory.list_nodes(admin_api(call))
         successor = call.context.shared(TargetMachines).successors().get(details.node, details.node)
-        node_name = choose_node(nodes, successor)
+        refill = call.context.request.refill
+        node_name = refill.host_path_nodes[self.source] if refill else choose_node(nodes, successor)
 
         with ExitStack() as connections:
             node = connect_target_node(node_name, call, connections)

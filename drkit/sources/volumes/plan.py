@@ -21,13 +21,21 @@ from drkit.interfaces.restorer import Contents, Restorer
 from drkit.sources.objects.gate.rebuild_steps import plan_early_release
 from drkit.sources.volumes.claims import HOST_PATH_PREFIX
 from drkit.sources.volumes.details import VolumeDetails
-from drkit.sources.volumes.dumped_files import is_all_left_to_dumps, paths_left_to_dumps, prefer_files_where_better
+from drkit.sources.volumes.dumped_files import (
+    is_all_left_to_dumps,
+    keep_existing_data,
+    paths_left_to_dumps,
+    prefer_files_where_better,
+)
 from drkit.sources.volumes.files import is_within, list_volume_files, unpack_files
 from drkit.sources.volumes.host_path_step import RestoreHostPath
 from drkit.sources.volumes.steps import LoadVolume, MergeFiles, ReattachVolumes
 from drkit.sources.volumes.storage_classes import check_storage
+from drkit.sources.volumes.survey import survey_volumes
 from drkit.sources.volumes.survivors import HETZNER_DRIVER, USE_BACKUP_HINT, OldVolumes
+from drkit.steps.base import RestoreContext
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
+from drkit.steps.refill import Refill
 from drkit.steps.request import FROM_BACKUP, RestoreRequest
 from drkit.target.infrastructure import HETZNER
 from drkit.vault.base import Vault
@@ -42,7 +50,11 @@ class VolumeRestorer(Restorer):
 
     unpacks = True
 
+    def survey(self, context: RestoreContext, refill: Refill) -> Refill:
+        return survey_volumes(context, refill)
+
     def narrow(self, draft: PlanDraft) -> None:
+        keep_existing_data(draft)
         prefer_files_where_better(draft)
 
     def plan(self, draft: PlanDraft) -> None:
@@ -151,6 +163,10 @@ def _plan_host_path(draft: PlanDraft, source: SourceEntry, name: Ref) -> None:
         draft.skip(source.name, "a copy in another namespace shares this hostPath with the original")
         return
 
+    if other := _find_rival(draft, source):
+        draft.skip(source.name, f"the cluster has fewer nodes than before, and {other} gets this directory")
+        return
+
     _warn_of_torn_files(draft, source)
     leave_out = paths_left_to_dumps(draft, source)
 
@@ -162,6 +178,19 @@ def _plan_host_path(draft: PlanDraft, source: SourceEntry, name: Ref) -> None:
     paths = draft.request.paths
     step = RestoreHostPath(source=source.name, claim=target_name, path=path, paths=paths, leave_out=leave_out)
     _plan_merge(draft, RestorePhase.DATA, source, step)
+
+
+def _find_rival(draft: PlanDraft, source: SourceEntry) -> str:
+    """Return a planned source that a refill restores from another old node into the same directory, if any."""
+    nodes = draft.request.refill.host_path_nodes if draft.request.refill else {}
+    details = VolumeDetails.of(source)
+
+    for name in sorted(nodes.keys() & draft.used_sources):
+        other = VolumeDetails.of(draft.sources[name])
+        if nodes[name] == nodes[source.name] and other.path == details.path and other.node != details.node:
+            return name
+
+    return ""
 
 
 def _warn_of_torn_files(draft: PlanDraft, source: SourceEntry) -> None:

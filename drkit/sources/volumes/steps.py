@@ -101,8 +101,9 @@ class _ClaimStep(Step):
                 _bind_claim(api, self.claim, preferred_node)
                 directory = mount.enter_context(access.open(writable=True, preferred_node=preferred_node))
 
-            # Only a rebuild has planned machines. Its new nodes have no directory for a static local volume yet.
-            if machines.planned and not directory.is_mount:
+            # New nodes have no directory for a static local volume yet.
+            has_new_nodes = machines.planned or call.context.request.refill
+            if has_new_nodes and not directory.is_mount:
                 directory.node.pipe(["mkdir", "-m", "0777", "-p", "--", directory.path], (), size=0)
 
             require_disk(directory)
@@ -210,6 +211,10 @@ class MergeFiles(_ClaimStep):
     def files(self) -> str:
         return ", ".join(self.paths) or "all files"
 
+    def live_source(self, context: RestoreContext) -> str:  # noqa: ARG002 - a subclass needs it
+        """Return the name under which an undo saves the files that this step overwrites."""
+        return self.source
+
     def describe(self) -> str:
         return f"restore {self.files} into the volume; read them back"
 
@@ -240,7 +245,7 @@ class MergeFiles(_ClaimStep):
         """Return the change to an existing volume. With ``needs_pods``, it can be saved only while its pods run."""
         effect = "added files are deleted" if context.request.deletes_added else "added files stay"
         description = f"overwrite {self.files} in volume {self.claim}; {effect}"
-        return PlannedChange(description, overwrites=self.source, needs_pods=needs_pods)
+        return PlannedChange(description, overwrites=self.live_source(context), needs_pods=needs_pods)
 
     def _is_found_by_pods(self, api: KubeApi) -> bool:
         """Return whether only its pods show where the volume is: a hostPath that may be on any of several nodes."""
@@ -265,7 +270,8 @@ class MergeFiles(_ClaimStep):
         request = call.context.request
 
         # What the save has left out or could not read must not be deleted.
-        saved = call.context.shared(saved_sources).get(self.source) if request.deletes_added else None
+        live_source = self.live_source(call.context)
+        saved = call.context.shared(saved_sources).get(live_source) if request.deletes_added else None
         is_saved = saved is not None and saved.ok
         unsaved_patterns = VolumeDetails.of(saved).exclude if saved else []
 

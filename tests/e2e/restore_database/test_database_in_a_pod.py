@@ -38,7 +38,7 @@ from tests.support.kube.database_servers import (
     run_sql,
     sql_server,
 )
-from tests.support.lab.planes import Plane
+from tests.support.lab.planes import Plane, plane
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.hours
@@ -361,3 +361,30 @@ def test_init_undo_and_a_killed_undo(
     drkit(*UNDO, "--point", min(re.findall(r"from before it, revert with --point (\S+)", output)))
     assert read() == "oops"
     drkit("status")
+
+
+@pytest.mark.parametrize("image", ["postgres"])
+def test_refill_brings_the_generated_password_back(
+    sql: Callable[[str], str], cluster: Plane, pod: CommandPod, image: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    Path(pod.env["PGDATA"], "pg_hba.conf").write_text("local all all md5\nhost all all 127.0.0.1/32 md5\n")
+    sql("select pg_reload_conf()")
+    sql("create table note as select 'good' as body")
+    set_secret(cluster, "db", password=PASSWORD)
+    deploy(cluster, image)
+    set_up(pod, monkeypatch, image)
+
+    # The same server plays the new one, with the tables of a first start and another password.
+    sql("truncate note; alter role app password 'generated-again'")
+    pod.env["POSTGRES_PASSWORD"] = "generated-again"
+
+    with plane() as rebuilt:
+        status = {"addresses": [{"type": "InternalIP", "address": "127.0.0.1"}]}
+        rebuilt.api.create("/api/v1/nodes", {"metadata": {"name": "k3s-w1"}, "status": status})
+        set_secret(rebuilt, "db", password="generated-again")
+        deploy(rebuilt, image)
+
+        drkit("restore", f"--kubeconfig={rebuilt.running.kubeconfig}", "--confirm=k3s", "--no-adopt")
+        assert secret_values(rebuilt.api.get("/api/v1/namespaces/default/secrets/db")) == {"password": PASSWORD}
+
+    assert run_psql(pod, "table note", password=PASSWORD) == "good"

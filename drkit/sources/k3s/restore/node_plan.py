@@ -96,6 +96,10 @@ class TopologyRestorer(Restorer):
     def plan(self, draft: PlanDraft) -> None:
         draft.used_sources += [source.name for source in draft.of_kind("topology")]
 
+    def complete_partial(self, draft: PlanDraft) -> None:
+        if draft.request.refill:  # each attempt checks that the old nodes are dead
+            self.plan(draft)
+
     def read_topology(self, vaults: Mapping[str, Vault], source: SourceEntry) -> ClusterTopology:
         return cast("ClusterTopology", read_json_archive(vaults, source))
 

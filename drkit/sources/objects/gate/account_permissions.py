@@ -46,6 +46,17 @@ DRAINS_NODES: Final[Ability] = {
     "verbs": {"*", "create"},
 }
 """An autoscaler, a descheduler, and what upgrades or reboots nodes."""
+SETS_UP_NODES: Final[Ability] = {
+    "apiGroups": {"*", ""},
+    "resources": {"nodes", "nodes/status"},
+    "verbs": {"*", "update", "patch"},
+}
+"""A network plugin, a cloud controller, and what upgrades nodes."""
+GENERATES_SECRETS: Final[Ability] = {
+    "apiGroups": {"*", ""},
+    "resources": {"secrets"},
+    "verbs": {"*", "create"},
+}
 ROUTES_TRAFFIC: Final[Ability] = {
     "apiGroups": {"networking.k8s.io", "gateway.networking.k8s.io"},
     "resources": {"ingresses/status", "gateways/status"},

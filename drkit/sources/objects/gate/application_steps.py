@@ -18,6 +18,8 @@ from drkit.cluster.kube.api import KubeApi, Object, get_if_exists
 from drkit.common.values import Ref
 from drkit.common.waiting import poll
 from drkit.config.health_section import HealthUrl
+from drkit.sources.k3s.restore.stale_objects import SECRETS
+from drkit.sources.objects.gate.account_permissions import GENERATES_SECRETS, accounts_with, service_account
 from drkit.sources.objects.gate.cluster_pods import (
     PODS,
     WORKLOAD_KINDS,
@@ -31,6 +33,7 @@ from drkit.sources.objects.gate.cluster_pods import (
 from drkit.sources.objects.gate.data_users import claims_of, find_data_users, is_part_of_database
 from drkit.sources.objects.gate.database_clients import config_selectors
 from drkit.sources.objects.gate.model import AwaitedData
+from drkit.sources.objects.refill.inventory import is_generated_key
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects
 from drkit.sources.objects.restore.readiness import unready_reason
 from drkit.sources.objects.restore.running_cluster import Difference, find_differences, find_final_differences
@@ -91,11 +94,25 @@ class FindSettingsReaders(Step):
 
 def _find_readers(context: RestoreContext, differences: Iterable[Difference]) -> list[Object]:
     reverted = {difference.entry.selector for difference in differences if difference.live}
-    pods = ClusterPods(context.shared(LiveObjects).api).existing()
+    cluster = ClusterPods(context.shared(LiveObjects).api)
+    key_holders = _find_key_holders(context, cluster)
 
     # CloudNativePG reloads the settings of its own pods.
-    running = [pod for pod in pods if is_on_node(pod) and not is_part_of_database(pod)]
-    return [pod for pod in running if not reverted.isdisjoint(config_selectors(pod))]
+    running = [pod for pod in cluster.existing() if is_on_node(pod) and not is_part_of_database(pod)]
+    return [pod for pod in running if reverted & config_selectors(pod) or service_account(pod) in key_holders]
+
+
+def _find_key_holders(context: RestoreContext, cluster: ClusterPods) -> set[Ref]:
+    """Return the accounts that may have generated the keys of a refill. sealed-secrets lists them when it starts."""
+    if not context.request.refill:
+        return set()
+
+    objects = context.shared(BackedUpObjects).load()
+    secrets = [objects.load_raw(entry) for entry in objects.entries if entry.kind.kind == SECRETS.kind]
+    namespaces = {fields.namespace(secret) for secret in secrets if is_generated_key(secret)}
+
+    accounts = accounts_with(GENERATES_SECRETS, cluster, namespaces)
+    return {account for account in accounts if account.namespace in namespaces}
 
 
 class RestartedWorkloads(StepResult):
@@ -183,7 +200,8 @@ class CheckApplications(Step):
                 retry=f"kubectl logs -n {workload.namespace} {workload.name.lower()}",
             )
 
-        if not unready:
+        has_traffic = not call.context.request.refill
+        if has_traffic and not unready:
             namespaces = {*call.context.plan.namespaces, *(workload.namespace for workload in workloads)}
             _check_sites(call, _sites_of(namespaces, call.context.config.health, read_routes(api)))
 

@@ -194,7 +194,7 @@ def _running_servers(context: RestoreContext, cluster: ClusterPods) -> tuple[Ref
 
 def _undo_command(context: RestoreContext) -> str:
     request = context.request
-    command = ["drkit", "undo", *request.only]
+    command = shlex.split(context.plan.command) if request.refill else ["drkit", "undo", *request.only]
 
     if request.at and not request.is_before_loss:
         command += ["--at", request.at.isoformat()]

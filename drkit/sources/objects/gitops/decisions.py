@@ -59,6 +59,8 @@ class GitState:
     waiting: Sequence[Object]
     """The live workloads whose pods wait for the restored data, and the objects that hold that data."""
     is_earlier_time: bool
+    follows_git: bool = False
+    """The restore changes nothing that Git declares, so no pause has to be held."""
 
     @property
     def reconcilers(self) -> Reconcilers:
@@ -100,7 +102,7 @@ def decide_pauses(state: GitState) -> dict[ObjectKey, str]:
 
 def _describe_hold(state: GitState, key: ObjectKey, changes: Sequence[ChangedObject]) -> str:
     """Return why a reconciler must not apply its newest revision to these objects, and what to do; empty if it may."""
-    if not changes or not _has_moved_on(state, key):
+    if state.follows_git or not changes or not _has_moved_on(state, key):
         return ""
 
     dropped = [change.key for change in changes if _was_dropped(state, key, change)]

@@ -272,6 +272,7 @@ def _read_state(context: RestoreContext) -> GitState:
         changes=list(_find_changes(context)) if uses_git else [],
         waiting=list(_find_waiting(context)),
         is_earlier_time=is_earlier_time(context.request),
+        follows_git=context.request.refill is not None,
     )
 
 

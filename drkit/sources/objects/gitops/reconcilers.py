@@ -35,7 +35,7 @@ APPLICATION: Final = ReconcilerKind("argoproj.io", "Application", "applications"
 APPLICATION_SET: Final = ReconcilerKind("argoproj.io", "ApplicationSet", "applicationsets")
 _KINDS: Final = {(kind.group, kind.kind): kind for kind in (KUSTOMIZATION, HELM_RELEASE, APPLICATION, APPLICATION_SET)}
 
-_TRACKING_ID: Final = "argocd.argoproj.io/tracking-id"
+TRACKING_ID: Final = "argocd.argoproj.io/tracking-id"
 _OWN_CLUSTER: Final = frozenset({"https://kubernetes.default.svc", "in-cluster"})
 """The address and the name by which Argo CD refers to the cluster in which it runs."""
 _MAX_LISTED: Final = 3
@@ -275,7 +275,7 @@ def _tracking_application(obj: Object) -> str:
 
     Argo CD ignores an annotation that names another object, as when an operator has copied it to a dependent.
     """
-    application, _, identity = fields.text(obj, "metadata", "annotations", _TRACKING_ID).partition(":")
+    application, _, identity = fields.text(obj, "metadata", "annotations", TRACKING_ID).partition(":")
     key = ObjectKey.of(obj)
     names_itself = identity.startswith(f"{key.group}/{key.kind}:") and identity.endswith(f"/{key.name}")
     return application if names_itself else ""

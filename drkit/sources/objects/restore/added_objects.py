@@ -196,7 +196,7 @@ def _keep_if_needed(
     for other in kept:
         if is_of_new_release and release in {helm_release(other.obj), _installed_release(other)}:
             reason = f"it belongs to the same Helm release as {other}"
-        elif item.kind.kind in _USED_BY_NAME and fields.name(item.obj) in _texts(other.obj.get("spec")):
+        elif item.kind.kind in _USED_BY_NAME and fields.name(item.obj) in fields.all_texts(other.obj.get("spec")):
             reason = f"{other} refers to it"
         elif _is_api_backend(other, api_backends) and selects(other.obj, item.obj):
             reason = f"the API server calls it through {other}"
@@ -225,17 +225,6 @@ def _installed_release(item: AddedObject) -> str:
     if (item.kind.group, item.kind.kind) not in _INSTALLERS:
         return ""
     return fields.text(item.obj, "spec", "releaseName") or fields.name(item.obj)
-
-
-def _texts(value: object) -> Iterator[str]:
-    """Yield the strings in a part of an object, at any depth."""
-    if isinstance(value, str):
-        yield value
-    elif isinstance(value, dict):
-        yield from _texts(list(value.values()))
-    elif isinstance(value, list):
-        for element in value:
-            yield from _texts(element)
 
 
 def _uid(obj: Object) -> str:

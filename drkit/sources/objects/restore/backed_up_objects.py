@@ -22,6 +22,7 @@ from drkit.sources.objects import partial_manifests, read_export
 from drkit.sources.objects.apply_order import TypedObject
 from drkit.sources.objects.details import ExportDetails
 from drkit.sources.objects.gitops.recreated import pause_recreated
+from drkit.sources.objects.refill.adapt import select_for_refill
 from drkit.sources.objects.restore.apply import Transform
 from drkit.sources.objects.restore.isolation import RehearsalFilter, find_backup_secrets
 from drkit.sources.objects.restore.namespace_copy import CopyFilter
@@ -36,6 +37,7 @@ from drkit.sources.objects.restore.selection import (
 from drkit.sources.volumes.storage_moves import storage_moves
 from drkit.steps.base import RestoreContext
 from drkit.steps.request import RestoreRequest
+from drkit.target.admin_api import AdminApi
 from drkit.target.live_objects import MissingFromBackup
 from drkit.target.machines import TargetMachines
 from drkit.vault.base import Vault
@@ -69,6 +71,9 @@ def selected_namespaces(request: RestoreRequest) -> list[str]:
 
 def entire_namespaces(request: RestoreRequest) -> list[str]:
     """Return the original names of the namespaces that are selected with all their objects, sorted."""
+    if request.refill:  # it selects only what Git and the installer do not have
+        return []
+
     selectors = map(parse_selector, object_selectors(request))
     return sorted({selector.entire_namespace for selector in selectors} - {""})
 
@@ -96,7 +101,8 @@ class BackedUpObjects:
         self._vaults = context.vaults
         self._sources = context.sources
         self._stack = context.stack
-
+        self._refill = context.request.refill
+        self._admin_api = context.shared(AdminApi) if self._refill else None
         self._selectors = tuple(map(parse_selector, object_selectors(context.request)))
         self.namespaces: Mapping[str, str] = dict(context.request.namespaces)
         """A map from old to new namespace names."""
@@ -182,6 +188,9 @@ class BackedUpObjects:
 
     def _read_selected(self) -> Iterator[TypedObject]:
         objects = read_objects(self._vaults, self.source, self.warnings.append)
+        if self._refill and self._admin_api:
+            return select_for_refill(objects, self._refill, self._admin_api.reader())
+
         if self._selectors:
             objects = self._select(objects)
         if self._is_copy:
@@ -227,7 +236,7 @@ def _target_filter(context: RestoreContext) -> Transform:
     successors = context.shared(TargetMachines).successors()  # the name of each new node, by the old one
 
     def move_to_new_nodes(obj: Object) -> Object:
-        if successors and is_cni_object(obj):
+        if successors and is_cni_object(obj) and not context.request.refill:
             replace_network = context.shared(NodeSetups).rebuild_settings().replace_network
             return with_cni_patch(obj, replace_network, context.restore_id)
         return stale_objects.move_static_volume(obj, successors=successors)

@@ -50,7 +50,7 @@ def parse_k3s_components(addons: Iterable[Object], charts: Iterable[Object]) -> 
     """Collect the components from Addon and HelmChart objects."""
     return K3sComponents(
         addons=frozenset(fields.namespaced_name(addon) for addon in addons),
-        releases=frozenset(_release_name(chart) for chart in charts if is_packaged_chart(chart)),
+        releases=frozenset(chart_release(chart) for chart in charts if is_packaged_chart(chart)),
     )
 
 
@@ -116,9 +116,14 @@ def _is_k3s(entry: Object, live: Object) -> bool:
     return has_node or any(_wrangler_owner(annotations, kind) for kind in ("Addon", "HelmChart"))
 
 
+def is_release_record(obj: Object) -> bool:
+    """Return whether the object is a Secret in which Helm stores a revision of a release."""
+    return obj.get("type") == _HELM_RELEASE_TYPE
+
+
 def helm_release(obj: Object) -> str:
     """Return the name of the Helm release that an object belongs to or stores, or an empty string."""
-    if obj.get("type") == _HELM_RELEASE_TYPE:
+    if is_release_record(obj):
         return fields.labels(obj).get("name", "")
     return fields.text(obj, "metadata", "annotations", "meta.helm.sh/release-name")
 
@@ -155,7 +160,7 @@ def _belongs_to_release(desired: Object, annotations: Mapping[str, Any], compone
 
     # The Secret that stores a release names it in a label.
     release = (fields.namespace(desired), fields.labels(desired).get("name", ""))
-    return desired.get("type") == _HELM_RELEASE_TYPE and release in components.releases
+    return is_release_record(desired) and release in components.releases
 
 
 def _annotated_name(annotations: Mapping[str, Any], prefix: str) -> NamespacedName:
@@ -164,6 +169,7 @@ def _annotated_name(annotations: Mapping[str, Any], prefix: str) -> NamespacedNa
     return namespace, name
 
 
-def _release_name(chart: Object) -> NamespacedName:
+def chart_release(chart: Object) -> NamespacedName:
+    """Return the namespace and the name of the release that a HelmChart installs."""
     namespace = fields.text(chart, "spec", "targetNamespace") or fields.namespace(chart)
     return namespace, fields.name(chart)

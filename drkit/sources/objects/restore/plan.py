@@ -23,6 +23,8 @@ from drkit.sources.objects import partial_manifests, read_export
 from drkit.sources.objects.details import ExportDetails
 from drkit.sources.objects.export import manifest_path
 from drkit.sources.objects.gitops.plan import plan_for_rebuild, plan_for_running_cluster
+from drkit.sources.objects.refill.steps import plan_record
+from drkit.sources.objects.refill.survey import survey_objects
 from drkit.sources.objects.restore.backed_up_objects import (
     entire_namespaces,
     object_selectors,
@@ -41,7 +43,9 @@ from drkit.sources.objects.restore.steps import (
     VerifyObjects,
 )
 from drkit.sources.volumes.survivors import OldVolumes
+from drkit.steps.base import RestoreContext
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
+from drkit.steps.refill import Refill
 from drkit.steps.request import RestoreMode, RestoreRequest
 from drkit.vault.base import Vault
 from drkit.vault.points.archive_reader import open_checked
@@ -56,7 +60,13 @@ class ObjectRestorer(Restorer):
     describes_cluster = True
     unpacks = True
 
+    def survey(self, context: RestoreContext, refill: Refill) -> Refill:
+        return survey_objects(context, refill)
+
     def plan(self, draft: PlanDraft) -> None:
+        if draft.request.refill:
+            plan_record(draft)
+
         if draft.mode is not RestoreMode.ETCD:
             if draft.mode.is_rebuild:
                 draft.add(RestorePhase.OBJECTS, ApplyManifests())
@@ -157,6 +167,9 @@ def _plan_selected_objects(draft: PlanDraft) -> None:
         draft.namespaces.append(new_names.get(namespace, namespace))
 
     names = [str(selector).removeprefix(f"{MANIFESTS_SOURCE}/") for selector in selectors]
+    if draft.request.refill:
+        names = ["what Git and the installer do not have"]
+
     apply_step = ApplySelectedObjects(objects=", ".join(names))
     if not draft.policies.swaps_live_data:
         draft.add(RestorePhase.OBJECTS, apply_step)

@@ -83,8 +83,7 @@ class ObjectEntry:
     @property
     def selector(self) -> str:
         """The ``--only`` argument that selects this object, such as ``manifests/shop/deployments.apps/web``."""
-        kind = f"{self.kind.plural}.{self.kind.group}".rstrip(".")
-        return str(ObjectSelector(self.namespace or NO_NAMESPACE, kind, self.name))
+        return object_selector(self.kind, self.namespace, self.name)
 
     @property
     def path(self) -> str:
@@ -330,6 +329,12 @@ class ObjectSelector:
         if self.namespace == NO_NAMESPACE:
             return not namespace
         return namespace == self.namespace
+
+
+def object_selector(kind: Resource, namespace: str, name: str) -> str:
+    """Return the ``--only`` argument that selects one object. The namespace of a cluster-scoped one is empty."""
+    full_kind = f"{kind.plural}.{kind.group}".rstrip(".")
+    return str(ObjectSelector(namespace or NO_NAMESPACE, full_kind, name))
 
 
 def parse_selector(text: str) -> ObjectSelector:

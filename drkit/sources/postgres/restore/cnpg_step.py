@@ -14,19 +14,21 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Final
 
+from drkit.cluster import cnpg
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object, get_if_exists
 from drkit.cluster.kube.api_errors import DENIALS
 from drkit.cluster.views.postgres import CLUSTER_LABEL
-from drkit.common.errors import KubeRefused, PreflightFailed, PrerequisiteRefused
+from drkit.common.errors import KubeRefused, PreflightFailed, PrerequisiteRefused, RestoreFailed
 from drkit.common.values import Ref
+from drkit.common.waiting import NotReady, wait_for
 from drkit.sources.k3s.restore.stale_objects import CLUSTERS, POOLERS, SECRETS
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects, admission_filter
 from drkit.sources.objects.restore.refused_objects import refusal_lookup
-from drkit.sources.objects.restore.selection import MANIFESTS_SOURCE, ObjectEntry
+from drkit.sources.objects.restore.selection import MANIFESTS_SOURCE, ObjectEntry, object_selector
 from drkit.sources.objects.restore.steps import by_selector, try_apply
 from drkit.sources.postgres.restore.cnpg_clone import create_or_clone
-from drkit.sources.postgres.restore.cnpg_recreate import is_created_by
+from drkit.sources.postgres.restore.cnpg_recreate import PRIMARY_TIMEOUT_SECONDS, is_created_by
 from drkit.sources.postgres.restore.cnpg_spec import ReplacementCluster, build_replacement, find_incompatibilities
 from drkit.sources.postgres.restore.database_steps import CreatedCluster, planned_databases, planned_loads
 from drkit.sources.volumes.storage_waits import awaiting_storage
@@ -64,6 +66,11 @@ class RecreateCluster(Step):
     def sources_at_stake(self, plan: RestorePlan) -> tuple[str, ...]:
         return tuple(load.source for load in planned_loads(plan, self.cluster))
 
+    def is_deployed(self, context: RestoreContext) -> bool:
+        """Return whether a refill has found the Cluster, and so does not take it from the backup."""
+        refill = context.request.refill
+        return refill is not None and object_selector(CLUSTERS, *self.cluster) not in (refill.objects or ())
+
     @classmethod
     def check(cls, context: RestoreContext) -> None:
         if MANIFESTS_SOURCE not in context.sources:
@@ -71,7 +78,7 @@ class RecreateCluster(Step):
 
         problems = []
         for step in context.plan.steps_of(cls):
-            if step.is_only_for(context.request.give_up, context.plan):
+            if step.is_only_for(context.request.give_up, context.plan) or step.is_deployed(context):
                 continue
 
             cluster = step.cluster
@@ -86,6 +93,10 @@ class RecreateCluster(Step):
             )
 
     def run(self, call: StepCall) -> CreatedCluster:
+        if self.is_deployed(call.context):
+            self._wait_for_primary(call)
+            return CreatedCluster(cluster=self.cluster, skipped=True)
+
         if call.context.plan.mode is RestoreMode.ETCD:
             return self._create(call, None)  # the replacement was recorded when the old Cluster was removed
 
@@ -98,6 +109,20 @@ class RecreateCluster(Step):
 
         created = self._create(call, self._build_replacement(call))
         return created.replace(refused=by_selector(self._create_poolers(call)))
+
+    def _wait_for_primary(self, call: StepCall) -> None:
+        def check_primary() -> None:
+            primary = cnpg.current_primary(admin_api(call), self.cluster)
+            if isinstance(primary, str):  # the reason why there is no primary
+                raise NotReady(primary)
+
+        namespace, name = self.cluster
+        hint = f"inspect it: kubectl describe clusters.postgresql.cnpg.io -n {namespace} {name}"
+        with awaiting_storage(admin_api(call), call.context, namespace, self._is_own_claim):
+            wait_for(str(self.cluster), check_primary, seconds=PRIMARY_TIMEOUT_SECONDS, error=RestoreFailed, hint=hint)
+
+    def _is_own_claim(self, claim: Object) -> bool:
+        return fields.labels(claim).get(CLUSTER_LABEL) == self.cluster.name
 
     def _build_replacement(self, call: StepCall) -> ReplacementCluster:
         context = call.context
@@ -123,11 +148,8 @@ class RecreateCluster(Step):
                 f"Cluster {self.cluster}: its CRD or namespace was refused: {reason}", _CREATE_HINT
             )
 
-        def is_own(claim: Object) -> bool:
-            return fields.labels(claim).get(CLUSTER_LABEL) == self.cluster.name
-
         try:
-            with awaiting_storage(api, call.context, self.cluster.namespace, is_own):
+            with awaiting_storage(api, call.context, self.cluster.namespace, self._is_own_claim):
                 cloned = create_or_clone(api, call, self.cluster, replacement)
         except KubeRefused as error:
             if error.status in DENIALS:

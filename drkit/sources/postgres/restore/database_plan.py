@@ -33,12 +33,15 @@ from drkit.sources.postgres.restore.database_steps import (
     other_name,
 )
 from drkit.sources.postgres.restore.pod_steps import DropAddedDatabases, StartServer
+from drkit.sources.postgres.restore.survey import survey_databases
 from drkit.sources.postgres.restore.table_step import RestoreTable
 from drkit.sources.postgres.restore.target_database import match_database
 from drkit.sources.volumes.survivors import USE_BACKUP_HINT, OldVolumes, is_recovered_from_wal, wants_newest_data
+from drkit.steps.base import RestoreContext
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.plan_findings import gap_finding
 from drkit.steps.recovered_points import RECOVERED
+from drkit.steps.refill import Refill
 from drkit.steps.request import FROM_BACKUP, LATEST, RestoreMode, TableRequest
 from drkit.vault.points import selection
 from drkit.vault.points.descriptor import SourceEntry
@@ -51,6 +54,9 @@ class DatabaseRestorer(TableRestorer):
 
     needs_kinds = ("globals",)
     restores_beside = True
+
+    def survey(self, context: RestoreContext, refill: Refill) -> Refill:
+        return survey_databases(context, refill)
 
     def plan(self, draft: PlanDraft) -> None:
         databases = draft.selected_of_kind("database")
@@ -263,7 +269,7 @@ def _plan_pod_server(draft: PlanDraft, original: Ref, databases: Sequence[Source
         name = other_name(request, source.name.removeprefix(prefix))
         restored.append(_add_database(draft, phase, source, name, workload, after))
 
-    if is_entire_server and draft.policies.swaps_live_data and not request.new_name:
+    if is_entire_server and draft.policies.swaps_live_data and not (request.new_name or request.refill):
         draft.add(phase, DropAddedDatabases(source=databases[0].name, workload=workload), *restored)
 
 

@@ -23,6 +23,7 @@ from pathlib import Path
 from tempfile import gettempdir
 from typing import ClassVar
 
+from drkit.cluster import cnpg
 from drkit.cluster.kube.api import KubeClient
 from drkit.cluster.sql.session import quote_identifier, quote_literal
 from drkit.cluster.views.postgres import PostgresView
@@ -300,7 +301,7 @@ class LoadDatabase(DatabaseStep):
             yield PlannedChange(f"create database {name}")
             return
 
-        if not request.new_name:
+        if not (request.new_name or request.refill):
             _require_time(context, self.source)
 
         if _fills_empty_database(database):
@@ -386,6 +387,9 @@ class LoadDatabase(DatabaseStep):
 
         namespace = self.cluster.namespace
         if live.get(namespace, PostgresView.resource.object_path(*self.cluster)):
+            # The Cluster of a refill may wait for a missing Secret. Without a primary, the result is the reason.
+            if context.request.refill and isinstance(cnpg.current_primary(live.api, self.cluster), str):
+                return None
             return PrimaryDestination(live.api, self.cluster, self.database, application_name(context.restore_id))
 
         if namespace not in context.plan.namespaces:
