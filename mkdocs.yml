@@ -49,6 +49,7 @@ nav:
       - A namespace, file or database: guides/undo.md
       - A cluster: guides/restore.md
       - Disks and services of nodes: guides/host.md
+      - Public names and DNS: guides/public-names.md
       - PostgreSQL: guides/databases.md
       - Kubernetes objects: guides/objects.md
   - Rehearse:

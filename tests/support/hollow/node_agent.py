@@ -1,7 +1,7 @@
 """The ``k3s`` command of a hollow server: the lab's stand-in, with stand-ins for the kubelet and local-path.
 
 The kubelet uses the node's own certificate, so the API server restricts it as it does a real one. It reports a pod as
-running, but starts nothing. A pod that should run to completion fails, because its work has not been done.
+running, but starts no container. A pod that should run to completion fails, because its work has not been done.
 """
 
 from __future__ import annotations
@@ -22,6 +22,8 @@ STARTED_PODS = Path("/var/log/started-pods")
 """Has a file ``NAMESPACE_POD`` for each pod, which lists the files that its volumes had when it started."""
 CSI_VOLUMES = Path("/mnt/csi")
 """Has a directory for each volume of a CSI driver, by its handle. Only a test creates one."""
+PROCESS_ANNOTATION = "drkit.dev/test-process"
+"""A shell command that runs on the node in place of a pod's containers. Deleting the pod does not stop it."""
 
 _HOSTNAME_LABEL = "kubernetes.io/hostname"
 _PROVISIONER = "rancher.io/local-path"
@@ -84,6 +86,7 @@ class HollowKubelet:
             self._kube.delete(f"{path}?gracePeriodSeconds=0")
         elif pod["status"]["phase"] == "Pending":
             self._mount_volumes(pod)
+            _start_process(pod)
             self._kube.patch(f"{path}/status", {"status": _status_after_start(pod)})
 
     def _mount_volumes(self, pod: Object) -> None:
@@ -167,6 +170,11 @@ def _provision_volumes(admin: NodeApiClient, node: str) -> None:
             },
         }
         admin.create("/api/v1/persistentvolumes", volume)
+
+
+def _start_process(pod: Object) -> None:
+    if command := pod["metadata"].get("annotations", {}).get(PROCESS_ANNOTATION):
+        subprocess.Popen(["sh", "-c", command])
 
 
 def _status_after_start(pod: Object) -> Object:
