@@ -162,6 +162,8 @@ class ClusterTopology(TypedDict, total=False):
     autoscaler: RecordedAutoscaler
     hetzner: dict[str, list[dict[str, Any]]]
     """Documents of the Hetzner Cloud API by collection, such as ``servers``. Needs ``cluster.token``."""
+    sealed_stores: list[str]
+    """The workloads that start sealed, such as ``vault/StatefulSet/vault``."""
     traffic: dict[str, Any]
     """The public names; see ``drkit.traffic.model``."""
 

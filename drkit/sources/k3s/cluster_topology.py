@@ -42,6 +42,7 @@ from drkit.interfaces.source import SourceStream
 from drkit.providers.hetzner import project
 from drkit.sources.k3s.details import TopologyDetails
 from drkit.sources.k3s.host.record import inspect_host
+from drkit.sources.k3s.sealed_stores import find_sealed_stores
 from drkit.sources.objects.gate.cluster_pods import ClusterPods
 from drkit.sources.objects.gate.tunnel_connectors import find_tunnel_connectors
 from drkit.sources.volumes.claims import CLAIMS, VOLUMES, affinity_hostnames, find_network_volumes, node_names
@@ -122,8 +123,12 @@ class TopologySource:
             names = {node["name"] for node in nodes} | {machine.name for machine in self.machines}
             topology["hetzner"] = project.select_cluster_resources(resources, names, self._addresses(nodes, facts))
 
+        cluster = None if self.kube is None else ClusterPods(self.kube)
+        if cluster and (stores := find_sealed_stores(cluster)):
+            topology["sealed_stores"] = stores
+
         if self.config is not None:
-            traffic = survey_traffic(self.config, topology, self._traffic_objects(), resources.get("zones", ()))
+            traffic = survey_traffic(self.config, topology, self._traffic_objects(cluster), resources.get("zones", ()))
             topology["traffic"] = to_document(traffic)
 
         return topology
@@ -135,11 +140,10 @@ class TopologySource:
         nodes = list_items(self.kube, "/api/v1/nodes")
         return sorted((inventory.describe_node(node) for node in nodes), key=lambda node: node["name"])
 
-    def _traffic_objects(self) -> TrafficObjects:
-        if self.kube is None:
+    def _traffic_objects(self, cluster: ClusterPods | None) -> TrafficObjects:
+        if self.kube is None or cluster is None:
             return TrafficObjects()
 
-        cluster = ClusterPods(self.kube)
         pods = cluster.existing()
         return TrafficObjects(
             routes=read_routes(self.kube),

@@ -58,6 +58,7 @@ from drkit.sources.k3s.restore.node_steps import (
 )
 from drkit.sources.k3s.restore.unpack_files import unpack_node_files
 from drkit.sources.k3s.restore.vpn_steps import JoinTailnet, StartWireguard
+from drkit.sources.k3s.sealed_stores import name_sealed_stores
 from drkit.sources.objects.details import ExportDetails
 from drkit.sources.objects.gate.admission_policy import OLDEST_KUBERNETES
 from drkit.sources.objects.gate.live_steps import plan_gate
@@ -137,6 +138,7 @@ class NodeRestorer(MachineRestorer):
             draft.etcd_members = choose_etcd_members(draft)
 
         name_the_rest(draft, file_sources)
+        name_sealed_stores(draft)
         prepared = _prepare_machines(draft, file_sources)
         started = _start_first_server(draft, datastore, prepared[first_server])
         joined = _join_nodes(draft, datastore, started, prepared)
