@@ -11,7 +11,8 @@ import shutil
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -22,8 +23,8 @@ from drkit_lab import packages
 from drkit_lab.cloudflare_api import CloudflareStandIn, serve_cloudflare
 from drkit_lab.k3s.standin import paths
 from tests.support.hollow.node_agent import PROCESS_ANNOTATION
-from tests.support.hollow.servers import HollowServer, hollow_network
-from tests.support.http_sink import sink
+from tests.support.hollow.owner import init, network, owner, resolve_names, take_escrow
+from tests.support.hollow.servers import HollowNetwork, HollowServer
 from tests.support.kube.gate_objects import workload
 from tests.support.runbooks import guide
 from tests.support.site import Site
@@ -37,6 +38,8 @@ from tests.support.traffic.route_objects import (
     traefik_route,
 )
 from tests.support.waiting import until
+
+__all__ = ["network", "owner"]
 
 pytestmark = pytest.mark.slow
 
@@ -106,9 +109,8 @@ def test_sites_behind_cloudflare_come_back_although_the_cutover_is_killed(world:
 def deploy_sites(world: World) -> None:
     old = world.old
     old.start_k3s({"cluster-init": True, "token": "a-token-for-tests"})
-    (world.owner.path / "kubeconfig").write_text(old.kubeconfig())
 
-    create(old, *(definition(TRAEFIK_API, kind) for kind in TRAEFIK_KINDS))
+    old.apply(*(definition(TRAEFIK_API, kind) for kind in TRAEFIK_KINDS))
     old.run("k3s kubectl wait --for=condition=Established --all crd")
 
     page = [{"kind": "TraefikService", "name": "ping@internal"}]
@@ -117,8 +119,7 @@ def deploy_sites(world: World) -> None:
     # With this, it looks like a network plugin, which starts before the fence.
     connector["spec"]["template"]["spec"] |= {"hostNetwork": True, "tolerations": [{"operator": "Exists"}]}
 
-    create(
-        old,
+    old.apply(
         make_object("v1", "Secret", "users", stringData={"users": "admin:{SHA}W6ph5Mm5Pz8GgiULbPgzG37mj9g="}),
         make_object("v1", "Secret", "tunnel", stringData={"token": TUNNEL_TOKEN}),
         make_object(TRAEFIK_API, "Middleware", "login", spec={"basicAuth": {"secret": "users"}}),
@@ -137,13 +138,9 @@ def deploy_sites(world: World) -> None:
 
 def set_up_until_safe(world: World) -> None:
     owner = world.owner
-    owner.run(
-        *("init", "--no-input", "--kubeconfig=kubeconfig", "--external-schedule"),
-        *(f"--vault={owner.vault}", "--offsite", f"--spare={world.spare.address}"),
-    )
+    init(owner, world.old, f"--spare={world.spare.address}")
+    take_escrow(owner, owner.path)
     del owner.environment["CLOUDFLARE_API_TOKEN"]
-    for file in owner.path.glob(".config/drkit/*.escrow*"):
-        file.unlink()
 
     assert "k3s: SAFE" in owner.run("status").out
     assert f"the credentials see {ADMIN}, {SHOP}" in owner.run("check", "--verbose").out
@@ -171,38 +168,28 @@ def running(name: str, command: str, **container: Any) -> Object:
     return deployment
 
 
-def create(server: HollowServer, *objects: Object) -> None:
-    server.run("k3s kubectl create --validate=false --filename=-", "\n".join(map(json.dumps, objects)))
-
-
 def record_settings(cloudflare: CloudflareStandIn) -> list[tuple[object, ...]]:
     return [(record["name"], record["ttl"], record["proxied"], record["comment"]) for record in cloudflare.records()]
 
 
-@pytest.fixture
-def world(site: Site) -> Iterator[World]:
-    programs = packages.ensure_conda_programs(
-        f"traefik-{TRAEFIK_VERSION}", [f"traefik {TRAEFIK_VERSION}.*"], ["traefik"]
-    )
+@pytest.fixture(scope="module")
+def traefik() -> Path:
+    """Download Traefik before the test leaves this machine's network."""
+    specs = [f"traefik {TRAEFIK_VERSION}.*"]
+    return packages.ensure_conda_programs(f"traefik-{TRAEFIK_VERSION}", specs, ["traefik"])["traefik"]
 
-    with (
-        hollow_network(site.path) as network,
-        serve_cloudflare() as cloudflare,
-        serve_edge(cloudflare, PROXY) as edge,
-        sink() as inbox,
-    ):
+
+@pytest.fixture
+def world(owner: Site, network: HollowNetwork, traefik: Path) -> Iterator[World]:
+    with serve_cloudflare() as cloudflare, serve_edge(cloudflare, PROXY) as edge:
         old = network.boot("k3s-1")
         spare = network.boot("spare")
         for server in (old, spare):
-            shutil.copy(programs["traefik"], f"/proc/{server.pid}/root/mnt/traefik")
+            shutil.copy(traefik, f"/proc/{server.pid}/root/mnt/traefik")
         cloudflare.add_zone("example.com")
 
         # For drkit, the admin page keeps its old address, as it does in a resolver's cache.
-        (site.path / "hosts").write_text(
-            f"127.0.0.1 localhost\n{PROXY} {SHOP}\n{PROXY} {WIKI}\n{old.address} {ADMIN}\n"
-        )
-        with_hosts = ("unshare", "--mount", "sh", "-c", 'mount --bind hosts /etc/hosts && exec "$@"', "sh")
-        urls = {"NOTIFY_URL": f"json://{inbox.address}/message", "PING_URL": f"http://{inbox.address}/ping"}
-        owner = replace(site, wrapper=with_hosts, environment={**site.environment, **cloudflare.env, **urls})
+        resolve_names(owner, {SHOP: PROXY, WIKI: PROXY, ADMIN: old.address})
+        owner.environment.update(cloudflare.env)
 
         yield World(owner, old, spare, cloudflare, edge)

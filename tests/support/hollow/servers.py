@@ -83,6 +83,10 @@ class HollowServer:
 
         return {item["metadata"]["name"]: item for item in listing["items"]}
 
+    def apply(self, *objects: dict[str, Any]) -> None:
+        listing = {"apiVersion": "v1", "kind": "List", "items": objects}
+        self.run("k3s kubectl apply --validate=false --filename=-", json.dumps(listing))
+
     def lose(self) -> None:
         """Cut the power."""
         self._sandbox.kill()

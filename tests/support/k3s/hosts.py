@@ -101,9 +101,9 @@ def storage_class(name: str, driver: str, **parameters: str) -> Object:
     return {**document, "provisioner": driver, "parameters": parameters}
 
 
-def csi_storage(claim: str, *, class_name: str, driver: str) -> list[Object]:
+def csi_storage(claim: str, *, class_name: str, driver: str, handle: str = "1") -> list[Object]:
     """Return a class, a claim ``NAMESPACE/NAME``, and the volume that the driver has provisioned for it."""
-    volume, bound_claim = _bound(claim, class_name, {"csi": {"driver": driver, "volumeHandle": "1"}})
+    volume, bound_claim = _bound(claim, class_name, {"csi": {"driver": driver, "volumeHandle": handle}})
     volume["metadata"]["annotations"] = {"pv.kubernetes.io/provisioned-by": driver}
     return [storage_class(class_name, driver), volume, bound_claim]
 
@@ -111,6 +111,19 @@ def csi_storage(claim: str, *, class_name: str, driver: str) -> list[Object]:
 def nfs_storage(claim: str, *, server: str, path: str) -> list[Object]:
     """Return a static NFS volume and its claim ``NAMESPACE/NAME``."""
     return _bound(claim, "", {"nfs": {"server": server, "path": path}})
+
+
+def static_storage(claim: str, *, node: str, path: str) -> list[Object]:
+    """Return a volume that an administrator has made of a node's directory, and its claim."""
+    term = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": [node]}]}
+    return _bound(claim, "", {"local": {"path": path}, "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}})
+
+
+def local_path_storage(claim: str) -> list[Object]:
+    """Return the class of the local-path provisioner, which both installers leave out, and a claim without a volume."""
+    _volume, unbound = _bound(claim, "local", {})
+    del unbound["spec"]["volumeName"]
+    return [{**storage_class("local", "rancher.io/local-path"), "volumeBindingMode": "WaitForFirstConsumer"}, unbound]
 
 
 def _bound(claim: str, class_name: str, source: Object) -> list[Object]:
