@@ -1,14 +1,14 @@
 """Hollow servers behind the stand-in for Hetzner's API, with a stand-in for cloud-init.
 
 That runs ``ssh_keys``, ``write_files`` and ``runcmd``, and ignores all other keys. A volume is a real loop device.
-Firewalls filter nothing, and load balancers exist only in memory.
+Firewalls filter nothing, and a load balancer reaches every target at its public address.
 """
 
 from __future__ import annotations
 
 import subprocess
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
@@ -18,8 +18,10 @@ from ruamel.yaml import YAML
 from drkit_lab.hetzner_api import http_server
 from drkit_lab.hetzner_api.project_state import Document, ReservedAddresses, SimulatedProject
 from drkit_lab.hetzner_api.resource_handlers import start_volume_action
+from drkit_lab.routing_config import HaproxyService
 from tests.support.hetzner.hetzner_memory import MemoryBackend
 from tests.support.hetzner.restore_steps import TOKEN
+from tests.support.hollow.balancers import HollowBalancer
 from tests.support.hollow.host_programs import install
 from tests.support.hollow.servers import HollowNetwork, HollowServer
 from tests.support.k3s.hosts import BIN, USER_DATA
@@ -31,12 +33,16 @@ class HollowBackend(MemoryBackend):
     def __init__(self, network: HollowNetwork, image: Callable[[HollowServer], None], clean_up: ExitStack) -> None:
         super().__init__()
         self.servers: dict[int, HollowServer] = {}
+        self._forwarders: dict[int, HollowBalancer] = {}
+        self._public_by_private: dict[str, str] = {}
         self._network = network
         self._image = image
         self._clean_up = clean_up
 
     def reserve(self, name: str) -> ReservedAddresses:
-        return ReservedAddresses(self._network.reserve_address(), super().reserve(name).private)
+        addresses = ReservedAddresses(self._network.reserve_address(), super().reserve(name).private)
+        self._public_by_private[addresses.private] = addresses.public
+        return addresses
 
     def start(self, server_id: int) -> None:
         assert server_id not in self.servers
@@ -58,6 +64,24 @@ class HollowBackend(MemoryBackend):
     def remove(self, server_id: int) -> None:
         self.stop(server_id)
         super().remove(server_id)
+
+    def configure_balancer(
+        self, balancer_id: int, address: str, services: Sequence[HaproxyService], targets: Mapping[int, str]
+    ) -> None:
+        if balancer_id not in self._forwarders:
+            self._forwarders[balancer_id] = HollowBalancer(address)
+            self._clean_up.callback(self.remove_balancer, balancer_id)
+
+        public_targets = {number: self._public_by_private.get(target, target) for number, target in targets.items()}
+        self._forwarders[balancer_id].configure(services, public_targets)
+
+    def remove_balancer(self, balancer_id: int) -> None:
+        if forwarder := self._forwarders.pop(balancer_id, None):
+            forwarder.close()
+
+    def health(self, balancer_id: int) -> Mapping[tuple[int, int], bool]:
+        forwarder = self._forwarders.get(balancer_id)
+        return forwarder.health() if forwarder else {}
 
     def attach(self, server_id: int, volume: Document) -> None:
         """Give a server the device of a new volume. Whatever its size, it has 32 MB."""

@@ -1,0 +1,206 @@
+"""Whole rebuilds of a cluster of hetzner-k3s with two load balancers and a Floating IP, on hollow servers."""
+
+from __future__ import annotations
+
+import socket
+import ssl
+import subprocess
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from typing import Any
+
+import pytest
+from hcloud.images import Image
+from hcloud.locations import Location
+from hcloud.networks import NetworkSubnet
+from hcloud.server_types import ServerType
+
+from drkit.providers.hetzner.project import SERVICE_UID_LABEL
+from drkit.restore.floating_ips import UNIT
+from drkit_lab.hetzner_api.http_server import HetznerStandIn
+from drkit_lab.k3s.standin import paths
+from tests.support.hetzner.old_cluster import add_api_balancer, client, delete_resources
+from tests.support.hollow.cloud_controller import CONTROLLER, PAGES, cloud_controller
+from tests.support.hollow.hetzner_backend import HollowBackend, hollow_hetzner
+from tests.support.hollow.host_programs import APT, install
+from tests.support.hollow.servers import HollowServer, hollow_network
+from tests.support.http_sink import sink
+from tests.support.k3s import hosts
+from tests.support.k3s.installations import ETCD, INSTALLATIONS, Host
+from tests.support.site import Site, finish
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.hours
+
+ORDERS = "three orders"
+SHOP = f"""
+apiVersion: apps/v1
+kind: Deployment
+metadata: {{name: web}}
+spec:
+  selector: {{matchLabels: {{app: web}}}}
+  template:
+    metadata: {{labels: {{app: web}}}}
+    spec:
+      containers: [{{name: web, image: "nginx:1", volumeMounts: [{{name: pages, mountPath: /pages}}]}}]
+      volumes: [{{name: pages, hostPath: {{path: {PAGES}}}}}]
+---
+apiVersion: v1
+kind: Service
+metadata: {{name: web}}
+spec:
+  type: LoadBalancer
+  externalTrafficPolicy: Local
+  selector: {{app: web}}
+  ports: [{{name: http, port: 80}}, {{name: https, port: 443}}]
+"""
+
+
+@dataclass(frozen=True)
+class Project:
+    api: HetznerStandIn
+    backend: HollowBackend
+    owner: Site
+
+    def balancers(self) -> list[Any]:
+        """Return the load balancers of the Services, followed by that of the API."""
+        return sorted(client(self.api).load_balancers.get_all(), key=lambda balancer: balancer.name == "k3s-api")
+
+    def servers(self) -> list[HollowServer]:
+        """Return the running master and worker."""
+        return sorted((self.backend.servers[number] for number in self.backend.running), key=lambda server: server.name)
+
+
+@pytest.mark.parametrize(("mode", "lost"), [("manifests", ()), ("etcd", ("load_balancers",))])
+def test_hetzner_k3s_serves_through_both_load_balancers(project: Project, mode: str, lost: tuple[str, ...]) -> None:
+    cloud: Any = client(project.api)
+    create_cluster(project)
+    floating_ip = cloud.floating_ips.create("ipv4", name="mail", server=cloud.servers.get_by_name("worker")).floating_ip
+    old_site, old_api = project.balancers()
+    protect(project, address_of(old_api))
+
+    for server in cloud.servers.get_all():
+        server.power_off().wait_until_finished(max_retries=3000)
+    delete_resources(project.api, *lost)
+    restore = finish(project.owner.start("restore", "--to=new-cluster", f"--mode={mode}", "--json"), seconds=600)
+    assert restore.status == 0, restore.err
+
+    master, worker = project.servers()
+    site, api = project.balancers()
+    service = master.objects("services")["web"]
+    assert restore.json()["verified"] is True
+    assert site.labels[SERVICE_UID_LABEL] == service["metadata"]["uid"]
+    assert (address_of(site) != address_of(old_site)) == bool(lost)
+    assert fetch_orders(address_of(site)) == ORDERS
+    assert_api_answers(master, address_of(api))
+
+    at_floating_ip = f"{floating_ip.ip}:{service['spec']['ports'][0]['nodePort']}"
+    assert cloud.floating_ips.get_by_name("mail").server.name == worker.name
+    assert fetch_orders(at_floating_ip) == ORDERS
+
+    # A boot has no such address, and starts what its target wants.
+    worker.run(f"systemctl stop {UNIT}; ip address delete {floating_ip.ip}/32 dev eth0")
+    assert not fetch_orders(at_floating_ip)
+    worker.run("systemctl start multi-user.target")
+    until(lambda: fetch_orders(at_floating_ip) == ORDERS)
+
+
+def create_cluster(project: Project) -> None:
+    cloud: Any = client(project.api)
+    cloud.networks.create("k3s-net", "10.0.0.0/16", [NetworkSubnet("10.0.0.0/16", "cloud", "eu-central")])
+    cloud.ssh_keys.create("k3s", (project.owner.path / ".ssh/id_ed25519.pub").read_text().strip())
+    add_api_balancer(project.api, "cluster=k3s,role=master")
+
+    first_address = create_node(project, "master")
+    create_node(project, "worker", join=first_address)
+
+    master, worker = project.servers()
+    worker.run(f"mkdir {PAGES}; cat >{PAGES}/orders", ORDERS)
+    master.run("k3s kubectl apply --filename=-", f"{CONTROLLER}---{SHOP}")
+    until(lambda: fetch_orders(address_of(project.balancers()[0])) == ORDERS, 180, 1)
+
+
+def create_node(project: Project, role: str, join: str = "") -> str:
+    """Create a server with the name of its role, start k3s on it, and return its private address."""
+    cloud: Any = client(project.api)
+    created = cloud.servers.create(
+        role,
+        ServerType(name="cx23"),
+        Image(name="debian-13"),
+        location=Location(name="nbg1"),
+        labels={"cluster": "k3s", "role": role},
+        networks=cloud.networks.get_all(),
+        ssh_keys=cloud.ssh_keys.get_all(),
+    )
+    for action in (created.action, *created.next_actions):
+        action.wait_until_finished(max_retries=3000)
+
+    server = project.backend.servers[created.server.id]
+    private = project.backend.specs[created.server.id].addresses.private
+    host = Host(name=role, address=private, token="a-token-for-k3s", datastore=ETCD, join=join)
+    files = INSTALLATIONS["hetzner-k3s"].files(host)
+
+    (api,) = project.balancers()
+    unit = "k3s-agent" if join else "k3s"
+    path = f"/etc/systemd/system/{unit}.service"
+    files[path] = (
+        files[path]
+        .replace("enp7s0", "eth0")
+        .replace(f"--node-external-ip={private}", f"--node-external-ip={server.address}")
+        .replace(f"--tls-san={private}", f"--tls-san={server.address}' '--tls-san={address_of(api)}")
+    )
+
+    install(server, files | hosts.hetzner_k3s())
+    server.run(f"systemctl daemon-reload; systemctl enable --quiet --now {unit} || {{ journalctl >&2; false; }}")
+    return private
+
+
+def protect(project: Project, api_address: str) -> None:
+    """Set drkit up with the kubeconfig of hetzner-k3s, which leads through the load balancer."""
+    owner = project.owner
+    master, _ = project.servers()
+    (owner.path / "kubeconfig").write_text(master.kubeconfig().replace(master.address, api_address))
+
+    owner.run(
+        *("init", "--no-input", "--name=k3s", "--kubeconfig=kubeconfig", "--external-schedule"),
+        *(f"--vault={owner.vault}", "--offsite"),
+    )
+    for file in owner.path.glob(".config/drkit/*.escrow*"):
+        file.unlink()
+
+    assert "k3s: SAFE" in owner.run("status").out
+
+
+def address_of(balancer: Any) -> str:
+    return str(balancer.public_net.ipv4.ip)
+
+
+def fetch_orders(address: str) -> str:
+    argv = ["curl", "--silent", "--noproxy", "*", "--max-time", "2", f"http://{address}/orders"]
+    return subprocess.run(argv, capture_output=True, text=True, check=False).stdout
+
+
+def assert_api_answers(master: HollowServer, address: str) -> None:
+    """Require a certificate of this cluster that is valid for the address."""
+    context = ssl.create_default_context(cadata=master.run(f"cat {paths.TLS}/server-ca.crt"))
+    with socket.create_connection((address, 6443), timeout=10) as connection:
+        context.wrap_socket(connection, server_hostname=address).close()
+
+
+@pytest.fixture
+def project(site: Site) -> Iterator[Project]:
+    with (
+        hollow_network(site.path) as network,
+        hollow_hetzner(network, lambda server: install(server, APT)) as (api, backend),
+        cloud_controller(api, backend),
+        sink() as inbox,
+    ):
+        site.environment.update(
+            HCLOUD_ENDPOINT=api.endpoint,
+            HCLOUD_TOKEN=api.token,
+            NOTIFY_URL=f"json://{inbox.address}/message",
+            PING_URL=f"http://{inbox.address}/ping",
+        )
+
+        # Only children of this thread are on its network.
+        yield Project(api, backend, replace(site, forked=False))
