@@ -8,29 +8,18 @@ from __future__ import annotations
 import atexit
 import multiprocessing
 import os
-import pkgutil
 import sys
 import tempfile
 from pathlib import Path
 
-import drkit
 from drkit.vault import borg
 
-_PRELOADED_PACKAGES = (
-    "drkit.backup.",
-    "drkit.cli.",
-    "drkit.service.monitor.",
-    "drkit.restore.",
-    "drkit.setup.",
-    "drkit.sources.",
-)
 _CONTEXT = multiprocessing.get_context("forkserver")
 
 
 def run_forked(argv: list[str], *, cwd: Path, env: dict[str, str], deadline: float) -> tuple[int, str, str]:
     """Return the command's exit status, standard output and standard error."""
-    modules = [module.name for module in pkgutil.walk_packages(drkit.__path__, "drkit.")]
-    _CONTEXT.set_forkserver_preload([__name__, *(name for name in modules if name.startswith(_PRELOADED_PACKAGES))])
+    _CONTEXT.set_forkserver_preload([__name__, "tests.support.loaded_drkit"])
 
     with tempfile.TemporaryDirectory() as directory:
         out = Path(directory, "out")
