@@ -52,6 +52,7 @@ nav:
       - Public names and DNS: guides/public-names.md
       - PostgreSQL: guides/databases.md
       - Kubernetes objects: guides/objects.md
+      - Load balancers: guides/load-balancers.md
   - Rehearse:
       - Drills: guides/drills.md
       - Upgrades: guides/upgrades.md

@@ -294,6 +294,7 @@ class DesiredLoadBalancer:
         selector: the label selector of the old targets. Empty if they were listed individually.
         private: whether targets are reached by their private addresses.
         service_uid: the Service for which the cluster's cloud controller manages it, as in the backup. Empty if none.
+        foreign_targets: the API documents of the recorded targets outside the cluster. They keep their traffic.
         degraded_ports: for each port that had unhealthy targets at the backup, the number of the other targets.
         ipv6: whether targets are reached by their public IPv6 addresses.
         primary_addresses: names of its Primary IPs, which are reused if they still exist.
@@ -311,6 +312,7 @@ class DesiredLoadBalancer:
     private: bool = False
     public: bool = True
     service_uid: str = ""
+    foreign_targets: tuple[Mapping[str, Any], ...] = ()
     degraded_ports: Mapping[int, int] = field(default_factory=dict)
     ipv6: bool = False
     primary_addresses: tuple[str, ...] = ()

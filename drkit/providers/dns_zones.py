@@ -119,7 +119,8 @@ class DnsZones:
         """Give a record set these values, or delete it if there are none. The call can be interrupted and repeated.
 
         An existing set keeps its TTL, proxy flag, comment and tags. A missing one gets the TTL and flag of ``record``.
-        Cloudflare changes records in place, so the name resolves all the time.
+        Cloudflare changes records in place, so the name resolves all the time. octoDNS has one comment and one list
+        of tags for a set: those of its first record.
         """
         zone_name = self._require_zone(record.name)
         self._records_by_zone.pop(zone_name, None)

@@ -537,7 +537,20 @@ class _ResourcePlanner:
         if balancer.serves_api and not balancer.may_serve_web:
             targets = tuple(self._new_names[machine.name] for machine in self._machines_with_role(SERVER))
 
-        return replace(balancer, targets=targets, primary_addresses=self._primary_ips(document, "load_balancer"))
+        return replace(
+            balancer,
+            targets=targets,
+            foreign_targets=tuple(filter(self._is_foreign, document.get("targets", ()))),
+            primary_addresses=self._primary_ips(document, "load_balancer"),
+        )
+
+    def _is_foreign(self, target: Raw) -> bool:
+        """Return whether a load balancer's target is known to lead to no machine of the old cluster."""
+        if not self._old_nodes:  # any Hetzner server may have been an agent
+            return False
+
+        is_node = any(fields.text(target, "ip", "ip") in self._node_addresses(node) for node in self._old_nodes)
+        return not is_node and not any(project.target_matches(target, server) for server in self._recorded("servers"))
 
     def _choose_recorded(self, collection: str, name: str | None, *, setting: str) -> Raw | None:
         """Return the recorded resource with this name, or the only one if no name is given. None if there is none.

@@ -114,7 +114,7 @@ def link_to_service(api: HetznerApi, balancer: BoundLoadBalancer, restore_id: st
 def ensure_load_balancer(
     api: HetznerApi, spec: DesiredLoadBalancer, desired: DesiredResources
 ) -> ProvisionedLoadBalancer:
-    """Route a load balancer to the new Hetzner servers, and remove the targets outside the new cluster."""
+    """Route a load balancer to the new Hetzner servers, and remove the targets that may lead to the old cluster."""
     balancer = _find_or_create(api, spec, desired)
     record_original_state(api, balancer, desired.restore_id)
 
@@ -124,7 +124,7 @@ def ensure_load_balancer(
         move_to_network(api, balancer, network)
     if spec.service_uid:
         targets |= _added_by_controller(api, balancer, desired.restore_id)
-    _replace_targets(api, balancer, targets)
+    _replace_targets(api, balancer, targets, keep=set(map(parse_target, spec.foreign_targets)))
 
     public_addresses = servers.public_addresses(balancer) if spec.public else ()
     return ProvisionedLoadBalancer(
@@ -254,13 +254,15 @@ def _server_target(server: BoundServer, spec: DesiredLoadBalancer) -> HetznerTar
     return HetznerTarget("server", server.id, private=spec.private)
 
 
-def _replace_targets(api: HetznerApi, balancer: BoundLoadBalancer, targets: set[HetznerTarget]) -> None:
+def _replace_targets(
+    api: HetznerApi, balancer: BoundLoadBalancer, targets: set[HetznerTarget], *, keep: set[HetznerTarget]
+) -> None:
     current = set(read_targets(api, balancer))
 
     for target in sorted(targets - current, key=str):
         add_target(api, balancer, target)
 
-    for target in sorted(current - targets, key=str):
+    for target in sorted(current - targets - keep, key=str):
         remove_target(api, balancer, target)
 
 

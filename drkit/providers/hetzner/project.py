@@ -122,7 +122,7 @@ def select_cluster_resources(
         "servers": servers,
         "networks": [network for network in project["networks"] if network["id"] in network_ids],
         "firewalls": [firewall for firewall in project["firewalls"] if _applies_to_any(firewall, servers)],
-        "load_balancers": balancers,
+        "load_balancers": [_with_degraded_ports(balancer, servers) for balancer in balancers],
         "floating_ips": floating_ips,
         "primary_ips": primary_ips,
         "placement_groups": [
@@ -159,17 +159,16 @@ def _normalize(collection: str, resources: Iterable[Mapping[str, Any]]) -> list[
         stable = {key: value for key, value in resource.items() if key not in volatile}
         if collection == "load_balancers":
             stable["targets"] = [_without_health(target) for target in stable.get("targets", [])]
-            if degraded := _degraded_ports(resource):
-                stable[DEGRADED_PORTS] = degraded
         normalized.append(stable)
 
     return sorted(normalized, key=lambda resource: (str(resource.get("name")), json.dumps(resource.get("id"))))
 
 
-def _degraded_ports(balancer: Mapping[str, Any]) -> dict[str, int]:
-    """Return for each port with unhealthy targets how many others it has. An unknown status is not unhealthy."""
+def _with_degraded_ports(balancer: dict[str, Any], servers: Collection[Mapping[str, Any]]) -> dict[str, Any]:
+    """Add how many of the servers are left at each port at which some are unhealthy. Unknown is not unhealthy."""
     targets = [member for target in balancer.get("targets", []) for member in target.get("targets") or [target]]
-    checks = [check for target in targets for check in target.get("health_status") or []]
+    own_targets = [target for target in targets if any(target_matches(target, server) for server in servers)]
+    checks = [check for target in own_targets for check in target.get("health_status") or []]
 
     degraded = {}
     for service in balancer.get("services", []):
@@ -177,7 +176,7 @@ def _degraded_ports(balancer: Mapping[str, Any]) -> dict[str, int]:
         if UNHEALTHY in statuses:
             degraded[str(service["listen_port"])] = len(statuses) - statuses.count(UNHEALTHY)
 
-    return degraded
+    return {**balancer, DEGRADED_PORTS: degraded} if degraded else balancer
 
 
 def _without_health(target: Mapping[str, Any]) -> dict[str, Any]:

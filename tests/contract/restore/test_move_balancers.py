@@ -3,20 +3,33 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
 import pytest
 from hcloud.load_balancers import LoadBalancerTarget
 
+from drkit.cluster.kube.client import connect
+from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.errors import RestoreFailed
+from drkit.config.sections import SshConfig
 from drkit.providers.hetzner.project import SERVICE_UID_LABEL
+from drkit.restore.floating_ips import UNIT
 from drkit.restore.move_balancers import MoveBalancer, site_balancer
+from drkit.sources.objects.restore.apply import apply
+from drkit.sources.objects.restore.selection import spool_objects
+from drkit.sources.objects.restore.service_balancers import link_balancers
+from drkit.target.admin_api import AdminApi
+from drkit.target.machines import TargetMachines
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from tests.support.hetzner import old_cluster
 from tests.support.hetzner.cutover import TOKEN, Restore, fast_provider, restore_topology
 from tests.support.hetzner.hetzner_memory import MemoryBackend
-from tests.support.hetzner.old_cluster import WORKERS, RecordingReporter, client, not_none, project_state
+from tests.support.hetzner.old_cluster import WORKERS, RecordingReporter, client, project_state
+from tests.support.hollow.servers import hollow_network
+from tests.support.kube.api_server import memory_api, resource
 
 
 @pytest.fixture
@@ -125,6 +138,38 @@ def test_the_targets_of_the_new_controller_stay(api: HetznerStandIn, tmp_path: P
     assert targets(api)["k3s-lb"] == [*(f"server {case.server(name).name}" for name in WORKERS), "server shop"]
 
 
+@pytest.mark.parametrize("installed_by_k3s", [False, True])
+def test_a_recreated_service_keeps_its_balancer(api: HetznerStandIn, tmp_path: Path, installed_by_k3s: bool) -> None:
+    case = start(api, tmp_path, old_cluster.topology(api))
+    services = resource("services", "Service")
+    metadata = {"namespace": "shop", "name": "web", "uid": "old-uid"}
+    spec = {"type": "LoadBalancer", "ports": [{"port": 80}]}
+    service = {"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec}
+
+    with memory_api() as cluster, spool_objects([(services, service)]) as objects:
+        cluster.resources.append(services)
+        kube = connect(cluster.access)
+        kube.create("/api/v1/namespaces", {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop"}})
+        case.share(AdminApi, api=lambda _: kube)
+
+        link = partial(link_balancers, case.call(MoveBalancer()), objects)
+        apply(kube, objects, lambda obj: None if installed_by_k3s else obj, after_services=link)
+        new_uid = kube.get(services.object_path("shop", "web"))["metadata"]["uid"]
+
+    assert balancer(api, "k3s-lb").labels[SERVICE_UID_LABEL] == new_uid != "old-uid"
+
+
+def test_a_target_outside_the_cluster_keeps_its_traffic(api: HetznerStandIn, tmp_path: Path) -> None:
+    outside = LoadBalancerTarget("server", server=client(api).servers.get_by_name("shop"))
+    balancer(api, "k3s-lb").update(labels={}).add_target(outside).wait_until_finished()
+    nodes = [{"name": name, "labels": {}} for name in old_cluster.NODES]
+    case = start(api, tmp_path, {**old_cluster.topology(api), "nodes": nodes}).with_options(old_is_dead=True)
+
+    case.run(MoveBalancer())
+
+    assert targets(api)["k3s-lb"] == [*(f"server {case.server(name).name}" for name in WORKERS), "server shop"]
+
+
 def test_only_what_worked_at_the_backup_is_awaited(
     api: HetznerStandIn, machines: MemoryBackend, tmp_path: Path
 ) -> None:
@@ -145,16 +190,32 @@ def test_only_what_worked_at_the_backup_is_awaited(
     assert f"load balancer k3s-lb: {case.server('k3s-w1').name} port 80 unhealthy" in waiting
 
 
-def test_a_moved_floating_ip_is_no_sign_of_the_old_cluster(api: HetznerStandIn, tmp_path: Path) -> None:
-    cloud = client(api)
-    created = cloud.floating_ips.create("ipv4", name="entry", server=cloud.servers.get_by_name("k3s-w1"))
-    address = not_none(created.floating_ip).ip
-    desired = start(api, tmp_path, old_cluster.topology(api)).shared.desired
-    provider = fast_provider(api)
+@pytest.mark.slow
+def test_a_floating_ip_is_assigned_and_configured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HCLOUD_TOKEN", TOKEN)
+    ssh = SshConfig(user="root", key=tmp_path / ".ssh/id_ed25519", known_hosts=tmp_path / ".ssh/known_hosts")
 
-    assert address not in provider.machine_addresses(desired)
-    provider.assign_floating_ips(desired)
-    assert address in provider.machine_addresses(desired)
+    with hollow_network(tmp_path) as network, serve_api(MemoryBackend(), TOKEN) as api:
+        old_cluster.create_old_cluster(api)
+        old_cluster.delete_resources(api, "load_balancers")
+        cloud: Any = client(api)
+        entry = cloud.floating_ips.create("ipv4", name="entry", server=cloud.servers.get_by_name("k3s-w1")).floating_ip
+
+        case = start(api, tmp_path, old_cluster.topology(api)).with_options(old_is_dead=True)
+        assert entry.ip not in case.shared.provider.machine_addresses(case.shared.desired)
+
+        machine = network.boot("k3s-w1")
+        with closing(SshNode(machine.name, machine.address, ssh)) as node:
+            case.share(TargetMachines, node={"k3s-w1": node}.get)
+            for _attempt in range(2):
+                assert case.run(MoveBalancer()).addresses == (entry.ip,)
+
+        assert cloud.floating_ips.get_by_name("entry").server.name == case.shared.ensure_machine("k3s-w1").name
+        assert f"{entry.ip}/32" in machine.run("ip address show eth0")
+        assert machine.run(f"systemctl is-enabled {UNIT}") == "enabled\n"
+
+        # Otherwise an answer at this address would be taken for the old cluster.
+        assert entry.ip in case.shared.provider.machine_addresses(case.shared.desired)
 
 
 @pytest.mark.parametrize(

@@ -27,6 +27,7 @@ from tests.support.hollow.servers import HollowServer, hollow_network
 from tests.support.http_sink import sink
 from tests.support.k3s import hosts
 from tests.support.k3s.installations import ETCD, INSTALLATIONS, Host
+from tests.support.runbooks import guide
 from tests.support.site import Site, finish
 from tests.support.waiting import until
 
@@ -78,6 +79,7 @@ def test_hetzner_k3s_serves_through_both_load_balancers(project: Project, mode: 
     floating_ip = cloud.floating_ips.create("ipv4", name="mail", server=cloud.servers.get_by_name("worker")).floating_ip
     old_site, old_api = project.balancers()
     protect(project, address_of(old_api))
+    assert "balancer: move floating IPs" in project.owner.run_block(guide("load-balancers").blocks[0]).out
 
     for server in cloud.servers.get_all():
         server.power_off().wait_until_finished(max_retries=3000)
@@ -93,6 +95,7 @@ def test_hetzner_k3s_serves_through_both_load_balancers(project: Project, mode: 
     assert (address_of(site) != address_of(old_site)) == bool(lost)
     assert fetch_orders(address_of(site)) == ORDERS
     assert_api_answers(master, address_of(api))
+    assert_is_safe(project.owner)
 
     at_floating_ip = f"{floating_ip.ip}:{service['spec']['ports'][0]['nodePort']}"
     assert cloud.floating_ips.get_by_name("mail").server.name == worker.name
@@ -165,6 +168,10 @@ def protect(project: Project, api_address: str) -> None:
         *("init", "--no-input", "--name=k3s", "--kubeconfig=kubeconfig", "--external-schedule"),
         *(f"--vault={owner.vault}", "--offsite"),
     )
+    assert_is_safe(owner)
+
+
+def assert_is_safe(owner: Site) -> None:
     for file in owner.path.glob(".config/drkit/*.escrow*"):
         file.unlink()
 
