@@ -95,7 +95,6 @@ def test_hetzner_k3s_serves_through_both_load_balancers(project: Project, mode: 
     assert (address_of(site) != address_of(old_site)) == bool(lost)
     assert fetch_orders(address_of(site)) == ORDERS
     assert_api_answers(master, address_of(api))
-    assert_is_safe(project.owner)
 
     at_floating_ip = f"{floating_ip.ip}:{service['spec']['ports'][0]['nodePort']}"
     assert cloud.floating_ips.get_by_name("mail").server.name == worker.name
@@ -106,6 +105,8 @@ def test_hetzner_k3s_serves_through_both_load_balancers(project: Project, mode: 
     assert not fetch_orders(at_floating_ip)
     worker.run("systemctl start multi-user.target")
     until(lambda: fetch_orders(at_floating_ip) == ORDERS)
+
+    assert_is_safe(project.owner)
 
 
 def create_cluster(project: Project) -> None:
@@ -172,8 +173,13 @@ def protect(project: Project, api_address: str) -> None:
 
 
 def assert_is_safe(owner: Site) -> None:
-    for file in owner.path.glob(".config/drkit/*.escrow*"):
-        file.unlink()
+    """Do what drkit asks for with a new escrow bundle: check it, and take it away with its key."""
+    for key in owner.path.glob(".config/drkit/*.escrow-key"):
+        key.rename(owner.path / "identity")
+
+    (bundle,) = owner.path.glob(".config/drkit/*.escrow.age")
+    owner.run("keys", "check", f"--bundle={bundle}", "--identity=identity")
+    bundle.unlink()
 
     assert "k3s: SAFE" in owner.run("status").out
 
