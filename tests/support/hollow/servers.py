@@ -92,6 +92,9 @@ class HollowServer:
         self._sandbox.kill()
         self._sandbox.wait()
 
+        # Its network outlives it while connections are closing, and would refuse new ones as a running machine does.
+        _run(f"ip link delete port{self.pid} || true")
+
 
 class HollowNetwork:
     """Boots servers that accept the SSH key in ``home``, and adds their host keys to its ``known_hosts``."""
