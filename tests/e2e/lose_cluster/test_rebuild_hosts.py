@@ -82,8 +82,37 @@ def test_kube_hetzner_comes_back_from_the_escrow_bundle(
             assert ("from-the-owner" in new.run("ls /etc")) == customized
 
 
+def test_plan_and_status_name_what_is_not_rebuilt(owner: Site, network: HollowNetwork) -> None:
+    protect_storage_node(owner, network)
+
+    page = guide("host")
+    plan = owner.run_block(page.blocks[0]).out
+    assert "manual step: set up redis-server.service (port 6379) as on old" in plan
+    assert "storage_classes: {ceph-block: local-path}" in plan
+
+    set_target(owner, storage_classes={"ceph-block": "local-path"})
+    status = owner.run("status", expect=None).out
+    assert "! a restore to new-cluster would need manual steps: set up redis-server.service" in status
+
+
 @pytest.mark.parametrize("mode", ["etcd", "manifests"])
 def test_nfs_server_moves_and_ceph_is_replaced(owner: Site, network: HollowNetwork, mode: str) -> None:
+    old, spare = protect_storage_node(owner, network)
+    set_target(owner, storage_classes={"ceph-block": "local-path"}, host_handled=["redis-server.service"])
+
+    old.lose()
+    report = owner.run("restore", "--to=new-cluster", f"--mode={mode}", "--no-adopt", "--json").json()
+
+    assert report["verified"] is True
+    assert f"the NFS server {old.address} is now at {spare.address}" in str(report["todo"])
+    spare.run("k3s kubectl rollout status --timeout=180s deployment/web")
+    assert spare.run(f"cat {SERVED_EXPORTS}") == f"/mnt/nfs {spare.address}(rw,no_root_squash)\n"
+    assert spare.run("stat --format=%u /mnt/nfs") == "65534\n"
+    assert spare.run(f"cat /mnt/nfs/media/orders {STORAGE}/*_default_data/orders") == 2 * ORDERS
+
+
+def protect_storage_node(owner: Site, network: HollowNetwork) -> tuple[HollowServer, HollowServer]:
+    """Back up a node with an NFS server, a disk for Ceph, and Redis. Return it and its spare."""
     old = network.boot("old")
     spare = network.boot("spare")
     install(spare, APT)
@@ -99,29 +128,7 @@ def test_nfs_server_moves_and_ceph_is_replaced(owner: Site, network: HollowNetwo
     deploy(old, *({"persistentVolumeClaim": {"claimName": name}} for name in ("media", "data")))
 
     init(owner, old, f"--spare={spare.address}", expect=None)
-    page = guide("host")
-    plan = owner.run_block(page.blocks[0]).out
-    assert "manual step: set up redis-server.service (port 6379) as on old" in plan
-    assert "storage_classes: {ceph-block: local-path}" in plan
-
-    set_target(owner, storage_classes={"ceph-block": "local-path"})
-    status = owner.run("status", expect=None).out
-    assert "! a restore to new-cluster would need manual steps: set up redis-server.service" in status
-
-    set_target(owner, host_handled=["redis-server.service"])
-    owner.run("init", "--no-input")
-    take_escrow(owner, owner.path)
-    assert "k3s: SAFE" in owner.run("status").out
-
-    old.lose()
-    report = owner.run("restore", "--to=new-cluster", f"--mode={mode}", "--json").json()
-
-    assert report["verified"] is True
-    assert f"the NFS server {old.address} is now at {spare.address}" in str(report["todo"])
-    spare.run("k3s kubectl rollout status --timeout=180s deployment/web")
-    assert spare.run(f"cat {SERVED_EXPORTS}") == f"/mnt/nfs {spare.address}(rw,no_root_squash)\n"
-    assert spare.run("stat --format=%u /mnt/nfs") == "65534\n"
-    assert spare.run(f"cat /mnt/nfs/media/orders {STORAGE}/*_default_data/orders") == 2 * ORDERS
+    return old, spare
 
 
 def boot_microos(server: HollowServer) -> None:

@@ -111,7 +111,7 @@ class HollowKubelet:
         if "local" in spec:
             return Path(spec["local"]["path"])
 
-        name = volume["metadata"]["name"]
+        name: str = volume["metadata"]["name"]
         plugins = Path("/var/lib/kubelet/pods", pod["metadata"]["uid"], "volumes")
         if "csi" in spec:
             source = CSI_VOLUMES / spec["csi"]["volumeHandle"]
