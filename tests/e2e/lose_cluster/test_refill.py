@@ -110,9 +110,11 @@ def install(server: HollowServer, user: Site) -> None:
 
 def deploy_by_hand(server: HollowServer) -> None:
     """Deploy an application that is tied to the server's name, and to a storage class of the old provider."""
-    storage = {"provisioner": "csi.example.org", "volumeBindingMode": "WaitForFirstConsumer"}
+    storage = {"provisioner": "rancher.io/local-path", "volumeBindingMode": "WaitForFirstConsumer"}
+    old_class = manifest("storage.k8s.io/v1", "StorageClass", "old-provider", **storage)
+    apply(server, [old_class], f"deploy@{server.name}")  # as k3s deploys the installer's manifests
+
     objects = [
-        manifest("storage.k8s.io/v1", "StorageClass", "old-provider", **storage),
         namespace("notes"),
         claim("notes/data", storageClassName="old-provider"),
         deployment("notes/notes", DATA, nodeSelector={"kubernetes.io/hostname": server.name}),

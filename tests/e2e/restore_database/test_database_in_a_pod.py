@@ -370,6 +370,7 @@ def test_refill_brings_the_generated_password_back(
     Path(pod.env["PGDATA"], "pg_hba.conf").write_text("local all all md5\nhost all all 127.0.0.1/32 md5\n")
     sql("select pg_reload_conf()")
     sql("create table note as select 'good' as body")
+    pod.env["POSTGRES_PASSWORD"] = PASSWORD
     set_secret(cluster, "db", password=PASSWORD)
     deploy(cluster, image)
     set_up(pod, monkeypatch, image)
