@@ -21,6 +21,11 @@ CLOUDFLARE_TUNNELS = ".cfargotunnel.com"
 _WEB_PORTS = frozenset({80, 443})
 _ADDRESS_ANNOTATION = "loadbalancerips"
 """The end of the annotations with which a Service asks MetalLB or kube-vip for an address."""
+_POOL_ANNOTATION = "/ip-allocated-from-pool"
+"""The end of the annotation with which MetalLB marks a Service that has an address from one of its pools."""
+_POOL_CONDITIONS = ("cilium.io/IPAMRequestSatisfied", "io.cilium/lb-ipam-request-satisfied")
+"""The same for Cilium, which has renamed its condition."""
+_TAILNET_DOMAIN = ".ts.net"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,10 +56,18 @@ class Entrances:
             *(entrance for node in topology.get("nodes", ()) for entrance in _node_entrances(topology, node)),
             *_virtual_entrances(topology, services),
             *_interface_entrances(topology),
+            *_tailnet_entrances(services),
         ]
         self._networks = [(ip_network(entrance.address, strict=False), entrance) for entrance in known]
         self._tunnels = {connector.address: connector.workload for connector in connectors}
-        self._pinned_by = {address: service for service in services for address in _fixed_addresses(service)}
+        self._fixed = _services_by_fixed_address(services)
+
+        # A Service on other ports is no reason to leave the records of the sites at a lost address.
+        self._fixed_for_sites = _services_by_fixed_address(filter(_has_web_port, services))
+
+    def fixed_by_services(self) -> list[Entrance]:
+        """Return the addresses that Services would still use in a new cluster, sorted."""
+        return [self.identify(address).replace(pinned_by=service) for address, service in sorted(self._fixed.items())]
 
     def identify(self, address: str) -> Entrance:
         """Return the entrance with this IP address or host name. Its kind is ``OUTSIDE`` if there is none."""
@@ -63,8 +76,7 @@ class Entrances:
 
         if ip_family(address):
             parsed = ip_address(address)
-            service = self._pinned_by.get(address)
-            pinned_by = f"Service {fields.qualified_name(service)}" if service else ""
+            pinned_by = self._fixed_for_sites.get(address, "")
 
             for network, entrance in self._networks:
                 if parsed in network:
@@ -169,10 +181,39 @@ def _virtual_entrances(topology: ClusterTopology, services: Iterable[Object]) ->
                     yield Entrance(kind=EntranceKind.VIRTUAL_IP, address=address, owner=str(network))
 
 
-def _fixed_addresses(service: Object) -> Iterator[str]:
-    yield from map(str, fields.items(service, "spec", "externalIPs"))
-    yield fields.text(service, "spec", "loadBalancerIP")
+def _tailnet_entrances(services: Iterable[Object]) -> Iterator[Entrance]:
+    """Yield the addresses that Tailscale's operator has given to Services. Its pods keep them, through a Secret."""
+    for service in services:
+        published = published_addresses(service)
+        if any(value.endswith(_TAILNET_DOMAIN) for value in published):
+            for address in filter(ip_family, published):
+                yield Entrance(kind=EntranceKind.TUNNEL, address=address, owner=_describe_service(service))
 
-    for key, value in fields.strings(service, "metadata", "annotations").items():
-        if key.lower().endswith(_ADDRESS_ANNOTATION):
-            yield from value.replace(",", " ").split()
+
+def _describe_service(service: Object) -> str:
+    return f"Service {fields.qualified_name(service)}"
+
+
+def _has_web_port(service: Object) -> bool:
+    return any(fields.integer(port, "port") in _WEB_PORTS for port in fields.items(service, "spec", "ports"))
+
+
+def _services_by_fixed_address(services: Iterable[Object]) -> dict[str, str]:
+    return {
+        address: _describe_service(service)
+        for service in services
+        for address in filter(ip_family, _fixed_addresses(service))
+    }
+
+
+def _fixed_addresses(service: Object) -> Iterator[str]:
+    """Yield the addresses that come from settings. One that a Service has asked for in vain does not count."""
+    yield from map(str, fields.items(service, "spec", "externalIPs"))
+
+    annotations = fields.strings(service, "metadata", "annotations")
+    is_annotated = any(key.lower().endswith((_ADDRESS_ANNOTATION, _POOL_ANNOTATION)) for key in annotations)
+    is_from_cilium = any(fields.has_condition(service, condition) for condition in _POOL_CONDITIONS)
+
+    for address in published_addresses(service):
+        if is_annotated or is_from_cilium or address == fields.text(service, "spec", "loadBalancerIP"):
+            yield address

@@ -106,6 +106,8 @@ class RecordedTraffic(Value):
     names: tuple[PublicName, ...] = ()
     tunnels: tuple[str, ...] = ()
     """The workloads that open a tunnel. Its names may be known only to its provider."""
+    fixed_addresses: tuple[Entrance, ...] = ()
+    """Those of Services. A router or a private DNS server may lead there, which no public name shows."""
     problems: tuple[str, ...] = ()
     """Why names may be missing, such as a DNS provider that did not answer."""
 

@@ -109,7 +109,7 @@ class TrafficPlan:
             return entrance.address in addresses
         if entrance.kind is EntranceKind.VIRTUAL_IP:
             return any(ip_address(address) in ip_network(entrance.owner) for address in addresses)
-        return self._target.provider == HETZNER
+        return entrance.is_direct and self._target.provider == HETZNER
 
     def manual_steps(self) -> Iterator[tuple[str, str]]:
         """Yield what the user would have to do after a rebuild, each with a hint on how to avoid that."""
@@ -122,6 +122,9 @@ class TrafficPlan:
             yield f"look for public names that the backup has missed ({problem})", "drkit check"
         for (reason, hint), names in names_by_obstacle.items():
             yield f"move the traffic of {join_truncated(names, _NAMES_SHOWN)} ({reason})", hint
+        if lost := self._lost_service_addresses():
+            step = f"replace the fixed addresses that a rebuild loses: {join_truncated(lost, _NAMES_SHOWN)}"
+            yield step, "use a target in the same network; list an address that needs no change in its external_names"
 
         has_name = any(planned.move is not Move.UNUSED for planned in self.moves.values())
         if not (has_name or self.moves_balancers or self.recorded.tunnels or self._target.external_names):
@@ -139,17 +142,33 @@ class TrafficPlan:
             place = f" ({entrances})" if entrances else ""
             yield f"{join_truncated(names, _NAMES_SHOWN)}{place}: {move}"
 
+    def _lost_service_addresses(self) -> list[str]:
+        """Describe the fixed addresses that stay behind, except those that the user knows of through a name."""
+        names = [planned.name for planned in self.moves.values() if planned.move in {Move.MANUAL, Move.EXTERNAL}]
+        known = {entrance.address for name in names for entrance in name.entrances}
+
+        return [
+            f"{entrance.address} of {entrance.pinned_by}"
+            for entrance in self.recorded.fixed_addresses
+            if not (self.keeps_address(entrance) or entrance.address in known or self._is_external(entrance.address))
+        ]
+
+    def _is_external(self, name: str) -> bool:
+        return any(fnmatchcase(name, pattern) for pattern in self._target.external_names)
+
     def _decide(self, name: PublicName) -> PlannedMove:
-        if name.has_tunnel:
-            return PlannedMove(name, Move.TUNNEL)
         if name.direct_entrances:
             return self._decide_direct(name)
+
+        # Without the zone, only the settings of a pod show the tunnel. They cannot overrule the user's list.
+        if name.has_tunnel and (name.dns_provider or name.name not in self._target.dns):
+            return PlannedMove(name, Move.TUNNEL)
         if name.name in self._target.dns:
             return self._decide_listed(name)
 
         if not (name.entrances or name.problem):
             return PlannedMove(name, Move.UNUSED)
-        if any(fnmatchcase(name.name, pattern) for pattern in self._target.external_names):
+        if self._is_external(name.name):
             return PlannedMove(name, Move.EXTERNAL)
         return _explain_outside(name)
 

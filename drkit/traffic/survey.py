@@ -30,6 +30,8 @@ _PHASE_SECONDS = 45.0
 """For all lookups together, and again for all requests. A namespace's owner can name servers that never finish."""
 _REQUEST_SECONDS = 4.0
 _ADDRESSES_TO_TRY = 2
+_MAX_ENTRIES = 2000
+"""Of names, and of fixed addresses. A namespace's owner must not be able to inflate the topology."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,9 +58,10 @@ def survey_traffic(
         records.add_hetzner_zone(zone)
 
     resolver = SystemResolver()
+    entrances = Entrances(topology, objects.services, objects.connectors)
     follower = NameFollower(
         routes=routes,
-        entrances=Entrances(topology, objects.services, objects.connectors),
+        entrances=entrances,
         records=records,
         resolver=resolver,
         external_dns=find_external_dns(objects.ready_pods),
@@ -75,6 +78,7 @@ def survey_traffic(
     return RecordedTraffic(
         names=tuple(found[name] for name in sorted(names)),
         tunnels=tuple(sorted({connector.workload for connector in objects.connectors})),
+        fixed_addresses=tuple(entrances.fixed_by_services()[:_MAX_ENTRIES]),
         problems=tuple(problems),
     )
 

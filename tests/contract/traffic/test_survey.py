@@ -215,7 +215,7 @@ def test_external_dns_keeps_the_records_that_it_owns(
 def test_fixed_address_of_a_node_is_a_manual_step(owner: Owner) -> None:
     owner.add(SHOP, "A", NODE)
     owner.add(f"a-{SHOP}", "TXT", OWNED)
-    service = make_object("v1", "Service", "web", spec={"externalIPs": [NODE]})
+    service = make_object("v1", "Service", "web", spec={"externalIPs": [NODE], "ports": [{"port": 443}]})
 
     assert "Service default/web has the fixed address" in outcome(owner.shop(service))
     assert f"Ingress default/{SHOP} has the fixed" in outcome(owner.shop(ingress(SHOP, target=NODE), external_dns()))
@@ -267,3 +267,69 @@ def test_names_that_never_resolve_cost_only_their_own_namespace(owner: Owner, mo
 
     assert outcome(moves[SHOP]) == Move.ADDRESS
     assert "took too long" in outcome(moves["a1.example"])
+
+
+def balanced_service(*published: Object, annotation: str = "note", condition: str = "Ready") -> Object:
+    status = {"loadBalancer": {"ingress": list(published)}, "conditions": [{"type": condition, "status": "True"}]}
+    service = make_object("v1", "Service", "web", spec={"ports": [{"port": 443}]}, status=status)
+    service["metadata"]["annotations"] = {annotation: NODE}
+    return service
+
+
+@pytest.mark.parametrize(
+    ("service", "move"),
+    [
+        (balanced_service({"ip": NODE}, annotation="metallb.io/ip-allocated-from-pool"), Move.MANUAL),
+        (balanced_service({"ip": NODE}, condition="cilium.io/IPAMRequestSatisfied"), Move.MANUAL),
+        (balanced_service({"ip": NODE}), Move.DNS),
+        (balanced_service(annotation="metallb.io/loadBalancerIPs"), Move.DNS),
+    ],
+    ids=["MetalLB", "Cilium", "ServiceLB", "only requested"],
+)
+def test_address_of_a_node_is_fixed_if_a_pool_has_it(owner: Owner, service: Object, move: Move) -> None:
+    owner.add(SHOP, "A", NODE)
+
+    assert owner.shop(service).move is move
+
+
+def test_fixed_address_on_another_port_is_named_and_the_sites_move(owner: Owner) -> None:
+    owner.add(SHOP, "A", NODE)
+    mail = make_object("v1", "Service", "mail", spec={"externalIPs": [NODE], "ports": [{"port": 25}]})
+
+    plan = owner.plan(ingress(SHOP), mail)
+
+    ((step, _hint),) = plan.manual_steps()
+    assert f"{NODE} of Service default/mail" in step
+    assert outcome(plan.moves[SHOP]) == Move.DNS
+
+
+def test_virtual_ip_behind_a_router_has_to_move_too(owner: Owner) -> None:
+    owner.topology = AT_HOME
+    owner.add(SHOP, "A", STRANGER)
+    service = balanced_service({"ip": "192.168.1.200"}, condition="cilium.io/IPAMRequestSatisfied")
+
+    def needs_user(spare: str, *external: str) -> bool:
+        servers = [{"name": "k3s-w1", "address": spare}]
+        plan = owner.plan(ingress(SHOP), service, provider="ssh", servers=servers, external_names=[SHOP, *external])
+        return any(plan.manual_steps())
+
+    assert needs_user("192.168.2.11")
+    assert not needs_user("192.168.1.11")
+    assert not needs_user("192.168.2.11", "192.168.1.*")
+
+
+def test_service_in_a_tailnet_is_a_tunnel(owner: Owner) -> None:
+    owner.add(SHOP, "A", "100.64.0.7")
+    service = balanced_service({"hostname": "web.tail1234.ts.net"}, {"ip": "100.64.0.7"})
+    assert outcome(owner.shop(service)) == Move.TUNNEL
+
+    owner.add(SHOP, "A", NODE)
+    assert outcome(owner.shop(service)) == Move.DNS
+
+
+def test_settings_of_a_pod_cannot_keep_a_listed_name_from_moving(owner: Owner) -> None:
+    owner.has_token = False
+    owner.add(SHOP, "A", NODE, proxied=True)
+    owner.connectors = [TunnelConnector(workload="hostile/Deployment/a", address=TUNNEL, hosts=(SHOP,))]
+
+    assert outcome(owner.shop(dns=[SHOP], dns_command=["true"])) == Move.DNS
