@@ -12,9 +12,20 @@ from itertools import zip_longest
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
+from drkit.traffic.routes import HostRoute
 
 _VARIABLE_PREFIX = "EXTERNAL_DNS_"
 _TYPE_PLACEHOLDER = "%{record_type}"
+_SOURCE_OF_KIND = {
+    "Ingress": "ingress",
+    "Service": "service",
+    "DNSEndpoint": "crd",
+    "HTTPRoute": "gateway-httproute",
+    "GRPCRoute": "gateway-grpcroute",
+    "TLSRoute": "gateway-tlsroute",
+    "IngressRoute": "traefik-proxy",
+    "IngressRouteTCP": "traefik-proxy",
+}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -26,6 +37,12 @@ class ExternalDns:
     suffix: str
     wildcard_replacement: str
     default_targets: tuple[str, ...]
+    sources: frozenset[str]
+
+    def watches(self, route: HostRoute) -> bool:
+        """Return whether it reads objects of a route's kind."""
+        kind, _, _name = route.subject.partition(" ")
+        return _SOURCE_OF_KIND.get(kind) in self.sources
 
     def owns(self, record: str, read_texts: Callable[[str], Iterable[str]]) -> bool:
         """Return whether it manages a DNS name. ``read_texts`` returns the values of a name's TXT records."""
@@ -66,11 +83,15 @@ def _from_options(options: dict[str, str]) -> ExternalDns:
         suffix=options.get("txt-suffix", ""),
         wildcard_replacement=options.get("txt-wildcard-replacement", ""),
         default_targets=tuple(options.get("default-targets", "").split()),
+        sources=frozenset(options["source"].split()),
     )
 
 
 def _read_options(container: Object) -> dict[str, str]:
-    """Return the last value of each option, given as ``--name=VALUE``, as ``--name VALUE``, or as a variable."""
+    """Return the last value of each option, given as ``--name=VALUE``, as ``--name VALUE``, or as a variable.
+
+    ``source`` has all its values, separated by white space.
+    """
     options = {}
     for variable in fields.items(container, "env"):
         name = fields.text(variable, "name")
@@ -83,5 +104,8 @@ def _read_options(container: Object) -> dict[str, str]:
         if word.startswith("--"):
             option, equals_sign, value = word.removeprefix("--").partition("=")
             options[option] = value if equals_sign else next_word
+
+    if sources := " ".join(fields.flag_values(words, "source")):
+        options["source"] = sources
 
     return options

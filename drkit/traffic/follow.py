@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from drkit.target.machines import ip_family
 from drkit.traffic.entrances import CLOUDFLARE_TUNNELS, Entrances, TunnelConnector
@@ -86,7 +86,7 @@ class NameFollower:
             is_proxied=name.is_proxied or any(record_set.proxied for record_set in record_sets),
         )
 
-        owners = [instance for instance in self._external_dns if instance.owns(record, self._records.texts)]
+        owners = self._find_owners(record, self._records.texts)
         return self._follow_values(name, values, owners, aliases_left=aliases_left)
 
     def _ask_resolver(self, name: PublicName, *, aliases_left: int) -> PublicName:
@@ -99,7 +99,7 @@ class NameFollower:
         if not addresses:
             return name
 
-        owners = [instance for instance in self._external_dns if instance.owns(name.record, self._resolver.texts)]
+        owners = self._find_owners(name.record, self._resolver.texts)
         is_hidden = not any(self._entrances.identify(address).is_direct for address in addresses)
 
         # A proxy hides the record's values, but the cluster shows what external-dns has written there.
@@ -124,9 +124,12 @@ class NameFollower:
             entrance = self._entrances.identify(value)
             entrances.append(entrance.replace(pinned_by=fixed_targets.get(value, entrance.pinned_by)))
 
-        # Its TXT record may outlive the object that asked for the name. It then updates nothing.
-        has_external_dns = bool(owners) and any(route.subject for route in self.routes_of(name.record))
-        return name.replace(entrances=tuple(entrances), has_external_dns=has_external_dns)
+        return name.replace(entrances=tuple(entrances), has_external_dns=bool(owners))
+
+    def _find_owners(self, record: str, read_texts: Callable[[str], Iterable[str]]) -> list[ExternalDns]:
+        """Return the instances that update a record. Their TXT record may outlive the object that asked for it."""
+        watching = [instance for instance in self._external_dns if any(map(instance.watches, self.routes_of(record)))]
+        return [instance for instance in watching if instance.owns(record, read_texts)]
 
     def _targets_of_external_dns(self, record: str, owners: Sequence[ExternalDns]) -> list[str]:
         if not owners:

@@ -23,6 +23,7 @@ from tests.support.traffic.route_objects import (
     OWNED,
     TUNNEL,
     external_dns,
+    http_route,
     ingress,
     make_object,
     routes_of,
@@ -333,3 +334,12 @@ def test_settings_of_a_pod_cannot_keep_a_listed_name_from_moving(owner: Owner) -
     owner.connectors = [TunnelConnector(workload="hostile/Deployment/a", address=TUNNEL, hosts=(SHOP,))]
 
     assert outcome(owner.shop(dns=[SHOP], dns_command=["true"])) == Move.DNS
+
+
+def test_external_dns_does_not_follow_a_route_that_it_does_not_watch(owner: Owner) -> None:
+    owner.add(SHOP, "A", NODE)
+    owner.add(f"a-{SHOP}", "TXT", OWNED)
+    watching = external_dns("--source=gateway-httproute", "--source=service")
+
+    assert outcome(owner.plan(http_route(SHOP), external_dns()).moves[SHOP]) == Move.DNS
+    assert outcome(owner.plan(http_route(SHOP), watching).moves[SHOP]) == Move.EXTERNAL_DNS

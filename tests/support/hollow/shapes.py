@@ -250,7 +250,7 @@ class ShapedCluster:
         if "tailnet" in shape.traits:
             self._apply_with_status(routes.tailnet_ingress("admin"))
         if "external-dns" in shape.traits:
-            self._run(routes.external_dns())
+            self._run(routes.external_dns("--source=gateway-httproute"))
         if "OpenBao" in shape.traits:
             self._run(routes.ready_pod("keys", args=['listener "tcp" {}\nstorage "raft" {}']))
         if shape.entry is Entry.TUNNEL or "tunnel for admin pages" in shape.traits:
