@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from ipaddress import ip_address, ip_interface, ip_network
 
@@ -172,7 +173,8 @@ def _virtual_entrances(topology: ClusterTopology, services: Iterable[Object]) ->
             for cidr in interface["addresses"]:
                 address, _, _prefix_length = cidr.partition("/")
                 if address in node_addresses:
-                    networks.add(ip_interface(cidr).network)
+                    with suppress(ValueError):  # a compromised node can report anything
+                        networks.add(ip_interface(cidr).network)
 
     for service in services:
         for address in filter(ip_family, published_addresses(service)):

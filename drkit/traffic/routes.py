@@ -125,7 +125,7 @@ def published_addresses(obj: Object) -> tuple[str, ...]:
 def _ingress_routes(ingress: Object) -> Iterator[HostRoute]:
     template = _route_of("Ingress", ingress)
     rules = fields.items(ingress, "spec", "rules")
-    tls_hosts = [str(host) for entry in fields.items(ingress, "spec", "tls") for host in fields.items(entry, "hosts")]
+    tls_hosts = {str(host) for entry in fields.items(ingress, "spec", "tls") for host in fields.items(entry, "hosts")}
 
     for rule in rules:
         host = fields.text(rule, "host")
@@ -207,15 +207,19 @@ def _host_of_pattern(pattern: str) -> str:
 
 
 def _annotated_routes(kind: str, obj: Object) -> Iterator[HostRoute]:
-    for host in _external_dns_values(obj, "hostname"):
-        yield replace(_route_of(kind, obj), host=host)
+    template = _route_of(kind, obj)
+
+    for host in dict.fromkeys(_external_dns_values(obj, "hostname")):
+        yield replace(template, host=host)
 
 
 def _endpoint_routes(endpoint: Object) -> Iterator[HostRoute]:
+    template = _route_of("DNSEndpoint", endpoint)
+
     for entry in fields.items(endpoint, "spec", "endpoints"):
         if fields.text(entry, "recordType") in {"A", "AAAA", "CNAME"}:
             targets = tuple(map(str, fields.items(entry, "targets")))
-            yield replace(_route_of("DNSEndpoint", endpoint), host=fields.text(entry, "dnsName"), fixed_targets=targets)
+            yield replace(template, host=fields.text(entry, "dnsName"), fixed_targets=targets)
 
 
 def _route_of(kind: str, obj: Object) -> HostRoute:

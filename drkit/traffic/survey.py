@@ -6,7 +6,7 @@ A name that cannot be followed never fails the backup. The record says why, and 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -48,8 +48,7 @@ def survey_traffic(
     config: Config, topology: ClusterTopology, objects: TrafficObjects, hetzner_zones: Iterable[Object]
 ) -> RecordedTraffic:
     """Follow and request each name that the cluster or ``drkit.yaml`` has, or whose record points at the cluster."""
-    tunnel_routes = [HostRoute(host=host, path="/") for tunnel in objects.connectors for host in tunnel.hosts]
-    routes = with_valid_hosts([*objects.routes, *tunnel_routes, *_configured_routes(config)])
+    routes = with_valid_hosts([*objects.routes, *_tunnel_routes(objects.connectors), *_configured_routes(config)])
     claimed_names = _in_fair_order(routes)
 
     records = KnownRecords()
@@ -67,7 +66,9 @@ def survey_traffic(
         external_dns=find_external_dns(objects.ready_pods),
         connectors=objects.connectors,
     )
-    names = list(dict.fromkeys((*follower.names_in_zones(), *claimed_names)))
+    names = list(dict.fromkeys((*follower.names_in_zones(), *claimed_names[:_MAX_ENTRIES])))
+    if len(claimed_names) > _MAX_ENTRIES:
+        problems.append(f"the cluster has more than {_MAX_ENTRIES} names, such as {claimed_names[-1]}")
 
     found = {name: PublicName(name=name, record=name, problem="the lookup took too long") for name in names}
     found |= run_within(_PHASE_SECONDS, {name: partial(follower.follow, name) for name in names})
@@ -81,6 +82,13 @@ def survey_traffic(
         fixed_addresses=tuple(entrances.fixed_by_services()[:_MAX_ENTRIES]),
         problems=tuple(problems),
     )
+
+
+def _tunnel_routes(connectors: Iterable[TunnelConnector]) -> Iterator[HostRoute]:
+    for connector in connectors:
+        namespace, _, _name = connector.workload.partition("/")
+        for host in connector.hosts:
+            yield HostRoute(host=host, namespace=namespace, path="/")
 
 
 def _configured_routes(config: Config) -> list[HostRoute]:

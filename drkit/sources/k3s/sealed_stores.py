@@ -14,7 +14,7 @@ from drkit.sources.objects.gate.database_clients import read_settings
 from drkit.steps.plan_draft import PlanDraft
 
 _HCL_BLOCK = re.compile(r'^[ \t]*(storage|listener|seal)[ \t]+"(?!shamir)\w+"', re.MULTILINE)
-_JSON_BLOCK = re.compile(r'"(storage|listener|seal)"\s*:\s*\[?\s*\{\s*"(?!shamir)\w+"\s*:\s*[\[{]')
+_JSON_BLOCK = re.compile(r'"(storage|listener|seal)"\s*:[\s\[]*\{\s*"(?!shamir)\w+"\s*:\s*[\[{]')
 
 
 def find_sealed_stores(cluster: ClusterPods) -> list[str]:

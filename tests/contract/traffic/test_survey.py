@@ -343,3 +343,22 @@ def test_external_dns_does_not_follow_a_route_that_it_does_not_watch(owner: Owne
 
     assert outcome(owner.plan(http_route(SHOP), external_dns()).moves[SHOP]) == Move.DNS
     assert outcome(owner.plan(http_route(SHOP), watching).moves[SHOP]) == Move.EXTERNAL_DNS
+
+
+def test_names_over_the_limit_cost_only_their_own_namespace(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("drkit.traffic.survey._MAX_ENTRIES", 2)
+    hosts = ("a.example", "b.example", "c.example")
+    owner.connectors = [TunnelConnector(workload="hostile/Deployment/a", address=TUNNEL, hosts=hosts)]
+
+    plan = owner.plan(ingress(SHOP))
+
+    ((step, _hint),) = plan.manual_steps()
+    assert "more than 2 names, such as c.example" in step
+    assert list(plan.moves) == ["a.example", SHOP]
+
+
+def test_invalid_interface_of_a_node_does_not_fail_the_backup(owner: Owner) -> None:
+    owner.topology = {**AT_HOME, "hosts": {"k3s-w1": {"interfaces": [{"addresses": ["192.168.1.10/99"]}]}}}
+    owner.add(SHOP, "A", "192.168.1.10")
+
+    assert outcome(owner.shop()) == Move.DNS

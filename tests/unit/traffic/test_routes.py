@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
+from drkit.sources.objects.gate.cluster_pods import ClusterPods
+from drkit.sources.objects.gate.tunnel_connectors import find_tunnel_connectors
 from drkit.traffic.routes import front_page_urls
-from tests.support.traffic.route_objects import GATEWAY_API, make_object, routes_of, traefik_route
+from tests.support.kube.gate_objects import ListedObjects
+from tests.support.traffic.route_objects import GATEWAY_API, ingress, make_object, ready_pod, routes_of, traefik_route
 
 
 def test_health_urls_are_derived_from_valid_hosts() -> None:
@@ -46,3 +51,21 @@ def test_route_without_hosts_has_those_of_its_listener(api_version: str) -> None
     (found,) = routes_of(gateway, route)
 
     assert (found.host, found.has_tls, found.published) == ("shop.example", True, ("192.0.2.1",))
+
+
+def test_hosts_of_an_annotation_share_one_copy_of_its_targets() -> None:
+    obj = ingress("a.example", target="192.0.2.1,192.0.2.2")
+    obj["metadata"]["annotations"]["external-dns.alpha.kubernetes.io/hostname"] = "b.example,c.example,c.example"
+
+    _of_rule, first, second = routes_of(obj)
+
+    assert first.fixed_targets is second.fixed_targets
+
+
+def test_pod_cannot_multiply_its_hosts_by_its_tunnels() -> None:
+    settings = [f'"TunnelID": "{number:036}" hostname: a{number}.example' for number in range(2000)]
+    api: Any = ListedObjects()
+
+    connectors = find_tunnel_connectors([ready_pod("hostile", args=settings)], ClusterPods(api))
+
+    assert sum(len(connector.hosts) for connector in connectors) == 10_000

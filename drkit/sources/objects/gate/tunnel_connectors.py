@@ -25,6 +25,10 @@ _TOKEN = re.compile(r"ey[A-Za-z0-9+/]{100,600}")
 """A JSON object in Base64."""
 _ROUTED_HOST = re.compile(r"""hostname["']?: *["']?([\w*.-]+)""")
 
+# The limits of one pod. A single ConfigMap has room for hundreds of millions of pairs of a tunnel and a host.
+_MAX_TUNNELS = 10
+_MAX_HOSTS = 1000
+
 
 def find_tunnel_connectors(pods: Iterable[Object], cluster: ClusterPods) -> list[TunnelConnector]:
     """Return a connector for each workload of these pods and each tunnel whose credential it has."""
@@ -33,8 +37,10 @@ def find_tunnel_connectors(pods: Iterable[Object], cluster: ClusterPods) -> list
 
     connectors = []
     for pod, settings in read_settings(pods, config_maps, secrets):
-        for tunnel_id in _find_tunnel_ids(settings):
-            hosts = tuple(_ROUTED_HOST.findall(settings))
+        tunnel_ids = list(dict.fromkeys(_find_tunnel_ids(settings)))
+
+        for tunnel_id in tunnel_ids[:_MAX_TUNNELS]:
+            hosts = tuple(_ROUTED_HOST.findall(settings)[:_MAX_HOSTS])
             address = tunnel_id + CLOUDFLARE_TUNNELS
             connectors.append(TunnelConnector(workload=str(workload_of(pod)), address=address, hosts=hosts))
 

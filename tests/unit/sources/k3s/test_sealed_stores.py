@@ -20,8 +20,9 @@ SERVER = 'listener "tcp" {}\nstorage "raft" {}\n'
         ('{"storage": {"file": {}}, "listener": [{"tcp": {}}]}', True),
         (SERVER + 'seal "transit" {}', False),
         ('listener "tcp" {}\nauto_auth {}', False),
+        ('"storage":' + " " * 1_000_000, False),
     ],
-    ids=["default of the chart", "JSON", "unseals itself", "agent"],
+    ids=["default of the chart", "JSON", "unseals itself", "agent", "endless white space"],
 )
 def test_configuration_shows_whether_a_store_starts_sealed(settings: str, *, is_sealed: bool) -> None:
     api: Any = ListedObjects(pod_of(workload("keys/a", "StatefulSet", **arguments(settings))))
