@@ -7,9 +7,11 @@ the target's ``dns_command``. Otherwise the report asks the user to change it.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from enum import StrEnum
+from functools import partial
+from ipaddress import ip_address
 
 from drkit.common import process
 from drkit.common.errors import ConfigurationError, PreflightFailed, ProviderFailed, RestoreFailed
@@ -23,7 +25,7 @@ from drkit.restore.site_health import reason_to_hold_traffic
 from drkit.steps.base import RestoreContext, StepCall
 from drkit.steps.results import OldDnsRecord
 from drkit.target.infrastructure import Infrastructure
-from drkit.target.machines import ip_family
+from drkit.target.machines import TargetMachines, ip_family
 from drkit.traffic.accounts import DnsAccounts
 from drkit.traffic.model import PublicName
 
@@ -75,7 +77,7 @@ class UpdateDns(CutoverStep):
         for name in call.context.shared(traffic_plan).changeable_names():
             for record in changed_records(name, addresses.of_name(name)):
                 with _offering_manual_dns():
-                    outcome = _update_record(call, record, accounts)
+                    outcome = _update_record(call, name, record, accounts)
 
                 outcomes[f"{record.name} {record.kind}"] = outcome
                 if outcome is DnsOutcome.BY_HAND:
@@ -104,28 +106,70 @@ def changed_records(name: PublicName, new_addresses: Sequence[str]) -> Iterator[
             yield DnsRecordSet(name.record, kind, tuple(sorted(after)), proxied=name.is_proxied)
 
 
-def _update_record(call: StepCall, record: DnsRecordSet, accounts: DnsAccounts) -> DnsOutcome:
+def _update_record(call: StepCall, name: PublicName, record: DnsRecordSet, accounts: DnsAccounts) -> DnsOutcome:
     context = call.context
     if context.request.manual_dns or not record.values:
         return DnsOutcome.BY_HAND
 
     try:
         if accounts.has_zone(record.name):
-            _journal_change(call, accounts.get(record.name, record.kind), record)
-            accounts.replace(record)
+            current = accounts.get(record.name, record.kind)
+            write: Callable[[DnsRecordSet], object] = accounts.replace
         else:
             provider = context.shared(Infrastructure).provider
-            _journal_change(call, provider.get_dns_record(record.name, record.kind), record)
-            provider.set_dns_record(context.restore_id, record)
+            current = provider.get_dns_record(record.name, record.kind)
+            write = partial(provider.set_dns_record, context.restore_id)
+
+        if _was_edited(context, name, current, record):
+            call.warn(f"{record.name} {record.kind} has been edited since the backup, so drkit leaves it as it is")
+            return DnsOutcome.BY_HAND
+
+        _journal_change(call, current, record)
+        write(record)
     except PreflightFailed as error:  # there is no zone for the name, or this record cannot be changed
         if not context.target.dns_command:
             call.note(error.message)
             return DnsOutcome.BY_HAND
 
-        _run_dns_command([*context.target.dns_command, record.name, record.kind, *record.values])
-        return DnsOutcome.BY_COMMAND
+        return _update_by_command(call, name, record)
 
     return DnsOutcome.CHANGED
+
+
+def _was_edited(context: RestoreContext, name: PublicName, current: DnsRecordSet | None, new: DnsRecordSet) -> bool:
+    """Return whether a record was deleted, or has an address that belongs to neither the backup nor this restore.
+
+    The site may run on another server by now. A name that the target lists moves wherever it points.
+    """
+    if _is_listed(context, name) or not name.dns_provider:
+        return False
+    if current is None:
+        return True
+
+    recorded = [entrance.address for entrance in name.entrances]
+    known = [*recorded, *new.values, *context.shared(TargetMachines).addresses()]
+    parsed = {ip_address(address) for address in known if ip_family(address)}
+    return any(ip_address(value) not in parsed for value in current.values)
+
+
+def _is_listed(context: RestoreContext, name: PublicName) -> bool:
+    """Return whether the target's ``dns`` has a name that leads to the same record."""
+    moves = context.shared(traffic_plan).moves
+    return any(moves[listed].name.record == name.record for listed in context.target.dns)
+
+
+def _update_by_command(call: StepCall, name: PublicName, record: DnsRecordSet) -> DnsOutcome:
+    try:
+        _run_dns_command([*call.context.target.dns_command, record.name, record.kind, *record.values])
+    except RestoreFailed as error:
+        if _is_listed(call.context, name):
+            raise
+
+        # Any namespace can point a name in a foreign zone at the cluster. That must not hold back the other names.
+        call.warn(f"cannot change {record.name} {record.kind}: {error.message}")
+        return DnsOutcome.BY_HAND
+
+    return DnsOutcome.BY_COMMAND
 
 
 def _journal_change(call: StepCall, before: DnsRecordSet | None, after: DnsRecordSet) -> None:

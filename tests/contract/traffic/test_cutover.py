@@ -11,11 +11,12 @@ from typing import Any
 import pytest
 
 from drkit.cluster.health_urls import SiteAnswer
-from drkit.common.errors import PreflightFailed, ProviderFailed
+from drkit.common.errors import PreflightFailed, ProviderFailed, RestoreFailed
 from drkit.common.values import to_document
 from drkit.config.dns_section import DnsAccount
 from drkit.config.health_section import HealthUrl
 from drkit.config.sections import ClusterConfig
+from drkit.providers.base import DnsRecordSet
 from drkit.restore import teardown
 from drkit.restore.check_names import CheckPublicNames
 from drkit.restore.fencing import traffic_plan
@@ -23,6 +24,7 @@ from drkit.restore.site_health import CheckHealth
 from drkit.restore.update_dns import UpdateDns, changed_records
 from drkit.steps.results import StepMessage
 from drkit.target.admin_api import AdminApi
+from drkit.traffic.accounts import DnsAccounts
 from drkit.traffic.model import Entrance, EntranceKind, PublicName, RecordedTraffic
 from drkit.traffic.survey import TrafficObjects, survey_traffic
 from drkit_lab.cloudflare_api import CloudflareStandIn, Refusal
@@ -149,6 +151,41 @@ def test_unusable_credential_stops_the_restore_before_any_change(
     (task,) = restore.run("dns").tasks
     assert f"{SHOP} A {restore.server('k3s-mgr').address}" in task.message
     assert cloudflare.changes == []
+
+
+def change_target(restore: Restore, **keys: object) -> None:
+    restore.with_config(targets={"new": restore.context.target.model_copy(update=keys)})
+    restore.context._shared.pop(traffic_plan, None)
+
+
+def test_site_that_has_moved_since_the_backup_keeps_its_record(restore: Restore, cloudflare: CloudflareStandIn) -> None:
+    accounts = DnsAccounts(restore.context.config)
+    accounts.replace(DnsRecordSet(SHOP, "A", (STRANGER,)))
+    accounts.replace(DnsRecordSet(SHOP, "AAAA", ()))
+
+    (task,) = restore.run("dns").tasks
+
+    assert f"{SHOP} A " in task.message
+    assert cloudflare.values(SHOP, "A") == [STRANGER]
+    assert cloudflare.values(SHOP, "AAAA") == []
+    assert restore.server("k3s-w1").address in cloudflare.values(MAIL, "A")
+
+    change_target(restore, dns=[SHOP])
+    restore.run("dns")
+    assert cloudflare.values(SHOP, "A") == [restore.server("k3s-mgr").address]
+
+
+def test_name_in_a_foreign_zone_does_not_hold_back_the_others(restore: Restore) -> None:
+    node = Entrance(kind=EntranceKind.NODE, address="192.0.2.250", owner="k3s-w1")
+    names = tuple(PublicName(name=name, record=name, entrances=(node,)) for name in ("a.foreign.test", "b.own.test"))
+    restore.context.topology["traffic"] = to_document(RecordedTraffic(names=names))
+    change_target(restore, dns_command=["sh", "-c", '[ "$0" = b.own.test ]'])
+
+    assert restore.run("dns").records == {"a.foreign.test A": "by hand", "b.own.test A": "by command"}
+
+    change_target(restore, dns=["a.foreign.test"])
+    with pytest.raises(RestoreFailed, match="exited with status 1"):
+        restore.run("dns")
 
 
 def test_record_without_a_successor_in_its_family_is_not_overlooked() -> None:
