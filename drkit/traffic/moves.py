@@ -124,7 +124,7 @@ class TrafficPlan:
             yield f"move the traffic of {join_truncated(names, _NAMES_SHOWN)} ({reason})", hint
         if lost := self._lost_service_addresses():
             step = f"replace the fixed addresses that a rebuild loses: {join_truncated(lost, _NAMES_SHOWN)}"
-            yield step, "use a target in the same network; list an address that needs no change in its external_names"
+            yield step, "use addresses that the target takes over; list one that needs no change in its external_names"
 
         has_name = any(planned.move is not Move.UNUSED for planned in self.moves.values())
         if not (has_name or self.moves_balancers or self.recorded.tunnels or self._target.external_names):
