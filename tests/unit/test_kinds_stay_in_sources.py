@@ -23,6 +23,7 @@ OTHER_MEANINGS = {
     ("cluster/views/cluster.py", "volumes"): "the PersistentVolumes of a cluster",
     ("providers/hetzner/server_types.py", "images"): "Hetzner's images for servers",
     ("cluster/kube/", "command"): "a field of Kubernetes",
+    ("traffic/external_dns.py", "command"): "a field of Kubernetes",
     ("cluster/k3s.py", "manifests"): "a directory of k3s",
     ("common/sqlite_sandbox.py", "database"): "a temporary file",
     ("config/job_sections.py", "manifests"): "a mode of restore",
