@@ -72,7 +72,7 @@ nav:
       - Commands: reference/commands.md
       - Configuration: reference/configuration.md
       - Metrics and alerts: monitoring/README.md
-      - k3s installations: installations.md
+      - Will it work on my cluster?: installations.md
       - CloudNativePG: cloudnative-pg.md
       - Guarantees: guarantees.md
       - Security: security.md
