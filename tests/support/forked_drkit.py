@@ -10,21 +10,26 @@ import multiprocessing
 import os
 import sys
 import tempfile
+import threading
 from pathlib import Path
 
 from drkit.vault import borg
+from tests.support.namespaces import join_namespace, replace_hosts_file
 
 _CONTEXT = multiprocessing.get_context("forkserver")
 
 
-def run_forked(argv: list[str], *, cwd: Path, env: dict[str, str], deadline: float) -> tuple[int, str, str]:
-    """Return the command's exit status, standard output and standard error."""
+def run_forked(
+    argv: list[str], *, cwd: Path, env: dict[str, str], deadline: float, hosts: Path | None = None
+) -> tuple[int, str, str]:
+    """Return the command's exit status, standard output and standard error. It has the network of this thread."""
     _CONTEXT.set_forkserver_preload([__name__, "tests.support.loaded_drkit"])
 
     with tempfile.TemporaryDirectory() as directory:
         out = Path(directory, "out")
         err = Path(directory, "err")
-        child = _CONTEXT.Process(target=_run, args=(argv, cwd, env, out, err), kwargs={"borg_command": borg.BORG})
+        inherited = {"borg_command": borg.BORG, "thread": threading.get_native_id(), "hosts": hosts}
+        child = _CONTEXT.Process(target=_run, args=(argv, cwd, env, out, err), kwargs=inherited)
         child.start()
         child.join(deadline)
 
@@ -35,9 +40,21 @@ def run_forked(argv: list[str], *, cwd: Path, env: dict[str, str], deadline: flo
 
 
 def _run(
-    argv: list[str], cwd: Path, env: dict[str, str], out: Path, err: Path, *, borg_command: tuple[str, ...]
+    argv: list[str],
+    cwd: Path,
+    env: dict[str, str],
+    out: Path,
+    err: Path,
+    *,
+    borg_command: tuple[str, ...],
+    thread: int,
+    hosts: Path | None,
 ) -> None:
     from drkit.cli.main import main  # noqa: PLC0415 - only the child needs it
+
+    join_namespace(thread, "net")
+    if hosts:
+        replace_hosts_file(hosts)
 
     for descriptor, path in enumerate((Path(os.devnull), out, err)):
         with path.open("wb" if descriptor else "rb") as file:

@@ -21,7 +21,7 @@ _PACKAGES = (
     "drkit.setup.",
     "drkit.sources.",
 )
-_LIBRARIES = ("jinja2",)
+_LIBRARIES = ("hcloud", "jinja2")
 
 
 def _import_modules() -> None:

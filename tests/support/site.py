@@ -47,6 +47,8 @@ class Site:
     """A command prefix that drkit is started with."""
     forked: bool = False
     """Whether ``run`` saves the time of drkit's imports. A wrapper or ``PYTHONPATH`` needs a new interpreter."""
+    hosts: Path | None = None
+    """The file that ``start`` and ``run`` give drkit as ``/etc/hosts``."""
 
     @property
     def config(self) -> Path:
@@ -116,9 +118,13 @@ class Site:
 
     def start(self, *arguments: str) -> subprocess.Popen[str]:
         """Start the command and do not wait for it."""
+        wrapper = self.wrapper
+        if self.hosts:
+            wrapper += ("unshare", "--mount", "sh", "-c", 'mount --bind "$0" /etc/hosts && exec "$@"', str(self.hosts))
+
         return subprocess.Popen(
             # A shell's background jobs ignore SIGINT, and their children inherit that: tests may run in one.
-            ["env", "--default-signal=INT", *self.wrapper, DRKIT, *arguments],
+            ["env", "--default-signal=INT", *wrapper, DRKIT, *arguments],
             cwd=self.path,
             env=self.env(),
             stdin=subprocess.DEVNULL,
@@ -130,7 +136,9 @@ class Site:
     def run(self, *arguments: str, expect: int | None = 0) -> CommandResult:
         """Run drkit and assert its exit status, unless ``expect`` is None."""
         if self.forked and not self.wrapper and "PYTHONPATH" not in self.environment:
-            result = CommandResult(*run_forked([DRKIT, *arguments], cwd=self.path, env=self.env(), deadline=_DEADLINE))
+            result = CommandResult(
+                *run_forked([DRKIT, *arguments], cwd=self.path, env=self.env(), deadline=_DEADLINE, hosts=self.hosts)
+            )
         else:
             result = finish(self.start(*arguments))
         if expect is not None:

@@ -4,18 +4,19 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator
-from dataclasses import replace
 
 import pytest
 
 from tests.support.hollow.host_programs import APT, admit_only_sudo_user, install
 from tests.support.hollow.node_agent import STARTED_PODS, STORAGE
-from tests.support.hollow.servers import HollowNetwork, HollowServer, hollow_network
+from tests.support.hollow.owner import network, owner
+from tests.support.hollow.servers import HollowNetwork, HollowServer
 from tests.support.http_sink import sink
 from tests.support.k3s import hosts
 from tests.support.runbooks import guide
 from tests.support.site import PASSPHRASE, Site
+
+__all__ = ["network", "owner"]
 
 pytestmark = pytest.mark.slow
 
@@ -190,15 +191,3 @@ def assert_shop_is_back(servers: list[HollowServer]) -> None:
 
     started_without_data = server.run(f"grep --files-without-match orders {STARTED_PODS}/shop_web-* 2>&1 || true")
     assert started_without_data == ""
-
-
-@pytest.fixture
-def owner(site: Site) -> Site:
-    """Return a site whose commands are children of this thread, so that they are on its network."""
-    return replace(site, forked=False)
-
-
-@pytest.fixture
-def network(owner: Site) -> Iterator[HollowNetwork]:
-    with hollow_network(owner.path) as opened:
-        yield opened

@@ -17,6 +17,7 @@ from importlib import import_module
 from pathlib import Path
 
 from drkit.borg_internals import guard, required_names
+from tests.support.namespaces import join_namespace
 
 _MAX_REQUEST_BYTES = 200_000
 _MAX_FILES = 32
@@ -47,6 +48,11 @@ def main() -> None:
 def _serve(connection: socket.socket) -> None:
     request, files, _flags, _address = socket.recv_fds(connection, _MAX_REQUEST_BYTES, _MAX_FILES)
     client, command, environment, descriptors = marshal.loads(request)  # noqa: S302 - only this user can connect
+
+    with suppress(OSError):  # the comparison below then declines
+        for kind in ("net", "mnt"):
+            join_namespace(client, kind)
+
     if _describe_process(client, environment) != _describe_process(os.getpid(), dict(os.environ)):
         return
 

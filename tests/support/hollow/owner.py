@@ -25,7 +25,7 @@ def owner(site: Site, network: HollowNetwork) -> Iterator[Site]:
     """Return a site whose commands and inbox are on the network of the servers."""
     with sink() as inbox:
         urls = {"NOTIFY_URL": f"json://{inbox.address}/message", "PING_URL": f"http://{inbox.address}/ping"}
-        yield replace(site, forked=False, environment={**site.environment, **urls})
+        yield replace(site, environment={**site.environment, **urls})
 
 
 def init(owner: Site, server: HollowServer, *options: str, expect: int | None = 0) -> None:
@@ -45,5 +45,5 @@ def take_escrow(owner: Site, directory: Path) -> Path:
 def resolve_names(owner: Site, addresses: Mapping[str, str]) -> None:
     """Give the owner's commands an ``/etc/hosts`` with the address of each name."""
     lines = [f"{address} {name}\n" for name, address in {"localhost": "127.0.0.1", **addresses}.items()]
-    (owner.path / "hosts").write_text("".join(lines))
-    owner.wrapper = ("unshare", "--mount", "sh", "-c", 'mount --bind hosts /etc/hosts && exec "$@"', "sh")
+    owner.hosts = owner.path / "hosts"
+    owner.hosts.write_text("".join(lines))
