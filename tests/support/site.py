@@ -20,7 +20,7 @@ from tests.support.runbooks import Block, Page
 DRKIT = str(Path(sys.executable).parent / "drkit")
 BORG = str(Path(sys.executable).parent / "borg")
 PASSPHRASE = "correct horse battery staple"
-_DEADLINE = 300.0
+_DEADLINE = 600.0
 
 
 @dataclass(frozen=True)

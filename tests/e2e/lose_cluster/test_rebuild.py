@@ -9,9 +9,8 @@ import pytest
 
 from tests.support.hollow.host_programs import APT, admit_only_sudo_user, install
 from tests.support.hollow.node_agent import STARTED_PODS, STORAGE
-from tests.support.hollow.owner import network, owner
+from tests.support.hollow.owner import init, network, owner, take_escrow
 from tests.support.hollow.servers import HollowNetwork, HollowServer
-from tests.support.http_sink import sink
 from tests.support.k3s import hosts
 from tests.support.runbooks import guide
 from tests.support.site import PASSPHRASE, Site
@@ -86,25 +85,18 @@ def test_single_server_gets_to_safe_and_comes_back_on_its_spare(owner: Site, net
     for server in (old, spare):
         admit_only_sudo_user(server, "admin")
 
-    with sink() as inbox:
-        owner.environment["NOTIFY_URL"] = f"json://{inbox.address}/message"
-        owner.environment["PING_URL"] = f"http://{inbox.address}/ping"
-        owner.run(
-            *("init", "--no-input", "--kubeconfig=kubeconfig", "--external-schedule", "--ssh-user=admin"),
-            *(f"--vault={owner.vault}", "--offsite", f"--spare={spare.address}", "--dns-command=true"),
-        )
-        for file in owner.path.glob(".config/drkit/*.escrow*"):
-            file.unlink()
-        status = owner.run_block(guide("applications").blocks[0]).out
-        assert "k3s: SAFE" in status
-        assert re.search(r"shop \(shop.example.org\) +claim data +files", status)
+    init(owner, old, "--ssh-user=admin", f"--spare={spare.address}", "--dns-command=true")
+    take_escrow(owner, owner.path)
+    status = owner.run_block(guide("applications").blocks[0]).out
+    assert "k3s: SAFE" in status
+    assert re.search(r"shop \(shop.example.org\) +claim data +files", status)
 
-        old.run("install --directory --owner=1234 --mode=700 /mnt/photos; cat >/mnt/photos/cat.jpg", ORDERS)
-        old.run("k3s kubectl apply --filename=-", GALLERY)
-        assert "new, and backed up from now on: volumes/default/hostpath_mnt_photos" in owner.run("backup").out
+    old.run("install --directory --owner=1234 --mode=700 /mnt/photos; cat >/mnt/photos/cat.jpg", ORDERS)
+    old.run("k3s kubectl apply --filename=-", GALLERY)
+    assert "new, and backed up from now on: volumes/default/hostpath_mnt_photos" in owner.run("backup").out
 
-        old.lose()
-        restore(owner)
+    old.lose()
+    restore(owner)
 
     assert_shop_is_back([spare])
     assert spare.run("systemctl is-active iscsid; cat /etc/iscsi/initiatorname.iscsi") == f"active\n{hosts.INITIATOR}"

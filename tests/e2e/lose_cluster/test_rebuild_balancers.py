@@ -6,7 +6,7 @@ import socket
 import ssl
 import subprocess
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 import pytest
@@ -215,5 +215,4 @@ def project(site: Site) -> Iterator[Project]:
             PING_URL=f"http://{inbox.address}/ping",
         )
 
-        # Only children of this thread are on its network.
-        yield Project(api, backend, replace(site, forked=False))
+        yield Project(api, backend, site)

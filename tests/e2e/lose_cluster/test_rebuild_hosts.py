@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import json
 import shutil
-from collections.abc import Iterator
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -22,13 +19,15 @@ from tests.support.hetzner.old_cluster import client
 from tests.support.hollow.hetzner_backend import HollowBackend, hollow_hetzner
 from tests.support.hollow.host_programs import APT, MICROOS_IMAGE, SERVED_EXPORTS, install
 from tests.support.hollow.node_agent import CSI_VOLUMES, STORAGE
-from tests.support.hollow.servers import HollowNetwork, HollowServer, hollow_network
-from tests.support.http_sink import sink
+from tests.support.hollow.owner import init, network, owner, take_escrow
+from tests.support.hollow.servers import HollowNetwork, HollowServer
 from tests.support.k3s import hosts
 from tests.support.k3s.installations import CONFIG, ETCD, INSTALLATIONS, Host
 from tests.support.runbooks import guide
 from tests.support.site import Site
 from tests.support.waiting import until
+
+__all__ = ["network", "owner"]
 
 pytestmark = pytest.mark.hours
 
@@ -51,7 +50,7 @@ def test_kube_hetzner_comes_back_from_the_escrow_bundle(
 
         endpoints = dict.fromkeys(("HCLOUD_ENDPOINT", "HETZNER_ENDPOINT"), api.endpoint)
         owner.environment.update(endpoints, HCLOUD_TOKEN=api.token)
-        init(owner, server, f"--ssh-port={port}")
+        init(owner, server, "--no-traffic", f"--ssh-port={port}")
         if customized:
             (owner.path / "setup").write_text("#cloud-config\nruncmd: [touch /etc/from-the-owner]\n")
             set_target(owner, host_setup={"file": str(owner.path / "setup")})
@@ -123,11 +122,11 @@ def protect_storage_node(owner: Site, network: HollowNetwork) -> tuple[HollowSer
     old.start_k3s({"cluster-init": True, "token": TOKEN})
     for directory in ("/mnt/nfs/media", f"{CSI_VOLUMES}/1"):
         old.run(f"mkdir -p {directory}; cat >{directory}/orders", ORDERS)
-    apply(old, hosts.nfs_storage("default/media", server=old.address, path="/mnt/nfs/media"))
-    apply(old, hosts.csi_storage("default/data", class_name="ceph-block", driver="rook-ceph.rbd.csi.ceph.com"))
+    old.apply(*hosts.nfs_storage("default/media", server=old.address, path="/mnt/nfs/media"))
+    old.apply(*hosts.csi_storage("default/data", class_name="ceph-block", driver="rook-ceph.rbd.csi.ceph.com"))
     deploy(old, *({"persistentVolumeClaim": {"claimName": name}} for name in ("media", "data")))
 
-    init(owner, old, f"--spare={spare.address}", expect=None)
+    init(owner, old, "--no-traffic", f"--spare={spare.address}", expect=None)
     return old, spare
 
 
@@ -200,10 +199,6 @@ def start_redis(server: HollowServer) -> None:
     until(lambda: ":6379" in server.run("ss -ltn"))
 
 
-def apply(server: HollowServer, objects: list[dict[str, Any]]) -> None:
-    server.run("k3s kubectl apply --filename=-", json.dumps({"apiVersion": "v1", "kind": "List", "items": objects}))
-
-
 def deploy(server: HollowServer, *sources: dict[str, Any]) -> None:
     volumes = [{"name": f"data-{number}", **source} for number, source in enumerate(sources)]
     mounts = [{"name": volume["name"], "mountPath": f"/{volume['name']}"} for volume in volumes]
@@ -211,39 +206,11 @@ def deploy(server: HollowServer, *sources: dict[str, Any]) -> None:
 
     labels = {"app": "web"}
     spec = {"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}}
-    apply(server, [{"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "web"}, "spec": spec}])
+    server.apply({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "web"}, "spec": spec})
     server.run("k3s kubectl rollout status --timeout=180s deployment/web")
-
-
-def init(owner: Site, server: HollowServer, *options: str, expect: int | None = 0) -> None:
-    (owner.path / "kubeconfig").write_text(server.kubeconfig())
-    basics = ("--no-input", "--name=k3s", "--kubeconfig=kubeconfig", "--external-schedule", "--no-traffic")
-    owner.run("init", *basics, f"--vault={owner.vault}", "--offsite", *options, expect=expect)
 
 
 def set_target(owner: Site, **settings: object) -> None:
     file = owner.path / ".config/drkit/drkit.yaml"
     changes: Any = {("targets", "new-cluster", key): value for key, value in settings.items()}
     file.write_text(edit_config(file.read_text(), changes))
-
-
-def take_escrow(owner: Site, directory: Path) -> Path:
-    """Move the bundle and its key away from the configuration, and return the bundle."""
-    for file in owner.path.glob(".config/drkit/*.escrow*"):
-        shutil.move(file, directory / file.name)
-
-    return next(directory.glob("*.age"))
-
-
-@pytest.fixture
-def network(site: Site) -> Iterator[HollowNetwork]:
-    with hollow_network(site.path) as opened:
-        yield opened
-
-
-@pytest.fixture
-def owner(site: Site, network: HollowNetwork) -> Iterator[Site]:
-    """Return a site whose commands and inbox are on the network of the servers."""
-    with sink() as inbox:
-        urls = {"NOTIFY_URL": f"json://{inbox.address}/message", "PING_URL": f"http://{inbox.address}/ping"}
-        yield replace(site, forked=False, environment={**site.environment, **urls})

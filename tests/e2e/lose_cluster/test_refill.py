@@ -32,7 +32,7 @@ from tests.support.kube.refill_objects import (
     sealing_key,
     secret,
 )
-from tests.support.site import PASSPHRASE, Site, finish
+from tests.support.site import PASSPHRASE, Site
 
 pytestmark = pytest.mark.slow
 
@@ -42,7 +42,7 @@ PHOTOS = {"hostPath": {"path": "/mnt/photos"}}
 
 
 def test_rebuilt_cluster_gets_its_data_and_is_adopted(site: Site, tmp_path_factory: pytest.TempPathFactory) -> None:
-    owner = replace(site, forked=False)  # its commands must be children of this thread, which is on the network
+    owner = site
     blank = replace(owner, path=tmp_path_factory.mktemp("blank"))
 
     with hollow_network(owner.path) as network:
@@ -63,10 +63,7 @@ def test_rebuilt_cluster_gets_its_data_and_is_adopted(site: Site, tmp_path_facto
 
         old.lose()
         controller_before = pods(new, "sealed-secrets")
-        result = finish(blank.start(*REFILL, "--json"), seconds=600)  # it also backs up and verifies
-        assert result.status == 0, result.err
-
-        report = result.json()
+        report = blank.run(*REFILL, "--json").json()
         assert (report["verified"], report["differing_objects"]) == (True, 0)
         assert "lead to the new cluster: shop.example.org" in str(report["todo"])
         assert_data_is_back(new)
