@@ -164,6 +164,8 @@ class ClusterTopology(TypedDict, total=False):
     """Documents of the Hetzner Cloud API by collection, such as ``servers``. Needs ``cluster.token``."""
     sealed_stores: list[str]
     """The workloads that start sealed, such as ``vault/StatefulSet/vault``."""
+    pinned_workloads: dict[str, list[str]]
+    """The names of the nodes that a workload accepts, if it selects them by name."""
     traffic: dict[str, Any]
     """The public names; see ``drkit.traffic.model``."""
 

@@ -512,7 +512,7 @@ class Target(Model):
     host_setup: Secret | None = None
     """Your script (``#!``) or ``#cloud-config``. It runs as root on each new node, before k3s is installed."""
     host_handled: list[str] = []
-    """The services, mounts and storage classes that ``host_setup`` provides, or that the cluster does not need."""
+    """The services, mounts, storage classes and workloads that you take care of, so that they are no manual step."""
     storage_classes: dict[str, str] = {}
     """For a storage class that cannot work on the new machines, the one to use instead: ``{ceph: local-path}``."""
     k3s: K3sInstallation = K3sInstallation()

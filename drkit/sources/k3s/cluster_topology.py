@@ -42,6 +42,7 @@ from drkit.interfaces.source import SourceStream
 from drkit.providers.hetzner import project
 from drkit.sources.k3s.details import TopologyDetails
 from drkit.sources.k3s.host.record import inspect_host
+from drkit.sources.k3s.pinned_workloads import find_pinned_workloads
 from drkit.sources.k3s.sealed_stores import find_sealed_stores
 from drkit.sources.objects.gate.cluster_pods import ClusterPods
 from drkit.sources.objects.gate.tunnel_connectors import find_tunnel_connectors
@@ -126,6 +127,8 @@ class TopologySource:
         cluster = None if self.kube is None else ClusterPods(self.kube)
         if cluster and (stores := find_sealed_stores(cluster)):
             topology["sealed_stores"] = stores
+        if cluster and (pinned := find_pinned_workloads(cluster)):
+            topology["pinned_workloads"] = pinned
 
         if self.config is not None:
             traffic = survey_traffic(self.config, topology, self._traffic_objects(cluster), resources.get("zones", ()))

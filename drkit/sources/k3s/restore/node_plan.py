@@ -41,6 +41,7 @@ from drkit.sources.k3s.etcd_hosts.steps import (
     choose_etcd_source,
 )
 from drkit.sources.k3s.host.plan import name_the_rest, plan_before_k3s, plan_features
+from drkit.sources.k3s.pinned_workloads import name_pinned_workloads
 from drkit.sources.k3s.referenced_files import missing_file_warning
 from drkit.sources.k3s.restore.autoscaler import plan_autoscaler, without_autoscaled
 from drkit.sources.k3s.restore.firewall_steps import plan_firewalls
@@ -139,6 +140,7 @@ class NodeRestorer(MachineRestorer):
 
         name_the_rest(draft, file_sources)
         name_sealed_stores(draft)
+        name_pinned_workloads(draft)
         prepared = _prepare_machines(draft, file_sources)
         started = _start_first_server(draft, datastore, prepared[first_server])
         joined = _join_nodes(draft, datastore, started, prepared)

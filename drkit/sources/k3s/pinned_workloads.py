@@ -1,0 +1,58 @@
+"""Workloads that select a node by its name. They cannot start on a new machine that has another one.
+
+A rebuild does not rewrite them, because the next deployment from Git would bring the old name back.
+"""
+
+from __future__ import annotations
+
+from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import Object, is_drkit_object
+from drkit.common.text_format import join_truncated
+from drkit.sources.objects.gate.cluster_pods import ClusterPods, split_workload, workload_of
+from drkit.sources.volumes.claims import HOSTNAME_LABEL, affinity_hostnames
+from drkit.steps.plan_draft import PlanDraft
+
+_LASTING_KINDS = frozenset({"Deployment", "StatefulSet", "DaemonSet", "CronJob"})
+_WORKLOADS_SHOWN = 5
+
+
+def find_pinned_workloads(cluster: ClusterPods) -> dict[str, list[str]]:
+    """Return the names of the nodes that each such workload accepts, as in ``{"shop/Deployment/web": ["k3s-w1"]}``."""
+    pinned = {}
+    for pod in cluster.expected():
+        workload = workload_of(pod)
+        kind, _name = split_workload(workload)
+        nodes = _accepted_nodes(fields.mapping(pod, "spec"))
+
+        if nodes and kind in _LASTING_KINDS and not is_drkit_object(pod):
+            pinned[str(workload)] = nodes
+
+    return pinned
+
+
+def name_pinned_workloads(draft: PlanDraft) -> None:
+    """Add a manual step for the workloads that had a node, and would find none in the new cluster."""
+    old_names = {node["name"] for node in draft.topology.get("nodes", ())}
+    keeps_names = draft.request.replace_servers or not draft.target.creates_machines
+    new_names = {machine.name for machine in draft.machines} if keeps_names else set()
+
+    stranded = []
+    for workload, nodes in sorted(draft.topology.get("pinned_workloads", {}).items()):
+        loses_its_node = not old_names.isdisjoint(nodes) and new_names.isdisjoint(nodes)
+        if loses_its_node and workload not in draft.target.host_handled:
+            stranded.append(workload)
+
+    if stranded:
+        draft.require_by_hand(
+            f"put the name of the new node into {join_truncated(stranded, _WORKLOADS_SHOWN)}",
+            "select the node by a label of your own, which a rebuild restores;"
+            " or plan to restore with --replace, and add the workload to the target's host_handled",
+        )
+
+
+def _accepted_nodes(spec: Object) -> list[str]:
+    if name := fields.text(spec, "nodeName") or fields.text(spec, "nodeSelector", HOSTNAME_LABEL):
+        return [name]
+
+    required = fields.mapping(spec, "affinity", "nodeAffinity", "requiredDuringSchedulingIgnoredDuringExecution")
+    return affinity_hostnames({"nodeAffinity": {"required": required}})
