@@ -73,13 +73,20 @@ def request_site(url: str, address: str, *, seconds: float = _HTTP_SECONDS) -> S
         raise ConnectionError(f"no valid HTTP response ({type(error).__name__})") from error
 
 
-def compare_answer(expected: SiteAnswer, addresses: Sequence[str]) -> str:
-    """Return how a site differs from an earlier answer, or an empty string if it gives that at any address."""
+def compare_answer(expected: SiteAnswer, addresses: Sequence[str], *, may_be_filtered: bool = False) -> str:
+    """Return how a site differs from an earlier answer, or an empty string if it gives that at any address.
+
+    Args:
+        may_be_filtered: a firewall may drop this machine's packets, so a timeout is no difference.
+    """
     problems = []
     for address in addresses:
         try:
             actual = request_site(expected.url, address)
         except OSError as error:
+            if may_be_filtered and isinstance(error, TimeoutError):
+                return ""
+
             problems.append(f"{expected.url} at {address}: {error}")
             continue
 

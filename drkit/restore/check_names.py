@@ -55,7 +55,9 @@ def _list_checks(call: StepCall, moves: Sequence[PlannedMove]) -> Iterator[SiteC
     for planned in moves:
         name = planned.name
         if name.direct_answer:
-            yield SiteCheck(name.name, partial(compare_answer, name.direct_answer, addresses.of_name(name)))
+            # A firewall often admits only the proxy. The request through it then has to do.
+            compare = partial(compare_answer, may_be_filtered=name.is_proxied and name.answer is not None)
+            yield SiteCheck(name.name, partial(compare, name.direct_answer, addresses.of_name(name)))
 
         is_left_to_user = any(result.is_left_to_user(name) for result in context.results_of(UpdatedDns))
         if is_left_to_user or planned.move is Move.MANUAL:

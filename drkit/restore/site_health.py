@@ -67,7 +67,7 @@ class CheckHealth(Step):
 
 def reason_to_hold_traffic(call: StepCall) -> str:
     """Return why the traffic has to wait for the volumes that are loading; empty if the sites work without them."""
-    checks = list(_health_checks(call))
+    checks = [*_health_checks(call), *_origin_checks(call)]
     if not checks:
         return NO_HEALTH_URL
 
@@ -87,10 +87,25 @@ def _health_checks(call: StepCall) -> Iterator[SiteCheck]:
             yield SiteCheck(health.url, partial(check_as_user, partial(check_health, health, planned.name), health.url))
         elif not is_checked_late(planned):
             yield SiteCheck(health.url, partial(check_health, health, planned.name, addresses.of_name(planned.name)))
-        elif planned.name.direct_answer and planned.move is not Move.MANUAL:
-            yield SiteCheck(
-                health.url, partial(compare_answer, planned.name.direct_answer, addresses.of_name(planned.name))
-            )
+
+
+def _origin_checks(call: StepCall) -> Iterator[SiteCheck]:
+    """Yield checks for the health URLs behind a proxy. They can only delay the traffic until all volumes are loaded.
+
+    A failure proves too little to stop the restore: the cluster may admit the machine of the backups, but not this one.
+    """
+    moves = call.context.shared(traffic_plan).moves
+    addresses = NewAddresses(call)
+
+    for health in call.context.config.health:
+        planned = moves.get(health.host)
+        if planned is None or not planned.name.is_proxied or not planned.name.direct_entrances:
+            continue
+
+        if answer := planned.name.direct_answer:
+            yield SiteCheck(health.url, partial(compare_answer, answer, addresses.of_name(planned.name)))
+        else:
+            yield SiteCheck(health.url, partial(str, f"{health.host} can be checked only through its proxy"))
 
 
 def is_checked_late(planned: PlannedMove) -> bool:

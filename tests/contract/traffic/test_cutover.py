@@ -238,3 +238,15 @@ def test_site_has_to_answer_as_recorded_and_not_with_200(
     ((what, reason, _retry),) = restore.unrestored
     assert what == f"the site {SHOP}"
     assert "answers 200 instead of 401" in reason
+
+
+def test_origin_that_admits_only_its_proxy_does_not_stop_the_cutover(restore: Restore) -> None:
+    """The backup has reached it from inside the cluster."""
+    answer = SiteAnswer(url=f"https://{SHOP}/", status=200)
+    for name in restore.context.topology["traffic"]["names"]:
+        name["answer"] = name["direct_answer"] = to_document(answer)
+    restore.with_config(health=[HealthUrl(url=answer.url)])
+    step = CheckHealth(through_balancer=False)
+
+    assert "Connection refused" in step.reason_to_wait(restore.call(step))
+    restore.run(step)
