@@ -42,6 +42,8 @@ class TrafficObjects:
     services: Sequence[Object] = ()
     ready_pods: Sequence[Object] = ()
     connectors: Sequence[TunnelConnector] = ()
+    problems: Sequence[str] = ()
+    """Why objects are missing."""
 
 
 def survey_traffic(
@@ -52,7 +54,7 @@ def survey_traffic(
     claimed_names = _in_fair_order(routes)
 
     records = KnownRecords()
-    problems = _read_accounts(config, records)
+    problems = [*objects.problems, *_read_accounts(config, records)]
     for zone in hetzner_zones:
         records.add_hetzner_zone(zone)
 

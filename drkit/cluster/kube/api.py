@@ -276,10 +276,10 @@ def list_items(api: KubeApi, path: str, *, selector: str = "") -> list[Object]:
     return [item for page in api.pages(path, selector=selector) for item in page["items"]]
 
 
-def list_if_served(api: KubeApi, path: str) -> Iterator[Object]:
+def list_if_served(api: KubeApi, path: str, *, selector: str = "") -> Iterator[Object]:
     """Yield the items of a list, or nothing if the resource type does not exist."""
     try:
-        for page in api.pages(path):
+        for page in api.pages(path, selector=selector):
             yield from page["items"]
     except KubeRefused as error:
         if error.status != HTTPStatus.NOT_FOUND:

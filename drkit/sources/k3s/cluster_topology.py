@@ -32,7 +32,7 @@ from drkit.cluster.topology import (
 )
 from drkit.cluster.views.network import ServiceView
 from drkit.cluster.views.postgres import PostgresView
-from drkit.common.errors import DrkitError, SourceFailed, VerificationFailed
+from drkit.common.errors import DrkitError, KubeRefused, SourceFailed, VerificationFailed
 from drkit.common.streams import MemoryStream
 from drkit.common.values import to_document
 from drkit.config import secrets
@@ -124,14 +124,9 @@ class TopologySource:
             names = {node["name"] for node in nodes} | {machine.name for machine in self.machines}
             topology["hetzner"] = project.select_cluster_resources(resources, names, self._addresses(nodes, facts))
 
-        cluster = None if self.kube is None else ClusterPods(self.kube)
-        if cluster and (stores := find_sealed_stores(cluster)):
-            topology["sealed_stores"] = stores
-        if cluster and (pinned := find_pinned_workloads(cluster)):
-            topology["pinned_workloads"] = pinned
-
+        objects = self._inspect_workloads(topology)
         if self.config is not None:
-            traffic = survey_traffic(self.config, topology, self._traffic_objects(cluster), resources.get("zones", ()))
+            traffic = survey_traffic(self.config, topology, objects, resources.get("zones", ()))
             topology["traffic"] = to_document(traffic)
 
         return topology
@@ -143,17 +138,30 @@ class TopologySource:
         nodes = list_items(self.kube, "/api/v1/nodes")
         return sorted((inventory.describe_node(node) for node in nodes), key=lambda node: node["name"])
 
-    def _traffic_objects(self, cluster: ClusterPods | None) -> TrafficObjects:
-        if self.kube is None or cluster is None:
+    def _inspect_workloads(self, topology: ClusterTopology) -> TrafficObjects:
+        """Add the workloads that need the user to the topology, and return the objects that route traffic.
+
+        A kind that cannot be listed, as with a broken conversion webhook, must not cost a rebuild its machines.
+        """
+        if self.kube is None:
             return TrafficObjects()
 
-        pods = cluster.existing()
-        return TrafficObjects(
-            routes=read_routes(self.kube),
-            services=cluster.objects(ServiceView.resource),
-            ready_pods=[pod for pod in pods if fields.has_condition(pod, "Ready")],
-            connectors=find_tunnel_connectors(pods, cluster),
-        )
+        cluster = ClusterPods(self.kube)
+        try:
+            if stores := find_sealed_stores(cluster):
+                topology["sealed_stores"] = stores
+            if pinned := find_pinned_workloads(cluster):
+                topology["pinned_workloads"] = pinned
+
+            pods = cluster.existing()
+            return TrafficObjects(
+                routes=read_routes(self.kube),
+                services=cluster.objects(ServiceView.resource),
+                ready_pods=[pod for pod in pods if fields.has_condition(pod, "Ready")],
+                connectors=find_tunnel_connectors(pods, cluster),
+            )
+        except KubeRefused as error:
+            return TrafficObjects(problems=[error.message])
 
     def _network_volumes(self, nfs_nodes: dict[str, str]) -> list[RecordedVolume]:
         if self.kube is None:

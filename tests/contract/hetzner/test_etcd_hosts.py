@@ -22,6 +22,7 @@ from tests.support.restore.step_runner import make_config
 NODES = resource("nodes", "Node", namespaced=False)
 
 
+@pytest.mark.usefixtures("public_dns")
 def test_host_that_is_down_during_the_backup_can_be_recreated(
     api: HetznerStandIn, monkeypatch: pytest.MonkeyPatch
 ) -> None:

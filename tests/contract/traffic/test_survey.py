@@ -9,13 +9,16 @@ from typing import Any
 import pytest
 
 from drkit.cluster.kube.api import Object
+from drkit.cluster.kube.client import connect
 from drkit.common.values import to_document
 from drkit.config.sections import Target
+from drkit.sources.k3s.cluster_topology import TopologySource
 from drkit.traffic.entrances import TunnelConnector
 from drkit.traffic.moves import Move, PlannedMove, TrafficPlan
 from drkit.traffic.survey import TrafficObjects, survey_traffic
 from drkit_lab.cloudflare_api import CloudflareStandIn
 from tests.support.cloudflare_account import CLOUDFLARE_ACCOUNT
+from tests.support.kube.api_server import memory_api, resource
 from tests.support.partial_topology import as_topology
 from tests.support.restore.step_runner import make_config
 from tests.support.traffic.public_dns import PROXY, PublicDns
@@ -362,3 +365,13 @@ def test_invalid_interface_of_a_node_does_not_fail_the_backup(owner: Owner) -> N
     owner.add(SHOP, "A", "192.168.1.10")
 
     assert outcome(owner.shop()) == Move.DNS
+
+
+def test_routes_that_cannot_be_listed_are_a_risk_but_do_not_fail_the_topology() -> None:
+    with memory_api() as api:
+        api.resources.append(resource("nodes", "Node", namespaced=False))
+        api.fail("httproutes", status=403)
+        topology = TopologySource(connect(api.access), (), None, config=make_config()).collect()
+
+    ((step, _hint),) = TrafficPlan(topology, Target(external_names=["*"])).manual_steps()
+    assert "httproutes" in step

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import KubeApi, Object, Resource, list_if_served, list_items
+from drkit.cluster.kube.api import KubeApi, Object, Resource, list_if_served
 from drkit.cluster.kube.restorable import is_finished_job
 from drkit.cluster.views.base import api_resource
 from drkit.cluster.views.pods import PodView
@@ -54,7 +54,7 @@ class ClusterPods:
 
     def _list(self, kind: Resource) -> list[Object]:
         if kind.kind == "Secret":  # Helm's release records are large, and no pod reads them
-            return list_items(self._api, kind.path, selector="owner!=helm")
+            return list(list_if_served(self._api, kind.path, selector="owner!=helm"))
         return list(list_if_served(self._api, kind.path))
 
     def existing(self) -> list[Object]:
