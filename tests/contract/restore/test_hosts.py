@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -89,7 +90,7 @@ def test_firewall_without_the_ssh_port_is_a_manual_step(tmp_path: Path) -> None:
     server = {"id": 1, "name": "k3s-w1", "public_net": {"ipv4": {"ip": "192.0.2.1"}}}
     rule = {"direction": "in", "protocol": "tcp", "port": "2220", "source_ips": ["0.0.0.0/0"]}
     firewall = {"name": "nodes", "rules": [rule], "applied_to": [{"type": "server", "server": {"id": 1}}]}
-    plan = back_up(tmp_path, {}, hetzner={"servers": [server], "firewalls": [firewall]})
+    plan = partial(back_up(tmp_path, {}, hetzner={"servers": [server], "firewalls": [firewall]}), dns=[])
 
     (step,) = plan().manual_steps
     assert step.message.startswith("open SSH port 22 ")
