@@ -11,6 +11,7 @@ from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
 from drkit.cluster.nodes.inventory import machine_addresses, node_ip_addresses
 from drkit.cluster.topology import ClusterTopology, RecordedNode, hetzner_resources, recorded_facts
+from drkit.providers.base import WEB_PORTS
 from drkit.providers.hetzner import project
 from drkit.target.machines import ip_family
 from drkit.traffic.model import Entrance, EntranceKind
@@ -19,7 +20,6 @@ from drkit.traffic.routes import published_addresses
 CLOUDFLARE_TUNNELS = ".cfargotunnel.com"
 """Follows a tunnel's id in its host name. Such a name has no address: only Cloudflare's proxy can reach it."""
 
-_WEB_PORTS = frozenset({80, 443})
 _ADDRESS_ANNOTATION = "loadbalancerips"
 """The end of the annotations with which a Service asks MetalLB or kube-vip for an address."""
 _POOL_ANNOTATION = "/ip-allocated-from-pool"
@@ -96,7 +96,7 @@ def find_ingress_nodes(pods: Iterable[Object]) -> set[str]:
         ports = [
             port for container in fields.items(pod, "spec", "containers") for port in fields.items(container, "ports")
         ]
-        has_web_port = any(fields.integer(port, "hostPort") in _WEB_PORTS for port in ports)
+        has_web_port = any(fields.integer(port, "hostPort") in WEB_PORTS for port in ports)
         if has_web_port and fields.has_condition(pod, "Ready"):
             nodes.add(fields.text(pod, "spec", "nodeName"))
 
@@ -197,7 +197,7 @@ def _describe_service(service: Object) -> str:
 
 
 def _has_web_port(service: Object) -> bool:
-    return any(fields.integer(port, "port") in _WEB_PORTS for port in fields.items(service, "spec", "ports"))
+    return any(fields.integer(port, "port") in WEB_PORTS for port in fields.items(service, "spec", "ports"))
 
 
 def _services_by_fixed_address(services: Iterable[Object]) -> dict[str, str]:
