@@ -10,6 +10,7 @@ import json
 import os
 import re
 import subprocess
+import sys
 import zlib
 from base64 import b64decode, urlsafe_b64decode
 from dataclasses import dataclass, replace
@@ -18,6 +19,8 @@ from pathlib import Path
 from typing import Any
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
+
+_BORG = Path(sys.executable).with_name("borg")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -89,7 +92,7 @@ class Reader:
 
     def _borg(self, *arguments: str) -> bytes:
         env = {"PATH": os.environ["PATH"], "BORG_PASSPHRASE": self.passphrase, "BORG_BASE_DIR": str(self.borg_home)}
-        return subprocess.check_output(["borg", *arguments], env=env, stdin=subprocess.DEVNULL, timeout=120)
+        return subprocess.check_output([_BORG, *arguments], env=env, stdin=subprocess.DEVNULL, timeout=120)
 
 
 def _slug(name: str) -> str:
