@@ -104,7 +104,7 @@ def test_dump_is_extracted_with_borg_alone(site: Site, database: Callable[..., s
 
 
 def test_dns_script_replaces_all_values_of_a_record(tmp_path: Path) -> None:
-    (script,) = (block.text for block in document("docs/guides/restore.md").blocks if block.text.startswith("#!"))
+    (script,) = (block.text for block in document("docs/guides/public-names.md").blocks if block.text.startswith("#!"))
     command = ["sh", "-c", "nsupdate() { cat; }\n" + script, "set-record", "a.test", "A", "192.0.2.1", "192.0.2.2"]
     assert subprocess.check_output(command, cwd=tmp_path, text=True).splitlines() == [
         "update delete a.test A",
