@@ -149,7 +149,8 @@ def require_refusal(world: EveryKind) -> LossNotAccepted:
     assert (planned.message, planned.hint) == (refused.value.message, refused.value.hint)
     status, _ = read_status(world.site, PlainReporter())
     reasons = "; ".join(planned.message.splitlines())
-    assert f"a restore to new would be refused: {reasons}" in [finding.message for finding in status.findings]
+    refusals = [finding.message.partition("; it would also need manual steps: ")[0] for finding in status.findings]
+    assert f"a restore to new would be refused: {reasons}" in refusals
     assert not preview(world, allow_data_loss=True).refusals
     return refused.value
 

@@ -118,7 +118,7 @@ class EveryKind:
             "volumes": [{"namespace": "docfast"}],
             "command_sources": [{"workload": "shop/db", "preset": "redis"}],
             "verify": {"bin_dirs": [self.pod.env["PATH"].partition(":")[0]]},
-            "targets": {"new": {**target, "external_names": ["*"]}, "spare": {"databases": target["databases"]}},
+            "targets": {"new": target, "spare": {"databases": target["databases"]}},
         }
 
         for name, text in {"live": live, "spare": spare, "drkit.yaml": json.dumps(settings)}.items():
