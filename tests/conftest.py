@@ -26,6 +26,7 @@ from drkit_lab.docker_engine import connect
 from drkit_lab.postgres import LabPostgres
 from drkit_lab.releases import STAND_IN_DEPLOYMENT
 from drkit_lab.storage_box_server import BorgServer, run_borg_server
+from tests.support.derived_keys import DerivedKeys
 from tests.support.forked_borg import borg_fork_server
 from tests.support.hetzner import hetzner_openapi
 from tests.support.lab.admin_machine import build_admin_image
@@ -210,6 +211,13 @@ def _fork_borg(request: pytest.FixtureRequest) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         if not needs_own_borg:
             patch.setattr("drkit.vault.borg.BORG", request.getfixturevalue("forked_borg"))
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _cache_derived_keys(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("hashlib.pbkdf2_hmac", DerivedKeys(tmp_path_factory.mktemp("derived-keys")))
         yield
 
 

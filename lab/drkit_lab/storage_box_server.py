@@ -243,6 +243,8 @@ def _sshd_config(server: BorgServer) -> str:
         # Borg's self-test would add half to the time that each `borg serve` takes to start.
         f"SetEnv HOME={server.directory} BORG_SELFTEST=disabled",
         "MaxStartups 50",
+        # The default, sntrup761, costs each client a tenth of a second of processor time.
+        "KexAlgorithms curve25519-sha256,curve25519-sha256@libssh.org",
     ]
 
     return "\n".join([*lines, ""])

@@ -6,11 +6,13 @@ The imports take most of a short command's time. Tests of the installed program 
 from __future__ import annotations
 
 import atexit
+import hashlib
 import multiprocessing
 import os
 import sys
 import tempfile
 import threading
+from collections.abc import Callable
 from pathlib import Path
 
 from drkit.vault import borg
@@ -28,7 +30,12 @@ def run_forked(
     with tempfile.TemporaryDirectory() as directory:
         out = Path(directory, "out")
         err = Path(directory, "err")
-        inherited = {"borg_command": borg.BORG, "thread": threading.get_native_id(), "hosts": hosts}
+        inherited = {
+            "borg_command": borg.BORG,
+            "thread": threading.get_native_id(),
+            "hosts": hosts,
+            "derive_key": hashlib.pbkdf2_hmac,
+        }
         child = _CONTEXT.Process(target=_run, args=(argv, cwd, env, out, err), kwargs=inherited)
         child.start()
         child.join(deadline)
@@ -49,6 +56,7 @@ def _run(
     borg_command: tuple[str, ...],
     thread: int,
     hosts: Path | None,
+    derive_key: Callable[..., bytes],
 ) -> None:
     from drkit.cli.main import main  # noqa: PLC0415 - only the child needs it
 
@@ -64,6 +72,7 @@ def _run(
     os.environ.update(env)
     sys.argv = argv
     borg.BORG = borg_command
+    hashlib.pbkdf2_hmac = derive_key
     tempfile.tempdir = None
     try:
         main()
