@@ -27,7 +27,7 @@ from drkit_lab.postgres import LabPostgres
 from drkit_lab.releases import STAND_IN_DEPLOYMENT
 from drkit_lab.storage_box_server import BorgServer, run_borg_server
 from tests.support.derived_keys import DerivedKeys
-from tests.support.forked_borg import borg_fork_server
+from tests.support.forked_borg import fork_guarded_borg, fork_served_borg
 from tests.support.hetzner import hetzner_openapi
 from tests.support.lab.admin_machine import build_admin_image
 from tests.support.lab.cluster_queries import get_object
@@ -199,8 +199,14 @@ def _isolate_child_processes(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(scope="session")
 def forked_borg() -> Iterator[tuple[str, ...]]:
-    with borg_fork_server() as command:
+    with fork_guarded_borg() as command:
         yield command
+
+
+@pytest.fixture(scope="session")
+def served_borg() -> Iterator[str]:
+    with fork_served_borg() as program:
+        yield program
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -211,6 +217,10 @@ def _fork_borg(request: pytest.FixtureRequest) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         if not needs_own_borg:
             patch.setattr("drkit.vault.borg.BORG", request.getfixturevalue("forked_borg"))
+
+            served_borg = request.getfixturevalue("served_borg")
+            patch.setattr("drkit_lab.storage_box_server.find_borg", lambda: served_borg)
+
         yield
 
 

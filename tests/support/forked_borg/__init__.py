@@ -4,30 +4,50 @@ The tests start Borg thousands of times, and its imports take two thirds of a sh
 ``client`` in its place. That hands its arguments, environment and open files to the ``server``, and exits with the
 status of the forked process. The forked process joins the client's process group, and dies with the client.
 
-This applies to drkit in a test's own process, and to ``forked_drkit``. The installed program, the stage ``hours``, and
-tests that look at processes (marker ``own_borg``) start Borg as a user's drkit does.
+This applies to drkit in a test's own process, to ``forked_drkit``, and to ``borg serve`` on loopback. The installed
+program, the stage ``hours``, and tests that look at processes (marker ``own_borg``) start Borg as a user's drkit does.
 """
 
 from __future__ import annotations
 
+import os
+import shlex
 import socket
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from drkit.common import process
-from drkit.vault.borg import BORG
+from drkit.vault.borg import BORG, find_borg
 from drkit.vault.borg_command import SETTINGS
 
 _DIRECTORY = Path(__file__).parent
 
 
 @contextmanager
-def borg_fork_server() -> Iterator[tuple[str, ...]]:
-    """Run the server, and yield the command that takes the place of ``drkit.vault.borg.BORG``."""
+def fork_guarded_borg() -> Iterator[tuple[str, ...]]:
+    """Yield the command that takes the place of ``drkit.vault.borg.BORG``."""
+    with _run_server({**process.clean_environment(), **SETTINGS}) as client:
+        yield (*client, *BORG)
+
+
+@contextmanager
+def fork_served_borg() -> Iterator[str]:
+    """Yield the path of a program that takes the place of ``borg`` on a Storage Box."""
+    with _run_server({"PATH": os.defpath, "LC_CTYPE": "C.UTF-8"}) as client, TemporaryDirectory() as directory:
+        program = Path(directory, "borg")
+        program.write_text(f'#!/bin/sh\nLC_CTYPE=C.UTF-8 exec {shlex.join([*client, find_borg()])} "$@"\n')
+        program.chmod(0o700)
+
+        yield str(program)
+
+
+@contextmanager
+def _run_server(environment: Mapping[str, str]) -> Iterator[tuple[str, ...]]:
+    """Yield the start of a client's command line."""
     with TemporaryDirectory() as directory, socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
         address = f"{directory}/socket"
         listener.bind(address)
@@ -36,7 +56,7 @@ def borg_fork_server() -> Iterator[tuple[str, ...]]:
         # Python chooses the buffering of its streams when it starts, and drkit gives Borg pipes.
         server = subprocess.Popen(
             [*process.setpriv_prefix(None), sys.executable, _DIRECTORY / "server.py", str(listener.fileno())],
-            env={**process.clean_environment(), **SETTINGS},
+            env=environment,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
@@ -45,7 +65,7 @@ def borg_fork_server() -> Iterator[tuple[str, ...]]:
         listener.close()
 
         try:
-            yield (sys.executable, "-IS", str(_DIRECTORY / "client.py"), address, *BORG)
+            yield (sys.executable, "-IS", str(_DIRECTORY / "client.py"), address)
         finally:
             server.kill()
             _, errors = server.communicate()

@@ -5,6 +5,7 @@ import fcntl
 import gc
 import marshal
 import os
+import resource
 import select
 import signal
 import socket
@@ -12,12 +13,13 @@ import sys
 import tempfile
 import time
 import traceback
+from collections.abc import Callable
 from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 
 from drkit.borg_internals import guard, required_names
-from tests.support.namespaces import join_namespace
+from tests.support.namespaces import join_namespace, take_capabilities
 
 _MAX_REQUEST_BYTES = 200_000
 _MAX_FILES = 32
@@ -29,7 +31,7 @@ def main() -> None:
 
     sys.modules["pytest"] = None  # type: ignore[assignment]
     required_names.require_names(*required_names.GUARD)
-    import_module("borg.archiver").Archiver().build_parser()  # fills the caches of argparse
+    _build_parser_once()
     _make_new_keys_cheap()
     gc.freeze()
 
@@ -46,6 +48,16 @@ def main() -> None:
         connection.close()
 
 
+def _build_parser_once() -> None:
+    """Each forked process gets its own copy of this parser, which takes a third of a short call to build."""
+    module = import_module("borg.archiver")
+    archiver = module.Archiver(prog="borg")
+    parser = archiver.build_parser()
+
+    archiver.build_parser = lambda: parser
+    module.Archiver.__new__ = lambda _class: archiver
+
+
 def _make_new_keys_cheap() -> None:
     """Stretching the passphrase takes half of a short call. A key records its rounds, so any Borg can open these."""
     vars(import_module("borg.crypto.key"))["PBKDF2_ITERATIONS"] = 1
@@ -55,9 +67,13 @@ def _serve(connection: socket.socket) -> None:
     request, files, _flags, _address = socket.recv_fds(connection, _MAX_REQUEST_BYTES, _MAX_FILES)
     client, command, environment, descriptors = marshal.loads(request)  # noqa: S302 - only this user can connect
 
-    with suppress(OSError):  # the comparison below then declines
-        for kind in ("net", "mnt"):
-            join_namespace(client, kind)
+    with suppress(OSError, ValueError):  # the comparison below then declines
+        _imitate(client)
+
+    # drkit signals the guard's process group. sshd only closes the pipes of `borg serve`.
+    is_guarded = guard.__file__ in command
+    if is_guarded and os.getsid(client) != os.getsid(0):
+        return
 
     if _describe_process(client, environment) != _describe_process(os.getpid(), dict(os.environ)):
         return
@@ -70,20 +86,34 @@ def _serve(connection: socket.socket) -> None:
         os.close(file)
 
     _die_when_closed(lifeline)
-    os.setpgid(0, os.getpgid(client))
+    if is_guarded:
+        os.setpgid(0, os.getpgid(client))
     os.chdir(f"/proc/{client}/cwd")
     _replace_environment(environment)
     os.write(replies, b"+")
 
-    sys.argv = command[command.index(guard.__file__) :]
-    status = _run_guard()
+    if is_guarded:
+        status = _run(guard.main, command[command.index(guard.__file__) :])
+    else:
+        status = _run(import_module("borg.archiver").main, command)
 
     os.closerange(0, first_free)  # releases the inherited locks before drkit learns of the exit
     os.write(replies, bytes([status]))
 
 
+def _imitate(client: int) -> None:
+    for kind in ("net", "mnt"):
+        join_namespace(client, kind)
+
+    for name, limit in vars(resource).items():
+        if name.startswith("RLIMIT_"):
+            resource.setrlimit(limit, resource.prlimit(client, limit))
+
+    take_capabilities(client)
+
+
 def _describe_process(pid: int, environment: dict[str, str]) -> list[object]:
-    """Return what a forked process cannot take over from its client."""
+    """Return what a forked process must have in common with its client."""
     directory = Path(f"/proc/{pid}")
     namespaces = [link.readlink() for link in sorted((directory / "ns").iterdir())]
     limits = (directory / "limits").read_text()
@@ -92,7 +122,7 @@ def _describe_process(pid: int, environment: dict[str, str]) -> list[object]:
     privileges = [line for line in status if line.startswith(("Uid", "Gid", "Cap", "Seccomp", "NoNewPrivs"))]
 
     settings = {name: value for name, value in environment.items() if name.startswith(_SETTINGS_READ_AT_START)}
-    return [os.getsid(pid), namespaces, limits, privileges, settings]
+    return [namespaces, limits, privileges, settings]
 
 
 def _move_above(first_free: int, descriptor: int) -> int:
@@ -124,11 +154,13 @@ def _replace_environment(environment: dict[str, str]) -> None:
             vars(sys.modules[module])["hostid"] = host_id
 
 
-def _run_guard() -> int:
+def _run(program: Callable[[], None], argv: list[str]) -> int:
     """Return the exit status."""
+    sys.argv = argv
+
     status = 0
     try:
-        guard.main()
+        program()
     except SystemExit as exit_request:
         status = int(exit_request.code or 0)
     except BaseException:  # noqa: BLE001 - as the interpreter does
