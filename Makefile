@@ -57,12 +57,10 @@ test: setup ## lint, run the quick tests, and lose and restore a cluster if Dock
 		$(MAKE) stage STAGE=quick CHECKS='lint docs' DOCKER_OPTION=--no-docker; \
 	fi
 
-# These labs leave only half a core. Several tests that shared it would run into their time limits.
 test-slow: setup ## run what CI runs after `make test`
 	@tools/prometheus
 	@tools/engine
-	@$(MAKE) stage STAGE=slow WORKERS=1 SELECTION=--ignore=tests/e2e
-	@$(MAKE) stage-processes STAGE=slow SELECTION=tests/e2e REPORT=slow-e2e
+	@$(MAKE) stage STAGE=slow
 	@$(PYTEST) -m alone --junit-xml=build/alone.xml
 
 test-hours: setup ## run what CI does not run
@@ -81,14 +79,12 @@ stage-labs:
 
 # More processes than cores, because many tests wait for servers.
 WORKERS = 3
-SELECTION =
-REPORT = $(STAGE)-processes
 
 # A crashed worker ends the run: xdist can wait forever after it has replaced one.
 stage-processes:
 	@$(if $(CHECKS),tools/in-background $(MAKE) $(CHECKS))
-	@tools/in-background tools/tmp-in-memory $(PYTEST) --stage=$(STAGE) -m 'not (docker or alone)' $(SELECTION) \
-		--junit-xml=build/$(REPORT).xml --numprocesses=$(WORKERS) --dist=loadfile --max-worker-restart=0
+	@tools/in-background tools/tmp-in-memory $(PYTEST) --stage=$(STAGE) -m 'not (docker or alone)' \
+		--junit-xml=build/$(STAGE)-processes.xml --numprocesses=$(WORKERS) --dist=loadfile --max-worker-restart=0
 
 # By default, a run is named after the contents of the checkout, so that a change starts a new one.
 RUN ?= $(shell git ls-files -z --cached --others --exclude-standard | xargs -0 cat 2>/dev/null | sha256sum | cut -c -12)
