@@ -32,11 +32,15 @@ def test_whole_life(world: World) -> None:
         machine.run_job(job)
     assert "k3s: SAFE" in machine.type("drkit status")
 
+    # test_chart_life.py keeps the old identity.
+    lose_everything(world, machine, "--mode manifests")
+
+
+@pytest.mark.hours
+def test_adopted_cluster_is_lost_again(world: World) -> None:
+    machine = set_up_until_safe(world)
     key = machine.read("/media/OTHER_DRIVE/*")
-    machine = restore_on_blank_machine(world, machine)
-    machine.type("systemctl is-active drkit")
-    world.assert_nothing_is_lost()
-    assert "k3s: SAFE" in machine.type("mv ~/*escrow* /media\ndrkit status")
+    machine = lose_everything(world, machine)
 
     world.write("between the disasters")
     machine.type("drkit backup")
@@ -57,6 +61,16 @@ def set_up_until_safe(world: World) -> AdminMachine:
     assert "k3s: SAFE" in machine.type(commands, world.init_answers())
     assert {"/message", "/ping"} <= {request.path for request in world.inbox.sent}
     machine.type("systemctl is-enabled drkit\nsystemctl is-active drkit")
+    return machine
+
+
+def lose_everything(world: World, old_machine: AdminMachine, options: str = "") -> AdminMachine:
+    machine = restore_on_blank_machine(world, old_machine, options)
+
+    machine.type("systemctl is-active drkit")
+    world.assert_nothing_is_lost()
+    assert "k3s: SAFE" in machine.type("mv ~/*escrow* /media\ndrkit status")
+
     return machine
 
 

@@ -58,7 +58,7 @@ spec:
 """
 
 
-def restore_on_blank_machine(world: World, old: AdminMachine) -> AdminMachine:
+def restore_on_blank_machine(world: World, old: AdminMachine, options: str = "") -> AdminMachine:
     """Lose the servers and the owner's machine, and return the machine that has restored the cluster."""
     bundle = old.read("/media/DRIVE/*")
     key = old.read("/media/OTHER_DRIVE/*")
@@ -69,7 +69,7 @@ def restore_on_blank_machine(world: World, old: AdminMachine) -> AdminMachine:
     machine = world.boot_machine()
     machine.write("escrow.age", bundle)
     command = documented("runbooks/every-node-lost.md", "drkit restore --escrow")
-    machine.type(command, [("private key", key.decode().strip())])
+    machine.type(f"{command} {options}", [("private key", key.decode().strip())])
     return machine
 
 
