@@ -11,7 +11,7 @@ from functools import cache
 from typing import Annotated, Any, NamedTuple, Self, TypeVar, cast
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, PlainSerializer, TypeAdapter
-from pydantic_core import CoreSchema, core_schema, to_jsonable_python
+from pydantic_core import CoreSchema, PydanticSerializationError, core_schema, to_jsonable_python
 
 from drkit.common.clock import format_timestamp, format_timestamp_ms, to_utc
 
@@ -74,8 +74,22 @@ class Ref(NamedTuple):
 def to_document(value: object, declared: Any = None) -> Any:
     """Return a value as JSON data. A list or dictionary of ``Ref`` or of times needs its ``declared`` type."""
     declared = declared or type(value)
-    python_data = _adapter(declared).dump_python(value, by_alias=True)
+
+    try:
+        python_data = _adapter(declared).dump_python(value, by_alias=True)
+    except PydanticSerializationError as error:
+        _raise_wrapped_interrupt(error)
+        raise
+
     return _to_json_types(python_data)
+
+
+def _raise_wrapped_interrupt(error: BaseException) -> None:
+    """Pass on a signal that has arrived in a serializer. pydantic wraps whatever a serializer raises."""
+    if isinstance(error, KeyboardInterrupt):
+        raise KeyboardInterrupt from error
+    if error.__cause__:
+        _raise_wrapped_interrupt(error.__cause__)
 
 
 def _to_json_types(data: object) -> Any:
