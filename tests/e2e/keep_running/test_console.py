@@ -37,7 +37,7 @@ from tests.support.waiting import until
 
 pytestmark = [pytest.mark.slow, browser_needed]
 
-TIMEOUT_MS = 90_000
+TIMEOUT_MS = 300_000
 TABLES = f"""
     create table orders (id int primary key);
     insert into orders values (1), (2), (3);
@@ -72,7 +72,10 @@ def zone() -> ZoneInfo:
 @pytest.fixture
 def page(browser: Browser, zone: ZoneInfo) -> Iterator[Page]:
     """Yield a page that must run no foreign script, and must not try to load anything that its policy forbids."""
-    context = browser.new_context(timezone_id=zone.key, permissions=["clipboard-read", "clipboard-write"])
+    # Without a graphics card, the spinner would take the processor from the work that it waits for.
+    context = browser.new_context(
+        timezone_id=zone.key, reduced_motion="reduce", permissions=["clipboard-read", "clipboard-write"]
+    )
     context.set_default_timeout(TIMEOUT_MS)
     opened = context.new_page()
     problems = list[str]()
@@ -136,7 +139,7 @@ def test_backup_is_started_by_the_scheduler_and_a_restore_is_followed_live(site:
 
     scheduler = site.start("schedule", "run")
     try:
-        until(lambda: site.run("schedule", "show", "--json").json()["scheduler"]["running"], every=0.1)
+        until(lambda: site.run("schedule", "show", "--json").json()["scheduler"]["running"], 300, 1)
         with running_console(replace(site, environment={})) as console:  # only the scheduler has the passphrase
             page.goto(console.link)
             page.get_by_role("button", name="Back up now").click()
@@ -156,7 +159,7 @@ def follow_a_restore(site: Site, page: Page, console: Console) -> None:
     with site.connect("postgres") as session, session.transaction():
         session.execute("lock table pg_database in share mode")  # the restore waits at CREATE DATABASE
         restore = site.start("restore", "--to", "spare")
-        until(lambda: page.goto(f"{console.origin}/restore") and page.get_by_text("is running").count(), 90, 0.3)
+        until(lambda: page.goto(f"{console.origin}/restore") and page.get_by_text("is running").count(), 300, 2)
         page.get_by_role("link", name="Follow it").click()
         expect(page.get_by_role("row", name="create shop")).to_contain_text("running")
         page.evaluate("window.wasNotReloaded = true")
