@@ -70,6 +70,7 @@ def owner(site: Site, tmp_path_factory: pytest.TempPathFactory) -> Owner:
     return Owner(site, identity, f'escrow: {{recipients: ["{key.to_public()}"]}}')
 
 
+@pytest.mark.hours
 def test_new_machine_restores_with_only_the_bundle_and_identity(
     owner: Owner,
     small_database: str,

@@ -11,7 +11,8 @@ from drkit_lab.generated_files import write_separate_config
 from tests.support.lab.lab_commands import COLD_START_SECONDS
 from tests.support.site import Site
 
-pytestmark = [pytest.mark.docker, pytest.mark.slow, pytest.mark.timeout(COLD_START_SECONDS)]
+# In CI, `drkit init` does the same in test_whole_life.py and test_chart_life.py.
+pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 
 
 def test_every_source_is_backed_up_and_passes_deep_verification(workload: dict[str, Any], site: Site) -> None:

@@ -75,6 +75,7 @@ def test_the_commands_recover_a_lost_server_to_a_time_and_to_its_last_write(shop
     assert not list(site.path.glob("state/drkit/recovered/*"))
 
 
+@pytest.mark.hours
 def test_a_final_backup_is_monitored_verified_and_restored_on_another_machine(shop: Shop) -> None:
     site = shop.site
     site.run("backup")

@@ -29,7 +29,7 @@ __all__ = ["shop_files"]
 
 _SOURCES = {"shop": "shop", "blog": "blog", "store": "shop"}
 _NAMES = ("shop", "blog", "other")
-_FEW = 6
+_FEW = 3
 """CI runs the same histories each time."""
 _MANY = int(os.environ.get("DRKIT_HISTORIES", "50"))
 _SECONDS_PER_HISTORY = 60

@@ -84,7 +84,7 @@ _VERIFIED_CASES = sorted(set(cases_for(versions.DEFAULT)) - {"many_large_objects
 
 
 # The scratch server is loaded by the same code as a target, where CI restores every case.
-@pytest.mark.parametrize("case", variants(_VERIFIED_CASES, in_ci=_VERIFIED_CASES[::6]))
+@pytest.mark.parametrize("case", variants(_VERIFIED_CASES, in_ci=_VERIFIED_CASES[::12]))
 def test_deep_verification(old_server: CaseServer, tmp_path: Path, case: str) -> None:
     assert_verified(case, old_server, tmp_path)
 

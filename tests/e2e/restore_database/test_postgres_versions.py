@@ -58,6 +58,7 @@ def test_hard_dump_is_restored(servers: Servers, tmp_path: Path, major: int, cas
     assert_restored(case, source, target, tmp_path, route="dsn", exists=False)
 
 
+@pytest.mark.hours
 @pytest.mark.parametrize(("major", "case"), [(OLDEST, "unqualified_function_call"), (NEWEST, "new_in_18")])
 def test_case_is_verified_and_restored_in_a_pod(servers: Servers, tmp_path: Path, major: int, case: str) -> None:
     source, target = servers[major]

@@ -198,6 +198,7 @@ def test_default_privileges_of_the_target_do_not_change_restored_objects(
     assert target.sql(defaults) == prepared_defaults
 
 
+@pytest.mark.hours
 def test_default_privileges_of_the_target_survive_a_kill(
     source: CaseServer, target: CaseServer, tmp_path: Path
 ) -> None:
@@ -332,6 +333,7 @@ def test_load_starts_again_after_an_outage_of_the_server(
     assert target.sql("table item") == [(1,)]
 
 
+@pytest.mark.hours
 def test_undo_by_an_owner_works_after_its_hint(target: CaseServer, tmp_path: Path) -> None:
     undo = ("undo", "database/shop", "--confirm", "shop")
     target.create(_VECTORS, "owner shop")

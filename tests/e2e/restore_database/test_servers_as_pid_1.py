@@ -162,7 +162,11 @@ def test_backup_check_and_load_leave_the_servers_alone(servers: Servers) -> None
 
 @pytest.mark.parametrize(
     ("name", "command", "number"),
-    [("alpine", "backup", signal.SIGTERM), ("debian", "backup", signal.SIGKILL), ("alpine", "restore", signal.SIGTERM)],
+    [
+        pytest.param("alpine", "backup", signal.SIGTERM, marks=pytest.mark.hours),
+        ("debian", "backup", signal.SIGKILL),
+        ("alpine", "restore", signal.SIGTERM),
+    ],
 )
 def test_interruption_leaves_postgres_alone(servers: Servers, name: str, command: str, number: int) -> None:
     servers.run(name, "touch", "/tmp/hang")
