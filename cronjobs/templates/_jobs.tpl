@@ -21,6 +21,9 @@
     {{- $_ := set $jobs $job (dict "job" $job "cron" (kindIs "string" . | ternary (dict "cron" .) .).cron) }}
   {{- end }}
 {{- end }}
+{{- if not (dig "rehearsal" "budget" 0 .Values.AsMap | float64) }}
+  {{- $_ := unset $jobs "rehearsal" }}
+{{- end }}
 {{- with and .Values.copies $schedule.copies }}
   {{- $_ := set $jobs "copy" (dict "job" "copy" "cron" (kindIs "string" . | ternary (dict "cron" .) .).cron) }}
 {{- end }}

@@ -26,11 +26,6 @@
     {{- fail (printf "vaults.%s.url: a directory would be lost with the cluster; use ssh://USER@HOST:PORT/./DIR" $name) }}
   {{- end }}
 {{- end }}
-{{- with (include "drkit.schedule" . | fromJson).rehearsal }}
-  {{- if or (kindIs "string" .) (not .to) }}
-    {{- fail "schedule.rehearsal: a pod cannot start a cluster in containers; name a target with `to`" }}
-  {{- end }}
-{{- end }}
 {{- if eq (dig "drills" "watchdog" "" .Values.AsMap | toString) "local" }}
   {{- fail "drills.watchdog: a local watchdog would stop with drkit's pod; name a node" }}
 {{- end }}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, Any, Literal, Self
+from typing import Annotated, Any
 from urllib.parse import urlsplit
 
 from pydantic import AfterValidator, Field, model_validator
@@ -40,23 +40,6 @@ class HardenJob(JobConfig):
     """Whether to only report drift."""
 
 
-class RehearsalJob(JobConfig):
-    """The schedule and options of restore rehearsals."""
-
-    mode: Literal["etcd", "manifests"] | None = None
-    """``etcd``, the default, is not allowed with ``to``: the rehearsal would share the live cluster's identity."""
-    to: str | None = None
-    """The target for the newest recovery point. If unset, a disposable cluster is lost and restored instead."""
-    lifetime: Seconds = Field(default=4 * 3600.0, ge=60)
-    """The time after which ``reap`` removes the rehearsal, to limit the cost of its machines."""
-
-    @model_validator(mode="after")
-    def _reject_etcd_mode_on_target(self) -> Self:
-        if self.to is not None and self.mode == "etcd":
-            raise ValueError("expected mode: manifests, or no mode: etcd is rehearsed only without `to`")
-        return self
-
-
 class ScheduleConfig(Model):
     """Scheduled jobs other than backups, which are scheduled on their vaults. ``null`` disables a job."""
 
@@ -79,13 +62,14 @@ class ScheduleConfig(Model):
     harden: HardenJob | None = HardenJob(cron="*/15 * * * *")
     """Runs only if patches are declared."""
     reap: JobConfig | None = JobConfig(cron="10 * * * *")
-    """Removes expired rehearsals. Runs only if a target supports rehearsals."""
+    """Removes expired and abandoned rehearsals. Runs only if a target supports rehearsals."""
     check: JobConfig | None = JobConfig(cron="45 5 * * *")
     """Checks that Hetzner can provide the targets' machines: types and images retire within three months."""
     notify: JobConfig | None = JobConfig(cron="15 7 * * *")
     """Runs ``drkit notify``, if ``notify.urls`` is set. It reports the risks that fail no job, such as a new claim."""
     drills: DrillJob | None = None
-    rehearsal: RehearsalJob | None = None
+    rehearsal: JobConfig | None = JobConfig(cron="30 7 * * *")
+    """Rehearses if that is due: monthly, and after a change that matters. Runs only with a ``rehearsal.budget``."""
 
 
 def validate_gateway_url(url: str) -> str:

@@ -29,6 +29,7 @@ from drkit.config.image_section import ImagesConfig
 from drkit.config.job_sections import MetricsConfig, ScheduleConfig
 from drkit.config.kubernetes_section import STATE_CLAIM, Image, KubernetesConfig
 from drkit.config.patch_section import PATCH_TAGS, Patch, Patches, merge_patches
+from drkit.config.rehearsal_section import RehearsalConfig
 from drkit.config.sections import (
     CLUSTER,
     DATABASES,
@@ -110,6 +111,7 @@ class Config(Model):
     dns: list[DnsAccount] = []
     """Accounts at the DNS providers of the cluster's public names. Zones in the Hetzner project need no entry."""
     drills: DrillsConfig = DrillsConfig()
+    rehearsal: RehearsalConfig = RehearsalConfig()
     schedule: ScheduleConfig = ScheduleConfig()
     kubernetes: KubernetesConfig | None = None
     escrow: EscrowConfig = EscrowConfig()
@@ -213,6 +215,12 @@ class Config(Model):
         if NEW_CLUSTER in names:
             return [NEW_CLUSTER]
         return names
+
+    @property
+    def rehearsal_target(self) -> str | None:
+        """The name of the target on which drkit can create, and remove, the machines of a rehearsal; None if none."""
+        candidates = (name for name in (*self.rebuild_targets, *self.targets) if self.targets[name].creates_machines)
+        return self.rehearsal.to or next(candidates, None)
 
     def _can_rebuild_on(self, target: Target) -> bool:
         if target.databases_only:
@@ -320,13 +328,9 @@ class Config(Model):
 
     @model_validator(mode="after")
     def _validate_rehearsal_target(self) -> Self:
-        rehearsal = self.schedule.rehearsal
-        if rehearsal is None or not rehearsal.to:
-            return self
-
-        target = rehearsal.to
-        if target not in self.targets or not self.targets[target].supports_rehearsals:
-            raise ValueError(f"schedule.rehearsal.to: expected an entry of targets that has machines, not {target}")
+        name = self.rehearsal.to
+        if name and not (name in self.targets and self.targets[name].creates_machines):
+            raise ValueError(f"rehearsal.to: expected an entry of targets that creates machines, not {name}")
 
         return self
 

@@ -48,13 +48,6 @@ class ProviderPlugin(Protocol):
         """Return what a reader must know before trusting a drill of a cluster with these workloads."""
         ...
 
-    def rehearsal_arguments(self, mode: str) -> tuple[str, ...]:
-        """Return the arguments of the drkit command that creates a cluster, loses it and restores it.
-
-        The scheduler asks only a ``disposable`` plugin. ``mode`` is that of the restore, such as ``manifests``.
-        """
-        ...
-
 
 def find_plugin(provider: str | None) -> ProviderPlugin | None:
     """Return the plugin behind a provider's name, or None if the provider is built in or not installed."""

@@ -55,9 +55,6 @@ class LabPlugin(ProviderPlugin):
 
         return (f"stand-ins: {', '.join(names)}: {_CAVEAT}",)
 
-    def rehearsal_arguments(self, mode: str) -> tuple[str, ...]:
-        return ("lab", "rehearse", "--mode", mode)
-
 
 PROVIDER = LabPlugin()
 

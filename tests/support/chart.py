@@ -124,13 +124,14 @@ EVERY_OPTION: Values = {
     "failover": {"profile": "fast", "nodes": {"grace": 20}, "patches": [_patch("v1", "Service", "store")]},
     "health": [{"url": "https://shop.example:8443/health"}, {"url": "http://shop.example/health"}],
     "drills": {"allow": ["worker-down"], "provider": "hetzner", "token": {"file": "write.token"}, "watchdog": "server"},
+    "rehearsal": {"budget": 0.5, "to": "new-cluster"},
     "schedule": {
         "time_zone": "Europe/Berlin",
         "limit": "2h",
         "verify": "5 6 * * *",
         "verify_deep": {"cron": "0 5 * * 0", "limit": "24h"},
         "drills": {"cron": "0 1 * * 6", "suite": "claims"},
-        "rehearsal": {"cron": "0 2 1 * *", "to": "new-cluster"},
+        "rehearsal": "0 2 * * *",
         "reap": None,
     },
     "notify": {

@@ -25,7 +25,6 @@ from drkit.config.job_sections import JobConfig
 from drkit.config.model import Config
 from drkit.config.sections import CLUSTER, DATABASES, WAL
 from drkit.config.time_formats import load_time_zone
-from drkit.providers.plugins import installed_plugins
 from drkit.service.monitor.job_events import (
     BACKUP,
     CHECK,
@@ -244,32 +243,14 @@ def _cluster_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
 
 
 def _rehearsal_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
-    rehearsal = config.schedule.rehearsal
-    if rehearsal is None:
+    settings = config.schedule.rehearsal
+    if settings is None or not config.rehearsal.budget:
         return
 
-    if rehearsal.to is None:
-        # Without a target, the job destroys and restores a plugin's practice cluster, which has its own vaults.
-        command = _disposable_rehearsal_command(file, mode=rehearsal.mode or "etcd")
-        yield _make_job(config, REHEARSAL, rehearsal, command, uses=[])
-        return
-
-    lifetime = f"{rehearsal.lifetime:.0f}s"
-    command = _command(file, "rehearse", "--keep", "--to", rehearsal.to, "--mode", "manifests", "--for", lifetime)
-    job = _make_job(config, REHEARSAL, rehearsal, command, uses=config.vaults)
+    job = _make_job(config, REHEARSAL, settings, _command(file, "rehearse", "--if-due"), uses=config.vaults)
 
     # Unlike other transfers of volumes, a rehearsal keeps the default limit, because its machines cost money.
     yield _with_volumes(config, job, limit=job.limit)
-
-
-def _disposable_rehearsal_command(file: Path, mode: str) -> tuple[str, ...]:
-    for plugin in installed_plugins().values():
-        if plugin.disposable:
-            return (*plugin.rehearsal_arguments(mode), "--json")
-
-    # No plugin has a practice cluster. Raising an error here would keep all jobs from running, so return a command that
-    # fails and asks for a target.
-    return _command(file, "rehearse", "--keep")
 
 
 def _check_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:

@@ -42,6 +42,8 @@ _SECTIONS = ("copies", "databases", "volumes", "patches", "failover", "health", 
 VARIANTS: dict[str, Values] = {
     "defaults": REQUIRED,
     "every option": EVERY_OPTION,
+    "rehearsals": {**REQUIRED, "rehearsal": {"budget": 2}},
+    "declined rehearsals": {**REQUIRED, "rehearsal": {"budget": 0}},
     "short forms": {**REQUIRED, "schedule": {job: f"{minute} 1 * * *" for minute, job in enumerate(_JOBS)}},
     "long forms": {**REQUIRED, "schedule": {job: {"cron": "7 1 * * *", "limit": 60} for job in _JOBS}},
     "nulls": {
@@ -50,6 +52,7 @@ VARIANTS: dict[str, Values] = {
         "cluster": {**REQUIRED["cluster"], "ssh": {"key": "root.key", "port": None}},
         "vaults": {**REQUIRED["vaults"], "databases": vault("databases", schedule=None)},
         "schedule": dict.fromkeys((*_JOBS, "rehearsal")),
+        "rehearsal": {"budget": None},
         "drills": {"watchdog": None},
         "metrics": {"push": None},
         "kubernetes": {"namespace": "drkit", "storage_class": None},
@@ -174,8 +177,6 @@ def test_what_init_writes_is_accepted() -> None:
         ({"notify": {"ping": {"prune": {"file": "url"}}}}, "dead man's switch"),
         ({"escrow": {"recipients": []}}, "exported escrow bundle"),
         ({"vaults": {"cluster": vault("cluster", url="/srv/vault")}}, "vaults.cluster.url: a directory"),
-        ({"schedule": {"rehearsal": "0 1 * * *"}}, "name a target"),
-        ({"schedule": {"rehearsal": {"cron": "0 1 * * *"}}}, "name a target"),
         ({"drills": {"watchdog": "local"}}, "local watchdog"),
     ],
 )

@@ -1,7 +1,4 @@
-"""Scheduled drills and rehearsals, run as real processes.
-
-The cluster is only an in-memory API server, and the rehearsal has no Docker engine.
-"""
+"""A scheduled drill, run as a real process. The cluster is only an in-memory API server."""
 
 from __future__ import annotations
 
@@ -29,9 +26,8 @@ pytestmark = pytest.mark.slow
 
 
 DRILLS = "drills"
-REHEARSAL = "rehearsal"
 JOBS = """
-schedule: {prune: null, verify: null, verify_deep: null, drills: {cron: 0 4 * * *, suite: own}, rehearsal: 0 5 * * *}
+schedule: {prune: null, verify: null, verify_deep: null, drills: {cron: 0 4 * * *, suite: own}}
 drills: {allow: [shop-pod-deleted]}
 """
 SCENARIO = """
@@ -50,8 +46,7 @@ def pod(uid: str) -> Object:
     return {"metadata": metadata, "spec": {}, "status": status}
 
 
-def test_scheduled_drill_reaches_a_verdict_and_failed_rehearsal_is_reported(site: Site, small_database: str) -> None:
-    site.environment["DOCKER_HOST"] = "unix:///nowhere/docker.sock"
+def test_scheduled_drill_reaches_a_verdict(site: Site, small_database: str) -> None:
     with memory_api() as api, sink() as page:
         leases = resource("leases", "Lease", "coordination.k8s.io")
         api.resources = [NAMESPACES, NODES, PODS, leases]
@@ -66,7 +61,7 @@ def test_scheduled_drill_reaches_a_verdict_and_failed_rehearsal_is_reported(site
 
         site.run("backup", "databases")
         site.run("verify", "latest")
-        simulate_downtime(site, DRILLS, REHEARSAL)
+        simulate_downtime(site, DRILLS)
 
         with running_scheduler(site) as child:
             until(lambda: not api.objects[PODS.path], seconds=120)
@@ -75,21 +70,13 @@ def test_scheduled_drill_reaches_a_verdict_and_failed_rehearsal_is_reported(site
             until(lambda: len(page.sent) > request_count + 3)
             api.put(PODS, pod("second"))
             page.status = 200
-            until(
-                lambda: all(json.loads(job_record_path(site, job).read_text())["last"] for job in (DRILLS, REHEARSAL)),
-                120,
-            )
-            logs = stop_scheduler(child)
+            until(lambda: json.loads(job_record_path(site, DRILLS).read_text())["last"], 120)
+            stop_scheduler(child)
 
-    drill, rehearsal = (job_status(site, job)["last"] for job in (DRILLS, REHEARSAL))
+    drill = job_status(site, DRILLS)["last"]
     [file] = (site.path / "state/drkit/drills").glob("*.verdict.json")
     verdict = json.loads(file.read_text())
     assert verdict["outcome"] in {PASSED, INVALID}, "on a busy machine the prober is late, and the drill proves nothing"
     assert drill["exit_code"] == verdict["exit_code"]
     assert f"suite own: {verdict['outcome']}, 1 drills" in drill["summary"]
     assert verdict["series"][0]["failed"] >= 3
-
-    assert rehearsal["exit_code"] == 16
-    assert "Docker" in rehearsal["summary"]
-    changes = {line["job"]: line["event"]["change"] for line in logs if "event" in line}
-    assert changes[REHEARSAL] == "failure"

@@ -83,7 +83,8 @@ schedule:
   verify: "15 5 * * *"
   verify_deep: {cron: "0 6 * * 0", limit: 90m}
   drills: {cron: "0 2 * * 6", suite: weekly}
-  rehearsal: {cron: "0 1 1 * *", mode: manifests, limit: 2h}
+  rehearsal: {cron: "0 1 * * *", limit: 2h}
+rehearsal: {budget: 1}
 """
 
     jobs = _jobs(tmp_path, VAULTS + extra)
@@ -102,24 +103,20 @@ schedule:
 
     assert jobs["drills"].arguments[:4] == ("drill", "run", "--suite", "weekly")
     assert jobs["drills"].uses == BOTH_VAULTS | CLUSTER_LOCK
-    assert jobs["rehearsal"].arguments == ("lab", "rehearse", "--mode", "manifests", "--json")
-    assert not jobs["rehearsal"].uses
 
 
-def test_rehearsal_can_restore_to_a_configured_target(tmp_path: Path) -> None:
-    target = "targets: {scratch: {provider: hetzner, token: {env: A}}, old: {databases: [{name: a, dsn: {env: A}}]}}\n"
-    template = 'schedule: {{rehearsal: {{cron: "0 1 1 * *", to: {}, lifetime: 2h}}}}\n'
-    jobs = _jobs(tmp_path, VAULTS + target + template.format("scratch"))
-    command = "rehearse --keep --to scratch --mode manifests --for 7200s"
-    assert jobs["rehearsal"].arguments[:8] == tuple(command.split())
-    assert "--allow-data-loss" not in jobs["rehearsal"].arguments
-    assert jobs["rehearsal"].uses == BOTH_VAULTS
-    assert "reap" in jobs
-    with pytest.raises(ConfigurationError, match="etcd is rehearsed only without `to`"):
-        _jobs(tmp_path, VAULTS + target + template.format("scratch, mode: etcd"))
-    for other in ("old", "nowhere"):
-        with pytest.raises(ConfigurationError, match="expected an entry of targets that has machines"):
-            _jobs(tmp_path, VAULTS + target + template.format(other))
+def test_rehearsals_are_scheduled_only_with_a_budget(tmp_path: Path) -> None:
+    text = VAULTS + "targets: {scratch: {provider: hetzner, token: {env: A}}, own: {provider: ssh}}\n"
+    assert "rehearsal" not in _jobs(tmp_path, text)
+    assert "rehearsal" not in _jobs(tmp_path, text + "rehearsal: {budget: 0}")
+
+    job = _jobs(tmp_path, text + "rehearsal: {budget: 0.5}")["rehearsal"]
+    assert job.arguments[:2] == ("rehearse", "--if-due")
+    assert job.uses == BOTH_VAULTS
+
+    for other in ("own", "nowhere"):
+        with pytest.raises(ConfigurationError, match="expected an entry of targets that creates machines"):
+            _jobs(tmp_path, text + f"rehearsal: {{to: {other}}}")
 
 
 PATCHES = """\
