@@ -166,9 +166,9 @@ def _rehearse_upgrade(
     as_json: bool,
 ) -> None:
     from drkit.cli.rehearse_output import format_upgrade
-    from drkit.drill.upgrade.k3s_release import parse_release
-    from drkit.drill.upgrade.manifest_file import read_manifests
-    from drkit.drill.upgrade.run import UpgradeRequest, rehearse_upgrade
+    from drkit.rehearsal.upgrade.k3s_release import parse_release
+    from drkit.rehearsal.upgrade.manifest_file import read_manifests
+    from drkit.rehearsal.upgrade.run import UpgradeRequest, rehearse_upgrade
     from drkit.vault.site import open_site
 
     changes = []

@@ -12,9 +12,9 @@ from collections.abc import Iterator, Sequence
 from drkit.common.findings import Finding, Severity
 from drkit.common.text_format import first_lines, printable_message
 from drkit.drill.resolved_scenario import CONTROL
-from drkit.drill.upgrade.rehearsal_cluster import DATA
-from drkit.drill.upgrade.run import UpgradeReport
 from drkit.drill.verdict import Verdict
+from drkit.rehearsal.upgrade.rehearsal_cluster import DATA
+from drkit.rehearsal.upgrade.run import UpgradeReport
 
 _MAX_CHANGES = 8
 

@@ -35,12 +35,12 @@ from drkit.common.text_format import join_truncated
 from drkit.common.values import Value
 from drkit.common.waiting import poll
 from drkit.drill.target_cluster import DrillCluster
-from drkit.drill.upgrade.k3s_release import require_upgrade, stage_release, start_release
-from drkit.drill.upgrade.manifest_file import apply_manifests
-from drkit.drill.upgrade.rehearsal_cluster import compare_data, open_rehearsal_cluster, read_data
-from drkit.drill.upgrade.under_probes import ProbedUpgrade
 from drkit.drill.verdict import EXCEEDED, EXIT_CODES, LOST, Verdict
 from drkit.providers import naming
+from drkit.rehearsal.upgrade.k3s_release import require_upgrade, stage_release, start_release
+from drkit.rehearsal.upgrade.manifest_file import apply_manifests
+from drkit.rehearsal.upgrade.rehearsal_cluster import compare_data, open_rehearsal_cluster, read_data
+from drkit.rehearsal.upgrade.under_probes import ProbedUpgrade
 from drkit.restore.rehearsals import stop_rehearsals
 from drkit.restore.report import RestoreReport
 from drkit.restore.request_checks import get_target

@@ -1,0 +1,1 @@
+"""Rehearsals: rebuilds on new machines, which are isolated, judged and then removed."""
