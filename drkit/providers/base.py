@@ -9,6 +9,7 @@ providers translate or reject them.
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass, field
@@ -156,6 +157,23 @@ class Provider(Protocol):
     def expired_rehearsals(self, now: datetime) -> tuple[str, ...]:
         """Return the ids of all expired rehearsals, regardless of which machine started them."""
         ...
+
+    def hourly_price(self, desired: DesiredResources, volume_gb: float) -> HourlyPrice:
+        """Return what the machines cost at most, together with new volumes of this total size. Changes nothing."""
+        ...
+
+
+@dataclass(frozen=True, kw_only=True)
+class HourlyPrice:
+    """What each started hour costs, in a currency such as ``EUR``. The default is for machines that are free."""
+
+    amount: float = 0.0
+    currency: str = ""
+
+    def format(self, amount: float) -> str:
+        """Return an amount in this currency, rounded up to cents: ``0.03 EUR``."""
+        cents = math.ceil(round(amount * 100, 6))
+        return f"{cents / 100:.2f} {self.currency}".rstrip()
 
 
 # Requests: what a restore needs.

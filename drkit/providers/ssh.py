@@ -14,6 +14,7 @@ from drkit.providers.base import (
     DesiredResources,
     DnsChange,
     DnsRecordSet,
+    HourlyPrice,
     OldMachineStatus,
     ProvisionedLoadBalancer,
     ProvisionedMachine,
@@ -109,6 +110,9 @@ class SshProvider:
 
     def destroy(self, restore_id: str) -> tuple[ResourceResult, ...]:
         return ()
+
+    def hourly_price(self, desired: DesiredResources, volume_gb: float) -> HourlyPrice:
+        return HourlyPrice()
 
     def expired_rehearsals(self, now: datetime) -> tuple[str, ...]:
         return ()

@@ -37,6 +37,7 @@ from drkit.providers.base import (
     DesiredResources,
     DnsChange,
     DnsRecordSet,
+    HourlyPrice,
     OldMachineStatus,
     ProvisionedLoadBalancer,
     ProvisionedMachine,
@@ -256,6 +257,9 @@ class LabProvider:
             results.extend(self._revert_names(lab, restore_id))
 
         return tuple(results)
+
+    def hourly_price(self, desired: DesiredResources, volume_gb: float) -> HourlyPrice:  # noqa: ARG002 - it is free
+        return HourlyPrice()
 
     def expired_rehearsals(self, now: datetime) -> tuple[str, ...]:
         with _open_lab(self._engine, self._lab_name) as lab:

@@ -23,6 +23,7 @@ from drkit.providers.base import (
     DesiredResources,
     DnsChange,
     DnsRecordSet,
+    HourlyPrice,
     OldMachineStatus,
     ProviderVolume,
     ProvisionedLoadBalancer,
@@ -37,6 +38,7 @@ from drkit.providers.hetzner import (
     firewall_rules,
     load_balancer,
     old_servers,
+    prices,
     server_types,
     servers,
 )
@@ -207,6 +209,10 @@ class HetznerProvider:
     def destroy(self, restore_id: str) -> tuple[ResourceResult, ...]:
         with parsing_responses():
             return tuple(destroy.destroy_restore(self._api, restore_id))
+
+    def hourly_price(self, desired: DesiredResources, volume_gb: float) -> HourlyPrice:
+        with parsing_responses():
+            return prices.read_hourly_price(self._api, desired, volume_gb)
 
     def expired_rehearsals(self, now: datetime) -> tuple[str, ...]:
         with parsing_responses():

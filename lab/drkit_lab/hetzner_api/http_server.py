@@ -216,6 +216,8 @@ def _route(  # noqa: PLR0911 - a table of routes
             return 200, {"stand_in": WELCOME}
         case ("GET", "actions", *subpath):
             return 200, _get_actions(project, subpath, query)
+        case ("GET", "pricing"):
+            return 200, {"pricing": product_catalog.pricing(project.injected)}
         case ("GET", collection, *subpath) if collection in _CATALOG_COLLECTIONS:
             return 200, _get_from_catalog(project, collection, subpath, query)
 

@@ -54,6 +54,16 @@ _ARCHITECTURES = ("x86", "arm")
 
 _REMOVAL_NOTICE = timedelta(days=90)
 
+# Samples in euros with VAT. They have the magnitude of Hetzner's prices.
+_CORE_PER_HOUR = 0.005
+_BALANCER_PER_HOUR = 0.01
+_IPV4_PER_HOUR = 0.001
+_GB_PER_MONTH = 0.05
+_FLOATING_IP_PER_MONTH = 3.5
+_TRAFFIC_PER_TB = 1.19
+_VAT_PERCENT = 19
+_BILLED_HOURS_PER_MONTH = 625
+
 
 def locations() -> list[Document]:
     """Return the items of ``GET /locations``."""
@@ -100,7 +110,7 @@ def _server_type_document(type_id: int, server_type: _ServerType, injected: Inje
         "cpu_type": "shared",
         "storage_type": "local",
         "deprecation": None,
-        "prices": [_price(location) for location in ZONES],
+        "prices": [_price(location, server_type.cores * _CORE_PER_HOUR) for location in ZONES],
         "locations": offers,
     }
 
@@ -133,7 +143,7 @@ def _balancer_type_document(type_id: int, balancer_type: _BalancerType, injected
         "max_targets": balancer_type.max_targets,
         "max_assigned_certificates": 10,
         "deprecation": _deprecation(injected.removals.get(balancer_type.name)),
-        "prices": [_price(location) for location in ZONES],
+        "prices": [_price(location, _BALANCER_PER_HOUR) for location in ZONES],
     }
 
 
@@ -191,13 +201,38 @@ def _deprecation(removal: str | None) -> Document | None:
     return {"announced": format_timestamp(announced), "unavailable_after": removal}
 
 
-def _price(location: str) -> Document:
-    free = {"net": "0.0000", "gross": "0.0000"}
+def pricing(injected: InjectedErrors) -> Document:
+    """Return the content of ``GET /pricing``."""
+
+    def offers(types: list[Document]) -> list[Document]:
+        return [{key: item[key] for key in ("id", "name", "prices")} for item in types]
+
+    floating_ip = {"price_monthly": _amount(_FLOATING_IP_PER_MONTH)}
+    storage = {"price_per_gb_month": _amount(_GB_PER_MONTH)}
 
     return {
-        "location": location,
-        "price_hourly": free,
-        "price_monthly": free,
-        "included_traffic": 0,
-        "price_per_tb_traffic": free,
+        "currency": "EUR",
+        "vat_rate": f"{_VAT_PERCENT:.2f}",
+        "server_types": offers(server_types(injected)),
+        "load_balancer_types": offers(balancer_types(injected)),
+        "primary_ips": [{"type": "ipv4", "prices": [_rent(location, _IPV4_PER_HOUR) for location in ZONES]}],
+        "floating_ips": [{"type": "ipv4", "prices": [{"location": location, **floating_ip} for location in ZONES]}],
+        "floating_ip": floating_ip,
+        "image": storage,
+        "volume": storage,
+        "server_backup": {"percentage": "20.00"},
     }
+
+
+def _price(location: str, hourly: float) -> Document:
+    return {**_rent(location, hourly), "included_traffic": 0, "price_per_tb_traffic": _amount(_TRAFFIC_PER_TB)}
+
+
+def _rent(location: str, hourly: float) -> Document:
+    monthly = hourly * _BILLED_HOURS_PER_MONTH
+    return {"location": location, "price_hourly": _amount(hourly), "price_monthly": _amount(monthly)}
+
+
+def _amount(gross: float) -> Document:
+    net = gross / (1 + _VAT_PERCENT / 100)
+    return {"net": f"{net:.4f}", "gross": f"{gross:.4f}"}

@@ -20,7 +20,6 @@ from drkit_lab.acceptance import empty_project
 from drkit_lab.acceptance import run as acceptance_run
 from drkit_lab.acceptance.cluster_software import Components, IngressController
 from drkit_lab.acceptance.empty_project import AcceptanceProject, ServerOrder
-from drkit_lab.hetzner_api import product_catalog
 from drkit_lab.hetzner_api.error_responses import RequestFault
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.support.hetzner.old_cluster import (
@@ -59,10 +58,6 @@ def create(provider: Provider, desired: DesiredResources) -> None:
 def test_cost_is_stated_and_nothing_is_created_without_a_yes(
     api: HetznerStandIn, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    free = product_catalog._price
-    monkeypatch.setattr(
-        product_catalog, "_price", lambda at: free(at) | {"price_hourly": {"net": "0", "gross": "0.01"}}
-    )
     monkeypatch.setattr("sys.stdin", io.StringIO("y\n"))
     assert command.main([]) == 16
     assert "they cost 0.14" in capsys.readouterr().err
