@@ -1,4 +1,4 @@
-"""Models of the section ``rehearsal``. A *rehearsal* is an isolated rebuild on new machines, judged and then removed."""
+"""Models of the section ``rehearsal``. A *rehearsal* is an isolated rebuild on new machines, judged and removed."""
 
 from __future__ import annotations
 

@@ -35,7 +35,8 @@ def read_previous(config: Config, target: str = "", *, strict: bool = False) -> 
 
 def find_resumable(restores: Sequence[RestoreSummary]) -> RestoreSummary | None:
     """Return the restore that ``--resume`` continues: the newest one, or else the newest rebuild, if unfinished."""
-    newest_and_newest_rebuild = (*restores[:1], *_rebuilds(restores)[:1])
+    lasting = [summary for summary in restores if not summary.plan.request.temporary]
+    newest_and_newest_rebuild = (*lasting[:1], *_rebuilds(lasting)[:1])
     return next((summary for summary in newest_and_newest_rebuild if not summary.finished), None)
 
 

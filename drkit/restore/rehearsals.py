@@ -3,16 +3,21 @@
 A rehearsal is a cluster on other machines. The journals on this machine show the rehearsals that were started here.
 Expired ones are also found at the provider, so any machine can *reap* (delete) them. A rehearsal that shows signs of
 being in production is never deleted.
+
+A process holds a lock for as long as it rehearses. So a temporary rehearsal that exists while the lock is free is
+*abandoned*: its process was killed, or could not remove it. It is removed without waiting for its expiry.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from datetime import datetime
 
 from pydantic import Field, computed_field
 
+from drkit.common import state
 from drkit.common.errors import DrkitError, ProviderFailed, TargetNotEmpty
 from drkit.common.progress import Reporter
 from drkit.common.values import Timestamp, Value
@@ -25,9 +30,17 @@ from drkit.restore.teardown import destroy_restore, read_points, require_unused
 from drkit.steps.restore_journal import record_status
 from drkit.steps.restore_summaries import RestoreSummary, RunStatus
 from drkit.steps.target_lock import lock_target
+from drkit.vault.points.archive_names import slug
 from drkit.vault.site import Site
 
 _log = logging.getLogger(__name__)
+
+_LOCK_SECONDS = 20.0
+"""How long a new rehearsal waits for the lock, which the hourly search for leftovers holds briefly."""
+
+
+class RehearsalRunning(TargetNotEmpty):
+    """Another process on this machine is running or removing a rehearsal of the cluster."""
 
 
 class ActiveRehearsal(Value):
@@ -53,6 +66,8 @@ class StoppedRehearsals(Value):
     """The errors on targets that are known to have an expired rehearsal."""
     skipped: tuple[str, ...] = ()
     """The other targets that could not be checked."""
+    abandoned: tuple[str, ...] = ()
+    """The ids of the removed rehearsals that an interrupted process had left."""
     exit_code: int = 0
 
     @computed_field  # type: ignore[prop-decorator]
@@ -63,8 +78,56 @@ class StoppedRehearsals(Value):
             failures = [f"{target}: {message}" for target, message in self.failed.items()]
             return f"an expired rehearsal may remain on {'; '.join(failures)}"
 
+        if self.abandoned:
+            return describe_abandoned(self.abandoned)
+
         removed = sum(len(resources) for resources in self.reaped.values())
         return f"{removed} expired resources removed" if removed else "nothing has expired"
+
+
+def describe_abandoned(restore_ids: Iterable[str]) -> str:
+    """Return the sentence that reports the removal of abandoned rehearsals."""
+    return f"removed what the interrupted rehearsal {', '.join(restore_ids)} had left"
+
+
+@contextmanager
+def rehearsing(config: Config, reporter: Reporter) -> Iterator[StoppedRehearsals]:
+    """Make the block the only rehearsal of the cluster on this machine. First remove, and yield, the abandoned ones.
+
+    Raises:
+        RehearsalRunning: another process is rehearsing.
+        DrkitError: an abandoned rehearsal cannot be removed. No further machines may be ordered then.
+    """
+    with _lock_rehearsals(config, wait=_LOCK_SECONDS):
+        yield _remove_abandoned(config, "", reporter)
+
+
+def _lock_rehearsals(config: Config, *, wait: float) -> AbstractContextManager[None]:
+    def refuse(holder: str) -> RehearsalRunning:
+        return RehearsalRunning(f"another rehearsal is running: {holder}", "wait for it to finish")
+
+    return state.exclusive_lock(f"rehearse-{slug(config.cluster.name)}", "drkit rehearse", wait, refuse)
+
+
+def _remove_abandoned(config: Config, target: str, reporter: Reporter) -> StoppedRehearsals:
+    """Remove the temporary rehearsals of one target, or of all. The caller holds the lock, so none is running."""
+    reaped: dict[str, tuple[ResourceResult, ...]] = {}
+    abandoned = []
+
+    for summary, _ in _read_active(config, target):
+        name = summary.plan.target
+        can_remove = name in config.targets and config.targets[name].creates_machines
+        if not (summary.plan.request.temporary and can_remove):
+            continue
+
+        with lock_target(name), reporter.task("removing an interrupted rehearsal"):
+            removed = destroy_restore(config, factory.create_provider(config, name, reporter), summary.restore_id)
+
+        reporter.warn(describe_abandoned([summary.restore_id]))
+        reaped[name] = (*reaped.get(name, ()), *removed)
+        abandoned.append(summary.restore_id)
+
+    return StoppedRehearsals(reaped=reaped, abandoned=tuple(abandoned))
 
 
 def list_rehearsals(config: Config) -> ActiveRehearsals:
@@ -117,11 +180,30 @@ def _warn_of_own_machines(summary: RestoreSummary, reporter: Reporter) -> None:
 
 
 def stop_expired_rehearsals(config: Config, target: str, now: datetime, reporter: Reporter) -> StoppedRehearsals:
-    """Remove the expired rehearsals of one target or, without one, of all. Needs no vault.
+    """Remove the expired and abandoned rehearsals of one target or, without one, of all. Needs no vault.
 
     Among all targets, an error is a failure only if this machine started a rehearsal there that has expired. Otherwise
-    the target may simply not exist yet.
+    the target may simply not exist yet. While this machine is rehearsing, nothing is removed.
     """
+    try:
+        with _lock_rehearsals(config, wait=0):
+            expired = _remove_expired(config, target, now, reporter)
+            if expired.failed:
+                return expired
+
+            left = _remove_abandoned(config, target, reporter)
+    except RehearsalRunning as error:
+        reporter.note(f"removing nothing now: {error.message}")
+        return StoppedRehearsals(reaped={})
+
+    reaped = dict(expired.reaped)
+    for name, resources in left.reaped.items():
+        reaped[name] = (*reaped.get(name, ()), *resources)
+
+    return expired.replace(reaped=reaped, abandoned=left.abandoned)
+
+
+def _remove_expired(config: Config, target: str, now: datetime, reporter: Reporter) -> StoppedRehearsals:
     if target:
         return StoppedRehearsals(reaped={target: reap_target(config, target, now, reporter)})
 

@@ -85,6 +85,8 @@ class RestoreRequest(Value):
     """Pairs of old and new namespace names."""
     expires: Timestamp | None = None
     """When a rehearsal is due for removal. Setting it makes a restore a rehearsal."""
+    temporary: bool = False
+    """The process that runs this rehearsal also removes it. If that process dies, the next one does."""
     allow_data_loss: bool = False
     """Go on despite the loss for which the restore would be refused; see ``RestorePlan.accepts_further_loss``."""
     accept_failures: bool = False

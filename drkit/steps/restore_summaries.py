@@ -46,6 +46,7 @@ class RunStatus(StrEnum):
 
 class _Request(Value):
     expires: Timestamp | None = None
+    temporary: bool = False
 
 
 class _Source(Value):

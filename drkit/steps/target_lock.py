@@ -18,7 +18,8 @@ def lock_target(target: str) -> AbstractContextManager[None]:
     """
 
     def refuse(holder: str) -> TargetNotEmpty:
-        return TargetNotEmpty(f"target {target} is being restored by {holder}", "wait for it to finish")
+        hint = "wait for it to finish; if it is only a rehearsal, you can end that process with kill"
+        return TargetNotEmpty(f"target {target} is being restored by {holder}", hint)
 
     return state.exclusive_lock(_lock_name(target), "drkit restore", wait=0, make_error=refuse)
 

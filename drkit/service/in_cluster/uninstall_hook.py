@@ -17,6 +17,7 @@ from drkit.common.waiting import NotReady, wait_for
 from drkit.config.in_pod import own_component, read_pod_setup
 from drkit.config.loader import load_config
 from drkit.drill.revert import revert_drills
+from drkit.restore.rehearsals import rehearsing
 from drkit.service.in_cluster.chart_release import COMPONENT_LABEL, ChartRelease
 from drkit.service.schedule.job_queue import JobQueue
 from drkit.sources.kinds import continuous_kinds
@@ -52,6 +53,9 @@ def prepare_uninstall(file: Path, reporter: Reporter) -> None:
         kind.release(config, reporter, everything=True)
 
     _revert_leftovers(file, reporter)
+
+    with rehearsing(config, reporter) as left:  # no later job would remove the machines of a killed rehearsal
+        _log.info("removed %d abandoned rehearsals", len(left.abandoned))
 
 
 def _stop_other_pods(release: ChartRelease) -> None:

@@ -14,13 +14,15 @@ from typer.testing import CliRunner
 
 from drkit.cli.main import app
 from drkit.common.clock import format_timestamp
+from drkit.common.errors import ProviderFailed
 from drkit.common.state_files import Journal
+from drkit.config.loader import load_config
 from drkit.config.model import Config
 from drkit.providers import naming
-from drkit.providers.base import REMOVED, RETAINED, DesiredResources
+from drkit.providers.base import REMOVED, RETAINED, DesiredResources, MachineFallback
 from drkit.providers.hetzner.provider import HetznerProvider
 from drkit.providers.resource_planner import for_rehearsal
-from drkit.restore.rehearsals import reap_restores, reap_target
+from drkit.restore.rehearsals import reap_restores, reap_target, rehearsing
 from drkit.steps.restore_journal import RestoreEntry, StatusEntry
 from drkit.steps.restore_summaries import RunStatus
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
@@ -147,9 +149,9 @@ class SchedulerHost:
         """Run the scheduler's hourly ``reap`` job and return its exit code."""
         return CliRunner().invoke(app, ["schedule", "once", "reap", "--config", str(self.config)]).exit_code
 
-    def begin_rehearsal(self, target: str, expires: datetime) -> Journal[RestoreEntry]:
+    def begin_rehearsal(self, target: str, expires: datetime, *, temporary: bool = False) -> Journal[RestoreEntry]:
         """Create the journal of a rehearsal."""
-        plan = make_plan(target=target, expires=expires)
+        plan = make_plan(target=target, expires=expires, temporary=temporary)
         return write_journal(plan, restore_id=f"{expires:%Y%m%dt%H%M%Sz}-abc123")
 
     def pop_notifications(self) -> list[tuple[str, str]]:
@@ -206,3 +208,49 @@ def test_removed_rehearsal_causes_no_later_alert(
     assert summary_of(restore_journal.path).destroyed
     monkeypatch.setenv("PROJECT", "revoked")
     assert machine.run_reap_job() == 0
+
+
+@pytest.mark.parametrize("by_job", [True, False], ids=["next job", "next rehearsal"])
+def test_only_an_abandoned_rehearsal_is_removed_before_it_expires(
+    api: HetznerStandIn, provider: HetznerProvider, machine: SchedulerHost, *, by_job: bool
+) -> None:
+    config = load_config(machine.config)
+    document = create_old_cluster(api)
+    later = datetime.now(UTC) + timedelta(hours=1)
+
+    kept = machine.begin_rehearsal("new", later).path.stem
+    for name in (kept, "of-another-machine"):
+        provision(provider, rehearsal(document, name, later))
+    before = project_state(api)
+
+    with rehearsing(config, RecordingReporter()):
+        own = machine.begin_rehearsal("new", later + timedelta(hours=1), temporary=True).path.stem
+        provision(provider, rehearsal(document, own, later))
+        assert machine.run_reap_job() == 0
+        assert provider.running_machines(own)
+
+    if by_job:
+        message = CliRunner().invoke(app, ["schedule", "once", "reap", "--config", str(machine.config)]).output
+    else:
+        with rehearsing(config, RecordingReporter()) as left:
+            message = left.summary
+
+    assert f"removed what the interrupted rehearsal {own} had left" in " ".join(message.split())
+    assert project_state(api) == before
+
+
+def test_price_covers_addresses_volumes_and_the_dearest_alternative(
+    api: HetznerStandIn, provider: HetznerProvider
+) -> None:
+    desired = rehearsal(create_old_cluster(api), "first", NOW)
+
+    price = provider.hourly_price(desired, volume_gb=0)
+    assert price.amount == pytest.approx(3 * (0.01 + 0.001))
+    assert price.format(price.amount) == "0.04 EUR"
+
+    larger = replace(desired, alternatives=(MachineFallback(server_type="cax21"),))
+    assert provider.hourly_price(larger, volume_gb=672).amount == pytest.approx(3 * (0.02 + 0.001) + 0.05)
+
+    unknown = replace(desired, servers=(replace(desired.servers[0], server_type="cx1"),))
+    with pytest.raises(ProviderFailed, match="no price for cx1"):
+        provider.hourly_price(unknown, volume_gb=0)

@@ -281,7 +281,7 @@ def test_concurrent_restore_to_the_same_target_is_refused() -> None:
         refused.append(raised.value.hint)
 
     _run(_plan(_step("work")), {"work": work})
-    assert refused == ["wait for it to finish"]
+    assert refused == ["wait for it to finish; if it is only a rehearsal, you can end that process with kill"]
 
 
 def test_failed_preflight_leaves_no_journal(monkeypatch: pytest.MonkeyPatch) -> None:
