@@ -170,6 +170,10 @@ class HourlyPrice:
     amount: float = 0.0
     currency: str = ""
 
+    def cost(self, seconds: float) -> float:
+        """Return what the machines cost if they exist for this long."""
+        return self.amount * max(1, math.ceil(seconds / 3600))
+
     def format(self, amount: float) -> str:
         """Return an amount in this currency, rounded up to cents: ``0.03 EUR``."""
         cents = math.ceil(round(amount * 100, 6))
