@@ -9,7 +9,7 @@ tests:
       - {series: 'drkit_source_recovery_points{cluster="docfast",source="database/a"}', values: "3x275 _x11 3x275 _x11 3x275 _x11 3x275 _x11 3x275 _x11 3x275 _x11 3x275 _x11 3x275 _x11 3x275 _x11"}
       - {series: 'drkit_source_last_success_timestamp_seconds{cluster="docfast",source="database/a"}', values: "0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11"}
       - {series: 'drkit_source_age_limit_seconds{cluster="docfast",source="database/a"}', values: "25200x275 _x11 25200x275 _x11 25200x275 _x11 25200x275 _x11 25200x275 _x11 25200x275 _x11 25200x275 _x11 25200x275 _x11 25200x275 _x11"}
-      - {series: 'drkit_source_verified_timestamp_seconds{cluster="docfast",source="database/a"}', values: "0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11"}
+      - {series: 'drkit_source_read_timestamp_seconds{cluster="docfast",source="database/a"}', values: "0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11"}
     alert_rule_test:
       - eval_time: 23h30m
         alertname: DrkitSourceTooOld
@@ -24,7 +24,7 @@ tests:
         exp_alerts:
           - exp_labels: {cluster: docfast, source: database/a, severity: warning}
             exp_annotations:
-              summary: "docfast: no backup of database/a has been verified by a restore"
+              summary: "docfast: no backup of database/a has had a deep verification"
               description: "The source has had backups for eight days, but no deep verification has covered it."
               runbook: runbooks/alerts/not-verified.md
 
@@ -35,7 +35,7 @@ tests:
       - {series: 'drkit_verification_timestamp_seconds{cluster="docfast",level="restored"}', values: "0x2400"}
       - {series: 'drkit_verification_age_limit_seconds{cluster="docfast"}', values: "691200x2400"}
       - {series: 'drkit_source_recovery_points{cluster="docfast",source="database/a"}', values: "3x2400"}
-      - {series: 'drkit_source_verified_timestamp_seconds{cluster="docfast",source="database/a"}', values: "0x2400"}
+      - {series: 'drkit_source_read_timestamp_seconds{cluster="docfast",source="database/a"}', values: "0x2400"}
       - {series: 'drkit_escrow_timestamp_seconds{cluster="docfast"}', values: "0x2400"}
       - {series: 'drkit_uncovered_volumes{cluster="docfast"}', values: "2x2400"}
     alert_rule_test:
@@ -54,7 +54,7 @@ tests:
         exp_alerts:
           - exp_labels: {cluster: docfast, source: database/a, severity: warning}
             exp_annotations:
-              summary: "docfast: no backup of database/a has been verified by a restore"
+              summary: "docfast: no backup of database/a has had a deep verification"
               description: "The source has had backups for eight days, but no deep verification has covered it."
               runbook: runbooks/alerts/not-verified.md
       - eval_time: 2h

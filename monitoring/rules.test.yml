@@ -13,7 +13,7 @@ tests:
       - {series: 'drkit_source_last_success_timestamp_seconds{cluster="docfast",source="database/a",kind="database",vault="databases"}', values: "0x71 21600x71 43200x71 64800x71"}
       - {series: 'drkit_source_age_limit_seconds{cluster="docfast",source="database/a",kind="database",vault="databases"}', values: "25200x300"}
       - {series: 'drkit_source_result{cluster="docfast",source="database/a",kind="database",vault="databases",result="failed"}', values: "0x300"}
-      - {series: 'drkit_source_verified_timestamp_seconds{cluster="docfast",source="database/a",kind="database",vault="databases"}', values: "1x300"}
+      - {series: 'drkit_source_read_timestamp_seconds{cluster="docfast",source="database/a",kind="database",vault="databases"}', values: "1x300"}
       - {series: 'drkit_verification_timestamp_seconds{cluster="docfast",level="restored"}', values: "0x300"}
       - {series: 'drkit_restore_success{cluster="docfast",target="spare"}', values: "1x300"}
       - {series: 'drkit_drill_outcome{cluster="docfast",scenario="worker-down",outcome="lost"}', values: "0x300"}
@@ -71,7 +71,7 @@ tests:
       - {series: 'drkit_source_recovery_points{cluster="docfast",source="database/new"}', values: "0x50"}
       - {series: 'drkit_source_last_success_timestamp_seconds{cluster="docfast",source="database/new"}', values: "0x50"}
       - {series: 'drkit_source_age_limit_seconds{cluster="docfast",source="database/new"}', values: "1x50"}
-      - {series: 'drkit_source_verified_timestamp_seconds{cluster="docfast",source="database/new"}', values: "0x50"}
+      - {series: 'drkit_source_read_timestamp_seconds{cluster="docfast",source="database/new"}', values: "0x50"}
       - {series: 'drkit_status{cluster="docfast",verdict="would be lost"}', values: "1x50"}
     alert_rule_test:
       - eval_time: 2h
@@ -266,3 +266,19 @@ tests:
               summary: "docfast: the WAL of database/a is behind or has a gap"
               description: "Recent writes could not be restored. Run `drkit status` to see the lag and the reason."
               runbook: runbooks/alerts/backup-is-late.md
+
+  - name: a failed rehearsal alerts, and a declined one does not
+    interval: 5m
+    input_series:
+      - {series: 'drkit_rehearsal_risks{cluster="docfast"}', values: "0x12 1x12"}
+      - {series: 'drkit_rehearsal_risks{cluster="declined"}', values: "0x24"}
+    alert_rule_test:
+      - {eval_time: 1h, alertname: DrkitRehearsalFailed, exp_alerts: []}
+      - eval_time: 2h
+        alertname: DrkitRehearsalFailed
+        exp_alerts:
+          - exp_labels: {cluster: docfast, severity: warning}
+            exp_annotations:
+              summary: "docfast: the rehearsal has failed or is overdue"
+              description: "The cluster may not come back. Run `drkit status` to see the applications and the reasons."
+              runbook: runbooks/alerts/not-verified.md

@@ -93,13 +93,23 @@ groups:
 
       - alert: DrkitSourceNotVerified
         expr: >-
-          last_over_time(drkit_source_verified_timestamp_seconds[3h]) == 0
+          last_over_time(drkit_source_read_timestamp_seconds[3h]) == 0
           and last_over_time(drkit_source_recovery_points[3h]) > 0
         for: 8d
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.cluster }}: no backup of {{ $labels.source }} has been verified by a restore"
+          summary: "{{ $labels.cluster }}: no backup of {{ $labels.source }} has had a deep verification"
           description: "The source has had backups for eight days, but no deep verification has covered it."
+          runbook: runbooks/alerts/not-verified.md
+
+      - alert: DrkitRehearsalFailed
+        # The gauge stays 0 for a user who has declined rehearsals, and before the first one.
+        expr: drkit_rehearsal_risks > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.cluster }}: the rehearsal has failed or is overdue"
+          description: "The cluster may not come back. Run `drkit status` to see the applications and the reasons."
           runbook: runbooks/alerts/not-verified.md
 
       - alert: DrkitRestoreFailed

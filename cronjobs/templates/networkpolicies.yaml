@@ -8,6 +8,9 @@
 {{- $configured := append $settings.ports (dig "metrics" "push" "" .Values.AsMap | default "" | include "drkit.port") }}
 {{- $ports := dict "api" (list 443 6443) "web" $web "mail" (list 25 465 587) "configured" $configured }}
 {{- $_ := set $ports "nodes" (list 22 (dig "cluster" "ssh" "port" "" .Values.AsMap)) }}
+{{- range .Values.targets }}
+  {{- $_ := set $ports "nodes" (append $ports.nodes (dig "ssh" "port" "" .)) }}
+{{- end }}
 {{- $_ := set $ports "copies" list }}
 {{- $proxies := pick $settings.env "HTTPS_PROXY" "https_proxy" "HTTP_PROXY" "http_proxy" | values | sortAlpha | compact }}
 {{- range .Values.copies }}

@@ -28,6 +28,8 @@ class DayMark(StrEnum):
 
     NONE = "none"
     BACKED_UP = "backed-up"
+    READ = "read"
+    """A deep verification has read it to its end. Only a rehearsal restores such a source."""
     VERIFIED = "verified"
     """A test restore has succeeded."""
     PARTLY_FAILED = "partly-failed"

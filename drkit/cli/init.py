@@ -15,6 +15,7 @@ _CONFIG_HELP = "Configuration file. Default: the existing one, or ~/.config/drki
 _DATABASE_HELP = "Back up one PostgreSQL database and no cluster. The connection string is read from $DATABASE_URL."
 _SPARE_HELP = "An existing machine for a rebuild outside Hetzner. Repeat it for each node, k3s servers first."
 _KUBERNETES_HELP = "Run the jobs inside the cluster: create the Secrets and values.yaml for the Helm chart."
+_BUDGET_HELP = "Schedule rehearsals for up to this much a month. 0 declines."
 _KUBECONFIG_HELP = "Default: $KUBECONFIG, ~/.kube/config, /etc/rancher/k3s/k3s.yaml."
 
 
@@ -47,6 +48,7 @@ def init(
     no_traffic: Annotated[
         bool, typer.Option("--no-traffic", help="No name points at the nodes, or needs to move.")
     ] = False,
+    rehearsal_budget: Annotated[float | None, typer.Option(metavar="AMOUNT", min=0, max=1e6, help=_BUDGET_HELP)] = None,
     external: Annotated[bool, typer.Option("--external-schedule", help="Another scheduler runs the jobs.")] = False,
     kubernetes: Annotated[bool, typer.Option("--kubernetes", help=_KUBERNETES_HELP)] = False,
     config_only: Annotated[bool, typer.Option("--config-only", help="Only write a new file and its keys.")] = False,
@@ -91,6 +93,7 @@ def init(
             dns_command=dns_command,
             no_traffic=no_traffic,
         ),
+        rehearsal_budget=rehearsal_budget,
         host_key=trust_host_key,
         upload_keys=upload_keys,
         kubernetes=kubernetes,

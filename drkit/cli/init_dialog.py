@@ -65,7 +65,7 @@ class TerminalDialog:
 
 
 def show_result(result: InitResult, *, as_json: bool) -> None:
-    """Print the status, or the user's next step if there is no status yet."""
+    """Print the status, if there is one yet, and the user's next step."""
     if as_json:
         document = dict(result.created) if result.created else {}
         if result.applications:
@@ -77,9 +77,11 @@ def show_result(result: InitResult, *, as_json: bool) -> None:
 
     if result.status is None:
         print_lines(render_applications(result.applications))
-        print_line(f"next: {result.next_step}")
     else:
         print_lines(["", *render_status_text(result.status, brief=True)])
+
+    if result.next_step:
+        print_line(f"next: {result.next_step}")
 
 
 def _format_step(step: Finding) -> Iterator[str]:

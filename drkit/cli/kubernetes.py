@@ -35,7 +35,7 @@ def add_to(app: typer.Typer) -> None:
     group.callback()(kubernetes)
 
     group.command("push-image", epilog=exit_codes_help(3, 10, 11, 12))(push_image)
-    for command in (serve, job, away_drills, finish_drills, status, uninstall):
+    for command in (serve, job, away_drills, finish_drills, add_rehearsal, status, uninstall):
         group.command(hidden=True, epilog=exit_codes_help())(command)
 
     app.add_typer(group, name="kubernetes")
@@ -121,6 +121,16 @@ def finish_drills(config_file: ConfigOption = None) -> None:
     context = spooling_context(config, job_log())
 
     away.finish_drills(config, file, returned, context)
+
+
+@handle_errors
+def add_rehearsal(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:  # noqa: ARG001 - as status
+    """Add a rehearsal of the user's machine, from stdin, to the history."""
+    from drkit.rehearsal.record import RehearsalRecord, save_record
+
+    record = RehearsalRecord.model_validate_json(sys.stdin.buffer.read())
+    save_record(record)
+    show_json({"summary": record.summary})
 
 
 @handle_errors

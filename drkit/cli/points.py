@@ -137,7 +137,7 @@ def _describe_verification(point: ListedPoint) -> str:
     if verified is None:
         return "partial" if point.partly_verified else "no"
 
-    level = "test restore" if verified.level == RESTORED else verified.level
+    level = "deep" if verified.level == RESTORED else verified.level
     return f"{verified.at:%Y-%m-%d} ({level})"
 
 

@@ -47,12 +47,13 @@ def status(
 ) -> None:
     """Show whether the cluster could be restored right now.
 
-    The answer is safe, at risk or would be lost, followed by what to fix. Exits with 0 only if it is safe. With
-    --verbose, also shows every source, vault, drill, restore and job. With the Helm chart, a kubeconfig is enough.
+    The answer is safe, at risk or would be lost, followed by what to fix. A cluster is safe only after drkit rehearse.
+    Until then it is "backed up, rebuild not rehearsed", which also exits with 0.
+
+    With --verbose, also shows every source, vault, drill, restore and job. With the chart, a kubeconfig is enough.
     """
     from drkit.service.in_cluster.remote_history import read_remote_status
     from drkit.service.status import report
-    from drkit.service.status.model import SAFE
     from drkit.service.status.run import read_status
     from drkit.vault.site import open_site
 
@@ -75,7 +76,7 @@ def status(
     else:
         print_lines(report.render_status_text(result, brief=not is_verbose()))
 
-    if result.verdict != SAFE:
+    if result.is_alarm:
         raise typer.Exit(NOT_SAFE)
 
 

@@ -122,6 +122,8 @@ class RehearsalRecord(Value):
     """None while the rehearsal runs, and after an interruption or a kill."""
     is_proof: bool = True
     """It has done what ``drkit restore`` would do without options. One of an older point, for example, has not."""
+    is_real: bool = False
+    """It was no rehearsal, but a rebuild that is now in production. Its report is that of the restore."""
     restore: str = ""
     """The id of the rebuild; empty if that has not started."""
     mode: RestoreMode | None = None

@@ -1,6 +1,7 @@
 """The second half of ``drkit init``: complete the configuration, and do what ``drkit status`` still misses.
 
-``run.py`` calls ``complete_config`` once ``drkit.yaml`` exists, and ``protect`` once the vaults accept the login.
+``run.py`` calls ``complete_config`` once ``drkit.yaml`` exists, ``ensure_backup`` once the vaults accept the login,
+and ``protect`` once the configuration is final.
 Most steps are generators. Calling one does nothing yet: it runs inside ``_attempt``, which catches its errors.
 """
 
@@ -45,7 +46,7 @@ from drkit.setup.start_jobs import start_jobs
 from drkit.sources.kinds import report_inventory
 from drkit.vault.points.applications import Application
 from drkit.vault.site import Site, open_site
-from drkit.verify.run import VerifyRequest, verify
+from drkit.verify.run import VerifyRequest, describe_deep_verification, verify
 
 _log = logging.getLogger(__name__)
 
@@ -83,11 +84,8 @@ def _describe_stored_token(file: Path, token: str) -> Iterator[Finding]:
         yield Finding(severity=Severity.NOTE, subject="token", message=message, hint=hint)
 
 
-def protect(file: Path, reporter: Reporter, *, may_ask: bool) -> Iterator[Finding]:
-    """Back up, test a restore, export a bundle, test the notification and start the schedule, each if it is due.
-
-    Args:
-        may_ask: whether sudo may ask for a password.
+def ensure_backup(file: Path, reporter: Reporter) -> Iterator[Finding]:
+    """Back up and test a restore, if that is due.
 
     Raises:
         ConfigurationError: the Helm chart would have no dead man's switch.
@@ -107,6 +105,15 @@ def protect(file: Path, reporter: Reporter, *, may_ask: bool) -> Iterator[Findin
         yield from _attempt("verification", _verify(site, reporter))
     else:
         _log.info("skipping the backup: no source is new, and the status has no problem that it would fix")
+
+
+def protect(file: Path, reporter: Reporter, *, may_ask: bool) -> Iterator[Finding]:
+    """Export a bundle, test the notification and start the schedule, each if it is due.
+
+    Args:
+        may_ask: whether sudo may ask for a password.
+    """
+    site = open_site(file)
 
     yield from _attempt("escrow", _export_bundle(site))
     yield from _attempt("copies", _make_first_copies(site, reporter))
@@ -176,7 +183,7 @@ def _verify(site: Site, reporter: Reporter) -> Iterator[str]:
         raise VerificationFailed(f"{failure.subject}: {failure.message}", "drkit verify --deep")
 
     if report.verified:
-        yield "the backup was restored in a test"
+        yield describe_deep_verification(site.config)
 
 
 def _export_bundle(site: Site) -> Iterator[str]:

@@ -21,6 +21,7 @@ class InitRequest:
         options: where to look for the cluster, and where to store its backups.
         database: the name of the only database, for a setup without a cluster.
         choices: the options that add settings to a new or an existing configuration.
+        rehearsal_budget: what scheduled rehearsals may cost per month. 0 declines them.
         host_key: the fingerprint of the vaults' host key, if the user trusts it in advance.
         upload_keys: add drkit's SSH keys to the vaults' account without asking.
         kubernetes: run the jobs inside the cluster, with the Helm chart.
@@ -32,6 +33,7 @@ class InitRequest:
     options: InitOptions
     database: str = ""
     choices: SetupChoices = field(default_factory=SetupChoices)
+    rehearsal_budget: float | None = None
     host_key: str = ""
     upload_keys: bool = False
     kubernetes: bool = False

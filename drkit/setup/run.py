@@ -31,7 +31,8 @@ from drkit.setup.discover import (
     discover_cluster,
 )
 from drkit.setup.lock import lock_setup
-from drkit.setup.protect import complete_config, find_applications, protect
+from drkit.setup.offer_rehearsals import offer_rehearsals
+from drkit.setup.protect import complete_config, ensure_backup, find_applications, protect
 from drkit.setup.request import InitRequest
 from drkit.setup.vault_access import connect_vaults
 from drkit.setup.write_files import SetupRequest, SetupResult, parse_vault_location, update_schema, write_setup
@@ -47,10 +48,10 @@ class InitResult:
 
     Attributes:
         created: the new configuration and its keys; None if an existing one was completed.
-        next_step: what the user has to do if the command stopped after writing the configuration; otherwise empty.
+        next_step: what the user has to do besides the findings of the status, if anything.
         applications: with ``--config-only``, what the first backup will protect. Otherwise the status has them.
         steps: the outcome of each step that follows the writing. A failed step has not stopped the others.
-        status: the status at the end; None if there is a ``next_step``.
+        status: the status at the end; None if the command stopped after writing the configuration.
     """
 
     created: SetupResult | None
@@ -92,11 +93,22 @@ def run_init(request: InitRequest, dialog: Dialog, reporter: Reporter) -> InitRe
         connect_vaults(file, request.host_key, partial(dialog.confirm, default=False), upload=request.upload_keys)
 
         with dialog.working() as progress:
+            outcomes = list(ensure_backup(file, progress))
+        steps += _show_steps(dialog, outcomes)
+
+        # The answer changes drkit.yaml, so it has to precede the escrow bundle.
+        steps += _show_steps(dialog, offer_rehearsals(file, request.rehearsal_budget, dialog))
+
+        with dialog.working() as progress:
             outcomes = list(protect(file, progress, may_ask=dialog.interactive))
         steps += _show_steps(dialog, outcomes)
 
-        status, _ = read_status(open_site(file), reporter)
-        return InitResult(created=created, steps=tuple(steps), status=status)
+        site = open_site(file)
+        status, _ = read_status(site, reporter)
+
+        awaits_rehearsal = site.config.rehearsal.budget and status.rehearsal is None
+        next_step = "drkit rehearse" if awaits_rehearsal else ""
+        return InitResult(created=created, next_step=next_step, steps=tuple(steps), status=status)
 
 
 def _create_setup(request: InitRequest, dialog: Dialog, reporter: Reporter) -> SetupResult:

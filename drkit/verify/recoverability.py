@@ -57,7 +57,7 @@ class SourceStatus(Value):
     Attributes:
         point: the id of the point that a restore uses; see ``Point.restorable_sources``.
         age: the age of that backup in seconds, which is the current RPO.
-        verified_at: the time of the last verified restore.
+        verified_at: when it last passed a deep verification.
         vault: the source's first vault; empty if it was never backed up.
         result: ``ok``, ``partial`` or ``failed`` for the latest attempt; empty if there was none.
         size: the bytes read for that backup, of which ``added`` were new to the vault.

@@ -19,6 +19,7 @@ from drkit.common.errors import DrkitError, NoSuchPoint, PreflightFailed
 from drkit.common.findings import Finding, Severity, worst_severity
 from drkit.common.progress import Reporter
 from drkit.common.values import Value
+from drkit.config.model import Config
 from drkit.interfaces.finding_log import FindingLog
 from drkit.interfaces.trial_restore import READ_NOT_RESTORED, is_unrestored
 from drkit.sources.kinds import continuous_archives, expected_sources_if_any
@@ -170,6 +171,13 @@ def verify(site: Site, request: VerifyRequest, reporter: Reporter) -> VerifyRepo
     )
     _record_for_status(site, report, run, _scope(point, request.from_vault), clock)
     return report
+
+
+def describe_deep_verification(config: Config) -> str:
+    """Return what a deep verification without findings has shown. Only a rehearsal restores all of a cluster."""
+    if config.cluster.is_configured:
+        return "the backup was read, and its dumps were restored in a test"
+    return "the backup was restored in a test"
 
 
 def find_point(catalog: Catalog, request: VerifyRequest) -> Point | None:

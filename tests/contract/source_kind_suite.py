@@ -114,10 +114,10 @@ class FaultySource:
 
 
 def verify_deeply(world: EveryKind) -> tuple[VerifyReport, set[str], dict[str, Finding]]:
-    """Return the report, and from ``status`` the verified sources and the findings by subject."""
+    """Return the report, and from ``status`` the sources that have passed and the findings by subject."""
     report = verify(world.site, VerifyRequest(point="latest", deep=True), PlainReporter())
     status, _ = read_status(world.site, PlainReporter())
-    verified = {source.source for source in status.sources if source.verified_at}
+    verified = {source.source for source in status.sources if source.read_at}
     return report, verified, {finding.subject: finding for finding in status.findings}
 
 

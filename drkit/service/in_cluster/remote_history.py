@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Sequence
+from datetime import UTC, datetime
 from http import HTTPStatus
 from typing import TypeVar
 
@@ -15,9 +16,12 @@ from drkit.cluster.kube import fields
 from drkit.common.errors import DrkitError, KubeRefused, PreflightFailed, SourceFailed
 from drkit.common.process import tail
 from drkit.common.progress import Reporter
-from drkit.common.values import Value, from_document
+from drkit.common.values import Value, from_document, to_document
 from drkit.common.waiting import NotReady, wait_for
 from drkit.config.in_pod import UPDATE_HINT
+from drkit.config.model import Config
+from drkit.rehearsal.proof import read_results
+from drkit.rehearsal.record import RehearsalRecord
 from drkit.service.command_output import CommandOutput
 from drkit.service.in_cluster.chart_release import ChartRelease, job_component
 from drkit.service.schedule.job_records import FinishedRun
@@ -46,6 +50,34 @@ def read_remote_status(release: ChartRelease) -> ClusterStatus:
     """
     reply = _query(release, ["kubernetes", "status"], StatusReply)
     return reply.status.replace(recovery_points=reply.points)
+
+
+def share_rehearsal(config: Config, reporter: Reporter, *, known: RehearsalRecord | None = None) -> bool:
+    """Add this machine's newest rehearsal to the history in the cluster, if the chart runs the jobs.
+
+    A failure is only a warning, because ``drkit status`` tries again.
+
+    Args:
+        known: the newest one in the cluster. An older one is not sent.
+
+    Returns:
+        Whether the cluster has received a record.
+    """
+    if not config.is_remote_control:
+        return False
+
+    results = read_results(config.cluster.name, datetime.now(UTC))
+    if not results or (known and known.started >= results[0].started):
+        return False
+
+    document = json.dumps(to_document(results[0])).encode()
+    try:
+        _query(ChartRelease.of(config), ["kubernetes", "add-rehearsal"], CommandOutput, stdin=document)
+    except DrkitError as error:
+        reporter.warn(f"drkit in the cluster does not know of the last rebuild yet: {error.message}")
+        return False
+
+    return True
 
 
 def find_remote_job(release: ChartRelease, name: str) -> JobOverview | None:
@@ -129,9 +161,9 @@ def _logs_command(release: ChartRelease, name: str) -> str:
     return f"kubectl -n {release.namespace} logs -f job/{name}"
 
 
-def _query(release: ChartRelease, arguments: Sequence[str], model: type[T]) -> T:
+def _query(release: ChartRelease, arguments: Sequence[str], model: type[T], *, stdin: bytes = b"") -> T:
     """Run a drkit command in the Deployment's pod, and return its JSON output as an instance of ``model``."""
-    result = release.run([*arguments, "--json"])
+    result = release.run([*arguments, "--json"], stdin=stdin)
 
     try:
         document = json.loads(result.stdout)

@@ -14,7 +14,10 @@ from drkit import __version__
 from drkit.common.text_format import printable
 from drkit.common.values import Value
 from drkit.drill.verdict import EXIT_CODES
+from drkit.rehearsal.record import Outcome
+from drkit.service.monitor.job_events import REHEARSAL
 from drkit.service.status.facts import DrillFacts, JobFacts, RestoreFacts, VaultFacts
+from drkit.service.status.findings import topic_of
 from drkit.service.status.model import VERDICT_BY_SEVERITY, VERDICTS, AssessedSource, ClusterStatus
 from drkit.vault.points.archive_names import point_time
 from drkit.vault.points.descriptor import FAILED, OK, PARTIAL, RESTORED
@@ -61,6 +64,7 @@ def build_samples(status: ClusterStatus) -> list[MetricSample]:
     """Return all samples. Each has the label ``cluster``."""
     gauges = _Gauges({"cluster": status.cluster})
     _set_summary(gauges, status)
+    _set_rehearsal(gauges, status)
     if any(vault.reachable for vault in status.vaults):  # otherwise 0 would claim that there are no points
         _set_points(gauges, status)
 
@@ -104,6 +108,21 @@ def _set_summary(gauges: _Gauges, status: ClusterStatus) -> None:
         gauges.set("escrow_outdated", outdated, "Whether the escrow bundle is missing current keys.")
 
 
+def _set_rehearsal(gauges: _Gauges, status: ClusterStatus) -> None:
+    risks = sum(finding.is_failure and topic_of(finding) == REHEARSAL for finding in status.findings)
+    gauges.set("rehearsal_risks", risks, "Number of risks from a rehearsal that has failed or is overdue.")
+
+    record = status.rehearsal
+    if record is None:
+        return
+
+    gauges.set("rehearsal_timestamp_seconds", record.started, "Start of the last rehearsal or real rebuild.")
+    outcomes = (Outcome.PASSED, Outcome.NOT_JUDGED, Outcome.FAILED)
+    for application in record.applications:
+        judged = gauges.labelled(application=application.name)
+        judged.set_state("rehearsal_outcome", "outcome", outcomes, application.outcome, "1 for the last outcome.")
+
+
 def _set_points(gauges: _Gauges, status: ClusterStatus) -> None:
     points = status.recovery_points
     gauges.set("points", len(points), "Number of recovery points in all vaults.")
@@ -141,7 +160,8 @@ def _set_source(gauges: _Gauges, source: AssessedSource) -> None:
         source.recovery_points,
         "Number of recovery points with a complete backup of the source.",
     )
-    gauges.set("source_verified_timestamp_seconds", source.verified_at or 0, "Last deep verification; 0 if never.")
+    gauges.set("source_read_timestamp_seconds", source.read_at or 0, "Last deep verification; 0 if never.")
+    gauges.set("source_verified_timestamp_seconds", source.verified_at or 0, "Last test restore; 0 if only read.")
     gauges.set("source_duration_seconds", source.seconds, "Duration of the newest complete backup.")
 
     if source.point is not None:

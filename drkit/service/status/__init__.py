@@ -1,7 +1,7 @@
 """``drkit status``: could the cluster be restored right now?
 
 Start with ``run``. ``gather`` reads the ``facts``, ``assess`` derives the verdict from them and returns the
-``model``, and ``report`` renders it. Only gathering does I/O, and nothing here changes a vault or the cluster.
+``model``, and ``report`` renders it. Only gathering does I/O, and nothing here changes a vault or a workload.
 
 Each subject, such as ``vaults`` or ``escrow``, has a module. Its ``read_…`` functions return facts, and its ``check_…``
 functions turn facts into ``findings``. Whether notifications arrive is judged where they are recorded, in

@@ -1,12 +1,13 @@
 """Derive the findings and the verdict from the facts, without any I/O.
 
-The verdict is that of the worst finding: "would be lost" for ``CRITICAL``, "at risk" for ``ERROR``, and else "safe". So
-every verdict but "safe" has a reason, and a command that fixes it.
+The verdict is that of the worst finding: "would be lost" for ``CRITICAL``, and "at risk" for ``ERROR``. Otherwise it is
+"safe", unless a note says that the rebuild was not rehearsed. So every other verdict has a reason, and a command.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 
 from drkit.common.findings import Finding, worst_severity
 from drkit.service.status.applications import check_applications
@@ -16,9 +17,15 @@ from drkit.service.status.escrow import ESCROW, check_escrow_facts
 from drkit.service.status.facts import EscrowFacts, RestoreFacts, StatusFacts
 from drkit.service.status.findings import topic_of
 from drkit.service.status.jobs import check_jobs, check_scheduler
-from drkit.service.status.model import SAFE, VERDICT_BY_SEVERITY, AssessedSource, ClusterStatus
+from drkit.service.status.model import NOT_REHEARSED, SAFE, VERDICT_BY_SEVERITY, AssessedSource, ClusterStatus
 from drkit.service.status.points import check_points
-from drkit.service.status.restores import check_adoption, check_restores, newest_restores_first
+from drkit.service.status.rehearsals import (
+    check_rehearsals,
+    measured_rebuilds,
+    with_rehearsed_days,
+    without_repaired_failure,
+)
+from drkit.service.status.restores import check_adoption, check_restores, newest_of_each_target
 from drkit.service.status.sources import (
     assess_sources,
     check_sources,
@@ -40,6 +47,7 @@ from drkit.service.status.verification import (
 
 def assess_status(facts: StatusFacts) -> ClusterStatus:
     """Return the verdict with its findings, worst first, and the facts that reports and metrics show."""
+    facts = replace(facts, jobs=tuple(without_repaired_failure(facts.jobs, facts.rehearsals)))
     sources = assess_sources(facts)
 
     # A source whose backups may be in an unreachable vault is not called lost. That vault has a finding instead.
@@ -60,11 +68,12 @@ def assess_status(facts: StatusFacts) -> ClusterStatus:
         verification_age_limit=verification_age_limit(facts),
         drills=facts.drills,
         restores=facts.restores,
-        full_restores=facts.full_restores,
+        full_restores=newest_of_each_target([*facts.full_restores, *measured_rebuilds(facts.rehearsals)]),
+        rehearsal=facts.rehearsals.latest,
         continuous=facts.continuous,
         jobs=facts.jobs,
         escrow=facts.escrow,
-        history=facts.history,
+        history=with_rehearsed_days(facts.history, facts.rehearsals),
     )
 
 
@@ -87,7 +96,7 @@ def add_local_facts(status: ClusterStatus, escrow: EscrowFacts, restores: Sequen
         verdict=_verdict(findings),
         reasons=_reasons(findings),
         findings=findings,
-        full_restores=newest_restores_first([*status.full_restores, *restores]),
+        full_restores=newest_of_each_target([*status.full_restores, *restores]),
     )
 
 
@@ -103,6 +112,7 @@ def _check_subjects(facts: StatusFacts, sources: Sequence[AssessedSource]) -> It
     yield from check_verification(facts, sources)
     yield from check_wal_archiving(facts)
     yield from check_targets(facts.targets)
+    yield from check_rehearsals(facts.rehearsals, facts.now)
 
     yield from check_jobs(facts)
     yield from check_drills(facts.drills)
@@ -129,7 +139,9 @@ def _rank(findings: Iterable[Finding]) -> tuple[Finding, ...]:
 
 
 def _verdict(findings: Sequence[Finding]) -> str:
-    return VERDICT_BY_SEVERITY.get(worst_severity(findings), SAFE)
+    if alarm := VERDICT_BY_SEVERITY.get(worst_severity(findings)):
+        return alarm
+    return NOT_REHEARSED if any(finding.code == NOT_REHEARSED for finding in findings) else SAFE
 
 
 def _reasons(findings: Sequence[Finding]) -> tuple[str, ...]:

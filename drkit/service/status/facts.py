@@ -14,6 +14,7 @@ from drkit.common.values import PreciseTimestamp, Timestamp
 from drkit.drill.verdict import Verdict
 from drkit.interfaces.continuous_archive import ContinuousStatus
 from drkit.providers.hetzner.storage_box import StorageBox
+from drkit.rehearsal.record import RehearsalRecord
 from drkit.vault.points.descriptor import Shrinkage
 from drkit.verify.known_problems import FailedTrial
 from drkit.verify.read_log import ReadCoverage
@@ -124,6 +125,26 @@ class RestoreFacts:
         if self.unverified:
             return "not verified"
         return "verified" if self.finished else "NOT FINISHED"
+
+
+@dataclass(frozen=True, kw_only=True)
+class RehearsalFacts:
+    """The rebuilds that show whether the cluster comes back.
+
+    Attributes:
+        required: whether there is a cluster. Databases alone are proven by their deep verification.
+        possible: whether a target can create machines.
+        results: the finished rehearsals and adopted rebuilds, newest first.
+    """
+
+    required: bool = False
+    possible: bool = False
+    scheduled: bool = False
+    results: tuple[RehearsalRecord, ...] = ()
+
+    @property
+    def latest(self) -> RehearsalRecord | None:
+        return self.results[0] if self.results else None
 
 
 @dataclass(frozen=True)
@@ -272,6 +293,7 @@ class StatusFacts:
     """The newest restore to each target, newest first."""
     full_restores: tuple[RestoreFacts, ...] = ()
     """Like ``restores``, but only the verified restores of everything. Their duration is the RTO."""
+    rehearsals: RehearsalFacts = RehearsalFacts()
     unadopted: str = ""
     """The id of the restore that has replaced the configured cluster."""
     live_cluster: tuple[Finding, ...] = ()

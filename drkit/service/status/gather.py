@@ -16,6 +16,7 @@ from drkit.service.status.escrow import read_escrow_facts
 from drkit.service.status.facts import StatusFacts
 from drkit.service.status.live_cluster import read_live_findings
 from drkit.service.status.points import describe_points, read_regular_points
+from drkit.service.status.rehearsals import read_rehearsal_facts
 from drkit.service.status.restores import read_full_restores, read_restores, read_unadopted_restore
 from drkit.service.status.storage_location import check_one_account, find_newest_archives, find_onsite_vaults
 from drkit.service.status.targets import read_target_findings
@@ -84,6 +85,7 @@ def gather_facts(site: Site, clock: Clock, reporter: Reporter, deliveries: Itera
         targets=read_target_findings(site, restorable_catalog, listings, recorded, reporter),
         restores=read_restores(config),
         full_restores=read_full_restores(config),
+        rehearsals=read_rehearsal_facts(config, now),
         unadopted=read_unadopted_restore(config),
         live_cluster=read_live_findings(config),
         # Whether it will stay that way.

@@ -8,6 +8,7 @@ from drkit.backup.source_history import BackupHistory
 from drkit.common.findings import Finding, Severity
 from drkit.common.values import Timestamp, Value
 from drkit.interfaces.continuous_archive import ContinuousStatus
+from drkit.rehearsal.record import Outcome, RehearsalRecord
 from drkit.service.status.facts import (
     CopyFacts,
     DrillFacts,
@@ -20,9 +21,11 @@ from drkit.service.status.facts import (
 from drkit.verify.recoverability import Recoverability, SourceStatus
 
 SAFE = "safe"
+NOT_REHEARSED = "backed up, rebuild not rehearsed"
+"""Nothing is wrong, and no rehearsal proves it. This is no alarm. It is also the code of the note that says why."""
 AT_RISK = "at risk"
 WOULD_BE_LOST = "would be lost"
-VERDICTS = (SAFE, AT_RISK, WOULD_BE_LOST)
+VERDICTS = (SAFE, NOT_REHEARSED, AT_RISK, WOULD_BE_LOST)
 VERDICT_BY_SEVERITY = {Severity.ERROR: AT_RISK, Severity.CRITICAL: WOULD_BE_LOST}
 
 OVERDUE = "overdue"
@@ -34,6 +37,10 @@ VAULTS_BUSY = "vaults-in-use"
 class AssessedSource(SourceStatus):
     """A source, and the maximum age of its backup in seconds."""
 
+    read_at: Timestamp | None
+    """When it last passed a deep verification, which restores only some kinds of source."""
+    verified_at: Timestamp | None
+    """When it was last restored and compared: in a scratch server, or in a recent rehearsal."""
     age_limit: int
     unknown: bool
     """Whether it looks overdue, but may have a newer backup in an unreachable vault."""
@@ -69,7 +76,19 @@ class ClusterStatus(Recoverability):
     drills: tuple[DrillFacts, ...]
     restores: tuple[RestoreFacts, ...]
     full_restores: tuple[RestoreFacts, ...]
+    rehearsal: RehearsalRecord | None = None
+    """The newest finished rehearsal, or adopted rebuild."""
     continuous: tuple[ContinuousStatus, ...]
     jobs: tuple[JobFacts, ...]
     escrow: EscrowFacts | None
     history: BackupHistory
+
+    @property
+    def is_alarm(self) -> bool:
+        """Whether the user has to act."""
+        return self.verdict in VERDICT_BY_SEVERITY.values()
+
+    @property
+    def not_judged(self) -> list[str]:
+        """The applications that "safe" does not cover, because they could not work in the isolated rehearsal."""
+        return self.rehearsal.named(Outcome.NOT_JUDGED) if self.rehearsal else []

@@ -16,6 +16,7 @@ from drkit.common.text_format import (
     format_duration,
     format_size,
     format_table,
+    join_truncated,
     printable,
     printable_message,
 )
@@ -45,7 +46,11 @@ class StatusTable(NamedTuple):
 
 def render_status_text(status: ClusterStatus, *, brief: bool = False) -> Iterator[str]:
     """Yield the lines of the terminal report, starting with the verdict. ``brief`` leaves out most tables."""
-    yield printable(f"{status.cluster}: {status.verdict.upper()}")
+    headline = f"{status.cluster}: {status.verdict.upper()}"
+    if status.not_judged:
+        headline += f" (not judged: {join_truncated(status.not_judged, _MAX_PER_KIND)})"
+
+    yield printable(headline)
     yield from _format_findings(status.findings)
     yield ""
 
@@ -128,6 +133,10 @@ def summarize_activity(status: ClusterStatus) -> list[tuple[str, str]]:
         ("last deep verification", _format_verification(status, status.verified_by_a_restore)),
         ("RTO of a full restore", rto),
     ]
+
+    if record := status.rehearsal:
+        result = "a real rebuild" if record.is_real else record.outcome
+        entries.append(("last rehearsal", f"{_ago(status, record.started)}, {result}"))
 
     for stream in status.continuous:
         lag = "unknown" if stream.lag_seconds is None else f"{stream.lag_seconds} s"
@@ -229,11 +238,11 @@ def _format_backup_age(source: AssessedSource) -> str:
 
 def _format_source_verification(status: ClusterStatus, source: AssessedSource) -> str:
     """Name the method, because ``verify --deep`` loads only dumps into a server."""
-    if source.verified_at is None:
-        return NEVER
-
-    method = "restored" if find_kind(source.kind).restores_to_verify else "read"
-    return f"{_ago(status, source.verified_at)}, {method}"
+    if source.verified_at:
+        return f"{_ago(status, source.verified_at)}, restored"
+    if source.read_at:
+        return f"{_ago(status, source.read_at)}, read"
+    return NEVER
 
 
 def _format_newest_point(source: AssessedSource) -> str:

@@ -48,16 +48,23 @@ def read_latest_restores(
     for directory in sorted(reports.glob("*/")):
         for path in sorted(directory.glob("*.json"), reverse=True):
             report = StateFile[RestoreReport | None](path, RestoreReport, default=None).read()
-            if report is not None and report.cluster == cluster and counts(report):
+            if report is None or report.request.expires:  # a rehearsal counts only once it is judged
+                continue
+
+            if report.cluster == cluster and counts(report):
                 restores.append(_describe_restore(report))
                 break
 
-    return newest_restores_first(restores)
+    return newest_of_each_target(restores)
 
 
-def newest_restores_first(restores: Iterable[RestoreFacts]) -> tuple[RestoreFacts, ...]:
-    """Sort restores by their start."""
-    return tuple(sorted(restores, key=lambda restore: restore.started, reverse=True))
+def newest_of_each_target(restores: Iterable[RestoreFacts]) -> tuple[RestoreFacts, ...]:
+    """Return the newest restore to each target, newest first."""
+    newest: dict[str, RestoreFacts] = {}
+    for restore in sorted(restores, key=lambda restore: restore.started, reverse=True):
+        newest.setdefault(restore.target, restore)
+
+    return tuple(newest.values())
 
 
 def _describe_restore(report: RestoreReport) -> RestoreFacts:

@@ -9,7 +9,7 @@ from drkit.common.clock import SystemClock
 from drkit.common.errors import DrkitError
 from drkit.common.progress import Reporter
 from drkit.service.in_cluster.chart_release import ChartRelease
-from drkit.service.in_cluster.remote_history import read_remote_status
+from drkit.service.in_cluster.remote_history import read_remote_status, share_rehearsal
 from drkit.service.monitor.deliveries import assess_deliveries
 from drkit.service.status.assess import add_local_facts, assess_status
 from drkit.service.status.escrow import read_escrow_facts
@@ -41,7 +41,10 @@ def read_status(site: Site, reporter: Reporter) -> StatusResult:
 
     if config.is_remote_control:  # the Helm chart runs the jobs, and this process is outside the cluster
         try:
-            remote_status = read_remote_status(ChartRelease.of(config))
+            release = ChartRelease.of(config)
+            remote_status = read_remote_status(release)
+            if share_rehearsal(config, reporter, known=remote_status.rehearsal):
+                remote_status = read_remote_status(release)
         except DrkitError as error:
             _log.info("reading the status on this machine: drkit in the cluster gave none")
             message = f"drkit is not working in the cluster: {error.message}"

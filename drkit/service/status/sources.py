@@ -11,6 +11,8 @@ from drkit.config.sections import WAL
 from drkit.service.status.facts import StatusFacts
 from drkit.service.status.findings import loss, note, risk
 from drkit.service.status.model import OVERDUE, AssessedSource
+from drkit.service.status.rehearsals import rebuilt_sources
+from drkit.sources.kinds import find_kind
 from drkit.vault.points.applications import Application, fallback_of
 from drkit.vault.points.descriptor import OK
 from drkit.verify.recoverability import UNSCHEDULED_SECONDS, max_age
@@ -29,13 +31,24 @@ def assess_sources(facts: StatusFacts) -> tuple[AssessedSource, ...]:
     for source in facts.status.sources:
         seconds_by_point[source.point] += source.seconds or 0.0
 
+    rebuilt = rebuilt_sources(facts)
     assessed = []
     for source in facts.status.sources:
         limit = round(max_age(intervals.get(source.group), UNSCHEDULED_SECONDS, seconds_by_point[source.point]))
         looks_overdue = source.age is None or source.age > limit
         may_have_newer_backup = (source.vault or source.group) in unreachable
+
+        restore_times = [rebuilt.get(source.source)]
+        if find_kind(source.kind).restores_to_verify:
+            restore_times.append(source.verified_at)
+
         assessed.append(
-            AssessedSource(**dict(source), age_limit=limit, unknown=looks_overdue and may_have_newer_backup)
+            AssessedSource(
+                **dict(source, verified_at=max(filter(None, restore_times), default=None)),
+                read_at=source.verified_at,
+                age_limit=limit,
+                unknown=looks_overdue and may_have_newer_backup,
+            )
         )
 
     return tuple(assessed)

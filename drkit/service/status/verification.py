@@ -1,7 +1,7 @@
 """Verification in the status: whether the backups were recently read, and restored in a test.
 
 ``drkit verify`` reads archives and compares their checksums. A *deep* verification also restores them. If that is not
-possible for a source, or is switched off, the source is *only read*.
+possible for a source, or is switched off, the source is *only read*, until a rehearsal restores it.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from drkit.service.monitor.job_events import VERIFY_DEEP
 from drkit.service.status.facts import PointFacts, StatusFacts, VaultFacts
 from drkit.service.status.findings import note, risk
 from drkit.service.status.model import OVERDUE, AssessedSource, LastVerification
+from drkit.service.status.rehearsals import rebuilt_sources
 from drkit.vault.points.descriptor import RESTORED
 from drkit.verify.recoverability import DEEP_VERIFY_SECONDS, longest_interval, max_age
 
@@ -67,7 +68,8 @@ def check_verification(facts: StatusFacts, sources: Iterable[AssessedSource]) ->
         return
 
     only_read = _find_only_read(facts)
-    yield from (finding for name, finding in only_read.items() if name not in facts.torn_volumes)
+    covered_elsewhere = {*facts.torn_volumes, *rebuilt_sources(facts)}
+    yield from (finding for name, finding in only_read.items() if name not in covered_elsewhere)
 
     other_sources = [source for source in sources if source.source not in only_read]
     all_are_reported = bool(only_read) and not other_sources
@@ -122,11 +124,11 @@ def _check_age(facts: StatusFacts, sources: Iterable[AssessedSource]) -> Iterato
 def _check_source_age(source: AssessedSource, now: datetime, limit: float) -> Iterator[Finding]:
     name = source.source
     subject = f"{_DEEP_SUBJECT}/{name}"
-    if source.verified_at is None:
+    if source.read_at is None:
         yield risk(subject, f"no backup of {name} has been verified by a restore", _DEEP_COMMAND)
         return
 
-    age = (now - source.verified_at).total_seconds()
+    age = (now - source.read_at).total_seconds()
     if age > limit:
         message = f"the last deep verification of {name} was {format_age(age)} ago (limit {format_age(limit)})"
         yield risk(subject, message, _DEEP_COMMAND, code=OVERDUE)

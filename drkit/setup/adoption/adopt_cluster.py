@@ -35,10 +35,12 @@ from drkit.escrow.check_bundle import verify_bundle
 from drkit.escrow.export_bundle import ExportRecord, compare_escrow, last_export
 from drkit.escrow.install_bundle import keep_opened_bundle
 from drkit.escrow.renew_bundle import renew_bundle
+from drkit.rehearsal.proof import record_real_rebuild
 from drkit.restore.previous_runs import find_adoptable, find_conflicting, find_database_restore, read_previous
 from drkit.restore.remaining_tasks import NOT_ADOPTED
 from drkit.restore.report import RestoreReport, build_report
 from drkit.restore.report_output import format_result, save_report
+from drkit.service.in_cluster.remote_history import share_rehearsal
 from drkit.service.monitor.notifier import Notifier
 from drkit.service.schedule.job_records import adoption_time
 from drkit.setup.adoption.stale_settings import find_stale_settings
@@ -49,7 +51,7 @@ from drkit.steps.refill import REFILL_TARGET
 from drkit.steps.restore_journal import RestoreHistory, open_journal, read_history
 from drkit.vault.points.archive_names import slug
 from drkit.vault.site import Site, open_site
-from drkit.verify.run import VerifyRequest, verify
+from drkit.verify.run import VerifyRequest, describe_deep_verification, verify
 
 _MIN_LOCK_WAIT_SECONDS = 600.0
 """A scheduled backup of the lost nodes holds the vaults until all its connections have timed out."""
@@ -155,6 +157,9 @@ class _Adoption:
         yield from _run_part("notification", self._test_notification, consequence="a failure would not reach you")
 
         if self._history:
+            record_proof = partial(self._record_proof, config, self._history)
+            yield from _run_part("rehearsal", record_proof, consequence="the rebuild does not count as a rehearsal")
+
             review_settings = partial(find_stale_settings, config, self._file, self._history)
             yield from _run_part("settings", review_settings, consequence="cannot check the settings")
 
@@ -220,6 +225,11 @@ class _Adoption:
         _log.info("writing the bundle beside %s: %s is in memory, or not writable", self._file, directory)
         return self._file.with_name(name)
 
+    def _record_proof(self, config: Config, history: RestoreHistory) -> Iterable[Finding]:
+        record_real_rebuild(build_report(history.plan, history))
+        share_rehearsal(config, self._reporter)
+        return ()
+
     def _test_notification(self) -> Iterator[Finding]:
         config = load_config(self._file)
         if self._has_backup and config.notify.urls:
@@ -232,7 +242,7 @@ class _Adoption:
             raise report.error
 
         if report.verified:
-            yield _done("the backup was restored in a test")
+            yield _done(describe_deep_verification(load_config(self._file)))
             return
 
         worst = max(report.findings, key=lambda finding: finding.severity.rank)

@@ -186,7 +186,7 @@ def _point_event(point: Point) -> TimeLineEvent:
     is_verified = point.verified is not None and point.verified.level == RESTORED
     text = f"{point.id}: {describe_state(point)}"
     if is_verified:
-        text += ", verified"
+        text += ", passed verify --deep"
     if point.summary.note:
         text += f" ({point.summary.note})"
 

@@ -71,7 +71,7 @@ def test_questions_lead_to_a_verified_backup_that_is_not_called_safe(
     restored = drkit("restore", "--to", "spare")
     assert "STEP" not in restored.stdout
     assert " ".join(restored.stdout.split()).endswith("Z from vault databases; row counts match the backup")
-    assert "(test restore)" in drkit("points").stdout
+    assert "(deep)" in drkit("points").stdout
     assert "did you mean --to spare?" in drkit("restore", "--to", "spar", expect=4).stderr
     assert "configured targets: spare" in drkit("restore", "--plan", expect=2).stderr
     unprefixed = drkit("restore", "--to", "spare", "--only", small_database, expect=15)

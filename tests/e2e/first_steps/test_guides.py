@@ -126,7 +126,7 @@ def test_backup_and_objects(cluster_owner: Reader) -> None:
         fill_in(guide("backup"), {"~/backups\n": f"~/backups --config-only\n{setting}\ndrkit init\n"})
     )
     assert "database/postgres/main-db/docfast" in output
-    assert "the backup was restored in a test" in output
+    assert "its dumps were restored in a test" in output
     cluster_owner.run_example(guide("objects"))
     assert "name: settings" in next((cluster_owner.home / "out").rglob("docfast/**/settings.yaml")).read_text()
 

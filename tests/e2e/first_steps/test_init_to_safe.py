@@ -1,4 +1,4 @@
-"""From ``drkit init`` to SAFE without an edit: a real API server and Borg, and the stand-in for Hetzner."""
+"""From ``drkit init`` to no risk without an edit: a real API server and Borg, and the stand-in for Hetzner."""
 
 from __future__ import annotations
 
@@ -39,10 +39,10 @@ def risks() -> dict[str, str]:
 
 
 def init_with_answers(answers: list[str]) -> str:
-    """Run ``drkit init`` as on a terminal. It must succeed, so it has to ask again after each wrong answer."""
+    """Run ``drkit init`` as on a terminal, and decline rehearsals. It has to ask again after each wrong answer."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(TerminalDialog, "interactive", True)
-        result = CliRunner().invoke(app, ["init"], input="\n".join(answers) + "\n")
+        result = CliRunner().invoke(app, ["init"], input="\n".join([*answers, "n"]) + "\n")
 
     assert result.exit_code == 0, result.output
     assert not [answer for answer in answers if answer in result.output]
@@ -77,6 +77,8 @@ def test_cluster_at_hetzner(
     monkeypatch.setenv("HCLOUD_TOKEN", api.token)
     output = drkit(*INIT).output
     file = find_config(None)
+    assert "EUR for each started hour" in output
+    assert load_config(file).rehearsal.budget is None
     for variable in ("HCLOUD_TOKEN", "NOTIFY_URL", "PING_URL"):
         assert os.environ[variable] not in output + file.read_text()
         monkeypatch.delenv(variable)
@@ -84,7 +86,7 @@ def test_cluster_at_hetzner(
     take_escrow_away()
     text = file.read_text()
     again = drkit(*INIT).stdout
-    assert "k3s: SAFE" in again
+    assert "k3s: BACKED UP, REBUILD NOT REHEARSED" in again
     assert "volumes/default/pages" in again
     assert ("backed up as" in again, file.read_text()) == (False, text)
     plan = drkit("restore", "--escrow", "k3s.escrow.age", "--to", "new-cluster", "--plan").stdout
@@ -101,6 +103,7 @@ def test_cluster_at_hetzner(
         *("hc-ping.example/1234", file.with_name("k3s.ping-url").read_text().strip()),
     ]
     assert "never opened" in init_with_answers(answers)
+    assert load_config(file).rehearsal.budget == 0
     token = load_config(file).cluster.token
     assert token
     assert secrets.fetch(token, "cluster.token") == api.read_only_token

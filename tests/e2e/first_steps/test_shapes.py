@@ -21,11 +21,11 @@ HOST_STEPS = {
     Storage.NFS_ON_NODE: ("NFS server",),
     Storage.NAS: ("iSCSI",),
 }
-"""Without steps that name these, SAFE would be wrong."""
+"""Without steps that name these, a ready plan would be wrong."""
 
 
 @pytest.mark.parametrize("name", SHAPES)
-def test_shape_is_safe_or_names_its_manual_steps(owner: Site, network: HollowNetwork, name: str) -> None:
+def test_shape_is_ready_or_names_its_manual_steps(owner: Site, network: HollowNetwork, name: str) -> None:
     shape = SHAPES[name]
 
     with hollow_hetzner(network, lambda _: None) as hetzner, serve_cloudflare() as cloudflare:
@@ -38,7 +38,7 @@ def test_shape_is_safe_or_names_its_manual_steps(owner: Site, network: HollowNet
         plan = owner.run("restore", "--to=new-cluster", "--plan", "--json", expect=None).json()["plan"]
 
     needs_user = bool(shape.manual_steps)
-    assert ("k3s: SAFE" not in status) is needs_user, status
+    assert ("k3s: BACKED UP, REBUILD NOT REHEARSED" not in status) is needs_user, status
     assert bool(plan["manual_steps"] or plan["refusals"]) is needs_user
     assert [step for step in shape.manual_steps if step not in status] == [], status
 

@@ -135,7 +135,7 @@ def install_from_the_readme(world: World) -> AdminMachine:
     edit(machine, {("kubernetes", "env"): endpoints, ("kubernetes", "ports"): ports})  # for Hetzner's stand-in
     machine.make_with_docker("push-image")
     world.inbox.sent.clear()
-    assert "k3s: SAFE" in machine.type(after)
+    assert "k3s: BACKED UP, REBUILD NOT REHEARSED" in machine.type(after)
     assert {"/message", "/ping"} <= {request.path for request in world.inbox.sent}
     assert "no check failed" in machine.type(documented("cronjobs/README.md", "helm test"))
     return machine
@@ -279,7 +279,7 @@ def read_status_with_only_a_kubeconfig(world: World, machine: AdminMachine) -> N
         until(lambda: wal_lag(world) < 60, 180, 2)
         status = json.loads(machine.type(f"{laptop} status --json"))
         assert wal_lag(world) < 60
-    assert status["verdict"] == "safe"
+    assert status["verdict"] == "backed up, rebuild not rehearsed"
     assert {drill["scenario"] for drill in status["drills"]} == set(DRILLS)
     succeeded = {job["name"] for job in status["jobs"] if job["succeeded"]}
     assert succeeded >= {"backup/cluster", "backup/databases", "verify-deep", "prune", "drills", "harden"}

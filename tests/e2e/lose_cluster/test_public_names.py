@@ -82,7 +82,7 @@ class World:
 def test_sites_behind_cloudflare_come_back_although_the_cutover_is_killed(world: World) -> None:
     owner = world.owner
     deploy_sites(world)
-    set_up_until_safe(world)
+    set_up_drkit(world)
     settings = record_settings(world.cloudflare)
 
     world.old.lose()
@@ -136,13 +136,13 @@ def deploy_sites(world: World) -> None:
     until(lambda: world.statuses() == AS_BEFORE, 180, 0.5)
 
 
-def set_up_until_safe(world: World) -> None:
+def set_up_drkit(world: World) -> None:
     owner = world.owner
     init(owner, world.old, f"--spare={world.spare.address}")
     take_escrow(owner, owner.path)
     del owner.environment["CLOUDFLARE_API_TOKEN"]
 
-    assert "k3s: SAFE" in owner.run("status").out
+    assert "k3s: BACKED UP, REBUILD NOT REHEARSED" in owner.run("status").out
     assert f"the credentials see {ADMIN}, {SHOP}" in owner.run("check", "--verbose").out
 
     page = guide("public-names")

@@ -74,7 +74,7 @@ AWAIT_SHOP = "k3s kubectl rollout status --namespace=shop --timeout=180s deploym
 ORDERS = "grüß Gott\n"
 
 
-def test_single_server_gets_to_safe_and_comes_back_on_its_spare(owner: Site, network: HollowNetwork) -> None:
+def test_single_server_is_protected_and_comes_back_on_its_spare(owner: Site, network: HollowNetwork) -> None:
     old = network.boot("old")
     spare = network.boot("spare")
     old.start_k3s(FIRST_SERVER)
@@ -88,7 +88,7 @@ def test_single_server_gets_to_safe_and_comes_back_on_its_spare(owner: Site, net
     init(owner, old, "--ssh-user=admin", f"--spare={spare.address}", "--dns-command=true")
     take_escrow(owner, owner.path)
     status = owner.run_block(guide("applications").blocks[0]).out
-    assert "k3s: SAFE" in status
+    assert "k3s: BACKED UP, REBUILD NOT REHEARSED" in status
     assert re.search(r"shop \(shop.example.org\) +claim data +files", status)
 
     old.run("install --directory --owner=1234 --mode=700 /mnt/photos; cat >/mnt/photos/cat.jpg", ORDERS)

@@ -106,7 +106,7 @@ def test_hetzner_k3s_serves_through_both_load_balancers(project: Project, mode: 
     worker.run("systemctl start multi-user.target")
     until(lambda: fetch_orders(at_floating_ip) == ORDERS)
 
-    assert_is_safe(project.owner)
+    assert_verdict(project.owner, "SAFE")
 
 
 def create_cluster(project: Project) -> None:
@@ -169,10 +169,10 @@ def protect(project: Project, api_address: str) -> None:
         *("init", "--no-input", "--name=k3s", "--kubeconfig=kubeconfig", "--external-schedule"),
         *(f"--vault={owner.vault}", "--offsite"),
     )
-    assert_is_safe(owner)
+    assert_verdict(owner, "BACKED UP, REBUILD NOT REHEARSED")
 
 
-def assert_is_safe(owner: Site) -> None:
+def assert_verdict(owner: Site, verdict: str) -> None:
     """Do what drkit asks for with a new escrow bundle: check it, and take it away with its key."""
     for key in owner.path.glob(".config/drkit/*.escrow-key"):
         key.rename(owner.path / "identity")
@@ -181,7 +181,7 @@ def assert_is_safe(owner: Site) -> None:
     owner.run("keys", "check", f"--bundle={bundle}", "--identity=identity")
     bundle.unlink()
 
-    assert "k3s: SAFE" in owner.run("status").out
+    assert f"k3s: {verdict}" in owner.run("status").out
 
 
 def address_of(balancer: Any) -> str:

@@ -58,7 +58,7 @@ def test_kube_hetzner_comes_back_from_the_escrow_bundle(
 
         blank = replace(owner, path=tmp_path_factory.mktemp("blank"), environment=endpoints)
         bundle = take_escrow(owner, blank.path)
-        assert "k3s: SAFE" in owner.run("status").out
+        assert "k3s: BACKED UP, REBUILD NOT REHEARSED" in owner.run("status").out
 
         for old in client(api).servers.get_all():
             old.delete().wait_until_finished(max_retries=3000)

@@ -50,7 +50,7 @@ class Owner:
         shorten_scenario(self.config, "worker-down", seconds + 15)  # until the pods are evicted
 
     def protect(self, receiver: str) -> None:
-        """Do everything else that SAFE needs."""
+        """Do everything else that the status asks for."""
         identity = pyrage.x25519.Identity.generate()
         file = self.config.with_name
         secrets = {"identity": str(identity), "notify": f"json://{receiver}/", "ping": f"http://{receiver}/ping"}
@@ -105,7 +105,7 @@ def test_nights_pass_until_the_grace_period_is_doubled(owner: Owner) -> None:
     (verdict,) = owner.run(*NIGHTLY)["verdicts"]
     pages = [series for series in verdict["series"] if series["kind"] == "http"]
     assert any(series["goal"] < series["longest"] <= series["window"] for series in pages)
-    assert owner.run("status")["verdict"] == "safe"
+    assert owner.run("status")["verdict"] == "backed up, rebuild not rehearsed"
     assert len({pod["spec"]["nodeName"] for pod in list_objects(owner.lab, "pods", "docfast")}) == 2
     primary = cluster_status(owner.lab, "main-db", "postgres")["currentPrimary"]
     assert "drkit" not in psql(owner.lab, primary, "postgres", "postgres", LEFTOVERS)

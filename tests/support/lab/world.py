@@ -117,6 +117,7 @@ class World:
             ("Archive the WAL of postgres/main-db", "n"),
             ("has the host key", "y"),
             ("append-only keys", "y"),
+            ("Rehearse monthly", "y"),
         ]
 
     def lose_servers(self) -> None:

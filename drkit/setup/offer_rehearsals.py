@@ -1,0 +1,74 @@
+"""The step of ``drkit init`` that states the price of a rehearsal, and asks whether to schedule them.
+
+The answer is written as ``rehearsal.budget``, so the question is asked once. Without an answer, nothing is scheduled.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from pathlib import Path
+
+from drkit.common import process
+from drkit.common.errors import DrkitError
+from drkit.common.findings import Finding, Severity
+from drkit.config.loader import load_config, update_config
+from drkit.rehearsal.forecast import forecast_rebuild
+from drkit.setup.dialog import Dialog
+from drkit.vault.site import open_site
+
+_SUBJECT = "rehearsal"
+_BUDGET = ("rehearsal", "budget")
+_SUGGESTED_HOURS = 12
+"""Enough for the monthly rehearsal of a large cluster, or for many of a small one."""
+
+
+def offer_rehearsals(file: Path, budget: float | None, dialog: Dialog) -> Iterator[Finding]:
+    """Write the budget of ``--rehearsal-budget``, or ask for one. The price needs a backup, which has the machines."""
+    config = load_config(file)
+    target = config.rehearsal_target
+
+    if budget == 0:
+        update_config(file, {_BUDGET: 0})
+        return
+
+    if target is None or not config.cluster.is_configured:
+        if budget:
+            message = "not scheduled: no target can create machines for a cluster"
+            yield Finding(subject=_SUBJECT, message=message, hint="HCLOUD_TOKEN=… drkit init")
+        return
+
+    is_decided = config.rehearsal.budget is not None and budget in {None, config.rehearsal.budget}
+    if is_decided:
+        return
+
+    try:
+        yield from _offer(file, target, budget, dialog)
+    except DrkitError as error:
+        process.check_interrupt()
+        severity = Severity.ERROR if budget else Severity.NOTE
+        message = f"not scheduled, because the price is unknown: {error.message}"
+        yield Finding(severity=severity, subject=_SUBJECT, message=message, hint="once that is fixed: drkit init")
+
+
+def _offer(file: Path, target: str, budget: float | None, dialog: Dialog) -> Iterator[Finding]:
+    with dialog.working() as progress, progress.task("asking for the price of a rehearsal"):
+        price = forecast_rebuild(open_site(file), target, progress).price
+
+    message = f"a rehearsal on new machines costs {price.format(price.amount)} for each started hour"
+    yield Finding(severity=Severity.OK, subject=_SUBJECT, message=message)
+
+    if budget is None:
+        suggested = max(1, math.ceil(price.amount * _SUGGESTED_HOURS))
+        if not dialog.interactive:
+            hint = f"drkit init --rehearsal-budget {suggested}"
+            yield Finding(severity=Severity.NOTE, subject=_SUBJECT, message="none is scheduled", hint=hint)
+            return
+
+        question = f"Rehearse monthly and after changes, for up to {price.format(suggested)} a month?"
+        budget = suggested if dialog.confirm(question) else 0
+
+    update_config(file, {_BUDGET: budget})
+    if budget:
+        message = f"added: rehearsals for up to {price.format(budget)} a month"
+        yield Finding(severity=Severity.OK, subject=_SUBJECT, message=message)
