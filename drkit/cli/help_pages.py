@@ -31,7 +31,7 @@ _COMMAND_GROUPS = {
 _OPTION_GROUPS = {
     "restore": {
         "What to restore": "--point --at --take --only --path --volumes --mode",
-        "Where to restore": "--to --kubeconfig --namespace",
+        "Where to restore": "--to --kubeconfig --namespace --open-network",
         "Safety": "--plan --resume --strict --confirm --allow-data-loss --give-up",
         "The old cluster": "--switch-off --replace --old-is-dead",
         "On a new machine": "--escrow --identity",

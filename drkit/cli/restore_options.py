@@ -68,6 +68,9 @@ NamespaceOption = Annotated[
     list[str] | None,
     typer.Option("--namespace", metavar="OLD=NEW", help="Rename a namespace; may be repeated."),
 ]
+OpenNetworkOption = Annotated[
+    bool, typer.Option("--open-network", help="Let the copy of a namespace reach all that the original reaches.")
+]
 FromVaultOption = Annotated[
     str,
     typer.Option(

@@ -78,6 +78,10 @@ class Restorer:
         """Look at a cluster that the user has rebuilt, and add what this kind finds there. Change nothing."""
         return refill
 
+    def can_be_isolated(self, source: SourceEntry) -> bool:
+        """Return whether a cluster that is rebuilt from this source needs nothing outside its nodes."""
+        return True
+
     def narrow(self, draft: PlanDraft) -> None:
         """Withdraw the sources whose data this kind restores instead. Every kind is asked, before any of them plans."""
 

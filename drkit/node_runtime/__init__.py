@@ -1,5 +1,7 @@
 """The *node runtime*: the Python and the Borg that drkit brings to a node, so that the node needs neither.
 
+It also has the library of nftables, with which a rehearsal isolates its machines.
+
 It consists of Debian's own builds, with their C library and its loader. So it runs from any directory of any Linux.
 No program of it runs while it is assembled, so a machine of any type can assemble it for amd64 and for arm64.
 

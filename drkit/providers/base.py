@@ -278,11 +278,13 @@ class DesiredNetwork:
 
     name: str
     ip_range: str = ""
-    """Empty if unknown. The network must then exist already."""
+    """Empty if unknown. The network, or its ``model``, must then exist already."""
     subnets: tuple[NetworkSubnet, ...] = ()
     routes: tuple[NetworkRoute, ...] = ()
     vswitches: tuple[NetworkSubnet, ...] = ()
     """The subnets of dedicated machines. A vSwitch cannot be ordered through the API, so they are not recreated."""
+    model: str = ""
+    """An existing network from which a new one takes its range and its subnets."""
 
     @property
     def nat_gateway(self) -> str | None:

@@ -128,19 +128,45 @@ def plan_own_firewall(topology: ClusterTopology, target: Target, replaced_nodes:
 
 
 def for_rehearsal(desired: DesiredResources, expires: str) -> DesiredResources:
-    """Adapt the resources for a rehearsal, which must take no traffic from the live cluster.
+    """Adapt the resources for a rehearsal, which shares none with the live cluster.
 
-    The load balancers, Floating IPs and volumes are left alone. The new machines do not inherit the old ones' labels,
-    because a load balancer's selector would match them. Where a firewall's rules would have to change, the rehearsal
-    gets a separate firewall.
+    It gets a private network of its own, and a firewall that admits only SSH. The new machines do not inherit the old
+    ones' labels, because the selector of a load balancer or a firewall would match them. They all get a public address,
+    because a NAT gateway or a jump host is in the live network.
 
     Args:
         expires: when the rehearsal's resources may be removed (RFC 3339, UTC).
     """
-    desired = _with_separate_firewalls(desired, _firewalls_naming_old_machines(desired))
-    machines = tuple(replace(machine, labels={naming.NODE_NAME: machine.node_name}) for machine in desired.servers)
+    ssh_ports = [f"{machine.ssh_port or SSH_PORT}/tcp" for machine in desired.servers]
+    firewall = firewall_rules.own_firewall(desired.restore_id, ssh_ports)
 
-    return replace(desired, servers=machines, balancers=(), floating_ips=(), volumes=(), expires=expires)
+    machines = tuple(
+        replace(
+            machine,
+            labels={naming.NODE_NAME: machine.node_name},
+            firewalls=(firewall.name,),
+            placement_group=None,
+            public_ipv4=True,
+        )
+        for machine in desired.servers
+    )
+
+    network = None
+    if live := desired.network:
+        own_name = f"drkit-{naming.short_id(desired.restore_id)}"
+        network = DesiredNetwork(own_name, live.ip_range, live.subnets, model="" if live.ip_range else live.name)
+
+    return replace(
+        desired,
+        servers=machines,
+        network=network,
+        firewalls=(firewall,),
+        placement_groups=(),
+        balancers=(),
+        floating_ips=(),
+        volumes=(),
+        expires=expires,
+    )
 
 
 def _firewalls_naming_old_machines(desired: DesiredResources) -> list[str]:

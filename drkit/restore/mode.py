@@ -38,7 +38,7 @@ def choose_mode(config: Config, request: RestoreRequest, kinds: Collection[str])
     # A selector such as manifests/shop names a part of its source, from which no cluster can be rebuilt.
     selectors = zip(source_selectors(request), request.only, strict=True)
     partly_selected = {source for source, selector in selectors if source != selector}
-    possible = _possible_rebuilds(request, set(kinds) - partly_selected)
+    possible = _possible_rebuilds(set(kinds) - partly_selected)
     if request.only and not possible:
         refuse_rehearsal(request, "--only selects a subset of one")
         _check_partial_restore(kinds, request)
@@ -87,19 +87,8 @@ def _involves_cluster(config: Config, request: RestoreRequest, kinds: Iterable[s
     return any(find_kind(name).needs_cluster for name in kinds)
 
 
-def _possible_rebuilds(request: RestoreRequest, kinds: Collection[str]) -> list[RestoreMode]:
-    possible = [mode for mode, kind in rebuilding_kinds().items() if kind in kinds]
-
-    if RestoreMode.ETCD in possible and not request.policies.succeeds_old_cluster:  # as in a rehearsal
-        if request.mode is RestoreMode.ETCD:
-            raise UsageError(
-                "a rehearsal in mode etcd would duplicate the live cluster's identity, tokens and Secrets;"
-                " use --mode manifests"
-            )
-        _log.info("not using mode etcd: the live cluster keeps its identity")
-        possible.remove(RestoreMode.ETCD)
-
-    return possible
+def _possible_rebuilds(kinds: Collection[str]) -> list[RestoreMode]:
+    return [mode for mode, kind in rebuilding_kinds().items() if kind in kinds]
 
 
 def _choose_rebuild(request: RestoreRequest, possible: Sequence[RestoreMode]) -> RestoreMode:

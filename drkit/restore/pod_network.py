@@ -15,9 +15,10 @@ from functools import partial
 
 from drkit.cluster import k3s
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import DRKIT_LABELS, KubeApi, Object, get_if_exists, list_items
+from drkit.cluster.kube.api import KubeApi, Object, get_if_exists, list_items
 from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.k3s_settings import read_k3s_settings
+from drkit.cluster.nodes.pause_pods import build_pause_pod, read_pause_image
 from drkit.common import process
 from drkit.common.errors import DrkitError, KubeRefused, RestoreFailed
 from drkit.common.text_format import first_lines
@@ -35,8 +36,6 @@ _COMMAND_SECONDS = 60.0
 _POLL_SECONDS = 0.3
 _MAX_LISTED = 10
 _NOT_CHECKED_STATUS = 3
-# containerd 1 calls it sandbox_image, and containerd 2 sandbox.
-_IMAGE_SCRIPT = r"""sed -n -E 's/^ *sandbox(_image)? *= *.([^"'\'']+).*/\2/p' "$1/agent/etc/containerd/config.toml" """
 # Arguments: the pod's uid, the address of its peer, the API's cluster IP, the data directory, and the peer's node.
 # The script finds the pod's process by its cgroup, pings the peer, and resolves the name of the API's Service.
 # The packets are almost as large as the pod's route or link allows: a tunnel with a wrong MTU passes small ones.
@@ -152,43 +151,19 @@ def _start_pod(api: KubeApi, machines: TargetMachines, machine: str) -> _Prober:
     is_server = machines.planned[machine].role == "server"
     directory = read_k3s_settings(node, k3s.SERVER_UNIT if is_server else k3s.AGENT_UNIT).data_directory
 
-    image = node.run(["sh", "-c", _IMAGE_SCRIPT, "sh", directory], deadline=_COMMAND_SECONDS).stdout.decode().strip()
+    image = read_pause_image(node, directory)
     if not image:
         raise _CannotCheck(f"{node.name} does not use the containerd of k3s")
 
+    pod = build_pause_pod("drkit-network-check-", {_LABEL: "true"}, machines.created[machine].node.name, image)
     try:
-        api.create(_PODS, _build_pod(machines.created[machine].node.name, image))
+        api.create(_PODS, pod)
     except KubeRefused as error:
         if error.transient:
             raise
         raise _CannotCheck(f"its pod was refused: {error.reason}") from error
 
     return _Prober(node, directory)
-
-
-def _build_pod(node: str, image: str) -> Object:
-    """Return a pod that the restricted Pod Security Standard admits."""
-    security = {
-        "runAsNonRoot": True,
-        "runAsUser": 65535,
-        "allowPrivilegeEscalation": False,
-        "capabilities": {"drop": ["ALL"]},
-        "seccompProfile": {"type": "RuntimeDefault"},
-    }
-    return {
-        "apiVersion": "v1",
-        "kind": "Pod",
-        "metadata": {"generateName": "drkit-network-check-", "labels": {**DRKIT_LABELS, _LABEL: "true"}},
-        "spec": {
-            "nodeName": node,
-            "tolerations": [{"operator": "Exists"}],
-            "automountServiceAccountToken": False,
-            "terminationGracePeriodSeconds": 0,
-            "containers": [
-                {"name": "pause", "image": image, "imagePullPolicy": "IfNotPresent", "securityContext": security}
-            ],
-        },
-    }
 
 
 def _probe(prober: _Prober, pods: Mapping[str, Object], name: str, peer: str, api_address: str) -> str:

@@ -42,14 +42,7 @@ def provision_steps(draft: PlanDraft) -> list[Step]:
     if not draft.target.creates_machines:
         return [CreateMachine(machine=machine, exists=True) for machine in draft.all_machines]
 
-    is_hetzner = draft.target.provider == HETZNER
-    if is_hetzner and draft.policies.isolates_workloads and draft.target.network is None:
-        draft.warn(
-            "the rehearsal uses the private network from the backup, which the live cluster may share;"
-            f" to use another one, set targets.{draft.request.target}.network"
-        )
-
-    network = CreateNetwork(firewall=is_hetzner)
+    network = CreateNetwork(firewall=draft.target.provider == HETZNER)
     return [network, *(CreateMachine(machine=machine, needs=(network.id,)) for machine in draft.all_machines)]
 
 
@@ -80,10 +73,14 @@ class CreateNetwork(Step):
 
     def run(self, call: StepCall) -> SharedResources:
         infrastructure = call.context.shared(Infrastructure)
+        needs_cloud_controller = call.context.policies.succeeds_old_cluster and _has_cloud_controller(
+            call.context.topology
+        )
+
         for resource in infrastructure.provider.ensure_shared_resources(infrastructure.desired):
             if resource.outcome == ADOPTED:
                 call.note(f"{resource.kind} {resource.name}: already exists and is adopted")
-            elif resource.kind == "network" and _has_cloud_controller(call.context.topology):
+            elif resource.kind == "network" and needs_cloud_controller:
                 call.warn(
                     f"the network {resource.name} is new: update the network and token in the Secret kube-system/hcloud"
                     " as soon as the API is up, because no pods are scheduled until Hetzner's cloud controller works"

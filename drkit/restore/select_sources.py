@@ -11,7 +11,7 @@ import logging
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from drkit.common.errors import ConfigurationError, PreflightFailed
+from drkit.common.errors import ConfigurationError, PreflightFailed, UsageError
 from drkit.common.findings import Finding
 from drkit.restore.mode import choose_mode, rebuilding_kinds
 from drkit.restore.open_backups import Backups
@@ -95,7 +95,8 @@ class SourceSelector:
         if request.operation in {Operation.EXTRACT, Operation.TABLE}:  # these read nothing but what they name
             return Selection(requested=matches.chosen, available=matches.chosen, warnings=matches.warnings)
 
-        mode = choose_mode(self.backups.config, request, {choice.source.kind for choice in matches.chosen})
+        kinds = {choice.source.kind for choice in matches.chosen if not self._would_break_isolation(choice)}
+        mode = choose_mode(self.backups.config, request, kinds)
         return Selection(
             mode=mode,
             requested=_restorable_in(mode, matches.chosen),
@@ -103,6 +104,23 @@ class SourceSelector:
             omitted=_restorable_in(mode, matches.omitted),
             warnings=matches.warnings,
         )
+
+    def _would_break_isolation(self, choice: SelectedSource) -> bool:
+        """Return whether a rehearsal must not be rebuilt from a source. Raise ``UsageError`` if ``--mode`` asks."""
+        if not self._request.policies.isolates_workloads or choice.source.kind not in rebuilding_kinds().values():
+            return False
+
+        restorer = kind_of(choice.source).restorer
+        entries = [entry for entry in self.backups.descriptor(choice.point).sources if entry.name == choice.source.name]
+        if all(map(restorer.can_be_isolated, entries)):
+            return False
+
+        reason = f"the {choice.source.name} is outside the nodes, where a rehearsal must not reach"
+        if self._request.mode is restorer.rebuilds:
+            raise UsageError(f"--mode {restorer.rebuilds}: {reason}", "omit --mode")
+
+        _log.info("not using mode %s: %s", restorer.rebuilds, reason)
+        return True
 
     def _with_dependencies(self, matches: Sequence[SelectedSource], mode: RestoreMode) -> Sequence[SelectedSource]:
         """Return ``Selection.available``.

@@ -37,6 +37,7 @@ def order_steps(draft: PlanDraft) -> tuple[Step, ...]:
     nodes = graph.add(phases[RestorePhase.PAUSE], after=nodes)
     nodes = graph.add(phases[RestorePhase.CLOSE_GATE], after=nodes)
     objects = graph.add(phases[RestorePhase.OBJECTS], after=nodes)
+    objects = graph.add(phases[RestorePhase.POD_NETWORK], after=objects)
 
     background = graph.add(phases[RestorePhase.BACKGROUND_DATA], after=objects) if graph.has_background else ()
     data = graph.add(phases[RestorePhase.DATA], after=objects)

@@ -38,6 +38,8 @@ class RestorePhase(Enum):
     """In a running cluster, stop the pods that must not run while their data is replaced."""
     OBJECTS = auto()
     """Apply Kubernetes objects. Their pods wait at the gate."""
+    POD_NETWORK = auto()
+    """Work that needs the pod network, whose plugin may have come with the objects."""
     BACKGROUND_DATA = auto()
     """In a rebuild, load and verify data that may take hours. Until ``RELEASE``, only its users wait for it."""
     DATA = auto()

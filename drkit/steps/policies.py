@@ -39,7 +39,7 @@ class Policies:
     succeeds_old_cluster: bool = True
     """A rebuilt cluster fences the old one, and inherits its traffic, its volumes and its databases' identities."""
     isolates_workloads: bool = False
-    """Nothing may reach a live system: no VPN, autoscaler or custom restore command."""
+    """Nothing may reach a live system: the network is isolated, and there is no VPN or custom restore command."""
     asks_before_loss: bool = True
     """A plan that leaves data behind needs ``--allow-data-loss``. If False, the loss is only a warning."""
     searches_for_deleted: bool = False

@@ -83,6 +83,8 @@ class RestoreRequest(Value):
     """None leaves the choice to the planner. ``RestorePlan.mode`` has the result."""
     namespaces: tuple[tuple[str, str], ...] = ()
     """Pairs of old and new namespace names."""
+    open_network: bool = False
+    """The copy of a namespace in a running cluster is not isolated."""
     expires: Timestamp | None = None
     """When a rehearsal is due for removal. Setting it makes a restore a rehearsal."""
     temporary: bool = False

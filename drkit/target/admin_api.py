@@ -28,7 +28,6 @@ from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.errors import ClusterBusy, PreflightFailed, RestoreFailed
 from drkit.common.text_format import join_host_port
 from drkit.config.sections import LiveTarget, Server, SshConfig, Target
-from drkit.providers.base import SSH_PORT
 from drkit.steps.base import RestoreContext, StepCall
 from drkit.steps.results import StepResult
 from drkit.target.machines import TargetMachines
@@ -159,8 +158,7 @@ class AdminApi:
         machines = self._machines
 
         if context.plan.mode.is_rebuild:
-            # The SSH host key proves which machine has an address, unless a jump host or a forwarded port is between.
-            direct = not machines.ssh.jump and machines.ssh.port in {None, SSH_PORT}
+            direct = machines.is_reached_directly and not context.policies.isolates_workloads
             (configured,) = context.results_of(ConfiguredApi)
             address = machines.created[machines.first].server.address
             return ApiMachine(machines.node(machines.first), address, configured.kubeconfig, direct=direct)

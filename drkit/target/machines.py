@@ -138,6 +138,11 @@ class TargetMachines:
         return next(iter(self.planned))
 
     @property
+    def is_reached_directly(self) -> bool:
+        """Whether a host key proves which machine has an address: no jump host or forwarded port is between."""
+        return not self.ssh.jump and self.ssh.port in {None, SSH_PORT}
+
+    @property
     def created(self) -> dict[str, CreatedMachine]:
         """The machines that are provisioned so far, by name. The members of an external etcd are included."""
         etcd_members = [member.name for member in self._context.plan.etcd_members]

@@ -222,8 +222,10 @@ class HetznerProvider:
 def _find_conflicts(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:
     """Yield a problem for each resource that can be neither created nor adopted."""
     network = desired.network
-    if network is not None and not network.ip_range and not _exists(api.client.networks, network.name):
-        yield f"network {network.name}: not found, and the backup does not contain its settings"
+    if network is not None and not network.ip_range:
+        required = network.model or network.name
+        if not _exists(api.client.networks, required):
+            yield f"network {required}: not found, and the backup does not contain its settings"
 
     for balancer in desired.balancers:
         if not balancer.is_recorded and not _exists(api.client.load_balancers, balancer.name):

@@ -60,6 +60,7 @@ def _ensure_network(api: HetznerApi, spec: DesiredNetwork, desired: DesiredResou
     from hcloud.networks import NetworkSubnet  # noqa: PLC0415 - takes 0.3 s to import
 
     networks = api.client.networks
+    spec = _with_ranges_of_model(api, spec)
     if not spec.ip_range and find_by_name(networks, spec.name) is None:
         raise ProviderFailed(f"network {spec.name} not found, and the backup does not contain its settings")
 
@@ -75,7 +76,7 @@ def current_network(api: HetznerApi, desired: DesiredResources) -> DesiredNetwor
 
     existing = find_by_name(api.client.networks, desired.network.name)
     if existing is None:
-        return desired.network
+        return _with_ranges_of_model(api, desired.network)
 
     return describe_network(
         name=str(existing.name),
@@ -83,6 +84,14 @@ def current_network(api: HetznerApi, desired: DesiredResources) -> DesiredNetwor
         subnets=existing.subnets or (),
         routes=existing.routes or (),
     )
+
+
+def _with_ranges_of_model(api: HetznerApi, spec: DesiredNetwork) -> DesiredNetwork:
+    if not spec.model:
+        return spec
+
+    model = require_resource(api.client.networks, spec.model)
+    return describe_network(spec.name, str(model.ip_range), model.subnets or (), routes=())
 
 
 def describe_network(

@@ -27,7 +27,6 @@ from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
 from drkit.cluster.views.nodes import NodeView
 from drkit.common import process, shutdown, state
-from drkit.common.clock import format_timestamp
 from drkit.common.errors import DrkitError, NoSuchPoint, PreflightFailed, UsageError
 from drkit.common.findings import Finding, Severity
 from drkit.common.progress import Reporter
@@ -36,7 +35,6 @@ from drkit.common.values import Value
 from drkit.common.waiting import poll
 from drkit.drill.target_cluster import DrillCluster
 from drkit.drill.verdict import EXCEEDED, EXIT_CODES, LOST, Verdict
-from drkit.providers import naming
 from drkit.rehearsal.upgrade.k3s_release import require_upgrade, stage_release, start_release
 from drkit.rehearsal.upgrade.manifest_file import apply_manifests
 from drkit.rehearsal.upgrade.rehearsal_cluster import compare_data, open_rehearsal_cluster, read_data
@@ -235,13 +233,10 @@ class _Rehearsal:
 
     def _isolate_manifests(self) -> tuple[list[Object], list[Finding]]:
         """Return the objects in a form that cannot affect production, and a finding for each that has no such form."""
-        expires = self.restored.request.expires
-        labels = naming.mark_created(self.restored.restore, expires=format_timestamp(expires) if expires else "")
-
         isolated = []
         left_out = []
         for obj in self.request.objects:
-            if admitted := self.effects.isolate(obj, labels):
+            if admitted := self.effects.isolate(obj):
                 isolated.append(admitted)
             else:
                 left_out.append(_left_out(f"{obj['kind']} {fields.name(obj)} could affect production"))

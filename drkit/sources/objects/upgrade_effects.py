@@ -94,14 +94,9 @@ class UpgradeEffects:
         self._objects_before: list[TypedObject] = []
         self._served_before: set[_VersionedKind] = set()
 
-    def isolate(self, obj: Object, provider_labels: Mapping[str, str]) -> Object | None:
-        """Return a new object in a form that cannot affect the live cluster, or None if it has no such form.
-
-        Args:
-            provider_labels: the labels for the provider's resources that the rehearsal creates.
-        """
-        rehearsal_filter = RehearsalFilter(self._secrets, provider_labels=tuple(provider_labels.items()))
-        return rehearsal_filter(obj)
+    def isolate(self, obj: Object) -> Object | None:
+        """Return a new object in a form that cannot affect the live cluster, or None if it has no such form."""
+        return RehearsalFilter(self._secrets)(obj)
 
     def repeat_edits(self, api: KubeApi) -> list[Finding]:
         """Repeat the user's edits of the objects that k3s deploys, which a restore leaves out.
@@ -144,7 +139,7 @@ class UpgradeEffects:
             if not entries or not is_from_k3s or skip_reason(obj, kind):
                 continue
 
-            if isolated := self.isolate(obj, {}):
+            if isolated := self.isolate(obj):
                 for entry in entries:
                     yield _Edit(kind, isolated, entry)
 

@@ -17,6 +17,7 @@ from drkit.common.errors import ConfigurationError
 from drkit.common.text_format import printable_name
 from drkit.config.sections import Target
 from drkit.providers.plugins import is_disposable
+from drkit.sources.volumes.outside_storage import local_replacements
 from drkit.sources.volumes.survivors import HETZNER_DRIVER, OldVolumes
 from drkit.steps.plan_draft import PlanDraft
 from drkit.target.infrastructure import HETZNER
@@ -89,6 +90,13 @@ def check_storage(draft: PlanDraft, old_volumes: OldVolumes) -> None:
     for old in replaced:
         draft.note(
             f"new volumes of the storage class {old} are provisioned like those of {target.storage_classes[old]}"
+        )
+
+    if draft.policies.isolates_workloads and (local := local_replacements(draft.topology)):
+        replaced |= local
+        draft.warn(
+            f"the driver of the storage class {', '.join(local)} is not tested, because it could reach the live"
+            " volumes: local-path provides the new ones"
         )
 
     drivers = {volume.storage_class: volume.driver for volume in old_volumes.replaced.values() if volume.storage_class}

@@ -25,8 +25,9 @@ from drkit.common.errors import KubeRefused, RestoreFailed
 from drkit.common.waiting import NotReady, wait_for
 from drkit.providers.plugins import is_disposable
 from drkit.sources.k3s.restore.node_setups import NodeSetups
-from drkit.sources.k3s.restore.stale_objects import CONFIG_MAPS, VOLUMES, WORKLOADS, path_of
+from drkit.sources.k3s.restore.stale_objects import CONFIG_MAPS, VOLUMES, WORKLOADS, for_local_path, path_of
 from drkit.sources.objects.restore.workloads import pod_spec
+from drkit.sources.volumes.outside_storage import local_replacements
 from drkit.sources.volumes.storage_classes import DEFINITION_FIELDS, STORAGE_CLASSES, replacements
 from drkit.steps.base import RestoreContext, StepCall
 from drkit.target.machines import TargetMachines
@@ -61,6 +62,8 @@ class StorageMoves:
     """The new address for each old address or name of a node with exports."""
     classes: Mapping[str, Object] = field(default_factory=dict)
     """The new definition of each replaced class."""
+    local_classes: frozenset[str] = frozenset()
+    """Those of them that a rehearsal has replaced by local-path."""
     resets_longhorn: bool = False
 
     def adapt(self, obj: Object) -> Object | None:
@@ -71,6 +74,8 @@ class StorageMoves:
         if obj.get("kind") == STORAGE_CLASSES.kind and fields.name(obj) in self.classes:
             definition = self._move_server({"kind": STORAGE_CLASSES.kind, **self.classes[fields.name(obj)]})
             return {key: value for key, value in obj.items() if key not in DEFINITION_FIELDS} | definition
+
+        obj = for_local_path(obj, self.local_classes)
 
         # A provisioned volume is not moved: its claim gets a new one.
         is_moved = fields.text(obj, "metadata", "annotations", _MOVED) == self.restore_id
@@ -117,11 +122,16 @@ def storage_moves(context: RestoreContext) -> StorageMoves:
             for old in (machine.old_node, *host_addresses(topology, machine.old_node)):
                 servers[old] = new_addresses.get(old, default)
 
+    classes = replacements(topology, context.plan.target, context.target)
+    local = local_replacements(topology) if context.policies.isolates_workloads else {}
+    local |= {old: local[new] for old, new in context.target.storage_classes.items() if new in local and old in classes}
+
     drivers = {definition["provisioner"] for definition in topology.get("storage_classes", {}).values()}
     return StorageMoves(
         restore_id=context.restore_id,
         nfs_servers=servers,
-        classes=replacements(topology, context.plan.target, context.target),
+        classes=classes | local,
+        local_classes=frozenset(local),
         resets_longhorn=_LONGHORN_DRIVER in drivers,
     )
 
@@ -144,7 +154,6 @@ def replace_classes(api: KubeApi, moves: StorageMoves) -> None:
     if not moves.classes:
         return
 
-    # A rehearsal has added its labels to the parameters of a class that was replaced from the start.
     drivers = {fields.name(live): live["provisioner"] for live in list_if_served(api, STORAGE_CLASSES.path)}
     outdated = {name: new for name, new in moves.classes.items() if drivers.get(name) != new["provisioner"]}
     if outdated:

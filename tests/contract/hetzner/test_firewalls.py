@@ -169,7 +169,8 @@ def test_rehearsal_and_live_cluster_do_not_admit_each_other(api: HetznerStandIn,
     servers = create_servers(provider, desired)
     provider.admit_new_servers(desired)
     assert admitted(api, "k3s-mgr", 2379) == {ADMIN, *old}
-    assert admitted(api, servers[0].name, 2379) == {ADMIN, *hosts(servers)}
+    assert not admitted(api, servers[0].name, 2379) & {ADMIN, *old}
+    assert admitted(api, servers[0].name, 443) == admitted(api, servers[0].name, 2379) >= set(hosts(servers))
 
 
 def restore_twice(

@@ -20,6 +20,7 @@ from drkit.config.loader import load_config
 from drkit.config.model import Config
 from drkit.providers import naming
 from drkit.providers.base import REMOVED, RETAINED, DesiredResources, MachineFallback
+from drkit.providers.hetzner.project import read_project
 from drkit.providers.hetzner.provider import HetznerProvider
 from drkit.providers.resource_planner import for_rehearsal
 from drkit.restore.rehearsals import reap_restores, reap_target, rehearsing
@@ -35,10 +36,7 @@ NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
 
 
 def rehearsal(document: dict[str, Any], name: str, expires: datetime) -> DesiredResources:
-    """Return the desired resources of a rehearsal with its own network."""
-    desired = for_rehearsal(requested_resources(document, restore_id=name), format_timestamp(expires))
-    assert desired.network is not None
-    return replace(desired, network=replace(desired.network, name=f"net-{name}"))
+    return for_rehearsal(requested_resources(document, restore_id=name), format_timestamp(expires))
 
 
 def provision(provider: HetznerProvider, desired: DesiredResources) -> None:
@@ -64,6 +62,26 @@ def test_rehearsal_does_not_change_the_live_cluster(api: HetznerStandIn, provide
     assert all(key.startswith("drkit-") for server in new for key in server["labels"])
 
 
+@pytest.mark.parametrize("is_recorded", [True, False])
+def test_rehearsal_joins_no_resource_of_the_live_cluster(
+    api: HetznerStandIn, provider: HetznerProvider, is_recorded: bool
+) -> None:
+    document = create_old_cluster(api)
+    (live,) = document["hetzner"]["networks"]
+    if not is_recorded:
+        document["hetzner"]["networks"] = []
+    before = read_project(api.token, api.endpoint)
+
+    provision(provider, for_rehearsal(requested_resources(document, network=live["name"]), format_timestamp(NOW)))
+
+    after = read_project(api.token, api.endpoint)
+    for collection in ("networks", "firewalls", "placement_groups"):
+        assert all(resource in after[collection] for resource in before[collection])
+
+    (own,) = (network for network in after["networks"] if network not in before["networks"])
+    assert (own["ip_range"], len(own["servers"])) == (live["ip_range"], 3)
+
+
 def test_only_expired_rehearsals_are_removed(
     api: HetznerStandIn,
     provider: HetznerProvider,
@@ -84,7 +102,7 @@ def test_only_expired_rehearsals_are_removed(
     assert provider.expired_rehearsals(NOW) == ("first",)
 
     removed = {(resource.kind, resource.name) for resource in reap_restores(CONFIG, provider, NOW)}
-    assert ("network", "net-first") in removed
+    assert ("network", f"drkit-{naming.short_id('first')}") in removed
     assert sum(kind == "server" for kind, _ in removed) == 3
     assert project_state(api) == with_second
     assert list(reap_restores(CONFIG, provider, NOW)) == []
@@ -99,7 +117,7 @@ def test_only_expired_rehearsals_are_removed(
 
 
 def test_only_volumes_of_the_rehearsal_are_removed(api: HetznerStandIn, provider: HetznerProvider) -> None:
-    """Volumes labeled by its CSI driver are removed. Other attached volumes are kept and reported."""
+    """Volumes with its labels are removed. Other attached volumes are kept and reported."""
     document = create_old_cluster(api)
     desired = rehearsal(document, "first", NOW)
     provision(provider, desired)

@@ -2,6 +2,7 @@
 
 The kubelet uses the node's own certificate, so the API server restricts it as it does a real one. It reports a pod as
 running, but starts no container. A pod that should run to completion fails, because its work has not been done.
+Only the test pods of an isolation, and pods that ask for it, get a real sandbox.
 """
 
 from __future__ import annotations
@@ -10,12 +11,14 @@ import shutil
 import subprocess
 import sys
 from datetime import UTC, datetime
+from ipaddress import ip_network
 from pathlib import Path
 from typing import Any
 
 from drkit_lab.k3s.standin import VERSION, agent, k3s_command, kubectl, paths
 from drkit_lab.k3s.standin.api_clients import NodeApiClient
 from drkit_lab.k3s.standin.settings import StandInSettings
+from tests.support.hollow import sandboxes
 
 STORAGE = paths.DATA / "storage"
 STARTED_PODS = Path("/var/log/started-pods")
@@ -24,7 +27,10 @@ CSI_VOLUMES = Path("/mnt/csi")
 """Has a directory for each volume of a CSI driver, by its handle. Only a test creates one."""
 PROCESS_ANNOTATION = "drkit.dev/test-process"
 """A shell command that runs on the node in place of a pod's containers. Deleting the pod does not stop it."""
+SANDBOX_ANNOTATION = "drkit.dev/test-sandbox"
+"""A command that runs in the pod's own cgroup and network, until the pod is deleted."""
 
+_PROBE_LABEL = "drkit.dev/isolation-test"
 _HOSTNAME_LABEL = "kubernetes.io/hostname"
 _PROVISIONER = "rancher.io/local-path"
 
@@ -39,6 +45,8 @@ class HollowKubelet:
         self._node = node
         self._kube = NodeApiClient(api, authority, paths.AGENT / "client-kubelet")
         self._is_registered = False
+        self._sandboxes: dict[str, str] = {}
+        """The address of each pod with a sandbox, by its UID."""
 
         is_server = paths.TLS.exists()
         self._admin = NodeApiClient(api, authority, paths.TLS / "client-admin") if is_server else None
@@ -54,8 +62,13 @@ class HollowKubelet:
         if self._admin is not None:
             _provision_volumes(self._admin, self._node.name)
 
-        for pod in self._get(f"/api/v1/pods?fieldSelector=spec.nodeName={self._node.name}")["items"]:
+        pods = self._get(f"/api/v1/pods?fieldSelector=spec.nodeName={self._node.name}")["items"]
+        for pod in pods:
             self._sync_pod(pod)
+
+        for uid in self._sandboxes.keys() - {pod["metadata"]["uid"] for pod in pods}:
+            subprocess.run(["sh", "-c", sandboxes.stop_script(uid)], check=False)
+            del self._sandboxes[uid]
 
     def _register(self) -> None:
         labels = {_HOSTNAME_LABEL: self._node.name, "kubernetes.io/os": "linux"}
@@ -87,7 +100,32 @@ class HollowKubelet:
         elif pod["status"]["phase"] == "Pending":
             self._mount_volumes(pod)
             _start_process(pod)
-            self._kube.patch(f"{path}/status", {"status": _status_after_start(pod)})
+            self._kube.patch(f"{path}/status", {"status": _status_after_start(pod) | self._ensure_sandbox(pod)})
+
+    def _ensure_sandbox(self, pod: Object) -> Object:
+        """Return what a sandbox adds to the pod's status; nothing for a pod that gets none."""
+        metadata = pod["metadata"]
+        uid = metadata["uid"]
+        command = metadata.get("annotations", {}).get(SANDBOX_ANNOTATION)
+        if not command and _PROBE_LABEL not in metadata.get("labels", {}):
+            return {}
+
+        if uid not in self._sandboxes:
+            own_addresses = [] if pod["spec"].get("hostNetwork") else [self._free_pod_address()]
+            subprocess.run(["sh", "-ec", sandboxes.start_script(uid, *own_addresses)], check=True)
+            self._sandboxes[uid] = next(iter(own_addresses), self._node.address)
+            if command:
+                subprocess.Popen(["sh", "-c", sandboxes.enter_command(uid, command)])
+
+        return {"podIP": self._sandboxes[uid], "podIPs": [{"ip": self._sandboxes[uid]}]}
+
+    def _free_pod_address(self) -> str:
+        pod_range = self._get(f"/api/v1/nodes/{self._node.name}")["spec"].get("podCIDR")
+        if pod_range is None:
+            raise FileNotFoundError("the node has no range for pods yet")
+
+        used = len(list(Path("/run/netns").glob("*")))
+        return str(ip_network(pod_range)[used + 2])
 
     def _mount_volumes(self, pod: Object) -> None:
         namespace = pod["metadata"]["namespace"]

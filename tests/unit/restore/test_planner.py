@@ -260,20 +260,14 @@ EXPIRES = datetime(2026, 3, 2, 12, tzinfo=UTC)
 
 def test_rehearsal_receives_no_traffic() -> None:
     plan = reference_plan("", expires=EXPIRES)
-    assert (plan.mode, plan.request.expires, plan.losses) == (MANIFESTS, EXPIRES, ())
+    assert (plan.mode, plan.request.expires, plan.losses) == (ETCD, EXPIRES, ())
     assert not {"balancer", "dns", "health"} & set(actions(plan))
     assert plan.pending.clusters == [Ref.parse(MAIN)]
 
 
-def test_rehearsal_takes_over_neither_identity_nor_server_names() -> None:
-    backup = make_backup(reference_sources())
-    with pytest.raises(UsageError, match="mode etcd"):
-        resolve_restore(backup, ETCD, expires=EXPIRES)
+def test_rehearsal_takes_over_no_server_names() -> None:
     with pytest.raises(UsageError, match="--replace"):
-        resolve_restore(backup, expires=EXPIRES, replace_servers=True)
-    assert any("private network" in warning for warning in resolve_restore(backup, expires=EXPIRES).warnings)
-    custom = resolve_restore(backup, expires=EXPIRES, target={**REFERENCE, "network": "rehearsals"})
-    assert not any("private network" in warning for warning in custom.warnings)
+        resolve_restore(make_backup(reference_sources()), expires=EXPIRES, replace_servers=True)
 
 
 @pytest.mark.parametrize(

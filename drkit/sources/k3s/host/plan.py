@@ -11,6 +11,7 @@ import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 
+from drkit.cluster import k3s
 from drkit.cluster.topology import recorded_host
 from drkit.common.text_format import join_truncated, printable_name
 from drkit.providers.base import SSH_PORT
@@ -20,6 +21,7 @@ from drkit.sources.k3s.host import files
 from drkit.sources.k3s.host.features import FEATURES
 from drkit.sources.k3s.host.steps import CreateDisk, CreateMountPoint, RunHostSetup, SetUpHost
 from drkit.sources.k3s.restore.node_setups import source_node
+from drkit.sources.volumes.outside_storage import local_disk_bytes
 from drkit.steps.base import Step
 from drkit.steps.plan_contents import PlannedMachine
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
@@ -45,6 +47,8 @@ def plan_before_k3s(draft: PlanDraft, machine: PlannedMachine, marked: str) -> s
         )
 
     steps: list[Step] = [*mounts]
+    if draft.policies.isolates_workloads and draft.target.provider == HETZNER:
+        steps = _with_local_path_disk(mounts, machine, local_disk_bytes(draft, machine.old_node))
     if draft.target.host_setup:
         steps.append(RunHostSetup(machine=machine))
 
@@ -54,6 +58,18 @@ def plan_before_k3s(draft: PlanDraft, machine: PlannedMachine, marked: str) -> s
         previous = draft.add(RestorePhase.NODES, step, previous)
 
     return previous
+
+
+def _with_local_path_disk(
+    mounts: list[CreateDisk | CreateMountPoint], machine: PlannedMachine, size: int
+) -> list[Step]:
+    """Add room for the volumes that a rehearsal gives to local-path. ``size`` is in bytes."""
+    if not size:
+        return [*mounts]
+
+    path = f"{k3s.DATA_DIRECTORY}/storage"
+    others = [mount for mount in mounts if mount.path != path]
+    return [*others, CreateDisk(machine=machine, path=path, size=size, file_system="ext4")]
 
 
 def plan_features(draft: PlanDraft, machine: PlannedMachine, file_source: str, *needs: str) -> list[str]:

@@ -65,6 +65,11 @@ def plan_firewalls(draft: PlanDraft, file_source: str, marked: Mapping[PlannedMa
             firewall from there, because an agent's files are not trusted with the firewall of others.
         marked: for each machine, the step after which the restore owns it.
     """
+    if draft.policies.isolates_workloads:  # it has drkit's own firewall, whatever the old cluster had
+        if draft.target.provider != HETZNER:
+            return []
+        return [draft.add(RestorePhase.NODES, UpdateFirewalls(), NETWORK_STEP_ID, *marked.values())]
+
     paths = []
     if file_source:
         paths = [f"/{path}" for path in ServerFilesDetails.of(draft.sources[file_source]).files]

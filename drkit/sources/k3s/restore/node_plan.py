@@ -45,6 +45,7 @@ from drkit.sources.k3s.pinned_workloads import name_pinned_workloads
 from drkit.sources.k3s.referenced_files import missing_file_warning
 from drkit.sources.k3s.restore.autoscaler import plan_autoscaler, without_autoscaled
 from drkit.sources.k3s.restore.firewall_steps import plan_firewalls
+from drkit.sources.k3s.restore.isolation_steps import IsolateMachines, ProveIsolation
 from drkit.sources.k3s.restore.node_setups import DATASTORE, WriteNodeFiles, has_wireguard, source_node
 from drkit.sources.k3s.restore.node_steps import (
     EnableManifests,
@@ -87,6 +88,9 @@ class DatastoreRestorer(Restorer):
 
     rebuilds = RestoreMode.ETCD
     needs_rebuild = True
+
+    def can_be_isolated(self, source: SourceEntry) -> bool:
+        return DatastoreDetails.of(source).datastore in {DatastoreType.EMBEDDED_ETCD, DatastoreType.SQLITE}
 
 
 class TopologyRestorer(Restorer):
@@ -142,9 +146,15 @@ class NodeRestorer(MachineRestorer):
         name_sealed_stores(draft)
         name_pinned_workloads(draft)
         prepared = _prepare_machines(draft, file_sources)
+        if draft.policies.isolates_workloads:
+            isolated = draft.add(RestorePhase.NODES, IsolateMachines(), *prepared.values())
+            prepared = dict.fromkeys(prepared, isolated)
+
         started = _start_first_server(draft, datastore, prepared[first_server])
         joined = _join_nodes(draft, datastore, started, prepared)
-        draft.add(RestorePhase.NODES, LabelNodes(), *joined)
+        labeled = draft.add(RestorePhase.NODES, LabelNodes(), *joined)
+        if draft.policies.isolates_workloads:
+            _plan_proof(draft, labeled)
 
         plan_autoscaler(draft)
         opened = draft.add(RestorePhase.RELEASE, OpenGate(rehearsal_expires=draft.request.expires))
@@ -156,6 +166,14 @@ class NodeRestorer(MachineRestorer):
 
     def node_of(self, source: SourceEntry) -> str:
         return source_node(source.name)
+
+
+def _plan_proof(draft: PlanDraft, labeled: str) -> None:
+    draft.add(RestorePhase.NODES, ProveIsolation(), labeled)
+    draft.add(RestorePhase.POD_NETWORK, ProveIsolation(after_network_plugin=True))
+
+    if allowed := draft.config.rehearsal.allow:
+        draft.warn(f"the workloads reach {', '.join(allowed)} with the live cluster's credentials (rehearsal.allow)")
 
 
 def _choose_machines(draft: PlanDraft) -> list[PlannedMachine]:

@@ -94,7 +94,8 @@ class RebuildSettings:
         fresh: the cluster is rebuilt from manifests, so the old tokens and datastore settings are dropped.
         external_etcd: the etcd that replaces the old one, with its endpoint and certificates.
         tailscale_key: replaces the key in ``vpn-auth``; empty to keep it.
-        without_vpn: the nodes stay out of the tailnet, where they would compete for the routes of the live cluster.
+        isolated: the nodes are a rehearsal's. They reach neither the tailnet nor the provider's API.
+        needs_local_path: k3s must deploy its local-path, even if the old settings disable it.
         mesh_files: the configuration of WireGuard, by new node name.
         api_addresses: those of the load balancers in front of the API server. A recreated one has new addresses.
     """
@@ -107,7 +108,8 @@ class RebuildSettings:
     fresh: bool = False
     external_etcd: RestoredEtcd | None = None
     tailscale_key: str = field(default="", repr=False)
-    without_vpn: bool = False
+    isolated: bool = False
+    needs_local_path: bool = False
     api_addresses: tuple[str, ...] = ()
     mesh_files: Mapping[str, Mapping[str, NodeFile]] = field(default_factory=dict, repr=False)
 

@@ -41,6 +41,7 @@ from drkit.sources.k3s.restore.node_replacement import (
     map_addresses,
 )
 from drkit.sources.k3s.restore.rewrite_config import NodeSetup, rewrite_node_config
+from drkit.sources.volumes.outside_storage import needs_packaged_provisioner
 from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.plan_contents import PlannedMachine
 from drkit.steps.request import RestoreMode
@@ -239,9 +240,13 @@ class NodeSetups:
         new_token = self.rebuild_settings().token
         return {token: new_token for token in sorted(old_tokens) if k3s.token_password(token)}
 
-    def cni_comes_from_manifests(self) -> bool:
-        """Return whether the pod network is only installed with the manifests, after all nodes have joined."""
-        return self._fresh and not self.for_node(self._machines.first).flannel
+    def has_flannel(self) -> bool:
+        """Return whether k3s itself provides the pod network."""
+        return self.for_node(self._machines.first).flannel
+
+    def cni_starts_late(self) -> bool:
+        """Return whether the pod network waits for the manifests or a rehearsal's proof, which follow the nodes."""
+        return (self._fresh or self._context.policies.isolates_workloads) and not self.has_flannel()
 
     def tailscale_key(self) -> str:
         """Return the target's key, which replaces the backed-up ones, or an empty string if it has none."""
@@ -301,11 +306,13 @@ class NodeSetups:
             if self._rebuild is None:
                 created = self._machines.created
                 shared = self._context.results_of(SharedResources)
+                is_isolated = self._context.policies.isolates_workloads
                 self._rebuild = replace(
                     self._datastore_settings(),
                     tailscale_key=self.tailscale_key() if self._context.results_of(JoinedTailnet) else "",
                     api_addresses=shared[0].api_addresses if shared else (),
-                    without_vpn=self._context.policies.isolates_workloads,
+                    isolated=is_isolated,
+                    needs_local_path=is_isolated and needs_packaged_provisioner(self._context.topology),
                     mesh_files={created[name].node.name: mesh_files(links) for name, links in self.mesh().items()},
                 )
 

@@ -13,8 +13,10 @@ from collections.abc import Iterable
 
 from drkit.cluster.k3s import DatastoreType
 from drkit.cluster.kube.api import KubeApi, list_items
+from drkit.common.errors import RestoreFailed
 from drkit.common.text_format import join_host_port
 from drkit.common.values import Ref
+from drkit.isolation.machines import remove_isolation
 from drkit.sources.k3s.network import cni_settings
 from drkit.sources.k3s.restore import cluster_api, install_k3s, stale_objects
 from drkit.sources.k3s.restore.datastore import (
@@ -28,6 +30,7 @@ from drkit.sources.k3s.restore.datastore import (
 from drkit.sources.k3s.restore.node_replacement import SKIP_FILE_CONTENT
 from drkit.sources.k3s.restore.node_setups import DATASTORE, MachineStep, NodeSetups, WriteNodeFiles
 from drkit.sources.k3s.restore.stale_objects import CleanupPlan, CleanupRequest
+from drkit.sources.objects.restore.isolation import filter_datastore, restrict
 from drkit.sources.postgres.restore import cnpg_recreate
 from drkit.sources.postgres.restore.database_steps import planned_databases
 from drkit.sources.volumes.storage_moves import move_restored_storage, remind_of_moves, storage_moves
@@ -64,6 +67,10 @@ class MarkMachine(MachineStep):
 
     def run(self, call: StepCall) -> None:
         install_k3s.write_marker(self.node(call), call.context.restore_id)
+
+        # Uninstalling k3s after a rehearsal leaves its rules, which would keep all visitors out.
+        if not call.context.target.creates_machines:
+            remove_isolation(self.node(call))
 
 
 class InstallK3s(MachineStep):
@@ -160,10 +167,23 @@ class RemoveStaleObjects(Step):
         _report_cleanup(call, cleanup)
         _rewrite_cni(api, call)
 
+        is_isolated = context.policies.isolates_workloads
+        adapt = restrict if is_isolated else None
         for cluster in context.plan.pending.clusters:
             databases = planned_databases(context, cluster)
-            for warning in cnpg_recreate.remove_old_cluster(api, cluster, databases, context.restore_id):
+            for warning in cnpg_recreate.remove_old_cluster(api, cluster, databases, context.restore_id, adapt):
                 call.warn(f"{cluster}: {warning}")
+
+        if is_isolated:
+            _filter_for_rehearsal(api, call)
+
+
+def _filter_for_rehearsal(api: KubeApi, call: StepCall) -> None:
+    for refusal in filter_datastore(api):
+        if call.context.config.rehearsal.allow:
+            hint = "it could reach what rehearsal.allow names: remove that setting, or use --mode manifests"
+            raise RestoreFailed(refusal, hint)
+        call.warn(refusal)
 
 
 def _cleanup_request(api: KubeApi, context: RestoreContext) -> CleanupRequest:
@@ -183,6 +203,7 @@ def _cleanup_request(api: KubeApi, context: RestoreContext) -> CleanupRequest:
         replaced_volumes=frozenset(pending.replaced_volumes),
         nodes=frozenset(machines.node_names().values()),
         successors=machines.successors(),
+        local_classes=storage_moves(context).local_classes,
     )
 
 
@@ -257,6 +278,9 @@ class LabelNodes(Step):
 
         remind_of_moves(call)
 
+        if call.context.policies.isolates_workloads:  # its API is closed to other machines
+            return
+
         setup = setups.for_node(machines.first)
         address = machines.created[machines.first].server.address
         url = f"https://{join_host_port(address, setup.settings.api_port)}"
@@ -267,8 +291,8 @@ class LabelNodes(Step):
 
 
 def _wait_for_nodes(call: StepCall, nodes: Iterable[str]) -> None:
-    # If the network plugin is only applied later, with the exported objects, no node can become Ready yet.
-    has_pod_network = not call.context.shared(NodeSetups).cni_comes_from_manifests()
+    # If the network plugin starts only later, no node can become Ready yet.
+    has_pod_network = not call.context.shared(NodeSetups).cni_starts_late()
     cluster_api.wait_for_nodes(admin_api(call), nodes, cluster_api.NODE_READY_SECONDS, network=has_pod_network)
 
 

@@ -18,6 +18,7 @@ from urllib.parse import urlsplit
 
 from drkit.cluster import k3s
 from drkit.common.text_format import join_host_port
+from drkit.isolation.machines import RESOLV_CONF
 from drkit.sources.k3s.etcd_hosts.settings import CLIENT_SETTINGS
 from drkit.sources.k3s.file_archive import NodeFile
 from drkit.sources.k3s.network import tailscale
@@ -96,6 +97,7 @@ class NodeSetup:
         labels: the labels to set through the API once the node has joined.
         flannel: whether k3s provides the pod network. A k3s server's setting applies to all nodes.
         notes: messages about what was changed or could not be parsed.
+        withheld_files: a rehearsal's static pods. No gate can hold these, so they are written after the proof.
     """
 
     files: Mapping[str, NodeFile] = field(repr=False)
@@ -105,6 +107,7 @@ class NodeSetup:
     _: KW_ONLY
     flannel: bool
     notes: tuple[str, ...]
+    withheld_files: Mapping[str, NodeFile] = field(default_factory=dict, repr=False)
 
 
 def rewrite_node_config(old: OldNode, machine: NewNode, rebuild: RebuildSettings) -> NodeSetup:
@@ -129,16 +132,23 @@ def rewrite_node_config(old: OldNode, machine: NewNode, rebuild: RebuildSettings
         _rewrite_server_settings(machine, rebuild, changes)
     api_labels = _add_labels_and_taints(old, changes)
 
-    config_files = editor.files()
-    settings = k3s.parse_settings({path: file.content for path, file in config_files.items()}, unit)
-
+    settings = k3s.parse_settings({path: file.content for path, file in editor.files().items()}, unit)
     inherited = inherited_files(old, machine, rebuild, settings, editor)
-    files = inherited.files | config_files
+
+    # This follows the search for referenced files, because the isolation writes its resolv.conf itself.
+    withheld = {}
+    if rebuild.isolated:
+        _rewrite_for_isolation(rebuild, changes)
+        static_pods = f"{settings.data_directory}/agent/pod-manifests/"
+        withheld = {path: file for path, file in inherited.files.items() if path.startswith(static_pods)}
+
+    files = inherited.files | editor.files()
     for message in (*inherited.notes, *describe_skipped_files(old, files)):
         changes.note(message)
 
     return NodeSetup(
-        files=files,
+        files={path: file for path, file in files.items() if path not in withheld},
+        withheld_files=withheld,
         settings=settings,
         kubeconfig=editor.text("write-kubeconfig") or k3s.KUBECONFIG,
         labels=api_labels,
@@ -192,13 +202,28 @@ def _rewrite_network(old: OldNode, machine: NewNode, rebuild: RebuildSettings, c
 
 
 def _rewrite_vpn(rebuild: RebuildSettings, changes: _ChangeLog) -> None:
-    if rebuild.without_vpn:
+    if rebuild.isolated:
         for key in tailscale.SETTINGS:
             changes.remove(key, "a rehearsal stays out of the tailnet")
 
     vpn_auth = changes.editor.text("vpn-auth")
     if vpn_auth and rebuild.tailscale_key:
         changes.set("vpn-auth", tailscale.with_key(vpn_auth, rebuild.tailscale_key))
+
+
+def _rewrite_for_isolation(rebuild: RebuildSettings, changes: _ChangeLog) -> None:
+    editor = changes.editor
+    changes.set("resolv-conf", RESOLV_CONF)
+
+    # Nodes stay tainted until a cloud controller has set them up. That of k3s needs no API of a provider.
+    changes.remove("disable-cloud-controller", "the provider's cloud controller is blocked in a rehearsal")
+    replaced = ("cloud-provider=", "resolv-conf=", _PROVIDER_ID)
+    arguments = [argument for argument in editor.value("kubelet-arg") if not argument.lstrip("-").startswith(replaced)]
+    changes.set("kubelet-arg", arguments)
+
+    if rebuild.needs_local_path:
+        disabled = [name.strip() for name in editor.text("disable").split(",")]
+        changes.set("disable", [name for name in disabled if name != "local-storage"])
 
 
 def _rewrite_node_ip(old: OldNode, machine: NewNode, changes: _ChangeLog) -> None:

@@ -102,6 +102,7 @@ class CleanupRequest:
         nodes: the names of the new nodes, if known.
         replaced_volumes: PersistentVolumes that count as lost, although they are not on a node's disk.
         successors: the new node for each old node's name.
+        local_classes: the storage classes that local-path serves in place of their own driver.
     """
 
     restore: str
@@ -110,6 +111,7 @@ class CleanupRequest:
     nodes: frozenset[str] = frozenset()
     replaced_volumes: frozenset[str] = frozenset()
     successors: Mapping[str, str] = field(default_factory=dict)
+    local_classes: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True)
@@ -200,6 +202,16 @@ def move_static_volume(obj: Object, successors: Mapping[str, str]) -> Object:
     return moved
 
 
+def for_local_path(obj: Object, classes: Collection[str]) -> Object:
+    """Return a claim of these storage classes with the access mode of local-path, and any other object as it is.
+
+    Several pods can still share its volume, on one node.
+    """
+    if obj.get("kind") != CLAIMS.kind or fields.text(obj, "spec", "storageClassName") not in classes:
+        return obj
+    return {**obj, "spec": {**obj["spec"], "accessModes": ["ReadWriteOnce"]}}
+
+
 def _lost_volumes(objects: ObjectsByKind, request: CleanupRequest) -> list[UncoveredVolume]:
     """Return the claims to recreate, each with the workloads that use it."""
     claims = [claim for claim in _claims_on_old_disks(objects, request) if not _is_terminating(claim)]
@@ -249,7 +261,8 @@ def _objects_to_recreate(objects: ObjectsByKind, request: CleanupRequest, lost_c
             if moved != volume:
                 moved_volumes.append(moved)
 
-    return {_record_name(obj): strip_generated_fields(obj) for obj in (*moved_volumes, *claims)}
+    new_claims = [for_local_path(claim, request.local_classes) for claim in claims]
+    return {_record_name(obj): strip_generated_fields(obj) for obj in (*moved_volumes, *new_claims)}
 
 
 def _record_name(obj: Object) -> str:

@@ -32,6 +32,16 @@ class GateStage(StrEnum):
     """A restore has ended without some of its data. All other pods pass."""
 
 
+class MissingProof(StrEnum):
+    """The part of a rehearsal's isolation that is not proved yet."""
+
+    ALL = auto()
+    """No pod passes."""
+    POD_NETWORK = auto()
+    """Only pods on the host's network may pass, so that the network plugin can start."""
+    NONE = auto()
+
+
 class AwaitedData(Value):
     """A source that its users wait for."""
 
@@ -64,6 +74,7 @@ class Gate(Value):
     """A cluster has at most one gate."""
 
     stage: GateStage
+    missing_proof: MissingProof = MissingProof.NONE
     command: str = ""
     """The command that continues the restore. In the stage ``WAITING``, each awaited source has its own."""
     awaits: tuple[AwaitedData, ...] = ()

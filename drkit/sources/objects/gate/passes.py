@@ -21,7 +21,7 @@ from drkit.sources.objects.gate.cluster_pods import (
 )
 from drkit.sources.objects.gate.data_users import claims_of, find_data_users, is_part_of_database
 from drkit.sources.objects.gate.database_clients import find_called_services
-from drkit.sources.objects.gate.model import AwaitedData, Gate, GateStage, Passes, name_prefix
+from drkit.sources.objects.gate.model import AwaitedData, Gate, GateStage, MissingProof, Passes, name_prefix
 from drkit.sources.objects.gate.required_pods import RequiredPods
 from drkit.sources.objects.restore.workloads import object_identity, selects
 
@@ -61,12 +61,19 @@ class PodVerdicts:
         return [data for data in used if not (data.location.server and belongs_to(pod, data.location.server))]
 
     def may_start(self, pod: Object) -> bool:
+        if self._awaits_proof(pod):
+            return False
         if self._is_server(pod) or REQUIRED_LABEL in fields.labels(pod):
             return True
         if self.awaited_by(pod):
             return False
 
         return self._is_called_by_server(pod) or self._passes_stage(pod)
+
+    def _awaits_proof(self, pod: Object) -> bool:
+        if self._gate.missing_proof is MissingProof.POD_NETWORK:
+            return not fields.at(pod, "spec", "hostNetwork")
+        return self._gate.missing_proof is MissingProof.ALL
 
     def _passes_stage(self, pod: Object) -> bool:
         match self._gate.stage:
@@ -107,7 +114,7 @@ class PodVerdicts:
         passing = [pod for pod in pods if self.may_start(pod)]
 
         # Pods with the same prefix can differ, as during the update of a DaemonSet.
-        unsafe_prefixes = {"", *(name_prefix(pod) for pod in pods if self.awaited_by(pod))}
+        unsafe_prefixes = {"", *(name_prefix(pod) for pod in pods if self.awaited_by(pod) or self._awaits_proof(pod))}
         prefixes = {name_prefix(pod) for pod in passing} - unsafe_prefixes
         named_pods = [pod for pod in passing if name_prefix(pod) not in prefixes]
 

@@ -15,7 +15,7 @@ from drkit.common.clock import format_timestamp
 from drkit.common.values import Ref, Timestamp
 from drkit.sources.objects.gate.admission_policy import REMOVE_COMMAND
 from drkit.sources.objects.gate.keeper import gatekeeper, planned_data
-from drkit.sources.objects.gate.model import AwaitedData, Gate, GateStage
+from drkit.sources.objects.gate.model import AwaitedData, Gate, GateStage, MissingProof
 from drkit.steps.base import ConcurrencyLimit, RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.plan_contents import DataLocation
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
@@ -41,6 +41,9 @@ class CloseGate(Step):
 
         # This also replaces the gate of an undo that was running when the datastore was backed up.
         gate = Gate(stage=GateStage.REBUILDING, command=context.plan.resume_command)
+        if context.policies.isolates_workloads:
+            gate = gate.replace(missing_proof=MissingProof.ALL)
+
         keeper.close(gate.awaiting([*_pending_claims(context), *planned_data(context)]))
 
 

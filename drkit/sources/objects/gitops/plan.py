@@ -1,4 +1,4 @@
-"""Adding the steps for Flux and Argo CD to a plan. A rehearsal needs none, because it leaves their controllers out."""
+"""Adding the steps for Flux and Argo CD to a plan."""
 
 from __future__ import annotations
 
@@ -20,7 +20,12 @@ def plan_for_rebuild(draft: PlanDraft) -> None:
     """Add the steps of a rebuild, unless the backup shows that the cluster had neither Flux nor Argo CD."""
     export = draft.sources.get(MANIFESTS_SOURCE)
     revisions = ExportDetails.of(export).gitops if export else []
-    if draft.policies.isolates_workloads or (export and not revisions):
+    if export and not revisions:
+        return
+
+    # Git may be inside the cluster, or allowed. It would bring back what a rehearsal has suspended or left out.
+    if draft.policies.isolates_workloads:
+        draft.add(RestorePhase.OWNERS, PrepareReconcilers(holds_all=True))
         return
 
     # The sources that describe the cluster follow one point, which --take can choose through either of these.

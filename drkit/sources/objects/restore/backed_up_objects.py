@@ -12,9 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 
 from drkit.cluster.kube import fields, restorable
 from drkit.cluster.kube.api import Object, Resource
-from drkit.common.clock import format_timestamp
 from drkit.common.values import Ref
-from drkit.providers import naming
 from drkit.sources.k3s.network.cni_settings import is_cni_object, with_cni_patch
 from drkit.sources.k3s.restore import stale_objects
 from drkit.sources.k3s.restore.node_setups import NodeSetups
@@ -107,6 +105,7 @@ class BackedUpObjects:
         self.namespaces: Mapping[str, str] = dict(context.request.namespaces)
         """A map from old to new namespace names."""
         self._is_copy = bool(self.namespaces) and not context.plan.mode.is_rebuild
+        self._is_open = context.request.open_network
         self.copy_filter = CopyFilter(self.namespaces)
         """Knows what a copy beside its original does not get. Valid after ``load``."""
 
@@ -156,15 +155,12 @@ class BackedUpObjects:
             selector=f"{MANIFESTS_SOURCE}/{cluster.namespace}/clusters.{stale_objects.CLUSTERS.group}/{cluster.name}",
         )
 
-    def rehearsal_filter(self, provider_labels: Mapping[str, str]) -> RehearsalFilter:
-        """Return the filter for a rehearsal. ``provider_labels`` must be the same on every call."""
+    def rehearsal_filter(self) -> RehearsalFilter:
+        """Return the filter for a rehearsal."""
         with self._lock:
             if self._rehearsal_filter is None:
                 renamed = rename_in_objects(self._read_drkit_candidates(), self.namespaces)
-                self._rehearsal_filter = RehearsalFilter(
-                    secrets=find_backup_secrets(obj for _, obj in renamed),
-                    provider_labels=tuple(provider_labels.items()),
-                )
+                self._rehearsal_filter = RehearsalFilter(find_backup_secrets(obj for _, obj in renamed))
 
             return self._rehearsal_filter
 
@@ -195,7 +191,7 @@ class BackedUpObjects:
             objects = self._select(objects)
         if self._is_copy:
             backup_secrets = find_backup_secrets(obj for _, obj in self._read_drkit_candidates())
-            self.copy_filter = CopyFilter(self.namespaces, backup_secrets)
+            self.copy_filter = CopyFilter(self.namespaces, backup_secrets, is_open=self._is_open)
             objects = self.copy_filter(objects)
         if self.namespaces:
             objects = rename_in_objects(objects, self.namespaces)
@@ -241,9 +237,8 @@ def _target_filter(context: RestoreContext) -> Transform:
             return with_cni_patch(obj, replace_network, context.restore_id)
         return stale_objects.move_static_volume(obj, successors=successors)
 
-    if expires := context.request.expires:  # only a rehearsal expires
-        labels = naming.mark_created(context.restore_id, expires=format_timestamp(expires))
-        isolate = context.shared(BackedUpObjects).rehearsal_filter(labels)
+    if context.policies.isolates_workloads:
+        isolate = context.shared(BackedUpObjects).rehearsal_filter()
         return lambda obj: isolate(move_to_new_nodes(obj))
 
     def admit(obj: Object) -> Object | None:

@@ -20,7 +20,6 @@ from drkit.cluster.kube import fields, restorable
 from drkit.cluster.kube.api import Object, Resource, is_drkit_object
 from drkit.common.values import Ref
 from drkit.sources.objects.apply_order import TypedObject
-from drkit.sources.objects.restore.isolation import acts_on_original
 from drkit.sources.objects.restore.rename_namespaces import NamespaceMap, rename_in_object
 from drkit.sources.objects.restore.workloads import NamespacedName, pod_spec
 
@@ -126,12 +125,18 @@ class CopyDecision:
 
 
 def decide_copy(
-    kind: Resource, obj: Object, names: NamespaceMap, backup_secrets: Collection[NamespacedName] = ()
+    kind: Resource,
+    obj: Object,
+    names: NamespaceMap,
+    backup_secrets: Collection[NamespacedName] = (),
+    *,
+    is_open: bool = False,
 ) -> CopyDecision:
     """Decide about a selected object as the backup has it. The argument is not modified.
 
     Args:
         backup_secrets: the Secrets that drkit's own jobs use.
+        is_open: the copy's network is not isolated.
     """
     is_namespace = (kind.group, kind.kind) == _NAMESPACE
     namespace = fields.name(obj) if is_namespace else fields.namespace(obj)
@@ -146,6 +151,9 @@ def decide_copy(
 
     if not is_namespace and (refusal := _find_refusal(kind, obj, backup_secrets)):
         return CopyDecision(None, (refusal,))
+
+    if kind.kind == "NetworkPolicy" and not is_open:
+        return CopyDecision(None, ("it would open the copy's network, because policies only add to each other",))
 
     restrictions: list[_Restriction] = [_without_annotations, _without_tracking_labels]
     if _is_restored(kind, obj):  # any other object needs its owners, because they are the reason to skip it
@@ -167,8 +175,11 @@ def decide_copy(
 class CopyFilter:
     """Applies ``decide_copy`` to a stream of objects, and records how the copy differs from the backup."""
 
-    def __init__(self, names: NamespaceMap, backup_secrets: Collection[NamespacedName] = ()) -> None:
+    def __init__(
+        self, names: NamespaceMap, backup_secrets: Collection[NamespacedName] = (), *, is_open: bool = False
+    ) -> None:
         self._names = names
+        self._is_open = is_open
         self._backup_secrets = backup_secrets
 
         self._objects_by_reason: dict[tuple[str, str], list[str]] = {}
@@ -178,7 +189,7 @@ class CopyFilter:
     def __call__(self, objects: Iterable[TypedObject]) -> Iterator[TypedObject]:
         """Yield what the copy gets. The namespaces are not renamed yet."""
         for kind, obj in objects:
-            decision = decide_copy(kind, obj, self._names, self._backup_secrets)
+            decision = decide_copy(kind, obj, self._names, self._backup_secrets, is_open=self._is_open)
             if decision.reasons and _is_restored(kind, obj):
                 self._record(kind, obj, decision)
             if decision.obj is not None:
@@ -198,6 +209,11 @@ class CopyFilter:
         self.differing += 1
         for reason in decision.reasons:
             self._objects_by_reason.setdefault((outcome, reason), []).append(f"{kind.kind} {name}")
+
+
+def creates_pods(kind: Resource) -> bool:
+    """Return whether an object that a copy gets can lead to a running pod."""
+    return kind.kind in _WORKLOAD_KINDS.get(kind.group, ()) or kind.group == _CNPG_GROUP
 
 
 def _is_restored(kind: Resource, obj: Object) -> bool:
@@ -243,14 +259,13 @@ def _leads_to_pods(endpoints: Object) -> bool:
 
 
 def _find_workload_refusal(kind: Resource, workload: Object) -> str:
-    if acts_on_original({**workload, "kind": kind.kind}):
-        return "it is a controller that acts outside its namespace"
-
     pod = fields.mapping(workload, "spec") if kind.kind == "Pod" else pod_spec({**workload, "kind": kind.kind})
     containers = [*fields.items(pod, "containers"), *fields.items(pod, "initContainers")]
 
     ports = [port for container in containers for port in fields.items(container, "ports")]
-    if pod.get("hostNetwork") or any(port.get("hostPort") for port in ports):
+    if pod.get("hostNetwork"):
+        return "its pods would take the original's ports on the nodes, where no network policy applies"
+    if any(port.get("hostPort") for port in ports):
         return "its pods would take the original's ports on the nodes"
 
     mounts = [mount for container in containers for mount in fields.items(container, "volumeMounts")]

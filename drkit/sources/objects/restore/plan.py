@@ -34,6 +34,7 @@ from drkit.sources.objects.restore.backed_up_objects import (
 from drkit.sources.objects.restore.confirm_changes import ConfirmChanges
 from drkit.sources.objects.restore.delete_added import DeleteAddedObjects
 from drkit.sources.objects.restore.handover_steps import AwaitWorkloadReplicas, ReturnFields
+from drkit.sources.objects.restore.isolate_copy import IsolateCopy, OpenCopy
 from drkit.sources.objects.restore.selection import MANIFESTS_SOURCE, parse_selector, select_objects
 from drkit.sources.objects.restore.steps import (
     ApplyManifests,
@@ -171,6 +172,11 @@ def _plan_selected_objects(draft: PlanDraft) -> None:
         names = ["what Git and the installer do not have"]
 
     apply_step = ApplySelectedObjects(objects=", ".join(names))
+    if new_names:
+        network = draft.add(RestorePhase.OBJECTS, OpenCopy() if draft.request.open_network else IsolateCopy())
+        draft.add(RestorePhase.OBJECTS, apply_step, network)
+        return
+
     if not draft.policies.swaps_live_data:
         draft.add(RestorePhase.OBJECTS, apply_step)
         return

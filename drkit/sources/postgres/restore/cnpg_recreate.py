@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Any
@@ -44,12 +44,17 @@ _GENERATED_SECRET_SUFFIXES = ("-app", "-superuser", "-ca", "-server", "-replicat
 
 
 def remove_old_cluster(
-    api: KubeApi, cluster: Ref, databases: Mapping[str, DumpDetails], restore_id: str
+    api: KubeApi,
+    cluster: Ref,
+    databases: Mapping[str, DumpDetails],
+    restore_id: str,
+    adapt: Callable[[Object], Object] | None = None,
 ) -> tuple[str, ...]:
     """Delete a Cluster and its volumes, keep its Secrets, and record the manifest of its replacement.
 
     Args:
         databases: the descriptor details of the cluster's backed-up databases, by name.
+        adapt: changes the Cluster before its replacement is derived from it.
 
     Returns:
         Warnings about how the replacement differs from the original.
@@ -72,7 +77,8 @@ def remove_old_cluster(
     if replacement is None:
         if existing is None:
             raise RestoreFailed(f"CloudNativePG cluster {cluster} not found, and its manifest was not recorded")
-        replacement = build_replacement(existing, secrets, databases, restore_id)
+        original = adapt(existing) if adapt else existing
+        replacement = build_replacement(original, secrets, databases, restore_id)
 
     dependents = find_dependents(
         cluster,

@@ -77,8 +77,8 @@ def test_tailscale_key_is_replaced_and_a_rehearsal_stays_out_of_the_tailnet(in_f
         return b"".join(file.content for file in setup.files.values())
 
     assert login.replace("old", "new").encode() in rewrite(tailscale_key="tskey-new")
-    assert b"tskey-old" not in rewrite(tailscale_key="tskey-new") + rewrite(without_vpn=True)
-    assert b"node-ip: 10.0.0.2" in rewrite(without_vpn=True)
+    assert b"tskey-old" not in rewrite(tailscale_key="tskey-new") + rewrite(isolated=True)
+    assert b"node-ip: 10.0.0.2" in rewrite(isolated=True)
 
 
 def test_new_machines_dial_each_other_and_no_old_or_foreign_peer() -> None:

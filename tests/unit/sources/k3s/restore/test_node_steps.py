@@ -46,6 +46,6 @@ def test_kubeconfig_note_has_a_valid_ipv6_url() -> None:
         api_server.put(NODES, {"metadata": {"name": "k3s-1"}, "status": ready})
         runner = StepRunner(make_plan(), api=connect(api_server.access))
         runner.add_machine(MACHINE, NewNode("k3s-1", "server", ()), None, "2001:db8::1")
-        runner.share(NodeSetups, for_node=lambda _: setup, cni_comes_from_manifests=lambda: False)
+        runner.share(NodeSetups, for_node=lambda _: setup, cni_starts_late=lambda: False)
         runner.run(LabelNodes())
     assert runner.texts("note")[0].endswith("https://[2001:db8::1]:7443")

@@ -32,6 +32,12 @@ def test_rebuild_names_the_revision_and_pauses_for_an_earlier_time(mode: str, op
     assert prepare.id in fence.needs  # and no workload starts before the fence
 
 
-def test_rehearsal_and_cluster_without_gitops_get_no_step() -> None:
-    assert "pause-gitops" not in actions(plan_with_flux("manifests", expires=NOON))
+def test_cluster_without_gitops_gets_no_step() -> None:
     assert "pause-gitops" not in actions(reference_plan())
+
+
+def test_rehearsal_pauses_for_good() -> None:
+    planned = actions(plan_with_flux("manifests", expires=NOON))
+
+    assert "pause-gitops" in planned
+    assert "resume-gitops" not in planned

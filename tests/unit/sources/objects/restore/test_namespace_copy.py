@@ -60,7 +60,6 @@ HOST_PATH = [{"name": "data", "hostPath": {"path": "/srv"}}]
         ({**make(RBAC, "ClusterRoleBinding", namespace=""), "subjects": SUBJECTS}, "outside the namespace"),
         ({**make(RBAC, "RoleBinding", namespace="other"), "subjects": SUBJECTS}, "outside the namespace"),
         (make("v1", "PersistentVolume", {"claimRef": {"namespace": "shop"}}, namespace=""), "outside the namespace"),
-        (workload({"image": "registry.k8s.io/external-dns:v1"}), "controller"),
         (workload({"ports": [{"hostPort": 25}]}), "ports"),
         (workload({}, hostNetwork=True), "ports"),
         (workload({"volumeMounts": [{"name": "data"}]}, volumes=HOST_PATH), "storage"),

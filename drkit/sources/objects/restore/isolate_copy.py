@@ -1,0 +1,123 @@
+"""The step that isolates the copy of a namespace in a running cluster, before the copy gets any object."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import ExitStack
+from typing import Final
+
+from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import KubeApi, Object, get_if_exists, list_items
+from drkit.cluster.views.base import api_resource
+from drkit.cluster.views.nodes import NodeView
+from drkit.common.errors import RestoreFailed, SourceFailed, TargetNotEmpty
+from drkit.isolation.namespace_policy import POLICY_NAME, build_policy
+from drkit.isolation.proof import prove_copy
+from drkit.sources.objects.gate.account_permissions import OPERATES_POSTGRES, accounts_with, service_account
+from drkit.sources.objects.gate.cluster_pods import PODS, ClusterPods
+from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects
+from drkit.sources.objects.restore.namespace_copy import creates_pods
+from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
+from drkit.target.admin_api import admin_api
+from drkit.target.cluster_nodes import connect_target_node
+from drkit.target.live_objects import wait_for_deletions
+
+_POLICIES: Final = api_resource("networking.k8s.io/v1", "networkpolicies", "NetworkPolicy")
+_API_ENDPOINTS: Final = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices"
+_OPEN_HINT: Final = "if the copy may reach all that the original reaches, repeat the restore with --open-network"
+_LIMITS: Final = (
+    "a network policy is weaker than the isolation of drkit rehearse: the copy still resolves outside names, and the"
+    " policy controller of k3s lets a new pod's packets pass until it has noticed that pod"
+)
+
+
+class IsolateCopy(Step):
+    """Creates the policy and proves it. A copy without pods needs neither."""
+
+    action = "isolate-copy"
+    title = "close the copy's network with a policy; nothing is copied unless test pods fail to get out"
+    category = StepCategory.OBJECTS
+
+    def is_skipped(self, context: RestoreContext) -> bool:
+        return not _copies_with_pods(context)
+
+    def preview_warnings(self, context: RestoreContext) -> list[str]:
+        return [_LIMITS] if _copies_with_pods(context) else []
+
+    def run(self, call: StepCall) -> None:
+        api = admin_api(call)
+        copies = _copies_with_pods(call.context)
+        wait_for_deletions(call)
+
+        for namespace in copies:
+            _require_unused(api, namespace)
+
+        endpoints = list_items(api, _API_ENDPOINTS, selector="kubernetes.io/service-name=kubernetes")
+        policy = build_policy(copies, endpoints, _postgres_operators(api))
+        for namespace in copies:
+            _ensure_namespace(api, namespace)
+            api.apply(_POLICIES.object_path(namespace, POLICY_NAME), policy, dry_run=False)
+
+        try:
+            _prove(call, copies)
+        except (RestoreFailed, SourceFailed) as error:
+            raise RestoreFailed(
+                f"the isolation is not proved, so nothing was copied: {error.message}",
+                f"the proof needs SSH to all nodes, and a cluster that enforces network policies; {_OPEN_HINT}",
+            ) from error
+
+        call.warn(_LIMITS)
+        for namespace in copies:
+            call.note(f"{namespace} is isolated; to open it: kubectl delete networkpolicy -n {namespace} {POLICY_NAME}")
+
+
+class OpenCopy(Step):
+    """Removes the policy that an earlier restore has given the copy, such as one whose proof has failed."""
+
+    action = "open-copy"
+    title = "leave the copy's network open: its pods can act with the original's credentials"
+    category = StepCategory.OBJECTS
+
+    def run(self, call: StepCall) -> None:
+        for _original, namespace in call.context.request.namespaces:
+            admin_api(call).delete(_POLICIES.object_path(namespace, POLICY_NAME))
+
+
+def _copies_with_pods(context: RestoreContext) -> list[str]:
+    backup = context.shared(BackedUpObjects)
+    with_pods = {entry.namespace for entry in backup.load().entries if creates_pods(entry.kind)}
+    return sorted(with_pods.intersection(backup.namespaces.values()))
+
+
+def _require_unused(api: KubeApi, namespace: str) -> None:
+    policies = {fields.name(policy) for policy in list_items(api, _POLICIES.collection_path(namespace))}
+    hint = f"copy into a new namespace; {_OPEN_HINT}"
+
+    # Policies only add to each other, and another one may select pods that the test pod does not resemble.
+    if others := sorted(policies - {POLICY_NAME}):
+        raise TargetNotEmpty(f"the network policy {namespace}/{others[0]} could open the copy", hint)
+
+    if not policies and list_items(api, PODS.collection_path(namespace)):
+        raise TargetNotEmpty(f"{namespace} has pods of its own, which the copy's network policy would block", hint)
+
+
+def _postgres_operators(api: KubeApi) -> list[Object]:
+    """Return the pods of CloudNativePG's operator, which asks each instance for its status."""
+    cluster = ClusterPods(api)
+    accounts = accounts_with(OPERATES_POSTGRES, cluster)
+    return [pod for pod in cluster.existing() if service_account(pod) in accounts]
+
+
+def _ensure_namespace(api: KubeApi, name: str) -> None:
+    path = f"/api/v1/namespaces/{name}"
+    if get_if_exists(api, path) is None:
+        api.apply(path, {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}}, dry_run=False)
+
+
+def _prove(call: StepCall, copies: Collection[str]) -> None:
+    api = admin_api(call)
+    ready = [node.name for node in NodeView.read_all(api) if node.ready]
+
+    with ExitStack() as connections:
+        nodes = {name: node for name in ready if (node := connect_target_node(name, call, connections))}
+        prove_copy(api, nodes, copies)
