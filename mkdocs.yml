@@ -54,6 +54,7 @@ nav:
       - Kubernetes objects: guides/objects.md
       - Load balancers: guides/load-balancers.md
   - Rehearse:
+      - A rebuild: guides/rehearsals.md
       - Drills: guides/drills.md
       - Upgrades: guides/upgrades.md
       - Audit and patches: guides/audit.md

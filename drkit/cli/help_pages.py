@@ -38,8 +38,9 @@ _OPTION_GROUPS = {
         "Rarely needed": "--from-vault --expect-point --no-adopt --manual-dns --no-save",
     },
     "rehearse": {
-        "The rehearsal": "--to --point --keep --for",
-        "Trying an upgrade": "--k3s --apply --timeout",
+        "The rehearsal": "--to --point --keep --for --timeout",
+        "Measuring a failover": "--drills --failover",
+        "Trying an upgrade": "--k3s --apply",
     },
 }
 """Likewise the headings for the options of those commands that have many."""

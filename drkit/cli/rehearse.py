@@ -30,24 +30,22 @@ from drkit.cli.restore_options import (
     ExpectPointOption,
     FromVaultOption,
     ModeOption,
-    NamespaceOption,
     OnlyOption,
     PlanOption,
     PointOption,
     StrictOption,
     TargetOption,
     parse_mode,
-    parse_namespace_renames,
     parse_restore_time,
 )
 from drkit.common.clock import SystemClock, format_timestamp
 from drkit.common.errors import UsageError
 
 if TYPE_CHECKING:
+    from drkit.rehearsal.run import RehearsalRequest
     from drkit.steps.request import RestoreRequest
+    from drkit.vault.site import Site
 
-_DEFAULT_UPGRADE_TARGET = "new-cluster"
-_DEFAULT_UPGRADE_TIMEOUT = "10m"
 _UPGRADE_OPTIONS = frozenset(
     {"--k3s", "--apply", "--timeout", "--to", "--point", "--keep", "--for", "--config", "--json"}
 )
@@ -76,9 +74,11 @@ def rehearse(
     lifetime: LifetimeOption = "4h",
     k3s: Annotated[str, typer.Option("--k3s", metavar="VERSION", help="Upgrade to this k3s, or to a binary.")] = "",
     file: Annotated[Path | None, typer.Option("--apply", metavar="FILE", help="Apply these objects.")] = None,
-    timeout: Annotated[
-        str, typer.Option(metavar="TIME", help="How long pods may take to become ready.")
-    ] = _DEFAULT_UPGRADE_TIMEOUT,
+    timeout: Annotated[str, typer.Option(metavar="TIME", help="Override rehearsal.timeout.")] = "",
+    drills: Annotated[bool, typer.Option("--drills", help="Take its nodes down, and measure the failover.")] = False,
+    failover: Annotated[
+        str, typer.Option("--failover", metavar="TIME", help="Drill, harden it for this goal, and drill again.")
+    ] = "",
     only: OnlyOption = None,
     point: PointOption = "latest",
     at: AtOption = "",
@@ -86,33 +86,31 @@ def rehearse(
     expect_point: ExpectPointOption = None,
     allow_data_loss: AllowDataLossOption = False,
     mode: ModeOption = "",
-    namespace: NamespaceOption = None,
     strict: StrictOption = False,
     plan: PlanOption = False,
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Try a restore, or an upgrade, beside production.
+    """Prove that the cluster comes back, or try an upgrade.
 
-    With --keep --to TARGET: restore on other machines without moving traffic, and keep them until they expire.
-    Continue an interrupted one with: drkit restore --to TARGET --resume
+    Rebuilds the cluster on new, isolated machines, judges each application, removes the machines, and writes a report.
+    Production is not touched. The provider bills the machines.
 
-    With --k3s or --apply: restore on new machines, upgrade them under probes, compare, and remove them. The default
-    target is new-cluster.
+    With --k3s or --apply: upgrades the rebuilt cluster under probes, and compares it before and after.
     """
+    from drkit.rehearsal.run import RehearsalRequest
     from drkit.steps.request import RestoreRequest
+    from drkit.vault.site import open_site
 
     is_upgrade = bool(k3s or file)
     if is_upgrade:
         _require_only_upgrade_options(context)
-    elif not (keep and to):
-        raise UsageError("expected --keep --to TARGET, or --k3s or --apply", "see: drkit rehearse --help")
-    elif timeout != _DEFAULT_UPGRADE_TIMEOUT:
-        raise UsageError("--timeout requires --k3s or --apply")
 
-    request = RestoreRequest(
-        target=to or _DEFAULT_UPGRADE_TARGET,
+    given_seconds = _parse_seconds("--timeout", timeout) if timeout else None
+    goal = _parse_seconds("--failover", failover) if failover else None
+    restore = RestoreRequest(
         expires=_parse_expiry(lifetime),
+        temporary=not keep,
         only=tuple(only or ()),
         point=point,
         at=parse_restore_time(at),
@@ -120,14 +118,31 @@ def rehearse(
         expect_points=tuple(expect_point or ()),
         allow_data_loss=allow_data_loss,
         mode=parse_mode(mode),
-        namespaces=parse_namespace_renames(namespace or []),
         strict=strict,
     )
 
+    site = open_site(config_file, uses_records=True)
+    restore = restore.replace(target=to or _default_target(site))
+    seconds = given_seconds or site.config.rehearsal.timeout
+
     if is_upgrade:
-        _rehearse_upgrade(config_file, request, k3s=k3s, file=file, timeout=timeout, keep=keep, as_json=as_json)
+        _rehearse_upgrade(site, restore, k3s=k3s, file=file, seconds=seconds, as_json=as_json)
+    elif plan:
+        _show_plan(site, restore, as_json=as_json)
     else:
-        _rehearse_restore(config_file, request, plan=plan, as_json=as_json)
+        request = RehearsalRequest(restore=restore, seconds=seconds, drills=drills or bool(failover), failover=goal)
+        _rehearse_rebuild(site, request, as_json=as_json)
+
+
+def _default_target(site: Site) -> str:
+    target = site.config.rehearsal_target
+    if target is None:
+        raise UsageError(
+            "no target has a provider that creates machines",
+            "add one with `HCLOUD_TOKEN=… drkit init`, or use your own machines: drkit rehearse --keep --to TARGET",
+        )
+
+    return target
 
 
 def _require_only_upgrade_options(context: typer.Context) -> None:
@@ -139,37 +154,34 @@ def _require_only_upgrade_options(context: typer.Context) -> None:
             raise UsageError(f"{option.opts[0]} cannot be combined with --k3s or --apply")
 
 
-def _rehearse_restore(config_file: Path | None, request: RestoreRequest, *, plan: bool, as_json: bool) -> None:
-    from drkit.cli.restore_output import reporting, show_plan, show_report
-    from drkit.restore.run import preview_restore, restore
-    from drkit.vault.site import open_site
+def _show_plan(site: Site, request: RestoreRequest, *, as_json: bool) -> None:
+    from drkit.cli.restore_output import preview_restore, show_plan
 
-    site = open_site(config_file)
-    if plan:
-        with reporter() as progress:
-            preview = preview_restore(site, request, progress)
-        show_plan(preview, as_json=as_json)
+    show_plan(preview_restore(site, request, resume=False), as_json=as_json)
+
+
+def _rehearse_rebuild(site: Site, request: RehearsalRequest, *, as_json: bool) -> None:
+    from drkit.cli.rehearse_output import format_rehearsal
+    from drkit.rehearsal import run
+
+    with reporter() as progress:
+        record = run.rehearse(site, request, progress)
+
+    if as_json:
+        show_json(record)
     else:
-        with reporting(site) as (ask, progress_bars):
-            report = restore(site, request, ask, progress_bars)
-        show_report(report, as_json=as_json)
+        print_lines(format_rehearsal(record))
+
+    raise typer.Exit(record.exit_code)
 
 
 def _rehearse_upgrade(
-    config_file: Path | None,
-    restore: RestoreRequest,
-    *,
-    k3s: str,
-    file: Path | None,
-    timeout: str,
-    keep: bool,
-    as_json: bool,
+    site: Site, restore: RestoreRequest, *, k3s: str, file: Path | None, seconds: float, as_json: bool
 ) -> None:
     from drkit.cli.rehearse_output import format_upgrade
     from drkit.rehearsal.upgrade.k3s_release import parse_release
     from drkit.rehearsal.upgrade.manifest_file import read_manifests
     from drkit.rehearsal.upgrade.run import UpgradeRequest, rehearse_upgrade
-    from drkit.vault.site import open_site
 
     changes = []
     if k3s:
@@ -182,11 +194,10 @@ def _rehearse_upgrade(
         title=" and ".join(changes),
         k3s=parse_release(k3s) if k3s else None,
         objects=read_manifests(file) if file else (),
-        seconds=_parse_seconds("--timeout", timeout),
-        keep=keep,
+        seconds=seconds,
     )
     with reporter() as progress:
-        report = rehearse_upgrade(open_site(config_file), request, progress)
+        report = rehearse_upgrade(site, request, progress)
 
     if as_json:
         show_json(report)

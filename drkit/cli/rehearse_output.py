@@ -1,6 +1,6 @@
-"""The output of ``drkit rehearse --k3s`` and ``--apply``.
+"""The output of ``drkit rehearse``.
 
-The command restores a rehearsal cluster, and upgrades it while *probes* send requests to it. The report's ``verdict``
+With ``--k3s`` or ``--apply``, it upgrades the cluster while *probes* send requests to it. The report's ``verdict``
 has the outages and the lost writes that they measured. Its ``findings`` compare the cluster before and after the
 upgrade: each database and volume has one with the code ``DATA``, and a note is a change that is no problem.
 """
@@ -10,13 +10,53 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from drkit.common.findings import Finding, Severity
-from drkit.common.text_format import first_lines, printable_message
+from drkit.common.text_format import first_lines, format_table, join_truncated, printable, printable_message
 from drkit.drill.resolved_scenario import CONTROL
 from drkit.drill.verdict import Verdict
-from drkit.rehearsal.upgrade.rehearsal_cluster import DATA
+from drkit.rehearsal.record import Aspect, RehearsalRecord
+from drkit.rehearsal.report import tallies
+from drkit.rehearsal.upgrade.data_changes import DATA
 from drkit.rehearsal.upgrade.run import UpgradeReport
 
 _MAX_CHANGES = 8
+_MAX_DESTINATIONS = 8
+
+
+def format_rehearsal(record: RehearsalRecord) -> Iterator[str]:
+    """Yield a table of the applications, what they tried to reach, the problems, and last the result."""
+    if record.applications:
+        headings = ["APPLICATION", "RESULT", *(aspect.upper() for aspect in Aspect)]
+        rows = [[printable(entry.name), entry.outcome, *tallies(entry)] for entry in record.applications]
+        yield from format_table(headings, rows)
+        yield ""
+
+    yield from map(printable_message, _format_remarks(record))
+    yield from _format_problems([finding for finding in (record.error, record.leftover) if finding])
+
+    yield f"report: {record.page}"
+    yield printable(record.summary)
+
+
+def _format_remarks(record: RehearsalRecord) -> Iterator[str]:
+    for application, destinations in record.dependencies.items():
+        yield f"blocked: {application} tried to reach {join_truncated(destinations, _MAX_DESTINATIONS)}"
+    for description in record.not_tested:
+        yield f"not tested: {description}"
+
+    for drill in record.drills:
+        yield f"drill {drill.name}: {drill.outcome}: {drill.result}"
+        if drill.page:
+            yield f"time line: {drill.page}"
+
+    problems = [check for entry in record.applications for check in entry.checks if check.problem]
+    for check in problems:
+        needs = f"; it needs {join_truncated(check.needs, _MAX_DESTINATIONS)}" if check.needs else ""
+        yield f"{check.outcome}: {check.application}: {check.subject}: {check.problem}{needs}"
+
+    if problems:
+        yield "hint: drkit runbook rehearse"
+    if not record.is_proof:
+        yield "note: with these options, the rehearsal does not count for drkit status"
 
 
 def format_upgrade(report: UpgradeReport, *, verbose: bool) -> Iterator[str]:

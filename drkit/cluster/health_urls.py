@@ -20,11 +20,11 @@ import ssl
 from collections.abc import Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
-from functools import cache
+from functools import cache, partial
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
-from drkit.cluster.tcp_banner import WrongBanner, require_banner
+from drkit.cluster.tcp_banner import WrongBanner, proxy_header, require_banner
 from drkit.common.values import Value
 from drkit.config.health_section import HealthUrl
 
@@ -61,14 +61,23 @@ class SiteAnswer(Value):
     has_valid_certificate: bool = False
 
 
-def request_site(url: str, address: str, *, seconds: float = _HTTP_SECONDS) -> SiteAnswer:
-    """Request a URL from ``address``, or raise ``OSError``. An invalid certificate is a part of the answer."""
+def request_site(
+    url: str, address: str, *, seconds: float = _HTTP_SECONDS, port: int = 0, proxy_protocol: bool = False
+) -> SiteAnswer:
+    """Request a URL from ``address``, or raise ``OSError``. An invalid certificate is a part of the answer.
+
+    Args:
+        port: replaces that of the URL for the connection.
+        proxy_protocol: start with a PROXY header, as a load balancer may.
+    """
+    fetch_status = partial(_fetch_status, url, address, seconds=seconds, port=port, proxy_protocol=proxy_protocol)
+
     try:
         with suppress(ssl.SSLCertVerificationError):
-            status = _fetch_status(url, address, seconds=seconds)
+            status = fetch_status()
             return SiteAnswer(url=url, status=status, has_valid_certificate=url.startswith("https:"))
 
-        return SiteAnswer(url=url, status=_fetch_status(url, address, seconds=seconds, verify=False))
+        return SiteAnswer(url=url, status=fetch_status(verify=False))
     except (http.client.HTTPException, ValueError) as error:
         raise ConnectionError(f"no valid HTTP response ({type(error).__name__})") from error
 
@@ -195,12 +204,20 @@ def _request(check: HealthUrl, address: str) -> _Answer:
     return _Answer(http.client.OK, "")
 
 
-def _fetch_status(url: str, address: str, *, seconds: float = _HTTP_SECONDS, verify: bool = True) -> int:
+def _fetch_status(
+    url: str,
+    address: str,
+    *,
+    seconds: float = _HTTP_SECONDS,
+    verify: bool = True,
+    port: int = 0,
+    proxy_protocol: bool = False,
+) -> int:
     parts = urlsplit(url)
     host = parts.hostname or ""
     _user, _, host_header = parts.netloc.rpartition("@")
     uses_tls = parts.scheme == "https"
-    port = parts.port or (http.client.HTTPS_PORT if uses_tls else http.client.HTTP_PORT)
+    port = port or parts.port or (http.client.HTTPS_PORT if uses_tls else http.client.HTTP_PORT)
 
     path = parts.path or "/"
     if parts.query:
@@ -208,6 +225,8 @@ def _fetch_status(url: str, address: str, *, seconds: float = _HTTP_SECONDS, ver
 
     with closing(http.client.HTTPConnection(host, port, timeout=seconds)) as connection:
         connection.sock = socket.create_connection((address, port), timeout=seconds)
+        if proxy_protocol:
+            connection.sock.sendall(proxy_header(connection.sock.getsockname(), connection.sock.getpeername()))
         if uses_tls:
             connection.sock = _tls_context(verify=verify).wrap_socket(connection.sock, server_hostname=host)
 

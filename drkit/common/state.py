@@ -21,7 +21,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import IO, TypedDict
+from typing import IO, Literal, TypedDict
 
 from drkit.common.waiting import poll
 
@@ -49,6 +49,21 @@ def state_dir() -> Path:
 def cache_dir() -> Path:
     """Create and return ``$XDG_CACHE_HOME/drkit``, for data that can be fetched from the vaults again."""
     return _ensure_private_dir(_xdg_dir("XDG_CACHE_HOME", ".cache") / "drkit")
+
+
+@contextmanager
+def redirected(variable: Literal["XDG_STATE_HOME", "XDG_CACHE_HOME"], directory: Path) -> Iterator[None]:
+    """Give the entire process another state or cache directory, below ``directory``, during the block."""
+    original = os.environ.get(variable)
+    os.environ[variable] = str(directory)
+
+    try:
+        yield
+    finally:
+        if original is None:
+            del os.environ[variable]
+        else:
+            os.environ[variable] = original
 
 
 def _xdg_dir(variable: str, default: str) -> Path:

@@ -9,6 +9,7 @@ from typing import Annotated, NamedTuple
 from pydantic import AfterValidator, Field
 
 from drkit.config.sections import Model
+from drkit.config.time_formats import Seconds
 
 _WITH_PORT = re.compile(r"(?:\[(?P<ipv6>.+)\]|(?P<other>[^:]+)):(?P<port>[1-9][0-9]{0,4})")
 _HOST_NAME = re.compile(r"([a-z0-9_-]{1,63}\.)*[a-z][a-z0-9-]{0,62}")
@@ -59,7 +60,7 @@ class RehearsalCheck(Model):
     workload: str = Field(pattern=r"^[a-z0-9-]+/[a-z0-9][a-z0-9.-]*$")
     """The workload in whose pod the command runs, as ``NAMESPACE/NAME``."""
     command: list[str] = Field(min_length=1)
-    """The program and its arguments."""
+    """The program and its arguments. It is repeated until it exits with 0. The container needs ``sh``."""
 
 
 class RehearsalConfig(Model):
@@ -71,5 +72,7 @@ class RehearsalConfig(Model):
     """The target that creates the machines. Default: the one for a rebuild."""
     allow: list[Annotated[str, AfterValidator(_check_destination)]] = []
     """What the workloads may reach, with production's credentials: ``api.example.com:443``, ``192.0.2.0/24``."""
+    timeout: Seconds = 600.0
+    """How long the applications may take to work, once the cluster is rebuilt or upgraded."""
     checks: list[RehearsalCheck] = []
     """Further conditions for an application to pass."""

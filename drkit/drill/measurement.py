@@ -60,6 +60,7 @@ from drkit.drill.resolved_scenario import (
     ProbeOptions,
 )
 from drkit.drill.snapshot import ClusterSnapshot
+from drkit.drill.target_cluster import InnerEndpoint
 from drkit.providers.base import TargetHealth
 
 _log = logging.getLogger(__name__)
@@ -107,6 +108,7 @@ class ProbeContext:
         passwords: the probe role's password, by PostgreSQL cluster.
         unaffected_nodes: the nodes to tunnel through, preferred ones first.
         affected_nodes: used instead by probes with ``via: affected``.
+        inner_endpoints: see ``DrillCluster``.
     """
 
     run: str
@@ -115,6 +117,7 @@ class ProbeContext:
     passwords: Mapping[Ref, str]
     unaffected_nodes: Sequence[Node]
     affected_nodes: Sequence[Node] = ()
+    inner_endpoints: Mapping[str, Sequence[InnerEndpoint]] | None = None
 
 
 @dataclass(frozen=True)
@@ -174,9 +177,11 @@ def _build_request(probe: Probe, context: ProbeContext, tunnels: TunnelPool) -> 
     options = probe.options
 
     if probe.kind == HTTP:
-        return HttpRequest(options.url, connect=_http_address(options, context.ingress_address))
+        inner_address = _inner_address(options.url, context, tunnels)
+        return HttpRequest(options.url, connect=inner_address or _http_address(options, context.ingress_address))
     if probe.kind == TCP:
-        return _tcp_request(options, context.ingress_address)
+        request = _tcp_request(options, context.ingress_address)
+        return replace(request, connect=_inner_address(options.address, context, tunnels) or request.connect)
     if probe.kind in SQL_KINDS:
         return _sql_request(probe, context, tunnels)
     if probe.kind == KUBE_API:
@@ -188,6 +193,17 @@ def _build_request(probe: Probe, context: ProbeContext, tunnels: TunnelPool) -> 
         return ControlRequest()
 
     raise TypeError(f"no probe of kind {probe.kind}")
+
+
+def _inner_address(public: str, context: ProbeContext, tunnels: TunnelPool) -> ProbeAddress | None:
+    """Return a tunnel to what serves a public address in an isolated cluster; None in any other cluster."""
+    if context.inner_endpoints is None:
+        return None
+
+    # Like a load balancer that has noticed the fault, prefer a node without one.
+    affected = {node.name for node in context.affected_nodes}
+    endpoint = min(context.inner_endpoints[public], key=lambda endpoint: endpoint.node in affected)
+    return _tunnel_to(f"{endpoint.host}:{endpoint.port}", context.unaffected_nodes, tunnels)
 
 
 def _http_address(options: ProbeOptions, ingress_address: str) -> ProbeAddress | None:
@@ -239,6 +255,8 @@ def _api_request(options: ProbeOptions, context: ProbeContext, tunnels: TunnelPo
 
     if options.via == VIA_AFFECTED:
         return KubeApiRequest(access, _tunnel_to(f"{host}:{port}", context.affected_nodes, tunnels))
+    if context.inner_endpoints is not None:  # from here, its private address may lead to production
+        return KubeApiRequest(access, _tunnel_to(f"{host}:{port}", context.unaffected_nodes, tunnels))
     if api_server == context.access.server:
         return KubeApiRequest(context.access)
     if is_port_open(host, port):

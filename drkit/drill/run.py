@@ -197,6 +197,7 @@ def _measurement(
         passwords=passwords,
         unaffected_nodes=unaffected_nodes,
         affected_nodes=affected_nodes,
+        inner_endpoints=cluster.inner_endpoints,
     )
 
     instances: list[tuple[Ref, PodClient]] = []
@@ -209,7 +210,7 @@ def _measurement(
         context=context,
         apis=cluster.apis,
         targets=cluster.target_health,
-        poll_interval=_DISPOSABLE_POLL_SECONDS if cluster.disposable else _PROVIDER_POLL_SECONDS,
+        poll_interval=_DISPOSABLE_POLL_SECONDS if cluster.plugin and cluster.disposable else _PROVIDER_POLL_SECONDS,
         lease_lost=lease_lost,
         instances=instances,
     )

@@ -55,6 +55,14 @@ class TunnelNodes(NamedTuple):
     affected: Sequence[Node]
 
 
+class InnerEndpoint(NamedTuple):
+    """An address that only the nodes can reach. ``node`` is the one that has it; empty for that of a Service."""
+
+    host: str
+    port: int
+    node: str = ""
+
+
 @dataclass(frozen=True, kw_only=True)
 class DrillCluster:
     """The connections to the cluster under test.
@@ -70,6 +78,8 @@ class DrillCluster:
         watchdog: reverts the provider's faults if drkit dies; None unless ``drills.watchdog`` is set.
         disposable: whether the cluster is only for practice, so that every scenario is allowed.
         plugin: the plugin that ``drills.provider`` names, if it names one.
+        inner_endpoints: set only for an isolated cluster, in which every probe needs a tunnel. It has the endpoints of
+            each health URL, by that URL or, for a TCP service, by its ``HOST:PORT``.
     """
 
     name: str
@@ -86,6 +96,7 @@ class DrillCluster:
     disposable: bool
     plugin: ProviderPlugin | None = None
     etcd_machines: Mapping[str, Node] = field(default_factory=dict)
+    inner_endpoints: Mapping[str, Sequence[InnerEndpoint]] | None = None
 
     @property
     def machines(self) -> dict[str, Node]:
@@ -142,7 +153,7 @@ def open_target_cluster(config: Config, config_file: Path, reporter: Reporter) -
     k3s_servers = [machine for machine in machines if machine.is_server]
     server_connections = [nodes[server.name] for server in k3s_servers]
 
-    power = _connect_provider(config, reporter)
+    power = connect_provider(config, reporter)
     disposable = is_disposable(config.drills.provider)
     if disposable and power is not None:
         require_own_nodes(cluster.name, nodes, power)
@@ -218,7 +229,8 @@ def _other_api_clients(access: ApiAccess, k3s_servers: Sequence[NodeView]) -> li
     return clients
 
 
-def _connect_provider(config: Config, reporter: Reporter) -> PowerControl | None:
+def connect_provider(config: Config, reporter: Reporter) -> PowerControl | None:
+    """Return the control of the machines that the section ``drills`` configures, or None if it has no provider."""
     if plugin := find_plugin(config.drills.provider):
         return plugin.create_power_control(config.cluster.name)
 

@@ -6,6 +6,7 @@ outcome is that of the worst. The record is written before the first machine is 
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable
 from enum import StrEnum
 from pathlib import Path
@@ -15,9 +16,10 @@ from pydantic import computed_field
 from drkit.common import state
 from drkit.common.errors import VerificationFailed
 from drkit.common.findings import Finding
+from drkit.common.redaction import mask_document
 from drkit.common.state_files import StateFile
 from drkit.common.text_format import format_duration, join_truncated
-from drkit.common.values import Timestamp, Value
+from drkit.common.values import Timestamp, Value, to_document
 from drkit.steps.plan_contents import PlannedSource
 from drkit.steps.request import RestoreMode
 from drkit.vault.points.archive_names import slug
@@ -33,7 +35,7 @@ class Outcome(StrEnum):
 
     PASSED = "passed"
     NOT_JUDGED = "not judged"
-    """It does not work, and needs something that the isolation has blocked. It may or may not work in a rebuild."""
+    """The rehearsal cannot tell, usually because the isolation has blocked something that is needed."""
     FAILED = "failed"
     UNFINISHED = "unfinished"
     """Only for a rehearsal: it is still running, or was interrupted or killed. That says nothing about the backups."""
@@ -58,13 +60,15 @@ class Check(Value):
     problem: str = ""
     needs: tuple[str, ...] = ()
     """The blocked destinations that can explain the problem."""
+    is_undecided: bool = False
+    """The problem is that the rehearsal could not test the subject."""
 
     @computed_field  # type: ignore[prop-decorator]
     @property
     def outcome(self) -> Outcome:
         if not self.problem:
             return Outcome.PASSED
-        return Outcome.NOT_JUDGED if self.needs else Outcome.FAILED
+        return Outcome.NOT_JUDGED if self.needs or self.is_undecided else Outcome.FAILED
 
 
 class JudgedApplication(Value):
@@ -220,17 +224,15 @@ def group_checks(checks: Iterable[Check]) -> tuple[JudgedApplication, ...]:
 
 def save_record(record: RehearsalRecord) -> None:
     """Add a record to the history, or replace the one that has the same start."""
-    _record_file(record.page.with_suffix(".json")).write(record)
+    masked = mask_document(to_document(record))
+    state.write_durably(record.page.with_suffix(".json"), json.dumps(masked))
 
 
 def read_rehearsals(cluster: str) -> list[RehearsalRecord]:
     """Return the rehearsals of a cluster that ran on this machine, newest first. Unreadable records are left out."""
     paths = sorted(_directory(cluster).glob("*.json"), reverse=True)
-    return [record for path in paths if (record := _record_file(path).read())]
-
-
-def _record_file(path: Path) -> StateFile[RehearsalRecord | None]:
-    return StateFile(path, RehearsalRecord, default=None)
+    records = (StateFile[RehearsalRecord | None](path, RehearsalRecord, default=None).read() for path in paths)
+    return [record for record in records if record]
 
 
 def _directory(cluster: str) -> Path:

@@ -57,7 +57,7 @@ OLD_IS_DEAD_HINT = (
 )
 POWER_OFF_HINT = f"power off the old machines; {OLD_IS_DEAD_HINT}"
 SWITCH_OFF_HINT = (
-    "to test a restore next to the old cluster, use drkit rehearse --keep. To replace it, add --switch-off:"
+    "to test a restore next to the old cluster, use drkit rehearse. To replace it, add --switch-off:"
     " its machines are powered off once all data is restored, and writes since the backup remain only on their disks"
 )
 

@@ -20,7 +20,7 @@ from drkit.restore.attempt import start_attempt
 from drkit.restore.fencing import Fence, check_takeover
 from drkit.restore.live_changes import LiveData, list_changes
 from drkit.restore.open_backups import Backups, open_backups
-from drkit.restore.prepare import plan_restore, prepare
+from drkit.restore.prepare import Preparation, plan_restore, prepare
 from drkit.restore.previous_runs import find_resumable, read_previous
 from drkit.restore.report import PlanPreview, RestoreReport
 from drkit.restore.request_checks import check_given_up, check_request
@@ -44,7 +44,11 @@ def restore(site: Site, request: RestoreRequest, confirm: Confirm, reporter: Rep
         PreflightFailed, TargetNotEmpty: the restore was refused. Nothing was changed.
         DrkitError: a step failed, or a signal was received. The journal records the progress.
     """
-    preparation = prepare(site, request, Operation.RESTORE, reporter)
+    return run_prepared(prepare(site, request, Operation.RESTORE, reporter), confirm)
+
+
+def run_prepared(preparation: Preparation, confirm: Confirm) -> RestoreReport:
+    """Do the work of ``restore`` for a caller that has looked at the plan and its backups first."""
     backups = preparation.backups
     plan = preparation.plan
     _approve(backups, plan, confirm)

@@ -491,7 +491,7 @@ class StepCall:
         """Record a DNS record before changing it, for rollback. The first call per name and type wins."""
         self.record(StepMessage(step=self.step.id, message_type="old-record", value=record))
 
-    def partial(self, what: str, *, reason: str, retry: str) -> None:
+    def partial(self, what: str, *, reason: str, retry: str, namespace: str = "") -> None:
         """Name an item that was not restored. Dependent steps still run, and the restore exits with 3.
 
         Items are recorded when the step completes, so a step that runs again has to name them again.
@@ -499,4 +499,5 @@ class StepCall:
         Args:
             retry: the command or action that restores the item once the cause is fixed.
         """
-        self.unrestored.append(UnrestoredItem(step=self.step.id, what=what, reason=shorten(reason), retry=retry))
+        item = UnrestoredItem(step=self.step.id, what=what, reason=shorten(reason), retry=retry, namespace=namespace)
+        self.unrestored.append(item)

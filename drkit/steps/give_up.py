@@ -4,6 +4,7 @@ A step that fails, or makes no progress, blocks only the steps that need it. The
 
 - without trying, if the user names its source with ``--give-up``;
 - after one more try, with ``--resume --allow-data-loss``;
+- at once in a rehearsal;
 - without asking, if the target has refused what the data belongs to, such as the CloudNativePG Cluster of a database
   (``PrerequisiteRefused``), because every attempt would fail alike.
 
@@ -116,7 +117,12 @@ def _is_accepted(call: StepCall, error: DrkitError, *, was_tried: bool) -> bool:
     if isinstance(error, PrerequisiteRefused) and not (request.strict or request.powers_off_after_loading):
         return True
 
-    return request.accept_failures and was_tried and not isinstance(error, _SHARED_FAILURES)
+    if isinstance(error, _SHARED_FAILURES):
+        return False
+    if request.policies.gives_up_failures and not request.strict:
+        return True
+
+    return request.accept_failures and was_tried
 
 
 def _hint(call: StepCall, error: DrkitError) -> str:

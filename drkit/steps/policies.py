@@ -42,6 +42,8 @@ class Policies:
     """Nothing may reach a live system: the network is isolated, and there is no VPN or custom restore command."""
     asks_before_loss: bool = True
     """A plan that leaves data behind needs ``--allow-data-loss``. If False, the loss is only a warning."""
+    gives_up_failures: bool = False
+    """A source that fails to load is given up at once, so that all others can be judged."""
     searches_for_deleted: bool = False
     """What the newest backup does not have is taken from the last one that has it."""
     creates_unused_roles: bool = True
@@ -63,6 +65,7 @@ def decide_policies(operation: Operation, *, expires: bool) -> Policies:
                 succeeds_old_cluster=False,
                 isolates_workloads=True,
                 asks_before_loss=False,
+                gives_up_failures=True,
             )
         case Operation.RESTORE:
             return Policies()

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pkgutil import resolve_name
 from typing import Annotated, Any, ClassVar, Literal
 
-from pydantic import PlainSerializer, PlainValidator
+from pydantic import Field, PlainSerializer, PlainValidator
 
 from drkit.common.findings import Finding
 from drkit.common.redaction import mask_document
@@ -60,6 +60,8 @@ class UnrestoredItem(Value):
     what: str
     reason: str
     retry: str
+    namespace: str = Field(default="", exclude_if=lambda namespace: not namespace)
+    """That of a Kubernetes object."""
 
 
 @dataclass(frozen=True)

@@ -173,7 +173,7 @@ def _check_operator_version(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
         message=f"CloudNativePG {installed} runs here and drkit supports {supported}: a restore may fail",
         fix=Fix(
             "use a supported version, or rehearse a restore with this one",
-            commands=("drkit rehearse --keep --to <target> --for 4h",),
+            commands=("drkit rehearse",),
         ),
         lasting=True,
     )

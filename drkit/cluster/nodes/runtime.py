@@ -11,6 +11,7 @@ import sys
 import threading
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from weakref import WeakKeyDictionary
 
 from drkit.cluster.nodes.base import Node
@@ -167,8 +168,13 @@ def _run(node: Node, script: str, *arguments: str, stdin: bytes = b"", deadline:
     return result.stdout.decode(errors="replace").strip()
 
 
+def runtime_cache() -> Path:
+    """Return the directory in which this machine keeps the archives that it has assembled."""
+    return cache_dir() / "node-runtime"
+
+
 def _ensure_archive(architecture: str) -> Archive:
-    cache = cache_dir() / "node-runtime"
+    cache = runtime_cache()
 
     with _assembling:
         if archive := find_archive(BUNDLED, architecture) or find_archive(cache, architecture):

@@ -8,17 +8,15 @@
 An *edit* is a change that the user made to an object that k3s deploys, such as the replicas of CoreDNS. A restore
 leaves those out. A *declared patch* is a change that drkit.yaml lists. An upgrade may revert either.
 
-Production's API and nodes are never contacted. If drkit is killed, the machines expire as those of any rehearsal do.
+Production's API and nodes are never contacted. If drkit is killed, the next rehearsal or job removes the machines.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from tempfile import gettempdir
 
 from pydantic import computed_field
 
@@ -26,8 +24,7 @@ from drkit.cluster.declared_patches import check_patches
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
 from drkit.cluster.views.nodes import NodeView
-from drkit.common import process, shutdown, state
-from drkit.common.errors import DrkitError, NoSuchPoint, PreflightFailed, UsageError
+from drkit.common.errors import DrkitError, UsageError
 from drkit.common.findings import Finding, Severity
 from drkit.common.progress import Reporter
 from drkit.common.text_format import join_truncated
@@ -35,25 +32,25 @@ from drkit.common.values import Value
 from drkit.common.waiting import poll
 from drkit.drill.target_cluster import DrillCluster
 from drkit.drill.verdict import EXCEEDED, EXIT_CODES, LOST, Verdict
+from drkit.rehearsal.machines import open_rehearsal_cluster, rebuild, removing_machines
+from drkit.rehearsal.production import read_backed_up_objects, read_production
+from drkit.rehearsal.sites import PublicSite, plan_sites
+from drkit.rehearsal.upgrade.data_changes import compare_data, read_data
 from drkit.rehearsal.upgrade.k3s_release import require_upgrade, stage_release, start_release
 from drkit.rehearsal.upgrade.manifest_file import apply_manifests
-from drkit.rehearsal.upgrade.rehearsal_cluster import compare_data, open_rehearsal_cluster, read_data
 from drkit.rehearsal.upgrade.under_probes import ProbedUpgrade
-from drkit.restore.rehearsals import stop_rehearsals
+from drkit.restore.prepare import prepare
+from drkit.restore.rehearsals import rehearsing
 from drkit.restore.report import RestoreReport
 from drkit.restore.request_checks import get_target
-from drkit.restore.run import preview_restore, restore
-from drkit.sources.objects.kind import Manifests
-from drkit.sources.objects.stored_export import read_stored_objects
 from drkit.sources.objects.upgrade_effects import LOST_PATCH, UpgradeEffects
+from drkit.steps.policies import Operation
 from drkit.steps.request import RestoreRequest
-from drkit.vault.points.catalog import open_descriptor
 from drkit.vault.site import Site
 
 # The codes of findings.
 FAILED = "failed"
 LEFT_OUT = "left out"
-NOT_REMOVED = "not removed"
 
 _MAX_LISTED_FIELDS = 3
 
@@ -69,8 +66,6 @@ class UpgradeRequest:
     objects: Sequence[Object]
     seconds: float
     """How long each node, and then the whole cluster, may take to become healthy."""
-    keep: bool
-    """Whether the machines stay until they expire."""
 
 
 class UpgradeReport(Value):
@@ -105,77 +100,23 @@ def rehearse_upgrade(site: Site, request: UpgradeRequest, reporter: Reporter) ->
             "HCLOUD_TOKEN=… drkit init adds one",
         )
 
-    effects = _prepare_object_comparison(site, request.restore, reporter)
+    preparation = prepare(site, request.restore, Operation.RESTORE, reporter)
+    effects = UpgradeEffects(read_backed_up_objects(preparation))
+    sites = plan_sites(read_production(preparation), site.config.health).sites
 
     # A version can be checked before any machine costs money. A binary reports its version only on a node.
     if isinstance(request.k3s, str):
         require_upgrade(request.k3s, effects.k3s_versions)
 
-    with _removing_machines(site, request, reporter) as leftovers, state.workspace(Path(gettempdir())) as directory:
-        restored = restore(site, request.restore, _refuse_confirmation, reporter)
-        cluster = open_rehearsal_cluster(site, restored, directory, reporter)
+    with rehearsing(site.config, reporter), removing_machines(site, request.restore, reporter) as removal:
+        restored = rebuild(preparation)
 
-        rehearsal = _Rehearsal(request, restored, cluster, effects, reporter)
-        verdict, findings = rehearsal.run()
+        with open_rehearsal_cluster(site.config, restored, reporter) as cluster:
+            verdict, findings = _Rehearsal(request, restored, cluster, sites, effects, reporter).run()
 
-    return UpgradeReport(title=request.title, point=restored.point, verdict=verdict, findings=(*leftovers, *findings))
-
-
-def _refuse_confirmation(consequence: str) -> None:
-    """Take the place of the prompt that a restore shows before a destructive change, and always refuse."""
-    raise PreflightFailed(f"a rehearsal must change nothing that exists, but {consequence}")
-
-
-def _prepare_object_comparison(site: Site, request: RestoreRequest, reporter: Reporter) -> UpgradeEffects:
-    """Start the comparison with production's Kubernetes objects, from the backup that the restore will use."""
-    for planned in preview_restore(site, request, reporter).sources:
-        if planned.source == Manifests.name:
-            point = site.read_catalog().find(planned.point)
-            entries = point.usable(open_descriptor(point, site.vaults, site.verifier).sources)
-            entry = next(entry for entry in entries if entry.name == planned.source)
-            return UpgradeEffects(read_stored_objects(site.vaults[entry.vault], entry))
-
-    raise NoSuchPoint("there is no backup of the cluster's objects", "create one: drkit backup")
-
-
-@contextmanager
-def _removing_machines(site: Site, request: UpgradeRequest, reporter: Reporter) -> Iterator[list[Finding]]:
-    """Remove the machines after the block, however it ends. If they stay, the yielded list gets a finding."""
-    leftovers: list[Finding] = []
-
-    with shutdown.reverting():  # after a signal, this gives the removal time before drkit exits
-        try:
-            yield leftovers
-        except DrkitError as error:
-            # A restore cannot be resumed once its machines are gone.
-            if error.explains_resume and not request.keep:
-                error.hint = "run the command again; --keep leaves the machines for a closer look"
-            raise
-        finally:
-            leftovers.extend(_remove_machines(site, request, reporter))
-
-
-def _remove_machines(site: Site, request: UpgradeRequest, reporter: Reporter) -> list[Finding]:
-    """Remove the machines unless the request keeps them. Return a finding if they still exist."""
-    target = request.restore.target
-    hint = f"drkit rehearsals stop --to {target}"
-
-    if request.keep:
-        message = "the machines stay until they expire"
-        return [Finding(severity=Severity.WARNING, code=NOT_REMOVED, message=message, hint=hint)]
-
-    try:
-        process.allow_spawning()  # an interruption forbids new child processes, but the machines must still go
-        with reporter.task("removing the machines"):
-            # The time of expiry distinguishes this rehearsal from others on the target.
-            stop_rehearsals(site, target, reporter, expiring=request.restore.expires)
-    except DrkitError as error:
-        # Warn at once, because a rehearsal that has failed gives no report.
-        message = f"the machines still cost money: {error.message}"
-        reporter.warn(f"{message}; run: {hint}")
-        return [Finding(code=NOT_REMOVED, message=message, hint=hint)]
-
-    return []
+    if removal.leftover:
+        findings.insert(0, removal.leftover)
+    return UpgradeReport(title=request.title, point=restored.point, verdict=verdict, findings=tuple(findings))
 
 
 @dataclass(frozen=True)
@@ -185,6 +126,7 @@ class _Rehearsal:
     request: UpgradeRequest
     restored: RestoreReport
     cluster: DrillCluster
+    sites: Sequence[PublicSite]
     effects: UpgradeEffects
     reporter: Reporter
 
@@ -200,7 +142,7 @@ class _Rehearsal:
             findings += self.effects.repeat_edits(api)
 
             # This upgrades nothing yet. It waits for the cluster to settle after the edits, so it precedes the capture.
-            upgrade = ProbedUpgrade(self.cluster, partial(self._upgrade, manifests), self.request.seconds)
+            upgrade = ProbedUpgrade(self.cluster, self.sites, partial(self._upgrade, manifests), self.request.seconds)
 
             self.effects.capture(api)
             patches_before = {patch.number for patch in check_patches(api, config.all_patches) if patch.in_effect}

@@ -7,21 +7,16 @@ scenario file. The drill is built here, with a probe for each health URL and Pos
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime
-from http.client import HTTP_PORT, HTTPS_PORT
 from pathlib import Path
-from urllib.parse import urlsplit
 
-from drkit.cluster.health_urls import check_health_url
 from drkit.cluster.views.pods import PodView
 from drkit.common.clock import SystemClock
 from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.common.findings import Finding, Severity
 from drkit.common.progress import Reporter
-from drkit.common.text_format import join_host_port
 from drkit.common.waiting import poll
-from drkit.config.health_section import HealthUrl
 from drkit.drill import history
 from drkit.drill.choose_targets import resolve_probes, with_unique_names
 from drkit.drill.cluster_health import HealthBaseline, find_problems
@@ -40,6 +35,7 @@ from drkit.drill.scenario_model import (
 from drkit.drill.snapshot import SNAPSHOT_VIEWS, ClusterSnapshot
 from drkit.drill.target_cluster import DrillCluster
 from drkit.drill.verdict import Verdict
+from drkit.rehearsal.sites import PublicSite, with_health_urls
 
 # The codes of findings.
 NOT_READY = "not ready"
@@ -70,8 +66,14 @@ class ProbedUpgrade:
         seconds: how long the cluster may take to become healthy after the upgrade.
     """
 
-    def __init__(self, cluster: DrillCluster, upgrade: Callable[[], Iterator[Finding]], seconds: float) -> None:
-        self._cluster = cluster
+    def __init__(
+        self,
+        cluster: DrillCluster,
+        sites: Sequence[PublicSite],
+        upgrade: Callable[[], Iterator[Finding]],
+        seconds: float,
+    ) -> None:
+        self._sites = sites
         self._upgrade = upgrade
         self._seconds = seconds
 
@@ -83,6 +85,7 @@ class ProbedUpgrade:
             seconds=_START_SECONDS,
         )
 
+        self._cluster = with_health_urls(cluster, sites)
         self._baseline = HealthBaseline(cluster.fail_fast_api, clock)
         self.findings = [
             Finding(severity=Severity.WARNING, code=NOT_READY, message=f"already before the upgrade, {problem.message}")
@@ -144,22 +147,15 @@ class ProbedUpgrade:
                 yield from probes
 
     def _page_probes(self) -> Iterator[ProbeSpec]:
-        """Yield a probe for each health URL, addressed to the first node that serves it.
+        """Yield a probe for each health URL that a tunnel into the rehearsal cluster can reach."""
+        reachable = self._cluster.config.health
 
-        The rehearsal cluster has no load balancer, and DNS would lead to production.
-        """
-        config = self._cluster.config
-        node_addresses = [str(node.address) for node in (*config.cluster.agents, *config.cluster.servers)]
+        for check in reachable:
+            yield TcpProbeSpec.of_health(check) if check.is_tcp else HttpProbeSpec(kind="http", url=check.url)
 
-        for check in config.health:
-            for address in node_addresses:
-                problem = check_health_url(check, address)
-                if not problem:
-                    yield _probe_at(address, check)
-                    break
-            else:
-                reason = f"no node of the rehearsal cluster serves {check.url} to this machine"
-                self.findings.append(_not_probed(reason))
+        for site in self._sites:
+            if site.health and site.health not in reachable:
+                self.findings.append(_not_probed(f"no node of the rehearsal cluster serves {site.label} to a probe"))
 
     def _upgrade_and_wait(self) -> None:
         failures = list(self._upgrade())
@@ -195,15 +191,6 @@ class ProbedUpgrade:
 
         unready = [f"pod {pod.ref}: {_unready_reason(pod)}" for pod in pods if _owner(pod) not in unready_before]
         return [*unready, *self._baseline.problems()]
-
-
-def _probe_at(address: str, check: HealthUrl) -> ProbeSpec:
-    default_port = HTTPS_PORT if check.url.startswith("https") else HTTP_PORT
-    endpoint = join_host_port(address, urlsplit(check.url).port or default_port)
-
-    if check.is_tcp:
-        return TcpProbeSpec.of_health(check).model_copy(update={"address": endpoint})
-    return HttpProbeSpec(kind="http", url=check.url, address=endpoint)
 
 
 def _is_healthy(snapshot: ClusterSnapshot, now: datetime) -> bool:

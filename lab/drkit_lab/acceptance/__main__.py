@@ -69,7 +69,7 @@ def _interrupt_once(*_: object) -> None:
 def _parse(arguments: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="make acceptance ARGS=",
-        description="Build the reference cluster in an empty Hetzner project; back it up, drill it, delete it and"
+        description="Build the reference cluster in an empty Hetzner project; back it up, rehearse it, delete it and"
         " restore it; remove everything. The token is asked for, or read from $HCLOUD_TOKEN.",
     )
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from typing import Any
 
 from hcloud.networks import NetworkSubnet
@@ -83,12 +84,12 @@ class AcceptanceProject:
         machine_price = self._hourly_price("server_types", order.server_type, order.location)
         balancer_price = self._hourly_price("load_balancer_types", _BALANCER_TYPE, order.location)
 
-        # Each node gets one machine when the cluster is built, and another when it is restored.
-        machine_count = 2 * len(NODES)
+        # Each node gets one machine when the cluster is built, one in the rehearsal, and one in the restore.
+        machine_count = 3 * len(NODES)
         total = _BILLED_HOURS * (machine_count * machine_price + balancer_price)
 
         return (
-            f"This creates {len(NODES)} Hetzner servers of type {order.server_type} in {order.location} twice,"
+            f"This creates {len(NODES)} Hetzner servers of type {order.server_type} in {order.location} three times,"
             f" and one load balancer. If each is billed for {_BILLED_HOURS} hours,"
             f" they cost {total:.2f} in your account's currency,"
             " with VAT. Their IPv4 addresses are extra. Everything is removed at the end."
@@ -144,6 +145,10 @@ class AcceptanceProject:
         servers = self._api.list_raw("servers", label_selector=_SERVER_LABEL)
         creators = {server["labels"].get(naming.CREATED_BY, RUN) for server in servers}
         restore_ids = sorted(creators - {RUN})
+
+        # The servers of a rehearsal inherit no label. In any other project, a rehearsal is not the run's.
+        if servers:
+            restore_ids += self.provider.expired_rehearsals(datetime.max.replace(tzinfo=UTC))
 
         # Delete what costs money first. The provider's teardown starts by reverting the load balancer, and would
         # delete nothing if that failed.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import http.client
 import json
 import os
 import platform
@@ -12,7 +11,7 @@ import sys
 import time
 from collections import deque
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from secrets import token_hex
@@ -23,23 +22,21 @@ from drkit.common import process, state
 from drkit.common.errors import DrkitError, VerificationFailed
 from drkit.common.progress import Reporter
 from drkit.common.redaction import mask_document, register_secret
-from drkit.common.waiting import NotReady, wait_for
 from drkit.config.sections import NEW_CLUSTER, SshConfig
+from drkit.drill.verdict import EXCEEDED, EXIT_CODES, LOST
 from drkit_lab.acceptance.build_cluster import DOCUMENTS, K3S_VERSION, BuiltCluster, build_cluster
 from drkit_lab.acceptance.cluster_software import Components
 from drkit_lab.acceptance.empty_project import RUN, AcceptanceProject, ServerOrder
 from drkit_lab.storage_box_server import generate_ssh_key
 
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-_SCENARIO = "worker-down"
-_WINDOW_EXCEEDED = 20
-"""The drill's exit code with Hetzner's default health check. It is a measurement, not a failure of drkit."""
-_SITE_SECONDS = 300.0
+_DRILL_VERDICTS = (EXIT_CODES[EXCEEDED], EXIT_CODES[LOST])
+"""These measure the reference cluster, whose replication is asynchronous. They are no failure of drkit."""
+_COUNT_DOCUMENTS = f'test "$(psql -XAtc "select count(*) from document")" = {DOCUMENTS}'  # noqa: S608 - a constant
 _LOG_LINES = 200
 
-# The parts of the restore report, and of each probe's results in the drill, that go into the record.
+# The parts of the restore report that go into the record.
 _RESTORE_KEYS = ("verified", "rto_seconds", "critical_path", "warnings", "notes", "steps")
-_SERIES_KEYS = ("probe", "session", "sent", "failed", "longest", "window")
 
 
 @dataclass(kw_only=True)
@@ -84,8 +81,6 @@ class AcceptanceRun:
 
             desired = self._project.plan(self._order, public_key)
             cluster = build_cluster(self._project.provider, desired, self._ssh, self._components)
-
-            documents_before = _read_documents(cluster.balancer_address)
             self._write_config(cluster)
 
         with self._stage("back up and verify") as stage:
@@ -93,13 +88,10 @@ class AcceptanceRun:
             stage.details["sources"] = [source["name"] for source in backup["point"]["sources"]]
             self._drkit("verify")
 
-        with self._stage(f"drill {_SCENARIO}") as stage:
-            # The check backup-age requires a dump that was restored in a test. It is overridden, because that test
-            # would need PostgreSQL 17 on this machine.
-            suite = self._drkit("drill", "run", _SCENARIO, "--force", "backup-age", tolerated_status=_WINDOW_EXCEEDED)
-            (verdict,) = suite["verdicts"]
-            stage.details |= _summarize_drill(verdict)
+        with self._stage("rehearse, with drills") as stage:
+            stage.details |= self._drkit("rehearse", "--drills", tolerated=_DRILL_VERDICTS)
 
+        # A rehearsal neither fences the old servers nor moves the load balancer.
         with self._stage("delete the servers"):
             self._project.delete_servers()
 
@@ -107,12 +99,8 @@ class AcceptanceRun:
             report = self._drkit("restore", "--to", NEW_CLUSTER, "--no-adopt")
             stage.details |= _select(report, _RESTORE_KEYS)
 
-        with self._stage("compare the site's data") as stage:
-            documents_after = _read_documents(cluster.balancer_address)
-            stage.details |= {"before": documents_before, "after": documents_after}
-
-            if documents_after != documents_before or not report["verified"]:
-                raise VerificationFailed("the restored data differs from the data before the backup")
+            if not report["verified"]:
+                raise VerificationFailed("the restored data was not verified")
 
     def _remove_everything(self) -> None:
         with self._stage("remove everything") as stage:
@@ -174,17 +162,17 @@ class AcceptanceRun:
             },
             "signing_key": {"file": "signing.key"},
             "health": [{"url": f"http://{cluster.balancer_address}/health"}],
-            "drills": {"allow": [_SCENARIO], "provider": "hetzner", "token": token, "watchdog": "local"},
+            "rehearsal": {"checks": [{"workload": "docfast/docfast", "command": ["sh", "-c", _COUNT_DOCUMENTS]}]},
             "targets": {NEW_CLUSTER: {"provider": "hetzner", "token": token}},
         }
 
         state.write_durably(self._directory / "drkit.yaml", json.dumps(config, indent=2))
 
-    def _drkit(self, *arguments: str, tolerated_status: int = 0) -> Any:
+    def _drkit(self, *arguments: str, tolerated: tuple[int, ...] = ()) -> Any:
         """Run a command, pass its progress on, and return its JSON output.
 
         Raises:
-            DrkitError: the exit status is neither 0 nor ``tolerated_status``.
+            DrkitError: the exit status is neither 0 nor ``tolerated``.
         """
         argv = [*process.DRKIT_ARGV, *arguments, "--json", "--config", str(self._directory / "drkit.yaml")]
 
@@ -204,7 +192,7 @@ class AcceptanceRun:
             output.seek(0)
             text = output.read().decode(errors="replace")
 
-        if status not in {0, tolerated_status}:
+        if status not in {0, *tolerated}:
             # Leave half of the log for the end of stderr.
             self._stage_log.extend(text.splitlines()[: _LOG_LINES // 2])
             raise DrkitError(f"drkit {' '.join(arguments)} exited with status {status}")
@@ -228,28 +216,5 @@ def ignore_signals() -> None:
         signal.signal(number, signal.SIG_IGN)
 
 
-def _summarize_drill(verdict: dict[str, Any]) -> dict[str, Any]:
-    series = [_select(entry, _SERIES_KEYS) for entry in verdict["series"]]
-    return {"outcome": verdict["outcome"], "reasons": verdict["reasons"], "series": series}
-
-
 def _select(document: dict[str, Any], keys: tuple[str, ...]) -> dict[str, Any]:
     return {key: document[key] for key in keys}
-
-
-def _read_documents(balancer_address: str) -> str:
-    """Wait until the site reports all documents, and return their number and digest, such as ``10000|9e107d9d…``."""
-
-    def attempt() -> str:
-        with closing(http.client.HTTPConnection(balancer_address, timeout=10)) as connection:
-            try:
-                connection.request("GET", "/documents")
-                answer = connection.getresponse().read().decode(errors="replace").strip()
-            except (OSError, http.client.HTTPException) as error:
-                raise NotReady(repr(error)) from error
-
-        if not answer.startswith(f"{DOCUMENTS}|"):
-            raise NotReady(f"it answers {answer[:80]!r}")
-        return answer
-
-    return wait_for("the site", attempt, seconds=_SITE_SECONDS)

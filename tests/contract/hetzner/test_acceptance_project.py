@@ -60,7 +60,7 @@ def test_cost_is_stated_and_nothing_is_created_without_a_yes(
 ) -> None:
     monkeypatch.setattr("sys.stdin", io.StringIO("y\n"))
     assert command.main([]) == 16
-    assert "they cost 0.14" in capsys.readouterr().err
+    assert "they cost 0.20" in capsys.readouterr().err
     assert {method for method, _ in api.requests} == {"GET"}
 
 

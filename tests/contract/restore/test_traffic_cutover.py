@@ -96,7 +96,7 @@ def test_live_cluster_is_not_powered_off_without_consent(
     ):
         with pytest.raises(PreflightFailed, match="k3s-w2: running according to the provider") as refused:
             work()
-        assert "drkit rehearse --keep" in refused.value.hint
+        assert "drkit rehearse" in refused.value.hint
         assert "--switch-off" in refused.value.hint
     assert old_cluster.project_state(api) == before
 

@@ -22,10 +22,11 @@ def test_acceptance_passes_in_the_lab(lab_user: LabUser, tmp_path: Path) -> None
     )
     assert result.returncode == 0, result.stdout + result.stderr
     record = json.loads(file.read_text())
-    _, backup, drill, _, restore, comparison, removal = (stage["details"] for stage in record["stages"])
+    _, backup, rehearsal, _, restore, removal = (stage["details"] for stage in record["stages"])
     assert record["passed"]
     assert "database/postgres/main-db/docfast" in backup["sources"]
-    assert any(series["failed"] for series in drill["series"])
+    assert rehearsal["outcome"] == "passed"
+    assert "database/postgres/main-db/docfast" in rehearsal["verified"]
+    assert any(drill["name"].startswith("worker-down") for drill in rehearsal["drills"])
     assert restore["verified"]
-    assert comparison["before"] == comparison["after"]
     assert removal == {"left": []}

@@ -13,8 +13,9 @@ from docker import DockerClient
 
 from tests.support.lab.admin_machine import AdminMachine
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
+from tests.support.lab.outside_calls import outside_calls
+from tests.support.lab.rehearsal_story import first_commands, rehearse_until_safe, run_init
 from tests.support.lab.world import World, documented, open_world, restore_on_blank_machine
-from tests.support.runbooks import document
 
 pytestmark = [pytest.mark.docker, pytest.mark.slow, pytest.mark.real, pytest.mark.timeout(COLD_START_SECONDS)]
 
@@ -53,12 +54,11 @@ def test_adopted_cluster_is_lost_again(world: World) -> None:
 
 
 def set_up_until_safe(world: World) -> AdminMachine:
-    machine = world.boot_machine()
-    world.hand_out_credentials(machine)
-    commands = next(block.text for block in document("README.md").blocks if block.text.startswith("drkit init  "))
-    assert len(commands.splitlines()) <= 5
-    machine.type("mkdir /media/DRIVE /media/OTHER_DRIVE")
-    assert "k3s: SAFE" in machine.type(commands, world.init_answers())
+    assert len(first_commands().splitlines()) <= 5
+    with outside_calls(world) as calls:
+        machine = run_init(world)
+        rehearse_until_safe(machine, calls)
+
     assert {"/message", "/ping"} <= {request.path for request in world.inbox.sent}
     machine.type("systemctl is-enabled drkit\nsystemctl is-active drkit")
     return machine

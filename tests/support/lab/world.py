@@ -121,14 +121,14 @@ class World:
         ]
 
     def lose_servers(self) -> None:
-        for deletion in [server.delete() for server in self._servers()]:
+        for deletion in [server.delete() for server in self.servers()]:
             deletion.wait_until_finished()
 
-    def _servers(self) -> list[hcloud.servers.BoundServer]:
+    def servers(self) -> list[hcloud.servers.BoundServer]:
         return hcloud.Client(self.api.token, self.api.endpoint, poll_interval=1).servers.get_all()
 
     def kubectl(self, *words: str, stdin: str = "") -> str:
-        name = next(str(server.name) for server in self._servers() if str(server.name).startswith("server-1"))
+        name = next(str(server.name) for server in self.servers() if str(server.name).startswith("server-1"))
         argv = ["docker", "exec", "-i", docker_name(self.lab["name"], name), "k3s", "kubectl", *words]
         return subprocess.check_output(argv, input=stdin, text=True)
 

@@ -60,7 +60,7 @@ def report_comparison(
     unrestored = dict.fromkeys(find_missing(objects, comparison), "not found in the restored cluster")
     unrestored.update(refused)
     for entry, reason in unrestored.items():
-        call.partial(str(entry), reason=reason, retry=_retry_command(call.context, entry))
+        call.partial(str(entry), reason=reason, retry=_retry_command(call.context, entry), namespace=entry.namespace)
 
     explained: Counter[str] = Counter()
     for result in comparison.kinds:
@@ -86,7 +86,7 @@ def _report_difference(call: StepCall, kind: str, change: ObjectChange) -> None:
 
     if is_rebuilt and is_essential:
         retry = "free the old address or volume, then recreate the object"
-        call.partial(f"fields of {name}", reason=paths, retry=retry)
+        call.partial(f"fields of {name}", reason=paths, retry=retry, namespace=change.namespace)
     else:
         call.warn(f"{name} differs from the backup: {paths}")
 

@@ -1,4 +1,4 @@
-"""The cluster on which an upgrade is rehearsed: a configuration that leads only to it, and the state of its data.
+"""What an upgrade does to the data of a rehearsal cluster.
 
 ``drkit rehearse --k3s`` and ``--apply`` restore this cluster from a backup. They read its *sources*, such as databases
 and volumes, before and after the upgrade, and compare their *fingerprints*: counts and digests of the content.
@@ -9,26 +9,17 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Mapping
 from functools import partial
-from pathlib import Path
 
 from drkit.backup.shrinkage import detect_shrinkage
-from drkit.cluster.kube.restore_record import read_restore_id
 from drkit.common import watchdog
-from drkit.common.errors import DrkitError, TargetNotEmpty
+from drkit.common.errors import DrkitError
 from drkit.common.findings import Finding, Severity
-from drkit.common.progress import Reporter
 from drkit.common.text_format import join_truncated
 from drkit.config.model import Config
-from drkit.config.sections import ClusterConfig, CnpgDatabase, DrillsConfig, Server
-from drkit.drill.target_cluster import DrillCluster, open_target_cluster
 from drkit.interfaces.source import Source
 from drkit.interfaces.source_discovery import start_discovery
-from drkit.restore.new_machines import list_machines, write_host_keys
-from drkit.restore.report import RestoreReport
 from drkit.sources.kinds import discover_sources, kind_of
-from drkit.steps.restore_journal import open_journal, read_history
 from drkit.vault.points.descriptor import OK, SourceEntry
-from drkit.vault.site import Site
 
 DATA = "data"
 """The code of the findings about databases and volumes."""
@@ -38,47 +29,6 @@ DataState = Mapping[str, SourceEntry | str]
 
 _MAX_LISTED_CHANGES = 5
 _BLOCK_BYTES = 1024 * 1024
-
-
-def open_rehearsal_cluster(site: Site, report: RestoreReport, directory: Path, reporter: Reporter) -> DrillCluster:
-    """Connect to the cluster that a rehearsal has restored. Its host keys are written to ``directory``.
-
-    Raises:
-        TargetNotEmpty: the cluster that answers was not built by this restore.
-    """
-    config = _rehearsal_config(site.config, report, directory)
-    cluster = open_target_cluster(config, site.file, reporter)
-
-    if read_restore_id(cluster.kube) != report.restore:
-        address = config.cluster.servers[0].address
-        raise TargetNotEmpty(f"{address} is not the rehearsal's cluster", "nothing was upgraded")
-
-    return cluster
-
-
-def _rehearsal_config(production: Config, report: RestoreReport, directory: Path) -> Config:
-    """Return production's configuration with the nodes that the restore has built, and write their host keys.
-
-    It leaves out what could still lead to production: the drill settings, databases outside the cluster, and dump
-    commands that the user wrote instead of choosing a preset.
-    """
-    history = read_history(open_journal(report.target, report.restore).path)
-    cluster = ClusterConfig(
-        name=production.cluster.name,
-        kubeconfig="ssh",
-        ssh=write_host_keys(directory / "known_hosts", production, history),
-        servers=[Server(**machine) for machine in list_machines(history, "server")],
-        agents=[Server(**machine) for machine in list_machines(history, "agent")],
-    )
-
-    settings = {
-        "cluster": cluster,
-        "drills": DrillsConfig(),
-        "databases": [entry for entry in production.databases if isinstance(entry, CnpgDatabase)],
-        "command_sources": [entry for entry in production.command_sources if entry.preset],
-        "fingerprints": "content",
-    }
-    return production.model_copy(update=settings)
 
 
 def read_data(config: Config) -> DataState:

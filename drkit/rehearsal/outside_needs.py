@@ -1,0 +1,120 @@
+"""Whether the isolation explains why a workload does not work. If it does, the application is *not judged*.
+
+A blocked request alone explains nothing: most programs send telemetry, or look for updates. So all of this must hold:
+
+1. The cluster has started the pod's programs.
+2. This very workload has tried to reach something outside.
+3. The end of its log names that destination or a network error, and no rejected login or missing file.
+
+A workload that calls such a workload inherits its needs. Logs may have secrets, so they are only searched.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Sequence
+
+from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import Object
+from drkit.cluster.nodes.base import Node
+from drkit.cluster.views.data import ConfigMapView, SecretView
+from drkit.cluster.views.network import ServiceView
+from drkit.common.process import DeadlineExceeded
+from drkit.common.values import Ref
+from drkit.isolation.attempts import BlockedAttempt
+from drkit.rehearsal.workloads import container_statuses, group_pods, is_ready, why_not_started
+from drkit.sources.objects.gate.cluster_pods import ClusterPods, workload_of
+from drkit.sources.objects.gate.database_clients import find_called_services
+from drkit.sources.objects.restore.workloads import selects
+
+NEEDS_OUTSIDE = "drkit.dev/needs-outside"
+"""A pod with this annotation and the value ``true`` needs no evidence in its log."""
+
+_NETWORK_ERROR = re.compile(
+    r"name resolution|no such host|server misbehaving|unknownhost|not resolve|getaddrinfo|name or service not known"
+    r"|unreach|no route to host|connection refused|econnrefused|timed? ?out|deadline exceeded",
+    re.IGNORECASE,
+)
+_OWN_FAULT = re.compile(r"authentication failed|access denied|wrongpass|no such file|enoent", re.IGNORECASE)
+
+_LOG_SECONDS = 60.0
+# Arguments: the namespace, the pod, and its containers. One that has just restarted has not logged its error yet.
+_LOG_SCRIPT = """
+namespace=$1 pod=$2
+shift 2
+for container; do
+    for previous in true false; do
+        k3s kubectl logs -n "$namespace" "$pod" -c "$container" --previous=$previous --tail=20 --limit-bytes=65536
+    done
+done
+"""
+
+
+def read_log_end(k3s_server: Node, pod: Object) -> str:
+    """Return the last lines of a pod's containers; if some are not ready, only theirs. Empty if there are none."""
+    statuses = container_statuses(pod)
+    suspects = [status for status in statuses if not status.get("ready")] or statuses
+    names = [fields.text(status, "name") for status in suspects]
+
+    argv = ["sh", "-c", _LOG_SCRIPT, "sh", *fields.namespaced_name(pod), *names]
+    try:
+        return k3s_server.run(argv, deadline=_LOG_SECONDS).stdout.decode(errors="replace")
+    except DeadlineExceeded:
+        return ""
+
+
+class OutsideNeeds:
+    """The needs of the workloads of a rehearsal, at one moment."""
+
+    def __init__(
+        self, cluster: ClusterPods, attempts: Sequence[BlockedAttempt], read_log: Callable[[Object], str]
+    ) -> None:
+        self._cluster = cluster
+        self._attempts = attempts
+        self._read_log = read_log
+        self._pods = group_pods(cluster.existing())
+        self._needs: dict[Ref, set[str]] = {}
+
+    def of_workload(self, workload: Ref) -> set[str]:
+        """Return the blocked destinations that can explain why a workload does not work; none if it is broken."""
+        if workload not in self._needs:
+            self._needs[workload] = set()  # two workloads may call each other
+            self._needs[workload] = self._explain(self._pods.get(workload, ()))
+
+        return self._needs[workload]
+
+    def behind(self, services: Iterable[Object]) -> set[str]:
+        """Return the needs of the workloads to which these Services lead."""
+        return {need for workload in self._selected_by(services) for need in self.of_workload(workload)}
+
+    def _selected_by(self, services: Iterable[Object]) -> set[Ref]:
+        return {ref for service in services for ref, pods in self._pods.items() if selects(service, pods[0])}
+
+    def _explain(self, pods: Sequence[Object]) -> set[str]:
+        if not pods or any(why_not_started(pod) for pod in pods):
+            return set()
+
+        pod = min(pods, key=is_ready)
+        attempts = [attempt for attempt in self._attempts if (attempt.namespace, attempt.workload) == workload_of(pod)]
+        destinations = {attempt.destination for attempt in attempts}
+        inherited = self._inherited_needs(pod)
+
+        is_declared = fields.text(pod, "metadata", "annotations", NEEDS_OUTSIDE) == "true"
+        if is_declared or not (destinations or inherited):
+            return destinations | inherited
+
+        log = self._read_log(pod)
+        if _OWN_FAULT.search(log):
+            return set()
+        if named := {attempt.destination for attempt in attempts if attempt.host in log}:
+            return named | inherited
+        return destinations | inherited if _NETWORK_ERROR.search(log) else set()
+
+    def _inherited_needs(self, pod: Object) -> set[str]:
+        objects = self._cluster.objects
+        services = find_called_services(
+            [pod], objects(ServiceView.resource), objects(ConfigMapView.resource), objects(SecretView.resource)
+        )
+
+        down = [ref for ref in self._selected_by(services) if not any(map(is_ready, self._pods[ref]))]
+        return {need for workload in down for need in self.of_workload(workload)}

@@ -1,0 +1,138 @@
+"""Whether each workload has as many ready pods as it had in production.
+
+The pods are counted, whatever controls them. So the pods of an unknown operator are judged like those of a Deployment.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import GATE_NAME, Object, is_drkit_object
+from drkit.cluster.views.workloads import WORKLOAD_VIEWS
+from drkit.common.values import Ref
+from drkit.rehearsal.record import Aspect, Check
+from drkit.sources.objects.gate.cluster_pods import SERVER_KINDS, ClusterPods, split_workload, workload_of
+from drkit.sources.objects.gate.data_users import is_part_of_database
+
+_SERVICE_LB_LABEL = "svccontroller.k3s.cattle.io/svcname"
+"""k3s names the DaemonSet of such a pod after the UID of its Service (pkg/cloudprovider/servicelb.go)."""
+_WAITS_FOR_PROGRAM = frozenset({"", "CrashLoopBackOff", "PodInitializing"})
+"""With any other reason to wait, the container itself cannot be created."""
+_ENDED_BY_NODE = frozenset({"OOMKilled", "StartError", "ContainerCannotRun"})
+
+
+def lasting_workload(pod: Object) -> Ref:
+    """Return a pod's namespace, and a name such as ``Deployment/web`` that is the same after a rebuild."""
+    workload = workload_of(pod)
+    kind, _ = split_workload(workload)
+
+    if service := fields.labels(pod).get(_SERVICE_LB_LABEL):
+        return Ref(workload.namespace, f"{kind}/svclb-{service}")
+    if kind in {*SERVER_KINDS, "Pod"} or is_part_of_database(pod):
+        return workload
+
+    # Other owners are often named after a node.
+    return Ref(workload.namespace, f"{kind}/*")
+
+
+def group_pods(pods: Iterable[Object]) -> dict[Ref, list[Object]]:
+    """Return the pods that are meant to keep running, by ``lasting_workload``. drkit's own are left out."""
+    grouped = defaultdict(list)
+    for pod in pods:
+        runs_to_completion = fields.text(pod, "spec", "restartPolicy") in {"Never", "OnFailure"}
+        is_terminating = bool(fields.at(pod, "metadata", "deletionTimestamp"))
+        if not (runs_to_completion or is_terminating or is_drkit_object(pod)):
+            grouped[lasting_workload(pod)].append(pod)
+
+    return dict(grouped)
+
+
+def count_ready(pods: Iterable[Object]) -> dict[Ref, int]:
+    """Return the number of ready pods of each workload, which may be 0."""
+    return {workload: sum(map(is_ready, members)) for workload, members in group_pods(pods).items()}
+
+
+def is_ready(pod: Object) -> bool:
+    """Return whether the pod has the condition ``Ready``."""
+    return fields.has_condition(pod, "Ready")
+
+
+def check_workloads(in_production: Mapping[Ref, int], cluster: ClusterPods) -> Iterator[Check]:
+    """Yield a check for each workload that had a ready pod in production."""
+    pods = group_pods(cluster.existing())
+    desired = _desired_replicas(cluster)
+
+    for workload, ready_before in sorted(in_production.items()):
+        if not ready_before:
+            continue
+
+        # An autoscaler wants fewer pods without traffic, and a backup may have seen the extra pods of a rollout.
+        expected = max(1, min(ready_before, desired.get(workload, ready_before)))
+        problem = _find_problem(pods.get(workload, ()), expected)
+
+        kind, _ = split_workload(workload)
+        is_idle = desired.get(workload) == 0 and kind != "DaemonSet"
+        yield Check(
+            application=workload.namespace,
+            aspect=Aspect.WORKLOADS,
+            subject=workload.name,
+            problem="it is scaled to zero" if is_idle else problem,
+            is_undecided=is_idle,
+        )
+
+
+def _desired_replicas(cluster: ClusterPods) -> dict[Ref, int]:
+    views = [view.of(obj) for view in WORKLOAD_VIEWS for obj in cluster.objects(view.resource)]
+    return {Ref(view.namespace, f"{view.resource.kind}/{view.name}"): view.replicas for view in views}
+
+
+def _find_problem(pods: Sequence[Object], expected: int) -> str:
+    ready = sum(map(is_ready, pods))
+    if ready >= expected:
+        return ""
+
+    reasons = [why_not_started(pod) or _why_not_ready(pod) for pod in pods if not is_ready(pod)]
+    reason = reasons[0] if reasons else "its pods were not created"
+    return f"{ready} of {expected} pods are ready: {reason}"
+
+
+def why_not_started(pod: Object) -> str:
+    """Return what keeps the cluster from running a pod's programs; empty if they run. No network can explain that."""
+    if not fields.text(pod, "spec", "nodeName"):
+        message = fields.text(fields.condition(pod, "PodScheduled"), "message")
+        return "it waits for data that was not restored" if GATE_NAME in message else f"it has no node: {message}"
+
+    statuses = container_statuses(pod)
+    for status in statuses:
+        waits_for = fields.text(status, "state", "waiting", "reason")
+        if "Image" in waits_for:
+            return f"cannot pull the image {fields.text(status, 'image')} ({waits_for})"
+        if waits_for not in _WAITS_FOR_PROGRAM:
+            return waits_for
+
+        ended_by = fields.text(_last_end(status), "reason")
+        if ended_by in _ENDED_BY_NODE:
+            return ended_by
+
+    has_run = any(_last_end(status) or "running" in fields.mapping(status, "state") for status in statuses)
+    return "" if has_run else "no container has started"
+
+
+def _why_not_ready(pod: Object) -> str:
+    for status in container_statuses(pod):
+        end = _last_end(status)
+        if end and not status.get("ready"):
+            return f"container {fields.text(status, 'name')} exits with {fields.integer(end, 'exitCode')}"
+
+    return "it runs, but does not become ready"
+
+
+def container_statuses(pod: Object) -> list[Object]:
+    """Return the statuses of a pod's init containers and containers."""
+    return [*fields.items(pod, "status", "initContainerStatuses"), *fields.items(pod, "status", "containerStatuses")]
+
+
+def _last_end(status: Object) -> Object:
+    return fields.mapping(status, "state", "terminated") or fields.mapping(status, "lastState", "terminated")

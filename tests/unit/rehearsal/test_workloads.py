@@ -1,0 +1,127 @@
+"""Which workloads pass, which fail, and which the isolation excuses."""
+
+from __future__ import annotations
+
+from typing import cast
+
+import pytest
+
+from drkit.cluster.kube.api import KubeApi, Object
+from drkit.common.values import Ref
+from drkit.isolation.attempts import BlockedAttempt
+from drkit.rehearsal.judge import STABLE_SECONDS, CheckHistory
+from drkit.rehearsal.outside_needs import NEEDS_OUTSIDE, OutsideNeeds
+from drkit.rehearsal.record import Aspect, Check
+from drkit.rehearsal.workloads import check_workloads, count_ready
+from drkit.sources.objects.gate.cluster_pods import ClusterPods
+from tests.support.kube.gate_objects import ListedObjects, arguments, pod_of, workload
+
+WEB = workload("shop/web")
+RUNNING: Object = {"ready": True, "state": {"running": {}}}
+CRASHING: Object = {"state": {"waiting": {"reason": "CrashLoopBackOff"}}, "lastState": {"terminated": {"exitCode": 1}}}
+PAYMENTS = "pay.example.com:443"
+
+
+def pod(owner: Object, container: Object, suffix: str = "a") -> Object:
+    status = {
+        "conditions": [{"type": "Ready", "status": str(container.get("ready", False))}],
+        "containerStatuses": [{"name": "app", "image": "app:1", **container}],
+    }
+    return {**pod_of(owner, suffix, node="w1"), "status": status}
+
+
+def cluster(*objects: Object) -> ClusterPods:
+    return ClusterPods(cast("KubeApi", ListedObjects(*objects)))
+
+
+def problems(production: list[Object], *rehearsal: Object) -> list[str]:
+    return [check.problem for check in check_workloads(count_ready(production), cluster(*rehearsal))]
+
+
+def needs_of_web(*objects: Object, log: str, caller: str = "Deployment/web") -> set[str]:
+    attempt = BlockedAttempt(namespace="shop", workload=caller, host="pay.example.com", port=443, protocol="tcp")
+    return OutsideNeeds(cluster(*objects), [attempt], lambda _: log).of_workload(Ref("shop", "Deployment/web"))
+
+
+def test_workload_needs_the_ready_pods_of_production() -> None:
+    production = [pod(WEB, RUNNING), pod(WEB, RUNNING, "b")]
+
+    assert problems(production, *production) == [""]
+    assert problems(production) == ["0 of 2 pods are ready: its pods were not created"]
+    assert problems(production, pod(WEB, RUNNING), pod(WEB, CRASHING, "b")) == [
+        "1 of 2 pods are ready: container app exits with 1"
+    ]
+
+
+def test_autoscaler_may_want_fewer_pods() -> None:
+    scaled_down = {**WEB, "spec": {**WEB["spec"], "replicas": 1}}
+
+    assert problems([pod(WEB, RUNNING), pod(WEB, RUNNING, "b")], scaled_down, pod(WEB, RUNNING)) == [""]
+
+
+def test_jobs_and_workloads_that_were_broken_before_get_no_check() -> None:
+    job = workload("shop/import", "Job", restartPolicy="Never")
+
+    assert problems([pod(WEB, CRASHING), pod(job, RUNNING)]) == []
+
+
+def test_pods_of_an_unknown_operator_count_under_any_name() -> None:
+    before = pod(workload("storage/on-old-node", "Manager"), RUNNING)
+    after = pod(workload("storage/on-new-node", "Manager"), RUNNING)
+
+    assert problems([before], after) == [""]
+    assert problems([before]) != [""]
+
+
+def test_pod_that_is_ready_between_two_crashes_does_not_pass() -> None:
+    ready = Check(application="shop", aspect=Aspect.WORKLOADS, subject="Deployment/web")
+    history = CheckHistory()
+
+    assert history.observe(ready, 0).problem
+    history.observe(ready.replace(problem="it crashes"), 2)
+
+    assert history.observe(ready, 20).problem == "it crashes"
+    assert not history.observe(ready, 20 + STABLE_SECONDS).problem
+
+
+@pytest.mark.parametrize("log", ["cannot start without pay.example.com", "Temporary failure in name resolution"])
+def test_blocked_request_explains_a_crash_that_mentions_it(log: str) -> None:
+    assert needs_of_web(pod(WEB, CRASHING), log=log) == {PAYMENTS}
+
+
+@pytest.mark.parametrize(
+    "log",
+    [
+        "",
+        "panic: index out of range",
+        'pay.example.com: timed out\nFATAL: password authentication failed for user "shop"',
+        "open /data/key: no such file or directory\npay.example.com: timed out",
+    ],
+)
+def test_unrelated_blocked_request_explains_nothing(log: str) -> None:
+    assert needs_of_web(pod(WEB, CRASHING), log=log) == set()
+
+
+def test_request_of_another_workload_explains_nothing() -> None:
+    assert needs_of_web(pod(WEB, CRASHING), log="timed out", caller="Deployment/mailer") == set()
+
+
+@pytest.mark.parametrize("reason", ["ImagePullBackOff", "ContainerCreating", "CreateContainerConfigError"])
+def test_pod_that_cannot_be_started_is_never_excused(reason: str) -> None:
+    assert needs_of_web(pod(WEB, {"state": {"waiting": {"reason": reason}}}), log="timed out") == set()
+
+
+def test_annotation_takes_the_place_of_the_log() -> None:
+    silent = pod(WEB, CRASHING)
+    silent["metadata"]["annotations"] = {NEEDS_OUTSIDE: "true"}
+
+    assert needs_of_web(silent, log="") == {PAYMENTS}
+
+
+def test_caller_inherits_the_needs_of_a_workload_that_is_down() -> None:
+    web = pod(workload("shop/web", **arguments("http://api:80")), CRASHING)
+    api = workload("shop/api")
+    service = {"kind": "Service", "metadata": api["metadata"], "spec": {"selector": {"app": "api"}}}
+
+    assert needs_of_web(web, service, pod(api, CRASHING), log="timed out", caller="Deployment/api") == {PAYMENTS}
+    assert needs_of_web(web, service, pod(api, RUNNING), log="timed out", caller="Deployment/api") == set()
