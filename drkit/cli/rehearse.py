@@ -23,6 +23,7 @@ from drkit.cli.common import (
     print_table,
     reporter,
     show_json,
+    write_report,
 )
 from drkit.cli.restore_options import (
     AllowDataLossOption,
@@ -40,6 +41,7 @@ from drkit.cli.restore_options import (
 )
 from drkit.common.clock import SystemClock, format_timestamp
 from drkit.common.errors import UsageError
+from drkit.common.text_format import printable
 
 if TYPE_CHECKING:
     from drkit.rehearsal.run import RehearsalRequest
@@ -63,6 +65,8 @@ def add_to(app: typer.Typer) -> None:
     )
     group.command("list", epilog=exit_codes_help())(list_active)
     group.command("stop", epilog=exit_codes_help(14, 16))(stop)
+    group.command("report", epilog=exit_codes_help(16))(last_report)
+    group.command("run-due", hidden=True, epilog=exit_codes_help(13, 14, 16))(run_due)
     app.add_typer(group, name="rehearsals")
 
 
@@ -163,9 +167,11 @@ def _show_plan(site: Site, request: RestoreRequest, *, as_json: bool) -> None:
 def _rehearse_rebuild(site: Site, request: RehearsalRequest, *, as_json: bool) -> None:
     from drkit.cli.rehearse_output import format_rehearsal
     from drkit.rehearsal import run
+    from drkit.service.in_cluster.remote_history import share_rehearsal
 
     with reporter() as progress:
         record = run.rehearse(site, request, progress)
+        share_rehearsal(site.config, progress)
 
     if as_json:
         show_json(record)
@@ -208,6 +214,46 @@ def _rehearse_upgrade(
 
 
 @handle_errors
+def run_due(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
+    """Rehearse if that is due. This is the job rehearsal."""
+    from drkit.rehearsal.scheduled import rehearse_if_due
+    from drkit.vault.site import open_site
+
+    with reporter() as progress:
+        result = rehearse_if_due(open_site(config_file, uses_records=True), progress)
+
+    if as_json:
+        show_json(result)
+    else:
+        print_line(printable(result.summary))
+
+    raise typer.Exit(result.exit_code)
+
+
+@handle_errors
+def last_report(
+    output: Annotated[Path, typer.Option("--output", metavar="FILE", help="Where to write the HTML page.")],
+    config_file: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Write the report of the last rehearsal.
+
+    This is the rehearsal that drkit status shows, also if the Helm chart has run it.
+    """
+    from drkit.rehearsal.report import render_report
+    from drkit.service.status.run import read_last_rehearsal
+    from drkit.vault.site import open_site
+
+    record = read_last_rehearsal(open_site(config_file, uses_records=True), reporter())
+    write_report(output, render_report(record))
+
+    if as_json:
+        show_json(record)
+    else:
+        print_line(printable(record.summary))
+
+
+@handle_errors
 def list_active(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
     """List the rehearsals that were started on this machine."""
     from drkit.common.config_location import find_config
@@ -233,7 +279,7 @@ def list_active(config_file: ConfigOption = None, as_json: JsonOption = False) -
 def stop(
     to: TargetOption = "",
     expired: Annotated[
-        bool, typer.Option("--expired", help="Remove only the expired ones, whichever machine started them.")
+        bool, typer.Option("--expired", help="Remove only the expired ones, and those of a killed process.")
     ] = False,
     config_file: ConfigOption = None,
     as_json: JsonOption = False,

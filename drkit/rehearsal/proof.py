@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from datetime import datetime, timedelta
 
-from drkit.rehearsal.record import Outcome, RehearsalRecord, read_rehearsals, save_record
-from drkit.restore.report import RestoreReport
+from drkit.rehearsal.record import Outcome, RehearsalRecord, read_rehearsals
 
 PROOF_PERIOD = timedelta(days=35)
 """How long a rehearsal counts: a month, and some days to repeat one that was interrupted."""
@@ -24,24 +23,3 @@ def read_results(cluster: str, now: datetime) -> tuple[RehearsalRecord, ...]:
 def is_recent(record: RehearsalRecord, now: datetime) -> bool:
     """Return whether a rehearsal has started within ``PROOF_PERIOD``."""
     return now - record.started <= PROOF_PERIOD
-
-
-def record_real_rebuild(report: RestoreReport) -> None:
-    """Add an adopted rebuild to the history, if it has brought everything back. Idempotent."""
-    is_complete = report.finished and not (report.partial or report.request.only)
-    if not (report.mode.is_rebuild and is_complete):
-        return
-
-    record = RehearsalRecord(
-        cluster=report.cluster,
-        target=report.target,
-        started=report.started,
-        ended=report.started + timedelta(seconds=report.rto_seconds),
-        is_real=True,
-        restore=report.restore,
-        mode=report.mode,
-        sources=report.sources,
-        rto_seconds=report.rto_seconds,
-        verified=tuple(planned.source for planned in report.sources if planned.source not in report.unverified),
-    )
-    save_record(record)

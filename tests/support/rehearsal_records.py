@@ -12,6 +12,9 @@ WORKING_SHOP = Check(application="shop", aspect=Aspect.WORKLOADS, subject="Deplo
 BROKEN_WIKI = WORKING_SHOP.replace(application="wiki", problem="ImagePullBackOff")
 ISOLATED_WIKI = BROKEN_WIKI.replace(needs=("login.example.org:443",))
 
+LEDGER_OF_AN_OLD_JOB = '{"first_run": "2026-01-01T00:00:00Z"}'
+"""With this, the job no longer leaves the first rehearsal to the user."""
+
 
 def rehearsed(started: datetime, *checks: Check, **changes: Any) -> RehearsalRecord:
     """Return a rehearsal of ten minutes in which the shop works, and which has these further checks."""

@@ -247,7 +247,7 @@ def _rehearsal_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
     if settings is None or not config.rehearsal.budget:
         return
 
-    job = _make_job(config, REHEARSAL, settings, _command(file, "rehearse", "--if-due"), uses=config.vaults)
+    job = _make_job(config, REHEARSAL, settings, _command(file, "rehearsals", "run-due"), uses=config.vaults)
 
     # Unlike other transfers of volumes, a rehearsal keeps the default limit, because its machines cost money.
     yield _with_volumes(config, job, limit=job.limit)

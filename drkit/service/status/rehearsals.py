@@ -15,7 +15,7 @@ from drkit.common.findings import Finding
 from drkit.common.text_format import format_age, join_truncated
 from drkit.config.model import Config
 from drkit.rehearsal.proof import PROOF_PERIOD, is_recent, read_results
-from drkit.rehearsal.record import Outcome, RehearsalRecord
+from drkit.rehearsal.record import JudgedApplication, Outcome, RehearsalRecord
 from drkit.service.monitor.job_events import REHEARSAL
 from drkit.service.status.facts import JobFacts, RehearsalFacts, RestoreFacts, StatusFacts
 from drkit.service.status.findings import note, risk
@@ -83,9 +83,16 @@ def _check_applications(record: RehearsalRecord) -> Iterator[Finding]:
             message = f"{application.name} did not come back in the last rehearsal: {application.reason}"
             yield risk(subject, message, f"drkit backup && {_REHEARSE}  # once that is fixed")
         elif application.outcome is Outcome.NOT_JUDGED:
-            needs = join_truncated(application.needs, _MAX_DESTINATIONS)
-            message = f"{application.name} was not judged in the last rehearsal: it needs {needs}"
-            yield note(subject, message, f"{_REHEARSE}  # first: add what is harmless to rehearsal.allow")
+            yield _not_judged(subject, application)
+
+
+def _not_judged(subject: str, application: JudgedApplication) -> Finding:
+    start = f"{application.name} was not judged in the last rehearsal"
+    if not application.needs:
+        return note(subject, f"{start}: {application.reason}", "drkit rehearsals report --output report.html")
+
+    needs = join_truncated(application.needs, _MAX_DESTINATIONS)
+    return note(subject, f"{start}: it needs {needs}", f"{_REHEARSE}  # first: add what is harmless to rehearsal.allow")
 
 
 def measured_rebuilds(rehearsals: RehearsalFacts) -> Iterator[RestoreFacts]:

@@ -6,8 +6,9 @@ import logging
 from typing import NamedTuple
 
 from drkit.common.clock import SystemClock
-from drkit.common.errors import DrkitError
+from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.common.progress import Reporter
+from drkit.rehearsal.record import RehearsalRecord
 from drkit.service.in_cluster.chart_release import ChartRelease
 from drkit.service.in_cluster.remote_history import read_remote_status, share_rehearsal
 from drkit.service.monitor.deliveries import assess_deliveries
@@ -57,6 +58,15 @@ def read_status(site: Site, reporter: Reporter) -> StatusResult:
 
     facts = gather_facts(site, clock, reporter, delivery_problems)
     return StatusResult(assess_status(facts), _explain_vault_error(facts))
+
+
+def read_last_rehearsal(site: Site, reporter: Reporter) -> RehearsalRecord:
+    """Return the rehearsal that decides the verdict, or raise ``PreflightFailed`` if there is none."""
+    record = read_status(site, reporter).status.rehearsal
+    if record is None or record.is_real:
+        raise PreflightFailed("this cluster has not been rehearsed since it was built", "drkit rehearse")
+
+    return record
 
 
 def _explain_vault_error(facts: StatusFacts) -> DrkitError | None:

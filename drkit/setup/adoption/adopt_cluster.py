@@ -35,14 +35,13 @@ from drkit.escrow.check_bundle import verify_bundle
 from drkit.escrow.export_bundle import ExportRecord, compare_escrow, last_export
 from drkit.escrow.install_bundle import keep_opened_bundle
 from drkit.escrow.renew_bundle import renew_bundle
-from drkit.rehearsal.proof import record_real_rebuild
 from drkit.restore.previous_runs import find_adoptable, find_conflicting, find_database_restore, read_previous
 from drkit.restore.remaining_tasks import NOT_ADOPTED
 from drkit.restore.report import RestoreReport, build_report
 from drkit.restore.report_output import format_result, save_report
-from drkit.service.in_cluster.remote_history import share_rehearsal
 from drkit.service.monitor.notifier import Notifier
 from drkit.service.schedule.job_records import adoption_time
+from drkit.setup.adoption.real_rebuild import record_real_rebuild
 from drkit.setup.adoption.stale_settings import find_stale_settings
 from drkit.setup.adoption.switch_config import switch_config
 from drkit.setup.lock import lock_setup
@@ -157,15 +156,17 @@ class _Adoption:
         yield from _run_part("notification", self._test_notification, consequence="a failure would not reach you")
 
         if self._history:
-            record_proof = partial(self._record_proof, config, self._history)
-            yield from _run_part("rehearsal", record_proof, consequence="the rebuild does not count as a rehearsal")
-
             review_settings = partial(find_stale_settings, config, self._file, self._history)
             yield from _run_part("settings", review_settings, consequence="cannot check the settings")
 
-        # The verification comes last, because it takes longest.
+        # The verification comes late, because it takes longest.
         if self._has_backup:
             yield from _run_part("verification", self._verify, consequence="the backup is not verified")
+
+        # By now, the applications have had time to start.
+        if self._history:
+            record_proof = partial(record_real_rebuild, config, self._history, self._reporter)
+            yield from _run_part("rehearsal", record_proof, consequence="the rebuild does not count as a rehearsal")
 
     def _configure(self) -> Iterator[Finding]:
         # If the configuration is from an escrow bundle that was opened in memory, this moves it and its keys to disk.
@@ -224,11 +225,6 @@ class _Adoption:
 
         _log.info("writing the bundle beside %s: %s is in memory, or not writable", self._file, directory)
         return self._file.with_name(name)
-
-    def _record_proof(self, config: Config, history: RestoreHistory) -> Iterable[Finding]:
-        record_real_rebuild(build_report(history.plan, history))
-        share_rehearsal(config, self._reporter)
-        return ()
 
     def _test_notification(self) -> Iterator[Finding]:
         config = load_config(self._file)

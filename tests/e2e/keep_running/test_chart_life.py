@@ -36,6 +36,7 @@ from tests.support.lab.admin_machine import AdminMachine
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
 from tests.support.lab.photo_album import CLAIM, DESCRIBE_FILES, PhotoAlbum, StorageBoxLink
 from tests.support.lab.world import World, documented, open_world, restore_on_blank_machine
+from tests.support.rehearsal_records import LEDGER_OF_AN_OLD_JOB
 from tests.support.runbooks import document
 from tests.support.vault.paused_storage_box import PausableRepository
 from tests.support.waiting import until
@@ -89,6 +90,7 @@ def test_life_in_the_cluster(world: World) -> None:
 @pytest.mark.hours
 def test_failing_pods_drills_patches_the_console_and_a_large_volume(world: World) -> None:
     machine = install_from_the_readme(world)
+    rehearse_in_a_pod(world, machine)
     recover_from_a_kill_and_an_eviction(world, machine)
 
     album = PhotoAlbum(world)
@@ -139,6 +141,18 @@ def install_from_the_readme(world: World) -> AdminMachine:
     assert {"/message", "/ping"} <= {request.path for request in world.inbox.sent}
     assert "no check failed" in machine.type(documented("cronjobs/README.md", "helm test"))
     return machine
+
+
+def rehearse_in_a_pod(world: World, machine: AdminMachine) -> None:
+    job = "drkit schedule once rehearsal"
+    assert "first rehearsal waits" in machine.type(job)
+
+    in_service(world, f"echo '{LEDGER_OF_AN_OLD_JOB}' >$XDG_STATE_HOME/drkit/rehearsals/k3s.job.json")
+    assert "rehearsal passed" in machine.type(job)
+    assert "k3s: SAFE" in machine.type("drkit status")
+
+    machine.type("drkit rehearsals report --output report.html")
+    assert b"wiki" in machine.read("~/report.html")
 
 
 def list_points(machine: AdminMachine) -> dict[str, Any]:
@@ -279,7 +293,7 @@ def read_status_with_only_a_kubeconfig(world: World, machine: AdminMachine) -> N
         until(lambda: wal_lag(world) < 60, 180, 2)
         status = json.loads(machine.type(f"{laptop} status --json"))
         assert wal_lag(world) < 60
-    assert status["verdict"] == "backed up, rebuild not rehearsed"
+    assert status["verdict"] == "safe"
     assert {drill["scenario"] for drill in status["drills"]} == set(DRILLS)
     succeeded = {job["name"] for job in status["jobs"] if job["succeeded"]}
     assert succeeded >= {"backup/cluster", "backup/databases", "verify-deep", "prune", "drills", "harden"}

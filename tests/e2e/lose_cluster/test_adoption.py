@@ -362,4 +362,4 @@ def test_running_scheduler_and_archiver_follow_and_the_status_is_safe_again(
         drkit("adopt", "--identity", "escrow-key")
         for bundle in Path().glob("*.escrow.age"):
             bundle.rename(bundle.stem)
-        assert "shop: BACKED UP" in drkit("status").stdout  # the journal of the rebuild is months old
+        assert "shop: BACKED UP" in drkit("status").stdout  # this journal proves no rebuild

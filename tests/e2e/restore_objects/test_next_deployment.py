@@ -178,5 +178,12 @@ def test_missing_redundancy_is_reported(
     workload, database = warnings(instances=1)
     assert workload.startswith("not yet as redundant as before: Deployment shop/static has 0 of 2 ready pods;")
     assert database.startswith("not yet as redundant as before: shop/helm has 1 of ")
+
+    with step_runner(exported, new_cluster) as runner:
+        before = runner.run(AwaitWorkloadReplicas())
+    assert isinstance(before, handover_steps.WorkingBefore)
+    assert Ref("shop", "Deployment/static") in before.find_stopped(new_cluster.api)
+
     make_pods_ready(new_cluster, "static")
+    assert Ref("shop", "Deployment/static") not in before.find_stopped(new_cluster.api)
     assert warnings(instances=3) == []

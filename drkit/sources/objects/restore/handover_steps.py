@@ -10,14 +10,16 @@ from collections.abc import Mapping
 from typing import Final
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import KubeApi, get_if_exists
+from drkit.cluster.kube.api import KubeApi, get_if_exists, list_items
 from drkit.common.text_format import join_truncated
+from drkit.common.values import Ref
 from drkit.common.waiting import poll
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects
 from drkit.sources.objects.restore.field_managers import return_fields
 from drkit.sources.objects.restore.selection import MANIFESTS_SOURCE, ObjectEntry, SpooledObjects
 from drkit.sources.objects.restore.workloads import REPLICATED_KINDS
 from drkit.steps.base import Step, StepCall, StepCategory
+from drkit.steps.results import StepResult
 from drkit.target.admin_api import admin_api
 
 _REPLICAS_SECONDS: Final = 60.0
@@ -42,6 +44,24 @@ class ReturnFields(Step):
             call.warn(f"drkit still manages the fields of {names}; deploy these objects with --force-conflicts")
 
 
+class WorkingBefore(StepResult):
+    """The workloads that had a ready pod at the time of the backup, each as its namespace and ``KIND/NAME``."""
+
+    unmasked = ("workloads",)
+
+    workloads: tuple[Ref, ...]
+
+    def find_stopped(self, api: KubeApi) -> list[Ref]:
+        """Return those that should have a pod now, and have no ready one."""
+        stopped = set()
+        for group, kind in REPLICATED_KINDS:
+            for live in list_items(api, f"/apis/{group}/v1/{kind.lower()}s"):
+                if fields.integer(live, "spec", "replicas") and not fields.integer(live, "status", "readyReplicas"):
+                    stopped.add(Ref(fields.namespace(live), f"{kind}/{fields.name(live)}"))
+
+        return sorted(stopped.intersection(self.workloads))
+
+
 class AwaitWorkloadReplicas(Step):
     """Waits for the workloads that had several ready pods, and warns about each one that still has fewer."""
 
@@ -52,16 +72,17 @@ class AwaitWorkloadReplicas(Step):
 
     source: str = MANIFESTS_SOURCE
 
-    def run(self, call: StepCall) -> None:
+    def run(self, call: StepCall) -> WorkingBefore | None:
         api = admin_api(call)
         objects = call.context.shared(BackedUpObjects).load()
         if call.context.given_up:  # that is reported already, and its users wait at the gate
-            return
+            return None
 
-        ready_before = _find_replicated(objects)
+        ready_before = _count_ready(objects)
+        replicated = {entry: ready for entry, ready in ready_before.items() if ready > 1}
 
         shortfalls = poll(
-            lambda: _find_shortfalls(api, ready_before),
+            lambda: _find_shortfalls(api, replicated),
             until=lambda remaining: not remaining,
             seconds=_REPLICAS_SECONDS,
         )
@@ -71,19 +92,22 @@ class AwaitWorkloadReplicas(Step):
                 "watch them: kubectl get pods --all-namespaces"
             )
 
+        workloads = (Ref(entry.namespace, f"{entry.kind.kind}/{entry.name}") for entry in ready_before)
+        return WorkingBefore(workloads=tuple(workloads))
 
-def _find_replicated(objects: SpooledObjects) -> dict[ObjectEntry, int]:
-    """Return the workloads that had several ready pods at the time of the backup, each with that number."""
-    replicated = {}
+
+def _count_ready(objects: SpooledObjects) -> dict[ObjectEntry, int]:
+    """Return the workloads that had ready pods at the time of the backup, each with their number."""
+    counts = {}
     for entry in (*objects.entries, *objects.skipped):
         if (entry.kind.group, entry.kind.kind) not in REPLICATED_KINDS:
             continue
 
         ready = fields.integer(objects.load_raw(entry), "status", "readyReplicas")
-        if ready > 1:
-            replicated[entry] = ready
+        if ready:
+            counts[entry] = ready
 
-    return replicated
+    return counts
 
 
 def _find_shortfalls(api: KubeApi, ready_before: Mapping[ObjectEntry, int]) -> list[str]:

@@ -111,7 +111,7 @@ def test_rehearsals_are_scheduled_only_with_a_budget(tmp_path: Path) -> None:
     assert "rehearsal" not in _jobs(tmp_path, text + "rehearsal: {budget: 0}")
 
     job = _jobs(tmp_path, text + "rehearsal: {budget: 0.5}")["rehearsal"]
-    assert job.arguments[:2] == ("rehearse", "--if-due")
+    assert job.arguments[:2] == ("rehearsals", "run-due")
     assert job.uses == BOTH_VAULTS
 
     for other in ("own", "nowhere"):

@@ -1,0 +1,66 @@
+"""Count an adopted rebuild as a rehearsal: it has shown the same thing, and with real traffic.
+
+The history of rehearsals may have been lost with the cluster. A restore checks the data and the public names. It does
+not wait for every workload, so that is done here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from datetime import timedelta
+from operator import not_
+
+from drkit.cluster.kube.connect import connect_cluster
+from drkit.common.findings import Finding, Severity
+from drkit.common.progress import Reporter
+from drkit.common.text_format import join_truncated
+from drkit.common.waiting import poll
+from drkit.config.model import Config
+from drkit.rehearsal.record import RehearsalRecord, save_record
+from drkit.rehearsal.restored_data import verified_sources
+from drkit.restore.report import RestoreReport, build_report
+from drkit.service.in_cluster.remote_history import share_rehearsal
+from drkit.sources.objects.restore.handover_steps import WorkingBefore
+from drkit.steps.restore_journal import RestoreHistory
+
+_READY_SECONDS = 60.0
+_MAX_NAMED = 5
+
+
+def record_real_rebuild(config: Config, history: RestoreHistory, reporter: Reporter) -> Iterator[Finding]:
+    """Add a complete rebuild to the history of rehearsals, or yield which workloads do not run. Idempotent."""
+    report = build_report(history.plan, history)
+    before = next(iter(history.results_of(WorkingBefore)), None)  # only a rebuild has this result
+    if before is None or report.partial or report.request.only:
+        return
+
+    api = connect_cluster(config.cluster)
+    if api is None:
+        return
+
+    with closing(api), reporter.task("checking that the workloads run"):
+        stopped = poll(lambda: before.find_stopped(api), until=not_, seconds=_READY_SECONDS)
+
+    if stopped:
+        message = f"no pod is ready in {join_truncated([str(workload) for workload in stopped], _MAX_NAMED)}"
+        yield Finding(severity=Severity.WARNING, message=message, hint="once that is fixed: drkit adopt")
+        return
+
+    save_record(_as_record(report, history))
+    share_rehearsal(config, reporter)
+
+
+def _as_record(report: RestoreReport, history: RestoreHistory) -> RehearsalRecord:
+    return RehearsalRecord(
+        cluster=report.cluster,
+        target=report.target,
+        started=report.started,
+        ended=report.started + timedelta(seconds=report.rto_seconds),
+        is_real=True,
+        restore=report.restore,
+        mode=report.mode,
+        sources=report.sources,
+        rto_seconds=report.rto_seconds,
+        verified=verified_sources(history.plan, report),
+    )
