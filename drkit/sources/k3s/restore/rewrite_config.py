@@ -138,6 +138,7 @@ def rewrite_node_config(old: OldNode, machine: NewNode, rebuild: RebuildSettings
     # This follows the search for referenced files, because the isolation writes its resolv.conf itself.
     withheld = {}
     if rebuild.isolated:
+        _replace_cloud_controller(old, changes)
         _rewrite_for_isolation(rebuild, changes)
         static_pods = f"{settings.data_directory}/agent/pod-manifests/"
         withheld = {path: file for path, file in inherited.files.items() if path.startswith(static_pods)}
@@ -211,12 +212,23 @@ def _rewrite_vpn(rebuild: RebuildSettings, changes: _ChangeLog) -> None:
         changes.set("vpn-auth", tailscale.with_key(vpn_auth, rebuild.tailscale_key))
 
 
+def _replace_cloud_controller(old: OldNode, changes: _ChangeLog) -> None:
+    """Use the cloud controller of k3s, which needs no provider. Nodes stay tainted until one has set them up."""
+    if changes.editor.is_enabled("disable-cloud-controller"):
+        changes.remove("disable-cloud-controller", "the provider's cloud controller is blocked in a rehearsal")
+
+        # The provider's controller still starts, and listens on the same port of the host (k3s-io/k3s#6554).
+        changes.editor.extend("kube-cloud-controller-manager-arg", ["secure-port=0"])
+
+    # Pods may select nodes by the labels that the blocked controllers would set.
+    labels = {name: value for name, value in old.labels.items() if _is_in_domains(name, _AUTOMATIC_DOMAINS)}
+    _add_unconfigured("node-label", label_settings(labels), changes)
+
+
 def _rewrite_for_isolation(rebuild: RebuildSettings, changes: _ChangeLog) -> None:
     editor = changes.editor
     changes.set("resolv-conf", RESOLV_CONF)
 
-    # Nodes stay tainted until a cloud controller has set them up. That of k3s needs no API of a provider.
-    changes.remove("disable-cloud-controller", "the provider's cloud controller is blocked in a rehearsal")
     replaced = ("cloud-provider=", "resolv-conf=", _PROVIDER_ID)
     arguments = [argument for argument in editor.value("kubelet-arg") if not argument.lstrip("-").startswith(replaced)]
     changes.set("kubelet-arg", arguments)

@@ -443,3 +443,15 @@ def test_additional_agent_of_a_hardened_cluster_gets_its_heartbeat() -> None:
     server = make_old_node("srv1", "10.0.0.2", **files)
     assert {path: file_text(rewrite_node(server), path) for path in files} == files
     assert file_text(rewrite_node(OldNode("neww"), AGENT, (server, FIRST)), heartbeat) == files[heartbeat]
+
+
+def test_rehearsal_leaves_the_cloud_controller_its_port_and_sets_its_labels() -> None:
+    node = make_old_node("srv1", "10.0.0.2", config="disable-cloud-controller: true\n")
+    node = replace(node, labels={"csi.hetzner.cloud/location": "fsn1"})
+    rehearsal = RebuildSettings(((node, FIRST),), etcd=True, token=TOKEN, isolated=True)
+
+    settings = effective_config(rewrite_node_config(node, FIRST, rehearsal))
+
+    assert settings.value("kube-cloud-controller-manager-arg") == ["secure-port=0"]
+    assert settings.value("node-label") == ["csi.hetzner.cloud/location=fsn1"]
+    assert effective_config(rewrite_node(node)).value("node-label") == []
