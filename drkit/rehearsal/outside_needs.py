@@ -5,6 +5,7 @@ A blocked request alone explains nothing: most programs send telemetry, or look 
 1. The cluster has started the pod's programs.
 2. This very workload has tried to reach something outside.
 3. The end of its log names that destination or a network error, and no rejected login or missing file.
+4. The log does not go on to a network error inside the cluster.
 
 A workload that calls such a workload inherits its needs. Logs may have secrets, so they are only searched.
 """
@@ -22,6 +23,8 @@ from drkit.cluster.views.network import ServiceView
 from drkit.common.process import DeadlineExceeded
 from drkit.common.values import Ref
 from drkit.isolation.attempts import BlockedAttempt
+from drkit.isolation.guard.lookups import placeholder_of
+from drkit.isolation.guard.settings import LOOKUP
 from drkit.rehearsal.workloads import container_statuses, group_pods, is_ready, why_not_started
 from drkit.sources.objects.gate.cluster_pods import ClusterPods, workload_of
 from drkit.sources.objects.gate.database_clients import find_called_services
@@ -32,19 +35,24 @@ NEEDS_OUTSIDE = "drkit.dev/needs-outside"
 
 _NETWORK_ERROR = re.compile(
     r"name resolution|no such host|server misbehaving|unknownhost|not resolve|getaddrinfo|name or service not known"
-    r"|unreach|no route to host|connection refused|econnrefused|timed? ?out|deadline exceeded",
+    r"|unreach|no route to host|connection refused|econnrefused|timed ?out|deadline exceeded"
+    r"|(i/o|connect|connection) timeout(?![=:] ?\d)|timeout ?(error|exception|expired|exceeded)",
     re.IGNORECASE,
 )
 _OWN_FAULT = re.compile(r"authentication failed|access denied|wrongpass|no such file|enoent", re.IGNORECASE)
+_IPV4_ADDRESS = re.compile(r"\b\d{1,3}(?:\.\d{1,3}){3}\b(?!:53\b)")
+"""A failed lookup names the cluster's DNS server, which is not its destination."""
 
 _LOG_SECONDS = 60.0
 # Arguments: the namespace, the pod, and its containers. One that has just restarted has not logged its error yet.
+# The frames of a stack trace are left out, because they would displace its message.
 _LOG_SCRIPT = """
 namespace=$1 pod=$2
 shift 2
 for container; do
     for previous in true false; do
-        k3s kubectl logs -n "$namespace" "$pod" -c "$container" --previous=$previous --tail=20 --limit-bytes=65536
+        k3s kubectl logs -n "$namespace" "$pod" -c "$container" --previous=$previous --tail=300 --limit-bytes=1048576 |
+            grep -a -v -E '^[[:space:]]+(at|from) ' | tail -n 20 | tail -c 65536
     done
 done
 """
@@ -71,6 +79,7 @@ class OutsideNeeds:
     ) -> None:
         self._cluster = cluster
         self._attempts = attempts
+        self._lookups = [attempt for attempt in attempts if attempt.protocol == LOOKUP and not attempt.namespace]
         self._read_log = read_log
         self._pods = group_pods(cluster.existing())
         self._needs: dict[Ref, set[str]] = {}
@@ -100,21 +109,50 @@ class OutsideNeeds:
         inherited = self._inherited_needs(pod)
 
         is_declared = fields.text(pod, "metadata", "annotations", NEEDS_OUTSIDE) == "true"
-        if is_declared or not (destinations or inherited):
+        if is_declared or not (destinations or inherited or self._lookups):
             return destinations | inherited
 
         log = self._read_log(pod)
         if _OWN_FAULT.search(log):
             return set()
-        if named := {attempt.destination for attempt in attempts if attempt.host in log}:
+        if not inherited:
+            log = self._after_inside_errors(log)
+
+        if named := {attempt.destination for attempt in attempts if _is_named(attempt, log)}:
+            return named | inherited
+
+        # Only the log shows who has asked the cluster's DNS, as for an SRV record, and has then given up.
+        if named := {lookup.destination for lookup in self._lookups if lookup.host in log}:
             return named | inherited
         return destinations | inherited if _NETWORK_ERROR.search(log) else set()
+
+    def _after_inside_errors(self, log: str) -> str:
+        """Return what follows the last failure to reach a Service. The isolation blocks none that has pods."""
+        services = map(ServiceView.of, self._cluster.objects(ServiceView.resource))
+        inside = {service.cluster_ip for service in services if service.selector}
+
+        remaining = []
+        for line in log.splitlines():
+            remaining.append(line)
+            if _NETWORK_ERROR.search(line) and inside.intersection(_IPV4_ADDRESS.findall(line)):
+                remaining.clear()
+
+        return "\n".join(remaining)
 
     def _inherited_needs(self, pod: Object) -> set[str]:
         objects = self._cluster.objects
         services = find_called_services(
-            [pod], objects(ServiceView.resource), objects(ConfigMapView.resource), objects(SecretView.resource)
+            [pod],
+            objects(ServiceView.resource),
+            objects(ConfigMapView.resource),
+            objects(SecretView.resource),
+            any_namespace=True,
         )
 
         down = [ref for ref in self._selected_by(services) if not any(map(is_ready, self._pods[ref]))]
         return {need for workload in down for need in self.of_workload(workload)}
+
+
+def _is_named(attempt: BlockedAttempt, log: str) -> bool:
+    """Many programs log only the address that they have got for a name."""
+    return attempt.host in log or placeholder_of(attempt.host) in _IPV4_ADDRESS.findall(log)

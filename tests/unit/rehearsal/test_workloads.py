@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+from pathlib import Path
+from types import SimpleNamespace
 from typing import cast
 
 import pytest
 
 from drkit.cluster.kube.api import KubeApi, Object
+from drkit.cluster.nodes.base import Node
 from drkit.common.values import Ref
 from drkit.isolation.attempts import BlockedAttempt
+from drkit.isolation.guard.lookups import placeholder_of
 from drkit.rehearsal.judge import STABLE_SECONDS, CheckHistory
-from drkit.rehearsal.outside_needs import NEEDS_OUTSIDE, OutsideNeeds
+from drkit.rehearsal.outside_needs import NEEDS_OUTSIDE, OutsideNeeds, read_log_end
 from drkit.rehearsal.record import Aspect, Check
 from drkit.rehearsal.workloads import check_workloads, count_ready
 from drkit.sources.objects.gate.cluster_pods import ClusterPods
@@ -94,6 +100,7 @@ def test_blocked_request_explains_a_crash_that_mentions_it(log: str) -> None:
     [
         "",
         "panic: index out of range",
+        "starting with read_timeout=30s\npanic: index out of range",
         'pay.example.com: timed out\nFATAL: password authentication failed for user "shop"',
         "open /data/key: no such file or directory\npay.example.com: timed out",
     ],
@@ -125,3 +132,48 @@ def test_caller_inherits_the_needs_of_a_workload_that_is_down() -> None:
 
     assert needs_of_web(web, service, pod(api, CRASHING), log="timed out", caller="Deployment/api") == {PAYMENTS}
     assert needs_of_web(web, service, pod(api, RUNNING), log="timed out", caller="Deployment/api") == set()
+
+
+def test_needs_are_inherited_from_another_namespace() -> None:
+    web = pod(workload("shop/web", **arguments("http://api.billing.svc:80")), CRASHING)
+    api = workload("billing/api")
+    service = {"kind": "Service", "metadata": api["metadata"], "spec": {"selector": {"app": "api"}}}
+    attempt = BlockedAttempt(namespace="billing", workload="Deployment/api", host="pay.example.com", port=443)
+
+    needs = OutsideNeeds(cluster(web, service, pod(api, CRASHING)), [attempt], lambda _: "connection refused")
+
+    assert needs.of_workload(Ref("shop", "Deployment/web")) == {PAYMENTS}
+
+
+def test_last_error_inside_the_cluster_is_not_excused() -> None:
+    spec = {"clusterIP": "10.43.0.7", "selector": {"app": "db"}}
+    service = {"kind": "Service", "metadata": {"namespace": "shop", "name": "db"}, "spec": spec}
+    inside = "dial tcp 10.43.0.7:5432: connect: connection refused\n"
+    outside = f"cannot connect to {placeholder_of('pay.example.com')}:443\n"
+
+    assert needs_of_web(pod(WEB, CRASHING), service, log=outside + inside) == set()
+    assert needs_of_web(pod(WEB, CRASHING), service, log=inside + outside) == {PAYMENTS}
+
+
+@pytest.mark.parametrize(("log", "is_excused"), [("no SRV record: _db._tcp.example.com", True), ("timed out", False)])
+def test_lookup_without_a_connection_counts_if_the_log_names_it(log: str, *, is_excused: bool) -> None:
+    lookup = BlockedAttempt(namespace="", workload="unknown pod", host="_db._tcp.example.com", protocol="dns")
+
+    needs = OutsideNeeds(cluster(pod(WEB, CRASHING)), [lookup], lambda _: log)
+
+    assert bool(needs.of_workload(Ref("shop", "Deployment/web"))) is is_excused
+
+
+def test_stack_trace_does_not_displace_its_message(tmp_path: Path) -> None:
+    log = tmp_path / "log"
+    log.write_text("Connection refused\n" + "\tat shop.Main.start(Main.java:7)\n" * 80)
+
+    k3s = tmp_path / "k3s"
+    k3s.write_text(f"#!/bin/sh\nfor flag; do case $flag in --tail=*) tail -n ${{flag#*=}} {log};; esac; done\n")
+    k3s.chmod(0o700)
+
+    def run(argv: list[str], deadline: float) -> subprocess.CompletedProcess[bytes]:
+        environment = {"PATH": f"{tmp_path}:{os.defpath}"}
+        return subprocess.run(argv, env=environment, capture_output=True, timeout=deadline, check=True)
+
+    assert "Connection refused" in read_log_end(cast("Node", SimpleNamespace(run=run)), pod(WEB, CRASHING))

@@ -127,9 +127,14 @@ def with_aliases(references: DatabaseReferences, services: Iterable[Object]) -> 
 
 
 def find_called_services(
-    workloads: Iterable[Object], services: Iterable[Object], config_maps: Iterable[Object], secrets: Iterable[Object]
+    workloads: Iterable[Object],
+    services: Iterable[Object],
+    config_maps: Iterable[Object],
+    secrets: Iterable[Object],
+    *,
+    any_namespace: bool = False,
 ) -> Iterator[Object]:
-    """Yield the Services whose address is in the settings of a workload in the same namespace.
+    """Yield the Services whose address is in the settings of a workload in the same namespace, or in any.
 
     A mere word does not count, because a database and its user often have the name of their application's Service.
     """
@@ -141,10 +146,15 @@ def find_called_services(
             addresses[fields.namespace(workload)].update(_ADDRESS.findall(text))
 
     for service in services:
-        namespace = fields.namespace(service)
-        pattern = _HOST_START + _service_pattern(fields.namespaced_name(service), namespace) + _HOST_END
-        if any(re.search(pattern, address) for address in addresses[namespace]):
+        callers = list(addresses) if any_namespace else [fields.namespace(service)]
+        if any(is_addressed(service, addresses[namespace], namespace) for namespace in callers):
             yield service
+
+
+def is_addressed(service: Object, addresses: Iterable[str], namespace: str) -> bool:
+    """Return whether any of these URLs or hosts leads a pod of the namespace to the Service."""
+    pattern = _HOST_START + _service_pattern(fields.namespaced_name(service), namespace) + _HOST_END
+    return any(re.search(pattern, address) for address in addresses)
 
 
 def find_database_clients(
