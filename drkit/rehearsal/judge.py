@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from urllib.parse import urlsplit
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import list_items
@@ -20,11 +21,12 @@ from drkit.common.values import Ref
 from drkit.common.waiting import poll
 from drkit.drill.target_cluster import DrillCluster
 from drkit.isolation.attempts import BlockedAttempt, read_blocked_attempts
+from drkit.rehearsal.backends import services_behind
 from drkit.rehearsal.outside_needs import OutsideNeeds, read_log_end
 from drkit.rehearsal.own_checks import pods_for, run_check
 from drkit.rehearsal.production import Production
 from drkit.rehearsal.record import Aspect, Check
-from drkit.rehearsal.sites import PublicSite, SiteRequests, SiteResult, services_behind
+from drkit.rehearsal.sites import PublicSite, SiteRequests, SiteResult
 from drkit.rehearsal.workloads import check_workloads, count_ready, is_ready, lasting_workload
 from drkit.sources.objects.gate.cluster_pods import PODS, ClusterPods
 
@@ -166,7 +168,8 @@ class Judge:
                 yield check.replace(problem=shorten(problem, _MAX_PROBLEM_CHARS))
 
         for site, result in self._sites.items():
-            services = services_behind(site, objects) if result.is_routed else ()
+            host = urlsplit(site.url).hostname or ""
+            services = list(services_behind(host, objects)) if result.is_routed else []
             yield _with_needs(self._site_check(site), needs.behind(services))
 
         for number, own_check in self._own_checks.items():

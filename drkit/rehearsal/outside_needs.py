@@ -13,13 +13,13 @@ A workload that calls such a workload inherits its needs. Logs may have secrets,
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
 from drkit.cluster.nodes.base import Node
 from drkit.cluster.views.data import ConfigMapView, SecretView
-from drkit.cluster.views.network import ServiceView
+from drkit.cluster.views.network import ServiceView, SliceView
 from drkit.common.process import DeadlineExceeded
 from drkit.common.values import Ref
 from drkit.isolation.attempts import BlockedAttempt
@@ -92,9 +92,22 @@ class OutsideNeeds:
 
         return self._needs[workload]
 
-    def behind(self, services: Iterable[Object]) -> set[str]:
-        """Return the needs of the workloads to which these Services lead."""
-        return {need for workload in self._selected_by(services) for need in self.of_workload(workload)}
+    def behind(self, services: Sequence[Object]) -> set[str]:
+        """Return the needs of the workloads to which these Services lead, and the blocked hosts to which they lead."""
+        hosts = {host for service in services for host in self._hosts_of(service)}
+        blocked = {attempt.destination for attempt in self._attempts if attempt.host in hosts}
+
+        return blocked | {need for workload in self._selected_by(services) for need in self.of_workload(workload)}
+
+    def _hosts_of(self, service: Object) -> Iterator[str]:
+        """Yield where a Service without pods leads."""
+        if fields.strings(service, "spec", "selector"):
+            return
+
+        yield fields.text(service, "spec", "externalName").rstrip(".")
+        for endpoints in map(SliceView.of, self._cluster.objects(SliceView.resource)):
+            if endpoints.service == fields.namespaced_name(service):
+                yield from (address for endpoint in endpoints.endpoints for address in endpoint.addresses)
 
     def _selected_by(self, services: Iterable[Object]) -> set[Ref]:
         return {ref for service in services for ref, pods in self._pods.items() if selects(service, pods[0])}

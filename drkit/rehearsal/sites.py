@@ -272,16 +272,6 @@ def judge_answer(site: PublicSite, answer: SiteAnswer) -> SiteResult:
     return SiteResult()
 
 
-def services_behind(site: PublicSite, cluster: ClusterPods) -> list[Object]:
-    """Return the Services that an Ingress names for a site. Without an Ingress, all those of its application."""
-    ingresses = map(IngressView.of, cluster.objects(IngressView.resource))
-    host = urlsplit(site.url).hostname
-    named = {backend.service for ingress in ingresses for backend in ingress.backends() if backend.host == host}
-
-    services = [obj for obj in cluster.objects(ServiceView.resource) if fields.namespace(obj) == site.application]
-    return [service for service in services if not named or fields.namespaced_name(service) in named]
-
-
 def with_health_urls(cluster: DrillCluster, sites: Sequence[PublicSite]) -> DrillCluster:
     """Return a rehearsal's cluster with those health URLs that the probes of a drill can reach in it."""
     requests = SiteRequests(cluster.nodes, ClusterPods(cluster.kube))
