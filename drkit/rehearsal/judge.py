@@ -84,6 +84,7 @@ class Judge:
     ) -> None:
         self._cluster = cluster
         self._reporter = reporter
+        self._production = production
         self._ready_in_production = count_ready(production.of_kind(PODS))
 
         self._sites = dict.fromkeys(sites, SiteResult("it was not requested"))
@@ -154,7 +155,7 @@ class Judge:
         """Yield all checks, each with the blocked destinations that can explain its problem."""
         objects = ClusterPods(self._cluster.kube)
         k3s_server = self._cluster.nodes[self._cluster.k3s_servers[0]]
-        needs = OutsideNeeds(objects, attempts, partial(read_log_end, k3s_server))
+        needs = OutsideNeeds(objects, attempts, partial(read_log_end, k3s_server), self._production.withheld_claims)
         mount_failures = self._read_mount_failures(objects)
 
         for check in self._workloads:

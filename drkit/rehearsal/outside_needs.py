@@ -7,13 +7,14 @@ A blocked request alone explains nothing: most programs send telemetry, or look 
 3. The end of its log names that destination or a network error, and no rejected login or missing file.
 4. The log does not go on to a network error inside the cluster.
 
+A workload also cannot start without a static volume outside the nodes, which a real restore would mount again.
 A workload that calls such a workload inherits its needs. Logs may have secrets, so they are only searched.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
@@ -29,6 +30,7 @@ from drkit.rehearsal.workloads import container_statuses, group_pods, is_ready, 
 from drkit.sources.objects.gate.cluster_pods import ClusterPods, workload_of
 from drkit.sources.objects.gate.database_clients import find_called_services
 from drkit.sources.objects.restore.workloads import selects
+from drkit.sources.volumes.claims import pod_claims
 
 NEEDS_OUTSIDE = "drkit.dev/needs-outside"
 """A pod with this annotation and the value ``true`` needs no evidence in its log."""
@@ -72,15 +74,20 @@ def read_log_end(k3s_server: Node, pod: Object) -> str:
 
 
 class OutsideNeeds:
-    """The needs of the workloads of a rehearsal, at one moment."""
+    """The needs of the workloads of a rehearsal, at one moment. ``withheld_claims`` get no volume in it."""
 
     def __init__(
-        self, cluster: ClusterPods, attempts: Sequence[BlockedAttempt], read_log: Callable[[Object], str]
+        self,
+        cluster: ClusterPods,
+        attempts: Sequence[BlockedAttempt],
+        read_log: Callable[[Object], str],
+        withheld_claims: Collection[Ref] = (),
     ) -> None:
         self._cluster = cluster
         self._attempts = attempts
         self._lookups = [attempt for attempt in attempts if attempt.protocol == LOOKUP and not attempt.namespace]
         self._read_log = read_log
+        self._withheld_claims = withheld_claims
         self._pods = group_pods(cluster.existing())
         self._needs: dict[Ref, set[str]] = {}
 
@@ -113,6 +120,11 @@ class OutsideNeeds:
         return {ref for service in services for ref, pods in self._pods.items() if selects(service, pods[0])}
 
     def _explain(self, pods: Sequence[Object]) -> set[str]:
+        claims = {Ref(fields.namespace(pod), name) for pod in pods for name in pod_claims(pod).values()}
+        withheld = claims.intersection(self._withheld_claims)
+        if withheld and not any(fields.text(pod, "spec", "nodeName") for pod in pods):
+            return {f"the live volume of {claim}" for claim in withheld}
+
         if not pods or any(why_not_started(pod) for pod in pods):
             return set()
 

@@ -75,7 +75,7 @@ class OldVolumes:
 
     def has_no_replacement(self, claim: Ref) -> bool:
         """Return whether a claim loses a static volume, which nothing provisions again."""
-        return claim in self.replaced and not _is_replaceable(self.replaced[claim])
+        return claim in self.replaced and not is_replaceable(self.replaced[claim])
 
     def is_adopted(self, volume: NetworkVolume) -> bool:
         return any(volume in volumes for volumes in self.adopted.values())
@@ -148,7 +148,7 @@ class OldVolumes:
 
         if self._request.renamed(claim) != claim:
             return "its namespace is renamed"
-        if self._request.volumes == FROM_BACKUP and _is_replaceable(volume):
+        if self._request.volumes == FROM_BACKUP and is_replaceable(volume):
             return "--volumes backup"
         return None
 
@@ -210,5 +210,6 @@ def _is_on_nodes(volume: NetworkVolume) -> bool:
     return bool(volume.nfs_node) or stores_on_nodes(volume.driver)
 
 
-def _is_replaceable(volume: NetworkVolume) -> bool:
+def is_replaceable(volume: NetworkVolume) -> bool:
+    """Return whether a driver can provision another volume in its place."""
     return volume.dynamic or HETZNER_DRIVER in volume.driver or stores_on_nodes(volume.driver)
