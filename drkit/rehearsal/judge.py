@@ -27,8 +27,9 @@ from drkit.rehearsal.own_checks import pods_for, run_check
 from drkit.rehearsal.production import Production
 from drkit.rehearsal.record import Aspect, Check
 from drkit.rehearsal.sites import PublicSite, SiteRequests, SiteResult
-from drkit.rehearsal.workloads import check_workloads, count_ready, is_ready, lasting_workload
+from drkit.rehearsal.workloads import check_workloads, count_ready, find_own_pulls, is_ready, lasting_workload
 from drkit.sources.objects.gate.cluster_pods import PODS, ClusterPods
+from drkit.traffic.model import recorded_traffic
 
 STABLE_SECONDS = 10.0
 """How long a workload has to stay ready. A pod without a readiness probe is ready until its program crashes."""
@@ -38,6 +39,7 @@ _NOTE_SECONDS = 30.0
 _MAX_NAMED = 5
 _MAX_PROBLEM_CHARS = 400
 _MOUNT_FAILURES = "/api/v1/events?fieldSelector=reason%3DFailedMount"
+_PULLS = "/api/v1/events?fieldSelector=reason%3DPulling"
 
 _CheckId = tuple[str, Aspect, str]
 
@@ -157,10 +159,14 @@ class Judge:
         k3s_server = self._cluster.nodes[self._cluster.k3s_servers[0]]
         needs = OutsideNeeds(objects, attempts, partial(read_log_end, k3s_server), self._production.withheld_claims)
         mount_failures = self._read_mount_failures(objects)
+        own_pulls = self._read_own_pulls(objects)
 
         for check in self._workloads:
             workload = Ref(check.application, check.subject)
-            if not check.problem:
+            if not check.problem and workload in own_pulls:
+                problem = f"its image came from {own_pulls[workload]}, which is lost with the live cluster"
+                yield check.replace(problem=problem, is_undecided=True)
+            elif not check.problem:
                 yield check
             elif found := needs.of_workload(workload):
                 yield _with_needs(check, found)
@@ -178,6 +184,10 @@ class Judge:
             could_not_run = self._own_problems[number] and pods and not any(map(is_ready, pods))
             found = needs.of_workload(lasting_workload(pods[0])) if could_not_run else set()
             yield _with_needs(self._own_check(number), found)
+
+    def _read_own_pulls(self, objects: ClusterPods) -> dict[Ref, str]:
+        hosts = {name.name for name in recorded_traffic(self._production.topology).names if not name.is_hidden}
+        return find_own_pulls(objects.existing(), list_items(self._cluster.kube, _PULLS), hosts)
 
     def _read_mount_failures(self, objects: ClusterPods) -> dict[Ref, str]:
         """Return the kubelet's message by workload. The status of such a pod says only that it is being created."""

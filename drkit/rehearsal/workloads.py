@@ -6,8 +6,9 @@ The pods are counted, whatever controls them. So the pods of an unknown operator
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
+from drkit.cluster.image_names import image_registry
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import GATE_NAME, Object, is_drkit_object
 from drkit.cluster.views.workloads import WORKLOAD_VIEWS
@@ -81,6 +82,24 @@ def check_workloads(in_production: Mapping[Ref, int], cluster: ClusterPods) -> I
             problem="it is scaled to zero" if is_idle else problem,
             is_undecided=is_idle,
         )
+
+
+def find_own_pulls(pods: Iterable[Object], events: Iterable[Object], hosts: Collection[str]) -> dict[Ref, str]:
+    """Return the registry of each workload that has pulled an image from one of the cluster's own ``hosts``.
+
+    The live cluster has answered that pull, which it cannot do after a disaster. ``events`` are those of the kubelet.
+    """
+    workloads = {fields.text(pod, "metadata", "uid"): lasting_workload(pod) for pod in pods}
+
+    registries = {}
+    for event in events:
+        workload = workloads.get(fields.text(event, "involvedObject", "uid"))
+        image = fields.text(event, "message").removeprefix("Pulling image ").strip('"')
+        host, _, _port = image_registry(image).partition(":")
+        if workload and host in hosts:
+            registries[workload] = host
+
+    return registries
 
 
 def _desired_replicas(cluster: ClusterPods) -> dict[Ref, int]:

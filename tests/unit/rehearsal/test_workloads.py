@@ -19,7 +19,7 @@ from drkit.rehearsal.judge import STABLE_SECONDS, CheckHistory
 from drkit.rehearsal.outside_needs import NEEDS_OUTSIDE, OutsideNeeds, read_log_end
 from drkit.rehearsal.production import Production
 from drkit.rehearsal.record import Aspect, Check
-from drkit.rehearsal.workloads import check_workloads, count_ready
+from drkit.rehearsal.workloads import check_workloads, count_ready, find_own_pulls
 from drkit.sources.objects.gate.cluster_pods import ClusterPods
 from tests.support.kube.gate_objects import ListedObjects, arguments, mounts, pod_of, workload
 from tests.support.partial_topology import as_topology
@@ -190,3 +190,13 @@ def test_only_a_static_volume_excuses_a_pod_without_a_node(expected: set[str], *
     needs = OutsideNeeds(cluster(waiting), [], lambda _: "", production.withheld_claims)
 
     assert needs.of_workload(Ref("shop", "Deployment/web")) == expected
+
+
+def test_pull_from_the_live_cluster_is_noticed() -> None:
+    event = {"involvedObject": {"uid": "web-a"}, "message": 'Pulling image "git.example.org:5000/shop/web:1"'}
+
+    assert find_own_pulls([pod(WEB, RUNNING)], [event], {"git.example.org"}) == {
+        Ref("shop", "Deployment/web"): "git.example.org"
+    }
+    assert find_own_pulls([pod(WEB, RUNNING)], [event], {"shop.example.org"}) == {}
+    assert find_own_pulls([pod(WEB, RUNNING, "b")], [event], {"git.example.org"}) == {}
