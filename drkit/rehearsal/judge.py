@@ -27,13 +27,22 @@ from drkit.rehearsal.own_checks import pods_for, run_check
 from drkit.rehearsal.production import Production
 from drkit.rehearsal.record import Aspect, Check
 from drkit.rehearsal.sites import PublicSite, SiteRequests, SiteResult
-from drkit.rehearsal.workloads import check_workloads, count_ready, find_own_pulls, is_ready, lasting_workload
+from drkit.rehearsal.workloads import (
+    check_workloads,
+    count_ready,
+    find_own_pulls,
+    group_pods,
+    is_ready,
+    lasting_workload,
+    seconds_to_crash,
+)
 from drkit.sources.objects.gate.cluster_pods import PODS, ClusterPods
 from drkit.traffic.model import recorded_traffic
 
 STABLE_SECONDS = 10.0
 """How long a workload has to stay ready. A pod without a readiness probe is ready until its program crashes."""
 
+_MAX_CRASH_SECONDS = 180.0
 _POLL_SECONDS = 2.0
 _NOTE_SECONDS = 30.0
 _MAX_NAMED = 5
@@ -60,8 +69,12 @@ class CheckHistory:
     passing_since: dict[_CheckId, float] = field(default_factory=dict)
     _last_problems: dict[_CheckId, str] = field(default_factory=dict)
 
-    def observe(self, check: Check, now: float) -> Check:
-        """Record a result, and return it. A workload that has not been ready for long enough keeps a problem."""
+    def observe(self, check: Check, now: float, *, crashed_after: float = 0.0) -> Check:
+        """Record a result, and return it. A workload that has not been ready for long enough keeps a problem.
+
+        Args:
+            crashed_after: the seconds for which a crashing workload last ran. It has to outlast them.
+        """
         key = _id_of(check)
         if check.problem:
             self.passing_since.pop(key, None)
@@ -69,7 +82,8 @@ class CheckHistory:
             return check
 
         since = self.passing_since.setdefault(key, now)
-        if check.aspect is Aspect.WORKLOADS and now - since < STABLE_SECONDS:
+        required = STABLE_SECONDS + min(crashed_after, _MAX_CRASH_SECONDS)
+        if check.aspect is Aspect.WORKLOADS and now - since < required:
             return check.replace(problem=self._last_problems.get(key, "it has only just become ready"))
         return check
 
@@ -119,8 +133,7 @@ class Judge:
     def _check_round(self) -> bool:
         """Repeat the checks, and return whether no further round could improve them."""
         objects = ClusterPods(self._cluster.kube)
-        workloads = list(check_workloads(self._ready_in_production, objects))
-        self._workloads = self._observe(workloads)
+        self._workloads = list(self._check_workloads(objects))
 
         if waiting_sites := [site for site, result in self._sites.items() if result.problem]:
             self._sites |= SiteRequests(self._cluster.nodes, objects).check_all(waiting_sites)
@@ -133,6 +146,13 @@ class Judge:
         waiting = [check for check in (*self._workloads, *others) if check.problem and not check.is_undecided]
         self._note_progress(waiting)
         return not waiting
+
+    def _check_workloads(self, objects: ClusterPods) -> Iterator[Check]:
+        pods = group_pods(objects.existing())
+
+        for check in check_workloads(self._ready_in_production, objects):
+            crashed_after = seconds_to_crash(pods.get(Ref(check.application, check.subject), ()))
+            yield self._history.observe(check, time.monotonic(), crashed_after=crashed_after)
 
     def _observe(self, checks: Iterable[Check]) -> list[Check]:
         return [self._history.observe(check, time.monotonic()) for check in checks]

@@ -12,6 +12,7 @@ from drkit.cluster.image_names import image_registry
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import GATE_NAME, Object, is_drkit_object
 from drkit.cluster.views.workloads import WORKLOAD_VIEWS
+from drkit.common.clock import parse_timestamp
 from drkit.common.values import Ref
 from drkit.rehearsal.record import Aspect, Check
 from drkit.sources.objects.gate.cluster_pods import SERVER_KINDS, ClusterPods, split_workload, workload_of
@@ -151,6 +152,22 @@ def _why_not_ready(pod: Object) -> str:
 def container_statuses(pod: Object) -> list[Object]:
     """Return the statuses of a pod's init containers and containers."""
     return [*fields.items(pod, "status", "initContainerStatuses"), *fields.items(pod, "status", "containerStatuses")]
+
+
+def seconds_to_crash(pods: Iterable[Object]) -> float:
+    """Return how long the last run took, of the containers that have failed repeatedly. It is 0 if none has."""
+    durations = [0.0]
+    for pod in pods:
+        for status in fields.items(pod, "status", "containerStatuses"):
+            end = _last_end(status)
+            started = fields.text(end, "startedAt")
+            finished = fields.text(end, "finishedAt")
+
+            keeps_failing = fields.integer(status, "restartCount") > 1 and fields.integer(end, "exitCode") != 0
+            if keeps_failing and started and finished:
+                durations.append((parse_timestamp(finished) - parse_timestamp(started)).total_seconds())
+
+    return max(durations)
 
 
 def _last_end(status: Object) -> Object:

@@ -19,7 +19,7 @@ from drkit.rehearsal.judge import STABLE_SECONDS, CheckHistory
 from drkit.rehearsal.outside_needs import NEEDS_OUTSIDE, OutsideNeeds, read_log_end
 from drkit.rehearsal.production import Production
 from drkit.rehearsal.record import Aspect, Check
-from drkit.rehearsal.workloads import check_workloads, count_ready, find_own_pulls
+from drkit.rehearsal.workloads import check_workloads, count_ready, find_own_pulls, seconds_to_crash
 from drkit.sources.objects.gate.cluster_pods import ClusterPods
 from tests.support.kube.gate_objects import ListedObjects, arguments, mounts, pod_of, workload
 from tests.support.partial_topology import as_topology
@@ -200,3 +200,15 @@ def test_pull_from_the_live_cluster_is_noticed() -> None:
     }
     assert find_own_pulls([pod(WEB, RUNNING)], [event], {"shop.example.org"}) == {}
     assert find_own_pulls([pod(WEB, RUNNING, "b")], [event], {"git.example.org"}) == {}
+
+
+def test_pod_that_keeps_crashing_has_to_outlast_its_last_run() -> None:
+    last_run = {"exitCode": 1, "startedAt": "2026-01-01T03:00:00Z", "finishedAt": "2026-01-01T03:01:00Z"}
+    crashed_after = seconds_to_crash([pod(WEB, {**RUNNING, "restartCount": 3, "lastState": {"terminated": last_run}})])
+    ready = Check(application="shop", aspect=Aspect.WORKLOADS, subject="Deployment/web")
+    history = CheckHistory()
+
+    history.observe(ready, 0, crashed_after=crashed_after)
+
+    assert history.observe(ready, 59, crashed_after=crashed_after).problem
+    assert not history.observe(ready, 60 + STABLE_SECONDS, crashed_after=crashed_after).problem
