@@ -85,7 +85,7 @@ class OutsideNeeds:
     ) -> None:
         self._cluster = cluster
         self._attempts = attempts
-        self._lookups = [attempt for attempt in attempts if attempt.protocol == LOOKUP and not attempt.namespace]
+        self._lookups = [attempt for attempt in attempts if _is_service_lookup(attempt)]
         self._read_log = read_log
         self._withheld_claims = withheld_claims
         self._pods = group_pods(cluster.existing())
@@ -137,7 +137,9 @@ class OutsideNeeds:
         if is_declared or not (destinations or inherited or self._lookups):
             return destinations | inherited
 
-        log = self._read_log(pod)
+        return self._shown_by_log(self._read_log(pod), attempts, inherited)
+
+    def _shown_by_log(self, log: str, attempts: Sequence[BlockedAttempt], inherited: set[str]) -> set[str]:
         if _OWN_FAULT.search(log):
             return set()
         if not inherited:
@@ -146,9 +148,11 @@ class OutsideNeeds:
         if named := {attempt.destination for attempt in attempts if _is_named(attempt, log)}:
             return named | inherited
 
-        # Only the log shows who has asked the cluster's DNS, as for an SRV record, and has then given up.
+        # Only the log shows who has asked the cluster's DNS for an SRV record, because no connection follows.
         if named := {lookup.destination for lookup in self._lookups if lookup.host in log}:
             return named | inherited
+
+        destinations = {attempt.destination for attempt in attempts}
         return destinations | inherited if _NETWORK_ERROR.search(log) else set()
 
     def _after_inside_errors(self, log: str) -> str:
@@ -176,6 +180,11 @@ class OutsideNeeds:
 
         down = [ref for ref in self._selected_by(services) if not any(map(is_ready, self._pods[ref]))]
         return {need for workload in down for need in self.of_workload(workload)}
+
+
+def _is_service_lookup(attempt: BlockedAttempt) -> bool:
+    """The name of an SRV record starts with an underscore (RFC 2782)."""
+    return attempt.protocol == LOOKUP and attempt.host.startswith("_")
 
 
 def _is_named(attempt: BlockedAttempt, log: str) -> bool:
