@@ -37,6 +37,7 @@ from drkit.rehearsal.workloads import (
     seconds_to_crash,
 )
 from drkit.sources.objects.gate.cluster_pods import PODS, ClusterPods
+from drkit.sources.volumes.outside_storage import withheld_claims
 from drkit.traffic.model import recorded_traffic
 
 STABLE_SECONDS = 10.0
@@ -100,7 +101,7 @@ class Judge:
     ) -> None:
         self._cluster = cluster
         self._reporter = reporter
-        self._production = production
+        self._topology = production.topology
         self._ready_in_production = count_ready(production.of_kind(PODS))
 
         self._sites = dict.fromkeys(sites, SiteResult("it was not requested"))
@@ -177,7 +178,7 @@ class Judge:
         """Yield all checks, each with the blocked destinations that can explain its problem."""
         objects = ClusterPods(self._cluster.kube)
         k3s_server = self._cluster.nodes[self._cluster.k3s_servers[0]]
-        needs = OutsideNeeds(objects, attempts, partial(read_log_end, k3s_server), self._production.withheld_claims)
+        needs = OutsideNeeds(objects, attempts, partial(read_log_end, k3s_server), withheld_claims(self._topology))
         mount_failures = self._read_mount_failures(objects)
         own_pulls = self._read_own_pulls(objects)
 
@@ -206,7 +207,7 @@ class Judge:
             yield _with_needs(self._own_check(number), found)
 
     def _read_own_pulls(self, objects: ClusterPods) -> dict[Ref, str]:
-        hosts = {name.name for name in recorded_traffic(self._production.topology).names if not name.is_hidden}
+        hosts = {name.name for name in recorded_traffic(self._topology).names if not name.is_hidden}
         return find_own_pulls(objects.existing(), list_items(self._cluster.kube, _PULLS), hosts)
 
     def _read_mount_failures(self, objects: ClusterPods) -> dict[Ref, str]:

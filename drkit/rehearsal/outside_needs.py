@@ -183,7 +183,7 @@ class OutsideNeeds:
 
 
 def _is_service_lookup(attempt: BlockedAttempt) -> bool:
-    """The name of an SRV record starts with an underscore (RFC 2782)."""
+    """Return whether it asks for an SRV record, whose name starts with an underscore (RFC 2782)."""
     return attempt.protocol == LOOKUP and attempt.host.startswith("_")
 
 

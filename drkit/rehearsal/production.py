@@ -10,12 +10,9 @@ from drkit.cluster.kube.api import Object, Resource
 from drkit.cluster.kube.object_diff import TypedObject
 from drkit.cluster.topology import ClusterTopology
 from drkit.common.errors import NoSuchPoint
-from drkit.common.values import Ref
 from drkit.restore.prepare import Preparation
 from drkit.sources.objects.restore.backed_up_objects import read_objects
 from drkit.sources.objects.restore.selection import MANIFESTS_SOURCE
-from drkit.sources.volumes.claims import NetworkVolume
-from drkit.sources.volumes.survivors import is_replaceable
 from drkit.traffic.routes import HostRoute, find_routes
 from drkit.vault.points.applications import Application
 
@@ -38,12 +35,6 @@ class Production:
     @property
     def routes(self) -> list[HostRoute]:
         return find_routes(lambda path: self.objects.get(path, ()))
-
-    @property
-    def withheld_claims(self) -> set[Ref]:
-        """The claims that get no volume in a rehearsal, because it must not mount the live one."""
-        volumes = [NetworkVolume(**entry) for entry in self.topology.get("volumes", ())]
-        return {Ref.parse(volume.claim) for volume in volumes if not is_replaceable(volume)}
 
 
 def read_production(preparation: Preparation) -> Production:

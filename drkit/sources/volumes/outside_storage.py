@@ -9,9 +9,11 @@ from __future__ import annotations
 from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.restorable import stores_on_nodes
 from drkit.cluster.topology import ClusterTopology, hetzner_resources, host_addresses
+from drkit.common.values import Ref
 from drkit.providers.hetzner.project import assignee, resource_addresses
+from drkit.sources.volumes.claims import NetworkVolume
 from drkit.sources.volumes.details import VolumeDetails
-from drkit.sources.volumes.survivors import HETZNER_DRIVER
+from drkit.sources.volumes.survivors import HETZNER_DRIVER, is_replaceable
 from drkit.steps.plan_draft import PlanDraft
 
 _LOCAL_PATH = "rancher.io/local-path"
@@ -29,6 +31,12 @@ def local_replacements(topology: ClusterTopology) -> dict[str, Object]:
 
     local = {"provisioner": _LOCAL_PATH, "volumeBindingMode": "WaitForFirstConsumer"}
     return dict.fromkeys(sorted(names.intersection(classes)), local)
+
+
+def withheld_claims(topology: ClusterTopology) -> set[Ref]:
+    """Return the claims that get no volume in a rehearsal: nothing provisions one, and the live one is left out."""
+    volumes = [NetworkVolume(**entry) for entry in topology.get("volumes", ())]
+    return {Ref.parse(volume.claim) for volume in volumes if not is_replaceable(volume)}
 
 
 def needs_packaged_provisioner(topology: ClusterTopology) -> bool:

@@ -17,10 +17,10 @@ from drkit.isolation.attempts import BlockedAttempt
 from drkit.isolation.guard.lookups import placeholder_of
 from drkit.rehearsal.judge import STABLE_SECONDS, CheckHistory
 from drkit.rehearsal.outside_needs import NEEDS_OUTSIDE, OutsideNeeds, read_log_end
-from drkit.rehearsal.production import Production
 from drkit.rehearsal.record import Aspect, Check
 from drkit.rehearsal.workloads import check_workloads, count_ready, find_own_pulls, seconds_to_crash
 from drkit.sources.objects.gate.cluster_pods import ClusterPods
+from drkit.sources.volumes.outside_storage import withheld_claims
 from tests.support.kube.gate_objects import ListedObjects, arguments, mounts, pod_of, workload
 from tests.support.partial_topology import as_topology
 
@@ -184,10 +184,9 @@ def test_stack_trace_does_not_displace_its_message(tmp_path: Path) -> None:
 @pytest.mark.parametrize(("dynamic", "expected"), [(False, {"the live volume of shop/files"}), (True, set())])
 def test_only_a_static_volume_excuses_a_pod_without_a_node(expected: set[str], *, dynamic: bool) -> None:
     topology = as_topology({"volumes": [{"name": "nas", "claim": "shop/files", "dynamic": dynamic}]})
-    production = Production(topology=topology, applications=(), objects={})
     waiting = pod_of(workload("shop/web", **mounts("files")))
 
-    needs = OutsideNeeds(cluster(waiting), [], lambda _: "", production.withheld_claims)
+    needs = OutsideNeeds(cluster(waiting), [], lambda _: "", withheld_claims(topology))
 
     assert needs.of_workload(Ref("shop", "Deployment/web")) == expected
 
