@@ -84,7 +84,7 @@ def add_own_checks(machine: AdminMachine) -> None:
 
 
 def leak_without_isolation(machine: AdminMachine, calls: OutsideCalls) -> None:
-    """The watch of the other rehearsals must fail for the kept one, once its rules are gone."""
+    """Show that the watch of the other rehearsals fails for the kept one, once its rules are gone."""
 
     def turn_isolation_off() -> None:
         calls.remove_rules()
