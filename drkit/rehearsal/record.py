@@ -158,16 +158,22 @@ class RehearsalRecord(Value):
     @computed_field  # type: ignore[prop-decorator]
     @property
     def outcome(self) -> Outcome:
-        """A rehearsal passes if nothing has failed, unless it could judge none of the user's applications."""
+        """A rehearsal passes if nothing has failed, unless it could judge none of the main applications."""
         if self.ended is None:
             return Outcome.UNFINISHED
         if self.error or self.named(Outcome.FAILED):
             return Outcome.FAILED
 
-        has_evidence = bool(set(self.named(Outcome.PASSED)) & set(self.shape.applications) - {SYSTEM})
-        if self.named(Outcome.NOT_JUDGED) and not has_evidence:
-            return Outcome.NOT_JUDGED
-        return Outcome.PASSED
+        main_outcomes = {application.outcome for application in self._main_applications()}
+        return Outcome.NOT_JUDGED if main_outcomes == {Outcome.NOT_JUDGED} else Outcome.PASSED
+
+    def _main_applications(self) -> list[JudgedApplication]:
+        """Return what the cluster is for. That its monitoring has come back says little if its only shop has not."""
+        own = [application for application in self.applications if application.name != SYSTEM]
+        public = [application for application in own if Aspect.NAMES in {check.aspect for check in application.checks}]
+        with_data = [application for application in own if application.name in self.shape.applications]
+
+        return public or with_data or own
 
     @computed_field  # type: ignore[prop-decorator]
     @property

@@ -37,7 +37,7 @@ from drkit.steps.policies import Operation
 from drkit.steps.request import LATEST, RestoreRequest
 from drkit.vault.site import Site
 
-_UNATTRIBUTED = "(nodes)"
+_UNATTRIBUTED = "(unattributed)"
 
 
 @dataclass(frozen=True, kw_only=True)

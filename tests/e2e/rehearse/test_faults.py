@@ -36,7 +36,7 @@ def test_rehearsals_find_what_no_plan_can_see(
         machine = run_init(world)
 
         drill_without_touching_production(machine, calls)
-        find_planted_faults(world, machine)
+        find_planted_faults(world, machine, calls)
         leak_without_isolation(machine, calls)
 
 
@@ -53,13 +53,15 @@ def drill_without_touching_production(machine: AdminMachine, calls: OutsideCalls
     assert "control-plane-down" not in status
 
 
-def find_planted_faults(world: World, machine: AdminMachine) -> None:
+def find_planted_faults(world: World, machine: AdminMachine, calls: OutsideCalls) -> None:
     plant_faults(world)
     machine.type("drkit backup\ndrkit restore --to new-cluster --plan")
     assert "k3s: SAFE" in machine.type("drkit status")
 
     add_own_checks(machine)
-    screen = machine.type("drkit rehearse --keep --timeout 40s", expect=13)
+    with calls.production_untouched():
+        screen = machine.type("drkit rehearse --keep --timeout 40s", expect=13)
+
     status = machine.type("drkit status --verbose", expect=24)
     applications = {entry["name"]: entry for entry in last_record(machine)["applications"]}
 

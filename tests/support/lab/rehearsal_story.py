@@ -61,10 +61,10 @@ def plant_faults(world: World) -> None:
     image = world.kubectl("-n", "docfast", "get", "deployment/docfast", "-o", "jsonpath={..image}").split()[0]
     uri = world.kubectl("-n", "docfast", "get", "secret/database", "-o", "jsonpath={.data.uri}")
 
-    worker = world.engine.containers.get(world.topology.nodes[-1].name)
     prepare = f"mkdir /srv/made-by-hand && k3s ctr images tag $(k3s ctr images ls -q | grep -F {image}) {_GONE_IMAGE}"
-    result = worker.exec_run(["sh", "-c", prepare])
-    assert result.exit_code == 0, result.output
+    for node in world.topology.nodes:
+        result = world.engine.containers.get(node.name).exec_run(["sh", "-c", prepare])
+        assert result.exit_code == 0, result.output
 
     objects = Template(_PLANTED.read_text()).substitute(
         image=image, gone_image=_GONE_IMAGE, uri=uri, outside=world.inbox.address
