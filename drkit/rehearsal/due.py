@@ -55,10 +55,13 @@ def decide_rehearsal(
         attempts: those that the job has started. Only they count against the budget of a calendar month in UTC.
 
     Raises:
-        PreflightFailed: a rehearsal is due, but the attempts are used up. Or the budget is, and no proof is left.
+        PreflightFailed: another attempt would not help. Or the budget is used up, and no proof is left.
     """
     latest = results[0] if results else None
     reason = _find_reason(latest, forecast.shape, now)
+    if not reason and latest and latest.outcome is Outcome.NOT_JUDGED:
+        message = "not rehearsing again: the last rehearsal could judge no application, and nothing has changed"
+        raise PreflightFailed(message, "extend rehearsal.allow, then run: drkit rehearse")
     if not reason:
         return DueDecision(reason="no rehearsal is due")
 
@@ -74,7 +77,7 @@ def decide_rehearsal(
     price = forecast.price
     remaining = max(0.0, budget - _spent_this_month(attempts, now))
     hours = math.floor(round(remaining / price.amount, 6)) if price.amount else math.inf
-    if hours >= _expected_hours(last_passed):
+    if hours >= _expected_hours(results):
         return DueDecision(reason=reason, hours=hours)
 
     message = f"a rehearsal is due ({reason}), but only {price.format(remaining)} of this month's budget is left"
@@ -86,8 +89,8 @@ def decide_rehearsal(
 def _find_reason(latest: RehearsalRecord | None, shape: ClusterShape, now: datetime) -> str:
     if latest is None:
         return "there has been none"
-    if latest.outcome is not Outcome.PASSED:
-        return "the last one did not pass"
+    if latest.outcome is Outcome.FAILED:
+        return "the last one has failed"
     if latest.is_real:
         return "the cluster was rebuilt"
 
@@ -113,8 +116,11 @@ def _spent_this_month(attempts: Sequence[ScheduledAttempt], now: datetime) -> fl
     return spent
 
 
-def _expected_hours(last_passed: RehearsalRecord | None) -> int:
-    """Return the hours that a rehearsal is billed for. A real rebuild is no guide: it includes the user's pauses."""
-    if last_passed is None or last_passed.is_real:
-        return 1
-    return max(1, math.ceil(timedelta(seconds=last_passed.rto_seconds or 0) / _HOUR))
+def _expected_hours(results: Sequence[RehearsalRecord]) -> int:
+    """Return the hours that the last comparable rehearsal was billed for, or 1 if there is none."""
+    for record in results:
+        is_comparable = not (record.is_real or record.drills or record.error)
+        if is_comparable and record.ended:
+            return max(1, math.ceil((record.ended - record.started) / _HOUR))
+
+    return 1

@@ -13,9 +13,9 @@ from drkit.common.errors import PreflightFailed
 from drkit.providers.base import HourlyPrice
 from drkit.rehearsal.due import ScheduledAttempt, decide_rehearsal
 from drkit.rehearsal.forecast import Forecast
-from drkit.rehearsal.record import ClusterShape, RehearsalRecord
+from drkit.rehearsal.record import ClusterShape, RehearsalRecord, group_checks
 from tests.support.builders import NOON
-from tests.support.rehearsal_records import BROKEN_WIKI, SHAPE, rehearsed
+from tests.support.rehearsal_records import BROKEN_WIKI, ISOLATED_WIKI, SHAPE, rehearsed
 
 DAY = timedelta(days=1)
 PRICE = HourlyPrice(amount=0.1, currency="EUR")
@@ -73,3 +73,13 @@ def test_small_budget_fails_the_job_only_without_a_proof() -> None:
 
     with pytest.raises(PreflightFailed, match=r"only 0\.05 EUR"):
         decide_rehearsal([rehearsed(NOON)], [], FORECAST, 0.05, NOON + 36 * DAY)
+
+
+def test_rehearsal_that_could_judge_nothing_is_not_paid_for_again() -> None:
+    nothing_judged = group_checks([ISOLATED_WIKI])
+    assert days_with_a_rehearsal(lambda now: rehearsed(now, applications=nothing_judged)) == [0, 30, 60]
+
+
+def test_rehearsal_starts_only_if_the_budget_lets_it_finish() -> None:
+    slow = [rehearsed(NOON, ended=NOON + timedelta(minutes=61))]
+    assert [decide_rehearsal(slow, [], FORECAST, budget, NOON + 31 * DAY).hours for budget in (0.1, 0.2)] == [0, 2]
