@@ -26,7 +26,7 @@ OTHER_MEANINGS = {
     ("traffic/external_dns.py", "command"): "a field of Kubernetes",
     ("cluster/k3s.py", "manifests"): "a directory of k3s",
     ("common/sqlite_sandbox.py", "database"): "a temporary file",
-    ("config/job_sections.py", "manifests"): "a mode of restore",
+    ("rehearsal/forecast.py", "volumes"): "Hetzner's block storage",
 }
 
 

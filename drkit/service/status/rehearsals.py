@@ -87,12 +87,12 @@ def _check_applications(record: RehearsalRecord) -> Iterator[Finding]:
 
 
 def _not_judged(subject: str, application: JudgedApplication) -> Finding:
-    start = f"{application.name} was not judged in the last rehearsal"
-    if not application.needs:
-        return note(subject, f"{start}: {application.reason}", "drkit rehearsals report --output report.html")
+    reason = application.reason
+    if application.needs:
+        reason = f"it needs {join_truncated(application.needs, _MAX_DESTINATIONS)}"
 
-    needs = join_truncated(application.needs, _MAX_DESTINATIONS)
-    return note(subject, f"{start}: it needs {needs}", f"{_REHEARSE}  # first: add what is harmless to rehearsal.allow")
+    # The hint does not suggest rehearsal.allow: only the user knows whether a destination is harmless.
+    return note(subject, f"{application.name} was not judged in the last rehearsal: {reason}", "drkit runbook rehearse")
 
 
 def measured_rebuilds(rehearsals: RehearsalFacts) -> Iterator[RestoreFacts]:
