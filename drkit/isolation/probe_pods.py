@@ -67,6 +67,15 @@ def probing(api: KubeApi) -> Iterator[None]:
             api.delete(_OPEN_POLICY)
 
 
+def find_pause_image(api: KubeApi, name: str, node: Node) -> str:
+    """Return the pause image of the node with this name in Kubernetes."""
+    view = NodeView.of(api.get(f"/api/v1/nodes/{name}"))
+    is_server = view.is_server or view.is_etcd_member
+
+    settings = read_k3s_settings(node, k3s.SERVER_UNIT if is_server else k3s.AGENT_UNIT)
+    return read_pause_image(node, settings.data_directory) or _DEFAULT_IMAGE
+
+
 class NodeProber:
     """The test pods of the node with this name in Kubernetes. Use it within ``probing``."""
 
@@ -74,11 +83,7 @@ class NodeProber:
         self.name = name
         self.node = node
         self._api = api
-
-        view = NodeView.of(api.get(f"/api/v1/nodes/{name}"))
-        is_server = view.is_server or view.is_etcd_member
-        settings = read_k3s_settings(node, k3s.SERVER_UNIT if is_server else k3s.AGENT_UNIT)
-        self._image = read_pause_image(node, settings.data_directory) or _DEFAULT_IMAGE
+        self._image = find_pause_image(api, name, node)
 
     def create(self, namespace: str = SYSTEM_NAMESPACE, *, host_network: bool = False) -> Object:
         """Create a pod, or raise ``RestoreFailed``."""

@@ -19,14 +19,7 @@ def read_pause_image(node: Node, data_directory: str) -> str:
 
 
 def build_pause_pod(name_prefix: str, labels: Mapping[str, str], node: str, image: str) -> Object:
-    """Return a pod for one node, which the restricted Pod Security Standard and a restore's gate admit."""
-    security = {
-        "runAsNonRoot": True,
-        "runAsUser": 65535,
-        "allowPrivilegeEscalation": False,
-        "capabilities": {"drop": ["ALL"]},
-        "seccompProfile": {"type": "RuntimeDefault"},
-    }
+    """Return a pod for one node, which a restore's gate admits."""
     return {
         "apiVersion": "v1",
         "kind": "Pod",
@@ -36,8 +29,18 @@ def build_pause_pod(name_prefix: str, labels: Mapping[str, str], node: str, imag
             "tolerations": [{"operator": "Exists"}],
             "automountServiceAccountToken": False,
             "terminationGracePeriodSeconds": 0,
-            "containers": [
-                {"name": "pause", "image": image, "imagePullPolicy": "IfNotPresent", "securityContext": security}
-            ],
+            "containers": [build_pause_container("pause", image)],
         },
     }
+
+
+def build_pause_container(name: str, image: str) -> Object:
+    """Return a container that the restricted Pod Security Standard admits."""
+    security = {
+        "runAsNonRoot": True,
+        "runAsUser": 65535,
+        "allowPrivilegeEscalation": False,
+        "capabilities": {"drop": ["ALL"]},
+        "seccompProfile": {"type": "RuntimeDefault"},
+    }
+    return {"name": name, "image": image, "imagePullPolicy": "IfNotPresent", "securityContext": security}

@@ -61,6 +61,7 @@ class NodeAgent:
         writable: whether the task changes the volume.
         is_new_node: whether a restore has just built the node. Then drkit fills the volume even if the node cannot
             keep root from following symlinks.
+        is_isolated: whether the node is a rehearsal's, on which no pod reaches the vault.
     """
 
     config: Config
@@ -70,6 +71,7 @@ class NodeAgent:
     warn: Callable[[str], None]
     writable: bool = False
     is_new_node: bool = False
+    is_isolated: bool = False
 
     @property
     def _cache(self) -> str:
@@ -133,7 +135,8 @@ class NodeAgent:
     @contextmanager
     def _open_location(self) -> Iterator[AgentLocation]:
         with ExitStack() as stack:
-            in_job = self._start_job(stack) if uses_jobs(self.api, self.config) else None
+            wants_job = not self.is_isolated and uses_jobs(self.api, self.config)
+            in_job = self._start_job(stack) if wants_job else None
             yield in_job or self._over_ssh()
 
     def _start_job(self, stack: ExitStack) -> AgentLocation | None:

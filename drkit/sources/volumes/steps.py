@@ -133,6 +133,7 @@ class _ClaimStep(Step):
                 warn=call.warn,
                 writable=True,
                 is_new_node=bool(context.shared(TargetMachines).planned),
+                is_isolated=context.policies.isolates_workloads,
             )
             return agent.run(lambda _: task, result)
 

@@ -22,6 +22,7 @@ from drkit.sources.objects.details import ExportDetails
 from drkit.sources.objects.gitops.recreated import pause_recreated
 from drkit.sources.objects.refill.adapt import select_for_refill
 from drkit.sources.objects.restore.apply import Transform
+from drkit.sources.objects.restore.delay_start import IsolatedCopy
 from drkit.sources.objects.restore.isolation import RehearsalFilter, find_backup_secrets
 from drkit.sources.objects.restore.namespace_copy import CopyFilter
 from drkit.sources.objects.restore.rename_namespaces import find_mentions, rename_in_objects
@@ -243,6 +244,9 @@ def _target_filter(context: RestoreContext) -> Transform:
 
     def admit(obj: Object) -> Object | None:
         adapted = pause_recreated(move_to_new_nodes(obj), context)
+        for isolated in context.results_of(IsolatedCopy):
+            adapted = isolated.delay_start(adapted)
+
         return stale_objects.without_volumes(adapted, context.plan.pending.replaced_volumes)
 
     return admit

@@ -12,10 +12,12 @@ from drkit.cluster.views.base import api_resource
 from drkit.cluster.views.nodes import NodeView
 from drkit.common.errors import RestoreFailed, SourceFailed, TargetNotEmpty
 from drkit.isolation.namespace_policy import POLICY_NAME, build_policy
+from drkit.isolation.probe_pods import find_pause_image
 from drkit.isolation.proof import prove_copy
 from drkit.sources.objects.gate.account_permissions import OPERATES_POSTGRES, accounts_with, service_account
 from drkit.sources.objects.gate.cluster_pods import PODS, ClusterPods
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects
+from drkit.sources.objects.restore.delay_start import DELAY_SECONDS, IsolatedCopy
 from drkit.sources.objects.restore.namespace_copy import creates_pods
 from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
 from drkit.target.admin_api import admin_api
@@ -26,8 +28,8 @@ _POLICIES: Final = api_resource("networking.k8s.io/v1", "networkpolicies", "Netw
 _API_ENDPOINTS: Final = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices"
 _OPEN_HINT: Final = "if the copy may reach all that the original reaches, repeat the restore with --open-network"
 _LIMITS: Final = (
-    "a network policy is weaker than the isolation of drkit rehearse: the copy still resolves outside names, and the"
-    " policy controller of k3s lets a new pod's packets pass until it has noticed that pod"
+    f"each pod of the copy gets two sidecars, which give its network policy {DELAY_SECONDS} s to take effect;"
+    " the pods still reach the API server, and look names up through the cluster's DNS"
 )
 
 
@@ -44,7 +46,7 @@ class IsolateCopy(Step):
     def preview_warnings(self, context: RestoreContext) -> list[str]:
         return [_LIMITS] if _copies_with_pods(context) else []
 
-    def run(self, call: StepCall) -> None:
+    def run(self, call: StepCall) -> IsolatedCopy:
         api = admin_api(call)
         copies = _copies_with_pods(call.context)
         wait_for_deletions(call)
@@ -59,7 +61,7 @@ class IsolateCopy(Step):
             api.apply(_POLICIES.object_path(namespace, POLICY_NAME), policy, dry_run=False)
 
         try:
-            _prove(call, copies)
+            isolated = _prove(call, copies)
         except (RestoreFailed, SourceFailed) as error:
             raise RestoreFailed(
                 f"the isolation is not proved, so nothing was copied: {error.message}",
@@ -69,6 +71,8 @@ class IsolateCopy(Step):
         call.warn(_LIMITS)
         for namespace in copies:
             call.note(f"{namespace} is isolated; to open it: kubectl delete networkpolicy -n {namespace} {POLICY_NAME}")
+
+        return isolated
 
 
 class OpenCopy(Step):
@@ -114,10 +118,14 @@ def _ensure_namespace(api: KubeApi, name: str) -> None:
         api.apply(path, {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}}, dry_run=False)
 
 
-def _prove(call: StepCall, copies: Collection[str]) -> None:
+def _prove(call: StepCall, copies: Collection[str]) -> IsolatedCopy:
     api = admin_api(call)
-    ready = [node.name for node in NodeView.read_all(api) if node.ready]
+    ready = [node for node in NodeView.read_all(api) if node.ready]
 
     with ExitStack() as connections:
-        nodes = {name: node for name in ready if (node := connect_target_node(name, call, connections))}
+        nodes = {view.name: node for view in ready if (node := connect_target_node(view.name, call, connections))}
         prove_copy(api, nodes, copies)
+
+        # An agent must not choose the image of other nodes' pods.
+        trusted = max((node for node in ready if node.name in nodes), key=lambda node: node.is_server).name
+        return IsolatedCopy(namespaces=tuple(copies), pause_image=find_pause_image(api, trusted, nodes[trusted]))

@@ -6,7 +6,7 @@ import pytest
 
 from drkit.cluster.kube.api import Object
 from drkit.common.values import Ref
-from drkit.sources.objects.gate.model import AwaitedData, Gate, GateStage
+from drkit.sources.objects.gate.model import AwaitedData, Gate, GateStage, MissingProof
 from drkit.steps.plan_contents import DataLocation
 from tests.support.kube.gate_objects import (
     ListedObjects,
@@ -39,6 +39,21 @@ def held_by(stage: GateStage, awaits: list[AwaitedData], *objects: Object, **sta
 
 def service(namespace: str, name: str, app: str) -> Object:
     return {"kind": "Service", "metadata": {"namespace": namespace, "name": name}, "spec": {"selector": {"app": app}}}
+
+
+def test_no_operator_passes_before_the_isolation_is_proved() -> None:
+    objects = [
+        workload("kube-system/network", "DaemonSet", hostNetwork=True, tolerations=[{"operator": "Exists"}]),
+        workload("edge/proxy", hostNetwork=True),
+        workload("kube-system/disks", serviceAccountName="disks"),
+        *cluster_role("kube-system/disks", "", "persistentvolumes", "create"),
+    ]
+
+    assert {proof: held_by(GateStage.REBUILDING, [], *objects, missing_proof=proof) for proof in MissingProof} == {
+        MissingProof.ALL: {"network", "disks", "proxy"},
+        MissingProof.POD_NETWORK: {"disks", "proxy"},
+        MissingProof.NONE: {"proxy"},
+    }
 
 
 def test_rebuild_lets_through_only_what_it_needs_whatever_the_names_are() -> None:

@@ -10,6 +10,7 @@ import pytest
 
 from drkit.cluster.kube import fields, restorable
 from drkit.cluster.kube.api import Object, Resource
+from drkit.sources.objects.restore.delay_start import IsolatedCopy
 from drkit.sources.objects.restore.namespace_copy import CopyDecision, CopyFilter, decide_copy
 from tests.support.kube.api_server import resource
 
@@ -154,3 +155,24 @@ def test_pod_of_an_operator_that_is_left_out_does_not_become_a_bare_pod() -> Non
     [(kind, copied)] = copy_filter([(kind_of(pod), pod)])
     assert restorable.skip_reason(copied, kind) == restorable.SkipRule.OWNER_GENERATED
     assert copy_filter.warnings() == []
+
+
+def test_policy_of_the_original_is_copied_only_into_an_open_copy() -> None:
+    policy = make("networking.k8s.io/v1", "NetworkPolicy", {"podSelector": {}, "egress": [{}]})
+
+    assert decide(policy).obj is None
+    assert decide_copy(kind_of(policy), policy, NAMES, is_open=True).obj == policy
+
+
+def test_even_init_containers_wait_for_the_policy_and_only_in_the_copy() -> None:
+    original = workload({"name": "web"}, initContainers=[{"name": "migrate"}], terminationGracePeriodSeconds=1)
+    isolated = IsolatedCopy(namespaces=("shop",), pause_image="pause:1")
+
+    delayed = isolated.delay_start(original)
+
+    pod = delayed["spec"]["template"]["spec"]
+    _, waiting, last = pod["initContainers"]
+    assert waiting["lifecycle"]["postStart"]["sleep"]["seconds"] == pod["terminationGracePeriodSeconds"] > 1
+    assert last == {"name": "migrate"}
+    assert isolated.delay_start(delayed) == delayed
+    assert isolated.replace(namespaces=("other",)).delay_start(original) == original

@@ -1,0 +1,84 @@
+"""The order of a rehearsal's steps, and how it does without the provider's controllers."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from drkit.cluster import k3s
+from drkit.sources.k3s.file_archive import NodeFile
+from drkit.sources.k3s.host.steps import CreateDisk
+from drkit.sources.k3s.restore.config_editor import K3sConfigEditor
+from drkit.sources.k3s.restore.node_replacement import OldNode, RebuildSettings
+from drkit.sources.k3s.restore.rewrite_config import rewrite_node_config
+from drkit.sources.volumes.outside_storage import local_replacements, needs_packaged_provisioner
+from drkit.steps.base import RestorePlan, sort_steps
+from drkit.target.machines import NewNode
+from tests.support.builders import NOON
+from tests.support.partial_topology import as_topology
+from tests.support.restore.planning import make_backup, reference_plan, reference_sources, resolve_restore
+
+DRIVERS = {"cloud": "csi.hetzner.cloud", "unknown": "disks.example.com", "longhorn": "driver.longhorn.io"}
+STORAGE = {
+    "storage_classes": {name: {"provisioner": driver} for name, driver in DRIVERS.items()},
+    "volumes": [
+        {"name": name, "claim": f"shop/{name}", "driver": driver, "handle": str(number), "storage_class": name}
+        for number, (name, driver) in enumerate(DRIVERS.items(), start=1)
+    ],
+    "hetzner": {"servers": [{"id": 7, "name": "k3s-w1"}], "volumes": [{"id": 1, "server": 7, "size": 200}]},
+}
+
+
+def steps_after(plan: RestorePlan, first: str) -> set[str]:
+    later = {first}
+    for step in sort_steps(plan.steps):
+        if later.intersection(step.needs):
+            later.add(step.id)
+
+    return later
+
+
+@pytest.mark.parametrize("mode", ["etcd", "manifests"])
+def test_rules_precede_k3s_and_the_proof_precedes_all_data(mode: str) -> None:
+    plan = reference_plan(mode, expires=NOON)
+
+    running_k3s = {step.id for step in plan.steps if step.action in {"datastore", "first-start", "start", "join"}}
+    assert running_k3s <= steps_after(plan, "isolate")
+    assert {"postgres postgres/main-db", "open-gate"} <= steps_after(plan, "prove-isolation network-plugin")
+
+
+def test_copy_gets_no_object_before_its_proof_unless_it_is_opened() -> None:
+    def first_need(*, open_network: bool) -> tuple[str, ...]:
+        names = (("a", "b"),)
+        plan = reference_plan("", only=("manifests",), objects=("a",), namespaces=names, open_network=open_network)
+        return next(step.needs for step in plan.steps if step.id == "objects apply")
+
+    assert first_need(open_network=False) == ("isolate-copy",)
+    assert first_need(open_network=True) == ("open-copy",)
+
+
+def test_storage_outside_the_nodes_becomes_local_path_with_enough_room() -> None:
+    backup = make_backup(reference_sources())
+    plan = resolve_restore(replace(backup, topology={**backup.topology, **STORAGE}), expires=NOON)
+
+    assert set(local_replacements(as_topology(STORAGE))) == {"cloud", "unknown"}
+    assert needs_packaged_provisioner(as_topology(STORAGE))
+    assert [(disk.machine.name, disk.gibibytes) for disk in plan.steps_of(CreateDisk)] == [("k3s-w1", 200)]
+    assert any("cloud, unknown is not tested" in warning for warning in plan.warnings)
+
+
+def test_nodes_need_neither_the_cloud_controller_nor_the_storage_driver() -> None:
+    config = b"""
+disable-cloud-controller: true
+disable: [traefik, local-storage]
+kubelet-arg: [cloud-provider=external, resolv-conf=/etc/k8s-resolv.conf, max-pods=200]
+"""
+    old = OldNode("s1", files={k3s.CONFIG: NodeFile(config)})
+    machine = NewNode("s1", "server", ("10.0.0.2",))
+    rebuild = RebuildSettings(((old, machine),), etcd=True, token="token", isolated=True, needs_local_path=True)
+
+    settings = K3sConfigEditor(rewrite_node_config(old, machine, rebuild).files, k3s.SERVER_UNIT)
+
+    assert not settings.is_enabled("disable-cloud-controller")
+    assert (settings.value("disable"), settings.value("kubelet-arg")) == (["traefik"], ["max-pods=200"])
