@@ -82,6 +82,7 @@ nav:
       - Stored formats: design/formats.md
       - WAL archiving: design/wal.md
       - Phases of a restore: design/restore.md
+      - Isolation of a rehearsal: design/isolation.md
   - Project:
       - Tests and speed: testing.md
       - Drill results: drill-results.md

@@ -8,9 +8,13 @@ from functools import cache
 from ipaddress import ip_address, ip_network
 from urllib.parse import urlsplit
 
+from drkit.cluster.topology import ClusterTopology, hetzner_resources
 from drkit.common.errors import PreflightFailed
 from drkit.common.values import Value
 from drkit.config.rehearsal_section import parse_destination
+from drkit.providers.hetzner.project import resource_addresses
+from drkit.target.machines import ip_family
+from drkit.traffic.model import recorded_traffic
 
 _HTTPS_PORT = 443
 
@@ -25,9 +29,11 @@ class AllowedDestination(Value):
     port: int | None = None
     """For TCP and UDP. None allows all ports and protocols."""
 
+    def has_address(self, address: str) -> bool:
+        return any(ip_address(address) in ip_network(network) for network in self.networks)
+
     def covers(self, address: str, port: int) -> bool:
-        has_address = any(ip_address(address) in ip_network(network) for network in self.networks)
-        return has_address and self.port in {None, port}
+        return self.has_address(address) and self.port in {None, port}
 
 
 def resolve_allowed(entries: Sequence[str], provider_api: str) -> list[AllowedDestination]:
@@ -54,6 +60,28 @@ def resolve_allowed(entries: Sequence[str], provider_api: str) -> list[AllowedDe
                 )
 
     return list(allowed.values())
+
+
+def refuse_live_cluster(allowed: Iterable[AllowedDestination], topology: ClusterTopology) -> None:
+    """Raise ``PreflightFailed`` if an entry leads to the cluster that was backed up.
+
+    The rules see only addresses, so one of its names would open all of its sites.
+    """
+    names = recorded_traffic(topology).names
+    resources = [*hetzner_resources(topology, "servers"), *hetzner_resources(topology, "load_balancers")]
+
+    addresses = {entry["address"] for node in topology.get("nodes", ()) for entry in node.get("addresses", ())}
+    addresses |= {entrance.address for name in names for entrance in name.direct_entrances}
+    addresses |= {address for resource in resources for address in resource_addresses(resource)}
+
+    for destination in allowed:
+        is_own_name = any(destination.name == name.name for name in names)
+        if is_own_name or any(map(destination.has_address, filter(ip_family, addresses))):
+            raise PreflightFailed(
+                f"rehearsal.allow: {destination.name or destination.networks[0]} leads to the live cluster,"
+                " to which the rehearsal's workloads would then write",
+                "remove that entry; to have the application judged, let it call the Service instead of its public name",
+            )
 
 
 def addresses_by_name(allowed: Iterable[AllowedDestination]) -> dict[str, list[str]]:

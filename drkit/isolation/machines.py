@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import re
 import secrets
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from ipaddress import ip_address
@@ -78,6 +78,12 @@ sync
 systemctl daemon-reload
 systemctl enable --quiet {UNIT}
 systemctl restart {UNIT}
+"""
+# The lines to remove come from stdin. grep exits with 1 if none remains.
+_FORGET_SCRIPT = f"""
+cd {DIRECTORY} || exit
+grep -v -x -F -f - {RECORD_FILE} >remaining || [ $? = 1 ] || exit
+mv remaining {RECORD_FILE}
 """
 _REMOVE_SCRIPT = f"""
 [ -e {DIRECTORY}/guard ] || exit 0
@@ -193,9 +199,10 @@ def read_record(node: Node) -> list[RecordEntry]:
     return entries
 
 
-def clear_record(node: Node) -> None:
-    """Forget what the machine has blocked so far."""
-    _run(node, "cannot delete the record of the isolation", f"rm -f {DIRECTORY}/{RECORD_FILE}")
+def forget_entries(node: Node, entries: Iterable[RecordEntry]) -> None:
+    """Remove these entries from the machine's record, where it has them."""
+    lines = "".join(f"{json.dumps(entry)}\n" for entry in entries)
+    _run(node, "cannot change the record of the isolation", _FORGET_SCRIPT, stdin=lines.encode())
 
 
 def _run(node: Node, problem: str, script: str, *arguments: str, stdin: bytes = b"") -> str:

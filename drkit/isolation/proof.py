@@ -9,7 +9,7 @@ The functions here raise ``RestoreFailed`` unless the proof succeeds.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 
 from drkit.cluster.kube.api import KubeApi
@@ -20,7 +20,7 @@ from drkit.common.text_format import join_host_port
 from drkit.common.waiting import NotReady
 from drkit.isolation.allowed import AllowedDestination
 from drkit.isolation.guard.settings import DNS_PORT, LOOKUP, RecordEntry
-from drkit.isolation.machines import clear_record, read_record
+from drkit.isolation.machines import forget_entries, read_record
 from drkit.isolation.probe import LOOKED_UP_NAME, Call, Outcome
 from drkit.isolation.probe_pods import NodeProber, ProbePod, probing
 
@@ -62,10 +62,16 @@ def prove_rehearsal(
         lookup = Call("udp", resolvers[prober.name], DNS_PORT)
         for pod in map(prober.await_start, created):
             prober.wait_for("the proof", partial(_try_to_leave, prober, pod, calls, lookup), PROOF_SECONDS)
-
-        clear_record(prober.node)
+            forget_entries(prober.node, _entries_of(pod, calls))
 
     _on_each_node(api, nodes, prove)
+
+
+def _entries_of(pod: ProbePod, calls: Sequence[Call]) -> Iterator[RecordEntry]:
+    """Yield what a test pod may have added to the record. A busy guard does not find the sender of every packet."""
+    for sender in (pod.uid, *pod.addresses, ""):
+        yield RecordEntry(sender, LOOKUP, LOOKED_UP_NAME, 0)
+        yield from (RecordEntry(sender, call.protocol, call.address, call.port) for call in calls)
 
 
 def _try_to_leave(prober: NodeProber, pod: ProbePod, calls: Sequence[Call], lookup: Call) -> None:

@@ -1,7 +1,7 @@
 """The nftables rules of one machine of a rehearsal; see nft(8). Nothing here touches a machine.
 
 An *uplink* is an interface that was up before k3s first ran. Everything that leaves the machine passes one, whatever
-the network plugin has added. So the rules need to know neither the plugin nor the ranges of pods and Services.
+the network plugin has added. So the rules need not know the plugin.
 
 The table of the family ``inet`` decides, and gives the *pass* to each packet that it lets out. A macvlan interface, a
 packet socket and a plugin with eBPF all bypass that table. So the table of the family ``netdev`` looks at what has no
@@ -52,9 +52,15 @@ def render_rules(
     members: Sequence[MachineNetwork],
     allowed: Sequence[AllowedDestination],
     guard: GuardSettings,
+    routed: Sequence[str] = (),
 ) -> str:
-    """Return the tables for a machine. ``members`` are all machines of the rehearsal, including this one."""
-    rules = _Rules(machine, members, allowed, guard)
+    """Return the tables for a machine.
+
+    Args:
+        members: all machines of the rehearsal, including this one.
+        routed: the ranges that the rehearsal's own private network routes to these machines.
+    """
+    rules = _Rules(machine, members, allowed, guard, routed)
 
     lines = _block(f"table inet {TABLE}", rules.routed_chains())
     if machine.kernel >= EGRESS_HOOK_SINCE:
@@ -70,13 +76,14 @@ class _Rules:
         members: Sequence[MachineNetwork],
         allowed: Sequence[AllowedDestination],
         guard: GuardSettings,
+        routed: Sequence[str],
     ) -> None:
         self._machine = machine
         self._guard = guard
         self._to_allowed = [match for destination in allowed for match in _destination_matches(destination)]
 
         self._uplinks = _set(f'"{name}"' for name in machine.uplinks)
-        self._addresses = {address for member in members for address in member.addresses}
+        self._addresses = {address for member in members for address in member.addresses} | set(routed)
         self._hardware_addresses = {address for member in members for address in member.hardware_addresses.values()}
 
         # The pass is a packet's priority, because network plugins use all bits of its mark.

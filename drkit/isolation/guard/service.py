@@ -73,6 +73,7 @@ class _Guard:
         self._settings = settings
         self._record = record
         self._recorded: dict[str, set[RecordEntry]] = {}
+        self._record_bytes = 0
         self._lock = threading.Lock()
 
         self._resolver = socket.socket(family_of(settings.address), socket.SOCK_DGRAM)
@@ -130,14 +131,14 @@ class _Guard:
                 return
 
     def _write(self, entry: RecordEntry) -> None:
-        with self._lock:
-            if not self._record.exists():  # drkit deletes it after the proof
+        with self._lock, self._record.open("a") as file:
+            # drkit removes the entries of its test pods, whose addresses other pods may get.
+            if file.tell() < self._record_bytes:
                 self._recorded.clear()
 
             recorded = self._recorded.setdefault(entry.sender, set())
-            if entry in recorded or len(recorded) >= _MAX_ENTRIES_OF_SENDER:
-                return
-
-            with self._record.open("a") as file:
+            if entry not in recorded and len(recorded) < _MAX_ENTRIES_OF_SENDER:
                 file.write(f"{json.dumps(entry)}\n")
-            recorded.add(entry)
+                recorded.add(entry)
+
+            self._record_bytes = file.tell()

@@ -7,7 +7,7 @@ that exists under its name, instead of creating it.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from datetime import datetime
 from typing import TYPE_CHECKING
@@ -53,7 +53,7 @@ from drkit.providers.hetzner.cloud_api import (
     require_resource,
 )
 from drkit.providers.hetzner.server_types import ServerCatalog, ServerChoice, server_choices
-from drkit.providers.hetzner.shared_resources import current_network, ensure_shared_resources, group_name
+from drkit.providers.hetzner.shared_resources import add_routes, current_network, ensure_shared_resources, group_name
 
 if TYPE_CHECKING:
     from hcloud.firewalls import FirewallRule
@@ -119,6 +119,11 @@ class HetznerProvider:
         """Give firewall rules the new servers' addresses, and return the names of the firewalls that have changed."""
         with parsing_responses():
             return firewall_rules.admit_new_servers(self._api, desired)
+
+    def add_routes(self, desired: DesiredResources, gateways: Mapping[str, str]) -> None:
+        """Route each range to its gateway in the network that this restore has created. Idempotent."""
+        with parsing_responses():
+            add_routes(self._api, desired, gateways)
 
     def remove_own_firewall(self, desired: DesiredResources) -> None:
         """Take off the firewall that drkit has created for nodes without one. Members of an external etcd keep it."""

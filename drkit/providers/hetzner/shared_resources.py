@@ -5,7 +5,7 @@ A resource that exists already is adopted as it is. A missing one is created wit
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -67,6 +67,16 @@ def _ensure_network(api: HetznerApi, spec: DesiredNetwork, desired: DesiredResou
     subnets = [NetworkSubnet(subnet.ip_range, "cloud", subnet.network_zone) for subnet in spec.subnets]
     create = partial(networks.create, ip_range=spec.ip_range, subnets=subnets, routes=list(spec.routes))
     return ensure_resource(api, networks, spec.name, create, desired)
+
+
+def add_routes(api: HetznerApi, desired: DesiredResources, gateways: Mapping[str, str]) -> None:
+    """Add the missing routes, given as the gateway of each range. An adopted network is never changed."""
+    from hcloud.networks import NetworkRoute  # noqa: PLC0415 - takes 0.3 s to import
+
+    for network in api.client.networks.get_all(label_selector=f"{naming.CREATED_BY}=={desired.restore_id}"):
+        existing = {route.destination for route in network.routes or ()}
+        for destination in sorted(gateways.keys() - existing):
+            api.run_action(partial(network.add_route, NetworkRoute(destination, gateways[destination])))
 
 
 def current_network(api: HetznerApi, desired: DesiredResources) -> DesiredNetwork | None:

@@ -27,6 +27,7 @@ from drkit_lab.hetzner_api.project_state import (
 )
 from drkit_lab.hetzner_api.resource_handlers import (
     CREATE_HANDLERS,
+    add_route,
     add_zone,
     balancer_document,
     create_balancer,
@@ -388,7 +389,7 @@ def _delete(project: SimulatedProject, collection: str, resource: Document) -> R
     return 204, None
 
 
-def _start_action(
+def _start_action(  # noqa: PLR0911 - one for each collection
     project: SimulatedProject, collection: str, resource: Document, command: str, body: Document
 ) -> Document:
     match (collection, command):
@@ -404,6 +405,8 @@ def _start_action(
             return server_handlers.start_floating_ip_action(project, resource, command, body)
         case ("volumes", "attach" | "detach"):
             return start_volume_action(project, resource, command, body)
+        case ("networks", "add_route"):
+            return add_route(project, resource, body)
         case _:
             raise ErrorResponse(404, "not_found", f"this stand-in does not support {command}")
 

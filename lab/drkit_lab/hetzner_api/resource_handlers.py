@@ -56,6 +56,24 @@ def create_network(project: SimulatedProject, body: Document) -> Document:
     )
 
 
+def add_route(project: SimulatedProject, network: Document, body: Document) -> Document:
+    """Handle ``POST /networks/{id}/actions/add_route``. The route is only recorded, and carries no packet."""
+    destination = ipaddress.ip_network(body["destination"])
+
+    taken = [subnet["ip_range"] for subnet in network["subnets"]] + [
+        route["destination"] for route in network["routes"]
+    ]
+    if any(destination.overlaps(ipaddress.ip_network(other)) for other in taken):
+        raise invalid_input("destination", "it overlaps a subnet or another route")
+    if ipaddress.ip_address(body["gateway"]) not in ipaddress.ip_network(network["ip_range"]):
+        raise invalid_input("gateway", "it is not in the network")
+
+    action = project.start_action(
+        "add_route", ("network", network["id"]), effect=lambda: network["routes"].append(body)
+    )
+    return {"action": action.document()}
+
+
 def _parse_subnet(requested: Document, ip_range: ipaddress.IPv4Network | ipaddress.IPv6Network) -> Document:
     subnet = ipaddress.ip_network(requested["ip_range"])
     if not (isinstance(subnet, ipaddress.IPv4Network) and isinstance(ip_range, ipaddress.IPv4Network)):

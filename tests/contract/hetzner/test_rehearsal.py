@@ -72,7 +72,10 @@ def test_rehearsal_joins_no_resource_of_the_live_cluster(
         document["hetzner"]["networks"] = []
     before = read_project(api.token, api.endpoint)
 
-    provision(provider, for_rehearsal(requested_resources(document, network=live["name"]), format_timestamp(NOW)))
+    desired = for_rehearsal(requested_resources(document, network=live["name"]), format_timestamp(NOW))
+    provision(provider, desired)
+    for _ in range(2):
+        provider.add_routes(desired, {"10.42.1.0/24": "10.0.0.2"})
 
     after = read_project(api.token, api.endpoint)
     for collection in ("networks", "firewalls", "placement_groups"):
@@ -80,6 +83,7 @@ def test_rehearsal_joins_no_resource_of_the_live_cluster(
 
     (own,) = (network for network in after["networks"] if network not in before["networks"])
     assert (own["ip_range"], len(own["servers"])) == (live["ip_range"], 3)
+    assert own["routes"] == [{"destination": "10.42.1.0/24", "gateway": "10.0.0.2"}]
 
 
 def test_only_expired_rehearsals_are_removed(

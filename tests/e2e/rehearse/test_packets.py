@@ -35,6 +35,7 @@ PRIVATE = "10.9.0.1"
 METADATA = "169.254.169.254"
 NAMESERVER = "192.0.2.53"
 ALLOWED = AllowedDestination(name="allowed.example.com", networks=(INTERNET,), port=8443)
+ROUTED = "10.44.0.0/16"
 SERVICE_PORT = 443
 
 POD, HOST_POD, REDIRECTED_POD, MACVLAN_POD = (str(uuid.uuid4()) for _ in range(4))
@@ -88,7 +89,7 @@ class Rehearsal:
                 service_names=["db.shop"],
                 detoured_uplinks=network.detoured_uplinks,
             )
-            machines.install_isolation(node, render_rules(network, members, [ALLOWED], settings), settings)
+            machines.install_isolation(node, render_rules(network, members, [ALLOWED], settings, [ROUTED]), settings)
 
     def run(self, pod: str, command: str) -> str:
         """Run a command in a pod or, without one, as a service of the machine would."""
@@ -235,8 +236,8 @@ def test_only_image_pulls_drkit_and_allowed_destinations_pass(rehearsal: Rehears
         assert not rehearsal.connects(pod, ALLOWED.name, SERVICE_PORT, seconds=0.5)
 
     rehearsal.leaked()
-    rehearsal.send(REDIRECTED_POD, 8443, INTERNET, second.address)
-    assert {(socket.IPPROTO_UDP, host, 8443) for host in (INTERNET, second.address)} <= rehearsal.leaked()
+    rehearsal.send(REDIRECTED_POD, 8443, INTERNET, second.address, "10.44.1.2")
+    assert {(socket.IPPROTO_UDP, host, 8443) for host in (INTERNET, second.address, "10.44.1.2")} <= rehearsal.leaked()
 
     rehearsal.run("", "iptables -t nat -F POSTROUTING")
     assert rehearsal.connects(POD, second.address, 22)
@@ -264,6 +265,9 @@ def test_lookups_stay_inside_and_name_the_attempts(rehearsal: Rehearsal) -> None
     expected = {"shop shop.example.com/dns", "shop mail.example.com:587/tcp", "shop mail.example.com:587/udp"}
     expected |= {"edge tunnel.example.com:7844/tcp", "edge tunnel.example.com:7844/udp"}
     until(lambda: attempts() == expected)
+
+    machines.forget_entries(node, [entry for entry in machines.read_record(node) if entry.port in {587, 7844}])
+    until(lambda: {text for text in attempts() if ":" in text} == {text for text in expected if "7844" in text})
 
     with socket.socket(type=socket.SOCK_DGRAM) as nameserver:
         nameserver.bind((NAMESERVER, 53))

@@ -99,7 +99,7 @@ def back_up_objects(site: Site, lab: dict[str, Any]) -> None:
 
     site.config.write_text(json.dumps(config))
     site.environment["PASSPHRASE"] = PASSPHRASE
-    site.run("backup", "--only=manifests")
+    site.run("backup", "manifests")
 
 
 def received(listener: socket.socket) -> Iterator[str]:

@@ -8,7 +8,7 @@ from pydantic import ValidationError
 from drkit.common.errors import PreflightFailed
 from drkit.common.waiting import NotReady
 from drkit.config.rehearsal_section import RehearsalConfig
-from drkit.isolation.allowed import resolve_allowed
+from drkit.isolation.allowed import AllowedDestination, refuse_live_cluster, resolve_allowed
 from drkit.isolation.attempts import list_attempts
 from drkit.isolation.guard.lookups import parse_query, placeholder_of
 from drkit.isolation.guard.settings import LOOKUP, RecordEntry
@@ -16,6 +16,7 @@ from drkit.isolation.namespace_policy import build_policy
 from drkit.isolation.probe import LOOKED_UP_NAME, Outcome
 from drkit.isolation.proof import outside_calls, require_evidence
 from tests.support.kube.gate_objects import pod_of, workload
+from tests.support.partial_topology import as_topology
 
 API = "https://203.0.113.9/v1"
 CALLS = outside_calls([("10.0.0.2", 22)], [])
@@ -35,6 +36,20 @@ def test_malformed_destination_is_refused(entry: str) -> None:
 def test_api_of_the_provider_cannot_be_allowed(entry: str) -> None:
     with pytest.raises(PreflightFailed, match="live cluster's load balancers"):
         resolve_allowed([entry], API)
+
+
+@pytest.mark.parametrize(
+    ("name", "address"), [("", "10.0.0.0/24"), ("shop.example.org", "192.0.2.7"), ("", "192.0.2.1")]
+)
+def test_live_cluster_cannot_be_allowed(name: str, address: str) -> None:
+    entrance = {"kind": "load balancer", "address": "192.0.2.1"}
+    site = {"name": "shop.example.org", "record": "shop.example.org", "entrances": [entrance]}
+    node = {"addresses": [{"address": "10.0.0.2"}, {"address": "k3s-1"}]}
+    topology = as_topology({"nodes": [node], "traffic": {"names": [site]}})
+
+    refuse_live_cluster([AllowedDestination(name="pay.example.com", networks=("192.0.2.7",))], topology)
+    with pytest.raises(PreflightFailed, match="leads to the live cluster"):
+        refuse_live_cluster([AllowedDestination(name=name, networks=(address,), port=443)], topology)
 
 
 def test_proof_tries_only_what_is_not_allowed() -> None:

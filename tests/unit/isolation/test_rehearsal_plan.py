@@ -68,6 +68,17 @@ def test_storage_outside_the_nodes_becomes_local_path_with_enough_room() -> None
     assert any("cloud, unknown is not tested" in warning for warning in plan.warnings)
 
 
+@pytest.mark.parametrize(("destination", "is_routed"), [("10.42.0.0/24", True), ("0.0.0.0/0", False)])
+def test_pods_are_routed_if_the_live_network_routes_them(destination: str, is_routed: bool) -> None:
+    backup = make_backup(reference_sources())
+    nodes = [{**node, "pod_cidrs": ["10.42.0.0/24"]} for node in backup.topology["nodes"]]
+    network = {"name": "k3s", "routes": [{"destination": destination, "gateway": "10.0.0.2"}]}
+
+    plan = resolve_restore(replace(backup, topology={"nodes": nodes, "hetzner": {"networks": [network]}}), expires=NOON)
+
+    assert ("pod-routes" in steps_after(plan, "labels")) is is_routed
+
+
 def test_nodes_need_neither_the_cloud_controller_nor_the_storage_driver() -> None:
     config = b"""
 disable-cloud-controller: true

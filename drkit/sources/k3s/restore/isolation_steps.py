@@ -15,7 +15,7 @@ from drkit.cluster.kube import fields
 from drkit.cluster.views.network import ServiceView
 from drkit.common import process
 from drkit.common.errors import RestoreFailed
-from drkit.isolation.allowed import AllowedDestination, addresses_by_name, resolve_allowed
+from drkit.isolation.allowed import AllowedDestination, addresses_by_name, refuse_live_cluster, resolve_allowed
 from drkit.isolation.guard.settings import GuardSettings
 from drkit.isolation.machines import inspect_network, install_isolation, new_pass_number
 from drkit.isolation.proof import outside_calls, prove_rehearsal
@@ -25,6 +25,7 @@ from drkit.providers.hetzner.project import cloud_endpoint
 from drkit.sources.k3s.restore import install_k3s
 from drkit.sources.k3s.restore.config_editor import K3sConfigEditor
 from drkit.sources.k3s.restore.node_setups import NodeSetups
+from drkit.sources.k3s.restore.pod_routes import routed_pod_ranges
 from drkit.sources.objects.gate.keeper import gatekeeper
 from drkit.sources.objects.gate.model import MissingProof
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects
@@ -83,7 +84,8 @@ class IsolateMachines(Step):
                     service_names=service_names,
                     detoured_uplinks=network.detoured_uplinks,
                 )
-                install_isolation(machines.node(name), render_rules(network, members, allowed, settings), settings)
+                rules = render_rules(network, members, allowed, settings, routed_pod_ranges(context))
+                install_isolation(machines.node(name), rules, settings)
 
             list(pool.map(isolate, machines.planned, members))
 
@@ -100,7 +102,10 @@ def _allowed_destinations(context: RestoreContext) -> list[AllowedDestination]:
     was_at_hetzner = context.topology.get("hetzner") or any(text.startswith("hcloud://") for text in provider_ids)
 
     provider_api = cloud_endpoint() if was_at_hetzner or context.target.provider == HETZNER else ""
-    return resolve_allowed(context.config.rehearsal.allow, provider_api)
+    allowed = resolve_allowed(context.config.rehearsal.allow, provider_api)
+
+    refuse_live_cluster(allowed, context.topology)
+    return allowed
 
 
 def _service_names(context: RestoreContext) -> Iterator[str]:

@@ -58,6 +58,7 @@ from drkit.sources.k3s.restore.node_steps import (
     StartApi,
     StartK3sServer,
 )
+from drkit.sources.k3s.restore.pod_routes import RoutePods, needs_pod_routes
 from drkit.sources.k3s.restore.unpack_files import unpack_node_files
 from drkit.sources.k3s.restore.vpn_steps import JoinTailnet, StartWireguard
 from drkit.sources.k3s.sealed_stores import name_sealed_stores
@@ -169,6 +170,9 @@ class NodeRestorer(MachineRestorer):
 
 
 def _plan_proof(draft: PlanDraft, labeled: str) -> None:
+    if needs_pod_routes(draft.topology, draft.target):
+        draft.add(RestorePhase.NODES, RoutePods(), labeled)
+
     draft.add(RestorePhase.NODES, ProveIsolation(), labeled)
     draft.add(RestorePhase.POD_NETWORK, ProveIsolation(after_network_plugin=True))
 
