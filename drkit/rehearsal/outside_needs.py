@@ -5,7 +5,7 @@ A blocked request alone explains nothing: most programs send telemetry, or look 
 1. The cluster has started the pod's programs.
 2. This very workload has tried to reach something outside.
 3. The end of its log names that destination or a network error, and no rejected login or missing file.
-4. The log does not go on to a network error inside the cluster.
+4. The log does not go on to a network error inside the cluster, or to a crash with another reason.
 
 A workload also cannot start without a static volume outside the nodes, which a real restore would mount again.
 A workload that calls such a workload inherits its needs. Logs may have secrets, so they are only searched.
@@ -42,6 +42,7 @@ _NETWORK_ERROR = re.compile(
     re.IGNORECASE,
 )
 _OWN_FAULT = re.compile(r"authentication failed|access denied|wrongpass|no such file|enoent", re.IGNORECASE)
+_CRASH = re.compile(r"(?i:\b(panic|fatal|segmentation fault)\b)|^[\w.]+(Error|Exception)\b")
 _IPV4_ADDRESS = re.compile(r"\b\d{1,3}(?:\.\d{1,3}){3}\b(?!:53\b)")
 """A failed lookup names the cluster's DNS server, which is not its destination."""
 
@@ -125,6 +126,8 @@ class OutsideNeeds:
         if withheld and not any(fields.text(pod, "spec", "nodeName") for pod in pods):
             return {f"the live volume of {claim}" for claim in withheld}
 
+        if shares := self._blocked_shares(pods):
+            return shares
         if not pods or any(why_not_started(pod) for pod in pods):
             return set()
 
@@ -139,11 +142,20 @@ class OutsideNeeds:
 
         return self._shown_by_log(self._read_log(pod), attempts, inherited)
 
+    def _blocked_shares(self, pods: Sequence[Object]) -> set[str]:
+        """Return the NFS servers that waiting pods name in their own spec. Their node has tried to reach these."""
+        waiting = [pod for pod in pods if fields.text(pod, "status", "phase") == "Pending"]
+        volumes = [volume for pod in waiting for volume in fields.items(pod, "spec", "volumes")]
+
+        servers = {fields.text(volume, "nfs", "server") for volume in volumes}
+        return {attempt.destination for attempt in self._attempts if attempt.host in servers}
+
     def _shown_by_log(self, log: str, attempts: Sequence[BlockedAttempt], inherited: set[str]) -> set[str]:
         if _OWN_FAULT.search(log):
             return set()
         if not inherited:
             log = self._after_inside_errors(log)
+        log = _after_other_crashes(log, [*attempts, *self._lookups])
 
         if named := {attempt.destination for attempt in attempts if _is_named(attempt, log)}:
             return named | inherited
@@ -180,6 +192,19 @@ class OutsideNeeds:
 
         down = [ref for ref in self._selected_by(services) if not any(map(is_ready, self._pods[ref]))]
         return {need for workload in down for need in self.of_workload(workload)}
+
+
+def _after_other_crashes(log: str, attempts: Sequence[BlockedAttempt]) -> str:
+    """Return what follows the last crash that does not blame the network. The program has survived all before it."""
+    remaining = []
+    for line in log.splitlines():
+        remaining.append(line)
+
+        blames_network = _NETWORK_ERROR.search(line) or any(_is_named(attempt, line) for attempt in attempts)
+        if _CRASH.search(line) and not blames_network:
+            remaining.clear()
+
+    return "\n".join(remaining)
 
 
 def _is_service_lookup(attempt: BlockedAttempt) -> bool:

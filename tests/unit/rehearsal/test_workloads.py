@@ -102,6 +102,8 @@ def test_blocked_request_explains_a_crash_that_mentions_it(log: str) -> None:
     [
         "",
         "panic: index out of range",
+        "pay.example.com: timed out\npanic: index out of range",
+        "pay.example.com: timed out\nKeyError: 'license'",
         "starting with read_timeout=30s\npanic: index out of range",
         'pay.example.com: timed out\nFATAL: password authentication failed for user "shop"',
         "open /data/key: no such file or directory\npay.example.com: timed out",
@@ -118,6 +120,14 @@ def test_request_of_another_workload_explains_nothing() -> None:
 @pytest.mark.parametrize("reason", ["ImagePullBackOff", "ContainerCreating", "CreateContainerConfigError"])
 def test_pod_that_cannot_be_started_is_never_excused(reason: str) -> None:
     assert needs_of_web(pod(WEB, {"state": {"waiting": {"reason": reason}}}), log="timed out") == set()
+
+
+def test_blocked_nfs_server_explains_a_pod_that_waits_for_it() -> None:
+    with_share = workload("shop/web", volumes=[{"name": "files", "nfs": {"server": "pay.example.com"}}])
+    waiting = pod(with_share, {"state": {"waiting": {"reason": "ContainerCreating"}}})
+    waiting["status"]["phase"] = "Pending"
+
+    assert needs_of_web(waiting, log="", caller="Node/w1") == {PAYMENTS}
 
 
 def test_annotation_takes_the_place_of_the_log() -> None:
