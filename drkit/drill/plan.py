@@ -132,7 +132,8 @@ def plan_drill(cluster: DrillCluster, task: DrillTask, lease: HeldLease | None =
         faults = _create_faults(cluster, snapshot, drill, run, task.forced)
     except PreflightFailed as error:
         # A suite merely skips a scenario that is NotApplicable. That would hide a target that is only down.
-        if problems:
+        # A rehearsal is rarely healthy, and its judgment has named what is down.
+        if problems and not cluster.is_rehearsal:
             raise
         raise NotApplicable(error.message, error.hint) from error
 

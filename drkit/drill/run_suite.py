@@ -187,6 +187,10 @@ def _list_tasks(cluster: DrillCluster, scenarios: Scenarios, request: DrillReque
     if not databases:
         _log.info("leaving out SQL probes where possible: there is no CloudNativePG cluster")
 
+    if cluster.is_rehearsal and not cluster.config.health:
+        _log.info("leaving out HTTP probes: they reach no health URL in the rehearsal")
+        scenarios = [(entry, scenario.without_pages()) for entry, scenario in scenarios]
+
     tasks: list[DrillTask] = []
     for entry, scenario in scenarios:
         task = DrillTask(

@@ -539,6 +539,11 @@ class Scenario(ScenarioModel):
         invariants = tuple(name for name in self.invariants if name not in _WRITE_INVARIANTS)
         return self.model_copy(update={"probes": probes, "invariants": invariants})
 
+    def without_pages(self) -> Scenario:
+        """Return the scenario without its HTTP probes."""
+        probes = [probe for probe in self.probes if not isinstance(probe, HttpProbeSpec)]
+        return self.model_copy(update={"probes": probes})
+
     @field_validator("probes")
     @classmethod
     def _names_are_unique(cls, probes: list[AnyProbe]) -> list[AnyProbe]:

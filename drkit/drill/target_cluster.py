@@ -104,6 +104,10 @@ class DrillCluster:
         return {**self.nodes, **self.etcd_machines}
 
     @property
+    def is_rehearsal(self) -> bool:
+        return self.inner_endpoints is not None
+
+    @property
     def own_pod(self) -> str:
         """The name of the pod that drkit runs in, or an empty string."""
         return socket.gethostname() if self.config.is_in_pod else ""
