@@ -493,7 +493,7 @@ class Target(Model):
     load_balancer: str | None = None
     """An existing load balancer for the sites. Those that the backup has recorded move without this setting."""
     network: str | None = None
-    """The name of the private network for the new machines."""
+    """The name of the private network for the new machines. A rehearsal gets a new one with the same range."""
     open_ports: list[Annotated[str, Field(pattern=r"^\d{1,5}(-\d{1,5})?/(tcp|udp)$")]] = []
     """Further public ports, such as ``25/tcp``, in the firewall that drkit creates for machines without one.
 

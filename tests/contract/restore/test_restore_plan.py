@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -64,7 +64,7 @@ def exported_objects() -> FakeSource:
 class RestoreCli:
     """A command runner with a backup of a cluster in which one volume is not backed up."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, sources: Sequence[FakeSource] = SOURCES) -> None:
         self._file = directory / "drkit.yaml"
         self._file.write_text(CONFIG)
         (directory / "passphrase").write_text("correct horse battery staple\n")
@@ -72,7 +72,7 @@ class RestoreCli:
         volume = UncoveredVolume("docfast", "uploads", "1Gi", "local-path", ("Deployment docfast/web",))
         assert create_point(
             site_of(config, open_vaults(config)),
-            (*SOURCES, exported_objects()),
+            (*sources, exported_objects()),
             SystemClock(),
             PlainReporter(),
             inventory=InventoryReport(uncovered=(volume,)),
@@ -305,5 +305,18 @@ def test_plan_of_a_copy_names_what_differs_from_the_original(cli: RestoreCli) ->
     result = cli.run(
         "--to", "hosts", "--only", "manifests/postgres", "--namespace", "postgres=copy", "--plan", "--json"
     )
-    [warning] = json.loads(result.stdout)["plan"]["warnings"]
+    isolation, warning = json.loads(result.stdout)["plan"]["warnings"]
+    assert "network policy" in isolation
     assert warning.startswith("changed in the copy: Cluster postgres/main-db: ")
+
+
+def test_rehearsal_never_writes_to_an_external_datastore(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    external = FakeSource("datastore", details={"datastore": "postgresql", "server": "k3s-mgr"})
+    cli = RestoreCli(tmp_path, [external, *(source for source in SOURCES if source.name != external.name)])
+
+    refused = cli.run("--to=hosts", "--plan", "--mode=etcd", command="rehearse --keep", expect=2)
+    planned = cli.run("--to=hosts", "--plan", "--json", command="rehearse --keep")
+
+    assert "outside the nodes" in refused.stderr
+    assert json.loads(planned.stdout)["plan"]["mode"] == "manifests"
