@@ -90,7 +90,7 @@ def test_name_that_the_dns_of_another_node_has_asked_for_belongs_to_the_pod_that
         ("", "unknown pod", "_db._tcp.example.com"),
         ("shop", "Deployment/web", "pay.example.com:443"),
     ]
-    assert RehearsalConfig(allow=[attempt.destination for attempt in attempts])
+    assert RehearsalConfig(allow=[attempt.destination for attempt in attempts]).allow
 
 
 def test_truncated_query_is_ignored() -> None:
