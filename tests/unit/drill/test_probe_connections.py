@@ -58,7 +58,7 @@ def cluster_access(
     """Return access to a cluster with one affected and one unaffected node."""
     nodes = [[cast("Node", FakeNode(name)) for name in names] for names in (unaffected, affected)]
     passwords = {Ref.parse("postgres/main-db"): "p4ssw0rd"}
-    return ProbeContext("run", ACCESS, ingress, passwords, *nodes)
+    return ProbeContext("run", ACCESS, ingress, passwords, nodes[0], nodes[1])
 
 
 def probe(kind: str, **options: str) -> Probe:
