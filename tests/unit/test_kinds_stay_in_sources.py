@@ -27,6 +27,7 @@ OTHER_MEANINGS = {
     ("cluster/k3s.py", "manifests"): "a directory of k3s",
     ("common/sqlite_sandbox.py", "database"): "a temporary file",
     ("rehearsal/forecast.py", "volumes"): "Hetzner's block storage",
+    ("rehearsal/outside_needs.py", "volumes"): "a field of Kubernetes",
 }
 
 
