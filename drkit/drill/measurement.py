@@ -255,10 +255,10 @@ def _api_request(options: ProbeOptions, context: ProbeContext, tunnels: TunnelPo
 
     if options.via == VIA_AFFECTED:
         return KubeApiRequest(access, _tunnel_to(f"{host}:{port}", context.affected_nodes, tunnels))
-    if context.inner_endpoints is not None:  # from here, its private address may lead to production
-        return KubeApiRequest(access, _tunnel_to(f"{host}:{port}", context.unaffected_nodes, tunnels))
     if api_server == context.access.server:
         return KubeApiRequest(context.access)
+    if context.inner_endpoints is not None:  # from here, its private address may lead to production
+        return KubeApiRequest(access, _tunnel_to(f"{host}:{port}", context.unaffected_nodes, tunnels))
     if is_port_open(host, port):
         return KubeApiRequest(access)
 
