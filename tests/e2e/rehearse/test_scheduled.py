@@ -7,9 +7,12 @@ from __future__ import annotations
 
 import base64
 import json
+import os
 import re
 import shutil
+import threading
 from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -18,13 +21,14 @@ import pytest
 import yaml
 
 from drkit.cluster.kube.kubeconfig import SERVICE_ACCOUNT
+from drkit.common import process
 from drkit.common.errors import NOT_SAFE
 from drkit.config.loader import update_config
 from drkit.providers.naming import CREATED_BY
 from drkit_lab.cloudflare_api import serve_cloudflare
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from drkit_lab.k3s.standin import paths
-from drkit_lab.storage_box_server import run_borg_server
+from drkit_lab.storage_box_server import BorgServer, run_borg_server
 from tests.support.chart import Render, render
 from tests.support.hetzner.old_cluster import client, project_state
 from tests.support.hollow.hetzner_backend import hollow_hetzner
@@ -105,7 +109,7 @@ def test_pod_of_the_chart_rehearses_with_its_own_secrets_and_roles(owner: Site, 
     server = production.server
     (owner.path / "box").mkdir()
 
-    with run_borg_server(owner.path / "box") as box:
+    with borg_server_in_this_network(owner.path / "box") as box:
         init(owner, server, "--config-only")
         login = {"key": str(box.key), "known_hosts": str(box.known_hosts)}
         for vault in ("cluster", "databases"):
@@ -129,6 +133,19 @@ def test_pod_of_the_chart_rehearses_with_its_own_secrets_and_roles(owner: Site, 
         status = service.run("status", "--json", expect=NOT_SAFE).json()  # the Deployment's scheduler does not run
         assert status["rehearsal"]["outcome"] == "passed"
         assert "applications came back" in service.run("rehearsals", "report", "--output=/dev/stdout").out
+
+
+@contextmanager
+def borg_server_in_this_network(directory: Path) -> Iterator[BorgServer]:
+    """Drkit starts programs from a thread of its own, which may be in the network of an earlier test."""
+    enter = ["nsenter", f"--net=/proc/{os.getpid()}/task/{threading.get_native_id()}/ns/net"]
+    spawn = process.spawn
+
+    with ExitStack() as stack:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(process, "spawn", lambda argv, **options: spawn([*enter, *argv], **options))
+            server = stack.enter_context(run_borg_server(directory))
+        yield server
 
 
 def as_service(owner: Site) -> Site:
