@@ -8,7 +8,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-database drill console test test-slow test-hours test-all test-real lint format bench lock clean chart push-image
+.PHONY: help setup demo demo-database drill console test test-slow test-ci test-hours test-all test-real lint format bench lock clean chart push-image
 
 help: ## show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -57,11 +57,23 @@ test: setup ## lint, run the quick tests, and lose and restore a cluster if Dock
 		$(MAKE) stage STAGE=quick CHECKS='lint docs' DOCKER_OPTION=--no-docker; \
 	fi
 
-test-slow: setup ## run what CI runs after `make test`
+test-slow: setup ## run the tests that take seconds or minutes each
 	@tools/prometheus
 	@tools/engine
 	@$(MAKE) stage STAGE=slow
 	@$(PYTEST) -m alone --junit-xml=build/alone.xml
+
+# The one lab of the quick stage is left out: the slow ones lose and restore a cluster twice.
+test-ci: setup ## lint, and run the quick and the slow tests beside the slow labs
+	@tools/prometheus
+	@tools/engine
+	@$(MAKE) --jobs=2 stage-labs ci-processes STAGE=slow
+	@$(PYTEST) -m alone --junit-xml=build/alone.xml
+
+.PHONY: ci-processes
+ci-processes:
+	@$(MAKE) stage-processes STAGE=quick CHECKS='lint docs'
+	@$(MAKE) stage-processes STAGE=slow
 
 test-hours: setup ## run what CI does not run
 	@tools/engine
