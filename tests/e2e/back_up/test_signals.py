@@ -81,6 +81,7 @@ def silent_server() -> Iterator[socket.socket]:
         yield server
 
 
+@pytest.mark.hours
 @pytest.mark.parametrize("table", ["pg_extension", "customer"])
 def test_backup_leaves_the_queue_of_a_database_lock(site: Site, small_database: str, table: str) -> None:
     site.write({"shop": small_database})
@@ -122,6 +123,7 @@ def wait_for_message(child: subprocess.Popen[str], text: str) -> None:
     assert any(text in line for line in child.stderr)
 
 
+@pytest.mark.hours
 def test_waits_for_the_locks_of_a_vault_end(site: Site, small_database: str) -> None:
     site.write({"shop": small_database})
     site.config.write_text(site.config.read_text().replace("lock_wait: 2", "lock_wait: 100"))

@@ -152,6 +152,7 @@ def test_drop_table_waits_for_the_dump(site: Site, database: Callable[..., str])
         assert connection.execute("select to_regclass('public.doomed')").fetchone() == (None,)
 
 
+@pytest.mark.hours
 @pytest.mark.parametrize(
     "statement", ["truncate prices; insert into prices select 2, 2", "alter table prices alter b type text"]
 )

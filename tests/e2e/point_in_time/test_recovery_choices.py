@@ -79,6 +79,7 @@ def test_a_dropped_database_comes_back_with_its_last_commit_and_stops_no_other(h
     assert offered_times(refusal(history, "its WAL ends before that", datetime.now(UTC)))[0] < before
 
 
+@pytest.mark.hours
 def test_a_database_that_was_recreated_names_the_last_state_of_the_earlier_one(history: ServerHistory) -> None:
     history.write(1)
     history.sql("drop database shop", database="postgres")
@@ -189,6 +190,7 @@ def test_new_tablespaces_prepared_transactions_and_closed_databases_are_recovere
     assert history.restored() == [0, 1]
 
 
+@pytest.mark.hours
 def test_large_segments_missing_locales_and_the_other_cpu(
     blank: ServerHistory, monkeypatch: pytest.MonkeyPatch
 ) -> None:

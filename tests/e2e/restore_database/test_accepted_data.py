@@ -154,7 +154,8 @@ def test_refused_sql_items_are_named_and_the_rest_is_restored(pod: CommandPod, t
     assert "hunter2" not in str(verified)
 
 
-@pytest.mark.parametrize("preset", ["mariadb", pytest.param("mysql", marks=pytest.mark.hours)])
+@pytest.mark.hours
+@pytest.mark.parametrize("preset", ["mariadb", "mysql"])
 def test_sql_credentials_are_found(pod: CommandPod, tmp_path: Path, preset: str) -> None:
     sql = partial(run_sql, pod, preset)
     file = tmp_path / "password"

@@ -181,7 +181,8 @@ def test_key_value_store(pod: CommandPod, tmp_path: Path, preset: str, version: 
     assert not pod.warnings
 
 
-@pytest.mark.parametrize("replica_set", variants([False, True], in_ci=[True]))
+@pytest.mark.hours
+@pytest.mark.parametrize("replica_set", [False, True])
 def test_mongodb(pod: CommandPod, tmp_path: Path, replica_set: bool) -> None:
     with mongo_server(pod, tmp_path / "old", replica_set=replica_set) as login:
         pod.run("mongofiles", *login[:-1], "put", __file__)  # creates indexes

@@ -36,6 +36,7 @@ def target(lab_directory: Path) -> Iterator[CaseServer]:
         yield server
 
 
+@pytest.mark.hours
 @pytest.mark.parametrize("route", ["dsn", "pod"])
 def test_expiry_of_a_role_does_not_depend_on_the_date_style(source: CaseServer, target: CaseServer, route: str) -> None:
     source.create("create role clerk valid until '2027-11-01'; alter role all set datestyle = 'SQL, DMY'")
@@ -196,6 +197,7 @@ def test_settings_of_a_role_are_refused_safely(target: CaseServer) -> None:
     assert target.sql("select rolname from pg_roles where rolconfig is not null", "postgres") == [("traced",)]
 
 
+@pytest.mark.hours
 @pytest.mark.parametrize(
     ("setting", "reason"),
     [

@@ -193,6 +193,7 @@ def test_lost_connection_leaves_no_partial_load_and_can_be_resumed(
     load_and_verify.verify_database(restore.target_database)
 
 
+@pytest.mark.hours
 @pytest.mark.parametrize("in_place", [False, True])
 def test_load_restarts_after_a_failover(
     local_pod: LocalPod, database: Callable[..., str], absent_database: Callable[..., str], in_place: bool

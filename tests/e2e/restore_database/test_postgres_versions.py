@@ -76,7 +76,8 @@ def test_functions_that_need_a_search_path_load_into_a_newer_version(servers: Se
     assert target.sql("table slugs") == [("a-b",)]
 
 
-@pytest.mark.parametrize("major", [pytest.param(OLDEST, marks=pytest.mark.hours), NEWEST])
+@pytest.mark.hours
+@pytest.mark.parametrize("major", [OLDEST, NEWEST])
 def test_undo_from_the_wal_and_from_a_dump(lab_directory: Path, tmp_path: Path, major: int) -> None:
     undo = ("undo", "database/shop", "--confirm", "shop")
     places = "select name, st_astext(spot), embedding::text from place"

@@ -104,7 +104,8 @@ def test_server_comes_back_after_its_image_has_initialized_it(
     assert PASSWORD not in str(pod.commands) + str(backup.sources)
 
 
-@pytest.mark.parametrize("has_superuser", [True, pytest.param(False, marks=pytest.mark.hours)])
+@pytest.mark.hours
+@pytest.mark.parametrize("has_superuser", [True, False])
 def test_bitnami(pod: CommandPod, postgres: LabPostgres, *, has_superuser: bool) -> None:
     password = " it's \\n $old\n"
     create = "create user app createdb password E' it''s \\\\n $old\\n'; create database shop owner app"

@@ -65,6 +65,7 @@ def follow_hint(server: CaseServer, hint: str, database: str = NAME) -> None:
         server.sql(statement, database)
 
 
+@pytest.mark.hours
 @pytest.mark.parametrize(
     ("original", "prepared", "route"),
     [
