@@ -19,7 +19,7 @@ from drkit.config.sections import ClusterConfig, CnpgDatabase, DrillsConfig, Ser
 from drkit.drill.target_cluster import DrillCluster, open_target_cluster
 from drkit.restore.new_machines import list_machines, write_host_keys
 from drkit.restore.prepare import Preparation
-from drkit.restore.rehearsals import stop_rehearsals
+from drkit.restore.rehearsals import list_rehearsals, stop_rehearsals
 from drkit.restore.report import RestoreReport
 from drkit.restore.run import run_prepared
 from drkit.steps.request import RestoreRequest
@@ -124,6 +124,10 @@ def _remove_machines(site: Site, request: RestoreRequest, reporter: Reporter) ->
     hint = f"drkit rehearsals stop --to {request.target}"
 
     if request.expires and not request.temporary:
+        has_started = any(active.expires == request.expires for active in list_rehearsals(site.config).rehearsals)
+        if not has_started:
+            return None
+
         message = f"the machines stay until {format_timestamp(request.expires)}"
         return Finding(severity=Severity.WARNING, code=NOT_REMOVED, message=message, hint=hint)
 

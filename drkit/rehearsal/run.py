@@ -29,6 +29,7 @@ from drkit.rehearsal.record import RehearsalRecord, group_checks, save_record
 from drkit.rehearsal.report import list_untested, save_page
 from drkit.rehearsal.restored_data import check_data, verified_sources
 from drkit.rehearsal.sites import SitePlan, plan_sites, with_health_urls
+from drkit.restore.assess_plan import find_unfinished_rebuild
 from drkit.restore.prepare import prepare
 from drkit.restore.rehearsals import rehearsing
 from drkit.restore.report import RestoreReport
@@ -65,6 +66,7 @@ def rehearse(site: Site, request: RehearsalRequest, reporter: Reporter) -> Rehea
     Raises:
         UsageError: the options or the target are unsuitable.
         TargetNotEmpty: another rehearsal or restore is running.
+        PreflightFailed: an interrupted restore to the target still has its machines.
         Interrupted: a signal has arrived. The machines are removed all the same.
     """
     restore = request.restore
@@ -76,6 +78,9 @@ def rehearse(site: Site, request: RehearsalRequest, reporter: Reporter) -> Rehea
         )
 
     with rehearsing(site.config, reporter):
+        if refusal := find_unfinished_rebuild(site.config, restore.target):
+            raise refusal
+
         rehearsal = _Rehearsal(site, request, reporter)
         removal = Removal()
 

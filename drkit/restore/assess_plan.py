@@ -235,17 +235,21 @@ def _assess_target(backups: Backups, name: str, *, probe: bool) -> tuple[Finding
 
 
 def _find_unfinished(config: Config, plan: RestorePlan) -> PreflightFailed | None:
+    return find_unfinished_rebuild(config, plan.target) if plan.machines else None
+
+
+def find_unfinished_rebuild(config: Config, target: str) -> PreflightFailed | None:
     """Return the refusal to create a second cluster beside an unfinished one."""
-    creates_cluster = plan.machines and config.targets[plan.target].creates_machines
-    if not creates_cluster or running_restores([plan.target]):  # the target's lock reports a running restore later
+    creates_cluster = target in config.targets and config.targets[target].creates_machines
+    if not creates_cluster or running_restores([target]):  # the target's lock reports a running restore later
         return None
 
-    other = find_conflicting(read_previous(config, plan.target))
+    other = find_conflicting(read_previous(config, target))
     if other is None:
         return None
 
-    name = f"restore {other.restore_id} to {plan.target}"
-    teardown = f"drkit teardown --to {plan.target}"
+    name = f"restore {other.restore_id} to {target}"
+    teardown = f"drkit teardown --to {target}"
     if other.destroyed:
         return _UnfinishedRestore(f"the removal of {name} was interrupted", f"finish it: {teardown}")
 
