@@ -54,6 +54,7 @@ def test_quick_start_then_verification_and_escrow(
     assert re.search(r"\d{8}T\d{6}Z-", site.run_block(recover).out)
 
 
+@pytest.mark.hours
 def test_backups_move_to_a_storage_box_as_its_guide_says(site: Site, small_database: str, tmp_path: Path) -> None:
     site.environment["DATABASE_URL"] = site.postgres.address(small_database)
     assert "own disk" in site.run("init", "--database", "shop").out

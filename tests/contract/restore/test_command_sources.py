@@ -90,7 +90,7 @@ def back_up_rows(pod: CommandPod, rows: int) -> SourceEntry:
     return pod.back_up(preset="mariadb")
 
 
-@pytest.mark.slow
+@pytest.mark.hours
 def test_missing_rows_show_in_shrinkage_verification_and_restore(pod: CommandPod, tmp_path: Path) -> None:
     pod.env["MYSQL_ROOT_PASSWORD"] = PASSWORD
     with sql_server(pod, "mariadb", tmp_path / "data"):

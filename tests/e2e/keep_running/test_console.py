@@ -132,6 +132,7 @@ def test_four_clicks_lead_to_the_command_that_restores_a_table(
         assert session.execute("select count(*) from orders").fetchone() == (1,)
 
 
+@pytest.mark.hours
 @pytest.mark.usefixtures("shop")
 def test_backup_is_started_by_the_scheduler_and_a_restore_is_followed_live(site: Site, page: Page) -> None:
     site.environment["PASSPHRASE"] = (site.path / "passphrase").read_text()

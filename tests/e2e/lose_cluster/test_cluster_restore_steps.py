@@ -182,6 +182,7 @@ def operator() -> list[Object]:
     ]
 
 
+@pytest.mark.hours
 def test_operators_are_awaited_and_reported_if_not_ready(new_cluster: Plane, monkeypatch: pytest.MonkeyPatch) -> None:
     with plane() as old:
         old.make(operator())
@@ -214,6 +215,7 @@ def test_cluster_of_another_restore_is_refused(exported: Exported, new_cluster: 
     assert "shop" not in {namespace["metadata"]["name"] for namespace in new_cluster.objects("/api/v1/namespaces")}
 
 
+@pytest.mark.hours
 def test_namespace_is_restored_under_another_name(exported: Exported, new_cluster: Plane) -> None:
     with step_runner(exported, new_cluster, namespaces=(("shop", "store"),)) as runner:
         runner.run("apply")

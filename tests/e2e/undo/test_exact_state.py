@@ -23,7 +23,6 @@ from drkit.sources.postgres.restore.password_step import is_password_of
 from drkit.steps.policies import Operation
 from drkit.steps.request import RestoreRequest
 from tests.support.lab.live_wiki import CNPG, WIKI, LiveWiki, live_wiki
-from tests.support.stages import variants
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -143,7 +142,8 @@ def delete_namespace(wiki: LiveWiki) -> None:
     until(lambda: get_if_exists(wiki.api, WIKI) is None)
 
 
-@pytest.mark.parametrize("is_backed_up", variants([False, True], in_ci=[True]))
+@pytest.mark.hours
+@pytest.mark.parametrize("is_backed_up", [False, True])
 def test_namespace_that_was_recreated_empty_goes_back_before_its_loss(wiki: LiveWiki, is_backed_up: bool) -> None:
     delete_namespace(wiki)
     wiki.deploy()

@@ -26,6 +26,7 @@ from drkit.restore.undo_run import UndoResult
 from drkit.sources.volumes.steps import MergeFiles
 from drkit.steps.request import RestoreRequest
 from tests.support.lab.live_wiki import BOOTSTRAP, CNPG, DEPLOYMENTS, WIKI, LiveWiki, live_wiki
+from tests.support.stages import variants
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -265,7 +266,7 @@ def test_database_is_copied_under_another_name(wiki: LiveWiki) -> None:
     wiki.write("good")
 
 
-@pytest.mark.parametrize("case", ["restore", "terminating", "backed up since"])
+@pytest.mark.parametrize("case", variants(["restore", "terminating", "backed up since"], in_ci=["restore"]))
 def test_deleted_namespace_starts_with_its_data(wiki: LiveWiki, case: str, capsys: pytest.CaptureFixture[str]) -> None:
     wiki.wait_for_pods()
     point = wiki.back_up(*CLUSTER_KINDS)
