@@ -10,6 +10,8 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
+import pytest
+
 from drkit.drill.probes.client import ProbeClient
 from drkit.drill.probes.open_loop import RecordWriter, SeriesRunner, build_timetables
 from drkit.drill.record import ProbeResult, Recorder, read_record
@@ -18,7 +20,8 @@ from drkit.drill.resolved_scenario import Probe
 WAIT_SECONDS = 60.0
 TIMEOUT = 0.3
 """For tests in which requests are meant to time out."""
-
+OPEN_LOOP_MARKS = [pytest.mark.alone, pytest.mark.slow]
+"""Probes send at a fixed rate. Without the processor time for that rate, their requests pile up until they time out."""
 
 _Result = TypeVar("_Result")
 

@@ -14,8 +14,10 @@ from drkit.drill.resolved_scenario import TCP, Probe
 from drkit.drill.verdict import EXCEEDED, PASSED, ProbeSeries, Verdict
 from tests.support.drill.fake_servers import Target, postgresql
 from tests.support.drill.probe_clients import echo_client, select_series, write_client
-from tests.support.drill.probe_runner import run_probes, run_punctually
+from tests.support.drill.probe_runner import OPEN_LOOP_MARKS, run_probes, run_punctually
 from tests.support.drill.record_builder import RecordBuilder
+
+pytestmark = OPEN_LOOP_MARKS
 
 EVERY = 0.1
 TIMEOUT = 1.5

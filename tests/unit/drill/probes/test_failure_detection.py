@@ -31,9 +31,12 @@ from drkit.drill.resolved_scenario import (
 )
 from drkit.sources.postgres.client.database_access import NetworkDatabase
 from drkit_lab.postgres import LabPostgres
+from tests.support.drill.probe_runner import OPEN_LOOP_MARKS
 from tests.support.drill.prober import read_results, until
 from tests.support.postgres.standby import standby
 from tests.support.tcp_proxy import cutting_proxy
+
+pytestmark = OPEN_LOOP_MARKS
 
 RUN = "20261122T024500Z-detectors"
 EXCEEDED = 20

@@ -13,7 +13,9 @@ from drkit.drill.record import FAILED, OK, ProbeResult, SkippedRequest, read_rec
 from tests.support.drill import fake_servers
 from tests.support.drill.fake_servers import SILENT, Target
 from tests.support.drill.probe_clients import NO_TUNNELS, echo_client, write_client
-from tests.support.drill.probe_runner import TIMEOUT, run_probes, run_punctually
+from tests.support.drill.probe_runner import OPEN_LOOP_MARKS, TIMEOUT, run_probes, run_punctually
+
+pytestmark = OPEN_LOOP_MARKS
 
 
 def http_client(target: Target) -> ProbeClient:

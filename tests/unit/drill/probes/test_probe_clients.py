@@ -33,7 +33,9 @@ from drkit.drill.record import FAILED, OK, UNKNOWN
 from drkit_lab.workload.artifacts import generate_certificate
 from tests.support.drill import fake_servers
 from tests.support.drill.fake_servers import ERROR, SILENT, TRUNCATED, Target
-from tests.support.drill.probe_runner import TIMEOUT, run_probes, run_punctually
+from tests.support.drill.probe_runner import OPEN_LOOP_MARKS, TIMEOUT, run_probes, run_punctually
+
+pytestmark = OPEN_LOOP_MARKS
 
 NO_TUNNELS = TunnelAddresses({}, lambda _: None)
 NAME = "target.test"

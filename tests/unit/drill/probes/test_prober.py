@@ -24,8 +24,11 @@ from drkit.drill.probes.prober_config import ConfiguredProbe, ProbeAddress, SqlR
 from drkit.drill.record import OK, UNKNOWN, ProbeResult, ProberUsage, Recorder, SkippedRequest, read_record
 from drkit.drill.resolved_scenario import SQL_READ, SQL_WRITE, TCP, Probe
 from drkit_lab.postgres import LabPostgres
+from tests.support.drill.probe_runner import OPEN_LOOP_MARKS
 from tests.support.drill.prober import control, read_results, until
 from tests.support.processes import command_line, environment, is_alive
+
+pytestmark = OPEN_LOOP_MARKS
 
 
 @pytest.fixture

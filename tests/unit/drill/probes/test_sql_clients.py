@@ -24,8 +24,10 @@ from drkit.drill.probes.sql_clients import (
 from drkit.drill.record import FAILED, OK, UNKNOWN, ProbeResult
 from drkit_lab.postgres import LabPostgres
 from tests.support.drill.probe_clients import TLS_NAME
-from tests.support.drill.probe_runner import run_probes
+from tests.support.drill.probe_runner import OPEN_LOOP_MARKS, run_probes
 from tests.support.waiting import until
+
+pytestmark = OPEN_LOOP_MARKS
 
 NO_TUNNELS = TunnelAddresses({}, lambda _: None)
 PROBE = "it's a \\ probe"

@@ -19,7 +19,10 @@ from drkit.drill.record import OK, FailureKind, Recorder
 from drkit.drill.resolved_scenario import TCP, Probe
 from drkit_lab.storage_box_server import BorgServer
 from tests.contract.node_suite import cut_connection
+from tests.support.drill.probe_runner import OPEN_LOOP_MARKS
 from tests.support.drill.prober import read_results, until
+
+pytestmark = OPEN_LOOP_MARKS
 
 USER = pwd.getpwuid(os.geteuid()).pw_name
 
