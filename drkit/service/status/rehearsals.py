@@ -51,7 +51,8 @@ def check_rehearsals(rehearsals: RehearsalFacts, now: datetime) -> Iterator[Find
 
     age = format_age((now - latest.started).total_seconds())
     too_old = f"the last rebuild was {age} ago (limit {format_age(PROOF_PERIOD.total_seconds())})"
-    if not (is_recent(latest, now) or rehearsals.scheduled):
+    has_failed = latest.outcome is Outcome.FAILED  # time does not repair that
+    if not (is_recent(latest, now) or rehearsals.scheduled or has_failed):
         yield _not_rehearsed(rehearsals, too_old)
         return
 

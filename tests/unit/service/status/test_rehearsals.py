@@ -45,6 +45,7 @@ def status_after(*records: RehearsalRecord, scheduled: bool = True, **facts: Any
         pytest.param([PASSED], SAFE, SAFE, id="34 days"),
         pytest.param([rehearsed(NOON - 35 * DAY)], AT_RISK, NOT_REHEARSED, id="over 35 days"),
         pytest.param([PASSED, FAILED], AT_RISK, AT_RISK, id="failed since"),
+        pytest.param([FAILED.replace(started=NOON - 90 * DAY)], AT_RISK, AT_RISK, id="failed long ago"),
         pytest.param([PASSED, rehearsed(NOON, error=Finding(message="no k3s"))], AT_RISK, AT_RISK, id="not rebuilt"),
         pytest.param([PASSED, rehearsed(NOON, ended=None)], SAFE, SAFE, id="killed since"),
         pytest.param([rehearsed(NOON, is_proof=False)], NOT_REHEARSED, NOT_REHEARSED, id="older point"),
