@@ -82,6 +82,14 @@ class LinkedSource(ABC):
             DrkitError: the source or its repository failed.
         """
 
+    @abstractmethod
+    def count_content(self) -> dict[str, Any]:
+        """Return the ``Details`` from which its kind measures it, as a document, and store nothing.
+
+        Raises:
+            DrkitError: the source cannot be read.
+        """
+
     def open(self) -> AbstractContextManager[SourceStream]:
         """Fail, because only an interim point opens a linked source itself, while its transfer is still running.
 

@@ -2,6 +2,7 @@
 
 ``drkit rehearse --k3s`` and ``--apply`` restore this cluster from a backup. They read its *sources*, such as databases
 and volumes, before and after the upgrade, and compare their *fingerprints*: counts and digests of the content.
+Of a volume, only the files and their bytes are counted.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Mapping
 from functools import partial
+from typing import Any
 
 from drkit.backup.shrinkage import detect_shrinkage
 from drkit.common import watchdog
@@ -16,6 +18,7 @@ from drkit.common.errors import DrkitError
 from drkit.common.findings import Finding, Severity
 from drkit.common.text_format import join_truncated
 from drkit.config.model import Config
+from drkit.interfaces.linked_source import LinkedKind, LinkedSource
 from drkit.interfaces.source import Source
 from drkit.interfaces.source_discovery import start_discovery
 from drkit.sources.kinds import discover_sources, kind_of
@@ -42,23 +45,29 @@ def read_data(config: Config) -> DataState:
 
         try:
             stall_watchdog = watchdog.Watchdog(config.stall_timeout)
-            state[source.name] = stall_watchdog.run(partial(_fingerprint, source))
+            state[source.name] = stall_watchdog.run(partial(read_fingerprints, source))
         except DrkitError as error:
             state[source.name] = error.message
 
     return state
 
 
-def _fingerprint(source: Source) -> SourceEntry:
-    """Read a source to its end and discard the data. The stream's details then have its fingerprints."""
+def read_fingerprints(source: Source) -> SourceEntry:
+    """Return what a backup would record of a source's content, or raise ``DrkitError``."""
+    details = source.count_content() if isinstance(source, LinkedSource) else _read_to_end(source)
+
+    # The vault is empty because nothing was stored.
+    return SourceEntry(name=source.name, kind=source.kind, vault="", status=OK, details=details)
+
+
+def _read_to_end(source: Source) -> dict[str, Any]:
+    """Read a source and discard the data. Return the stream's details, which then have its fingerprints."""
     with source.open() as stream:
         while block := os.read(stream.fileno(), _BLOCK_BYTES):
             watchdog.note_progress(len(block))
 
         stream.finish()
-
-        # The vault is empty because nothing was stored.
-        return SourceEntry(name=source.name, kind=source.kind, vault="", status=OK, details=stream.details())
+        return stream.details()
 
 
 def compare_data(before: DataState, after: DataState, config: Config) -> Iterator[Finding]:
@@ -89,4 +98,5 @@ def _compare_source(old: SourceEntry | str, new: SourceEntry | str, config: Conf
     if changed_items:
         return Severity.WARNING, f"changed: {join_truncated(changed_items, _MAX_LISTED_CHANGES)}"
 
-    return Severity.OK, "equal"
+    was_only_counted = isinstance(kind_of(new), LinkedKind)
+    return Severity.OK, "as many files as before" if was_only_counted else "equal"

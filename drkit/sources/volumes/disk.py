@@ -7,6 +7,7 @@ write to the wrong disk.
 from __future__ import annotations
 
 from pathlib import PurePosixPath
+from typing import NamedTuple
 
 from drkit.common import process, watchdog
 from drkit.common.errors import SourceFailed
@@ -22,6 +23,16 @@ _SCRIPT = f"""[ -d "$1" ] && [ ! -L "$1" ] || exit 1
 cd -P -- "$1" && pwd -P && printf '{_SEPARATOR}' && cat /proc/mounts && printf '{_SEPARATOR}'
 cat /etc/fstab 2>/dev/null || true
 """
+_COUNT_SCRIPT = """
+find "$1" -xdev -type f -exec stat -c %s {} + | awk '{ bytes += $1 } END { printf "%.0f %.0f", NR, bytes }'
+"""
+
+
+class FileCount(NamedTuple):
+    """The number of regular files in a volume, and the sum of their sizes."""
+
+    files: int
+    bytes: int
 
 
 def require_disk(directory: VolumeDirectory) -> str:
@@ -54,6 +65,27 @@ def require_disk(directory: VolumeDirectory) -> str:
             )
 
     return "/"
+
+
+def count_files(directory: VolumeDirectory) -> FileCount:
+    """Count a volume's files on its node, or raise ``SourceFailed``."""
+    node = directory.node
+    failure = f"{node.name}: cannot count the files in {directory.path}"
+
+    try:
+        with watchdog.own_deadline():
+            result = node.run(["sh", "-c", _COUNT_SCRIPT, "sh", directory.path], deadline=_MEASURE_SECONDS)
+    except process.DeadlineExceeded as error:
+        raise SourceFailed(f"{failure} in time", "check the node's disk") from error
+
+    files, _, size = result.stdout.partition(b" ")
+    is_count = files.isdigit() and size.isdigit()
+    # A file that is deleted meanwhile also causes a message, but the others are still counted.
+    has_only_errors = files == b"0" and bool(result.stderr)
+    if not is_count or has_only_errors:
+        raise SourceFailed(f"{failure}: {process.tail(result.stderr)}", "check that the node has find, stat and awk")
+
+    return FileCount(files=int(files), bytes=int(size))
 
 
 def measure_bytes(directory: VolumeDirectory) -> int:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import KW_ONLY, dataclass, field
 from functools import partial
+from typing import Any
 
 from pydantic import Field
 
@@ -26,7 +27,7 @@ from drkit.sources.volumes.agent_session import AgentLocation, AgentTask
 from drkit.sources.volumes.claim_access import ClaimAccess, HostPathAccess, VolumeDirectory
 from drkit.sources.volumes.claims import HostDirectory
 from drkit.sources.volumes.details import QUIET_HINT, VolumeDetails
-from drkit.sources.volumes.disk import measure_bytes, require_disk
+from drkit.sources.volumes.disk import count_files, measure_bytes, require_disk
 from drkit.sources.volumes.hooks import quiet_moment
 from drkit.sources.volumes.node_agent import NodeAgent
 from drkit.sources.volumes.stop_pods import stopped_pods
@@ -121,6 +122,13 @@ class ClaimSource(LinkedSource):
             if self.host is None and self.access.find_claim() is None:
                 return "its claim was deleted during the backup"
         return ""
+
+    def count_content(self) -> dict[str, Any]:
+        with self.access.open() as directory:
+            require_disk(directory)
+            content = count_files(directory)
+
+        return VolumeDetails(files=content.files, bytes=content.bytes).document()
 
     def transfer(self, call: TransferCall) -> Transfer:
         access = self.access
