@@ -27,16 +27,9 @@ from drkit.rehearsal.own_checks import pods_for, run_check
 from drkit.rehearsal.production import Production
 from drkit.rehearsal.record import Aspect, Check
 from drkit.rehearsal.sites import PublicSite, SiteRequests, SiteResult
-from drkit.rehearsal.workloads import (
-    check_workloads,
-    count_ready,
-    find_own_pulls,
-    group_pods,
-    is_ready,
-    lasting_workload,
-    seconds_to_crash,
-)
+from drkit.rehearsal.workloads import check_workloads, find_own_pulls, seconds_to_crash
 from drkit.sources.objects.gate.cluster_pods import PODS, ClusterPods
+from drkit.sources.objects.ready_pods import count_ready, group_pods, is_ready, lasting_workload
 from drkit.sources.volumes.outside_storage import withheld_claims
 from drkit.traffic.model import recorded_traffic
 

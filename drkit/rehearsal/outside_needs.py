@@ -26,9 +26,10 @@ from drkit.common.values import Ref
 from drkit.isolation.attempts import BlockedAttempt
 from drkit.isolation.guard.lookups import placeholder_of
 from drkit.isolation.guard.settings import LOOKUP
-from drkit.rehearsal.workloads import container_statuses, group_pods, is_ready, why_not_started
+from drkit.rehearsal.workloads import container_statuses, why_not_started
 from drkit.sources.objects.gate.cluster_pods import ClusterPods, workload_of
 from drkit.sources.objects.gate.database_clients import find_called_services
+from drkit.sources.objects.ready_pods import group_pods, is_ready
 from drkit.sources.objects.restore.workloads import selects
 from drkit.sources.volumes.claims import pod_claims
 

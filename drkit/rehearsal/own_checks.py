@@ -11,8 +11,8 @@ from drkit.common import watchdog
 from drkit.common.errors import PodProgramFailed, SourceFailed, Stalled
 from drkit.common.values import Ref
 from drkit.config.rehearsal_section import RehearsalCheck
-from drkit.rehearsal.workloads import is_ready
 from drkit.sources.objects.gate.cluster_pods import ClusterPods, without_kind, workload_of
+from drkit.sources.objects.ready_pods import is_ready
 
 _SECONDS = 120.0
 _BLOCK_BYTES = 64 * 1024

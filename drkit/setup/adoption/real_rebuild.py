@@ -11,16 +11,19 @@ from contextlib import closing
 from datetime import timedelta
 from operator import not_
 
+from drkit.cluster.kube.api import KubeApi
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.common.findings import Finding, Severity
 from drkit.common.progress import Reporter
 from drkit.common.text_format import join_truncated
 from drkit.common.waiting import poll
 from drkit.config.model import Config
-from drkit.rehearsal.record import RehearsalRecord, save_record
+from drkit.rehearsal.record import Outcome, RehearsalRecord, save_record
 from drkit.rehearsal.restored_data import verified_sources
+from drkit.rehearsal.workloads import check_workloads
 from drkit.restore.report import RestoreReport, build_report
 from drkit.service.in_cluster.remote_history import share_rehearsal
+from drkit.sources.objects.gate.cluster_pods import ClusterPods
 from drkit.sources.objects.restore.handover_steps import WorkingBefore
 from drkit.steps.restore_journal import RestoreHistory
 
@@ -40,15 +43,23 @@ def record_real_rebuild(config: Config, history: RestoreHistory, reporter: Repor
         return
 
     with closing(api), reporter.task("checking that the workloads run"):
-        stopped = poll(lambda: before.find_stopped(api), until=not_, seconds=_READY_SECONDS)
+        failing = poll(lambda: find_failing_workloads(before, api), until=not_, seconds=_READY_SECONDS)
 
-    if stopped:
-        message = f"no pod is ready in {join_truncated([str(workload) for workload in stopped], _MAX_NAMED)}"
+    if failing:
+        message = f"not running as before: {join_truncated(failing, _MAX_NAMED)}"
         yield Finding(severity=Severity.WARNING, message=message, hint="once that is fixed: drkit adopt")
         return
 
     save_record(_as_record(report, history))
     share_rehearsal(config, reporter)
+
+
+def find_failing_workloads(before: WorkingBefore, api: KubeApi) -> list[str]:
+    """Describe each workload for which a rehearsal would fail."""
+    checks = check_workloads(before.ready_pods, ClusterPods(api))
+    failed = [check for check in checks if check.outcome is Outcome.FAILED]
+
+    return [f"{check.subject} in {check.application} ({check.problem})" for check in failed]
 
 
 def _as_record(report: RestoreReport, history: RestoreHistory) -> RehearsalRecord:

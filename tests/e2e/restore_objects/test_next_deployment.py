@@ -14,6 +14,7 @@ import pytest
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
 from drkit.common.values import Ref
+from drkit.setup.adoption.real_rebuild import find_failing_workloads
 from drkit.sources.objects.restore import handover_steps
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects
 from drkit.sources.objects.restore.handover_steps import AwaitWorkloadReplicas, ReturnFields
@@ -182,8 +183,11 @@ def test_missing_redundancy_is_reported(
     with step_runner(exported, new_cluster) as runner:
         before = runner.run(AwaitWorkloadReplicas())
     assert isinstance(before, handover_steps.WorkingBefore)
-    assert Ref("shop", "Deployment/static") in before.find_stopped(new_cluster.api)
+    assert handover_steps.WorkingBefore.model_validate_json(before.model_dump_json()) == before
+
+    (failing,) = find_failing_workloads(before, new_cluster.api)
+    assert failing.startswith("Deployment/static in shop (0 of 2 pods are ready")
 
     make_pods_ready(new_cluster, "static")
-    assert Ref("shop", "Deployment/static") not in before.find_stopped(new_cluster.api)
+    assert find_failing_workloads(before, new_cluster.api) == []
     assert warnings(instances=3) == []

@@ -18,8 +18,9 @@ from drkit.isolation.guard.lookups import placeholder_of
 from drkit.rehearsal.judge import STABLE_SECONDS, CheckHistory
 from drkit.rehearsal.outside_needs import NEEDS_OUTSIDE, OutsideNeeds, read_log_end
 from drkit.rehearsal.record import Aspect, Check
-from drkit.rehearsal.workloads import check_workloads, count_ready, find_own_pulls, seconds_to_crash
+from drkit.rehearsal.workloads import check_workloads, find_own_pulls, seconds_to_crash
 from drkit.sources.objects.gate.cluster_pods import ClusterPods
+from drkit.sources.objects.ready_pods import count_ready
 from drkit.sources.volumes.outside_storage import withheld_claims
 from tests.support.kube.gate_objects import ListedObjects, arguments, mounts, pod_of, workload
 from tests.support.partial_topology import as_topology

@@ -10,10 +10,12 @@ from collections.abc import Mapping
 from typing import Final
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import KubeApi, get_if_exists, list_items
+from drkit.cluster.kube.api import KubeApi, get_if_exists
 from drkit.common.text_format import join_truncated
 from drkit.common.values import Ref
 from drkit.common.waiting import poll
+from drkit.sources.objects.gate.cluster_pods import PODS
+from drkit.sources.objects.ready_pods import count_ready
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects
 from drkit.sources.objects.restore.field_managers import return_fields
 from drkit.sources.objects.restore.selection import MANIFESTS_SOURCE, ObjectEntry, SpooledObjects
@@ -45,21 +47,11 @@ class ReturnFields(Step):
 
 
 class WorkingBefore(StepResult):
-    """The workloads that had a ready pod at the time of the backup, each as its namespace and ``KIND/NAME``."""
+    """How many ready pods each workload had at the time of the backup. The adoption compares the cluster with that."""
 
-    unmasked = ("workloads",)
+    unmasked = ("ready_pods",)
 
-    workloads: tuple[Ref, ...]
-
-    def find_stopped(self, api: KubeApi) -> list[Ref]:
-        """Return those that should have a pod now, and have no ready one."""
-        stopped = set()
-        for group, kind in REPLICATED_KINDS:
-            for live in list_items(api, f"/apis/{group}/v1/{kind.lower()}s"):
-                if fields.integer(live, "spec", "replicas") and not fields.integer(live, "status", "readyReplicas"):
-                    stopped.add(Ref(fields.namespace(live), f"{kind}/{fields.name(live)}"))
-
-        return sorted(stopped.intersection(self.workloads))
+    ready_pods: dict[Ref, int]
 
 
 class AwaitWorkloadReplicas(Step):
@@ -78,9 +70,7 @@ class AwaitWorkloadReplicas(Step):
         if call.context.given_up:  # that is reported already, and its users wait at the gate
             return None
 
-        ready_before = _count_ready(objects)
-        replicated = {entry: ready for entry, ready in ready_before.items() if ready > 1}
-
+        replicated = _find_replicated(objects)
         shortfalls = poll(
             lambda: _find_shortfalls(api, replicated),
             until=lambda remaining: not remaining,
@@ -92,19 +82,19 @@ class AwaitWorkloadReplicas(Step):
                 "watch them: kubectl get pods --all-namespaces"
             )
 
-        workloads = (Ref(entry.namespace, f"{entry.kind.kind}/{entry.name}") for entry in ready_before)
-        return WorkingBefore(workloads=tuple(workloads))
+        pods = (entry for entry in (*objects.entries, *objects.skipped) if entry.kind.path == PODS.path)
+        return WorkingBefore(ready_pods=count_ready(map(objects.load_raw, pods)))
 
 
-def _count_ready(objects: SpooledObjects) -> dict[ObjectEntry, int]:
-    """Return the workloads that had ready pods at the time of the backup, each with their number."""
+def _find_replicated(objects: SpooledObjects) -> dict[ObjectEntry, int]:
+    """Return the workloads that had several ready pods at the time of the backup, each with their number."""
     counts = {}
     for entry in (*objects.entries, *objects.skipped):
         if (entry.kind.group, entry.kind.kind) not in REPLICATED_KINDS:
             continue
 
         ready = fields.integer(objects.load_raw(entry), "status", "readyReplicas")
-        if ready:
+        if ready > 1:
             counts[entry] = ready
 
     return counts
