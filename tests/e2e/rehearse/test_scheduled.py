@@ -28,6 +28,7 @@ from drkit.providers.naming import CREATED_BY
 from drkit_lab.cloudflare_api import serve_cloudflare
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from drkit_lab.k3s.standin import paths
+from drkit_lab.packages import ensure_helm
 from drkit_lab.storage_box_server import BorgServer, run_borg_server
 from tests.support.chart import Render, render
 from tests.support.hetzner.old_cluster import client, project_state
@@ -56,6 +57,12 @@ class Production:
 
     def rehearsal_servers(self) -> list[Any]:
         return client(self.api).servers.get_all(label_selector=CREATED_BY)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _download_helm() -> None:
+    """Download it before a test enters the hollow network, which reaches no registry."""
+    ensure_helm()
 
 
 @pytest.fixture
