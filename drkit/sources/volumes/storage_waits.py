@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
@@ -20,6 +21,8 @@ _log = logging.getLogger(__name__)
 
 REPORT_SECONDS = 20.0
 """How long a wait lasts before its reason is shown, and how often that is read again."""
+_OFFER_SECONDS = 120.0
+"""How long a wait lasts before another class is offered. On a new cluster, a working provisioner has to start first."""
 _MAX_REASON_LENGTH = 300
 
 
@@ -37,17 +40,19 @@ def awaiting_storage(
 
     ended = threading.Event()
 
-    def explain() -> list[str]:
+    def explain(*, with_offer: bool) -> list[str]:
         try:
-            return list(_explain_waits(api, context, namespace, is_awaited))
+            return list(_explain_waits(api, context, namespace, is_awaited, with_offer=with_offer))
         except DrkitError as error:
             _log.info("cannot tell why the claims in %s wait: %s", namespace, error.message)
             return []
 
     def report() -> None:
+        offer_at = time.monotonic() + _OFFER_SECONDS
         reported = set()
+
         while not ended.wait(REPORT_SECONDS):
-            for line in explain():
+            for line in explain(with_offer=time.monotonic() >= offer_at):
                 if line not in reported and not ended.is_set():
                     reported.add(line)
                     context.reporter.note(line)
@@ -56,7 +61,7 @@ def awaiting_storage(
     try:
         yield
     except DrkitError as error:
-        for line in explain():
+        for line in explain(with_offer=True):
             error.add_hint(line)
         raise
     finally:
@@ -64,7 +69,7 @@ def awaiting_storage(
 
 
 def _explain_waits(
-    api: KubeApi, context: RestoreContext, namespace: str, is_awaited: Callable[[Object], bool]
+    api: KubeApi, context: RestoreContext, namespace: str, is_awaited: Callable[[Object], bool], *, with_offer: bool
 ) -> Iterator[str]:
     path = f"/api/v1/namespaces/{namespace}"
 
@@ -81,7 +86,7 @@ def _explain_waits(
         else:
             yield f"waiting for a volume of the class {storage_class} for {name}: {_newest_event(api, path, [claim])}"
 
-        if context.plan.mode.is_rebuild and storage_class:
+        if with_offer and context.plan.mode.is_rebuild and storage_class:
             offer = offer_other_class(context.topology, context.plan.target, context.target, storage_class)
             next_step = "restore again from the start" if is_bound else "continue with --resume"
             yield f"if {storage_class} cannot work here, stop the restore; {offer}; then {next_step}"
