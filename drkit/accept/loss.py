@@ -7,6 +7,7 @@ Each loss has a name, so that accepting one never accepts another:
 - ``missing/POINT``, ``missing/VOLUME``, ``missing/wal``: archives were deleted or changed. Pruning stops until then.
 - ``history/SERVER``: a database server was replaced or went back in time. Restores ask which state to use until then.
 - ``shrinkage/POINT``: a source lost half of its content. Retention keeps the last point with the data until then.
+- ``state``: drkit could not read some of its own records. The status is "at risk" until then.
 """
 
 from __future__ import annotations
@@ -21,10 +22,12 @@ from drkit.accept.rollback import accept_rollback, is_rolled_back, list_sealed_p
 from drkit.backup.linked_repositories import find_missing_linked
 from drkit.backup.prepare_vaults import remove_vault_records
 from drkit.backup.shrinkage import shrinkage_findings, unaccepted_losses
+from drkit.common import unreadable_records
 from drkit.common.clock import SystemClock
 from drkit.common.errors import NoSuchPoint, UsageError
 from drkit.common.findings import Finding
 from drkit.common.progress import Confirm, Reporter
+from drkit.common.state_files import list_unreadable_records
 from drkit.common.values import Value
 from drkit.prune.survey_vaults import survey_vaults
 from drkit.sources.kinds import continuous_archives
@@ -40,8 +43,9 @@ REPLACED = "replaced"
 MISSING = "missing"
 SHRINKAGE = "shrinkage"
 HISTORY = "history"
+STATE = "state"
 
-_NAME = re.compile(rf"({ROLLBACK}|{SHRINKAGE}|{HISTORY})(/.+)?|({MISSING}|{REPLACED})/.+")
+_NAME = re.compile(rf"({ROLLBACK}|{SHRINKAGE}|{HISTORY})(/.+)?|({MISSING}|{REPLACED})/.+|{STATE}")
 """``CAUSE/SUBJECT``. Three causes may also stand alone, for all their losses.
 
 Missing archives may be an attack, so they cannot be accepted all at once.
@@ -124,6 +128,9 @@ def is_needed_on_every_machine(names: Sequence[str]) -> bool:
 
 
 def _find_all(site: Site, reporter: Reporter) -> list[_Loss]:
+    if lost_records := list(_lost_records()):
+        return lost_records  # the search for missing archives relies on the records
+
     rollbacks = list(_rollbacks(site, reporter))
     if rollbacks:
         return rollbacks  # such a vault cannot be read for other losses
@@ -138,7 +145,8 @@ def _find_named(site: Site, names: Sequence[str], reporter: Reporter) -> list[_L
     for name in names:
         if not _NAME.fullmatch(name):
             raise UsageError(
-                f"{name}: expected shrinkage/POINT, missing/POINT, history/SERVER, replaced/VAULT or rollback/VAULT",
+                f"{name}: expected shrinkage/POINT, missing/POINT, history/SERVER, replaced/VAULT, rollback/VAULT"
+                " or state",
                 "list the losses: drkit accept",
             )
 
@@ -149,6 +157,8 @@ def _find_named(site: Site, names: Sequence[str], reporter: Reporter) -> list[_L
             losses.append(_replacement(site, site.vault(subject), reporter))
         elif cause == SHRINKAGE:
             losses += _shrinkage(site, reporter, only=subject)
+        elif cause == STATE:
+            losses += _lost_records()
         elif cause == HISTORY:
             losses += _histories(site, reporter, only=subject)
         else:
@@ -159,6 +169,30 @@ def _find_named(site: Site, names: Sequence[str], reporter: Reporter) -> list[_L
 
     distinct = {loss.name: loss for loss in losses}
     return list(distinct.values())
+
+
+# This machine's records
+
+
+def is_about_own_records(names: Sequence[str]) -> bool:
+    """Return whether the only loss is ``state``, and this machine has such records. The Helm chart has its own."""
+    return list(names) == [STATE] and bool(list_unreadable_records())
+
+
+def _lost_records() -> Iterator[_Loss]:
+    records = list_unreadable_records()
+
+    def accept_all() -> None:
+        for record in records:
+            unreadable_records.accept(record)
+
+    if records:
+        yield _Loss(
+            name=STATE,
+            message=f"could not read {', '.join(map(str, records))}",
+            consequence="this gives up what these records knew, such as a failed verification or a deleted backup",
+            accept=accept_all,
+        )
 
 
 # Vaults

@@ -142,7 +142,7 @@ class _VaultHistory:
     def shrunk_sources(self, points: Sequence[Point]) -> list[Shrinkage]:
         """Return what the sources of the new point have lost, and record their counts for the next backup."""
         path = record_path(self._vault, self._cluster, "counts")
-        record: StateFile[_CountsByPoint] = StateFile(path, _CountsByPoint, default={})
+        record: StateFile[_CountsByPoint] = StateFile(path, _CountsByPoint, default={}, disposable=True)
         recorded = record.read()
         cache = {point.id: recorded[point.id] for point in points if point.id in recorded}
 

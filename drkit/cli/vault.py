@@ -92,15 +92,23 @@ def accept_loss(
     replaced/VAULT: you deleted or recreated the vault. This machine forgets which repository and which recovery points
     were at its address. Nothing in the vault is changed. Run it on every machine that has used the vault.
 
+    state: drkit could not read some of its own records, and goes on without them.
+
     shrinkage, history or rollback alone means all that this machine sees.
     """
-    from drkit.accept.loss import accept_losses, is_needed_on_every_machine, list_losses, only_reads_vaults
+    from drkit.accept.loss import (
+        accept_losses,
+        is_about_own_records,
+        is_needed_on_every_machine,
+        list_losses,
+        only_reads_vaults,
+    )
     from drkit.vault.site import open_site
 
     # replaced/VAULT changes only a machine's own records, so both this machine and the Helm chart have to accept it.
     names = losses or []
     on_every_machine = is_needed_on_every_machine(names)
-    if not on_every_machine:
+    if not (on_every_machine or is_about_own_records(names)):
         forward_command(config_file)  # with the Helm chart, this runs the command in the cluster and exits
 
     # pruning selects the SSH key that is not append-only. A write with it would make earlier deletions final.

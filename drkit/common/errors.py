@@ -321,6 +321,12 @@ class CannotRestoreHere(PreflightFailed):
     """
 
 
+class NewerState(PreflightFailed):
+    """A later version of drkit has written the state directory."""
+
+    final = True
+
+
 class ClusterBusy(PreflightFailed):
     """Another drkit process is working on this cluster."""
 

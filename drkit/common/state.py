@@ -23,7 +23,12 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import IO, Literal, TypedDict
 
+from drkit.common.errors import NewerState
 from drkit.common.waiting import poll
+
+STATE_VERSION = 1
+"""The format of the state directory. Raise it when an earlier drkit would misread a record, and convert the old one."""
+VERSION_FILE = "version"
 
 _WORKSPACE_NAME = re.compile(r"drkit-\d{1,9}-.+")
 """Such as ``drkit-4711-x8k2m0qa``. The process id is only a hint for the user: a lock shows whether it is in use."""
@@ -42,8 +47,33 @@ class _LockHolder(TypedDict):
 
 
 def state_dir() -> Path:
-    """Create and return ``$XDG_STATE_HOME/drkit``, for journals and run records that must survive a reboot."""
-    return _ensure_private_dir(_xdg_dir("XDG_STATE_HOME", ".local/state") / "drkit")
+    """Create and return ``$XDG_STATE_HOME/drkit``, for journals and run records that must survive a reboot.
+
+    Raises:
+        NewerState: see ``require_known_version``.
+    """
+    require_known_version()
+    return _ensure_private_dir(state_path())
+
+
+def state_path() -> Path:
+    """Return where the state directory is, without creating or reading it."""
+    return _xdg_dir("XDG_STATE_HOME", ".local/state") / "drkit"
+
+
+def require_known_version() -> None:
+    """Raise ``NewerState`` if the state directory has a later format, which this drkit must neither read nor change."""
+    directory = state_path()
+    try:
+        version = int((directory / VERSION_FILE).read_bytes())
+    except (OSError, ValueError):
+        return  # a damaged file is reported like any other record
+
+    if version > STATE_VERSION:
+        raise NewerState(
+            f"a newer drkit has written {directory}: its state has version {version}, expected {STATE_VERSION}",
+            "install that version again; to restore with this one, set XDG_STATE_HOME to an empty directory",
+        )
 
 
 def cache_dir() -> Path:

@@ -16,6 +16,7 @@ from drkit.backup.prepare_vaults import last_sealed_time
 from drkit.common.errors import NoRepository, PreflightFailed, VerificationFailed
 from drkit.common.progress import Reporter
 from drkit.common.text_format import first_lines
+from drkit.common.unreadable_records import ACCEPT_COMMAND
 from drkit.vault.base import VaultListing
 from drkit.vault.local_state import missing_repository_error
 from drkit.vault.points import archive_names
@@ -80,7 +81,7 @@ def survey_vaults(site: Site, reporter: Reporter) -> VaultSurvey:
             of a source, so no decision is safe without it.
     """
     if messages := describe_unreadable_records(site.vaults.values(), site.slug):
-        raise PreflightFailed("\n".join(messages), "if `drkit points` lists all that you expect, delete the file")
+        raise PreflightFailed("\n".join(messages), f"if `drkit points` lists all that you expect: {ACCEPT_COMMAND}")
 
     listings = _list_all_vaults(site)
     catalog = build_catalog(site.slug, listings, site.verifier)

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from pydantic import computed_field
 
-from drkit.common import state
+from drkit.common import state, unreadable_records
 from drkit.common.errors import VerificationFailed
 from drkit.common.findings import Finding
 from drkit.common.redaction import mask_document
@@ -235,10 +235,22 @@ def save_record(record: RehearsalRecord) -> None:
 
 
 def read_rehearsals(cluster: str) -> list[RehearsalRecord]:
-    """Return the rehearsals of a cluster that ran on this machine, newest first. Unreadable records are left out."""
-    paths = sorted(_directory(cluster).glob("*.json"), reverse=True)
-    records = (StateFile[RehearsalRecord | None](path, RehearsalRecord, default=None).read() for path in paths)
-    return [record for record in records if record]
+    """Return the rehearsals of a cluster that ran on this machine, newest first.
+
+    The list ends before a record that cannot be read, even after the user has accepted its loss. That rehearsal may
+    have failed, so no older one may decide.
+    """
+    directory = _directory(cluster)
+    lost = {path for path in unreadable_records.list_lost() if path.parent == directory}
+
+    records = []
+    for path in sorted({*directory.glob("*.json"), *lost}, reverse=True):
+        record = StateFile[RehearsalRecord | None](path, RehearsalRecord, default=None).read()
+        if record is None:
+            break
+        records.append(record)
+
+    return records
 
 
 def _directory(cluster: str) -> Path:

@@ -210,7 +210,7 @@ def _read_stored(path: Path, declared: Any) -> _Stored:
 @lru_cache(maxsize=8)
 def _parse(path: Path, declared: Any, _file_version: object) -> Any:
     """Parse a file once for each of its versions. The last argument is only part of the cache's key."""
-    return StateFile(path, declared, default=None).read()
+    return StateFile(path, declared, default=None, disposable=True).read()
 
 
 def _read_request(path: Path, classes_by_name: Mapping[str, type[ConsoleRequest[Any]]]) -> ConsoleRequest[Any] | None:

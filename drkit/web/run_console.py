@@ -107,7 +107,7 @@ def _serve(
 
 def _port_file(directory: ConsoleDirectory) -> StateFile[int | None]:
     """Return the file from which a second ``drkit web`` learns the port of the first."""
-    return StateFile[int | None](directory.path / "port.json", int, default=None)
+    return StateFile[int | None](directory.path / "port.json", int, default=None, disposable=True)
 
 
 def _start_web_process(config: Config, directory: ConsoleDirectory, port: int) -> subprocess.Popen[bytes]:

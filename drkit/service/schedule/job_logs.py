@@ -94,4 +94,4 @@ class JobLogs:
 
 
 def _journal(path: Path) -> Journal[LogLine | FinishedRun]:
-    return Journal(path, LogLine | FinishedRun)
+    return Journal(path, LogLine | FinishedRun, disposable=True)

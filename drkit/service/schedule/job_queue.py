@@ -204,4 +204,4 @@ def _ticket_of(job: ScheduledJob) -> JobTicket:
 
 
 def _ticket_file(path: Path) -> StateFile[JobTicket | None]:
-    return StateFile(path, JobTicket, default=None)
+    return StateFile(path, JobTicket, default=None, disposable=True)

@@ -260,7 +260,7 @@ class JobStore:
 
     def _read(self, file: StateFile[JobRecord | None]) -> JobRecord | None:
         record = file.read()
-        if record is None and file.is_unreadable():
+        if record is None and file.has_lost_content():
             # Starting over loses the job's history but none of its future runs.
             self._log.emit(LogLevel.WARNING, f"{file.path} cannot be read: treating the job as new")
         return record

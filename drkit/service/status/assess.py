@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
+from pathlib import Path
 
 from drkit.common.findings import Finding, worst_severity
 from drkit.service.status.applications import check_applications
@@ -19,6 +20,7 @@ from drkit.service.status.findings import topic_of
 from drkit.service.status.jobs import check_jobs, check_scheduler
 from drkit.service.status.model import NOT_REHEARSED, SAFE, VERDICT_BY_SEVERITY, AssessedSource, ClusterStatus
 from drkit.service.status.points import check_points
+from drkit.service.status.records import check_records
 from drkit.service.status.rehearsals import (
     check_rehearsals,
     measured_rebuilds,
@@ -77,7 +79,12 @@ def assess_status(facts: StatusFacts) -> ClusterStatus:
     )
 
 
-def add_local_facts(status: ClusterStatus, escrow: EscrowFacts, restores: Sequence[RestoreFacts]) -> ClusterStatus:
+def add_local_facts(
+    status: ClusterStatus,
+    escrow: EscrowFacts,
+    restores: Sequence[RestoreFacts],
+    unreadable_records: Iterable[Path] = (),
+) -> ClusterStatus:
     """Complete the status from inside the cluster with what only this machine knows.
 
     A local finding replaces the cluster's findings with the same subject. All others stay, even if this machine sees
@@ -88,6 +95,7 @@ def add_local_facts(status: ClusterStatus, escrow: EscrowFacts, restores: Sequen
         restores: the verified restores of everything that this machine has run.
     """
     local_findings = list(check_escrow_facts(escrow)) if escrow.exported_at else []
+    local_findings += check_records(unreadable_records)
     local_subjects = {finding.subject for finding in local_findings}
     remote_findings = [finding for finding in status.findings if finding.subject not in local_subjects]
     findings = _rank([*remote_findings, *local_findings])
@@ -114,6 +122,7 @@ def _check_subjects(facts: StatusFacts, sources: Sequence[AssessedSource]) -> It
     yield from check_targets(facts.targets)
     yield from check_rehearsals(facts.rehearsals, facts.now)
 
+    yield from check_records(facts.unreadable_records)
     yield from check_jobs(facts)
     yield from check_drills(facts.drills)
     yield from check_restores(facts.restores)

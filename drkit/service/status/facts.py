@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import datetime
+from pathlib import Path
 from typing import Self
 
 from drkit.backup.source_history import BackupHistory
@@ -305,6 +306,7 @@ class StatusFacts:
     """None if the scheduler was not checked."""
     deliveries: tuple[Finding, ...] = ()
     """Why a failure might not reach the user."""
+    unreadable_records: tuple[Path, ...] = ()
 
     @property
     def usable_copy(self) -> str:

@@ -9,6 +9,7 @@ from drkit.backup.source_history import read_backup_history
 from drkit.common.clock import Clock
 from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
+from drkit.common.state_files import list_unreadable_records
 from drkit.service.schedule import job_records
 from drkit.service.status.copies import read_copy_facts
 from drkit.service.status.drills import read_drill_facts
@@ -92,4 +93,6 @@ def gather_facts(site: Site, clock: Clock, reporter: Reporter, deliveries: Itera
         jobs=() if config.is_remote_control else job_records.read_job_facts(config, site.file, now),
         scheduler=job_records.read_scheduler_facts(config),
         deliveries=tuple(deliveries),
+        # This comes last, because reading the other facts adds to it.
+        unreadable_records=tuple(list_unreadable_records()),
     )

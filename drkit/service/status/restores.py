@@ -39,7 +39,7 @@ def measures_rto(config: Config, report: RestoreReport) -> bool:
 def read_latest_restores(
     reports: Path, cluster: str, counts: Callable[[RestoreReport], bool] = lambda _: True
 ) -> tuple[RestoreFacts, ...]:
-    """Return the newest restore that ``counts`` for each target, newest first. Unreadable reports are skipped.
+    """Return the newest restore that ``counts`` for each target, newest first.
 
     Args:
         reports: has a directory for each target, in which the names of the reports sort by time.

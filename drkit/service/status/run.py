@@ -8,6 +8,7 @@ from typing import NamedTuple
 from drkit.common.clock import SystemClock
 from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.common.progress import Reporter
+from drkit.common.state_files import list_unreadable_records
 from drkit.rehearsal.record import RehearsalRecord
 from drkit.service.in_cluster.chart_release import ChartRelease
 from drkit.service.in_cluster.remote_history import read_remote_status, share_rehearsal
@@ -51,7 +52,9 @@ def read_status(site: Site, reporter: Reporter) -> StatusResult:
             message = f"drkit is not working in the cluster: {error.message}"
             delivery_problems = [risk("chart", message, error.hint)]
         else:
-            status = add_local_facts(remote_status, read_escrow_facts(config, site.file), read_full_restores(config))
+            escrow = read_escrow_facts(config, site.file)
+            restores = read_full_restores(config)
+            status = add_local_facts(remote_status, escrow, restores, list_unreadable_records())
             return StatusResult(status, vault_error=None)
     else:
         delivery_problems = list(assess_deliveries(config, clock.now()))

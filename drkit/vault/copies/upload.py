@@ -65,7 +65,9 @@ class CopyUpload:
         self._sent_sizes: list[int] = []  # a list, because several threads add to it
 
         # A journal masks secrets by default. That would damage a key or version id that happens to contain a short one.
-        self._journal = Journal[_Uploaded](_journal_path(copy, subject), _Uploaded, redact=lambda entry: entry)
+        self._journal = Journal[_Uploaded](
+            _journal_path(copy, subject), _Uploaded, redact=lambda entry: entry, disposable=True
+        )
         self._journal.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
 
         keep = timedelta(seconds=copy.settings.keep)

@@ -85,12 +85,12 @@ def read_all_recorded_archives(vaults: Mapping[str, Vault], cluster: str) -> dic
 
 
 def describe_unreadable_records(vaults: Iterable[Vault], cluster: str) -> list[str]:
-    """Return a message for each record that is damaged or has another format, and therefore reads as empty."""
+    """Return a message for each record that was unreadable, even if a backup has started a new one since."""
     messages: list[str] = []
     for vault in vaults:
         file = recorded_archives(vault, cluster)
-        if file.is_unreadable():
-            message = f"vault {vault.name}: deleted archives may go unnoticed, because {file.path} cannot be read"
+        if file.has_lost_content():
+            message = f"vault {vault.name}: deleted archives may go unnoticed, because {file.path} was unreadable"
             messages.append(message)
 
     return messages

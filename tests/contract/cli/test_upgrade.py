@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from drkit.common.state import STATE_VERSION
 from tests.support.site import Site
 
 pytestmark = pytest.mark.slow
@@ -52,6 +53,24 @@ def test_record_of_another_format_stops_pruning_but_not_backups(site: Site, smal
     assert record.name in site.run("prune", expect=16).err
     assert record.name in site.run("verify").err
     assert record.name in site.run("backup").err
+
+    # The backup has started a new record, which knows nothing of earlier deletions.
+    assert "drkit accept state" in site.run("prune", expect=16).err
+    status = site.run("status", "--json", expect=24).json()
+    assert record.name in str(status["reasons"])
+    site.run("accept", "state", "--confirm", status["cluster"])
+    site.run("prune", "--plan")
+
+
+def test_state_of_a_newer_version_is_refused_and_left_alone(site: Site, small_database: str) -> None:
+    site.write({"shop": small_database})
+    version = site.path / "state/drkit/version"
+    version.parent.mkdir(parents=True, exist_ok=True)
+    version.write_text(str(STATE_VERSION + 1))
+
+    for command in ("backup", "status"):
+        assert "a newer drkit" in site.run(command, expect=16).err
+    assert list(version.parent.iterdir()) == [version]
 
 
 def test_point_of_another_format_is_reported_and_never_pruned(site: Site, small_database: str) -> None:

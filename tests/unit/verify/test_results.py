@@ -52,7 +52,7 @@ def test_verifying_all_points_clears_problems_of_pruned_points() -> None:
     assert merge_known_problems(problems, [INTACT_VAULT], NOW, deep=False) == {}
 
 
-def test_problems_are_stored_per_cluster_and_corrupt_files_ignored(
+def test_problems_are_stored_per_cluster_and_corrupt_files_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
@@ -62,4 +62,4 @@ def test_problems_are_stored_per_cluster_and_corrupt_files_ignored(
     update_known_problems("docfast", [SHOP], OLD, deep=True)
     assert (known_problems("docfast").read(), known_problems("other").read()) == (problems, {})
     next(tmp_path.rglob("*.json")).write_text('{"database/shop": []}')
-    assert known_problems("docfast").read() == {}
+    assert known_problems("docfast").has_lost_content()

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from drkit.backup.source_history import BackupHistory, DayMark
+from drkit.common import unreadable_records
 from drkit.common.findings import Finding
 from drkit.common.values import from_document, to_document
 from drkit.rehearsal.proof import read_results
@@ -101,3 +102,16 @@ def test_own_rehearsal_repairs_the_failed_job() -> None:
 
     assert status_after(PASSED, jobs=jobs).verdict == AT_RISK
     assert status_after(rehearsed(NOON), jobs=jobs).verdict == SAFE
+
+
+def test_older_pass_does_not_decide_in_place_of_an_unreadable_record() -> None:
+    save_record(FAILED)
+    file = FAILED.page.with_suffix(".json")
+    file.write_text("{")
+
+    assert status_after(PASSED).rehearsal is None
+    assert status_after(unreadable_records=unreadable_records.list_reported()).verdict == AT_RISK
+
+    unreadable_records.accept(file)
+    assert status_after().verdict == NOT_REHEARSED
+    assert status_after(rehearsed(NOON + timedelta(hours=1))).verdict == SAFE
