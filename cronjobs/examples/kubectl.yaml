@@ -481,6 +481,8 @@ data:
           "ssh": {
             "key": "cluster.ssh-key",
             "known_hosts": "known_hosts",
+            "prune_key": "cluster.prune-key",
+            "space_key": "vaults.space-key",
             "volume_key": "cluster.volume-key"
           },
           "url": "ssh://u1-sub1@u1-sub1.example.invalid:23/./k3s/cluster"
@@ -492,7 +494,9 @@ data:
           "schedule": "0 */6 * * *",
           "ssh": {
             "key": "databases.ssh-key",
-            "known_hosts": "known_hosts"
+            "known_hosts": "known_hosts",
+            "prune_key": "databases.prune-key",
+            "space_key": "vaults.space-key"
           },
           "url": "ssh://u1-sub1@u1-sub1.example.invalid:23/./k3s/databases"
         }
@@ -892,7 +896,7 @@ spec:
         app.kubernetes.io/component: service
         drkit.dev/state: shared
       annotations:
-        checksum/config: 317b6485eb8c74664c8ea8f9b75acb8660ce6953ec328bf0eb14f3e0cf369faa
+        checksum/config: 129ab7b0caadabf994407a38b4dc1955d322b7ce5f1a5752c19677ebd1a32bac
         kubectl.kubernetes.io/default-container: drkit
         prometheus.io/scrape: "true"
         prometheus.io/port: "9090"

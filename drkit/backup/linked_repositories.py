@@ -152,19 +152,25 @@ def _require_no_transfers(site: Site) -> None:
 
 def prune_linked(
     site: Site, points: Sequence[Point], removed: dict[str, list[str]], now: datetime, reporter: Reporter
-) -> None:
-    """Delete the linked archives that none of the remaining points needs.
+) -> dict[str, list[int | None]]:
+    """Delete the linked archives that none of the remaining points needs, and compact their repositories.
 
     Args:
         points: all points, including the removed ones.
         removed: the ids of the removed points, by vault.
 
+    Returns:
+        By vault, the result of each ``Vault.compact``.
+
     Raises:
         DrkitError: the first error of a repository. The others are pruned nevertheless.
     """
     failures: list[DrkitError] = []
+    freed = {}
     for vault, point_ids in removed.items():
-        failures += _prune_beside_vault(site, vault, points, point_ids, now, reporter)
+        pruned = _prune_beside_vault(site, vault, points, point_ids, now, reporter)
+        freed[vault] = pruned.freed
+        failures += pruned.failures
 
     if failures:
         first, *others = failures
@@ -172,11 +178,17 @@ def prune_linked(
             reporter.warn(failure.message)
         raise first
 
+    return freed
+
+
+class _PrunedRepositories(NamedTuple):
+    freed: list[int | None]
+    failures: list[DrkitError]
+
 
 def _prune_beside_vault(
     site: Site, name: str, points: Sequence[Point], removed: Collection[str], now: datetime, reporter: Reporter
-) -> list[DrkitError]:
-    """Prune the linked repositories of one vault, and return their errors."""
+) -> _PrunedRepositories:
     vault = site.vaults[name]
     before = entries_by_repository(points, name)
     after = entries_by_repository((point for point in points if point.id not in removed), name)
@@ -188,6 +200,7 @@ def _prune_beside_vault(
 
     accepted = recorded_archives(vault, site.slug).read().accepted
     failures: list[DrkitError] = []
+    freed = []
     for repository, source in sources.items():
         kept = _archives(after.get(repository, ()))
         released = _archives(before.get(repository, ())) - kept
@@ -195,7 +208,7 @@ def _prune_beside_vault(
 
         try:
             _require_no_transfers(site)
-            _prune_repository(vault.linked(repository), source, needed, released, now, reporter)
+            freed.append(_prune_repository(vault.linked(repository), source, needed, released, now, reporter))
         except VaultLocked:
             reporter.note(f"{source}: its repository is in use, and is pruned the next time")
         except NoRepository as error:
@@ -204,7 +217,7 @@ def _prune_beside_vault(
         except DrkitError as error:
             failures.append(error)
 
-    return failures
+    return _PrunedRepositories(freed, failures)
 
 
 def _prune_repository(
@@ -214,7 +227,7 @@ def _prune_repository(
     released: Collection[LinkedArchive],
     now: datetime,
     reporter: Reporter,
-) -> None:
+) -> int | None:
     with acquire_vault_lock(repository, "drkit prune", 0, reporter):
         present = _list_archive_ids(repository)
         _require_present(source, needed, present)
@@ -225,15 +238,16 @@ def _prune_repository(
             released=[linked.archive for linked in released],
             now=now,
         )
-        if not expired:
-            return
-
-        with reporter.task(f"{source}: removing {len(expired)} archives"):
-            repository.delete(expired)
+        if expired:
+            with reporter.task(f"{source}: removing {len(expired)} archives"):
+                repository.delete(expired)
 
             # Another machine may have deleted archives in the meantime, and compaction would make that final.
             _require_present(source, needed, _list_archive_ids(repository))
-            repository.compact()
+
+        # An earlier prune may have deleted archives without freeing their space: it was interrupted, or append-only.
+        with reporter.task(f"{source}: compacting"):
+            return repository.compact()
 
 
 def _require_present(source: str, needed: Iterable[LinkedArchive], present: Mapping[str, str]) -> None:

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import logging
-import shutil
 import threading
 from collections.abc import Callable
-from pathlib import Path
 
 from drkit.common.errors import DrkitError, SourceFailed
 from drkit.common.text_format import format_size
 from drkit.config.model import Config
+from drkit.vault.fill_level import is_measurable, measure_space
 
 _log = logging.getLogger(__name__)
 
@@ -54,13 +53,13 @@ class VaultSpace:
 
 
 def _read_free_bytes(config: Config, vault: str) -> int | None:
-    """Return the free space of a local disk, or of a Storage Box for which there is a token; otherwise None."""
+    """Return the free space as measured, or else as Hetzner's API reports it; None if neither is possible."""
     from drkit.providers.hetzner import storage_box  # noqa: PLC0415 - slow to import
 
     settings = config.vaults[vault]
     try:
-        if not settings.is_remote:
-            return shutil.disk_usage(Path(settings.url)).free
+        if is_measurable(settings):
+            return measure_space(settings).free
         if vault in storage_box.vault_names(config) and (found := storage_box.storage_box_for_vault(config, vault)):
             return max(found.box.capacity - found.box.used, 0)
     except (OSError, DrkitError) as error:

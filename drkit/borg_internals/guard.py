@@ -30,6 +30,9 @@ from typing import Any, NoReturn
 ID_FILE_VARIABLE = "DRKIT_REPOSITORY_ID_FILE"
 """Names the file with the repository's recorded id. It is not set for a linked repository."""
 
+DESTROY_OPTION = "--force"
+"""drkit gives it to ``borg delete`` only to delete the reserve, a repository that makes room on a full disk."""
+
 # The exit statuses of the guard's refusals. Borg 1.4 uses none of them.
 UNSUPPORTED_BORG_STATUS = 67
 OTHER_REPOSITORY_STATUS = 68
@@ -93,6 +96,9 @@ def install_checks(command: str) -> None:
         _free_space_after_failure(remote.RemoteRepository, repository.Repository.ObjectNotFound)
     elif command in {"delete", "compact"}:
         _use_reserved_space(repository.Repository)
+
+    if command == "delete" and DESTROY_OPTION in sys.argv:
+        _open_without_any_lock(remote.RemoteRepository)
 
 
 def _refuse(status: int, reason: str) -> NoReturn:
@@ -228,6 +234,16 @@ def _use_reserved_space(repository_class: Any) -> None:
         original(repository)
 
     repository_class.check_free_space = check_free_space
+
+
+def _open_without_any_lock(remote_class: Any) -> None:
+    """Neither create a lock, for which a full disk has no room, nor wait for one that a dead writer has left."""
+    original = remote_class.open
+
+    def open_repository(repository: Any, *arguments: Any, **options: Any) -> Any:
+        return original(repository, *arguments, **{**options, "lock": False})
+
+    remote_class.open = open_repository
 
 
 def _is_unwritable(error: Exception) -> bool:

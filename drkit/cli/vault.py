@@ -22,10 +22,11 @@ from drkit.cli.common import (
 from drkit.cli.forwarding import configured_release, forward_command
 from drkit.common.clock import SystemClock
 from drkit.common.errors import DrkitError
-from drkit.common.text_format import printable
+from drkit.common.text_format import format_size, printable
 
 if TYPE_CHECKING:
     from drkit.accept.loss import LossReport
+    from drkit.prune.run import PruneReport
 
 
 def add_to(app: typer.Typer) -> None:
@@ -65,6 +66,22 @@ def prune_vaults(
 
     # A point's id starts with its time, so each vault's newest point comes first.
     print_table(["VAULT", "POINT", ""], sorted(rows, reverse=True))
+    if not plan:
+        _print_space(report)
+
+
+def _print_space(report: PruneReport) -> None:
+    print_line("")
+    for vault, result in report.vaults.items():
+        print_line(f"vault {vault}: {result.describe_space()}")
+
+    for storage in report.storages:
+        before = format_size(storage.before.free)
+        print_line(f"storage of {', '.join(storage.vaults)}: {storage.after}; {before} before")
+
+        has_removed = any(report.vaults[name].removed for name in storage.vaults)
+        if has_removed and storage.after.free <= storage.before.free:
+            print_line("  it has no more room than before; any snapshots keep removed data until they expire")
 
 
 @handle_errors

@@ -25,6 +25,7 @@ _KEY_FILE_SETTINGS: tuple[tuple[type[BaseModel], str], ...] = (
     (SshConfig, "known_hosts"),
     (VaultSsh, "key"),
     (VaultSsh, "prune_key"),
+    (VaultSsh, "space_key"),
     (VaultSsh, "volume_key"),
     (VaultSsh, "known_hosts"),
     (VaultConfig, "key_file"),

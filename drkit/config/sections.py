@@ -83,7 +83,9 @@ class VaultSsh(Model):
     key: Path | None = None
     """The private key, ideally restricted to ``borg serve --append-only``. Default: OpenSSH's keys."""
     prune_key: Path | None = None
-    """A key with full access, used only by ``drkit prune`` when ``key`` is append-only."""
+    """A key that is not append-only, with which ``drkit prune`` frees space. It can delete the vault."""
+    space_key: Path | None = None
+    """A key restricted to ``df -m .``, with which drkit reads the fill level. Vaults may share it."""
     volume_key: Path | None = None
     """A key that can only append to the volumes' repositories. Without it, their data passes through this machine."""
     known_hosts: Path | None = None

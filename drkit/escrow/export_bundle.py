@@ -36,10 +36,10 @@ from drkit.vault.points import archive_names
 MAX_PRINTED_LINES = 240
 """About four pages. A larger bundle is printed with its essential items only."""
 
-_NOT_NEEDED_TO_RESTORE = (".prune_key", ".prune_token", ".borg-key")
+_NOT_NEEDED_TO_RESTORE = (".prune_key", ".prune_token", ".space_key", ".borg-key")
 """The endings of the names of items that may be missing without harm.
 
-Credentials for pruning belong on another machine, and a Borg key is missing only if its vault has no repository.
+Credentials for pruning may be on another machine, and a Borg key is missing only if its vault has no repository.
 """
 _EXPORT_HINT = "export a bundle and store it away from this machine: drkit keys export"
 

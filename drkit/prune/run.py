@@ -5,7 +5,7 @@ attacker deleted, but the first write with full access removes them permanently.
 
 ``drkit prune`` also deletes expired WAL from the *continuous archives*, and then the archives of volumes that no
 remaining point names. Those are in *linked repositories* beside the vaults. ``drkit points drop`` removes a single
-point with the same precautions.
+point with the same precautions. ``working_space.py`` makes room for all this on a full storage.
 """
 
 from __future__ import annotations
@@ -22,12 +22,14 @@ from drkit.backup.prepare_vaults import orphaned_archives
 from drkit.common.clock import Clock
 from drkit.common.errors import PreflightFailed
 from drkit.common.progress import Confirm, Reporter
+from drkit.common.text_format import format_size
 from drkit.common.values import Value
 from drkit.providers.hetzner import storage_box
 from drkit.prune.survey_vaults import VaultSurvey, damage_error, survey_vaults
+from drkit.prune.working_space import StorageChange, working_space
 from drkit.sources.kinds import continuous_archives, expected_sources
 from drkit.steps.restore_summaries import points_in_use
-from drkit.vault.base import Archive, Vault
+from drkit.vault.base import Archive
 from drkit.vault.points import archive_names, retention, selection
 from drkit.vault.points.missing_archives import ArchiveCheck, RecordedArchives, record_from_listing, recorded_archives
 from drkit.vault.points.model import Point, regular_points
@@ -37,6 +39,8 @@ _MAX_REMOVED_RECORDS = 150
 """How many pruned points stay on record once no vault lists them. Other machines may still refer to them."""
 _CLOCK_TOLERANCE = timedelta(hours=1)
 _NEEDED_BY_RESTORE = "an interrupted restore needs it"
+_BOOKKEEPING_BYTES = 10**6
+"""Each compaction frees a little even if nothing was deleted: earlier versions of Borg's list of archives."""
 RESUME_PERIOD = timedelta(days=14)
 """After this time, an interrupted restore counts as abandoned."""
 
@@ -50,6 +54,20 @@ class PruneResult(Value):
     """The reason by point id, such as ``daily 3``."""
     removed: list[str]
     """The ids of points, followed by the names of expired archives of a continuous archive."""
+    freed: int = 0
+    """The bytes that have left the files of the vault and of its volumes, as counted on the storage."""
+    is_append_only: bool = False
+    """Whether the storage has refused to free space in any of these repositories."""
+
+    def describe_space(self) -> str:
+        """Return how much was freed, or why nothing was."""
+        if self.is_append_only:
+            amount = f"only {format_size(self.freed)}" if self.freed else "nothing"
+            return f"{amount} freed (the access is append-only)"
+
+        if not self.removed and self.freed < _BOOKKEEPING_BYTES:
+            return "nothing to free"
+        return f"{format_size(self.freed)} freed"
 
 
 class PruneReport(Value):
@@ -57,15 +75,20 @@ class PruneReport(Value):
 
     plan: bool
     vaults: dict[str, PruneResult]
+    storages: tuple[StorageChange, ...] = ()
 
     @computed_field  # type: ignore[prop-decorator]
     @property
     def summary(self) -> str:
         """The result in one line, for job records and notifications."""
         verb = "would be removed" if self.plan else "removed"
-        return ", ".join(
-            f"{name}: {len(vault.removed)} points {verb}, {len(vault.kept)} kept" for name, vault in self.vaults.items()
-        )
+
+        results = []
+        for name, vault in self.vaults.items():
+            points = f"{name}: {len(vault.removed)} points {verb}, {len(vault.kept)} kept"
+            results.append(points if self.plan else f"{points}, {vault.describe_space()}")
+
+        return "; ".join(results)
 
 
 class _Decision(NamedTuple):
@@ -88,17 +111,23 @@ def prune(site: Site, clock: Clock, reporter: Reporter, *, plan: bool = False) -
     """
     if plan:
         decision = _decide(site, clock, reporter, update_state=False)
-        return _build_report(decision, plan=True)
+        return PruneReport(plan=True, vaults=_with_expired(decision))
 
-    with site.lock_vaults(site.vaults, "drkit prune", reporter):
-        decision = _decide(site, clock, reporter, update_state=True)
-        _prune_vaults(site, decision, reporter)
+    with working_space(site, clock, reporter) as space:
+        with site.lock_vaults(site.vaults, "drkit prune", reporter):
+            decision = _decide(site, clock, reporter, update_state=True)
+            space.make_room()
+            freed = _prune_vaults(site, decision, reporter)
 
-    # Each linked repository has a lock of its own.
-    removed = {name: result.removed for name, result in decision.points.items()}
-    prune_linked(site, decision.survey.catalog.points, removed, decision.now, reporter)
+        # Each linked repository has a lock of its own.
+        removed = {name: result.removed for name, result in decision.points.items()}
+        freed_linked = prune_linked(site, decision.survey.catalog.points, removed, decision.now, reporter)
 
-    return _build_report(decision, plan=False)
+    results = {
+        name: _with_freed(name, result, [freed[name], *freed_linked[name]], reporter)
+        for name, result in _with_expired(decision).items()
+    }
+    return PruneReport(plan=False, vaults=results, storages=tuple(space.changes))
 
 
 def drop_point(site: Site, name: str, confirm: Confirm, clock: Clock, reporter: Reporter) -> str:
@@ -111,22 +140,25 @@ def drop_point(site: Site, name: str, confirm: Confirm, clock: Clock, reporter: 
     point_id = site.read_catalog().find(name).id
     confirm(f"this deletes recovery point {point_id} for good")
 
-    with site.lock_vaults(site.vaults, "drkit points drop", reporter):
-        survey = survey_vaults(site, reporter)
-        survey.require_intact()
+    with working_space(site, clock, reporter) as space:
+        with site.lock_vaults(site.vaults, "drkit points drop", reporter):
+            survey = survey_vaults(site, reporter)
+            survey.require_intact()
 
-        point = survey.catalog.find(point_id)
-        points = survey.catalog.points
-        now = clock.now()
-        _require_safe_to_drop(site, point, points, now, reporter)
+            point = survey.catalog.find(point_id)
+            points = survey.catalog.points
+            now = clock.now()
+            _require_safe_to_drop(site, point, points, now, reporter)
 
-        _snapshot_storage_boxes(site, survey, now, reporter)
-        listed = {other.id for other in points}
-        for vault in site.vaults:
-            if vault in point.vaults or point.entries_in(vault):
-                _remove_points(site, survey, vault, [point_id], listed, now, reporter)
+            space.make_room()
+            _snapshot_storage_boxes(site, survey, now, reporter)
+            listed = {other.id for other in points}
+            for vault in site.vaults:
+                if vault in point.vaults or point.entries_in(vault):
+                    _remove_points(site, survey, vault, [point_id], listed, now, reporter)
 
-    prune_linked(site, points, {vault: [point_id] for vault in site.vaults}, now, reporter)
+        prune_linked(site, points, {vault: [point_id] for vault in site.vaults}, now, reporter)
+
     return point_id
 
 
@@ -200,13 +232,13 @@ def future_points(points: Iterable[Point], now: datetime) -> dict[str, str]:
     return {point.id: "dated ahead of this machine's clock" for point in points if point.created > latest_plausible}
 
 
-def _build_report(decision: _Decision, *, plan: bool) -> PruneReport:
+def _with_expired(decision: _Decision) -> dict[str, PruneResult]:
     results = dict(decision.points)
     for name, archives in decision.expired.items():
         result = results[name]
         results[name] = result.replace(removed=[*result.removed, *archives])
 
-    return PruneReport(plan=plan, vaults=results)
+    return results
 
 
 def _require_safe_to_drop(site: Site, point: Point, points: Sequence[Point], now: datetime, reporter: Reporter) -> None:
@@ -255,16 +287,28 @@ def _require_dispensable(point: Point, points: Sequence[Point], configured: sele
 # Deleting
 
 
-def _prune_vaults(site: Site, decision: _Decision, reporter: Reporter) -> None:
+def _prune_vaults(site: Site, decision: _Decision, reporter: Reporter) -> dict[str, int | None]:
+    """Return the result of ``Vault.compact`` by vault."""
     survey = decision.survey
     _snapshot_storage_boxes(site, survey, decision.now, reporter)
 
     for name, archives in decision.expired.items():
         site.vaults[name].delete(archives)
 
+    freed = {}
     for name, result in decision.points.items():
         listed_elsewhere = {point.id for point in survey.catalog.points if point.vaults.keys() - {name}}
-        _remove_points(site, survey, name, result.removed, listed_elsewhere, decision.now, reporter)
+        freed[name] = _remove_points(site, survey, name, result.removed, listed_elsewhere, decision.now, reporter)
+
+    return freed
+
+
+def _with_freed(vault: str, result: PruneResult, compactions: Sequence[int | None], reporter: Reporter) -> PruneResult:
+    is_append_only = None in compactions
+    if is_append_only:
+        reporter.warn(f"vault {vault} is append-only and will fill up: set ssh.prune_key to a key that may delete")
+
+    return result.replace(freed=sum(count or 0 for count in compactions), is_append_only=is_append_only)
 
 
 def _snapshot_storage_boxes(site: Site, survey: VaultSurvey, now: datetime, reporter: Reporter) -> None:
@@ -281,8 +325,8 @@ def _remove_points(
     listed_elsewhere: Collection[str],
     now: datetime,
     reporter: Reporter,
-) -> None:
-    """Delete points and the archives of abandoned backups from the vault ``name``, and compact it.
+) -> int | None:
+    """Delete points and abandoned backups from the vault ``name``, and return the result of compacting it.
 
     ``listed_elsewhere`` are the ids of the points that another vault may still list. This machine must keep their
     removal on record, or their archives in this vault could later look lost.
@@ -290,7 +334,7 @@ def _remove_points(
     vault = site.vaults[name]
     archives = survey.listings[name].archives
     if not archives:
-        return
+        return 0
 
     # The next backup cleans up after this machine's crashed runs. Here, an unsealed point is judged only by its age.
     orphans = orphaned_archives(site.slug, archives, crashed=(), now=now)
@@ -304,9 +348,16 @@ def _remove_points(
         with reporter.task(f"vault {name}: removing {len(to_delete)} archives"):
             vault.delete(to_delete)
 
-    _require_remaining_archives(vault, remaining)
+    present = vault.archives()
+    _require_remaining_archives(name, present, remaining)
+
+    # That record has no continuous archives. If anything else has disappeared, they are checked again.
+    disappeared = {archive.name for archive in set(archives) - set(present)}
+    if not disappeared.issubset(to_delete):
+        _expired_continuous(site, now, reporter, update_state=False)
+
     with reporter.task(f"vault {name}: compacting"):
-        vault.compact()
+        return vault.compact()
 
 
 def deletion_order(cluster: str, archives: Iterable[Archive], points: Iterable[str]) -> list[str]:
@@ -367,11 +418,11 @@ def _trim_removed_points(removed: Sequence[str], listed_elsewhere: Collection[st
     return [point for point in removed if point not in forgotten]
 
 
-def _require_remaining_archives(vault: Vault, remaining: RecordedArchives) -> None:
+def _require_remaining_archives(vault: str, archives: Iterable[Archive], remaining: RecordedArchives) -> None:
     """Check for concurrent deletions before compaction makes them permanent."""
-    present = {archive.name: archive.archive_id for archive in vault.archives()}
+    present = {archive.name: archive.archive_id for archive in archives}
 
     missing = [name for name, archive_id in remaining.archives.items() if present.get(name) != archive_id]
     if missing:
-        summary = f"vault {vault.name}: archives disappeared or changed during pruning; no space was freed"
+        summary = f"vault {vault}: archives disappeared or changed during pruning; no space was freed"
         raise damage_error(summary, missing)

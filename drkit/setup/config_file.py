@@ -50,10 +50,16 @@ _CHANGE_VAULTS_NOTE = "CHANGE the addresses: a Storage Box's sub-account (ssh://
 _CREDENTIALS_NOTE = "Each vault has its own credentials. The escrow bundle contains them all."
 _AUTHORIZED_KEYS_NOTE = (
     "Add the lines of vault-keys.pub to .ssh/authorized_keys on the Storage Box. They restrict each key to"
-    " `borg serve --append-only`. Do not use install-ssh-key: its block `---- BEGIN SSH2 PUBLIC KEY ----` lets the key"
-    " delete all backups over SFTP on port 22. To free space, prune from another machine with ssh: {prune_key: FILE}."
+    " one command. Do not use install-ssh-key: its block `---- BEGIN SSH2 PUBLIC KEY ----` lets the key"
+    " delete all backups over SFTP on port 22. Enable snapshots there, because prune_key can delete backups."
 )
-_LOGIN_COMMENTS = {"key": "for this machine", "volume_key": "for nodes that send volumes", "known_hosts": "host keys"}
+_LOGIN_COMMENTS = {
+    "key": "for this machine; append-only",
+    "volume_key": "for nodes that send volumes",
+    "prune_key": "lets `drkit prune` free space",
+    "space_key": "reads the fill level",
+    "known_hosts": "host keys",
+}
 
 _RANDOM_BYTES = 32
 
@@ -193,7 +199,7 @@ def _vault_settings(base: str, name: str) -> dict[str, str]:
     }
 
     if base.startswith("ssh://"):
-        settings["ssh:"] = "append-only keys for this vault"
+        settings["ssh:"] = "restricted keys for this vault"
         settings |= {f"  {key}: {file}": _LOGIN_COMMENTS[key] for key, file in vault_login(name).items()}
     return settings
 
@@ -204,7 +210,7 @@ def _vault_entry(name: str, contents: str, settings: dict[str, str], *, remote: 
 
     if remote:
         yield _disabled("    remote_path: borg-1.4", "remote Borg program; a Storage Box has several")
-        yield _disabled("    storage_box: {token: {file: storage-box.token}}", "read-only: fill level, snapshot plan")
+        yield _disabled("    storage_box: {token: {file: storage-box.token}}", "read-only: shows the snapshot plan")
     else:
         yield _disabled("    offsite: true", "only if this directory is not on a machine that is backed up")
 

@@ -45,7 +45,7 @@ def connect_vaults(file: Path, fingerprint: str, ask: Callable[[str], bool], *, 
         has_generated_key = vault.ssh.key == file.with_name(SSH_KEY_FILE.format(vault=name))
         if has_generated_key and _is_refused(vault):
             account = urlsplit(vault.url).netloc
-            if not (upload or ask(f"Log in to {account}, and add drkit's append-only keys?")):
+            if not (upload or ask(f"Log in to {account}, and add drkit's restricted keys?")):
                 hint = "add drkit's keys with your own login: drkit init --upload-keys"
                 raise VaultUnreachable(f"{account} refused the login", hint)
             _upload_keys(vault, file.with_name(AUTHORIZED_KEYS_FILE))

@@ -1,10 +1,11 @@
-"""Create the SSH keys of the vaults, and the lines of authorized_keys that let each key only append.
+"""Create the SSH keys of the vaults, and the lines of authorized_keys that let each key do only one thing.
 
 Such a line forces one command (see sshd(8), AUTHORIZED_KEYS FILE FORMAT), for example::
 
     restrict,command="borg serve --append-only --restrict-to-repository drkit/offsite" ssh-ed25519 AAAA…
 
-``drkit init`` creates one key for each vault, which this machine uses. The vault ``cluster`` also gets a *volume key*.
+``drkit init`` creates two keys for each vault: one that only appends, and a *prune key*, with which ``drkit prune``
+frees space. All vaults share a *space key*, which only runs ``df``. The vault ``cluster`` also gets a *volume key*.
 Nodes log in with it to store their volumes, so it opens only the repositories in ``cluster-volumes/``, and no vault.
 """
 
@@ -14,7 +15,6 @@ import shlex
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
-from urllib.parse import urlsplit
 
 from drkit.common import process, state
 from drkit.common.errors import ConfigurationError
@@ -22,9 +22,13 @@ from drkit.config.model import default_wal_url
 from drkit.config.sections import CLUSTER, DATABASES
 from drkit.config.volume_section import volume_repositories_url
 from drkit.setup.discover import AUTHORIZED_KEYS_FILE, SSH_KEY_FILE
+from drkit.vault.fill_level import df_command
+from drkit.vault.reserve import reserve_url
+from drkit.vault.ssh_commands import is_storage_box, remote_path
 
 VOLUME_KEY_FILE = "{vault}.volume-key"
-_STORAGE_BOX_PORT = 23
+_PRUNE_KEY_FILE = "{vault}.prune-key"
+_SPACE_KEY_FILE = "vaults.space-key"
 
 
 class _VaultKey(NamedTuple):
@@ -39,6 +43,8 @@ def vault_login(vault: str) -> dict[str, str]:
     login = {"key": SSH_KEY_FILE.format(vault=vault)}
     if vault == CLUSTER:
         login["volume_key"] = VOLUME_KEY_FILE.format(vault=vault)
+    login["prune_key"] = _PRUNE_KEY_FILE.format(vault=vault)
+    login["space_key"] = _SPACE_KEY_FILE
     login["known_hosts"] = "known_hosts"
     return login
 
@@ -77,40 +83,57 @@ def _needed_keys(parent_url: str, vaults: Sequence[str]) -> Iterator[_VaultKey]:
         yield _VaultKey(login["key"], f"drkit-{vault}", vault_key_options(url, with_volumes=has_volumes))
         if has_volumes:
             yield _VaultKey(login["volume_key"], f"drkit-{vault}-volumes", volume_key_options(url))
+        yield _VaultKey(login["prune_key"], f"drkit-{vault}-prune", _prune_key_options(url, with_volumes=has_volumes))
+        if vault == vaults[-1]:
+            yield _VaultKey(login["space_key"], "drkit-space", space_key_options(url))
 
 
 def vault_key_options(url: str, *, with_volumes: bool) -> str:
     """Return the start of the line for a vault's own key, which also reaches the repositories of WAL and volumes."""
-    path = _remote_path(url)
-    paths = [path]
-    if Path(path).name == DATABASES:
-        paths.append(default_wal_url(path))
+    return _serve_borg(url, ["--append-only", *_path_options(url, with_volumes=with_volumes)])
 
-    if with_volumes:
-        # The directory of the volumes needs --restrict-to-path. The vault then has to use that option too, because
-        # Borg would require each repository to match both it and --restrict-to-repository.
-        return _append_only(url, "--restrict-to-path", [*paths, volume_repositories_url(path)])
-    return _append_only(url, "--restrict-to-repository", paths)
+
+def _prune_key_options(url: str, *, with_volumes: bool) -> str:
+    return _serve_borg(url, _path_options(url, with_volumes=with_volumes, with_reserve=True))
 
 
 def volume_key_options(url: str) -> str:
     """Return the start of the line for the key that reaches only the volumes' repositories beside a vault."""
-    return _append_only(url, "--restrict-to-path", [volume_repositories_url(_remote_path(url))])
+    return _serve_borg(url, ["--append-only", "--restrict-to-path", volume_repositories_url(remote_path(url))])
 
 
-def _remote_path(url: str) -> str:
-    """Return the path as ``borg serve`` sees it: ``drkit/cluster`` for ``ssh://HOST/./drkit/cluster``."""
-    return urlsplit(url).path.removeprefix("/./").removeprefix("/~/").rstrip("/")
+def space_key_options(url: str) -> str:
+    """Return the start of the line for the key that only measures the storage of a vault."""
+    return _force_command(df_command(url))
 
 
-def _append_only(url: str, option: str, paths: Sequence[str]) -> str:
+def _path_options(url: str, *, with_volumes: bool, with_reserve: bool = False) -> list[str]:
+    path = remote_path(url)
+    paths = [path]
+    if Path(path).name == DATABASES:
+        paths.append(default_wal_url(path))
+    if with_volumes:
+        paths.append(volume_repositories_url(path))
+    if with_reserve:
+        paths.append(reserve_url(path))
+
+    # The directory of the volumes needs --restrict-to-path. The vault then has to use that option too, because
+    # Borg would require each repository to match both it and --restrict-to-repository.
+    option = "--restrict-to-path" if with_volumes else "--restrict-to-repository"
+
+    options = []
+    for allowed in paths:
+        options += [option, allowed]
+    return options
+
+
+def _serve_borg(url: str, options: Sequence[str]) -> str:
     # A Storage Box has several versions of Borg.
-    program = "borg-1.4" if urlsplit(url).port == _STORAGE_BOX_PORT else "borg"
+    program = "borg-1.4" if is_storage_box(url) else "borg"
+    return _force_command([program, "serve", *options])
 
-    argv = [program, "serve", "--append-only"]
-    for path in paths:
-        argv += [option, path]
 
+def _force_command(argv: Sequence[str]) -> str:
     command = shlex.join(argv).replace('"', '\\"')
     return f'restrict,command="{command}"'
 

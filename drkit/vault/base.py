@@ -176,8 +176,8 @@ class Vault(Protocol):
         """Remove archives in the given order, ignoring missing ones. Only ``compact`` frees the space."""
         ...
 
-    def compact(self) -> None:
-        """Free the space of deleted archives."""
+    def compact(self) -> int | None:
+        """Free the space of deleted archives, and return the freed bytes; None if the access is append-only."""
         ...
 
     def check(self) -> None:

@@ -415,8 +415,9 @@ class BorgVault:
             if remaining:
                 self._write(borg_command.delete(self.repository, remaining))
 
-    def compact(self) -> None:
-        self._write(borg_command.compact(self.repository), deadline=_LONG_SECONDS)
+    def compact(self) -> int | None:
+        result = self._write(borg_command.compact(self.repository), deadline=_LONG_SECONDS)
+        return borg_command.parse_freed_bytes(result.stderr)
 
     def check(self) -> None:
         """Run ``borg check``. Any failure without a more specific cause counts as damage."""
@@ -454,7 +455,7 @@ class BorgVault:
 
     def export_key(self) -> str:
         """Return the Borg key as text, still encrypted with the passphrase."""
-        return self._call(borg_command.export_key(self.repository)).decode()
+        return self._call(borg_command.export_key(self.repository)).stdout.decode()
 
     def change_passphrase(self, new: str) -> None:
         """Change the passphrase. This object cannot open the repository afterwards.
@@ -507,10 +508,10 @@ class BorgVault:
         assert borg.stderr is not None  # noqa: S101 - spawn's default is a pipe
         return borg, process.TailReader(borg.stderr)
 
-    def _call(self, arguments: Sequence[str], deadline: float = _SHORT_SECONDS) -> bytes:
+    def _call(self, arguments: Sequence[str], deadline: float = _SHORT_SECONDS) -> process.Completed:
         """Run Borg and return its output, or raise the ``DrkitError`` that matches its failure."""
 
-        def call_once() -> bytes:
+        def call_once() -> process.Completed:
             with self._environment() as (env, fds):
                 return self._run(arguments, env, fds, deadline)
 
@@ -535,11 +536,13 @@ class BorgVault:
         policy = while_unreachable(self.outage_seconds)
         return policy(error)
 
-    def _write(self, arguments: Sequence[str], deadline: float = _SHORT_SECONDS) -> None:
+    def _write(self, arguments: Sequence[str], deadline: float = _SHORT_SECONDS) -> process.Completed:
         with self._writers.raised():
-            self._call(arguments, deadline)
+            return self._call(arguments, deadline)
 
-    def _run(self, arguments: Sequence[str], env: dict[str, str], fds: Sequence[int], deadline: float) -> bytes:
+    def _run(
+        self, arguments: Sequence[str], env: dict[str, str], fds: Sequence[int], deadline: float
+    ) -> process.Completed:
         timeout = deadline + self.repository.lock_wait  # waiting for the lock must not count as unreachable
         try:
             with watchdog.own_deadline():
@@ -551,10 +554,10 @@ class BorgVault:
 
         if not borg_command.succeeded(result.status):
             raise self.error_for(result.status, result.stderr)
-        return result.stdout
+        return result
 
     def _call_json(self, arguments: Sequence[str]) -> dict[str, Any]:
-        listed: dict[str, Any] = json.loads(self._call(arguments))
+        listed: dict[str, Any] = json.loads(self._call(arguments).stdout)
         return listed
 
     def error_for(self, status: int, stderr: str) -> errors.DrkitError:

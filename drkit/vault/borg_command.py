@@ -54,6 +54,8 @@ _CRASH_REPORT = re.compile(
 """The stack and system information that Borg prints around the reason for an error."""
 _CHECK_DETAIL = re.compile(r"(Remote: )?(ID: |Starting |[Ff]inished |(committed|rebuilt) index: )")
 """Progress messages and chunk ids, which would push the findings of ``borg check`` out of the tail."""
+_FREED = re.compile(r"compaction freed about (?P<number>-?\d{1,4}(\.\d+)?) (?P<unit>[kMGT]?B) ")
+_BYTES_BY_UNIT = {"B": 1, "kB": 10**3, "MB": 10**6, "GB": 10**9, "TB": 10**12}
 
 
 def vault_identity(url: str) -> str:
@@ -160,8 +162,25 @@ def delete(repository: Repository, names: Sequence[str]) -> list[str]:
 
 
 def compact(repository: Repository) -> list[str]:
-    """Build ``borg compact``."""
-    return ["compact", *_common_options(repository), repository.location]
+    """Build ``borg compact``, with the log that ``parse_freed_bytes`` needs."""
+    return ["compact", *_common_options(repository), "--info", repository.location]
+
+
+def parse_freed_bytes(stderr: str) -> int | None:
+    """Return what the repository's side has counted while it removed data, to at least three digits.
+
+    In append-only mode, Borg skips the compaction and this message, and still succeeds. The result is then None.
+    """
+    match = _FREED.search(read_log(stderr))
+    if match is None:
+        return None
+
+    return max(round(float(match["number"]) * _BYTES_BY_UNIT[match["unit"]]), 0)
+
+
+def destroy(repository: Repository) -> list[str]:
+    """Build ``borg delete`` for the entire repository."""
+    return ["delete", *_common_options(repository), guard.DESTROY_OPTION, repository.location]
 
 
 def check(repository: Repository) -> list[str]:

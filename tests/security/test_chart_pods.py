@@ -152,6 +152,7 @@ KEY_HOLDERS = {
     "databases.passphrase": ALL,
     "databases.key": ALL,
     "borg.key": ALL,
+    "vaults.space-key": ALL,
     "offsite.passphrase": ALL,
     "offsite.key": ALL,
     "billing.dsn": ALL,

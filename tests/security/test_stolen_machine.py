@@ -13,6 +13,7 @@ import pytest
 import yaml
 
 from drkit.config.loader import load_config
+from drkit.config.model import default_wal_url
 from drkit.setup.checks.ssh_keys import SFTP_PORTS
 from drkit_lab.ports import free_port
 from drkit_lab.storage_box_server import LoopbackStorageBox, run_storage_box
@@ -82,7 +83,7 @@ def test_unreachable_sftp_port_is_not_called_safe(site: Site, account: LoopbackS
 
 
 def test_keys_that_can_delete_are_reported(site: Site, account: LoopbackStorageBox, small_database: str) -> None:
-    """An unrestricted key is a warning, or an error if it is meant to be append-only; a local prune key warns."""
+    """An unrestricted key is a warning, or an error if it is meant to be append-only; a prune key is named."""
     public = install_key(account)
     configure(site, account, small_database)
     assert run_check(site.path)[KEY_CHECK]["severity"] == "warning"
@@ -90,7 +91,7 @@ def test_keys_that_can_delete_are_reported(site: Site, account: LoopbackStorageB
     assert "is not append-only" in run_check(site.path, expect=16)[KEY_CHECK]["message"]
     account.authorized_keys.write_text(APPEND_ONLY + public + account.full_key.with_suffix(".pub").read_text())
     result = run_check(site.path)[KEY_CHECK]
-    assert result["severity"] == "warning"
+    assert result["severity"] == "ok"
     assert "prune_key is on the same machine" in result["message"]
 
 
@@ -129,11 +130,17 @@ def test_init_creates_separate_append_only_credentials(site: Site, account: Loop
     assert uploaded.returncode == 0, uploaded.stderr
     shutil.copy(account.known_hosts, site.path / "known_hosts")
     assert load_config(site.config).vaults["cluster"].ssh.volume_key == site.path / "cluster.volume-key"
+    (account.storage / "k3s").mkdir()
     results = run_check(site.path)
+    assert "% full" in results["fill level of vault cluster, databases"]["message"]
     for name in ("shared credentials", "file permissions", "SSH key of vault cluster", KEY_CHECK):
         assert results[name]["severity"] == "ok", results[name]
     site.environment["BORG_RSH"] = shlex.join(client("ssh", site.path / "databases.ssh-key", account.port))
     site.borg("init", "--encryption=none", "--make-parent-dirs", f"{url}/databases")
+    assert "not allowed" in site.borg("list", f"{url}/cluster", expect=None).err
+
+    site.environment["BORG_RSH"] = shlex.join(client("ssh", site.path / "databases.prune-key", account.port))
+    site.borg("init", "--encryption=none", default_wal_url(f"{url}/databases"))
     assert "not allowed" in site.borg("list", f"{url}/cluster", expect=None).err
 
 

@@ -34,6 +34,7 @@ from drkit.service.status.sources import (
     check_wal_archiving,
     select_judgeable_sources,
 )
+from drkit.service.status.space import check_space
 from drkit.service.status.storage_location import check_onsite_vaults
 from drkit.service.status.targets import check_targets
 from drkit.service.status.torn_volumes import check_torn_volumes
@@ -64,6 +65,7 @@ def assess_status(facts: StatusFacts) -> ClusterStatus:
         at=facts.now,
         recovery_points=facts.points,
         vaults=facts.vaults,
+        storages=facts.storages,
         copies=facts.copies,
         verified=last_verification(facts.points),
         verified_by_a_restore=last_deep_verification(facts.points),
@@ -136,7 +138,8 @@ def _check_subjects(facts: StatusFacts, sources: Sequence[AssessedSource]) -> It
     yield from check_copies(facts.copies, facts.now)
     yield from facts.deliveries  # reasons why a failure might not reach the user
     yield from check_unread_archives(facts.vaults)
-    yield from check_storage_boxes(facts.vaults)
+    yield from check_space(facts.storages, facts.now)
+    yield from check_storage_boxes(facts)
 
 
 def _rank(findings: Iterable[Finding]) -> tuple[Finding, ...]:

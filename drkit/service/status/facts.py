@@ -16,6 +16,7 @@ from drkit.drill.verdict import Verdict
 from drkit.interfaces.continuous_archive import ContinuousStatus
 from drkit.providers.hetzner.storage_box import StorageBox
 from drkit.rehearsal.record import RehearsalRecord
+from drkit.vault.fill_level import Measurement
 from drkit.vault.points.descriptor import Shrinkage
 from drkit.verify.known_problems import FailedTrial
 from drkit.verify.read_log import ReadCoverage
@@ -51,6 +52,24 @@ class VaultFacts:
     coverage: ReadCoverage | None = None
     storage_box: StorageBox | None = None
     storage_box_error: str = ""
+
+
+@dataclass(frozen=True, kw_only=True)
+class StorageFacts:
+    """The fill level of a disk or a Storage Box.
+
+    Attributes:
+        vaults: the names of the vaults on it.
+        latest: None if it was never measured.
+        days_left: the forecast at that measurement; None if the storage is not known to fill up.
+        error: why the last attempt to measure it has failed.
+    """
+
+    vaults: tuple[str, ...]
+    latest: Measurement | None = None
+    days_left: int | None = None
+    is_running_out: bool = False
+    error: str = ""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -263,6 +282,7 @@ class StatusFacts:
     continuous: tuple[ContinuousStatus, ...] = ()
     """The WAL archives."""
 
+    storages: tuple[StorageFacts, ...] = ()
     vault_error: DrkitError | None = None
     """The error, if no vault could be read."""
     unused_vaults: frozenset[str] = frozenset()

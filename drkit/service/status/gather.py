@@ -19,6 +19,7 @@ from drkit.service.status.live_cluster import read_live_findings
 from drkit.service.status.points import describe_points, read_regular_points
 from drkit.service.status.rehearsals import read_rehearsal_facts
 from drkit.service.status.restores import read_full_restores, read_restores, read_unadopted_restore
+from drkit.service.status.space import read_storage_facts
 from drkit.service.status.storage_location import check_one_account, find_newest_archives, find_onsite_vaults
 from drkit.service.status.targets import read_target_findings
 from drkit.service.status.torn_volumes import read_torn_volumes
@@ -69,6 +70,7 @@ def gather_facts(site: Site, clock: Clock, reporter: Reporter, deliveries: Itera
         continuous=read_continuous_status(site, reporter),
         # Where it is stored.
         vaults=tuple(read_vault_facts(name, config, listings, catalog, now) for name in site.vaults),
+        storages=read_storage_facts(config, listings.failed, now),
         vault_error=listings.fatal_error,
         unused_vaults=find_unused_vaults(config, descriptor),
         copies=read_copy_facts(site, listed_catalog),

@@ -16,6 +16,7 @@ from drkit.service.status.facts import (
     JobFacts,
     PointFacts,
     RestoreFacts,
+    StorageFacts,
     VaultFacts,
 )
 from drkit.verify.recoverability import Recoverability, SourceStatus
@@ -68,6 +69,7 @@ class ClusterStatus(Recoverability):
     sources: tuple[AssessedSource, ...]
     recovery_points: tuple[PointFacts, ...] = Field(default=(), exclude=True)
     vaults: tuple[VaultFacts, ...]
+    storages: tuple[StorageFacts, ...] = ()
     copies: tuple[CopyFacts, ...] = ()
     verified: LastVerification | None
     verified_by_a_restore: LastVerification | None

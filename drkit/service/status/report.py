@@ -25,6 +25,7 @@ from drkit.service.status.facts import DrillFacts, VaultFacts
 from drkit.service.status.findings import topic_of
 from drkit.service.status.model import AssessedSource, ClusterStatus, LastVerification
 from drkit.sources.kinds import find_kind
+from drkit.vault.fill_level import DiskSpace
 from drkit.vault.points.applications import Application
 
 NEVER = "never"
@@ -90,19 +91,26 @@ def _format_table(table: StatusTable) -> Iterator[str]:
 def render_status_html(status: ClusterStatus, frame: PageFrame | None = None) -> str:
     """Render the status as the console's overview, or without a frame as a self-contained page."""
     ages = [source.age for source in status.sources if source.age is not None and not source.removed]
-    boxes = {vault.storage_box.id: vault.storage_box for vault in status.vaults if vault.storage_box}
 
     return render_page(
         "status.html",
         frame,
         status=status,
         rpo=format_age(max(ages)) if ages else NEVER,
-        boxes=list(boxes.values()),
+        spaces=_known_spaces(status),
         is_overdue=_is_overdue,
         find_kind=find_kind,
         applications=next(_shorten_tables([_applications_table(status.applications)]), None),
         tables=_shorten_tables(_common_tables(status)),
     )
+
+
+def _known_spaces(status: ClusterStatus) -> list[DiskSpace]:
+    if measured := [storage.latest.space for storage in status.storages if storage.latest]:
+        return measured
+
+    boxes = {vault.storage_box.id: vault.storage_box for vault in status.vaults if vault.storage_box}
+    return [DiskSpace(free=box.capacity - box.used, total=box.capacity) for box in boxes.values()]
 
 
 def _format_findings(findings: Sequence[Finding]) -> Iterator[str]:
@@ -122,7 +130,7 @@ def _format_findings(findings: Sequence[Finding]) -> Iterator[str]:
 
 
 def summarize_activity(status: ClusterStatus) -> list[tuple[str, str]]:
-    """Return a label and a value for the last verifications, the RTO, each WAL archive and the escrow bundle."""
+    """Return a label and a value for the last verifications, the RTO, the storage, the WAL and the escrow bundle."""
     rto = "not measured"
     if status.full_restores:
         latest = status.full_restores[0]
@@ -133,6 +141,10 @@ def summarize_activity(status: ClusterStatus) -> list[tuple[str, str]]:
         ("last deep verification", _format_verification(status, status.verified_by_a_restore)),
         ("RTO of a full restore", rto),
     ]
+
+    for storage in status.storages:
+        level = f"{storage.latest.space} ({_ago(status, storage.latest.at)})" if storage.latest else "not measured"
+        entries.append(("storage", f"{', '.join(storage.vaults)}: {level}"))
 
     if record := status.rehearsal:
         result = "a real rebuild" if record.is_real else record.outcome

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import replace
 from datetime import datetime
 
@@ -16,6 +16,7 @@ from drkit.service.monitor.job_events import BACKUP
 from drkit.service.status.facts import StatusFacts, VaultFacts
 from drkit.service.status.findings import loss, note, risk
 from drkit.service.status.model import VAULTS_BUSY
+from drkit.service.status.space import MAKE_ROOM_HINT
 from drkit.vault.points.catalog import Catalog, VaultListings
 from drkit.vault.points.descriptor import Descriptor
 from drkit.verify import read_log
@@ -130,12 +131,15 @@ def _check_empty_vaults(facts: StatusFacts) -> Iterator[Finding]:
             yield risk(subject, message, "drkit backup")
 
 
-def check_storage_boxes(vaults: Sequence[VaultFacts]) -> Iterator[Finding]:
-    """Yield a risk for each Storage Box that is nearly full, once even if it holds several vaults."""
+def check_storage_boxes(facts: StatusFacts) -> Iterator[Finding]:
+    """Yield a risk for each Storage Box that drkit has not measured, and that Hetzner reports as nearly full."""
+    measured = {name for storage in facts.storages if storage.latest for name in storage.vaults}
+    vaults = [vault for vault in facts.vaults if vault.name not in measured]
+
     boxes = {vault.storage_box.id: vault.storage_box for vault in vaults if vault.storage_box}
     for box in boxes.values():
         if box.nearly_full:
-            yield risk(f"storage-box/{box.id}", f"Storage Box {box.name} is {box.fill_level}", "drkit prune")
+            yield risk(f"storage-box/{box.id}", f"Storage Box {box.name} is {box.fill_level}", MAKE_ROOM_HINT)
 
     for vault in vaults:
         if vault.storage_box_error:

@@ -175,7 +175,7 @@ def _check_storage_box(config: Config, name: str) -> Finding:
     connected = storage_box.storage_box_for_vault(config, name)
     if connected is None:
         hint = f"set vaults.{name}.storage_box.token to a read-only token of the Storage Box's project"
-        return skipped("no token shows its fill level and snapshot plan", hint)
+        return skipped("no token shows its snapshot plan", hint)
 
     api, box = connected
     vault = config.vaults[name]

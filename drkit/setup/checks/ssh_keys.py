@@ -4,8 +4,8 @@ A Storage Box obeys ``command=`` on port 23 only. Port 22 gives SFTP access to t
 ``authorized_keys`` lists in RFC 4716 format, and ``install-ssh-key`` writes both formats. So a key that is restricted
 on the vault's port is also tried on this *second port*.
 
-A vault has up to three keys. This machine backs up with ``key``, and nodes store their volumes with ``volume_key``.
-Only ``prune_key`` is meant to delete, so it belongs on another machine.
+A vault has up to four keys. This machine backs up with ``key``, and nodes store their volumes with ``volume_key``.
+``space_key`` measures the free space. Only ``prune_key`` is meant to delete.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from drkit.common.errors import PreflightFailed
 from drkit.common.findings import Finding
 from drkit.config.model import Config
 from drkit.config.sections import VaultConfig
-from drkit.setup.checks.vaults import SSH_FAILED, run_remote
 from drkit.vault import borg_command
+from drkit.vault.ssh_commands import SSH_FAILED, run_remote, with_key
 
 SFTP_PORTS = {23: 22}
 """The second port of the same account, by the port in the vault's URL."""
@@ -75,7 +75,7 @@ def _check_key(name: str, vault: VaultConfig) -> Finding:
 
     if vault.ssh.prune_key is not None and vault.ssh.prune_key.exists():
         message = f"{setting} is restricted to Borg, but prune_key is on the same machine and can delete all backups"
-        return warning(message, "prune from another machine, or rely on Storage Box snapshots")
+        return passed(message, "enable Storage Box snapshots, or add a locked copy")
 
     return passed(
         "restricted to Borg, no SFTP access; Borg does not reveal whether --append-only is set",
@@ -91,12 +91,6 @@ def _report_unrestricted_key(setting: str, vault: VaultConfig) -> Finding:
     if vault.ssh.prune_key is not None:
         raise PreflightFailed(message, _RESTRICT_HINT)
     return warning(message, _RESTRICT_HINT)
-
-
-def with_key(vault: VaultConfig, key: Path | None) -> VaultConfig:
-    """Return a vault's settings for a login with another SSH key. None is OpenSSH's default key."""
-    ssh = vault.ssh.model_copy(update={"key": key})
-    return vault.model_copy(update={"ssh": ssh})
 
 
 def has_file_access(vault: VaultConfig, pwd: process.Completed) -> bool:

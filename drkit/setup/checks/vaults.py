@@ -7,13 +7,11 @@ from __future__ import annotations
 
 import configparser
 import re
-import shlex
-import shutil
+import threading
 import time
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from urllib.parse import urlsplit
 
 from drkit.cluster.nodes.inventory import is_local_address
 from drkit.common import process
@@ -23,26 +21,22 @@ from drkit.common.findings import Finding
 from drkit.config import secrets
 from drkit.config.model import Config
 from drkit.config.sections import VaultConfig
-from drkit.vault import borg_command
+from drkit.setup.vault_keys import space_key_options
 from drkit.vault.borg import BorgVault, repository_from_config, require_creatable
+from drkit.vault.fill_level import DiskSpace, find_storages, measure_directory, measure_space, parse_df
 from drkit.vault.local_state import missing_repository_error
 from drkit.vault.points import archive_names
+from drkit.vault.ssh_commands import SSH_FAILED, run_remote, with_key
 from drkit.vault.ssh_multiplexer import shared_connection
 
 MAX_SKEW_SECONDS = 2.0
 """A skew up to this is too small to affect leases or the order of recovery points."""
 NTP_HINT = "enable NTP on both machines: timedatectl set-ntp true"
-SSH_FAILED = 255
-"""The exit status with which ssh reports its own failure, and not that of the command (ssh(1), "EXIT STATUS")."""
 
 _OPEN_SECONDS = 300.0
 """Borg may first have to rebuild its cache of the index."""
-_COMMAND_SECONDS = 20.0
-
-_MIN_FREE_FRACTION = 0.05
-_KIB = 1024
-_GIB = 1024**3
-_DF_COLUMNS = 6
+_OTHER_LOGIN = threading.Lock()
+"""Checks run in parallel, and a Storage Box accepts ten connections. So the keys for maintenance take turns."""
 
 _BORG_VERSION_OUTPUT = re.compile(r"\S+\s+(?P<version>\d\S*)")
 """Such as ``borg 1.4.0``."""
@@ -94,66 +88,45 @@ def compute_skew(before: float, output: str, after: float) -> ClockSkew | None:
     return ClockSkew(ahead=remote_time - local_time, error=error)
 
 
-@dataclass(frozen=True)
-class DiskSpace:
-    """Free and total space of a file system, in bytes."""
-
-    free: int
-    total: int
-
-    @property
-    def is_low(self) -> bool:
-        return self.free < self.total * _MIN_FREE_FRACTION
-
-    def __str__(self) -> str:
-        return f"{self.free / _GIB:.1f} of {self.total / _GIB:.1f} GiB free"
-
-
-def parse_df(output: str) -> DiskSpace | None:
-    """Parse the output of ``df -Pk``, or return None if it has another format.
-
-    It looks like this::
-
-        Filesystem 1024-blocks   Used Available Capacity Mounted on
-        /dev/sda1      1000000 900000    100000      90% /home
-    """
-    rows = output.splitlines()[1:]
-    if not rows:
-        return None
-
-    columns = rows[-1].split()
-    if len(columns) < _DF_COLUMNS:
-        return None
-
-    _file_system, total, used, free, *_ = columns
-    if not (total.isdigit() and used.isdigit() and free.isdigit()):
-        return None
-
-    return DiskSpace(free=int(free) * _KIB, total=int(total) * _KIB)
-
-
 def repository_checks(config: Config) -> list[CheckSpec]:
     """Return checks that open each vault: with the SSH key for backups, and with the one for pruning."""
     exit_code = VaultUnreachable.exit_code
 
     checks = []
     for name, vault in config.vaults.items():
-        action = partial(_check_vault, config, name, vault, pruning=False)
+        action = partial(_check_backup_key, config, name, vault)
         checks.append(CheckSpec(f"vault {name}", action, _OPEN_SECONDS, timeout_exit_code=exit_code))
 
         if vault.ssh.prune_key is not None:
-            action = partial(_check_vault, config, name, vault, pruning=True)
+            action = partial(_check_prune_key, config, name, vault)
             checks.append(CheckSpec(f"vault {name} with prune_key", action, _OPEN_SECONDS, timeout_exit_code=exit_code))
 
     return checks
 
 
-def _check_vault(config: Config, name: str, vault: VaultConfig, *, pruning: bool) -> str:
+def _check_backup_key(config: Config, name: str, vault: VaultConfig) -> str:
+    return _check_vault(config, vault, _open_vault(name, vault, pruning=False))
+
+
+def _check_prune_key(config: Config, name: str, vault: VaultConfig) -> str:
+    with _OTHER_LOGIN:
+        borg_vault = _open_vault(name, vault, pruning=True)
+        try:
+            return _check_vault(config, vault, borg_vault)
+        finally:
+            if vault.ssh.prune_key != vault.ssh.key:
+                borg_vault.disconnect()
+
+
+def _open_vault(name: str, vault: VaultConfig, *, pruning: bool) -> BorgVault:
     repository = repository_from_config(vault, pruning=pruning)
     passphrase = secrets.fetch(vault.passphrase, f"vaults.{name}.passphrase")
     borg_vault = BorgVault(name, repository, passphrase)
     borg_vault.outage_seconds = 0  # a check reports the present state, and does not wait for an outage to end
+    return borg_vault
 
+
+def _check_vault(config: Config, vault: VaultConfig, borg_vault: BorgVault) -> str:
     try:
         archives = borg_vault.archives()
     except NoRepository as error:
@@ -175,7 +148,29 @@ def storage_checks(config: Config) -> list[CheckSpec]:
         action = partial(_check_storage, config, vault)
         checks.append(CheckSpec(f"storage of vault {name}", action, warn_only=True, depends_on=f"vault {name}"))
 
+    for storage in find_storages(config):
+        if storage.settings.is_remote and storage.settings.ssh.space_key:
+            check = CheckSpec(
+                f"fill level of vault {storage.label}",
+                partial(_check_fill_level, storage.settings),
+                _OPEN_SECONDS,
+                warn_only=True,
+                depends_on=f"vault {storage.vaults[0]}",
+            )
+            checks.append(check)
+
     return checks
+
+
+def _check_fill_level(vault: VaultConfig) -> Finding:
+    with _OTHER_LOGIN:
+        space = measure_space(vault)
+        other_command = run_remote(with_key(vault, vault.ssh.space_key), ["pwd"])
+
+    if other_command.stdout.startswith(b"/"):
+        hint = f"start the key's line in .ssh/authorized_keys with {space_key_options(vault.url)}"
+        return warning(f"{space}; ssh.space_key has a shell and can delete all backups", hint)
+    return _judge_storage(str(space), space)
 
 
 def _check_storage(config: Config, vault: VaultConfig) -> Finding:
@@ -204,8 +199,7 @@ def _local_k3s_server(config: Config) -> str | None:
 def _check_local_storage(repository: Path) -> Finding:
     # The directory may not exist before the first backup.
     nearest_existing = next(path for path in (repository, *repository.parents) if path.exists())
-    usage = shutil.disk_usage(nearest_existing)
-    space = DiskSpace(free=usage.free, total=usage.total)
+    space = measure_directory(nearest_existing)
 
     if _is_append_only(repository):
         return _judge_storage(f"{space}; append-only", space)
@@ -232,8 +226,12 @@ def _check_remote_storage(vault: VaultConfig) -> Finding:
 
     space = _read_remote_space(vault, shell)
     if space is None:
-        unknown = "free space, append-only mode and clock are unknown, because the key can run only Borg on this port"
-        return passed(f"{borg}; {unknown}")
+        unknown = "append-only mode and clock are unknown, because the key can run only Borg on this port"
+        if vault.ssh.space_key:
+            return passed(f"{borg}; {unknown}")
+
+        hint = f"to watch the fill level, add an ssh.space_key whose line starts with {space_key_options(vault.url)}"
+        return passed(f"{borg}; free space, {unknown}", hint)
 
     message = f"{borg}; {space}; not append-only: the key can run programs other than Borg"
     skew = _measure_remote_skew(vault, shell)
@@ -244,7 +242,7 @@ def _check_remote_storage(vault: VaultConfig) -> Finding:
 
 
 def _read_remote_space(vault: VaultConfig, shell: str) -> DiskSpace | None:
-    result = run_remote(vault, ["df", "-Pk", "."], shell)
+    result = run_remote(vault, ["df", "-m", "."], shell)
     if result.status != 0:
         return None
     return parse_df(result.stdout.decode(errors="replace"))
@@ -261,7 +259,7 @@ def _measure_remote_skew(vault: VaultConfig, shell: str) -> ClockSkew | None:
 def _judge_storage(message: str, space: DiskSpace, skew: ClockSkew | None = None) -> Finding:
     """Return the message as a warning if space is low or the clock is wrong, and otherwise as a success."""
     hints = []
-    if space.is_low:
+    if space.is_nearly_full:
         hints.append("free space with drkit prune, or use a larger disk")
     if skew and skew.excessive:
         hints.append(NTP_HINT)
@@ -294,26 +292,3 @@ def _check_remote_borg(vault: VaultConfig, shell: str) -> str:
         )
 
     return f"Borg {version} on the remote machine"
-
-
-def run_remote(vault: VaultConfig, argv: list[str], shell: str = "") -> process.Completed:
-    """Run a command on the vault's machine with the key that backups use. A failed login has the status ``SSH_FAILED``.
-
-    Args:
-        shell: the ssh command of a shared connection. Without it, this is a new login.
-
-    Raises:
-        VaultUnreachable: the command does not end in time.
-    """
-    url = urlsplit(vault.url)
-    destination = f"{url.username}@{url.hostname}" if url.username else str(url.hostname)
-
-    ssh_argv = shlex.split(shell or borg_command.remote_shell(vault.ssh))
-    if url.port:
-        ssh_argv += ["-p", str(url.port)]
-    ssh_argv += [destination, shlex.join(argv)]
-
-    try:
-        return process.run(ssh_argv, deadline=_COMMAND_SECONDS, env=process.clean_environment())
-    except process.DeadlineExceeded as error:
-        raise VaultUnreachable(f"{vault.url}: {error}") from error

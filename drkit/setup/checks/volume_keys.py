@@ -18,11 +18,11 @@ from drkit.common.findings import Finding
 from drkit.config.model import Config
 from drkit.config.sections import VaultConfig
 from drkit.config.volume_section import volume_repositories_url
-from drkit.setup.checks.ssh_keys import has_file_access, with_key
-from drkit.setup.checks.vaults import SSH_FAILED, run_remote
+from drkit.setup.checks.ssh_keys import has_file_access
 from drkit.setup.vault_keys import VOLUME_KEY_FILE, vault_key_options, volume_key_options
 from drkit.vault import borg_command
 from drkit.vault.borg import BORG
+from drkit.vault.ssh_commands import SSH_FAILED, run_remote, with_key
 
 _CHECK_SECONDS = 180.0
 _BORG_SECONDS = 60.0

@@ -166,9 +166,9 @@ def test_status_and_prune(
     snapshots_at_compaction: list[int] = []
     compact = BorgVault.compact
 
-    def observed(vault: BorgVault) -> None:
+    def observed(vault: BorgVault) -> int | None:
         snapshots_at_compaction.append(len(api.project.snapshots[raw["id"]]))
-        compact(vault)
+        return compact(vault)
 
     monkeypatch.setattr(BorgVault, "compact", observed)
     drkit("prune", "--plan")

@@ -116,7 +116,7 @@ class World:
             ("PING_URL (not shown", f"http://{self.inbox.address}/ping"),
             ("Archive the WAL of postgres/main-db", "n"),
             ("has the host key", "y"),
-            ("append-only keys", "y"),
+            ("restricted keys", "y"),
             ("Rehearse monthly", "y"),
         ]
 

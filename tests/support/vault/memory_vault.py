@@ -128,8 +128,9 @@ class MemoryVault:
         for name in names:
             self._repository().pop(name, None)
 
-    def compact(self) -> None:
+    def compact(self) -> int | None:
         self._repository()
+        return 0
 
     def check(self) -> None:
         for name, entry in self._repository().items():

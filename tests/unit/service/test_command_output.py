@@ -54,7 +54,7 @@ def backed_up(*sources: SourceEntry) -> BackupReport:
         (
             PruneReport(plan=False, vaults={"a": PruneResult(kept={"x": ""}, removed=[])}),
             0,
-            "a: 0 points removed, 1 kept",
+            "a: 0 points removed, 1 kept, nothing to free",
         ),
         (
             HardenReport(

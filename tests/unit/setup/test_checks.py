@@ -1,4 +1,4 @@
-"""Tests for the runner, and the clock skew and free space calculations of ``drkit check``."""
+"""Tests for the runner, and the clock skew calculation of ``drkit check``."""
 
 from __future__ import annotations
 
@@ -7,9 +7,7 @@ import pytest
 from drkit.common.check_runner import CheckRunner, CheckSpec, run_check
 from drkit.common.errors import HostKeyError
 from drkit.setup.checks.run import _without_repeated_causes
-from drkit.setup.checks.vaults import DiskSpace, compute_skew, parse_df
-
-DF = "Filesystem 1024-blocks Used Available Capacity Mounted on\n/dev/sda1 1000000 {used} {free} 91% /home\n"
+from drkit.setup.checks.vaults import compute_skew
 
 
 @pytest.mark.parametrize(
@@ -32,15 +30,6 @@ def test_clock_skew_allows_for_request_duration(theirs: str, bad: bool, message:
 @pytest.mark.parametrize("theirs", ["", "date: invalid", "borg 1.4.0"])
 def test_unparsable_time_gives_no_skew(theirs: str) -> None:
     assert compute_skew(1.0, theirs, 2.0) is None
-
-
-def test_free_space_is_parsed_from_df() -> None:
-    assert parse_df(DF.format(used=900000, free=100000)) == DiskSpace(102400000, 1024000000)
-    full = parse_df(DF.format(used=990000, free=10000))
-    assert full is not None
-    assert full.is_low
-    for other in ("", "borg 1.4.0\n", "a b c\nd e f\n"):
-        assert parse_df(other) is None
 
 
 def test_bug_in_a_check_is_its_result() -> None:
