@@ -33,6 +33,9 @@ ID_FILE_VARIABLE = "DRKIT_REPOSITORY_ID_FILE"
 DESTROY_OPTION = "--force"
 """drkit gives it to ``borg delete`` only to delete the reserve, a repository that makes room on a full disk."""
 
+FIND_ARCHIVES = "find-archives"
+"""drkit's own command beside those of Borg; see ``find_archives.py``."""
+
 # The exit statuses of the guard's refusals. Borg 1.4 uses none of them.
 UNSUPPORTED_BORG_STATUS = 67
 OTHER_REPOSITORY_STATUS = 68
@@ -59,8 +62,11 @@ def main() -> None:
     # Borg starts faster without the garbage collector, and without pytest, which it imports if it is installed.
     sys.modules["pytest"] = None  # type: ignore[assignment]
     gc.disable()
+    is_own_command = sys.argv[2:3] == [FIND_ARCHIVES]
     try:
         required_names.require_names(*required_names.GUARD)
+        if is_own_command:
+            required_names.require_names(*required_names.AGENT)
     except required_names.UnsupportedBorg as error:
         _refuse(UNSUPPORTED_BORG_STATUS, str(error))
 
@@ -72,6 +78,12 @@ def main() -> None:
     del sys.argv[0]  # what remains is "borg COMMAND …"
     with suppress(OSError):
         Path("/proc/self/comm").write_bytes(b"borg")  # the name in ps and top
+
+    if is_own_command:
+        from drkit.borg_internals import find_archives  # noqa: PLC0415 - needs the path above
+
+        find_archives.main(request_fd=int(sys.argv[2]))
+        return
 
     install_checks(command=sys.argv[1])
     archiver.main()

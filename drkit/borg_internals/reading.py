@@ -7,6 +7,7 @@ item refers to the *chunks* of its content. Each id, except the manifest's, is a
 
 from __future__ import annotations
 
+import os
 from argparse import Namespace
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -29,6 +30,14 @@ def set_up_borg() -> None:
     archive.safe_ns = lambda nanoseconds: nanoseconds  # Borg would limit times to the years 1970 to 2038
 
 
+def provide_passphrase(passphrase: str) -> None:
+    """Let Borg read a passphrase once, from a pipe."""
+    read_end, write_end = os.pipe()
+    with os.fdopen(write_end, "w") as pipe:
+        pipe.write(passphrase)
+    os.environ["BORG_PASSPHRASE_FD"] = str(read_end)
+
+
 def replace_ssh(connect: Callable[[], object]) -> None:
     """Have Borg call ``connect`` where it would start ssh.
 
@@ -48,6 +57,38 @@ def wait_for_writers(url: str, lock_wait: int) -> None:
     """Take a reader's lock and release it again. Borg raises an error if that takes over ``lock_wait`` seconds."""
     with _connect(url, lock_wait, lock=True):
         pass
+
+
+class SharedSession:
+    """Opens repositories of one account in turn, without locks. One ``borg serve`` does, because its start is slow."""
+
+    def __init__(self) -> None:
+        self._remote: Any = None
+
+    @contextmanager
+    def open(self, url: str) -> Iterator[BorgRepository]:
+        """Open the last commit of a repository. After an error, call ``close`` before the next one.
+
+        Do not use the result's ``id``, which may be that of the session's first repository.
+        """
+        location = Location(url)
+        if location.proto != "ssh":
+            with open_without_lock(url, lock_wait=1) as repository:
+                yield repository
+            return
+
+        if self._remote is None:
+            self._remote = _connect(url, lock_wait=1, lock=False)
+        else:
+            self._remote.open(path=location.path, lock=False)
+
+        yield BorgRepository(self._remote)
+
+    def close(self) -> None:
+        """End the session. The next ``open`` starts a new one."""
+        if self._remote is not None:
+            self._remote.close()
+            self._remote = None
 
 
 class BorgRepository:

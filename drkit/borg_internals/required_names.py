@@ -76,13 +76,14 @@ AGENT = (
     Names("borg.patterns:ShellPattern", uses=("match",)),
     Names("borg.remote", uses=("ARGS", "MSG", "MSGID"), patches=("Popen",)),
     Names("borg.remote:RemoteRepository", uses=("get", "get_many", "id_str", "list", "load_key")),
+    Names("borg.remote:RemoteRepository", uses=("close", "open")),
     Names("borg.remote:RemoteRepository", uses=("async_responses", "preload_ids", "stdin_fd", "stdout_fd")),
     Names("borg.remote:RemoteRepository", patches=("__enter__", "async_response", "preload", "put")),
     Names("borg.remote:RemoteRepository", patches=("chunkid_to_msgids", "ignore_responses", "msgid", "to_send")),
     Names("borg.remote:RemoteRepository.RPCError", uses=("exception_class", "exception_full", "get_message")),
     Names("borg.repository:Repository", uses=("get", "get_many", "id_str", "list", "load_key")),
 )
-"""For each task of the volume agent."""
+"""For each task of the volume agent, and for ``find_archives.py``."""
 
 AGENT_BACKUP = (
     Names("borg.archive:Archive", uses=("add_item", "id", "stats")),

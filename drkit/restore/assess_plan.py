@@ -9,6 +9,7 @@ with a *recovery* of databases from the archived WAL. Its other steps are only a
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
@@ -36,6 +37,7 @@ from drkit.steps.executor import step_classes
 from drkit.steps.plan_findings import PlanCode, with_code
 from drkit.steps.request import RestoreRequest
 from drkit.steps.target_lock import running_restores
+from drkit.vault.linked_archives import describe_unreadable
 
 NO_REBUILD = "no-rebuild"
 """The code of a finding with which ``drkit status`` reports the cluster as at risk, although backups work."""
@@ -79,6 +81,7 @@ def require_ready(backups: Backups, plan: RestorePlan) -> None:
 
     refusals = _refusals_of_new_plan(backups.config, plan)
     if not refusals:
+        _require_volumes(backups, plan)
         return
     if not (plan.is_provisional and isinstance(refusals[0], LossNotAccepted)):
         raise refusals[0]
@@ -97,6 +100,45 @@ def assess_plan(backups: Backups, plan: RestorePlan, *, resuming: bool = False) 
     if not resuming:
         assessment.refusals = _refusals_of_new_plan(backups.config, plan) + assessment.refusals
     return assessment
+
+
+def assess_volumes(backups: Backups, plan: RestorePlan) -> list[DrkitError]:
+    """Return a refusal for each volume that neither a vault nor a copy can provide, unless its loss is accepted."""
+    request = plan.request
+    if request.allow_data_loss or plan.policies.gives_up_failures:
+        return []
+
+    loaded = {step.source for step in plan.steps} - set(request.give_up)
+    volumes = [choice for choice in backups.planned(plan) if choice.source.linked and choice.source.name in loaded]
+    sources = backups.archives(volumes)
+    entries = [entry for name in sources for entry in sources.usable(name)]
+
+    refusals: list[DrkitError] = []
+    for name, errors in backups.linked.find_unreadable(backups.vaults, entries).items():
+        has_readable_duplicate = len(errors) < len(sources.usable(name))
+        if has_readable_duplicate:
+            continue
+
+        choices = [
+            "to recover it: drkit runbook archives-missing",
+            f"to restore everything else, add --give-up {shlex.quote(name)}",
+        ]
+        refusal = LossNotAccepted([describe_unreadable(name, errors.values())], choices)
+        refusal.transient = any(error.transient for error in errors.values())
+        refusals.append(refusal)
+
+    return refusals
+
+
+def _require_volumes(backups: Backups, plan: RestorePlan) -> None:
+    """Refuse a rebuild without a volume. Its own step would notice that only after the old cluster was fenced."""
+    if not plan.machines:
+        return
+
+    lasting = [refusal for refusal in assess_volumes(backups, plan) if not refusal.transient]  # the steps retry
+    if lasting:
+        choices = [line for refusal in lasting for line in refusal.hint.splitlines()]
+        raise LossNotAccepted([refusal.message for refusal in lasting], choices)
 
 
 def _refusals_of_new_plan(config: Config, plan: RestorePlan) -> list[DrkitError]:
@@ -208,6 +250,7 @@ def _assess_target(backups: Backups, name: str, *, probe: bool) -> tuple[Finding
     with assessment.collecting():
         plan = build_first_plan(backups, RestoreRequest(target=name))
         assessment = assess_plan(backups, plan)
+        assessment.refusals += assess_volumes(backups, plan)
         probed = probe_target(backups, plan) if probe else []
 
     subject = f"restore to {name}"

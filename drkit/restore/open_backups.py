@@ -33,6 +33,7 @@ from drkit.steps.restore_summaries import points_in_use
 from drkit.steps.results import RecoveredPoints, StepMessage
 from drkit.vault.base import ConfiguredVaults, Vault
 from drkit.vault.copies.copied_vault import report_to
+from drkit.vault.linked_archives import LinkedArchives
 from drkit.vault.points.catalog import Catalog, open_descriptor
 from drkit.vault.points.descriptor import Descriptor, SourceEntry
 from drkit.vault.points.missing_archives import missing_point_warnings, require_point
@@ -63,6 +64,7 @@ class Backups:
     """What went wrong while reading, such as a descriptor that had to come from another vault."""
     descriptors: dict[str, Descriptor] = field(default_factory=dict)
     topologies: dict[tuple[str, str], ClusterTopology] = field(default_factory=dict)
+    linked: LinkedArchives = field(default_factory=LinkedArchives)
 
     def select(self, request: RestoreRequest, only: Sequence[str], *, with_removed: bool = False) -> RecoverySet:
         """Choose a point for each source, with a warning for each catalog problem that may hide newer backups.

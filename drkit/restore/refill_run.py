@@ -21,7 +21,7 @@ from drkit.common.errors import NoSuchPoint, TargetNotEmpty
 from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
 from drkit.restore import rebuilt_cluster, run
-from drkit.restore.assess_plan import assess_plan
+from drkit.restore.assess_plan import assess_plan, assess_volumes
 from drkit.restore.live_changes import list_changes
 from drkit.restore.mode import rebuilding_kinds
 from drkit.restore.open_backups import Backups, open_backups
@@ -81,6 +81,8 @@ def preview_refill(site: Site, request: RestoreRequest, kubeconfig: Path, report
         check_given_up(plan)
 
         assessment = assess_plan(backups, plan)
+        with assessment.collecting():
+            assessment.refusals += assess_volumes(backups, plan)
         with assessment.collecting():
             _require_new_data(surveyed.refill, request)
         with assessment.collecting():

@@ -15,7 +15,7 @@ from drkit.common.errors import PreflightFailed
 from drkit.common.findings import Finding
 from drkit.common.progress import Confirm, Reporter
 from drkit.config.model import Config
-from drkit.restore.assess_plan import assess_plan, probe_target, require_ready
+from drkit.restore.assess_plan import assess_plan, assess_volumes, probe_target, require_ready
 from drkit.restore.attempt import start_attempt
 from drkit.restore.fencing import Fence, check_takeover
 from drkit.restore.live_changes import LiveData, list_changes
@@ -125,6 +125,8 @@ def _preview(backups: Backups, plan: RestorePlan, *, resuming: bool = False) -> 
 
     assessment = assess_plan(backups, plan, resuming=resuming)
     if not resuming:
+        with assessment.collecting():
+            assessment.refusals += assess_volumes(backups, plan)
         assessment.refusals += probe_target(backups, plan)
 
     # Several checks can run into the same error.

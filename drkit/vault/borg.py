@@ -264,6 +264,42 @@ class BorgVault:
             if entry["name"] in requested
         }
 
+    def find_archives(self, wanted: Sequence[tuple[BorgVault, Archive]]) -> list[errors.DrkitError | None]:
+        """Return for each archive why it cannot be opened, or None if it can. This takes one call of Borg, and no lock.
+
+        Args:
+            wanted: each archive after its linked repository, which must be reached with the same login as this one.
+
+        Raises:
+            DrkitError: the storage cannot be reached.
+        """
+        requests = [
+            {"url": linked.repository.location, "passphrase": linked.passphrase, "archive": archive.name}
+            for linked, archive in wanted
+        ]
+
+        def call_once() -> bytes:
+            with new_memory_file() as file, self._environment() as (env, fds):
+                file.write(json.dumps(requests).encode())
+                file.flush()
+                file.seek(0)
+
+                env["BORG_REMOTE_PATH"] = self.repository.remote_path or "borg"
+                return self._run([guard.FIND_ARCHIVES, str(file.fileno())], env, [*fds, file.fileno()], _SHORT_SECONDS)
+
+        answers = json.loads(self._retry(call_once))
+
+        problems: list[errors.DrkitError | None] = []
+        for (linked, archive), answer in zip(wanted, answers, strict=True):
+            if "error" in answer:
+                problems.append(linked.error_for(answer["status"], answer["error"]))
+            elif answer["id"] != archive.archive_id:
+                problems.append(errors.NoSuchPoint(f"vault {self.name} has lost the archive {archive.name}"))
+            else:
+                problems.append(None)
+
+        return problems
+
     # Writing archives
 
     def prepare(self, name: str, *, file_name: str) -> None:

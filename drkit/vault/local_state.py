@@ -132,6 +132,11 @@ def acquire_vault_lock(vault: Vault, purpose: str, wait: float, reporter: Report
         yield
 
 
+def is_vault_locked(vault: Vault) -> bool:
+    """Return whether a process on this machine is inside ``acquire_vault_lock``."""
+    return state.lock_holder(f"vault-{vault.identity}") is not None
+
+
 def borg_cache_dir(identity: str) -> Path:
     """Return Borg's cache directory for the vault with this ``Vault.identity``."""
     return state.state_dir() / "borg" / ".cache" / "borg" / identity

@@ -31,6 +31,7 @@ from drkit.service.status.restores import check_adoption, check_restores, newest
 from drkit.service.status.sources import (
     assess_sources,
     check_sources,
+    check_volume_repositories,
     check_wal_archiving,
     select_judgeable_sources,
 )
@@ -116,6 +117,7 @@ def _check_subjects(facts: StatusFacts, sources: Sequence[AssessedSource]) -> It
     yield from check_adoption(facts)
     yield from check_vaults(facts)
     yield from check_sources(sources, facts.status.applications)
+    yield from check_volume_repositories(facts)
     yield from check_points(facts)
     yield from check_applications(facts)
     yield from check_torn_volumes(facts)

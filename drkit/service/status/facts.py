@@ -287,6 +287,8 @@ class StatusFacts:
     """The error, if no vault could be read."""
     unused_vaults: frozenset[str] = frozenset()
     """The vaults that no source is backed up to."""
+    unreadable_volumes: Mapping[str, Mapping[str, DrkitError]] = field(default_factory=dict)
+    """Why the newest backup of a volume cannot be opened, by source and vault."""
     copies: tuple[CopyFacts, ...] = ()
     onsite_vaults: Mapping[str, str] = field(default_factory=dict)
     """The location of each vault that would be lost together with its sources."""

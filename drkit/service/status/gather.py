@@ -26,6 +26,7 @@ from drkit.service.status.torn_volumes import read_torn_volumes
 from drkit.service.status.vaults import find_unused_vaults, read_vault_facts
 from drkit.service.status.verification import configured_deep_interval
 from drkit.sources.kinds import read_continuous_status
+from drkit.vault.linked_archives import LinkedArchives
 from drkit.vault.points.catalog import build_catalog, list_vaults
 from drkit.vault.points.missing_archives import explain_missing_archives, read_all_recorded_archives
 from drkit.vault.site import Site
@@ -57,6 +58,9 @@ def gather_facts(site: Site, clock: Clock, reporter: Reporter, deliveries: Itera
     source_names = [source.source for source in backups.sources]
     newest_archives = find_newest_archives(catalog, backups)
 
+    linked = LinkedArchives()
+    reachable = {name: vault for name, vault in site.vaults.items() if name not in listings.failed}
+
     trials = failed_trials(cluster).read()
     restore_skipped = frozenset(name for name in source_names if config.verify.skips_restore(name))
 
@@ -73,6 +77,7 @@ def gather_facts(site: Site, clock: Clock, reporter: Reporter, deliveries: Itera
         storages=read_storage_facts(config, listings.failed, now),
         vault_error=listings.fatal_error,
         unused_vaults=find_unused_vaults(config, descriptor),
+        unreadable_volumes=linked.find_unreadable(reachable, newest_archives),
         copies=read_copy_facts(site, listed_catalog),
         onsite_vaults=find_onsite_vaults(config, newest_archives),
         one_account=tuple(check_one_account(config, newest_archives)),
@@ -85,7 +90,7 @@ def gather_facts(site: Site, clock: Clock, reporter: Reporter, deliveries: Itera
         drills=read_drill_facts(cluster),
         # Whether it can come back.
         escrow=read_escrow_facts(config, site.file),
-        targets=read_target_findings(site, restorable_catalog, listings, recorded, reporter),
+        targets=read_target_findings(site, restorable_catalog, listings, recorded, linked, reporter),
         restores=read_restores(config),
         full_restores=read_full_restores(config),
         rehearsals=read_rehearsal_facts(config, now),

@@ -13,6 +13,7 @@ from drkit.service.status.findings import loss, note, risk
 from drkit.service.status.model import OVERDUE, AssessedSource
 from drkit.service.status.rehearsals import rebuilt_sources
 from drkit.sources.kinds import find_kind
+from drkit.vault.linked_archives import describe_unreadable
 from drkit.vault.points.applications import Application, fallback_of
 from drkit.vault.points.descriptor import OK
 from drkit.verify.recoverability import UNSCHEDULED_SECONDS, max_age
@@ -90,6 +91,14 @@ def check_sources(sources: Sequence[AssessedSource], applications: Sequence[Appl
         elif source.result and source.result != OK:
             message = f"the last backup of {name} is incomplete: {source.error or source.result}"
             yield risk(subject, message, "drkit backup")
+
+
+def check_volume_repositories(facts: StatusFacts) -> Iterator[Finding]:
+    """Yield a risk for each volume whose newest backup cannot be opened in one of its vaults."""
+    for name, errors in facts.unreadable_volumes.items():
+        is_outage = all(error.transient for error in errors.values())
+        hint = "drkit check" if is_outage else "drkit runbook archives-missing"
+        yield risk(f"repository/{name}", describe_unreadable(name, errors.values()), hint)
 
 
 def check_wal_archiving(facts: StatusFacts) -> Iterator[Finding]:

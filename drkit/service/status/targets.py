@@ -11,6 +11,7 @@ from drkit.common.progress import Reporter
 from drkit.restore.assess_plan import NO_REBUILD, assess_targets
 from drkit.restore.open_backups import backups_of
 from drkit.service.status.findings import note, risk
+from drkit.vault.linked_archives import LinkedArchives
 from drkit.vault.points.catalog import Catalog, VaultListings
 from drkit.vault.points.missing_archives import RecordedArchives, missing_points
 from drkit.vault.site import ListedBackups, Site
@@ -19,7 +20,12 @@ _log = logging.getLogger(__name__)
 
 
 def read_target_findings(
-    site: Site, catalog: Catalog, listings: VaultListings, recorded: Mapping[str, RecordedArchives], reporter: Reporter
+    site: Site,
+    catalog: Catalog,
+    listings: VaultListings,
+    recorded: Mapping[str, RecordedArchives],
+    linked: LinkedArchives,
+    reporter: Reporter,
 ) -> tuple[Finding, ...]:
     """Plan a restore to each target. Return nothing while a vault is unreachable, which has its own finding."""
     if listings.unreachable:
@@ -28,7 +34,8 @@ def read_target_findings(
 
     missing = missing_points(site.config.cluster.name, catalog, recorded, site.verifier)
     listed = ListedBackups(replace(catalog, missing=missing), site.vaults)
-    return tuple(assess_targets(backups_of(site, listed, reporter)))
+    backups = replace(backups_of(site, listed, reporter), linked=linked)
+    return tuple(assess_targets(backups))
 
 
 def check_targets(planner_findings: Iterable[Finding]) -> Iterator[Finding]:

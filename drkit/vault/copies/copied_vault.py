@@ -299,6 +299,11 @@ class CopiedVault:
             self._has_warned = True
             self.reporter.warn(f"vault {self.name} is missing or damaged, so drkit reads from copy {copy.name}")
 
+    def only_vault_of(self, archive: LinkedArchive) -> BorgVault | None:
+        """Return the vault if a linked archive has to come from beside it, or None if the copies provide it."""
+        is_copied = archive.archive_id in self._contents.linked
+        return self._vault if self._fall_back and not is_copied else None
+
     def repository_of(self, archive: LinkedArchive) -> BorgVault:
         """Return a repository with a linked archive: the one beside the vault, or else a download from a copy.
 

@@ -310,6 +310,10 @@ class SourceArchives(Mapping[str, SourceEntry]):
     def __len__(self) -> int:
         return len(self._in_use)
 
+    def usable(self, name: str) -> list[SourceEntry]:
+        """Return the entries that may be read for a source, one for each of its vaults."""
+        return list(self._usable[name])
+
     def is_usable(self, entry: SourceEntry) -> bool:
         """Return whether the entry's archive may be read. Raise ``KeyError`` for an unknown source."""
         return entry in self._usable[entry.name]

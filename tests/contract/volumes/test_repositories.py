@@ -11,12 +11,14 @@ from drkit.accept.loss import accept_losses
 from drkit.backup import linked_repositories
 from drkit.backup.linked_repositories import due_share, expired_archives, unsealed_transfers
 from drkit.common.clock import SystemClock
-from drkit.common.errors import VerificationFailed
+from drkit.common.errors import NoRepository, NoSuchPoint, VerificationFailed, WrongKey
 from drkit.common.progress import PlainReporter
 from drkit.escrow.key_rotation import replace_passphrase
 from drkit.interfaces.linked_source import RepositoryShare
 from drkit.prune.run import prune
+from drkit.service.status.run import read_status
 from drkit.sources.kinds import linked_kind_of
+from drkit.vault.base import Archive
 from drkit.vault.borg import BorgVault
 from drkit.vault.points.archive_names import new_point_id
 from drkit.verify.run import VerifyRequest, verify
@@ -72,6 +74,7 @@ def test_deleted_archive_is_reported_and_stops_compaction(site: VolumeSite) -> N
     assert newest
     site.repository.delete([newest.archive])
     assert f"the archive {newest.archive} is missing" in problems(site)
+    assert f"has lost the archive {newest.archive}" in str(read_status(site.site, PlainReporter()).status.reasons)
     with pytest.raises(VerificationFailed, match="no space was freed"):
         prune(site.site, SystemClock(), PlainReporter())
     assert (len(site.site.read_catalog().points), archives(site)) == (2, [first.archive])
@@ -155,3 +158,27 @@ def test_rotation_changes_the_derived_passphrase_and_can_be_repeated(site: Volum
 def _then_fail(vault: BorgVault, new: str, change: Any = BorgVault.change_passphrase) -> None:
     change(vault, new)
     raise InterruptedError
+
+
+@pytest.mark.slow
+def test_one_call_finds_the_problem_of_each_remote_repository(relayed: VolumeSite) -> None:
+    vault = relayed.site.vaults["cluster"]
+    first, second, absent = (vault.linked(digit * 32) for digit in "123")
+    first.create()
+    second.create()
+    in_first = first.store_files("backup", {"a": b"1"}).archive
+    in_second = second.store_files("backup", {"a": b"2"}).archive
+    with_other_key = BorgVault(vault.name, first.repository, "another passphrase")
+
+    cases: list[tuple[BorgVault, Archive, type | None]] = [
+        (absent, in_first, NoRepository),
+        (first, in_first, None),
+        (second, in_second, None),
+        (first, in_second, NoSuchPoint),
+        (absent, in_first, NoRepository),
+        (with_other_key, in_first, WrongKey),
+        (second, in_second, None),
+    ]
+    found = vault.find_archives([(repository, archive) for repository, archive, _ in cases])
+
+    assert [type(error) if error else None for error in found] == [expected for _, _, expected in cases]

@@ -49,10 +49,7 @@ class VolumeRepository:
 
     def provide_passphrase(self) -> None:
         """Let Borg read the passphrase once, from a pipe."""
-        read_end, write_end = os.pipe()
-        with os.fdopen(write_end, "w") as pipe:
-            pipe.write(self._passphrase)
-        os.environ["BORG_PASSPHRASE_FD"] = str(read_end)
+        reading.provide_passphrase(self._passphrase)
 
     @contextmanager
     def open(self) -> Iterator[OpenRepository]:
