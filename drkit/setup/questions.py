@@ -196,7 +196,7 @@ def read_secrets(request: InitRequest, dialog: Dialog) -> SetupChoices:
 
     ping_url = from_environment("PING_URL")
     if dialog.interactive and not backup_switches(config):
-        purpose = "A service such as healthchecks.io tells you if backups stop."
+        purpose = "A check at healthchecks.io (period 5 min, grace 10 min) tells you if drkit stops."
         ping_url = _ask_until_valid(dialog, "PING_URL", ping_url, purpose, check_ping_url)
 
     return replace(

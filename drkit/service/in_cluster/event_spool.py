@@ -3,7 +3,7 @@
 In the Helm chart, a job's pod adds a file to the shared state directory when its run starts and when it ends. The
 Deployment's pod takes these files, and sends the notifications and pings.
 
-The dead man's switch is an outside service that raises an alarm when the pings of successful jobs stop. It gets them
+The dead man's switch is an outside service that raises an alarm when the pings stop. It gets them
 only while both the CronJob and the Deployment work.
 """
 

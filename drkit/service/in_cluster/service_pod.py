@@ -24,6 +24,7 @@ from drkit.service.monitor.deliveries import assess_deliveries
 from drkit.service.monitor.notifier import Notifier
 from drkit.service.schedule.console_supervisor import supervise_console
 from drkit.service.schedule.daemon import Daemon
+from drkit.service.schedule.heartbeat import sending_heartbeats
 from drkit.service.schedule.job_runner import JobRunner, SchedulerContext
 from drkit.service.schedule.jobs import configured_jobs
 from drkit.service.schedule.run_jobs import create_context
@@ -60,7 +61,11 @@ def _serve(config: Config, file: Path, log: Log) -> None:
     # Unlike outside the cluster, the archiver has no process of its own, which would take another 60 MB.
     archives = continuous_archives(open_site(file), reporter)
 
-    with Daemon(short_jobs, context).running(), supervise_console(config, file, log):
+    with (
+        Daemon(short_jobs, context).running(),
+        sending_heartbeats(config, context),
+        supervise_console(config, file, log),
+    ):
         _test_notifications(config, context)
 
         # The readiness probe uses the port of the metrics, so the pod becomes ready here.

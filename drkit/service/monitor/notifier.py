@@ -12,11 +12,12 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from contextlib import AbstractContextManager, ExitStack, suppress
 from datetime import datetime
 from functools import partial
 from pathlib import Path
 
-from drkit.common import state
+from drkit.common import process, state
 from drkit.common.clock import Clock
 from drkit.common.errors import ConfigurationError, DeliveryFailed, DrkitError
 from drkit.common.progress import Reporter
@@ -48,7 +49,8 @@ from drkit.service.monitor.deliveries import (
     record_delivery,
 )
 from drkit.service.monitor.job_events import BACKUP, JobChange, JobEvent
-from drkit.service.monitor.shared_switch import find_hidden_problems
+from drkit.service.monitor.shared_switch import find_heartbeat_obstacle, find_hidden_problems
+from drkit.service.schedule.job_records import JobStore
 from drkit.service.status.model import ClusterStatus
 from drkit.vault.points.archive_names import slug
 
@@ -56,6 +58,7 @@ _log = logging.getLogger(__name__)
 
 
 _LOCK_WAIT_SECONDS = 60.0
+_PING_LOCK_SECONDS = 120.0
 _PING_SIGNALS: dict[JobChange, PingSignal] = {
     JobChange.SUCCESS: "success",
     JobChange.RECOVERY: "success",
@@ -144,8 +147,43 @@ class Notifier:
                 signal = "fail"
                 body = "; ".join(problems)
 
-        if error := self._send_ping(name, signal, body):
-            self._reporter.warn(error)
+        with ExitStack() as stack:
+            if signal == "fail":
+                # A failure is sent even without the lock, and during a shutdown.
+                with suppress(DrkitError, OSError), process.cleaning_up():
+                    stack.enter_context(self._lock_switches())
+
+            if error := self._send_ping(name, signal, body):
+                self._reporter.warn(error)
+
+    def send_heartbeat(self, records: JobStore) -> list[str]:
+        """Ping each switch whose backup jobs are healthy. Return a message for each of the others.
+
+        Raises:
+            DrkitError, OSError: the URLs or the state directory cannot be used.
+        """
+        self._load_urls()
+
+        problems = []
+        for name in self._switches:
+            with self._lock_switches():
+                problem = find_heartbeat_obstacle(self._config, name, records, self._clock.now())
+                if not problem:
+                    problem = self._ping_client.ping(self._ping_urls[name], "success", "heartbeat")
+
+            if problem:
+                problems.append(f"notify.ping.{name}: {problem}")
+
+        return problems
+
+    def _lock_switches(self) -> AbstractContextManager[None]:
+        """Keep a heartbeat that was decided before a job's failure from arriving after it."""
+        return state.exclusive_lock(
+            f"ping-{slug(self._cluster)}",
+            "a ping",
+            wait=_PING_LOCK_SECONDS,
+            make_error=lambda holder: DeliveryFailed(f"timed out waiting for {holder}"),
+        )
 
     def _send_ping(self, name: str, signal: PingSignal, body: str) -> str:
         """Return an error message, or an empty string."""

@@ -3,6 +3,9 @@
 The switch is an outside service that raises an alarm when a job pings a failure, or when the pings stop. If
 ``backup/cluster`` fails every night, the hourly success of ``backup/databases`` would clear that alarm. So the notifier
 looks for such *hidden problems* before it pings a success, and pings a failure instead if there are any.
+
+The scheduler also pings a *heartbeat* every few minutes, so that the switch soon notices the loss of its machine. To
+the switch that is a success like any other, so ``find_heartbeat_obstacle`` must allow it.
 """
 
 from __future__ import annotations
@@ -40,6 +43,40 @@ def find_hidden_problems(config: Config, succeeded: str, now: datetime) -> list[
         elif _is_overdue(record, config.vaults[group].schedule, now):
             problems.append(f"{job} is overdue")
     return problems
+
+
+def find_heartbeat_obstacle(config: Config, switch: str, records: JobStore, now: datetime) -> str:
+    """Return why a heartbeat could hide a problem from one of the ``backup_switches``, or an empty string."""
+    adopted = adoption_time(config.cluster.name).read()
+
+    for group in SOURCE_GROUPS:
+        job = f"{BACKUP}/{group}"
+        is_used = group in config.vaults and group not in config.unused_vaults
+        own_switch = job if job in config.notify.ping else BACKUP
+        if not is_used or own_switch != switch:
+            continue
+
+        record = records.get(job)
+        schedule = config.vaults[group].schedule
+        if record is None or not schedule:
+            return f"{job} has no schedule or no record"
+        if record.health is JobHealth.UNKNOWN and records.has_lost(job):
+            return f"the last result of {job} is lost"
+        if _is_failing(record, adopted) or (switch == BACKUP and _full_backup_failed_since(record, records)):
+            return f"{job} is failing"
+        if _is_overdue(record, schedule, now):
+            return f"{job} is overdue"
+
+    return ""
+
+
+def _full_backup_failed_since(record: JobRecord, records: JobStore) -> bool:
+    """Return whether ``drkit schedule once backup`` has failed after the last success in the record."""
+    full = records.get(BACKUP)
+    if full is None or full.last is None or full.health is not JobHealth.FAILING:
+        return False
+
+    return record.last_success is None or record.last_success <= full.last.ended
 
 
 def _is_failing(record: JobRecord, adopted: datetime | None) -> bool:

@@ -234,6 +234,10 @@ class JobStore:
         """Return the record of a job such as ``backup/cluster``, or None if it is missing or unreadable."""
         return self._unsaved.get(job) or self._read(self._file(job))
 
+    def has_lost(self, job: str) -> bool:
+        """Return whether an earlier record of a job was unreadable, and the user has not accepted that."""
+        return self._file(job).has_lost_content()
+
     def put(self, job: str, record: JobRecord) -> None:
         """Save a record. Errors are only logged, so that a full disk does not stop the jobs."""
         try:

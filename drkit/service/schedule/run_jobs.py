@@ -1,7 +1,7 @@
 """``drkit schedule run`` and ``drkit schedule once``: run all jobs on their schedule, or one job now.
 
 The scheduler's main thread only watches ``drkit.yaml``. Other threads start the due jobs, keep the WAL archiver alive,
-and watch for requests of the web console. A changed configuration stops all three, and starts them again.
+send heartbeats, and watch for requests of the web console. A changed configuration restarts them all.
 
 drkit turns SIGTERM, like Ctrl-C, into a ``KeyboardInterrupt``. That is the scheduler's normal end.
 """
@@ -26,6 +26,7 @@ from drkit.service.monitor.notifier import Notifier
 from drkit.service.schedule.archiver_process import supervise_wal_archiver
 from drkit.service.schedule.console_supervisor import supervise_console
 from drkit.service.schedule.daemon import Daemon
+from drkit.service.schedule.heartbeat import sending_heartbeats
 from drkit.service.schedule.job_queue import JobQueue
 from drkit.service.schedule.job_records import FinishedRun, JobStore
 from drkit.service.schedule.job_runner import JobRunner, SchedulerContext
@@ -47,6 +48,7 @@ class _Schedule:
     """The content of the file when it was loaded."""
     config: Config
     jobs: tuple[ScheduledJob, ...]
+    context: SchedulerContext
     daemon: Daemon
 
 
@@ -71,6 +73,7 @@ def run_scheduler(config_file: Path | None, log: Log) -> None:
 
             with (
                 current.daemon.running(),
+                sending_heartbeats(current.config, current.context),
                 _archiving_if_configured(current, log),
                 supervise_console(current.config, current.file, log),
             ):
@@ -142,8 +145,8 @@ def _load_schedule(config_file: Path | None, log: Log) -> _Schedule:
     config, _ = read_own_config(file)
 
     jobs = require_jobs(config, file)
-    daemon = Daemon(jobs, create_context(config, file, log))
-    return _Schedule(file, text, config, jobs, daemon)
+    context = create_context(config, file, log)
+    return _Schedule(file, text, config, jobs, context, Daemon(jobs, context))
 
 
 def _archiving_if_configured(schedule: _Schedule, log: Log) -> AbstractContextManager[None]:

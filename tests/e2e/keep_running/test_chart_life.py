@@ -259,7 +259,12 @@ def make_due(world: World, name: str) -> None:
 def await_scheduled_jobs(world: World) -> None:
     for name in JOBS:
         assert await_job(world, name) == "Complete", logs(world, name)
-    until(lambda: [request.path for request in world.inbox.sent].count("/ping") >= 2, _JOB_SECONDS, 1)
+
+    def pings() -> list[str]:
+        return [request.body for request in world.inbox.sent if request.path == "/ping"]
+
+    until(lambda: sum(body != "heartbeat" for body in pings()) >= 2, _JOB_SECONDS, 1)
+    until(lambda: "heartbeat" in pings(), _JOB_SECONDS, 1)
 
 
 def lose_a_patch(world: World) -> None:
