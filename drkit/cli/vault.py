@@ -19,9 +19,9 @@ from drkit.cli.common import (
     reporter,
     show_json,
 )
-from drkit.cli.forwarding import configured_release, forward_command
+from drkit.cli.forwarding import configured_release, forward_command, run_in_cluster
 from drkit.common.clock import SystemClock
-from drkit.common.errors import DrkitError
+from drkit.common.errors import DrkitError, UsageError
 from drkit.common.text_format import format_size, printable
 
 if TYPE_CHECKING:
@@ -90,11 +90,14 @@ def accept_loss(
         list[str] | None, typer.Argument(metavar="LOSS", help="The losses to accept. Default: only list them.")
     ] = None,
     plan: Annotated[bool, typer.Option("--plan", help="Show what would be accepted, and change nothing.")] = False,
+    revoke: Annotated[bool, typer.Option("--revoke", help="Let an accepted risk count again.")] = False,
     confirm: ConfirmOption = "",
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Accept that data shrank, or that a vault lost backups.
+    """Accept a risk, or a loss of data or backups.
+
+    risk/NAME: the status names this risk beside its verdict, and no longer counts it. risk alone lists the names.
 
     shrinkage/POINT: retention may remove the last recovery point that still has the data.
 
@@ -122,8 +125,12 @@ def accept_loss(
     )
     from drkit.vault.site import open_site
 
-    # replaced/VAULT changes only a machine's own records, so both this machine and the Helm chart have to accept it.
     names = losses or []
+    if revoke or any(name.partition("/")[0] == "risk" for name in names):
+        _accept_risks(config_file, names, plan=plan, revoke=revoke, as_json=as_json)
+        return
+
+    # replaced/VAULT changes only a machine's own records, so both this machine and the Helm chart have to accept it.
     on_every_machine = is_needed_on_every_machine(names)
     if not (on_every_machine or is_about_own_records(names)):
         forward_command(config_file)  # with the Helm chart, this runs the command in the cluster and exits
@@ -143,6 +150,41 @@ def accept_loss(
         show_json(report)
     else:
         _print_losses(report)
+
+
+def _accept_risks(config_file: Path | None, names: list[str], *, plan: bool, revoke: bool, as_json: bool) -> None:
+    from drkit.service.status.accepted_risks import RISK
+    from drkit.service.status.run import accept_risks, list_risks, revoke_risks
+    from drkit.vault.site import open_site
+
+    if revoke and (plan or not names):
+        raise UsageError("--revoke: expected risk/NAME, without --plan", "list the names: drkit accept risk")
+
+    # The chart's pod decides the verdict, so a record on this machine would have no effect.
+    if release := configured_release(config_file):
+        raise typer.Exit(run_in_cluster(release))
+
+    site = open_site(config_file, uses_records=True)
+    result: dict[str, object]
+    if revoke:
+        revoke_risks(site, names)
+        result = {"revoked": names}
+        lines = [f"no longer accepted: {name}" for name in names]
+    elif plan or names == [RISK]:
+        risks = list_risks(site, names, reporter())
+        result = {"accepted": False, "risks": risks}
+        lines = [f"{risk.subject}: {risk.message}" for risk in risks] or ["there is no risk to accept"]
+    else:
+        risks = accept_risks(site, names, reporter())
+        result = {"accepted": True, "risks": risks}
+        lines = [f"accepted: {risk.subject}: {risk.message}" for risk in risks]
+
+    if as_json:
+        show_json(result)
+        return
+
+    for line in lines:
+        print_line(printable(line))
 
 
 def _repeat_in_cluster(config_file: Path | None, names: list[str], cluster: str) -> None:

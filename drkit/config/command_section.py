@@ -73,7 +73,7 @@ class VerifyConfig(Model):
     bin_dirs: list[Path] = []
     """Further directories to search for the database servers and clients that load the dumps of ``command_sources``."""
     skip_restore: list[str] = []
-    """Shell patterns for the sources whose restore you test yourself. They are only read, and ``status`` notes that."""
+    """Shell patterns for the sources whose restore you test yourself. They are only read, which is a risk to accept."""
 
     def skips_restore(self, source: str) -> bool:
         """Return whether the name of a source matches a pattern in ``skip_restore``."""

@@ -50,8 +50,6 @@ class CopyConfig(Model):
     """Also copy the WAL and base backups of databases with ``continuous: true``."""
     volumes: bool = False
     """Also copy the volumes. Each copy has all their data."""
-    other_account: bool = False
-    """Tells ``drkit status`` that a bucket at Hetzner belongs to another account than the nodes."""
     ignore_after: AwareDatetime | None = None
     """After a break-in: ignore all that the bucket received after this time, such as ``2026-03-01T03:00:00Z``."""
 

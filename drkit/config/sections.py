@@ -194,8 +194,6 @@ class VaultConfig(Model):
     """The Borg program on the remote machine, such as ``borg-1.4``."""
     offsite: bool = False
     """Tells ``drkit status`` that a vault on this machine survives the loss of what is backed up."""
-    other_account: bool = False
-    """Tells ``drkit status`` that a Storage Box belongs to another Hetzner account than the nodes."""
     schedule: Cron | None = None
     """When to back up, in cron's five fields. Only for the vaults ``cluster`` and ``databases``."""
     keep: RetentionPolicy = RetentionPolicy()

@@ -28,6 +28,7 @@ from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
 from typing import IO, Any, NamedTuple, TypeVar
+from urllib.parse import urlsplit
 
 from drkit.borg_internals import guard
 from drkit.cluster import host_keys
@@ -61,6 +62,9 @@ _LONG_SECONDS = 24 * 3600.0
 """The timeout for calls that may go through the whole repository."""
 _OUTAGE_SECONDS = 15.0
 """How long an unreachable vault is retried. This is short, because a restore may have another vault or a copy."""
+
+_LOGIN_SECONDS = 60.0
+_SSH_FAILED = 255
 
 _MAYBE_NOT_FOUND = (errors.NoSuchPoint, errors.DrkitError)
 """Borg reports a missing archive on delete with either a specific or a generic exit status."""
@@ -488,6 +492,26 @@ class BorgVault:
         """
         listed = self._call_json(borg_command.list_archives(self.repository))
         return RepositoryInfo(str(listed["repository"]["id"]), str(listed["encryption"]["mode"]))
+
+    def key_has_shell(self) -> bool:
+        """Return whether the SSH key of a remote vault can run other commands than ``borg serve``.
+
+        Raises:
+            VaultUnreachable: the login has failed or timed out.
+        """
+        address = f"ssh://{urlsplit(self.repository.url).netloc}"
+
+        # A key with a shell prints a path. A restricted key logs in too, but runs its forced command instead.
+        with self._environment() as (env, _):
+            argv = [*shlex.split(env["BORG_RSH"]), address, "pwd"]
+            try:
+                result = process.run(argv, name="ssh", deadline=_LOGIN_SECONDS, env=process.clean_environment())
+            except process.DeadlineExceeded as error:
+                raise errors.VaultUnreachable(str(error), "check the network") from error
+
+        if result.status == _SSH_FAILED:
+            raise errors.VaultUnreachable(f"cannot log in: {process.tail(result.stderr)}", "check the network")
+        return any(line.startswith(b"/") for line in result.stdout.splitlines())
 
     def export_key(self) -> str:
         """Return the Borg key as text, still encrypted with the passphrase."""

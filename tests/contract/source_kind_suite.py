@@ -29,6 +29,7 @@ from drkit.interfaces.source import Source
 from drkit.interfaces.source_kind import VerifyCall
 from drkit.restore.report import PlanPreview
 from drkit.restore.run import preview_restore, restore, resume
+from drkit.service.status.model import ACCEPTABLE
 from drkit.service.status.run import read_status
 from drkit.sources.kinds import KINDS
 from drkit.steps.request import RestoreRequest
@@ -260,9 +261,7 @@ class SourceKindSuite:
         world.back_up(world.sources(name, NEIGHBOR))
         report, verified, findings = verify_deeply(world)
         assert (report.error, list(report.read_not_restored), verified) == (None, [name], {NEIGHBOR})
-        assert [finding.severity for subject, finding in findings.items() if "verification" in subject] == [
-            Severity.NOTE
-        ]
+        assert [finding.code for subject, finding in findings.items() if "verification" in subject] == [ACCEPTABLE]
 
     # Promises 4 and 5: no less than possible without asking, and all commands agree on that.
 

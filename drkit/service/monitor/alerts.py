@@ -263,6 +263,8 @@ def alerts_from_status(status: ClusterStatus, reported: Iterable[str]) -> Observ
     """Return the alerts of a status, and which of the ``reported`` keys it resolves."""
     # Vaults that are only locked by another process are no reason for an alert.
     active = [finding for finding in status.findings if finding.is_failure and finding.subject != VAULTS_BUSY]
+    # A failing chore is only a note in the status, but the user has to hear of it.
+    active += [finding for finding in status.findings if not finding.is_failure and finding.subject.startswith("job/")]
     active_keys = {alert.subject for alert in active}
 
     resolved_keys = [key for key in reported if key not in active_keys and _was_checked(key, status)]

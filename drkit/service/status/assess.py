@@ -11,6 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from drkit.common.findings import Finding, worst_severity
+from drkit.service.status.accepted_risks import with_acceptance
 from drkit.service.status.applications import check_applications
 from drkit.service.status.copies import check_copies
 from drkit.service.status.drills import check_drills
@@ -56,13 +57,14 @@ def assess_status(facts: StatusFacts) -> ClusterStatus:
 
     # A source whose backups may be in an unreachable vault is not called lost. That vault has a finding instead.
     judgeable = select_judgeable_sources(facts, sources)
-    findings = _rank(_check_subjects(facts, judgeable))
+    findings = _rank(with_acceptance(_check_subjects(facts, judgeable), facts.accepted_risks))
 
     return ClusterStatus(
         **dict(facts.status, sources=sources),
         verdict=_verdict(findings),
         reasons=_reasons(findings),
         findings=findings,
+        assumptions=facts.assumptions,
         at=facts.now,
         recovery_points=facts.points,
         vaults=facts.vaults,
@@ -135,6 +137,7 @@ def _check_subjects(facts: StatusFacts, sources: Sequence[AssessedSource]) -> It
     if facts.escrow is not None:
         yield from check_escrow_facts(facts.escrow)
     yield from check_onsite_vaults(facts.onsite_vaults)
+    yield from facts.vault_keys
     yield from check_scheduler(facts.scheduler)
     yield from facts.one_account  # backups that would be lost with the nodes' Hetzner account
     yield from check_copies(facts.copies, facts.now)

@@ -330,6 +330,11 @@ class StatusFacts:
     """Why a failure might not reach the user."""
     unreadable_records: tuple[Path, ...] = ()
 
+    vault_keys: tuple[Finding, ...] = ()
+    """Whether the SSH key of a vault can delete it."""
+    accepted_risks: Mapping[str, datetime] = field(default_factory=dict)
+    assumptions: tuple[str, ...] = ()
+
     @property
     def usable_copy(self) -> str:
         """The name of the first locked copy that has a recovery point, or an empty string."""

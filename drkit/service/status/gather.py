@@ -11,6 +11,7 @@ from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
 from drkit.common.state_files import list_unreadable_records
 from drkit.service.schedule import job_records
+from drkit.service.status.accepted_risks import accepted_risks, list_assumptions
 from drkit.service.status.copies import read_copy_facts
 from drkit.service.status.drills import read_drill_facts
 from drkit.service.status.escrow import read_escrow_facts
@@ -23,6 +24,7 @@ from drkit.service.status.space import read_storage_facts
 from drkit.service.status.storage_location import check_one_account, find_newest_archives, find_onsite_vaults
 from drkit.service.status.targets import read_target_findings
 from drkit.service.status.torn_volumes import read_torn_volumes
+from drkit.service.status.vault_keys import read_key_findings
 from drkit.service.status.vaults import find_unused_vaults, read_vault_facts
 from drkit.service.status.verification import configured_deep_interval
 from drkit.sources.kinds import read_continuous_status
@@ -100,6 +102,9 @@ def gather_facts(site: Site, clock: Clock, reporter: Reporter, deliveries: Itera
         jobs=() if config.is_remote_control else job_records.read_job_facts(config, site.file, now),
         scheduler=job_records.read_scheduler_facts(config),
         deliveries=tuple(deliveries),
+        vault_keys=tuple(read_key_findings(site, reachable, now)),
+        accepted_risks=accepted_risks(cluster).read(),
+        assumptions=list_assumptions(config),
         # This comes last, because reading the other facts adds to it.
         unreadable_records=tuple(list_unreadable_records()),
     )

@@ -4,31 +4,37 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from drkit.common.findings import Finding
+from drkit.common.findings import Finding, Severity
 from drkit.common.text_format import format_age
-from drkit.service.monitor.job_events import DRILLS, REHEARSAL, WAL_LAG
+from drkit.service.monitor.job_events import DRILLS, HARDEN, REAP, REHEARSAL, WAL_LAG
 from drkit.service.status.facts import JobFacts, SchedulerFacts, StatusFacts
 from drkit.service.status.findings import risk
 from drkit.service.status.model import OVERDUE
 from drkit.verify.recoverability import LATE_SECONDS
 
 _SHOW_SCHEDULE = "drkit schedule show"
+_CHORES = frozenset({HARDEN, REAP, DRILLS})
+"""No restore depends on these jobs. A drill that has lost writes has a finding of its own."""
 
 
 def check_jobs(facts: StatusFacts) -> Iterator[Finding]:
-    """Yield a risk for each job that is failing, or that has not started although it was due."""
+    """Yield a risk for each job that is failing, or that has not started although it was due.
+
+    For a chore it is only a note. The user still gets a message about it.
+    """
     wal_is_current = bool(facts.continuous) and not any(stream.problem for stream in facts.continuous)
 
     for job in facts.jobs:
         # The status has just repeated the measurement of the job wal-lag, and the newer result counts.
         has_recovered = job.kind == WAL_LAG and wal_is_current
         seconds_late = (facts.now - job.due).total_seconds() if job.due else 0.0
+        severity = Severity.NOTE if job.kind in _CHORES else Severity.ERROR
 
         if job.failing and not has_recovered:
-            yield _failing_job(job)
+            yield _failing_job(job).replace(severity=severity)
         elif seconds_late > LATE_SECONDS:
             message = f"the job {job.name} should have run {format_age(seconds_late)} ago"
-            yield risk(f"job/{job.name}/missed", message, _SHOW_SCHEDULE, code=OVERDUE)
+            yield risk(f"job/{job.name}/missed", message, _SHOW_SCHEDULE, code=OVERDUE).replace(severity=severity)
 
 
 def _failing_job(job: JobFacts) -> Finding:

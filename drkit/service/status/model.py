@@ -31,6 +31,11 @@ VERDICT_BY_SEVERITY = {Severity.ERROR: AT_RISK, Severity.CRITICAL: WOULD_BE_LOST
 
 OVERDUE = "overdue"
 """The code of a finding about a missed run."""
+ACCEPTABLE = "acceptable"
+ACCEPTED = "accepted"
+"""The codes of a risk that the user may accept, and of the note that it then becomes."""
+NO_REHEARSAL = "no-rehearsal"
+"""The name under which the user accepts the note with the code ``NOT_REHEARSED``."""
 VAULTS_BUSY = "vaults-in-use"
 """The subject of the transient finding about locked vaults. It rules out ``safe`` but sends no notification."""
 
@@ -65,6 +70,9 @@ class ClusterStatus(Recoverability):
     findings: tuple[Finding, ...]
     """Worst first. A subject such as ``source/database/shop`` identifies a finding across runs."""
 
+    assumptions: tuple[str, ...] = ()
+    """The settings that the verdict relies on, and that drkit cannot check."""
+
     # The facts; see StatusFacts.
     sources: tuple[AssessedSource, ...]
     recovery_points: tuple[PointFacts, ...] = Field(default=(), exclude=True)
@@ -89,6 +97,16 @@ class ClusterStatus(Recoverability):
     def is_alarm(self) -> bool:
         """Whether the user has to act."""
         return self.verdict in VERDICT_BY_SEVERITY.values()
+
+    @property
+    def accepted_risks(self) -> list[str]:
+        """The names of the risks that exist, and that the verdict leaves out because the user has accepted them."""
+        return [finding.subject for finding in self.findings if finding.code == ACCEPTED]
+
+    @property
+    def is_rehearsed(self) -> bool:
+        """Whether a "safe" rests on a rehearsal."""
+        return self.rehearsal is not None and NO_REHEARSAL not in self.accepted_risks
 
     @property
     def not_judged(self) -> list[str]:

@@ -23,7 +23,7 @@ from drkit.common.text_format import (
 from drkit.service.status.applications import APPLICATION_COLUMNS, application_rows
 from drkit.service.status.facts import DrillFacts, VaultFacts
 from drkit.service.status.findings import topic_of
-from drkit.service.status.model import AssessedSource, ClusterStatus, LastVerification
+from drkit.service.status.model import ACCEPTABLE, NOT_REHEARSED, AssessedSource, ClusterStatus, LastVerification
 from drkit.sources.kinds import find_kind
 from drkit.vault.fill_level import DiskSpace
 from drkit.vault.points.applications import Application
@@ -50,12 +50,14 @@ def render_status_text(status: ClusterStatus, *, brief: bool = False) -> Iterato
     headline = f"{status.cluster}: {status.verdict.upper()}"
     if status.not_judged:
         headline += f" (not judged: {join_truncated(status.not_judged, _MAX_PER_KIND)})"
+    if status.accepted_risks:
+        headline += f" (accepted: {join_truncated(status.accepted_risks, _MAX_PER_KIND)})"
 
     yield printable(headline)
     yield from _format_findings(status.findings)
     yield ""
 
-    activity = summarize_activity(status)
+    activity = [*_describe_choices(status), *summarize_activity(status)]
     width = max(len(label) for label, _ in activity)
     for label, value in activity:
         yield printable(f"{label.ljust(width)}  {value}")
@@ -127,6 +129,14 @@ def _format_findings(findings: Sequence[Finding]) -> Iterator[str]:
 
         if len(similar) > shown:
             yield f"    and {len(similar) - shown} more: drkit status --json"
+
+
+def _describe_choices(status: ClusterStatus) -> Iterator[tuple[str, str]]:
+    for setting in status.assumptions:
+        yield "assumed, not checked", setting
+
+    if any(finding.code in {ACCEPTABLE, NOT_REHEARSED} for finding in status.findings):
+        yield "risks you may accept", "drkit accept risk"
 
 
 def summarize_activity(status: ClusterStatus) -> list[tuple[str, str]]:

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from drkit.common.clock import SystemClock
-from drkit.common.errors import DrkitError, PreflightFailed
+from drkit.common.errors import DrkitError, PreflightFailed, UsageError
+from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
 from drkit.common.state_files import list_unreadable_records
 from drkit.rehearsal.record import RehearsalRecord
 from drkit.service.in_cluster.chart_release import ChartRelease
 from drkit.service.in_cluster.remote_history import read_remote_status, share_rehearsal
 from drkit.service.monitor.deliveries import assess_deliveries
+from drkit.service.status.accepted_risks import RISK, accepted_risks, risk_name
 from drkit.service.status.assess import add_local_facts, assess_status
 from drkit.service.status.escrow import read_escrow_facts
 from drkit.service.status.facts import StatusFacts
@@ -70,6 +73,45 @@ def read_last_rehearsal(site: Site, reporter: Reporter) -> RehearsalRecord:
         raise PreflightFailed("this cluster has not been rehearsed since it was built", "drkit rehearse")
 
     return record
+
+
+def list_risks(site: Site, names: Sequence[str], reporter: Reporter) -> list[Finding]:
+    """Return the named risks, each with ``risk/NAME`` as its subject. ``risk`` alone means all that can be accepted.
+
+    Raises:
+        UsageError: the status has no such risk, or it cannot be accepted.
+    """
+    findings = read_status(site, reporter).status.findings
+    risks = {f"{RISK}/{risk_name(finding)}": finding for finding in findings if risk_name(finding)}
+
+    selected = list(risks) if list(names) == [RISK] else names
+    for name in selected:
+        if name not in risks:
+            raise UsageError(f"{name} is not a present risk that can be accepted", "list them: drkit accept risk")
+
+    return [risks[name].replace(subject=name) for name in selected]
+
+
+def accept_risks(site: Site, names: Sequence[str], reporter: Reporter) -> list[Finding]:
+    """Leave the named risks out of the verdict from now on, and return them. Raises as ``list_risks``."""
+    risks = list_risks(site, names, reporter)
+    now = SystemClock().now()
+
+    record = accepted_risks(site.config.cluster.name)
+    record.write({finding.subject.removeprefix(f"{RISK}/"): now for finding in risks} | record.read())
+    return risks
+
+
+def revoke_risks(site: Site, names: Sequence[str]) -> None:
+    """Let accepted risks count again, or raise ``UsageError`` if one was not accepted."""
+    record = accepted_risks(site.config.cluster.name)
+    accepted = record.read()
+
+    for name in names:
+        if accepted.pop(name.removeprefix(f"{RISK}/"), None) is None:
+            raise UsageError(f"{name} is not an accepted risk", "list them: drkit accept risk")
+
+    record.write(accepted)
 
 
 def _explain_vault_error(facts: StatusFacts) -> DrkitError | None:

@@ -20,6 +20,7 @@ from drkit.config.copy_section import is_at_hetzner
 from drkit.config.model import Config
 from drkit.config.sections import VaultConfig
 from drkit.service.status.findings import note, risk
+from drkit.service.status.model import ACCEPTABLE
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.verify.recoverability import Recoverability
@@ -99,7 +100,7 @@ def check_onsite_vaults(locations: Mapping[str, str]) -> Iterator[Finding]:
     """Yield a risk for each result of ``find_onsite_vaults``."""
     hint = "drkit init --vault ssh://…  # or --offsite"
     for name, location in locations.items():
-        yield risk(f"onsite/{name}", f'the vault "{name}" is on {location}', hint)
+        yield risk(f"onsite/{name}", f'the vault "{name}" is on {location}', hint, code=ACCEPTABLE)
 
 
 def check_one_account(config: Config, archives: Iterable[SourceEntry]) -> Iterator[Finding]:
@@ -112,10 +113,8 @@ def check_one_account(config: Config, archives: Iterable[SourceEntry]) -> Iterat
     if not (config.cluster.token or has_hetzner_target):
         return
 
-    vaults_inside = {
-        name for name, vault in config.vaults.items() if is_at_hetzner(vault.url) and not vault.other_account
-    }
-    copies_outside = [copy for copy in config.copies.values() if copy.other_account or not is_at_hetzner(copy.url)]
+    vaults_inside = {name for name, vault in config.vaults.items() if is_at_hetzner(vault.url)}
+    copies_outside = [copy for copy in config.copies.values() if not is_at_hetzner(copy.url)]
 
     def is_copied_outside(entry: SourceEntry) -> bool:
         if entry.linked:  # a volume, which has a repository of its own
@@ -132,7 +131,7 @@ def check_one_account(config: Config, archives: Iterable[SourceEntry]) -> Iterat
     if copies_outside:  # only volumes are exposed, which are copied only on request because of their cost
         yield note("one-account", message, hint)
     else:
-        yield risk("one-account", message, hint)
+        yield risk("one-account", message, hint, code=ACCEPTABLE)
 
 
 def is_on_same_disk_as_keys(config: Config, file: Path) -> bool:

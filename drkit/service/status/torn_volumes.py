@@ -8,7 +8,8 @@ from contextlib import suppress
 from drkit.common.errors import DrkitError
 from drkit.common.findings import Finding
 from drkit.service.status.facts import StatusFacts
-from drkit.service.status.findings import note, risk
+from drkit.service.status.findings import risk
+from drkit.service.status.model import ACCEPTABLE
 from drkit.sources.volumes.details import QUIET_HINT, VolumeDetails
 from drkit.sources.volumes.kind import Volumes
 from drkit.vault.points.catalog import Catalog, open_descriptor
@@ -36,7 +37,7 @@ def read_torn_volumes(site: Site, catalog: Catalog, backups: Recoverability) -> 
 
 
 def check_torn_volumes(facts: StatusFacts) -> Iterator[Finding]:
-    """Yield a risk for each of them, or a note if the user has accepted that its restore is not tested."""
+    """Yield a risk for each of them."""
     for name, description in facts.torn_volumes.items():
-        finding = note if name in facts.restore_skipped else risk
-        yield finding(f"source/{name}/running", f"{name} was {description}", f"drkit backup  # first: {QUIET_HINT}")
+        hint = f"drkit backup  # first: {QUIET_HINT}"
+        yield risk(f"source/{name}/running", f"{name} was {description}", hint, code=ACCEPTABLE)

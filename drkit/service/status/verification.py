@@ -16,8 +16,8 @@ from drkit.config.model import Config
 from drkit.interfaces.trial_restore import READ_NOT_RESTORED
 from drkit.service.monitor.job_events import VERIFY_DEEP
 from drkit.service.status.facts import PointFacts, StatusFacts, VaultFacts
-from drkit.service.status.findings import note, risk
-from drkit.service.status.model import OVERDUE, AssessedSource, LastVerification
+from drkit.service.status.findings import risk
+from drkit.service.status.model import ACCEPTABLE, OVERDUE, AssessedSource, LastVerification
 from drkit.service.status.rehearsals import rebuilt_sources
 from drkit.vault.points.descriptor import RESTORED
 from drkit.verify.recoverability import DEEP_VERIFY_SECONDS, longest_interval, max_age
@@ -91,12 +91,13 @@ def _find_only_read(facts: StatusFacts) -> dict[str, Finding]:
 
         # A hint must be one line that a shell can run, so the advice becomes its comment.
         hint = f"{_DEEP_COMMAND}  # first: {'; '.join(trial.hint.splitlines())}"
-        findings[name] = risk(f"{_DEEP_SUBJECT}/{name}", f"{name} was {READ_NOT_RESTORED}: {trial.message}", hint)
+        message = f"{name} was {READ_NOT_RESTORED}: {trial.message}"
+        findings[name] = risk(f"{_DEEP_SUBJECT}/{name}", message, hint, code=ACCEPTABLE)
 
     for name in sorted(facts.restore_skipped):
         message = f"{name} is {READ_NOT_RESTORED}: verify.skip_restore lists it"
         hint = f"drkit restore --only {shlex.quote(name)} --to TARGET"
-        findings[name] = note(f"{_DEEP_SUBJECT}/{name}", message, hint)
+        findings[name] = risk(f"{_DEEP_SUBJECT}/{name}", message, hint, code=ACCEPTABLE)
 
     return findings
 

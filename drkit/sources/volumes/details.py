@@ -8,7 +8,7 @@ from drkit.sources.volumes.agent.protocol import format_names
 COPIED_WHILE_RUNNING = "copied while running"
 QUIET_HINT = (
     "in its entry under volumes, set stop: true for a short stop during the backup, or add hooks;"
-    " or accept it with verify.skip_restore"
+    " or accept it with `drkit accept risk`"
 )
 
 

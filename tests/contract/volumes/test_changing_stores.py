@@ -21,6 +21,7 @@ from drkit.common.findings import Severity
 from drkit.common.progress import PlainReporter
 from drkit.service.status.assess import assess_status
 from drkit.service.status.gather import gather_facts
+from drkit.service.status.run import accept_risks, revoke_risks
 from drkit.sources.volumes import stop_pods
 from drkit.sources.volumes.agent.changes import find_changes
 from drkit.sources.volumes.agent.scan import Listing, Walk
@@ -90,9 +91,10 @@ def test_rewritten_store_is_a_risk_until_it_is_stopped_accepted_or_dumped(site: 
         assert [finding.severity for finding in site.verify()] == [Severity.SKIPPED]
         assert status_of_running(site) == [Severity.ERROR]
 
-        site.configure(verify={"skip_restore": [SOURCE]})
+        risks = [f"risk/source/{SOURCE}/running"]
+        accept_risks(site.site, risks, PlainReporter())
         assert Severity.ERROR not in status_of_running(site)
-        site.configure()
+        revoke_risks(site.site, risks)
 
         details = site.back_up(dumps={"command/docfast/db": ["store"]}).details
         assert (details["copied_while_running"], details["dumped_while_running"], details["warnings"]) == ([], True, [])

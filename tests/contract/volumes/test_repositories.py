@@ -6,10 +6,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from typer.testing import CliRunner
 
 from drkit.accept.loss import accept_losses
 from drkit.backup import linked_repositories
 from drkit.backup.linked_repositories import due_share, expired_archives, unsealed_transfers
+from drkit.cli.main import app
 from drkit.common.clock import SystemClock
 from drkit.common.errors import NoRepository, NoSuchPoint, VerificationFailed, WrongKey
 from drkit.common.progress import PlainReporter
@@ -17,11 +19,13 @@ from drkit.escrow.key_rotation import replace_passphrase
 from drkit.interfaces.linked_source import RepositoryShare
 from drkit.prune.run import prune
 from drkit.service.status.run import read_status
+from drkit.service.status.vault_keys import read_key_findings
 from drkit.sources.kinds import linked_kind_of
 from drkit.vault.base import Archive
-from drkit.vault.borg import BorgVault
+from drkit.vault.borg import BorgVault, find_borg
 from drkit.vault.points.archive_names import new_point_id
 from drkit.verify.run import VerifyRequest, verify
+from drkit_lab.storage_box_server import BorgServer, generate_ssh_key
 from tests.support.clocks import ManualClock
 from tests.support.vault.retention import only_periods
 from tests.support.volume_site import SOURCE, VolumeSite, contents, settle
@@ -182,3 +186,26 @@ def test_one_call_finds_the_problem_of_each_remote_repository(relayed: VolumeSit
     found = vault.find_archives([(repository, archive) for repository, archive, _ in cases])
 
     assert [type(error) if error else None for error in found] == [expected for _, _, expected in cases]
+
+
+@pytest.mark.slow
+def test_key_with_a_shell_is_a_risk_until_it_is_accepted(relayed: VolumeSite, borg_server: BorgServer) -> None:
+    def accept(*arguments: str) -> int:
+        return CliRunner().invoke(app, ["accept", *arguments, "--config", str(relayed.site.file)]).exit_code
+
+    def is_a_risk() -> bool:
+        return "not append-only" in str(read_status(relayed.site, PlainReporter()).status.reasons)
+
+    relayed.site.vaults["cluster"].create()
+    assert not list(read_key_findings(relayed.site, ["cluster"], NOW))
+
+    key = relayed.directory / "open_key"
+    generate_ssh_key(key)
+    with (borg_server.directory / "authorized_keys").open("a") as lines:
+        lines.write(key.with_suffix(".pub").read_text())
+    ssh = {"key": key, "known_hosts": borg_server.known_hosts}
+    relayed.configure({"url": borg_server.url("vault"), "ssh": ssh, "remote_path": find_borg()})
+
+    assert accept("risk/points") == 2, "having no backup cannot be accepted"
+    assert (accept("risk/open-key/cluster"), is_a_risk()) == (0, False)
+    assert (accept("risk/open-key/cluster", "--revoke"), is_a_risk()) == (0, True)

@@ -32,10 +32,8 @@ VOLUME = source("volumes/blog/files", linked=LinkedArchive(repository="r", archi
     [
         ({}, AT_RISK, "database/billing, volumes/blog/files"),
         ({"copies": {"near": HETZNER | {"volumes": True}}}, AT_RISK, "database/billing, volumes/blog/files"),
-        ({"copies": {"near": HETZNER | {"other_account": True, "volumes": True}}}, SAFE, ""),
         ({"copies": {"far": BACKBLAZE}}, SAFE, "volumes/blog/files"),
         ({"copies": {"far": BACKBLAZE | {"volumes": True}}}, SAFE, ""),
-        ({"vaults": {"databases": BOX | {"other_account": True}}}, SAFE, ""),
         ({"vaults": {"databases": BOX | {"url": "ssh://borg@nas.example/./db"}}}, SAFE, ""),
         ({"cluster": {}}, SAFE, ""),
     ],

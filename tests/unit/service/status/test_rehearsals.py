@@ -115,3 +115,24 @@ def test_older_pass_does_not_decide_in_place_of_an_unreadable_record() -> None:
     unreadable_records.accept(file)
     assert status_after().verdict == NOT_REHEARSED
     assert status_after(rehearsed(NOON + timedelta(hours=1))).verdict == SAFE
+
+
+def test_accepting_no_rehearsal_is_shown_and_covers_no_failure() -> None:
+    accepted = {"no-rehearsal": NOON, "rehearsal/wiki": NOON}
+
+    status = status_after(rehearsed(NOON - 90 * DAY), scheduled=False, accepted_risks=accepted)
+    assert next(render_status_text(status)) == "docfast: SAFE (accepted: no-rehearsal)"
+    page = render_status_html(status)
+    assert "no-rehearsal" in page
+    assert "came back on other machines" not in page
+
+    status = status_after(FAILED, accepted_risks=accepted)
+    assert (status.verdict, status.accepted_risks) == (AT_RISK, [])
+
+
+def test_failing_chore_sends_a_message_but_is_no_risk() -> None:
+    status = status_after(PASSED, jobs=(JobFacts("reap", "reap", failing=True),))
+    alerts = alerts_from_status(status, ["job/reap"])
+
+    assert status.verdict == SAFE
+    assert ([alert.subject for alert in alerts.active], list(alerts.resolved_keys)) == (["job/reap"], [])

@@ -1,0 +1,54 @@
+"""Risks that the user has decided to live with: ``drkit accept risk/NAME``.
+
+Only a risk that follows from a choice can be accepted, such as a vault in the nodes' own account. A failure cannot.
+An accepted risk becomes a note, and is named beside the verdict for as long as it exists.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from datetime import datetime
+
+from drkit.common import state
+from drkit.common.findings import Finding, Severity
+from drkit.common.state_files import StateFile
+from drkit.common.values import Timestamp
+from drkit.config.model import Config
+from drkit.service.status.model import ACCEPTABLE, ACCEPTED, NO_REHEARSAL, NOT_REHEARSED
+from drkit.vault.points.archive_names import slug
+
+RISK = "risk"
+
+
+def accepted_risks(cluster: str) -> StateFile[dict[str, datetime]]:
+    """Return the record of when the user accepted each risk, by its ``risk_name``."""
+    return StateFile(state.state_dir() / "risks" / f"{slug(cluster)}.json", dict[str, Timestamp], default={})
+
+
+def risk_name(finding: Finding) -> str:
+    """Return the name under which a finding is accepted, without ``risk/``; empty if it cannot be accepted."""
+    if finding.code == NOT_REHEARSED:
+        return NO_REHEARSAL
+    return finding.subject if finding.code in {ACCEPTABLE, ACCEPTED} else ""
+
+
+def with_acceptance(findings: Iterable[Finding], accepted: Mapping[str, datetime]) -> Iterator[Finding]:
+    """Yield the findings, with each accepted one as a note whose subject is its name."""
+    for finding in findings:
+        name = risk_name(finding)
+        if name in accepted:
+            message = f"accepted on {accepted[name]:%Y-%m-%d}: {finding.message}"
+            yield finding.replace(severity=Severity.NOTE, code=ACCEPTED, subject=name, message=message)
+        else:
+            yield finding
+
+
+def list_assumptions(config: Config) -> tuple[str, ...]:
+    """Return the settings that the verdict relies on, and that drkit cannot check."""
+    own_vaults = {name: vault for name, vault in config.vaults.items() if name not in config.derived_vaults}
+
+    settings = [f"vaults.{name}.offsite" for name, vault in own_vaults.items() if vault.offsite]
+    if config.schedule.external:
+        settings.append("schedule.external")
+
+    return tuple(settings)
