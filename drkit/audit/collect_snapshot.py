@@ -27,6 +27,7 @@ from drkit.audit.snapshot import (
     DatabaseEndpoint,
     ReplicationLag,
 )
+from drkit.audit.worker_tokens import with_worker_tokens
 from drkit.cluster import addons, cnpg
 from drkit.cluster.declared_patches import FORBIDDEN, check_patches
 from drkit.cluster.kube import connect, fields
@@ -86,6 +87,7 @@ def collect_snapshot(site: Site, now: datetime) -> AuditSnapshot:
 
     snapshot = _with_provider(snapshot, config)
     snapshot = with_k3s_servers(snapshot, config.cluster)
+    snapshot = with_worker_tokens(snapshot, config.cluster)
     snapshot = _with_ingress_certificates(snapshot, api)
     snapshot = _with_replication_lag(snapshot, api)
     snapshot = with_patches(snapshot, api, config)

@@ -35,6 +35,7 @@ INGRESS_CERTIFICATES: Final = "served"  # certificates from Secrets
 REPLICATION: Final = "replication"  # replication
 DATASTORE: Final = "datastore type"  # datastore
 PATCHES: Final = "patches"  # patches
+TOKENS: Final = "tokens"  # workers_with_server_token
 
 
 @dataclass(frozen=True)
@@ -120,6 +121,7 @@ class AuditSnapshot(ClusterView):
     heartbeat: float = 10
     datastore: str = ""
     etcd: tuple[EtcdUsage, ...] = ()
+    workers_with_server_token: tuple[str, ...] = ()
 
     certificates: tuple[CertificateInfo, ...] = ()
     replication: tuple[ReplicationLag, ...] = ()

@@ -103,6 +103,7 @@ class K3sSettings:
     server: str = ""
     """The URL of the k3s server through which this node joins the cluster; empty if it joins none."""
     token: str = field(default="", repr=False)
+    token_file: str = ""
     snapshot_directory: str = ""
     bind_address: str = ""
     api_port: int = API_PORT
@@ -210,6 +211,7 @@ def _build_settings(values: Mapping[str, str], config: str) -> K3sSettings:
         cluster_init=values.get("cluster-init", "").lower() in {"true", "1", "t"},
         server=values.get("server", ""),
         token=values.get("token", ""),
+        token_file=values.get("token-file", ""),
         snapshot_directory=values.get("etcd-snapshot-dir", ""),
         bind_address=values.get("bind-address", ""),
         api_port=listen_port,

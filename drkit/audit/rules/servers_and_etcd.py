@@ -21,17 +21,18 @@ from drkit.audit.rules.base import (
     runbook_path,
     shell_command,
 )
-from drkit.audit.snapshot import DATASTORE, ETCD, PROVIDER, AuditSnapshot
+from drkit.audit.snapshot import DATASTORE, ETCD, PROVIDER, TOKENS, AuditSnapshot
 from drkit.cluster import k3s
 from drkit.cluster.kube import fields
 from drkit.cluster.views.nodes import INTERNAL_IP, NodeView
-from drkit.common.text_format import join_host_port
+from drkit.common.text_format import join_host_port, join_truncated
 from drkit.providers.hetzner.project import server_location
 
 _SERVER_RUNBOOK: Final = runbook_path("control-plane")
 _MIN_HA_SERVERS: Final = 3
 _MAX_KUBELET_SKEW: Final = 3
 """How many minor versions a kubelet may be behind the API server (kubernetes.io/releases/version-skew-policy)."""
+_MAX_NAMED_WORKERS: Final = 5
 _ZONE_LABEL: Final = "topology.kubernetes.io/zone"
 
 _ETCD_RUNBOOK: Final = runbook_path("etcd")
@@ -259,7 +260,28 @@ def _describe_skew(node: NodeView, *, server_major: int, server_minor: int) -> s
     return ""
 
 
+def _check_worker_tokens(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+    if not snapshot.workers_with_server_token:
+        return
+
+    workers = join_truncated(snapshot.workers_with_server_token, _MAX_NAMED_WORKERS)
+    yield AuditFinding(
+        subject="server token",
+        message=f"the token is on {workers}: root there can join as a k3s server, and administer the cluster",
+        fix=Fix("set agent-token on the k3s servers, give the workers only that, and then rotate the server token"),
+        data="every Secret, including the keys of drkit's Helm chart",
+    )
+
+
 SERVER_RULES: Final = (
+    AuditRule(
+        id="worker-has-server-token",
+        risk=MEDIUM,
+        title="Workers hold the k3s server's token",
+        runbook=_SERVER_RUNBOOK,
+        check=_check_worker_tokens,
+        needs=(TOKENS,),
+    ),
     AuditRule(
         id="one-server",
         risk=HIGH,

@@ -63,6 +63,9 @@ CASES = [
         ("control plane",),
         project=update_servers(placement_group=None, location={"name": "nbg1"}),
     ),
+    Case(
+        "worker-has-server-token", ("server token",), change_snapshot=with_facts(workers_with_server_token=("k3s-w1",))
+    ),
     Case("sqlite", ("datastore",), change_snapshot=with_facts(datastore="sqlite")),
     Case("version-skew", (AGENT,), kubelet_version("k3s-w1", "v1.35.0+k3s1")),
     Case("version-skew", (AGENT,), kubelet_version("k3s-w1", "v1.30.9+k3s1")),

@@ -45,6 +45,7 @@ NO_PATCH: Final = {
     "node-not-ready": _NEEDS_DIAGNOSIS,
     "servers-in-one-place": _NEEDS_MIGRATION,
     "version-skew": "k3s is upgraded by what installed it, node by node",
+    "worker-has-server-token": "the new tokens are secrets, which no finding may contain",
     "etcd-fragmented": _NEEDS_RERUN,
     "etcd-across-clouds": _NEEDS_MIGRATION,
     "postgres-instance-missing": _NEEDS_DIAGNOSIS,
@@ -71,6 +72,7 @@ INSTRUCTIONS_ONLY: Final = {
     "postgres-barman-in-tree": "the migration takes several steps: the page names them",
     "servers-in-one-place": "a server is recreated in its new location: the page says how",
     "version-skew": "the page says in which order",
+    "worker-has-server-token": "the page says in which order",
 }
 """The subset of ``NO_PATCH`` that has no command either."""
 
