@@ -282,7 +282,7 @@ class BorgVault:
             for linked, archive in wanted
         ]
 
-        def call_once() -> bytes:
+        def call_once() -> process.Completed:
             with new_memory_file() as file, self._environment() as (env, fds):
                 file.write(json.dumps(requests).encode())
                 file.flush()
@@ -291,7 +291,7 @@ class BorgVault:
                 env["BORG_REMOTE_PATH"] = self.repository.remote_path or "borg"
                 return self._run([guard.FIND_ARCHIVES, str(file.fileno())], env, [*fds, file.fileno()], _SHORT_SECONDS)
 
-        answers = json.loads(self._retry(call_once))
+        answers = json.loads(self._retry(call_once).stdout)
 
         problems: list[errors.DrkitError | None] = []
         for (linked, archive), answer in zip(wanted, answers, strict=True):
