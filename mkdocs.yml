@@ -83,6 +83,7 @@ nav:
       - WAL archiving: design/wal.md
       - Phases of a restore: design/restore.md
       - Isolation of a rehearsal: design/isolation.md
+      - Locks and connections: design/sharing.md
   - Project:
       - Tests and speed: testing.md
       - Drill results: drill-results.md

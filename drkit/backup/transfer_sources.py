@@ -26,8 +26,9 @@ from drkit.common.progress import Reporter, Task
 from drkit.common.retries import INTERRUPTION, Backoff, retry
 from drkit.common.waiting import poll
 from drkit.common.watchdog import Watchdog
-from drkit.interfaces.linked_source import PARALLEL_TRANSFERS, LinkedSource, Transfer, TransferCall, TransferredSource
+from drkit.interfaces.linked_source import LinkedSource, Transfer, TransferCall, TransferredSource
 from drkit.interfaces.source import DispensableSource, Source, UnavailableSource
+from drkit.vault.connection_budget import OPEN_SLOTS
 from drkit.vault.local_state import acquire_vault_lock, missing_repository_error
 from drkit.vault.site import Site
 
@@ -71,7 +72,7 @@ class Transfers:
         self.futures: list[Future[None]] = []
         self._results: dict[tuple[str, str], Source] = {}
 
-        self._turns = threading.Semaphore(PARALLEL_TRANSFERS)
+        self._turns = threading.Semaphore(len(OPEN_SLOTS))
         self._turns_by_machine: dict[str, threading.Semaphore] = defaultdict(
             lambda: threading.Semaphore(_TRANSFERS_PER_MACHINE)
         )

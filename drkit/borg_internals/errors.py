@@ -35,7 +35,7 @@ def exit_status(error: BaseException) -> int | None:
     """Return the status with which Borg 1.4 would exit after an error, or None if the error is not one of Borg's."""
     from borg.helpers import Error  # noqa: PLC0415 - the agent imports this module before it has checked Borg
 
-    name = "ObjectNotFound" if missing_file(error) else _class_name(error)
+    name = "ObjectNotFound" if missing_file(error) else class_name(error)
     if name in _STATUSES:
         return _STATUSES[name]
 
@@ -53,7 +53,7 @@ def error_message(error: BaseException) -> str:
 
 def is_connection_error(error: BaseException) -> bool:
     """Return whether the connection to the repository was lost."""
-    return _class_name(error).startswith("Connection")
+    return class_name(error).startswith("Connection")
 
 
 def missing_file(error: BaseException) -> str:
@@ -65,5 +65,6 @@ def missing_file(error: BaseException) -> str:
     return match["file"] if match else ""
 
 
-def _class_name(error: BaseException) -> str:
+def class_name(error: BaseException) -> str:
+    """Return the name of an error's class, also if ``borg serve`` has raised it."""
     return str(getattr(error, "exception_class", type(error).__name__))

@@ -29,6 +29,8 @@ from typing import Any, NoReturn
 
 ID_FILE_VARIABLE = "DRKIT_REPOSITORY_ID_FILE"
 """Names the file with the repository's recorded id. It is not set for a linked repository."""
+RESTORE_VARIABLE = "DRKIT_IS_RESTORE"
+"""Is set if Borg runs for a restore."""
 
 DESTROY_OPTION = "--force"
 """drkit gives it to ``borg delete`` only to delete the reserve, a repository that makes room on a full disk."""
@@ -49,6 +51,8 @@ _MAX_CLOCK_NONCE = 2**63
 _MAX_PENDING_ERRORS = 1000
 _UNUSED_OBJECT_ID = bytes([255]) * 32
 _READING_COMMANDS = frozenset({"list", "extract"})
+_APPENDING_COMMANDS = frozenset({"create", "import-tar"})
+_COMMANDS_WITHOUT_LEASE = frozenset({"init", "config", "serve"})
 _NOT_WRITABLE = re.compile(r"No space left on device|Dis[ck] quota exceeded|Read-only file system|Permission denied")
 
 
@@ -93,6 +97,8 @@ def install_checks(command: str) -> None:
     """Wrap Borg's methods for one of its commands, such as ``create``."""
     from borg import cache, locking, remote, repository  # noqa: PLC0415 - drkit imports only the constants
 
+    from drkit.borg_internals.lock_lease import install_leases  # noqa: PLC0415 - imports Borg
+
     is_linked = ID_FILE_VARIABLE not in os.environ
     if not is_linked:
         _check_when_opened(repository.Repository)
@@ -101,10 +107,13 @@ def install_checks(command: str) -> None:
     _check_when_unlocked(cache.SecurityManager, is_linked=is_linked)
     _rebuild_damaged_cache(cache.LocalCache, cache.CacheConfig, (locking.LockError, locking.LockErrorT))
 
+    if command not in _COMMANDS_WITHOUT_LEASE:
+        install_leases(only_appends=command in _APPENDING_COMMANDS, is_restore=RESTORE_VARIABLE in os.environ)
+
     if command in _READING_COMMANDS:
         _read_without_lock_if_unwritable(repository.Repository)
         _read_without_lock_if_unwritable(remote.RemoteRepository)
-    elif command in {"create", "import-tar"}:
+    elif command in _APPENDING_COMMANDS:
         _free_space_after_failure(remote.RemoteRepository, repository.Repository.ObjectNotFound)
     elif command in {"delete", "compact"}:
         _use_reserved_space(repository.Repository)

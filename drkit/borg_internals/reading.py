@@ -10,18 +10,21 @@ from __future__ import annotations
 import os
 from argparse import Namespace
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, cast
 
 from borg import archive, remote
-from borg.helpers import Location, Manifest
+from borg.helpers import Error, Location, Manifest
+from borg.locking import LockFailed, LockTimeout
 from borg.logger import setup_logging
 from borg.repository import Repository
 
 from drkit.borg_internals.batching import BatchingRepository
 from drkit.borg_internals.items import Item
+from drkit.borg_internals.lock_lease import Phase, phase_of
 
 MANIFEST_ID = bytes(32)
+_COMPACTION_POLL_SECONDS = 10
 
 
 def set_up_borg() -> None:
@@ -48,9 +51,31 @@ def replace_ssh(connect: Callable[[], object]) -> None:
 
 @contextmanager
 def open_without_lock(url: str, lock_wait: int) -> Iterator[BorgRepository]:
-    """Open the last commit of a repository. Borg takes the passphrase and the SSH command from the environment."""
-    with _connect(url, lock_wait, lock=False) as objects:
-        yield BorgRepository(objects)
+    """Open the last commit of a repository. Borg takes the passphrase and the SSH command from the environment.
+
+    This waits for a running compaction. Borg would take its outdated index for a crash, and write another one.
+    """
+    is_lock_free = False
+    while True:
+        with _connect(url, lock_wait, lock=False) as objects:
+            if is_lock_free or not _may_be_compacting(objects):
+                yield BorgRepository(objects)
+                return
+
+        # Only the lock tells a running compaction from one that was killed.
+        try:
+            wait_for_writers(url, lock_wait)
+        except LockTimeout:
+            continue
+        except LockFailed:
+            pass  # the disk is full or read-only
+        is_lock_free = True
+
+
+def _may_be_compacting(objects: Any) -> bool:
+    with suppress(Error):  # a damaged counter must not stop a restore
+        return phase_of(objects.get_free_nonce()) is Phase.COMPACTING
+    return False
 
 
 def wait_for_writers(url: str, lock_wait: int) -> None:
@@ -81,6 +106,11 @@ class SharedSession:
             self._remote = _connect(url, lock_wait=1, lock=False)
         else:
             self._remote.open(path=location.path, lock=False)
+
+        if _may_be_compacting(self._remote):
+            with open_without_lock(url, lock_wait=_COMPACTION_POLL_SECONDS) as repository:
+                yield repository
+            return
 
         yield BorgRepository(self._remote)
 

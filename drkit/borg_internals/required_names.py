@@ -23,6 +23,8 @@ class Names(NamedTuple):
     patches: tuple[str, ...] = ()
 
 
+_PATCHED_BY_LEASE = ("close", "commit", "commit_nonce_reservation", "delete", "preload", "put", "save_key")
+
 GUARD = (
     Names("borg.archiver", uses=("main",)),
     Names("borg.cache:CacheConfig", uses=("close", "load"), patches=("exists",)),
@@ -30,7 +32,11 @@ GUARD = (
     Names("borg.cache:SecurityManager", uses=("repository",), patches=("assert_secure", "assert_no_manifest_replay")),
     Names("borg.crypto.key:RepoKey", uses=("logically_encrypted", "nonce_manager", "repository_id")),
     Names("borg.crypto.nonces:NonceManager", patches=("manifest_nonce",)),
-    Names("borg.locking", uses=("LockError", "LockErrorT")),
+    Names("borg.locking", uses=("LockError", "LockErrorT", "LockTimeout", "NotMyLock")),
+    Names("borg.remote:RemoteRepository", uses=("async_response", "call"), patches=("call_many", "check")),
+    Names("borg.remote:RemoteRepository", uses=("break_lock", "get_free_nonce"), patches=_PATCHED_BY_LEASE),
+    Names("borg.repository:Repository", uses=("break_lock", "get_free_nonce"), patches=_PATCHED_BY_LEASE),
+    Names("borg.repository:Repository", patches=("do_lock", "lock")),
     Names(
         "borg.remote:RemoteRepository",
         uses=("close", "delete", "id_str", "rollback"),
@@ -71,17 +77,18 @@ AGENT = (
     Names("borg.item:Item", uses=("get", "path", "mode", "uid", "gid", "mtime", "chunks", "source", "rdev")),
     Names("borg.item:Item", uses=("xattrs", "acl_access", "acl_default", "bsdflags")),
     Names("borg.item:Item", uses=("chunks_healthy", "hardlink_master")),
+    Names("borg.locking", uses=("LockFailed", "LockTimeout")),
     Names("borg.logger", uses=("setup_logging",)),
     Names("borg.patterns", uses=("parse_pattern",)),
     Names("borg.patterns:ShellPattern", uses=("match",)),
     Names("borg.remote", uses=("ARGS", "MSG", "MSGID"), patches=("Popen",)),
-    Names("borg.remote:RemoteRepository", uses=("get", "get_many", "id_str", "list", "load_key")),
     Names("borg.remote:RemoteRepository", uses=("close", "open")),
+    Names("borg.remote:RemoteRepository", uses=("get", "get_free_nonce", "get_many", "id_str", "list", "load_key")),
     Names("borg.remote:RemoteRepository", uses=("async_responses", "preload_ids", "stdin_fd", "stdout_fd")),
     Names("borg.remote:RemoteRepository", patches=("__enter__", "async_response", "preload", "put")),
     Names("borg.remote:RemoteRepository", patches=("chunkid_to_msgids", "ignore_responses", "msgid", "to_send")),
     Names("borg.remote:RemoteRepository.RPCError", uses=("exception_class", "exception_full", "get_message")),
-    Names("borg.repository:Repository", uses=("get", "get_many", "id_str", "list", "load_key")),
+    Names("borg.repository:Repository", uses=("get", "get_free_nonce", "get_many", "id_str", "list", "load_key")),
 )
 """For each task of the volume agent, and for ``find_archives.py``."""
 

@@ -194,9 +194,10 @@ def _can_be_read_again(path: Path) -> bool:
 
 def _open_for_restore(config_file: Path | None, from_vault: str, started: float) -> Site:
     """Open the vaults, and list them in the background while the code of the restore is imported."""
+    from drkit.vault.borg_command import Purpose
     from drkit.vault.site import open_site
 
-    site = dataclasses.replace(open_site(config_file), started=started)
+    site = dataclasses.replace(open_site(config_file, purpose=Purpose.RESTORE), started=started)
     with site.reading_ahead(from_vault):  # listing the vaults takes about as long as these imports
         from drkit.restore import open_backups, run  # noqa: F401
 
@@ -221,6 +222,7 @@ def extract(
     """Write backups into a directory, as ordinary files."""
     from drkit.restore import extract_files
     from drkit.steps.request import RestoreRequest, parse_paths
+    from drkit.vault.borg_command import Purpose
     from drkit.vault.site import open_site
 
     request = RestoreRequest(
@@ -235,7 +237,7 @@ def extract(
     )
 
     with reporter() as progress:
-        extracted = extract_files.extract(open_site(config_file), request, into, progress)
+        extracted = extract_files.extract(open_site(config_file, purpose=Purpose.RESTORE), request, into, progress)
 
     if as_json:
         show_json(extracted)

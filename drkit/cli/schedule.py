@@ -143,7 +143,7 @@ def run(
     if only_wal:
         from drkit.service.schedule.archiver_process import run_wal_archiver
 
-        site = _open_archived_site(config_file)
+        site = _open_archived_site(config_file, is_archiver=True)
         with reporter() as progress:
             run_wal_archiver(site, progress)
     else:
@@ -152,11 +152,12 @@ def run(
         run_scheduler(config_file, job_log())
 
 
-def _open_archived_site(config_file: Path | None) -> Site:
+def _open_archived_site(config_file: Path | None, *, is_archiver: bool = False) -> Site:
     from drkit.common.errors import ConfigurationError
+    from drkit.vault.borg_command import Purpose
     from drkit.vault.site import open_site
 
-    site = open_site(config_file)
+    site = open_site(config_file, purpose=Purpose.WAL if is_archiver else Purpose.ROUTINE)
     if not site.config.wal_databases:
         raise ConfigurationError(f"{site.file}: no database is archived", "add continuous: true under databases")
 

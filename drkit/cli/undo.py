@@ -93,6 +93,7 @@ def undo(
     """
     from drkit.restore import undo_run
     from drkit.steps.request import RestoreRequest
+    from drkit.vault.borg_command import Purpose
     from drkit.vault.site import open_site
 
     request = RestoreRequest(
@@ -109,7 +110,7 @@ def undo(
         keep_added=keep_added,
         allow_data_loss=allow_data_loss,
     )
-    site = open_site(config_file)
+    site = open_site(config_file, purpose=Purpose.RESTORE)
 
     if plan:
         with reporter() as progress:

@@ -24,8 +24,6 @@ from drkit.vault.base import Vault
 from drkit.vault.borg import BorgVault
 from drkit.vault.points.descriptor import LinkedArchive, SourceEntry
 
-PARALLEL_TRANSFERS = 6
-"""A Storage Box accepts ten connections. The others remain for the vaults, the WAL and a restore."""
 RECORD_FILE = "archive.txt"
 
 

@@ -23,7 +23,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
@@ -42,11 +42,11 @@ from drkit.config.sections import VaultConfig
 from drkit.config.volume_section import volume_repositories_url
 from drkit.vault import borg_command, borg_locks, gate
 from drkit.vault.base import Archive, ArchiveInput, ConfiguredVaults, StoredArchive, StoredFiles, VaultReader
-from drkit.vault.borg_command import Repository
+from drkit.vault.borg_command import Purpose, Repository
 from drkit.vault.borg_create import ArchiveCreation, ArchiveImport, ArchiveProcess, SshDelay, write_tar
 from drkit.vault.borg_extract import Extraction, ResumableRead
 from drkit.vault.local_state import borg_cache_dir, missing_repository_error, record_size, repository_id_file
-from drkit.vault.ssh_multiplexer import shared_connection
+from drkit.vault.ssh_multiplexer import SshSession, shared_connection
 
 _log = logging.getLogger(__name__)
 
@@ -153,7 +153,7 @@ class BorgVault:
             id_file=repository_id_file(self.identity),
             key_file=repository.key_file,
         )
-        self._writers = borg_locks.WriterSignal(self.paths.cache)
+        self._writers = borg_locks.SharedFlag(self.paths.cache / "writers.lock")
         """Raised around each write, so that idle readers on this machine give way."""
         self._ssh = shared_connection(repository.url, repository.ssh) if repository.url.startswith("ssh://") else None
 
@@ -194,9 +194,11 @@ class BorgVault:
         vault.outage_seconds = self.outage_seconds
         return vault
 
-    def ssh_command(self) -> str:
-        """Return the command with which Borg on this machine reaches the vault's host."""
-        return "ssh" if self._ssh is None else self._ssh.shell()
+    def ssh_session(self, delay: SshDelay | None = None) -> AbstractContextManager[SshSession]:
+        """Return the context in which Borg on this machine reaches the vault's host; see ``Multiplexer.session``."""
+        if self._ssh is None:
+            return nullcontext(SshSession("ssh"))
+        return self._ssh.session(self.repository.purpose, delay)
 
     @cached_property
     def cache_key(self) -> bytes:
@@ -211,12 +213,6 @@ class BorgVault:
         view = copy.copy(self)
         view.paths = replace(self.paths, cache=directory / "cache", temporary_security=directory / "security")
         return view
-
-    def connect_in_background(self) -> None:
-        """Start opening the shared SSH connection, so that it is ready for the first call."""
-        if self._ssh is not None:
-            with suppress(FileNotFoundError):  # ssh is missing, which matters only once this vault is used
-                self._ssh.connect()
 
     def disconnect(self) -> None:
         """Close the shared SSH connection now instead of at exit. Call this after the vault's last use."""
@@ -542,14 +538,18 @@ class BorgVault:
     @contextmanager
     def _environment(self, delay: SshDelay | None = None) -> Iterator[tuple[dict[str, str], list[int]]]:
         """Yield Borg's environment and the file descriptors that it inherits: the passphrase and locks."""
-        shell = "ssh" if self._ssh is None else self._ssh.shell(delay)
+        inherited = process.clean_environment() | borg_locks.host_environment()
+        if self.repository.purpose is Purpose.RESTORE:
+            inherited[guard.RESTORE_VARIABLE] = "yes"
 
         passphrase_fd = _secret_pipe(self.passphrase)
         try:
-            inherited = process.clean_environment() | borg_locks.host_environment()
-            with borg_locks.ownership_locks(self.paths.cache, self.repository.url) as locks:
-                env = borg_command.environment(inherited, shell, self.paths, passphrase_fd)
-                yield env, [passphrase_fd, *locks]
+            with (
+                self.ssh_session(delay) as ssh,
+                borg_locks.ownership_locks(self.paths.cache, self.repository.url) as locks,
+            ):
+                env = borg_command.environment(inherited, ssh.command, self.paths, passphrase_fd)
+                yield env, [passphrase_fd, *locks, *ssh.handles]
         finally:
             os.close(passphrase_fd)
 
@@ -694,8 +694,10 @@ def repository_from_config(vault: VaultConfig, *, pruning: bool = False) -> Repo
     )
 
 
-def open_vaults(config: Config, *, pruning: bool = False) -> ConfiguredVaults[BorgVault]:
-    """Fetch the passphrases, start connecting in the background, and return all vaults by name.
+def open_vaults(
+    config: Config, *, pruning: bool = False, purpose: Purpose = Purpose.ROUTINE
+) -> ConfiguredVaults[BorgVault]:
+    """Fetch the passphrases, and return all vaults by name. Each one connects when it is first used.
 
     Raises:
         ConfigurationError: a passphrase cannot be read.
@@ -703,8 +705,7 @@ def open_vaults(config: Config, *, pruning: bool = False) -> ConfiguredVaults[Bo
     opened: ConfiguredVaults[BorgVault] = ConfiguredVaults()
     for name, settings in config.vaults.items():
         passphrase = secrets.fetch(settings.passphrase, f"vaults.{name}.passphrase")
-        opened[name] = BorgVault(name, repository_from_config(settings, pruning=pruning), passphrase)
+        repository = replace(repository_from_config(settings, pruning=pruning), purpose=purpose)
+        opened[name] = BorgVault(name, repository, passphrase)
 
-    for vault in opened.values():
-        vault.connect_in_background()
     return opened

@@ -15,6 +15,7 @@ import re
 import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from pathlib import Path
 
 from drkit.borg_internals import guard
@@ -63,6 +64,14 @@ def vault_identity(url: str) -> str:
     return hashlib.sha256(url.encode()).hexdigest()[:16]
 
 
+class Purpose(Enum):
+    """What a process opens a vault for. A restore and the WAL archiver have connections that are kept for them."""
+
+    ROUTINE = auto()
+    WAL = auto()
+    RESTORE = auto()
+
+
 @dataclass(frozen=True)
 class Repository:
     """The address and connection settings of a Borg repository.
@@ -81,6 +90,7 @@ class Repository:
     compression: str
     lock_wait: float
     key_file: Path | None = None
+    purpose: Purpose = Purpose.ROUTINE
 
     @property
     def location(self) -> str:
@@ -371,6 +381,12 @@ _RULES = (
         "is locked by another process",
         "wait for it, or raise lock_wait; if you are sure that the process is dead: drkit runbook vault-does-not-open",
         statuses=frozenset({70, 71, 73}),
+    ),
+    _Rule(
+        errors.VaultLocked,
+        "was taken over by another process while this one stood still",
+        "run it again",
+        statuses=frozenset({74, 75}),
     ),
     _Rule(
         errors.VaultUnreachable,

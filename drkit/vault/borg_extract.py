@@ -2,12 +2,14 @@
 
 Borg keeps writers out of a repository until all of its output was consumed. So a read whose consumer stands still gives
 way to a writer: its Borg is stopped, and another one continues later. A lost connection is bridged in the same way.
+So is a compaction that moves the data of a read which has no lock (``drkit.borg_internals.lock_lease``).
 """
 
 from __future__ import annotations
 
 import logging
 import math
+import re
 import subprocess
 import threading
 import time
@@ -19,12 +21,13 @@ from drkit.common.streams import ReadAhead
 from drkit.common.waiting import poll
 from drkit.vault import borg_command
 from drkit.vault.base import STALL_SECONDS
-from drkit.vault.borg_locks import WriterSignal
+from drkit.vault.borg_locks import SharedFlag
 
 _log = logging.getLogger(__name__)
 
 _POLL_SECONDS = 0.2
 _SKIPPED_BLOCK_BYTES = 256 * 1024
+_MISSING_SEGMENT = re.compile(r"No such file[^\n]*?/(?P<file>data/\d+/\d+)\b")
 
 
 class Extraction:
@@ -69,6 +72,12 @@ class Extraction:
         return block
 
     @property
+    def missing_segment(self) -> str:
+        """The file of the repository that a failed Borg did not find, such as ``data/0/17``, or an empty string."""
+        match = _MISSING_SEGMENT.search(self._stderr.text())
+        return match["file"] if match else ""
+
+    @property
     def is_running(self) -> bool:
         return self._borg.poll() is None
 
@@ -102,7 +111,7 @@ class ResumableRead:
     """
 
     def __init__(
-        self, start: Callable[[], Extraction], writers: WriterSignal, *, lock_wait: float, policy: Policy
+        self, start: Callable[[], Extraction], writers: SharedFlag, *, lock_wait: float, policy: Policy
     ) -> None:
         self._start = start
         self._writers = writers
@@ -112,6 +121,7 @@ class ResumableRead:
         self._extraction: Extraction | None = start()
         """None after Borg was stopped for a writer or has failed. The next ``read`` then resumes."""
         self._delivered = 0
+        self._missed_segments: set[str] = set()
         self._idle_since = time.monotonic()
         self._in_use = threading.Lock()
         self._closed = threading.Event()
@@ -130,12 +140,20 @@ class ResumableRead:
         self._stop_borg()
 
     def _read_once(self, size: int) -> bytes:
-        try:
-            extraction = self._extraction or self._resume()
-            return extraction.read(size)
-        except errors.DrkitError:
-            self._stop_borg()
-            raise
+        while True:
+            try:
+                extraction = self._extraction or self._resume()
+                return extraction.read(size)
+            except errors.DrkitError as error:
+                failed = self._extraction
+                looks_damaged = isinstance(error, errors.VerificationFailed)
+                segment = failed.missing_segment if failed and looks_damaged else ""
+                self._stop_borg()
+
+                if not segment or segment in self._missed_segments:  # a file that is missed twice is lost
+                    raise
+                _log.info("reading again: a compaction may have replaced %s", segment)
+                self._missed_segments.add(segment)
 
     def _resume(self) -> Extraction:
         """Wait until the writers are done, start a new Borg, and skip what the consumer has already received."""

@@ -7,7 +7,8 @@ So each container gets a host id of its own, and drkit decides itself whether a 
 shared ``flock``, which the kernel releases when the process dies. If drkit can take that ``flock`` exclusively, no Borg
 is running, and the locks that it finds are stale. ``ownership_locks`` does this before each start of Borg.
 
-The lock of a remote repository belongs to ``borg serve`` and is not touched.
+The lock of a remote repository belongs to ``borg serve`` and is not touched here.
+``drkit.borg_internals.lock_lease`` deals with it, and with the lock of a machine that has lost power.
 """
 
 from __future__ import annotations
@@ -89,22 +90,22 @@ def _share_repository(directory: Path) -> Iterator[int]:
         yield handle
 
 
-class WriterSignal:
-    """Shows to all drkit processes of this machine that one of them is writing to a repository, or waits to do so."""
+class SharedFlag:
+    """A flag that all drkit processes of this machine see. It is raised as long as any living process raises it."""
 
-    def __init__(self, cache_directory: Path) -> None:
-        self._path = cache_directory / "writers.lock"
+    def __init__(self, path: Path) -> None:
+        self._path = path
 
     @contextmanager
-    def raised(self) -> Iterator[None]:
-        """Announce a write for the duration of the block."""
+    def raised(self) -> Iterator[int]:
+        """Raise the flag during the block. A child that inherits the yielded file descriptor keeps it raised."""
         self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         with self._path.open("a+b") as file:
             fcntl.flock(file, fcntl.LOCK_SH)
-            yield
+            yield file.fileno()
 
     def is_raised(self) -> bool:
-        """Return whether any write is announced."""
+        """Return whether any process raises the flag."""
         try:
             with self._path.open("r+b") as file:
                 return not state.try_lock(file.fileno())

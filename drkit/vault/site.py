@@ -27,6 +27,7 @@ from drkit.config.model import Config
 from drkit.config.setup_names import require_own_name
 from drkit.vault.base import Vault
 from drkit.vault.borg import BorgVault, open_vaults
+from drkit.vault.borg_command import Purpose
 from drkit.vault.copies.copied_vault import CopiedVault, as_vaults, read_contents, with_copy_facts
 from drkit.vault.copies.stored import StoredCopy, open_copies
 from drkit.vault.local_state import acquire_vault_lock
@@ -196,6 +197,7 @@ def open_site(
     lock_wait: float | None = None,
     uses_records: bool = False,
     claim_name: bool = False,
+    purpose: Purpose = Purpose.ROUTINE,
 ) -> Site:
     """Load the configuration and the trusted keys, and open the vaults.
 
@@ -206,6 +208,7 @@ def open_site(
         uses_records: whether to refuse a ``cluster.name`` that another setup on this machine owns, because the two
             would mix their records. A restore is never refused for that.
         claim_name: whether to also become the owner of the name.
+        purpose: which of the reserved connections to the vaults' hosts the command may use.
     """
     started = time.monotonic()
     file = find_config(config_file)
@@ -221,5 +224,5 @@ def open_site(
         }
         config = config.model_copy(update={"vaults": capped})
 
-    vaults = open_vaults(config, pruning=pruning)
+    vaults = open_vaults(config, pruning=pruning, purpose=purpose)
     return Site(config=config, vaults=vaults, verifier=load_verifier(config), file=file, started=started)

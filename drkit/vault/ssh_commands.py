@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+from contextlib import nullcontext
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -10,6 +11,7 @@ from drkit.common import process
 from drkit.common.errors import VaultUnreachable
 from drkit.config.sections import VaultConfig
 from drkit.vault import borg_command
+from drkit.vault.connection_budget import ConnectionBudget
 
 SSH_FAILED = 255
 """The exit status with which ssh reports its own failure, and not that of the command (ssh(1), "EXIT STATUS")."""
@@ -42,6 +44,7 @@ def run_remote(vault: VaultConfig, argv: list[str], shell: str = "") -> process.
 
     Raises:
         VaultUnreachable: the command does not end in time.
+        VaultLocked: other work has used all connections of the account for too long.
     """
     url = urlsplit(vault.url)
     destination = f"{url.username}@{url.hostname}" if url.username else str(url.hostname)
@@ -51,7 +54,9 @@ def run_remote(vault: VaultConfig, argv: list[str], shell: str = "") -> process.
         ssh_argv += ["-p", str(url.port)]
     ssh_argv += [destination, shlex.join(argv)]
 
+    slot = nullcontext() if shell else ConnectionBudget(vault.url).wait_for_login()
     try:
-        return process.run(ssh_argv, deadline=_COMMAND_SECONDS, env=process.clean_environment())
+        with slot:
+            return process.run(ssh_argv, deadline=_COMMAND_SECONDS, env=process.clean_environment())
     except process.DeadlineExceeded as error:
         raise VaultUnreachable(f"{vault.url}: {error}") from error

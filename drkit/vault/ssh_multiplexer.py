@@ -2,6 +2,9 @@
 
 The connection opens in the background, while Borg may already be starting. drkit locks the file ``connecting`` during
 that time. Borg runs ssh through ``ssh_wrapper.py``, which waits for that lock, so that ssh finds the connection ready.
+
+The connection opens on its first use, and takes a slot of ``connection_budget.py``. While it is idle, it gives way to a
+connection that waits for a slot. The next use opens it again.
 """
 
 from __future__ import annotations
@@ -10,21 +13,28 @@ import atexit
 import fcntl
 import itertools
 import logging
+import math
 import shlex
 import subprocess
 import sys
 import threading
-from contextlib import ExitStack, suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from tempfile import gettempdir
+from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from drkit.common import process
 from drkit.common.state import workspace
 from drkit.common.waiting import poll
+from drkit.common.watchdog import Watchdog
 from drkit.config.sections import VaultSsh
 from drkit.vault import borg_command, ssh_wrapper
+from drkit.vault.borg_command import Purpose
 from drkit.vault.borg_create import SshDelay
+from drkit.vault.borg_locks import SharedFlag
+from drkit.vault.connection_budget import ConnectionBudget, Slot
 
 _log = logging.getLogger(__name__)
 
@@ -32,33 +42,97 @@ _SSH_FAILED = 255
 """ssh's own exit status, as opposed to that of what it ran (ssh, "EXIT STATUS")."""
 _SOCKET = "ssh"
 _CONNECTING = "connecting"
+_IN_USE = "in-use"
+_IDLE_POLL_SECONDS = 0.5
 _MAX_SOCKET_PATH = 90
 """Unix socket paths are limited to 108 bytes, and ssh appends a temporary suffix."""
+
+
+class SshSession(NamedTuple):
+    """The SSH command for a shared connection, and the file descriptors with which a child keeps that open."""
+
+    command: str
+    handles: tuple[int, ...] = ()
 
 
 class Multiplexer:
     """An SSH master connection (ssh_config, ControlMaster). If it fails, each call connects by itself."""
 
     def __init__(self, url: str, ssh: VaultSsh) -> None:
+        self._url = url
         self._base_command = borg_command.remote_shell(ssh)
         self._target = _target_arguments(url)
         self._fifo_numbers = itertools.count(1)
 
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
         self._master: subprocess.Popen[bytes] | None = None
         self._directory: Path | None = None
         self._cleanup = ExitStack()
 
-    def connect(self) -> Path:
-        """Start opening the shared connection unless that has happened, and return the directory of its socket."""
+        self.slot: Slot | None = None
+        """It is kept after the connection has failed, for the calls that then connect by themselves."""
+        self._released = threading.Event()
+
+    @contextmanager
+    def session(self, purpose: Purpose = Purpose.ROUTINE, delay: SshDelay | None = None) -> Iterator[SshSession]:
+        """Keep the connection open during the block, and yield a command that first waits for it (``ssh_wrapper``).
+
+        If the connection has failed, ssh opens its own (ssh_config, ControlPath) and reports the error.
+
+        Raises:
+            VaultLocked: other work has used all connections of the account for too long.
+        """
+        directory = self._workspace()
+        fifo = str(delay.path) if delay else ""
+        wrapper = shlex.join([sys.executable, "-I", "-S", ssh_wrapper.__file__, str(directory / _CONNECTING), fifo])
+
+        with SharedFlag(directory / _IN_USE).raised() as handle:
+            budget = ConnectionBudget(self._url)
+            budget.wait(lambda: self._connect(directory, budget, purpose))
+
+            command = f"{wrapper} {self._base_command}"
+            if self._master is not None:
+                command += " -o " + shlex.quote(f"ControlPath={directory / _SOCKET}")
+            yield SshSession(command, (handle,))
+
+    def _workspace(self) -> Path:
         with self._lock:
             if self._directory is None:
                 self._directory = self._cleanup.enter_context(workspace(Path(gettempdir())))
                 atexit.register(self.close)
+            return self._directory
+
+    def _connect(self, directory: Path, budget: ConnectionBudget, purpose: Purpose) -> None:
+        """Start opening the connection unless that has happened. Raise ``NotReady`` if no slot is free."""
+        with self._lock:
+            if self.slot is None:
+                self.slot = budget.take(purpose, has_another=_is_connected_to(self._url))
+                self._released = threading.Event()
+
+                flags = (budget.demand, SharedFlag(directory / _IN_USE), self._released)
+                threading.Thread(target=self._give_way_when_idle, args=flags, name="idle ssh", daemon=True).start()
 
             if self._master is None:
-                self._start_master(self._directory)
-            return self._directory
+                # All sources share the connection, so it must outlive a canceled one that has happened to open it.
+                Watchdog(math.inf).run_here(lambda: self._start_master(directory))
+
+    def _give_way_when_idle(self, demand: SharedFlag, in_use: SharedFlag, released: threading.Event) -> None:
+        while not released.wait(_IDLE_POLL_SECONDS):
+            with self._lock, suppress(OSError):
+                if demand.is_raised() and not in_use.is_raised() and not released.is_set():
+                    _log.info("closing an idle SSH connection: another one waits for its slot")
+                    self._disconnect()
+
+    def _disconnect(self) -> None:
+        if self._master is not None:
+            process.stop(self._master)
+            self._master = None
+
+        if self.slot is not None:
+            self.slot.close()
+            self.slot = None
+
+        self._released.set()
 
     def forget_failure(self) -> None:
         """Let the next use open the shared connection again, if it has ended.
@@ -70,23 +144,9 @@ class Multiplexer:
                 process.stop(self._master)
                 self._master = None
 
-    def shell(self, delay: SshDelay | None = None) -> str:
-        """Return an SSH command that first waits for the shared connection; see ``drkit.vault.ssh_wrapper``.
-
-        If that connection has failed, ssh opens its own (ssh_config, ControlPath) and reports the error.
-        """
-        directory = self.connect()
-        fifo = str(delay.path) if delay else ""
-        wrapper = shlex.join([sys.executable, "-I", "-S", ssh_wrapper.__file__, str(directory / _CONNECTING), fifo])
-
-        command = f"{wrapper} {self._base_command}"
-        if self._master is not None:
-            command += " -o " + shlex.quote(f"ControlPath={directory / _SOCKET}")
-        return command
-
     def new_delay(self) -> SshDelay:
         """Return a control that holds back the requests of one Borg process. The caller must ``close`` it."""
-        return SshDelay(self.connect(), next(self._fifo_numbers))
+        return SshDelay(self._workspace(), next(self._fifo_numbers))
 
     def connection_error(self) -> str:
         """Try a new connection and return ssh's error, or an empty string on success or if ssh hangs.
@@ -132,12 +192,10 @@ class Multiplexer:
 
     def close(self) -> None:
         """Close the connection, or cancel the attempt to open it."""
-        if self._master is not None:
-            process.stop(self._master)
-        self._cleanup.close()
-
-        self._master = None
-        self._directory = None
+        with self._lock:
+            self._disconnect()
+            self._cleanup.close()
+            self._directory = None
 
 
 def _target_arguments(url: str) -> list[str]:
@@ -150,6 +208,11 @@ def _target_arguments(url: str) -> list[str]:
 
 
 _by_login: dict[tuple[str, str], Multiplexer] = {}
+
+
+def _is_connected_to(url: str) -> bool:
+    account = urlsplit(url).netloc
+    return any(connection.slot for (other, _key), connection in _by_login.copy().items() if other == account)
 
 
 def shared_connection(url: str, ssh: VaultSsh) -> Multiplexer:

@@ -92,7 +92,7 @@ def test_relay_reaches_one_repository_and_only_appends(site: VolumeSite) -> None
     route.connect(lambda block: responses.extend(block) if isinstance(block, bytes) else None)
     route.forward(negotiate + call("open", path=site.site.vaults["cluster"].repository.url, exclusive=True))
     route.forward(call("put", id=bytes([1]) * 32, data=b"junk") + call("commit", compact=True))
-    for method in ("save_key", "destroy", "break_lock", "check"):
+    for method in ("save_key", "destroy", "check"):
         with pytest.raises(SourceFailed, match="not allowed"):
             route.forward(call(method))
     route.disconnect()

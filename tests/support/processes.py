@@ -51,8 +51,11 @@ def is_alive(pid: int) -> bool:
         return False
 
     _, _, after_name = stat.rpartition(")")
-    state, *_ = after_name.split()
-    return state != "Z"
+    state, *fields = after_name.split()
+
+    # The main thread can be a zombie while another one is still exiting, and holds the process's files and locks.
+    thread_count = int(fields[16])
+    return state != "Z" or thread_count > 1
 
 
 def find_descendant(pid: int, program: str) -> int | None:

@@ -29,6 +29,7 @@ from drkit.service.schedule.job_runner import JobRunner, SchedulerContext
 from drkit.service.schedule.jobs import configured_jobs
 from drkit.service.schedule.run_jobs import create_context
 from drkit.sources.kinds import continuous_archives, release_unused
+from drkit.vault.borg_command import Purpose
 from drkit.vault.site import open_site
 
 _log = logging.getLogger(__name__)
@@ -59,7 +60,7 @@ def _serve(config: Config, file: Path, log: Log) -> None:
     watcher = _CronJobWatcher(config, cronjob_runners, context)
 
     # Unlike outside the cluster, the archiver has no process of its own, which would take another 60 MB.
-    archives = continuous_archives(open_site(file), reporter)
+    archives = continuous_archives(open_site(file, purpose=Purpose.WAL), reporter)
 
     with (
         Daemon(short_jobs, context).running(),

@@ -24,6 +24,7 @@ from drkit.common.findings import Finding
 from drkit.config.model import Config
 from drkit.config.sections import VaultConfig
 from drkit.vault import borg_command
+from drkit.vault.connection_budget import ConnectionBudget
 from drkit.vault.ssh_commands import SSH_FAILED, run_remote, with_key
 
 SFTP_PORTS = {23: 22}
@@ -161,6 +162,7 @@ def _try_sftp(vault: VaultConfig, port: int, keys: Sequence[Path | None]) -> pro
     argv.append(f"{url.username}@[{url.hostname}]" if url.username else f"[{url.hostname}]")
 
     try:
-        return process.run(argv, deadline=_SFTP_SECONDS, env=process.clean_environment())
+        with ConnectionBudget(vault.url).wait_for_login():
+            return process.run(argv, deadline=_SFTP_SECONDS, env=process.clean_environment())
     except process.DeadlineExceeded as error:
         return process.Completed(status=SSH_FAILED, stdout=b"", stderr=str(error))

@@ -221,7 +221,11 @@ def _is_append_only(repository: Path) -> bool:
 
 def _check_remote_storage(vault: VaultConfig) -> Finding:
     """Inspect the machine that stores a vault. A key restricted to ``borg serve`` can read only Borg's version."""
-    shell = shared_connection(vault.url, vault.ssh).shell()
+    with shared_connection(vault.url, vault.ssh).session() as ssh:
+        return _inspect_remote_storage(vault, ssh.command)
+
+
+def _inspect_remote_storage(vault: VaultConfig, shell: str) -> Finding:
     borg = _check_remote_borg(vault, shell)
 
     space = _read_remote_space(vault, shell)

@@ -22,6 +22,7 @@ from drkit.setup.checks.ssh_keys import has_file_access
 from drkit.setup.vault_keys import VOLUME_KEY_FILE, vault_key_options, volume_key_options
 from drkit.vault import borg_command
 from drkit.vault.borg import BORG
+from drkit.vault.connection_budget import ConnectionBudget
 from drkit.vault.ssh_commands import SSH_FAILED, run_remote, with_key
 
 _CHECK_SECONDS = 180.0
@@ -113,7 +114,7 @@ def _may_open(vault: VaultConfig, url: str) -> bool:
     argv.append(url)
 
     # Without a passphrase and in a directory of its own, Borg reads no backup and changes none of its records.
-    with TemporaryDirectory() as home:
+    with TemporaryDirectory() as home, ConnectionBudget(vault.url).wait_for_login():
         environment = {
             **process.clean_environment(),
             "BORG_BASE_DIR": home,

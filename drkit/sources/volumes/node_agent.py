@@ -30,6 +30,7 @@ from drkit.sources.volumes.claim_access import VolumeDirectory
 from drkit.sources.volumes.job import CACHE_PATH, VOLUME_PATH, JobNotStarted, VolumeMounts, start_job, uses_jobs
 from drkit.sources.volumes.repository_routes import DirectRoute, LocalRoute, RelayedRoute, why_not_direct
 from drkit.vault.borg import BorgVault
+from drkit.vault.connection_budget import ConnectionBudget, Slot
 
 _log = logging.getLogger(__name__)
 
@@ -94,9 +95,11 @@ class NodeAgent:
             if location.is_local:
                 return run_agent(location, LocalRoute(self.repository), task, result)
 
-            if direct_route := self._direct_route():
+            direct_route = self._direct_route()
+            if direct_route and (slot := self._wait_for_slot()):
                 try:
-                    return run_agent(location, direct_route, task, result)
+                    with slot:
+                        return run_agent(location, direct_route, task, result)
                 except VaultUnreachable as error:
                     # HostKeyError is a subclass. The others, such as a lost connection or a missing repository, do
                     # not mean that the node has no access, so a relay would not help.
@@ -121,6 +124,15 @@ class NodeAgent:
 
         _log.info("relaying the data of %s: vault %s %s", node.name, self.repository.name, reason)
         return None
+
+    def _wait_for_slot(self) -> Slot | None:
+        """Count the node's connection to the vault's host. Return None if the account has none to spare."""
+        settings = self.repository.repository
+
+        slot = ConnectionBudget(settings.url).wait_for_node(settings.purpose)
+        if slot is None:
+            _log.info("relaying the data of %s: all connections for nodes are in use", self.directory.node.name)
+        return slot
 
     def _give_up_direct_route(self, error: VaultUnreachable) -> None:
         node = self.directory.node

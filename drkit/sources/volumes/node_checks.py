@@ -19,11 +19,11 @@ from drkit.common.text_format import printable_name
 from drkit.config.model import Config
 from drkit.sources.volumes.job import uses_jobs
 from drkit.sources.volumes.repository_routes import NODE_CONNECT_SECONDS, why_not_direct
+from drkit.vault.connection_budget import ConnectionBudget
 
 _UPLOAD_SECONDS = 900.0
 _PROBE_SECONDS = 45.0
 _PARALLEL_NODES = 4
-"""A Storage Box accepts only ten connections."""
 
 # This ssh trusts no host. So it ends before the login, with a message that shows that the server has answered.
 _PROBE = (
@@ -78,7 +78,8 @@ def check_direct_route(url: str, find_nodes: FindNodes) -> str | Finding:
         return "no other machine has a volume yet"
 
     def probe(node: Node) -> process.Completed:
-        return node.run([*_PROBE, "-p", str(port), "--", host], deadline=_PROBE_SECONDS)
+        with ConnectionBudget(url).wait_for_login():
+            return node.run([*_PROBE, "-p", str(port), "--", host], deadline=_PROBE_SECONDS)
 
     with ThreadPoolExecutor(_PARALLEL_NODES) as pool:
         results = dict(zip(nodes, pool.map(probe, nodes), strict=True))

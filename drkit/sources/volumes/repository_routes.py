@@ -17,7 +17,7 @@ import shlex
 import subprocess
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -31,6 +31,7 @@ from drkit.config.sections import VaultSsh
 from drkit.sources.volumes.agent.protocol import BLOCK_BYTES, Disconnected, Frame, RepositoryAccess
 from drkit.vault import borg_command, borg_locks
 from drkit.vault.borg import BORG, BorgVault
+from drkit.vault.ssh_multiplexer import SshSession
 
 Send = Callable[[Frame], None]
 _MAX_REQUEST_BYTES = 32 * 1024**2
@@ -54,8 +55,11 @@ _RELAYED_METHODS = (
     b"delete",
     b"commit",
     b"rollback",
+    b"break_lock",
 )
-"""What ``borg create`` and ``borg extract`` call. Not among them: replacing the key, and breaking a lock.
+"""What ``borg create`` and ``borg extract`` call. Not among them: replacing the key, and destroying the repository.
+
+A backup breaks a lock whose lease has expired. A hostile node gains nothing by that: it can also write without a lock.
 
 In append-only mode, ``delete`` only marks an object as deleted, and its data stays.
 """
@@ -73,6 +77,7 @@ class Route:
 
     def __init__(self, repository: BorgVault) -> None:
         self.repository = repository
+        self._ssh_command = ""
 
     @contextmanager
     def open(self) -> Iterator[RepositoryAccess]:
@@ -85,8 +90,12 @@ class Route:
             lock_wait=settings.lock_wait,
         )
 
-        with borg_locks.ownership_locks(self.repository.paths.cache, settings.url):
+        with self._ssh_session() as ssh, borg_locks.ownership_locks(self.repository.paths.cache, settings.url):
+            self._ssh_command = ssh.command
             yield self._complete(access)
+
+    def _ssh_session(self) -> AbstractContextManager[SshSession]:
+        return self.repository.ssh_session()
 
     def _complete(self, access: RepositoryAccess) -> RepositoryAccess:
         """Add what is particular to this route."""
@@ -117,7 +126,7 @@ class LocalRoute(Route):
 
     def _complete(self, access: RepositoryAccess) -> RepositoryAccess:
         environment = access.environment | borg_locks.host_environment()
-        return replace(access, environment=environment, shell=self.repository.ssh_command())
+        return replace(access, environment=environment, shell=self._ssh_command)
 
 
 def why_not_direct(url: str, ssh: VaultSsh) -> str:
@@ -152,6 +161,11 @@ class DirectRoute(Route):
                 f"vaults.{repository.name}.ssh.volume_key: cannot load {key_file}", "use a key without a passphrase"
             ) from error
 
+    def _ssh_session(self) -> AbstractContextManager[SshSession]:
+        """Return the node's command. This machine needs no connection."""
+        ssh = borg_command.remote_shell(VaultSsh(), connect_seconds=NODE_CONNECT_SECONDS)
+        return nullcontext(SshSession(f"{_LINGER_AFTER_FAILURE} {ssh}"))
+
     def _complete(self, access: RepositoryAccess) -> RepositoryAccess:
         settings = self.repository.repository
         address = urlsplit(settings.url)
@@ -162,9 +176,7 @@ class DirectRoute(Route):
         known_hosts = "".join(f"{host_keys.known_hosts_name(host, port)} {key.kind} {key.key}\n" for key in trusted)
 
         public_key = f"{self._key.get_name()} {self._key.get_base64()}"
-        ssh = borg_command.remote_shell(VaultSsh(), connect_seconds=NODE_CONNECT_SECONDS)
-        shell = f"{_LINGER_AFTER_FAILURE} {ssh}"
-        return replace(access, shell=shell, login=(public_key, known_hosts))
+        return replace(access, shell=self._ssh_command, login=(public_key, known_hosts))
 
     def sign(self, data: str) -> str:
         algorithm = "rsa-sha2-512" if self._key.get_name() == "ssh-rsa" else None  # the algorithm ssh-rsa uses SHA-1
@@ -188,7 +200,7 @@ class RelayedRoute(Route):
 
     def connect(self, send: Send) -> None:
         self.disconnect()
-        self._connection = _RelayedConnection(self.repository, send)
+        self._connection = _RelayedConnection(self.repository, self._ssh_command, send)
 
     def forward(self, requests: bytes) -> None:
         if self._connection is None:
@@ -208,10 +220,10 @@ class RelayedRoute(Route):
 class _RelayedConnection:
     """One process of ``borg serve``. Its requests are checked, and a thread relays its responses unchanged."""
 
-    def __init__(self, repository: BorgVault, send: Send) -> None:
+    def __init__(self, repository: BorgVault, ssh_command: str, send: Send) -> None:
         import msgpack  # noqa: PLC0415 - only a relay needs it
 
-        argv, repository_path = _serve_command(repository)
+        argv, repository_path = _serve_command(repository, ssh_command)
         self._repository_path = repository_path
         environment = process.clean_environment() | borg_command.SETTINGS | borg_locks.host_environment()
         self._borg_serve = process.spawn(argv, name="borg serve", env=environment, stdin=subprocess.PIPE)
@@ -257,14 +269,14 @@ class _RelayedConnection:
         return self._stderr.text()
 
 
-def _serve_command(repository: BorgVault) -> tuple[list[str], str]:
+def _serve_command(repository: BorgVault, ssh_command: str) -> tuple[list[str], str]:
     """Return the command that starts ``borg serve`` on the repository's machine, and the repository's path there."""
     settings = repository.repository
     if not settings.url.startswith("ssh://"):
         return [*BORG, "serve", "--append-only"], settings.url
 
     address = urlsplit(settings.url)
-    ssh = shlex.split(repository.ssh_command())
+    ssh = shlex.split(ssh_command)
     if address.port:
         ssh += ["-p", str(address.port)]
 

@@ -22,7 +22,6 @@ from drkit.common.errors import PreflightFailed, PrerequisiteRefused, RestoreFai
 from drkit.common.text_format import printable_name
 from drkit.common.values import Ref, Value
 from drkit.common.waiting import NotReady, wait_for
-from drkit.interfaces.linked_source import PARALLEL_TRANSFERS
 from drkit.sources.volumes.agent_session import AgentTask
 from drkit.sources.volumes.claim_access import ClaimAccess, VolumeDirectory
 from drkit.sources.volumes.claims import VOLUMES, claim_key
@@ -42,6 +41,7 @@ from drkit.target.cluster_nodes import connect_target_node
 from drkit.target.infrastructure import Infrastructure
 from drkit.target.live_objects import AlsoDeleted, LiveObjects
 from drkit.target.machines import TargetMachines
+from drkit.vault.connection_budget import RESTORING_NODE_SLOTS
 
 _log = logging.getLogger(__name__)
 
@@ -68,7 +68,7 @@ class _Comparison(Value):
 class _ClaimStep(Step):
     """A step that runs the agent in the volume of one claim."""
 
-    limit = ConcurrencyLimit("volumes", PARALLEL_TRANSFERS)
+    limit = ConcurrencyLimit("volumes", len(RESTORING_NODE_SLOTS))
 
     claim: Ref
     leave_out: tuple[str, ...] = ()

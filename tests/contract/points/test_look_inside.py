@@ -32,7 +32,7 @@ def world(
     tmp_path: Path, postgres: LabPostgres, database: Callable[..., str], monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[EveryKind]:
     with every_kind(tmp_path, postgres, database(), "unused") as created:
-        monkeypatch.setattr("drkit.vault.site.open_site", lambda _: created.site)
+        monkeypatch.setattr("drkit.vault.site.open_site", lambda _, **__: created.site)
         yield created
 
 

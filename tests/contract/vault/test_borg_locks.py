@@ -57,7 +57,7 @@ def writer_in_container(vault: BorgVault, host: str) -> Iterator[None]:
 def test_locks_last_exactly_as_long_as_their_container(vault: BorgVault, host: str) -> None:
     with writer_in_container(vault, host):
         with pytest.raises(VaultLocked):
-            vault.archives()
+            vault.compact()
         assert any(vault.paths.cache.glob("*/lock.exclusive/*"))
     assert vault.archives() == ()
     vault.store_files(NAME, {"file": b"content"})
@@ -68,4 +68,4 @@ def test_locks_last_exactly_as_long_as_their_container(vault: BorgVault, host: s
 def test_repository_lock_of_another_machine_is_kept(vault: BorgVault, host: str) -> None:
     Path(vault.repository.url, "lock.roster").write_text(json.dumps({"shared": [[host, 7, 0]]}))
     with pytest.raises(VaultLocked):
-        vault.store_files(NAME, {"file": b"content"})
+        vault.compact()

@@ -40,11 +40,12 @@ def test_no_connection_is_shared_if_its_socket_path_would_be_too_long(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / ("long" * 30)))
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     multiplexer = Multiplexer("ssh://user@127.0.0.1:1/./vault", VaultSsh())
     try:
-        result = subprocess.run(
-            [*shlex.split(multiplexer.shell()), "-p", "1", "127.0.0.1"], capture_output=True, text=True, check=False
-        )
+        with multiplexer.session() as ssh:
+            argv = [*shlex.split(ssh.command), "-p", "1", "127.0.0.1"]
+            result = subprocess.run(argv, capture_output=True, text=True, check=False)
     finally:
         multiplexer.close()
     assert "Connection refused" in result.stderr

@@ -183,7 +183,7 @@ def live(node: KubeletNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     assert run_backup(config, vaults, (source,)).complete
     setup = Site(config, cast("Any", vaults), load_verifier(config), tmp_path)
     api = connect(node.cluster.api.access)
-    monkeypatch.setattr("drkit.vault.site.open_site", lambda _: setup)
+    monkeypatch.setattr("drkit.vault.site.open_site", lambda _, **__: setup)
     monkeypatch.setattr("drkit.target.admin_api.AdminApi.api", lambda *_: api)
     monkeypatch.setattr("drkit.target.admin_api.AdminApi.reader", lambda *_: api)
     monkeypatch.setattr("drkit.target.cluster_nodes.connect_node", lambda *_: node)

@@ -97,7 +97,7 @@ def used_names() -> dict[Path, set[str]]:
 
 
 def test_each_used_name_is_in_the_group_that_its_program_checks(used_names: dict[Path, set[str]]) -> None:
-    groups = {"guard": GUARD, "creating": AGENT_BACKUP}
+    groups = {"guard": GUARD, "lock_lease": GUARD, "creating": AGENT_BACKUP}
     for file in PACKAGE:
         assert used_names.get(file, set()) - listed(*groups.get(file.stem, AGENT), *OPTIONAL) == set(), file.name
 
