@@ -233,7 +233,7 @@ def rotate_passphrase(
 def rotate_signing_key(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
     """Replace the signing key.
 
-    Recovery points signed with the old key remain trusted.
+    Recovery points signed with the old key remain trusted. After a theft, see `drkit runbook drkit-machine-stolen`.
     """
     from drkit.common.config_location import find_config
     from drkit.escrow.key_rotation import replace_signing_key

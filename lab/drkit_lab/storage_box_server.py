@@ -9,12 +9,14 @@ from __future__ import annotations
 import os
 import pwd
 import shlex
+import shutil
 import socket
+import stat
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from drkit.common import process
@@ -145,6 +147,8 @@ class LoopbackStorageBox(BorgServer):
     """One account of a Storage Box. ``port`` stands for port 23, and ``full_key`` for the account's password."""
 
     sftp_port: int
+    _snapshots: list[Path] = field(default_factory=list)
+    """Oldest first."""
 
     @property
     def authorized_keys(self) -> Path:
@@ -157,7 +161,38 @@ class LoopbackStorageBox(BorgServer):
         if result.status != 0:
             raise DrkitError(f"cannot take snapshot {name}: {process.tail(result.stderr)}")
 
-        return self.storage / ".zfs/snapshot" / name
+        snapshot = self.storage / ".zfs/snapshot" / name
+        if os.geteuid() == 0:  # it belongs to another user, so it stays read-only, but what is copied from it is not
+            _let_owner_write(snapshot)
+
+        self._snapshots.append(snapshot)
+        return snapshot
+
+    def restore_snapshot(self, snapshot: Path) -> None:
+        """Do what Hetzner's restore button does: reset all files, also the keys, and delete all newer snapshots.
+
+        Source: https://docs.hetzner.com/storage/storage-box/snapshots.
+        """
+        kept_count = self._snapshots.index(snapshot) + 1
+        snapshot.parent.chmod(0o755)
+        for newer in self._snapshots[kept_count:]:
+            _let_owner_write(newer)
+            shutil.rmtree(newer)
+        snapshot.parent.chmod(0o555)
+        del self._snapshots[kept_count:]
+
+        discarded = self.storage.rename(self.directory / "discarded")
+        shutil.copytree(discarded / snapshot.relative_to(self.storage), self.storage)
+        _let_owner_write(self.storage)
+
+        (discarded / ".zfs").chmod(0o755)  # moving a directory writes to it
+        (discarded / ".zfs").rename(self.storage / ".zfs").chmod(0o555)
+        shutil.rmtree(discarded)
+
+
+def _let_owner_write(directory: Path) -> None:
+    for path in (directory, *directory.rglob("*")):
+        path.chmod(path.stat().st_mode | stat.S_IWUSR)
 
 
 @contextmanager

@@ -8,15 +8,21 @@ import shutil
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from typing import get_args, get_origin
 
 import pytest
 import yaml
+from pydantic import BaseModel
 
 from drkit.config.loader import load_config
-from drkit.config.model import default_wal_url
+from drkit.config.model import Config, default_wal_url
+from drkit.config.references import _KEY_FILE_SETTINGS
+from drkit.config.sections import Secret
 from drkit.setup.checks.ssh_keys import SFTP_PORTS
+from drkit.vault.points.signing import generate_signing_key
 from drkit_lab.ports import free_port
 from drkit_lab.storage_box_server import LoopbackStorageBox, run_storage_box
+from tests.support.runbooks import pages
 from tests.support.security.checking import run_check
 from tests.support.site import PASSPHRASE, Site
 from tests.support.vault.storage_box import client, install_key, sftp, ssh
@@ -151,7 +157,7 @@ def test_snapshot_survives_what_append_only_allows(
     restrict_key(account)
     configure(site, account, small_database)
     site.run("backup")
-    snapshot = account.snapshot("nightly")
+    account.snapshot("nightly")
 
     site.environment = {
         "BORG_RSH": shlex.join(client("ssh", account.key, account.port)),
@@ -163,8 +169,61 @@ def test_snapshot_survives_what_append_only_allows(
     site.environment = {}
     site.run("verify", expect=12)
 
-    shutil.copyfile(snapshot / "db/config", account.storage / "db/config")
-    site.run("verify", "latest")
+    with account.authorized_keys.open("a") as keys:
+        keys.write(account.full_key.with_suffix(".pub").read_text())
+    newer_keys = account.authorized_keys.read_text()
+
+    page = pages()["copy-from-snapshot"]
+    owners_ssh = shlex.join(client("ssh", account.full_key, account.port))
+    site.environment = {"LOGIN": "127.0.0.1", "SNAPSHOT": "nightly", "REPO": "db"}
+    site.run_runbook(replace(page, text=page.text.replace("ssh -p 23", owners_ssh)))
+    assert account.authorized_keys.read_text() == newer_keys
+
+
+def find_credentials(annotation: object, path: str) -> Iterator[str]:
+    """Yield each setting that can name a secret or a private key, with ``*`` for a name or an index."""
+    if annotation is Secret:
+        yield path
+    elif isinstance(annotation, type) and issubclass(annotation, BaseModel):
+        for name, field in annotation.model_fields.items():
+            setting = f"{path}.{name}".removeprefix(".")
+            is_key_file = any(issubclass(annotation, model) and name == key for model, key in _KEY_FILE_SETTINGS)
+            if is_key_file and name != "known_hosts":
+                yield setting
+            yield from find_credentials(field.annotation, setting)
+    else:
+        is_collection = get_origin(annotation) in {dict, list}
+        for argument in get_args(annotation):
+            yield from find_credentials(argument, f"{path}.*" if is_collection else path)
+
+
+def test_runbook_names_every_credential_of_the_configuration() -> None:
+    """The first cell of a row names settings, or a section with all its settings."""
+    first_cells = re.findall(r"(?m)^\|([^|]+)", pages()["drkit-machine-stolen"].text)
+    named = tuple(f"{setting}." for setting in re.findall("`(.+?)`", "".join(first_cells)))
+
+    credentials = set(find_credentials(Config, ""))
+    assert {"signing_key", "cluster.kubeconfig", "vaults.*.ssh.key", "databases.*.dsn"} <= credentials
+    assert {setting for setting in credentials if not f"{setting}.".startswith(named)} == set()
+
+
+def test_new_setup_refuses_the_stolen_keys(site: Site, account: LoopbackStorageBox, small_database: str) -> None:
+    """Even a thief who could write to the new vault gets no recovery point accepted."""
+    thief = replace(site, path=site.path / "before-theft")
+    thief.path.mkdir()
+    site.write({"shop": small_database})
+    own_point = site.run("backup", "--json").json()["id"]
+
+    (thief.path / "signing.key").write_text(generate_signing_key())
+    thief.write({"shop": small_database}, url=str(site.vault))
+    forged_point = thief.run("backup", "--json").json()["id"]
+    listing = site.run("points", expect=None)
+    assert own_point in listing.out
+    assert re.search(f"{forged_point}.*not trusted", listing.err + listing.out)
+
+    configure(thief, account, small_database)  # the account no longer has this key
+    _, check_old_keys = pages()["drkit-machine-stolen"].blocks
+    assert "refused the login" in site.run_block(check_old_keys).err
 
 
 def test_thief_cannot_pass_off_a_deletion_as_a_rollback(site: Site, small_database: str) -> None:

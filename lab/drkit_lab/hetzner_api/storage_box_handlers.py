@@ -140,6 +140,9 @@ def _handle_write(
                 raise ErrorResponse(423, "protected", "the Storage Box is protected against deletion")
             return _start_action(project, box, "delete", lambda: project.resources["storage_boxes"].pop(box["id"]))
 
+        case ("POST", "actions", "rollback_snapshot"):
+            return _roll_back(project, box, str(body["snapshot"]))
+
         case ("POST", "actions", command):
             changes = _fields_changed_by(box, command, body)
             return _start_action(project, box, command, lambda: box.update(changes))
@@ -205,6 +208,21 @@ def _create_snapshot(project: SimulatedProject, box: Document, body: Document) -
         "stats": {"size": 0, "size_filesystem": box["stats"]["size_data"]},
     }
     return _add_item(project, box, "snapshot", body, fields)
+
+
+def _roll_back(project: SimulatedProject, box: Document, id_or_name: str) -> Document:
+    """Restore a snapshot, which deletes all newer ones."""
+    snapshots = _items(project, box, "snapshots")
+    matches = [number for number, snapshot in snapshots.items() if id_or_name in {str(number), snapshot["name"]}]
+    if not matches:
+        raise not_found(f"snapshots/{id_or_name}")
+
+    def delete_newer() -> None:
+        for number in list(snapshots):
+            if number > min(matches):
+                del snapshots[number]
+
+    return _start_action(project, box, "rollback_snapshot", delete_newer)
 
 
 def _create_subaccount(project: SimulatedProject, box: Document, body: Document) -> Document:

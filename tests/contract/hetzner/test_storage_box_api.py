@@ -38,6 +38,12 @@ def test_write_token_lifts_delete_protection(api: HetznerStandIn, bound_box: Bou
     assert not api.project.resources["storage_boxes"]
 
 
+def test_rollback_deletes_newer_snapshots(bound_box: BoundStorageBox) -> None:
+    older, restored, _newer = (bound_box.create_snapshot().snapshot for _ in range(3))
+    bound_box.rollback_snapshot(restored)
+    assert {snapshot.id for snapshot in bound_box.get_snapshot_all()} == {older.id, restored.id}
+
+
 def test_snapshots_are_limited(bound_box: BoundStorageBox) -> None:
     """A BX11 holds ten manual snapshots, and a plan of at most ten."""
     for _ in range(10):

@@ -59,6 +59,19 @@ def test_snapshots_are_read_only(account: LoopbackStorageBox) -> None:
     assert ssh(account.key, account.port, "cat /home/.zfs/snapshot/monday/file").stdout == "content"
 
 
+def test_restore_button_resets_files_keys_and_snapshots(tmp_path: Path) -> None:
+    with run_storage_box(tmp_path) as account:
+        monday = account.snapshot("monday")
+        (account.storage / "newer backup").touch()
+        account.authorized_keys.write_text("")
+        account.snapshot("tuesday")
+
+        account.restore_snapshot(monday)
+
+        assert not (account.storage / "newer backup").exists()
+        assert ssh(account.full_key, account.port, "ls /home/.zfs/snapshot").stdout == "monday\n"
+
+
 def test_the_eleventh_connection_is_closed(account: LoopbackStorageBox) -> None:
     """Both ports count towards the limit, and a closed connection frees its slot."""
     argv = [*client("ssh", account.key, account.port), "127.0.0.1", "cat file -"]
