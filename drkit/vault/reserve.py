@@ -18,7 +18,7 @@ from drkit.vault import borg_command
 from drkit.vault.borg import BorgVault
 from drkit.vault.fill_level import DiskSpace
 
-_SEGMENT_BYTES = 600 * 1024**2
+_MAX_SEGMENT_BYTES = 600 * 1024**2
 _INDEX_SHARE = 0.0005
 """Four times the index of a repository that fills the storage with chunks of 1 MB, with a margin."""
 _MAX_BYTES = 2 * 1024**3
@@ -31,7 +31,7 @@ _TOLERATED_SHARE = 0.1
 
 _UPLOAD_SECONDS = 1500.0
 """Shorter than Borg's interval between checkpoints, whose names would state a wrong size."""
-_PUBLIC_PASSPHRASE = "drkit reserve"  # noqa: S105 - it protects random bytes, and must outlast each rotation
+_PUBLIC_PASSPHRASE = "drkit-reserve"  # noqa: S105 - it protects random bytes, and must outlast each rotation
 
 
 def reserve_url(vault_url: str) -> str:
@@ -41,7 +41,7 @@ def reserve_url(vault_url: str) -> str:
 
 def reserve_bytes(space: DiskSpace) -> int:
     """Return the room that pruning needs on a storage of this size."""
-    needed = _SEGMENT_BYTES + space.total * _INDEX_SHARE
+    needed = _MAX_SEGMENT_BYTES + space.total * _INDEX_SHARE
     return int(min(needed, _MAX_BYTES, space.total * _MAX_SHARE))
 
 
