@@ -46,6 +46,7 @@ from drkit.vault.borg_command import Purpose, Repository
 from drkit.vault.borg_create import ArchiveCreation, ArchiveImport, ArchiveProcess, SshDelay, write_tar
 from drkit.vault.borg_extract import Extraction, ResumableRead
 from drkit.vault.local_state import borg_cache_dir, missing_repository_error, record_size, repository_id_file
+from drkit.vault.ssh_commands import SSH_FAILED
 from drkit.vault.ssh_multiplexer import SshSession, shared_connection
 
 _log = logging.getLogger(__name__)
@@ -64,7 +65,6 @@ _OUTAGE_SECONDS = 15.0
 """How long an unreachable vault is retried. This is short, because a restore may have another vault or a copy."""
 
 _LOGIN_SECONDS = 60.0
-_SSH_FAILED = 255
 
 _MAYBE_NOT_FOUND = (errors.NoSuchPoint, errors.DrkitError)
 """Borg reports a missing archive on delete with either a specific or a generic exit status."""
@@ -505,7 +505,7 @@ class BorgVault:
             except process.DeadlineExceeded as error:
                 raise errors.VaultUnreachable(str(error), "check the network") from error
 
-        if result.status == _SSH_FAILED:
+        if result.status == SSH_FAILED:
             raise errors.VaultUnreachable(f"cannot log in: {process.tail(result.stderr)}", "check the network")
         return any(line.startswith(b"/") for line in result.stdout.splitlines())
 

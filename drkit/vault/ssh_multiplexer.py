@@ -35,11 +35,10 @@ from drkit.vault.borg_command import Purpose
 from drkit.vault.borg_create import SshDelay
 from drkit.vault.borg_locks import SharedFlag
 from drkit.vault.connection_budget import ConnectionBudget, Slot
+from drkit.vault.ssh_commands import SSH_FAILED
 
 _log = logging.getLogger(__name__)
 
-_SSH_FAILED = 255
-"""ssh's own exit status, as opposed to that of what it ran (ssh, "EXIT STATUS")."""
 _SOCKET = "ssh"
 _CONNECTING = "connecting"
 _IN_USE = "in-use"
@@ -159,7 +158,7 @@ class Multiplexer:
         except process.DeadlineExceeded:
             return ""
 
-        return result.stderr if result.status == _SSH_FAILED else ""
+        return result.stderr if result.status == SSH_FAILED else ""
 
     def _start_master(self, directory: Path) -> None:
         socket = directory / _SOCKET
