@@ -22,11 +22,13 @@ from drkit.drill.refusals import NO_WATCHDOG, NOT_REDUNDANT, UNHEALTHY
 from drkit.drill.report.suite import FAILED, SKIPPED
 from drkit.drill.report.verdict_text import impact_lines
 from drkit.drill.target_cluster import DrillCluster, connect_provider
-from drkit.drill.verdict import EXIT_CODES, INVALID
+from drkit.drill.verdict import EXIT_CODES, INVALID, PASSED
 from drkit.rehearsal.record import RehearsedDrill
 
 _FORCED = (UNHEALTHY, NOT_REDUNDANT, NO_WATCHDOG)
 """These refusals protect users and machines. A rehearsal has no users, and its machines are deleted."""
+_MEASURED = "measured"
+"""Replaces "passed". A rehearsal has no baseline, so even an outage far beyond its goal fails no drill."""
 
 
 def run_drills(
@@ -89,7 +91,7 @@ def _measure(drills: FailoverDrills, suffix: str = "") -> Iterator[RehearsedDril
     for verdict in drills.measure(1, reuse=False):
         yield RehearsedDrill(
             name=verdict.name + suffix,
-            outcome=verdict.outcome,
+            outcome=_MEASURED if verdict.outcome == PASSED else verdict.outcome,
             result="; ".join(" ".join(line.split()) for line in (*verdict.reasons[:1], *impact_lines(verdict))),
             exit_code=verdict.exit_code,
             page=verdict.files.page if verdict.files else None,

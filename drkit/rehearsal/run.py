@@ -12,6 +12,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
+from drkit.cluster import k3s
+from drkit.cluster.views.nodes import NodeView
 from drkit.common.clock import SystemClock
 from drkit.common.errors import DrkitError, Interrupted, TargetNotEmpty, UsageError
 from drkit.common.findings import Finding
@@ -167,7 +169,7 @@ class _Rehearsal:
         self.update(
             applications=group_checks([*check_data(plan, restored), *judgment.checks]),
             verified=verified_sources(plan, restored),
-            dependencies=_group_destinations(judgment.attempts),
+            dependencies=_group_destinations(judgment.attempts, production),
             rto_seconds=round(judgment.working_at - self._rebuild_started, 1),
         )
 
@@ -187,9 +189,15 @@ class _Rehearsal:
         self.update(not_tested=tuple(dict.fromkeys((*self.record.not_tested, *descriptions))))
 
 
-def _group_destinations(attempts: Iterable[BlockedAttempt]) -> dict[str, tuple[str, ...]]:
+def _group_destinations(attempts: Iterable[BlockedAttempt], production: Production) -> dict[str, tuple[str, ...]]:
+    # The restored datastore names production's API servers until the new ones have replaced them.
+    nodes = map(NodeView.of, production.of_kind(NodeView.resource))
+    old_api_servers = {(address, k3s.API_PORT) for node in nodes for address in node.ips}
+
     destinations: dict[str, set[str]] = {}
     for attempt in attempts:
-        destinations.setdefault(attempt.namespace or _UNATTRIBUTED, set()).add(attempt.destination)
+        is_made_by_k3s = not attempt.namespace and (attempt.host, attempt.port) in old_api_servers
+        if not is_made_by_k3s:
+            destinations.setdefault(attempt.namespace or _UNATTRIBUTED, set()).add(attempt.destination)
 
     return {application: tuple(sorted(destinations[application])) for application in sorted(destinations)}
