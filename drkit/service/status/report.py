@@ -146,15 +146,19 @@ def summarize_activity(status: ClusterStatus) -> list[tuple[str, str]]:
         latest = status.full_restores[0]
         rto = f"{format_duration(latest.seconds)} ({latest.target}, {_ago(status, latest.started)})"
 
-    entries = [
-        ("last verification", _format_verification(status, status.verified)),
-        ("last deep verification", _format_verification(status, status.verified_by_a_restore)),
-        ("RTO of a full restore", rto),
-    ]
+    last = _format_verification(status, status.verified)
+    last_deep = _format_verification(status, status.verified_by_a_restore)
+
+    entries = []
+    if last != last_deep:
+        entries.append(("last verification", last))
+    entries += [("last deep verification", last_deep), ("RTO of a full restore", rto)]
 
     for storage in status.storages:
         level = f"{storage.latest.space} ({_ago(status, storage.latest.at)})" if storage.latest else "not measured"
-        entries.append(("storage", f"{', '.join(storage.vaults)}: {level}"))
+        if len(status.storages) > 1:
+            level = f"{', '.join(storage.vaults)}: {level}"
+        entries.append(("storage", level))
 
     if record := status.rehearsal:
         result = "a real rebuild" if record.is_real else record.outcome
