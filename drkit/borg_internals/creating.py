@@ -12,7 +12,7 @@ from typing import Any
 from borg import archiver
 from borg.archive import FilesystemObjectProcessors
 from borg.chunker import get_chunker
-from borg.helpers import sig_int
+from borg.helpers import Error, sig_int
 
 from drkit.borg_internals import guard
 from drkit.borg_internals.batching import BatchingRepository
@@ -111,7 +111,13 @@ class BorgCreate:
         borg.print_file_status = self._on_file
 
         with sig_int, self._checkpoint_on_sigterm():
-            borg.run(borg.parse_args(["create", *arguments]))
+            try:
+                borg.run(borg.parse_args(["create", *arguments]))
+            except Error as error:
+                # Borg 1.4 ends an interrupted run with its base error, after it has written the checkpoint.
+                is_interruption = self.was_interrupted and type(error) is Error
+                if not is_interruption:
+                    raise
 
     @property
     def was_interrupted(self) -> bool:

@@ -103,7 +103,7 @@ AGENT_BACKUP = (
     Names("borg.chunker", uses=("get_chunker",)),
     Names("borg.chunker:Chunker", uses=("chunkify",)),
     Names("borg.chunker:ChunkerFixed", uses=("chunkify",)),
-    Names("borg.helpers", uses=("sig_int",)),
+    Names("borg.helpers", uses=("Error", "sig_int")),
 )
 """For the agent's ``borg create``, in addition to both other groups."""
 
