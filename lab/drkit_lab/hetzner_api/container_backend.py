@@ -94,6 +94,8 @@ class ContainerBackend:
         images: an image archive to copy to each new machine, in place of a registry.
     """
 
+    updates_traffic_at_once = False
+
     def __init__(self, engine: DockerClient, lab: LabTopology, reporter: Reporter, images: Path | None = None) -> None:
         self._engine = engine
         self._lab = lab

@@ -145,6 +145,9 @@ class CloudBackend(Protocol):
     ``DrkitError`` on failure, which fails the API action.
     """
 
+    updates_traffic_at_once: bool
+    """Whether load balancers and DNS change within the request. Otherwise a thread changes them soon after it."""
+
     def reserve(self, name: str) -> ReservedAddresses:
         """Reserve unused addresses for a Hetzner server or load balancer."""
         ...
@@ -378,9 +381,14 @@ class SimulatedProject:
         return addresses
 
     def _sync_if_changed(self, key: int | str, update: Callable[..., None], arguments: Any) -> None:
-        """Queue ``update(*arguments)``, unless the last call for ``key`` had the same arguments."""
-        if self._synced_arguments.get(key) != arguments:
-            self._synced_arguments[key] = arguments
+        """Run or queue ``update(*arguments)``, unless the last call for ``key`` had the same arguments."""
+        if self._synced_arguments.get(key) == arguments:
+            return
+
+        self._synced_arguments[key] = arguments
+        if self.backend.updates_traffic_at_once:
+            self._run_sync(key, update, arguments)
+        else:
             self._sync_pool.submit(self._run_sync, key, update, arguments)
 
     def _run_sync(self, key: int | str, update: Callable[..., None], arguments: Any) -> None:

@@ -102,7 +102,6 @@ def test_new_servers_get_no_traffic_before_cutover(
     desired = requested_resources(create_old_cluster(api))
     provider.ensure_shared_resources(desired)
     servers = [provider.ensure_machine(desired, server.name) for server in desired.servers]
-    api.project.close()
     targets = next(iter(machines.balancers.values()))[1]
     assert len(targets) == 2
     assert not set(targets.values()) & {address for server in servers for address in (*server.public, *server.private)}
@@ -118,7 +117,6 @@ def test_restarted_old_server_gets_no_traffic(
         old_server = client(api).servers.get_by_name(name)
         assert old_server is not None
         old_server.power_on()
-    api.project.close()
     assert set(next(iter(machines.balancers.values()))[1].values()) == new_addresses
 
 

@@ -122,7 +122,6 @@ def test_powered_off_target_is_unhealthy(api: HetznerStandIn, machines: MemoryBa
 
 def test_zone_records_are_published_to_dns(api: HetznerStandIn, machines: MemoryBackend) -> None:
     create_old_cluster(api)
-    api.project.close()
     assert list(machines.dns_records) == ["docfast.dev"]
 
 
@@ -131,7 +130,6 @@ def test_a_and_aaaa_records_of_one_name_are_both_published(api: HetznerStandIn, 
     zone = zones.create(name="example.org", mode="primary").zone
     zones.create_rrset(zone, name="www", type="A", records=[ZoneRecord("192.0.2.1")]).action.wait_until_finished()
     zones.create_rrset(zone, name="www", type="AAAA", records=[ZoneRecord("2001:db8::1")]).action.wait_until_finished()
-    api.project.close()
     assert machines.dns_records == {"www.example.org": ("192.0.2.1", "2001:db8::1")}
 
 

@@ -17,6 +17,8 @@ from drkit_lab.routing_config import HaproxyService
 class MemoryBackend:
     """An in-memory ``CloudBackend`` for client tests, with documentation addresses (RFC 5737, RFC 3849)."""
 
+    updates_traffic_at_once = True
+
     def __init__(self) -> None:
         self.specs: dict[int, BackendServerSpec] = {}
         self.running: set[int] = set()

@@ -30,6 +30,8 @@ from tests.support.k3s.hosts import BIN, USER_DATA
 class HollowBackend(MemoryBackend):
     """``image`` prepares each server before its cloud-init runs. A server that was stopped cannot start again."""
 
+    updates_traffic_at_once = False
+
     def __init__(self, network: HollowNetwork, image: Callable[[HollowServer], None], clean_up: ExitStack) -> None:
         super().__init__()
         self.servers: dict[int, HollowServer] = {}
