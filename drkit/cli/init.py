@@ -39,7 +39,7 @@ def init(
     vault: Annotated[str, typer.Option(metavar="URL", help="Where to store backups: ssh://… or a directory.")] = "",
     trust_host_key: Annotated[str, typer.Option(metavar="SHA256:…", help="The vault's host key.")] = "",
     upload_keys: Annotated[bool, typer.Option("--upload-keys", help="Add drkit's keys to the vault's host.")] = False,
-    offsite: Annotated[bool, typer.Option("--offsite", help="This machine is only for backups.")] = False,
+    offsite: Annotated[bool, typer.Option("--offsite", help="Accept the risk of a vault on this machine.")] = False,
     skip_volume: Annotated[
         list[str] | None, typer.Option(metavar="NS/NAME", help="A volume that needs no backup.")
     ] = None,

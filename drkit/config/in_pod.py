@@ -154,7 +154,6 @@ def for_component(config: Config, component: str) -> Config:
     for name in config.vaults:
         if component not in _WITH_PRUNE_KEYS:
             changes["vaults", name, "ssh", "prune_key"] = None
-            changes["vaults", name, "storage_box", "prune_token"] = None
         if component in _WITHOUT_NODE_KEYS:
             changes["vaults", name, "ssh", "volume_key"] = None
 

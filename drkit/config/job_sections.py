@@ -44,7 +44,7 @@ class ScheduleConfig(Model):
     """Scheduled jobs other than backups, which are scheduled on their vaults. ``null`` disables a job."""
 
     external: bool = False
-    """Tells ``drkit status`` that cron or another machine runs the jobs."""
+    """Install no scheduler, because cron or another machine runs the jobs. This is the risk ``external-schedule``."""
     time_zone: Zone = "UTC"
     """Applies to all schedules, including those of the vaults."""
     limit: Seconds = Field(default=12 * 3600.0, gt=0)

@@ -171,12 +171,10 @@ class RetentionPolicy(Model):
 
 
 class StorageBoxTokens(Model):
-    """Tokens of the Hetzner project that contains a vault's Storage Box."""
+    """Access to the Hetzner project that contains a vault's Storage Box."""
 
     token: Secret | None = None
-    """Read-only, for ``status`` and ``check``. Without it, drkit tries ``cluster.token``."""
-    prune_token: Secret | None = None
-    """Read & Write, for a snapshot before each ``prune``. It can delete all backups: keep it off the backup machine."""
+    """Read-only. ``status`` watches the snapshots with it. Without it, drkit tries ``cluster.token``."""
 
 
 class VaultConfig(Model):
@@ -192,8 +190,6 @@ class VaultConfig(Model):
     storage_box: StorageBoxTokens = StorageBoxTokens()
     remote_path: str | None = None
     """The Borg program on the remote machine, such as ``borg-1.4``."""
-    offsite: bool = False
-    """Tells ``drkit status`` that a vault on this machine survives the loss of what is backed up."""
     schedule: Cron | None = None
     """When to back up, in cron's five fields. Only for the vaults ``cluster`` and ``databases``."""
     keep: RetentionPolicy = RetentionPolicy()

@@ -24,7 +24,6 @@ from drkit.common.errors import PreflightFailed
 from drkit.common.progress import Confirm, Reporter
 from drkit.common.text_format import format_size
 from drkit.common.values import Value
-from drkit.providers.hetzner import storage_box
 from drkit.prune.survey_vaults import VaultSurvey, damage_error, survey_vaults
 from drkit.prune.working_space import StorageChange, working_space
 from drkit.sources.kinds import continuous_archives, expected_sources
@@ -151,7 +150,6 @@ def drop_point(site: Site, name: str, confirm: Confirm, clock: Clock, reporter: 
             _require_safe_to_drop(site, point, points, now, reporter)
 
             space.make_room()
-            _snapshot_storage_boxes(site, survey, now, reporter)
             listed = {other.id for other in points}
             for vault in site.vaults:
                 if vault in point.vaults or point.entries_in(vault):
@@ -290,7 +288,6 @@ def _require_dispensable(point: Point, points: Sequence[Point], configured: sele
 def _prune_vaults(site: Site, decision: _Decision, reporter: Reporter) -> dict[str, int | None]:
     """Return the result of ``Vault.compact`` by vault."""
     survey = decision.survey
-    _snapshot_storage_boxes(site, survey, decision.now, reporter)
 
     for name, archives in decision.expired.items():
         site.vaults[name].delete(archives)
@@ -309,12 +306,6 @@ def _with_freed(vault: str, result: PruneResult, compactions: Sequence[int | Non
         reporter.warn(f"vault {vault} is append-only and will fill up: set ssh.prune_key to a key that may delete")
 
     return result.replace(freed=sum(count or 0 for count in compactions), is_append_only=is_append_only)
-
-
-def _snapshot_storage_boxes(site: Site, survey: VaultSurvey, now: datetime, reporter: Reporter) -> None:
-    """Snapshot each Storage Box that has a ``prune_token``. This also deletes older snapshots that drkit took."""
-    used_vaults = [name for name, listing in survey.listings.items() if listing.archives]
-    storage_box.snapshot_before_pruning(site.config, used_vaults, now, reporter)
 
 
 def _remove_points(

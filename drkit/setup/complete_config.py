@@ -21,6 +21,7 @@ from drkit.cluster.kube.connect import connect_cluster
 from drkit.cluster.nodes.inventory import cluster_machines
 from drkit.cluster.views.nodes import NodeView
 from drkit.common import state
+from drkit.common.clock import SystemClock
 from drkit.common.errors import ConfigurationError, UsageError
 from drkit.common.redaction import register_secret
 from drkit.common.text_format import join_truncated
@@ -33,9 +34,12 @@ from drkit.config.sections import NEW_CLUSTER, SOURCE_GROUPS, Secret
 from drkit.escrow.export_bundle import generated_key_path
 from drkit.providers.dns_zones import open_zones
 from drkit.providers.hetzner import project
+from drkit.providers.hetzner.tokens import probe_token
 from drkit.service.monitor.channels import AppriseServices, register_url_secrets
 from drkit.service.monitor.job_events import BACKUP
-from drkit.setup.checks.hetzner import probe_token
+from drkit.service.status.accepted_risks import record_acceptance
+from drkit.service.status.jobs import EXTERNAL_SCHEDULE
+from drkit.service.status.storage_location import ONSITE
 from drkit.setup.config_file import BACKUP_SCHEDULES
 from drkit.setup.discover import (
     DNS_TOKEN_VARIABLE,
@@ -99,7 +103,6 @@ def relocate_vaults(file: Path, location: str) -> Iterator[str]:
             raise UsageError(f"--vault: {file} already uses {old.url}", "for another setup, add --config FILE")
 
         changes["vaults", name, "url"] = urls[name]
-        changes["vaults", name, "offsite"] = None
         changes["vaults", name, "ssh"] = vault_login(name) if location.startswith("ssh://") else None
 
     if old_vaults:
@@ -118,8 +121,6 @@ def add_basics(file: Path, choices: SetupChoices) -> Iterator[str]:
     config = load_config(file)
     changes = Changes()
 
-    if choices.offsite:
-        changes |= {("vaults", name, "offsite"): True for name in config.vaults if name not in config.derived_vaults}
     if choices.ssh_key and config.cluster.is_configured and not config.cluster.ssh.key:
         changes["cluster", "ssh", "key"] = str(choices.ssh_key)
     if choices.skip_volumes:
@@ -146,6 +147,21 @@ def _make_escrow_key(key_file: Path) -> str:
 
     identity = pyrage.x25519.Identity.from_str(secrets.fetch(Secret(file=key_file), "escrow key"))
     return str(identity.to_public())
+
+
+def accept_chosen_risks(file: Path, choices: SetupChoices) -> Iterator[str]:
+    """Accept the risks that ``--offsite`` and ``--external-schedule`` state, as ``drkit accept`` does."""
+    config = load_config(file)
+
+    names = []
+    if choices.offsite:
+        names += [f"{ONSITE}/{name}" for name in config.vaults if name not in config.derived_vaults]
+    if choices.external_schedule:
+        names.append(EXTERNAL_SCHEDULE)
+
+    if names:
+        record_acceptance(config.cluster.name, names, SystemClock().now())
+        yield f"accepted risks: {', '.join(names)}"
 
 
 def check_notify_url(url: str) -> None:
@@ -182,7 +198,7 @@ def add_notification(file: Path, choices: SetupChoices) -> Iterator[str]:
 
     if url := choices.notify_url:
         check_notify_url(url)  # an invalid URL would stop the scheduler
-        stored = _store(file, f"{prefix}.notify-url", url)
+        stored = store_secret(file, f"{prefix}.notify-url", url)
         others = [item for item in _written(file, "notify", "urls") if item not in (stored, {"env": "NOTIFY_URL"})]
         update_config(file, {("notify", "urls"): [*others, stored]})
         if "failure" not in config.notify.events:
@@ -191,7 +207,7 @@ def add_notification(file: Path, choices: SetupChoices) -> Iterator[str]:
 
     if url := choices.ping_url:
         check_ping_url(url)
-        stored = _store(file, f"{prefix}.ping-url", url)
+        stored = store_secret(file, f"{prefix}.ping-url", url)
         update_config(file, {("notify", "ping", BACKUP): stored})
         yield f"stored: {stored['file']}"
 
@@ -207,7 +223,7 @@ def add_dns_account(file: Path, token: str) -> Iterator[str]:
     if not zones:
         raise ConfigurationError(f"{DNS_TOKEN_VARIABLE}: the token sees no zone", "give it access to your zones")
 
-    stored = _store(file, f"{slug(config.cluster.name)}.dns-token", token)
+    stored = store_secret(file, f"{slug(config.cluster.name)}.dns-token", token)
     replaced = (stored, {"env": DNS_TOKEN_VARIABLE})
     accounts = _written(file, "dns")
     earlier = next((account for account in accounts if account.get("token") in replaced), {"provider": CLOUDFLARE})
@@ -267,7 +283,7 @@ def add_read_token(file: Path, token: str) -> Iterator[str]:
         raise ConfigurationError(f"{READ_TOKEN_VARIABLE}: the token can write", "use one with the permission Read")
     _require_project(READ_TOKEN_VARIABLE, token, cluster_machines(cluster, connect_cluster(cluster)))
 
-    stored = _store(file, f"{slug(cluster.name)}.read-token", token)
+    stored = store_secret(file, f"{slug(cluster.name)}.read-token", token)
     update_config(file, {("cluster", "token"): stored})
     yield f"stored: {stored['file']}"
 
@@ -323,7 +339,7 @@ def _hetzner_settings(file: Path, name: str, token: str, nodes: Sequence[NodeVie
             token_paths.append(reference.config_path)
 
     for path in token_paths:
-        changes[path] = _store(file, TOKEN_FILE, token)
+        changes[path] = store_secret(file, TOKEN_FILE, token)
     return changes
 
 
@@ -350,7 +366,7 @@ def _dns_command_settings(config: Config, target: str, command: str) -> Changes:
     }
 
 
-def _store(file: Path, name: str, secret: str) -> dict[str, str]:
+def store_secret(file: Path, name: str, secret: str) -> dict[str, str]:
     """Write a secret beside the configuration, and return the setting that refers to it."""
     state.write_durably(file.with_name(name), f"{secret}\n")
     return {"file": name}

@@ -211,8 +211,6 @@ def _vault_entry(name: str, contents: str, settings: dict[str, str], *, remote: 
     if remote:
         yield _disabled("    remote_path: borg-1.4", "remote Borg program; a Storage Box has several")
         yield _disabled("    storage_box: {token: {file: storage-box.token}}", "read-only: shows the snapshot plan")
-    else:
-        yield _disabled("    offsite: true", "only if this directory is not on a machine that is backed up")
 
 
 def _signing_section() -> Iterator[str]:

@@ -34,6 +34,7 @@ from drkit.setup.checks.hetzner import check_token_scope
 from drkit.setup.complete_config import (
     Ask,
     SetupChoices,
+    accept_chosen_risks,
     add_basics,
     add_dns_account,
     add_notification,
@@ -57,6 +58,7 @@ _FIXED_BY_A_BACKUP = ("points", "source/", "vault", "volume/", "deep-verificatio
 def complete_config(file: Path, choices: SetupChoices, ask: Ask) -> Iterator[Finding]:
     """Add what is missing to the configuration. A part that fails does not stop the others."""
     yield from _attempt("configuration", add_basics(file, choices))
+    yield from _attempt("risks", accept_chosen_risks(file, choices))
     yield from _attempt("notification", add_notification(file, choices))
     yield from offer_wal_archiving(file, ask)
 

@@ -16,11 +16,11 @@ from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
 from drkit.config.loader import load_config
 from drkit.config.sections import DsnDatabase
+from drkit.providers.hetzner.tokens import probe_token
 from drkit.service.status.model import ClusterStatus
 from drkit.service.status.run import read_status
 from drkit.setup import config_file, questions
 from drkit.setup.chart.values import enable_chart
-from drkit.setup.checks.hetzner import probe_token
 from drkit.setup.complete_config import relocate_vaults
 from drkit.setup.dialog import Dialog
 from drkit.setup.discover import (
@@ -32,6 +32,7 @@ from drkit.setup.discover import (
 )
 from drkit.setup.lock import lock_setup
 from drkit.setup.offer_rehearsals import offer_rehearsals
+from drkit.setup.offer_undeletable_copy import offer_undeletable_copy
 from drkit.setup.protect import complete_config, ensure_backup, find_applications, protect
 from drkit.setup.request import InitRequest
 from drkit.setup.vault_access import connect_vaults
@@ -95,6 +96,7 @@ def run_init(request: InitRequest, dialog: Dialog, reporter: Reporter) -> InitRe
         with dialog.working() as progress:
             outcomes = list(ensure_backup(file, progress))
         steps += _show_steps(dialog, outcomes)
+        steps += _show_steps(dialog, offer_undeletable_copy(file, request.options.environment, dialog))
 
         # The answer changes drkit.yaml, so it has to precede the escrow bundle.
         steps += _show_steps(dialog, offer_rehearsals(file, request.rehearsal_budget, dialog))

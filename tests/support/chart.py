@@ -82,7 +82,7 @@ def _patch(api_version: str, kind: str, namespace: str | None = None, **content:
     return {"apiVersion": api_version, "kind": kind, "metadata": metadata, **content}
 
 
-_BOX_TOKENS = {"token": {"file": "box.token"}, "prune_token": {"file": "box.prune-token"}}
+_BOX_TOKENS = {"token": {"file": "box.token"}}
 EVERY_OPTION: Values = {
     **REQUIRED,
     "cluster": {

@@ -1,7 +1,6 @@
-"""A vault's Storage Box and its snapshots, through Hetzner's API (https://docs.hetzner.cloud/reference/hetzner).
+"""A vault's Storage Box, through Hetzner's API (https://docs.hetzner.cloud/reference/hetzner).
 
-``drkit status`` and ``drkit check`` read its state here. ``drkit prune`` can take a snapshot before it deletes
-anything. The backups themselves go over SSH, and need no token.
+``drkit status`` and ``drkit check`` read its state here. The backups themselves go over SSH, and need no token.
 
 Every token of a project is valid for its Storage Boxes. A token that may write can lift the delete protection, and
 delete snapshots and the Storage Box itself.
@@ -12,25 +11,18 @@ from __future__ import annotations
 import logging
 import os
 import re
-from collections.abc import Iterable
 from dataclasses import dataclass
-from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
-from drkit.common.errors import ConfigurationError, PreflightFailed, ProviderFailed
+from drkit.common.errors import ConfigurationError
 from drkit.common.progress import PlainReporter, Reporter
 from drkit.common.text_format import format_size
 from drkit.config import secrets
 from drkit.config.model import Config
-from drkit.providers import naming
 from drkit.providers.hetzner import project
-from drkit.providers.hetzner.cloud_api import NOT_FOUND, HetznerApi, IgnoredErrors, parsing_responses
+from drkit.providers.hetzner.cloud_api import HetznerApi, parsing_responses
 from drkit.providers.plugins import is_disposable
-
-if TYPE_CHECKING:
-    from hcloud.storage_boxes import BoundStorageBoxSnapshot
-
 
 _log = logging.getLogger(__name__)
 
@@ -40,13 +32,6 @@ _ENDPOINT = "https://api.hetzner.com/v1"
 _NEARLY_FULL = 0.9
 _ACCOUNT = re.compile(r"(?P<main_account>u\d+)(?:-sub\d+)?")
 """A main account such as ``u123``, or one of its sub-accounts such as ``u123-sub1``."""
-
-_SNAPSHOT_LABEL = "drkit-prune"
-"""Marks the snapshots that drkit has taken. The value is a hash of the cluster's name."""
-_SNAPSHOT_RETENTION = timedelta(days=7)
-"""Pruned data takes up space for as long as a snapshot contains it."""
-_RECENT_SNAPSHOT_AGE = timedelta(days=1)
-_SNAPSHOT_TIMEOUT_SECONDS = 300.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -59,8 +44,6 @@ class StorageBox:
     status: str
     delete_protection: bool
     has_snapshot_plan: bool
-    snapshot_limit: int | None
-    """The number of manual snapshots that it can hold, or None if the API states no limit."""
     capacity: int
     used: int
     used_by_snapshots: int
@@ -218,83 +201,7 @@ def _describe(box: Any) -> StorageBox:
         status=box.status,
         delete_protection=box.protection["delete"],
         has_snapshot_plan=box.snapshot_plan is not None,
-        snapshot_limit=box.storage_box_type.snapshot_limit,
         capacity=box.storage_box_type.size,
         used=box.stats.size,
         used_by_snapshots=box.stats.size_snapshots,
     )
-
-
-def snapshot_before_pruning(config: Config, vaults: Iterable[str], now: datetime, reporter: Reporter) -> None:
-    """Take one snapshot of each Storage Box that holds one of ``vaults`` and has a ``prune_token``.
-
-    This also deletes earlier snapshots, but only those that carry drkit's label for this cluster. The automatic
-    snapshots of a snapshot plan have a separate limit, and are left alone.
-
-    Raises:
-        ConfigurationError: a token is missing, or belongs to another project.
-        PreflightFailed: a snapshot could not be taken.
-    """
-    boxes_with_snapshot: set[int] = set()
-
-    for name in vaults:
-        vault = config.vaults[name]
-        if vault.storage_box.prune_token is None:
-            _log.info("taking no Storage Box snapshot for vault %s: it has no prune_token", name)
-            continue
-
-        configured_name = config.derived_vaults.get(name, name)
-        setting = f"vaults.{configured_name}.storage_box.prune_token"
-        token = secrets.fetch(vault.storage_box.prune_token, setting)
-        api = connect(token, reporter, timeout=_SNAPSHOT_TIMEOUT_SECONDS)
-
-        try:
-            box = require_storage_box(api, vault.url, setting)
-            if box.id not in boxes_with_snapshot:
-                with parsing_responses(), reporter.task(f"Storage Box {box.name}: taking a snapshot"):
-                    _rotate_snapshots(api, box, owner=naming.short_id(config.cluster.name), now=now)
-                boxes_with_snapshot.add(box.id)
-        except ProviderFailed as error:
-            raise PreflightFailed(
-                f"vault {name}: cannot take a snapshot, so nothing was pruned: {error.message}",
-                f"{setting} must be a Read & Write token, and the Storage Box needs room for a manual snapshot;"
-                " remove the setting to prune without one",
-            ) from error
-
-
-def _rotate_snapshots(api: HetznerApi, box: StorageBox, owner: str, now: datetime) -> None:
-    """Make room for a snapshot if necessary, take it, and then delete the owner's expired snapshots."""
-    bound_box = api.client.storage_boxes.get_by_id(box.id)
-    manual = [snapshot for snapshot in bound_box.get_snapshot_all() if not snapshot.is_automatic]
-    own_snapshots = [snapshot for snapshot in manual if (snapshot.labels or {}).get(_SNAPSHOT_LABEL) == owner]
-    oldest_first = sorted(own_snapshots, key=lambda snapshot: _age(snapshot, now), reverse=True)
-
-    is_at_limit = box.snapshot_limit is not None and len(manual) >= box.snapshot_limit
-    if is_at_limit and oldest_first:
-        recent = [snapshot for snapshot in oldest_first if _age(snapshot, now) < _RECENT_SNAPSHOT_AGE]
-        if len(recent) > 1:
-            # Prune has run several times within a day. Always deleting the oldest snapshot would soon lose the state
-            # from before the first of these runs, so the newest one goes.
-            expendable = oldest_first.pop()
-        else:
-            expendable = oldest_first.pop(0)
-        _delete_snapshot(api, expendable, reason="the Storage Box has no room for another one")
-
-    response = bound_box.create_snapshot(description="before drkit prune", labels={_SNAPSHOT_LABEL: owner})
-    api.wait_for_actions([response.action])
-
-    for snapshot in oldest_first:
-        if _age(snapshot, now) > _SNAPSHOT_RETENTION:
-            _delete_snapshot(api, snapshot, reason=f"it is older than {_SNAPSHOT_RETENTION.days} days")
-
-
-def _age(snapshot: BoundStorageBoxSnapshot, now: datetime) -> timedelta:
-    return now - (snapshot.created or now)
-
-
-def _delete_snapshot(api: HetznerApi, snapshot: BoundStorageBoxSnapshot, reason: str) -> None:
-    _log.info("deleting snapshot %s: %s", snapshot.id, reason)
-
-    # If the response is lost, the repeated request finds nothing to delete.
-    with IgnoredErrors(NOT_FOUND):
-        api.wait_for_actions([snapshot.delete().action])

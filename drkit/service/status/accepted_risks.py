@@ -13,7 +13,6 @@ from drkit.common import state
 from drkit.common.findings import Finding, Severity
 from drkit.common.state_files import StateFile
 from drkit.common.values import Timestamp
-from drkit.config.model import Config
 from drkit.service.status.model import ACCEPTABLE, ACCEPTED, NO_REHEARSAL, NOT_REHEARSED
 from drkit.vault.points.archive_names import slug
 
@@ -43,12 +42,7 @@ def with_acceptance(findings: Iterable[Finding], accepted: Mapping[str, datetime
             yield finding
 
 
-def list_assumptions(config: Config) -> tuple[str, ...]:
-    """Return the settings that the verdict relies on, and that drkit cannot check."""
-    own_vaults = {name: vault for name, vault in config.vaults.items() if name not in config.derived_vaults}
-
-    settings = [f"vaults.{name}.offsite" for name, vault in own_vaults.items() if vault.offsite]
-    if config.schedule.external:
-        settings.append("schedule.external")
-
-    return tuple(settings)
+def record_acceptance(cluster: str, names: Iterable[str], now: datetime) -> None:
+    """Accept risks by their names. One that is accepted already keeps its date."""
+    record = accepted_risks(cluster)
+    record.write(dict.fromkeys(names, now) | record.read())

@@ -64,7 +64,6 @@ def assess_status(facts: StatusFacts) -> ClusterStatus:
         verdict=_verdict(findings),
         reasons=_reasons(findings),
         findings=findings,
-        assumptions=facts.assumptions,
         at=facts.now,
         recovery_points=facts.points,
         vaults=facts.vaults,
@@ -138,6 +137,7 @@ def _check_subjects(facts: StatusFacts, sources: Sequence[AssessedSource]) -> It
         yield from check_escrow_facts(facts.escrow)
     yield from check_onsite_vaults(facts.onsite_vaults)
     yield from facts.vault_keys
+    yield from facts.deletable
     yield from check_scheduler(facts.scheduler)
     yield from facts.one_account  # backups that would be lost with the nodes' Hetzner account
     yield from check_copies(facts.copies, facts.now)

@@ -292,6 +292,8 @@ class StatusFacts:
     copies: tuple[CopyFacts, ...] = ()
     onsite_vaults: Mapping[str, str] = field(default_factory=dict)
     """The location of each vault that would be lost together with its sources."""
+    deletable: tuple[Finding, ...] = ()
+    """Whether drkit's own credentials could destroy every backup of a source."""
     one_account: tuple[Finding, ...] = ()
     """Whether the loss of the nodes' Hetzner account would take backups with it."""
 
@@ -333,7 +335,6 @@ class StatusFacts:
     vault_keys: tuple[Finding, ...] = ()
     """Whether the SSH key of a vault can delete it."""
     accepted_risks: Mapping[str, datetime] = field(default_factory=dict)
-    assumptions: tuple[str, ...] = ()
 
     @property
     def usable_copy(self) -> str:

@@ -11,8 +11,9 @@ from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
 from drkit.common.state_files import list_unreadable_records
 from drkit.service.schedule import job_records
-from drkit.service.status.accepted_risks import accepted_risks, list_assumptions
+from drkit.service.status.accepted_risks import accepted_risks
 from drkit.service.status.copies import read_copy_facts
+from drkit.service.status.deletable_backups import read_deletable_findings
 from drkit.service.status.drills import read_drill_facts
 from drkit.service.status.escrow import read_escrow_facts
 from drkit.service.status.facts import StatusFacts
@@ -59,6 +60,8 @@ def gather_facts(site: Site, clock: Clock, reporter: Reporter, deliveries: Itera
     backups = assess_recoverability(config, catalog, now, descriptor)
     source_names = [source.source for source in backups.sources]
     newest_archives = find_newest_archives(catalog, backups)
+    onsite_vaults = find_onsite_vaults(config, newest_archives)
+    first_backup = min((point.created for point in catalog.points), default=now)
 
     linked = LinkedArchives()
     reachable = {name: vault for name, vault in site.vaults.items() if name not in listings.failed}
@@ -81,7 +84,8 @@ def gather_facts(site: Site, clock: Clock, reporter: Reporter, deliveries: Itera
         unused_vaults=find_unused_vaults(config, descriptor),
         unreadable_volumes=linked.find_unreadable(reachable, newest_archives),
         copies=read_copy_facts(site, listed_catalog),
-        onsite_vaults=find_onsite_vaults(config, newest_archives),
+        onsite_vaults=onsite_vaults,
+        deletable=tuple(read_deletable_findings(config, newest_archives, onsite_vaults, first_backup, now)),
         one_account=tuple(check_one_account(config, newest_archives)),
         # Whether it was tested.
         failed_trials=trials,
@@ -100,11 +104,10 @@ def gather_facts(site: Site, clock: Clock, reporter: Reporter, deliveries: Itera
         live_cluster=read_live_findings(config),
         # Whether it will stay that way.
         jobs=() if config.is_remote_control else job_records.read_job_facts(config, site.file, now),
-        scheduler=job_records.read_scheduler_facts(config),
+        scheduler=None if config.is_remote_control else job_records.read_scheduler_facts(config),
         deliveries=tuple(deliveries),
         vault_keys=tuple(read_key_findings(site, reachable, now)),
         accepted_risks=accepted_risks(cluster).read(),
-        assumptions=list_assumptions(config),
         # This comes last, because reading the other facts adds to it.
         unreadable_records=tuple(list_unreadable_records()),
     )

@@ -9,8 +9,10 @@ from drkit.common.text_format import format_age
 from drkit.service.monitor.job_events import DRILLS, HARDEN, REAP, REHEARSAL, WAL_LAG
 from drkit.service.status.facts import JobFacts, SchedulerFacts, StatusFacts
 from drkit.service.status.findings import risk
-from drkit.service.status.model import OVERDUE
+from drkit.service.status.model import ACCEPTABLE, OVERDUE
 from drkit.verify.recoverability import LATE_SECONDS
+
+EXTERNAL_SCHEDULE = "external-schedule"
 
 _SHOW_SCHEDULE = "drkit schedule show"
 _CHORES = frozenset({HARDEN, REAP, DRILLS})
@@ -48,8 +50,13 @@ def _failing_job(job: JobFacts) -> Finding:
 
 
 def check_scheduler(scheduler: SchedulerFacts | None) -> Iterator[Finding]:
-    """Yield a risk if nothing will take the next backup. A scheduler other than drkit's is not judged."""
-    if scheduler is None or scheduler.external:
+    """Yield a risk unless drkit sees what will take the next backup."""
+    if scheduler is None:
+        return
+
+    if scheduler.external:
+        message = "another scheduler runs the jobs, and drkit notices its failure only when a backup is overdue"
+        yield risk(EXTERNAL_SCHEDULE, message, f"drkit accept risk/{EXTERNAL_SCHEDULE}", code=ACCEPTABLE)
         return
 
     if not scheduler.running:

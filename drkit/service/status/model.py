@@ -70,9 +70,6 @@ class ClusterStatus(Recoverability):
     findings: tuple[Finding, ...]
     """Worst first. A subject such as ``source/database/shop`` identifies a finding across runs."""
 
-    assumptions: tuple[str, ...] = ()
-    """The settings that the verdict relies on, and that drkit cannot check."""
-
     # The facts; see StatusFacts.
     sources: tuple[AssessedSource, ...]
     recovery_points: tuple[PointFacts, ...] = Field(default=(), exclude=True)

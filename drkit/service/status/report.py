@@ -132,9 +132,6 @@ def _format_findings(findings: Sequence[Finding]) -> Iterator[str]:
 
 
 def _describe_choices(status: ClusterStatus) -> Iterator[tuple[str, str]]:
-    for setting in status.assumptions:
-        yield "assumed, not checked", setting
-
     if any(finding.code in {ACCEPTABLE, NOT_REHEARSED} for finding in status.findings):
         yield "risks you may accept", "drkit accept risk"
 

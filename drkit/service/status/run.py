@@ -15,7 +15,7 @@ from drkit.rehearsal.record import RehearsalRecord
 from drkit.service.in_cluster.chart_release import ChartRelease
 from drkit.service.in_cluster.remote_history import read_remote_status, share_rehearsal
 from drkit.service.monitor.deliveries import assess_deliveries
-from drkit.service.status.accepted_risks import RISK, accepted_risks, risk_name
+from drkit.service.status.accepted_risks import RISK, accepted_risks, record_acceptance, risk_name
 from drkit.service.status.assess import add_local_facts, assess_status
 from drkit.service.status.escrow import read_escrow_facts
 from drkit.service.status.facts import StatusFacts
@@ -95,10 +95,9 @@ def list_risks(site: Site, names: Sequence[str], reporter: Reporter) -> list[Fin
 def accept_risks(site: Site, names: Sequence[str], reporter: Reporter) -> list[Finding]:
     """Leave the named risks out of the verdict from now on, and return them. Raises as ``list_risks``."""
     risks = list_risks(site, names, reporter)
-    now = SystemClock().now()
 
-    record = accepted_risks(site.config.cluster.name)
-    record.write({finding.subject.removeprefix(f"{RISK}/"): now for finding in risks} | record.read())
+    accepted = [finding.subject.removeprefix(f"{RISK}/") for finding in risks]
+    record_acceptance(site.config.cluster.name, accepted, SystemClock().now())
     return risks
 
 

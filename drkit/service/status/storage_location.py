@@ -25,6 +25,9 @@ from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.verify.recoverability import Recoverability
 
+ONSITE = "onsite"
+ONE_ACCOUNT = "one-account"
+
 _NETWORK_FILE_SYSTEMS = frozenset({"nfs", "nfs4", "cifs", "smb3", "ceph", "fuse.glusterfs", "fuse.sshfs"})
 _OCTAL_ESCAPE = re.compile(r"\\(?P<code>[0-7]{3})")  # the mount table writes a space as \040
 _OWN_DISK = "this machine's own disk"
@@ -64,9 +67,6 @@ def find_onsite_vaults(config: Config, archives: Iterable[SourceEntry]) -> dict[
 
 def _onsite_location(config: Config, vault: VaultConfig) -> str:
     """Describe where a vault is, or return an empty string if it is off-site."""
-    if vault.offsite:
-        return ""
-
     if not vault.is_remote:
         mounts = Path("/proc/self/mounts").read_text(encoding="utf-8", errors="replace")
         return "" if is_on_network(Path(vault.url).resolve(), mounts) else _OWN_DISK
@@ -98,9 +98,9 @@ def is_on_network(path: Path, mounts: str) -> bool:
 
 def check_onsite_vaults(locations: Mapping[str, str]) -> Iterator[Finding]:
     """Yield a risk for each result of ``find_onsite_vaults``."""
-    hint = "drkit init --vault ssh://…  # or --offsite"
+    hint = "drkit init --vault ssh://…"
     for name, location in locations.items():
-        yield risk(f"onsite/{name}", f'the vault "{name}" is on {location}', hint, code=ACCEPTABLE)
+        yield risk(f"{ONSITE}/{name}", f'the vault "{name}" is on {location}', hint, code=ACCEPTABLE)
 
 
 def check_one_account(config: Config, archives: Iterable[SourceEntry]) -> Iterator[Finding]:
@@ -127,11 +127,10 @@ def check_one_account(config: Config, archives: Iterable[SourceEntry]) -> Iterat
         return
 
     message = f"the nodes and every backup of {join_truncated(exposed, _MAX_NAMED_SOURCES)} are in one Hetzner account"
-    hint = "drkit runbook account-lost"
     if copies_outside:  # only volumes are exposed, which are copied only on request because of their cost
-        yield note("one-account", message, hint)
+        yield note(ONE_ACCOUNT, message, "drkit runbook account-lost")
     else:
-        yield risk("one-account", message, hint, code=ACCEPTABLE)
+        yield risk(ONE_ACCOUNT, message, "drkit init  # offers a locked bucket", code=ACCEPTABLE)
 
 
 def is_on_same_disk_as_keys(config: Config, file: Path) -> bool:

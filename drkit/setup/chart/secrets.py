@@ -191,7 +191,7 @@ def _group_of(config: Config, setting: KeyPath) -> str:
 
     _, vault, vault_setting, *_ = setting
     key = setting[-1]
-    if key in {"prune_key", "prune_token"}:
+    if key == "prune_key":
         return "prune"
     if key == "volume_key":
         return "nodes"

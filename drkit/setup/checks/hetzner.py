@@ -15,23 +15,19 @@ from collections.abc import Iterator
 from functools import partial
 from typing import NamedTuple
 
-import hcloud
-import requests
-
 from drkit.cluster.topology import ClusterTopology
-from drkit.common import progress
-from drkit.common.certificate_authorities import certificate_hint
 from drkit.common.check_runner import CheckSpec, passed, skipped, warning
 from drkit.common.errors import ConfigurationError, DrkitError, NoRepository, PreflightFailed
 from drkit.common.findings import Finding, Severity
 from drkit.common.progress import PlainReporter
 from drkit.config import secrets
 from drkit.config.model import Config
-from drkit.config.sections import Secret, Target, VaultConfig
+from drkit.config.sections import Secret, Target
 from drkit.providers import factory
 from drkit.providers.hetzner import project, storage_box
 from drkit.providers.hetzner.cloud_api import HetznerApi, parsing_responses
 from drkit.providers.hetzner.provider import preflight_warnings
+from drkit.providers.hetzner.tokens import probe_token
 from drkit.providers.plugins import is_disposable
 from drkit.providers.resource_planner import CONTROL_PLANE, plan_resources
 from drkit.sources.kinds import kind_of
@@ -43,10 +39,6 @@ _AVAILABILITY_SECONDS = 300.0
 
 _INHERITED_SETTINGS = ("server_type", "location", "image")
 """Target settings that default to the backed-up values. Backups record them only with ``cluster.token``."""
-
-_TOKEN_SECONDS = 15.0
-_READ_ONLY_CODES = frozenset({"token_readonly", "forbidden"})
-_INVALID_REQUEST_CODES = frozenset({"invalid_input", "json_error", "unprocessable_entity"})
 
 _log = logging.getLogger(__name__)
 
@@ -180,7 +172,7 @@ def _check_storage_box(config: Config, name: str) -> Finding:
     api, box = connected
     vault = config.vaults[name]
     access = storage_box.access_settings(api, box, vault.url)
-    problems = [*_storage_box_problems(box), *_access_problems(access), *_prune_token_problems(config, vault)]
+    problems = [*_storage_box_problems(box), *_access_problems(access)]
 
     details = [f"{box.name}: {box.fill_level}"]
     details += [problem.message for problem in problems]
@@ -217,27 +209,6 @@ def _access_problems(access: dict[str, bool] | None) -> Iterator[_Problem]:
         yield _Problem("the sub-account is read-only", "allow writing in the Hetzner Console")
 
 
-def _prune_token_problems(config: Config, vault: VaultConfig) -> Iterator[_Problem]:
-    """Yield a problem if this machine makes backups and can also read the token that can delete them."""
-    prune_token = vault.storage_box.prune_token
-    if prune_token is None:
-        return
-
-    # Only a machine that makes backups has the private signing key.
-    if signing.existing_signer(config) is None:
-        return
-
-    try:
-        secrets.fetch(prune_token, "prune_token")
-    except ConfigurationError:
-        return
-
-    yield _Problem(
-        "this backup machine can read prune_token, which can delete the Storage Box and its snapshots",
-        "keep prune_token only on a separate machine that prunes, or remove it and rely on the snapshot plan",
-    )
-
-
 def target_checks(config: Config) -> list[CheckSpec]:
     """Return a check for each target whose machines drkit creates: the settings for that are complete."""
     checks = []
@@ -266,14 +237,6 @@ class _ConfiguredToken(NamedTuple):
     setting: str
     secret: Secret
     needs_write: bool
-
-
-class ProbedToken(NamedTuple):
-    """A token that Hetzner's API accepts."""
-
-    summary: str
-    """Such as ``valid: a project with 3 Hetzner servers; read-only``."""
-    may_write: bool
 
 
 def token_checks(config: Config) -> list[CheckSpec]:
@@ -316,69 +279,6 @@ def _check_token(config: Config, configured: _ConfiguredToken) -> Finding:
     if configured.setting == "cluster.token":
         summary += "; a read-only token would be enough"
     return check_token_scope(config, token, summary)
-
-
-def probe_token(token: str, section: str, *, needs_write: bool) -> ProbedToken:
-    """Ask Hetzner's API what a token may do. This changes nothing in the project.
-
-    Args:
-        section: the token's name in messages, such as ``cluster.token``.
-
-    Raises:
-        PreflightFailed: the token is invalid, it is read-only despite ``needs_write``, or the API does not answer.
-    """
-    if not token.isascii():  # an HTTP header could not carry it
-        raise PreflightFailed(f"{section}: the token has a character that no token has", "copy it again")
-
-    client = hcloud.Client(
-        token=token,
-        api_endpoint=project.cloud_endpoint(),
-        application_name="drkit",
-        timeout=_TOKEN_SECONDS,
-        poll_max_retries=0,
-    )
-
-    try:
-        with progress.log_duration(_log, "Hetzner: GET /servers, POST /ssh_keys"):
-            first_page = client.request("GET", "/servers", params={"per_page": 1})
-            server_count = first_page["meta"]["pagination"]["total_entries"]
-            may_write = _has_write_access(client)
-    except hcloud.APIException as error:
-        raise PreflightFailed(
-            f"{section}: Hetzner's API rejected the token: {error.message} ({error.code})",
-            "create a new token in the Hetzner Console: project, Security, API tokens",
-        ) from error
-    except (requests.RequestException, OSError) as error:
-        raise PreflightFailed(
-            f"{section}: Hetzner's API at {project.cloud_endpoint()} does not answer: {error}", certificate_hint(error)
-        ) from error
-    except (KeyError, TypeError, AttributeError) as error:
-        raise PreflightFailed(f"{section}: unexpected response from Hetzner's API: {error!r}") from error
-
-    access = "read and write access" if may_write else "read-only"
-    summary = f"valid: a project with {server_count} Hetzner servers; {access}"
-    if needs_write and not may_write:
-        raise PreflightFailed(f"{section}: {summary}", "use a token with the permission Read & Write")
-
-    return ProbedToken(summary, may_write)
-
-
-def _has_write_access(client: hcloud.Client) -> bool:
-    """Test for write access with an invalid request, which cannot create anything.
-
-    The API rejects a read-only token before it validates the request
-    (https://docs.hetzner.cloud/reference/cloud#errors).
-    """
-    try:
-        client.request("POST", "/ssh_keys", json={})
-    except hcloud.APIException as error:
-        if error.code in _READ_ONLY_CODES:
-            return False
-        if error.code in _INVALID_REQUEST_CODES:
-            return True
-        raise
-
-    return True
 
 
 def check_token_scope(config: Config, token: str, summary: str) -> Finding:

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import parse_qs, urlsplit
 
 from drkit_lab.hetzner_api import product_catalog, server_handlers
@@ -60,6 +60,11 @@ Response = tuple[int, Document | None]
 """The HTTP status and the body, if there is one."""
 
 
+class _Grant(NamedTuple):
+    project: SimulatedProject
+    may_write: bool
+
+
 class HetznerStandIn(ThreadingHTTPServer):
     """An HTTP server for one project, on a free port.
 
@@ -77,7 +82,30 @@ class HetznerStandIn(ThreadingHTTPServer):
         self.read_only_token = secrets.token_hex(32)
         self.project = SimulatedProject(backend)
         self.requests: list[tuple[str, str]] = []
-        """All authorized requests so far, such as ``("POST", "/servers")``."""
+        """All authorized requests for ``project`` so far, such as ``("POST", "/servers")``."""
+        self._other_grants: dict[str, _Grant] = {}
+
+    def add_token(self, project: SimulatedProject, *, may_write: bool) -> str:
+        """Return a new token for another project. As at Hetzner, a request sees only its token's project."""
+        token = secrets.token_hex(32)
+        self._other_grants[token] = _Grant(project, may_write=may_write)
+        return token
+
+    def authorize(self, method: str, authorization: str | None) -> SimulatedProject:
+        """Return the project of a request's token, or raise ``ErrorResponse``."""
+        grants = {
+            self.token: _Grant(self.project, may_write=True),
+            self.read_only_token: _Grant(self.project, may_write=False),
+            **self._other_grants,
+        }
+
+        scheme, _, token = (authorization or "").partition(" ")
+        if scheme != "Bearer" or token not in grants:
+            raise ErrorResponse(401, "unauthorized", "unable to authenticate")
+        if method != "GET" and not grants[token].may_write:
+            raise ErrorResponse(403, "forbidden", "insufficient permissions for this request")
+
+        return grants[token].project
 
     @property
     def endpoint(self) -> str:
@@ -141,12 +169,12 @@ class _Handler(BaseHTTPRequestHandler):
         """Read, authorize, record and execute the request, with the faults that are injected before and after it."""
         body = self._body()
         url = urlsplit(self.path)
-        self._authorize()
+        project = self.server.authorize(self.command, self.headers["Authorization"])
 
         path = url.path.removeprefix(_VERSION)
-        self.server.requests.append((self.command, path))
+        if project is self.server.project:
+            self.server.requests.append((self.command, path))
 
-        project = self.server.project
         deferred_fault = project.injected.before_request(self.command, path)
 
         with project.lock:
@@ -159,15 +187,6 @@ class _Handler(BaseHTTPRequestHandler):
             deferred_fault.trigger()
 
         return status, document
-
-    def _authorize(self) -> None:
-        authorization = self.headers["Authorization"]
-
-        if authorization == f"Bearer {self.server.read_only_token}":
-            if self.command != "GET":
-                raise ErrorResponse(403, "forbidden", "insufficient permissions for this request")
-        elif authorization != f"Bearer {self.server.token}":
-            raise ErrorResponse(401, "unauthorized", "unable to authenticate")
 
     def _body(self) -> Document:
         """Read the request's JSON object. A request without a body gives an empty object."""

@@ -20,7 +20,7 @@ from drkit.vault.points import signing
 from tests.support.chart import COMPONENTS, EVERY_OPTION, HOST_KEY, REQUIRED, Installation, as_component, render, vault
 
 _BOX = ("storage_box.token",)
-_PRUNING = ("prune_key", "prune_token")
+_PRUNING = ("prune_key",)
 _READERS = ("cluster.", "notify.", "drills.", "targets.", *_BOX)
 UNUSED = {
     "service": (),

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import getpass
 import json
-from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -14,19 +13,14 @@ from typer.testing import CliRunner
 
 from drkit.cli.main import app
 from drkit.common.check_runner import run_check
-from drkit.common.clock import format_timestamp
-from drkit.common.errors import PreflightFailed
 from drkit.config.model import Config
 from drkit.providers.hetzner import storage_box
 from drkit.setup.checks import hetzner
-from drkit.vault.borg import BorgVault
-from drkit.vault.points import signing
-from drkit_lab.hetzner_api.error_responses import FailedAction
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from drkit_lab.storage_box_server import BorgServer
 from tests.support.audit.reference_cluster import node
 from tests.support.hetzner.hetzner_memory import add_storage_box
-from tests.support.hetzner.old_cluster import RecordingReporter, create_old_cluster
+from tests.support.hetzner.old_cluster import create_old_cluster
 from tests.support.hetzner.resources import FUTURE, find_resource
 from tests.support.kube.api_server import memory_api, resource
 from tests.support.kube.kubeconfigs import kubeconfig
@@ -36,7 +30,7 @@ pytestmark = pytest.mark.slow
 
 READER = {"env": "READER"}
 WRITER = {"env": "WRITER"}
-TOKENS = {"token": READER, "prune_token": WRITER}
+TOKENS = {"token": READER}
 URL = "ssh://u1@127.0.0.1:23/./k3s"
 
 
@@ -137,71 +131,16 @@ def test_storage_box_check(api: HetznerStandIn) -> None:
     assert "has no Storage Box" in run_check(hetzner.storage_box_checks(config())[0]).message
 
 
-def test_prune_token_on_the_backup_machine(api: HetznerStandIn, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The check warns only where both the signing key and the write token can be read."""
-    add_storage_box(api.project, username="u1")
-    check = hetzner.storage_box_checks(config())[0]
-    assert "prune_token" not in run_check(check).message
-    signing.load_or_create_signer(config(), may_create=True)
-    assert "prune_token" in run_check(check).message
-    monkeypatch.delenv("WRITER")
-    assert "prune_token" not in run_check(check).message
-
-
-def test_status_and_prune(
+def test_status_shows_the_fill_level(
     api: HetznerStandIn, borg_server: BorgServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Status shows the fill level. Prune compacts only after a snapshot has succeeded."""
     raw = add_storage_box(api.project, username=getpass.getuser())
     raw["stats"]["size"] = int(raw["storage_box_type"]["size"] * 0.95)
     ssh = {"key": str(borg_server.key), "known_hosts": str(borg_server.known_hosts)}
     back_up(api, tmp_path, url=borg_server.url("k3s"), ssh=ssh, storage_box=TOKENS)
     output = drkit("status", "--verbose", expect=24)
     assert "Storage Box backups is 95% full" in output
-    assert "snapshot plan" in output.lower()
+    assert "targets.new.token can delete Storage Box backups" in " ".join(output.split())
     assert "Hetzner: GET /storage_boxes: done in" in output
     monkeypatch.setenv("READER", "a-revoked-token")
     assert "unauthorized" in json.loads(drkit("status", "--json", expect=24))["vaults"][0]["storage_box_error"]
-
-    snapshots_at_compaction: list[int] = []
-    compact = BorgVault.compact
-
-    def observed(vault: BorgVault) -> int | None:
-        snapshots_at_compaction.append(len(api.project.snapshots[raw["id"]]))
-        return compact(vault)
-
-    monkeypatch.setattr(BorgVault, "compact", observed)
-    drkit("prune", "--plan")
-    api.project.injected.failing = [FailedAction("create_snapshot", "action_failed")]
-    assert "nothing was pruned" in drkit("prune", expect=16)
-    api.project.injected.seconds = 0.2
-    drkit("prune")
-    assert snapshots_at_compaction == [1]
-
-
-def test_snapshot_rotation(api: HetznerStandIn) -> None:
-    """One snapshot per run, kept for a week. At the limit, neither foreign nor earlier snapshots are pushed out."""
-    raw = add_storage_box(api.project, username="u1")
-    raw["storage_box_type"]["snapshot_limit"] = 4
-    existing = api.project.snapshots[raw["id"]]
-    now = datetime.now(UTC)
-
-    def prune(days_ago: int = 0, cluster: str = "k3s") -> int:
-        moment = now - timedelta(days=days_ago)
-        storage_box.snapshot_before_pruning(
-            config(cluster={"name": cluster}), ["cluster", "databases"], moment, RecordingReporter()
-        )
-        existing[max(existing)]["created"] = format_timestamp(moment)
-        return max(existing)
-
-    foreign = prune(30, "other")
-    expired = prune(8)
-    earlier = prune(3)
-    assert set(existing) == {foreign, expired, earlier}
-    first, *_, last = (prune() for _ in range(5))
-    assert set(existing) == {foreign, earlier, first, last}
-    later = prune(-2)
-    assert set(existing) == {foreign, first, last, later}
-    with pytest.raises(PreflightFailed, match="limit"):
-        prune(cluster="third")
-    assert set(existing) == {foreign, first, last, later}

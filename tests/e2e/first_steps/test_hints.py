@@ -134,7 +134,8 @@ def test_hints_of_the_status_lead_to_safe(blank: Site) -> None:
     fail_and_follow(blank, "undo database/shop --plan")  # there is no backup yet
 
     # A test has neither a second machine nor systemd.
-    update_config(blank.path / CONFIG, {("vaults", "databases", "offsite"): True, ("schedule", "external"): True})
+    update_config(blank.path / CONFIG, {("schedule", "external"): True})
+    blank.run("accept", "risk/onsite/databases")
     (blank.path / "drive").mkdir()
 
     with sink() as inbox:

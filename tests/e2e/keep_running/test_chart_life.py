@@ -11,7 +11,7 @@ import shlex
 import subprocess
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
@@ -24,7 +24,6 @@ from docker import DockerClient
 
 from drkit.common.bundled_files import bundled_dir
 from drkit.common.errors import NOT_SAFE
-from drkit.config.loader import edit_config
 from drkit.config.references import KeyPath
 from drkit.vault.points.archive_names import parse_archive_name
 from drkit_lab.image_build import concurrently
@@ -35,7 +34,7 @@ from tests.support import ROOT
 from tests.support.lab.admin_machine import AdminMachine
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
 from tests.support.lab.photo_album import CLAIM, DESCRIBE_FILES, PhotoAlbum, StorageBoxLink
-from tests.support.lab.world import World, documented, open_world, restore_on_blank_machine
+from tests.support.lab.world import CONFIG, World, documented, edit, open_world, restore_on_blank_machine
 from tests.support.rehearsal_records import LEDGER_OF_AN_OLD_JOB
 from tests.support.runbooks import document
 from tests.support.vault.paused_storage_box import PausableRepository
@@ -43,7 +42,6 @@ from tests.support.waiting import until
 
 pytestmark = [pytest.mark.docker, pytest.mark.slow, pytest.mark.real, pytest.mark.timeout(COLD_START_SECONDS)]
 
-CONFIG = ".config/drkit/drkit.yaml"
 JOBS = ("backup-cluster", "backup-databases", "verify-deep", "prune")
 DRILLS = ("worker-down", "worker-with-primary-down", "control-plane-down")
 MAX_IDLE_BYTES = 150e6
@@ -135,6 +133,7 @@ def install_from_the_readme(world: World) -> AdminMachine:
     ports = [*read_config(machine)["kubernetes"]["ports"], urlsplit(world.api.endpoint).port]
     endpoints = dict.fromkeys(("HCLOUD_ENDPOINT", "HETZNER_ENDPOINT"), world.api.endpoint)
     edit(machine, {("kubernetes", "env"): endpoints, ("kubernetes", "ports"): ports})  # for Hetzner's stand-in
+    world.move_to_a_quiet_hour(machine)
     machine.make_with_docker("push-image")
     world.inbox.sent.clear()
     assert "k3s: BACKED UP, REBUILD NOT REHEARSED" in machine.type(after)
@@ -210,7 +209,7 @@ def evict(world: World, pod: Any) -> None:
 
 def archive_the_wal(world: World, machine: AdminMachine) -> None:
     """Turn on WAL archiving, and let a CronJob make the last dump."""
-    now = f"{datetime.now(UTC):%-M %-H} * * *"
+    now = f"{datetime.now(world.time_zone):%-M %-H} * * *"
     archived = {"cnpg": "postgres/main-db", "continuous": True}
     edit(machine, {("vaults", "databases", "schedule"): now, ("databases",): [archived]})
     upgrade(machine)
@@ -229,7 +228,7 @@ def turn_everything_on(world: World, machine: AdminMachine) -> None:
             f".config/drkit/chaos/{name}.yaml", json.dumps(scenario | {"steady": {"for": 5}, "expect": []}).encode()
         )
 
-    now = f"{datetime.now(UTC):%-M %-H} * * *"
+    now = f"{datetime.now(world.time_zone):%-M %-H} * * *"
     drills = {"allow": list(DRILLS), "watchdog": "server-1", "cooldown": 0}
     drills["address"] = world.lab["load_balancer"]["address"]
     changes: dict[KeyPath, Any] = {("vaults", name, "schedule"): now for name in ("cluster", "databases")}
@@ -406,10 +405,6 @@ def upgrade(machine: AdminMachine) -> None:
 
 def read_config(machine: AdminMachine) -> Any:
     return yaml.safe_load(machine.read(f"~/{CONFIG}"))
-
-
-def edit(machine: AdminMachine, changes: Mapping[KeyPath, Any]) -> None:
-    machine.write(CONFIG, edit_config(machine.read(f"~/{CONFIG}").decode(), changes).encode())
 
 
 def pods(world: World) -> list[Any]:

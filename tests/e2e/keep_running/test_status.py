@@ -23,11 +23,14 @@ pytestmark = pytest.mark.slow
 
 IDENTITY = pyrage.x25519.Identity.generate()
 ESCROW = f'escrow: {{recipients: ["{IDENTITY.to_public()}"]}}\nschedule: {{external: true}}'
-OFFSITE = ", offsite: true"
 NOTIFY = f"notify: {{urls: [{{env: NOTIFY_URL}}], ping: {{backup: {{file: ping}}}}}}\n{ESCROW}"
 
 
 NO_ESCROW = "there is no escrow bundle (a file with all keys): if this machine is lost, the vaults cannot be decrypted"
+
+
+OWN_CHOICES = ("risk/onsite/databases", "risk/external-schedule")
+ACCEPTED = "(accepted: onsite/databases, external-schedule)"
 
 
 @pytest.fixture
@@ -64,7 +67,7 @@ def test_status_tracks_backup_verification_escrow_and_vault_loss(
     site: Site, small_database: str, receiver: Sink
 ) -> None:
     site.environment["NOTIFY_URL"] = f"json://{receiver.address}/"
-    site.write({"shop": small_database}, vault=OFFSITE, extra_yaml=NOTIFY)
+    site.write({"shop": small_database}, extra_yaml=NOTIFY)
     page = site.path / "status.html"
     site.run("notify", "--test")
     receiver.sent.clear()
@@ -75,8 +78,9 @@ def test_status_tracks_backup_verification_escrow_and_vault_loss(
     assert [kind for kind, _ in _drain_messages(receiver)] == ["failure"]
 
     site.run("backup")
+    site.run("accept", *OWN_CHOICES)
     verdict, *lines = site.run("status", expect=24).out.splitlines()
-    assert verdict.endswith(": AT RISK")
+    assert verdict.endswith(f": AT RISK {ACCEPTED}")
     risks = [line.removeprefix("  ! ") for line in lines if line.startswith("  ! ")]
     assert risks == ["no backup has been verified by a restore", NO_ESCROW]
     site.run("notify")
@@ -90,7 +94,7 @@ def test_status_tracks_backup_verification_escrow_and_vault_loss(
     _export_and_move(site)
     assert "never opened" in site.run("status", expect=24).out
     site.run("keys", "check", "--bundle", "moved.age", "--identity", "identity")
-    assert site.run("status", "--html", str(page)).out.splitlines()[0].endswith(": SAFE")
+    assert site.run("status", "--html", str(page)).out.splitlines()[0].endswith(f": SAFE {ACCEPTED}")
     status = site.run("status", "--json").json()
     assert (status["verdict"], status["reasons"]) == ("safe", [])
     assert "Safe Every source" in "".join(html_checks.self_contained(page.read_text()).texts)
@@ -120,9 +124,10 @@ def test_secrets_newer_than_the_escrow_bundle_are_a_risk(site: Site, small_datab
         return site.run("status", "--json", expect=24).json()["reasons"]
 
     url = site.environment["NOTIFY_URL"] = f"json://{receiver.address}/"
-    site.write({"shop": small_database}, vault=OFFSITE, extra_yaml=NOTIFY)
+    site.write({"shop": small_database}, extra_yaml=NOTIFY)
     for command in ("backup", "verify --deep", "notify --test", "keys export", "keys check --identity identity"):
         site.run(*command.split())
+    site.run("accept", *OWN_CHOICES)
     assert reasons() == ["the escrow bundle is on the same disk as the keys"]
     del site.environment["NOTIFY_URL"]
     _export_and_move(site, expect=3)
@@ -146,7 +151,7 @@ def test_rejected_test_notification_fails_without_leaking_the_url(
     site: Site, small_database: str, receiver: Sink
 ) -> None:
     site.environment["NOTIFY_URL"] = f"json://{receiver.address}/token-0123456789abcdef"
-    site.write({"shop": small_database}, vault=OFFSITE, extra_yaml=NOTIFY)
+    site.write({"shop": small_database}, extra_yaml=NOTIFY)
     receiver.status = 403
     refused = site.run("notify", "--test", expect=1)
     assert "notify.urls.0" in refused.err

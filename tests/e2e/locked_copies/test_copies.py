@@ -124,6 +124,23 @@ def test_a_bucket_that_does_not_lock_is_refused(
     assert unlocked.versions(".age") == []
 
 
+@pytest.mark.slow
+def test_init_adds_a_bucket_only_if_it_locks(site: Site, small_database: str, seaweedfs: S3Server) -> None:
+    site.environment |= {
+        "DATABASE_URL": site.postgres.address(small_database),
+        "BUCKET_URL": seaweedfs.create_bucket(lock=False).url,
+        "BUCKET_ACCESS_KEY": seaweedfs.access_key,
+        "BUCKET_SECRET_KEY": seaweedfs.secret_key,
+    }
+    assert "Object Lock" in site.run("init", "--database", "shop", expect=3).out
+    assert not list(site.path.rglob("*secret?key"))
+
+    site.environment["BUCKET_URL"] = seaweedfs.create_bucket().url
+    result = site.run("init")
+    assert "copied to offsite, under a lock" in result.out
+    assert seaweedfs.secret_key not in result.out + result.err
+
+
 @pytest.mark.hours
 def test_a_volume_continues_after_interruptions_and_comes_back_with_its_metadata(
     tmp_path: Path, bucket: S3Bucket

@@ -332,7 +332,7 @@ def test_running_scheduler_and_archiver_follow_and_the_status_is_safe_again(
         Path("notify").write_text(f"json://{receiver.address}/")
         Path("ping").write_text(f"http://{receiver.address}/")
         target = {"server_type": SERVER_TYPE, "location": "fsn1", "image": "debian-13", "load_balancer": "shop"}
-        vault = {"offsite": True, "schedule": "0 0 1 1 *"}
+        vault = {"schedule": "0 0 1 1 *"}
         changes: dict[Any, Any] = {
             ("databases", 0, "continuous"): True,
             ("notify",): {"urls": [{"file": "notify"}], "ping": {"backup": {"file": "ping"}}},
@@ -343,6 +343,7 @@ def test_running_scheduler_and_archiver_follow_and_the_status_is_safe_again(
         }
         update_config(machine.file, changes)
         drkit("backup")
+        drkit("accept", "risk/onsite/cluster", "risk/onsite/databases")
         log = stack.enter_context(Path("log").open("w"))
         scheduler = stack.enter_context(subprocess.Popen([*process.DRKIT_ARGV, "schedule", "run"], stderr=log))
         stack.callback(scheduler.terminate)

@@ -1,6 +1,7 @@
-"""A cluster's whole life, with the commands of the README and the runbooks, and without an edit of any file.
+"""A cluster's whole life, with the commands of the README and the runbooks.
 
-The owner types them on a terminal of a machine with systemd. Only sample names are replaced.
+The owner types them on a terminal of a machine with systemd. Only sample names are replaced, and the only edit of a
+file sets the time zone.
 """
 
 from __future__ import annotations

@@ -90,7 +90,7 @@ def test_job_is_killed_cleans_up_and_makes_the_cluster_safe(owner: Site, product
     service = as_service(owner)
     before = project_state(production.api)
     assert "the first rehearsal waits" in service.run(*JOB).out
-    assert owner.run("status").out.startswith("k3s: BACKED UP, REBUILD NOT REHEARSED\n")
+    assert owner.run("status").out.startswith("k3s: BACKED UP, REBUILD NOT REHEARSED (accepted")
 
     (owner.path / LEDGER).write_text(LEDGER_OF_AN_OLD_JOB)
     job = service.start(*JOB)
@@ -103,7 +103,7 @@ def test_job_is_killed_cleans_up_and_makes_the_cluster_safe(owner: Site, product
     assert project_state(production.api) == before
 
     status = owner.run("status").out
-    assert status.startswith("k3s: SAFE\n"), status
+    assert status.startswith("k3s: SAFE (accepted"), status
     assert re.search(r"RTO of a full restore +\d", status)
     assert re.search("datastore .* restored", status)
 

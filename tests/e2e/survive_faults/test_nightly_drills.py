@@ -67,6 +67,7 @@ class Owner:
 
         self.run("notify", "--test")
         self.run("backup")
+        self.run("accept", "risk/external-schedule", "risk/deletable")
         self.run("verify", "--deep")
         self.run("keys", "export", "--output", "bundle.age")
         file("bundle.age").rename(file("moved.age"))

@@ -25,6 +25,7 @@ def run_init(world: World) -> AdminMachine:
 
     machine.type("mkdir /media/DRIVE /media/OTHER_DRIVE")
     machine.type(first_commands().partition(_REHEARSE)[0], world.init_answers())
+    world.move_to_a_quiet_hour(machine)
     return machine
 
 

@@ -9,20 +9,25 @@ import uuid
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from pathlib import Path
 from string import Template
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import hcloud
 from docker import DockerClient
 
 from drkit.common.progress import PlainReporter
+from drkit.config.loader import edit_config
+from drkit.config.references import KeyPath
 from drkit_lab import running
 from drkit_lab.hetzner_api.container_backend import ContainerBackend, import_lab
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from drkit_lab.image_build import concurrently
 from drkit_lab.storage_box_server import BACKUP_ACCOUNT
 from drkit_lab.topology import ContainerRole, LabTopology, docker_name
+from tests.support.hetzner.storage_box_project import add_storage_box_project
 from tests.support.http_sink import Sink, sink
 from tests.support.lab.admin_machine import AdminMachine, boot_admin_machine
 from tests.support.lab.lab_commands import LabUser
@@ -31,7 +36,11 @@ from tests.support.runbooks import document
 from tests.support.terminal import Answers
 from tests.support.waiting import until
 
+CONFIG = ".config/drkit/drkit.yaml"
+
 _SECONDS = 180
+_QUIET_HOUR = 13
+"""By default, no backup, verification, pruning or rehearsal is due between 12:00 and 18:00."""
 _APPLICATION = """
 apiVersion: v1
 kind: PersistentVolumeClaim
@@ -78,6 +87,15 @@ def documented(page: str, start: str) -> str:
     return str(re.findall(rf"(?m)(?:^|`)({re.escape(start)}[^`\n]*)", document(page).text)[0])
 
 
+def edit(machine: AdminMachine, changes: Mapping[KeyPath, Any]) -> None:
+    machine.write(CONFIG, edit_config(machine.read(f"~/{CONFIG}").decode(), changes).encode())
+
+
+def _quiet_time_zone() -> ZoneInfo:
+    # The names of these zones have the opposite sign of their offset.
+    return ZoneInfo(f"Etc/GMT{datetime.now(UTC).hour - _QUIET_HOUR:+d}")
+
+
 @dataclass
 class World:
     """The cluster, its Hetzner project, the owner's inbox, and what the applications' users have stored."""
@@ -89,6 +107,11 @@ class World:
     inbox: Sink
     admin_image: str
     stored: dict[str, str] = field(default_factory=dict)
+    time_zone: ZoneInfo = field(default_factory=_quiet_time_zone)
+
+    def move_to_a_quiet_hour(self, machine: AdminMachine) -> None:
+        """Set the schedule's time zone, so that a story is the same at every time of day."""
+        edit(machine, {("schedule", "time_zone"): self.time_zone.key})
 
     def boot_machine(self) -> AdminMachine:
         endpoints = dict.fromkeys(("HCLOUD_ENDPOINT", "HETZNER_ENDPOINT"), self.api.endpoint)
@@ -117,6 +140,7 @@ class World:
             ("Archive the WAL of postgres/main-db", "n"),
             ("has the host key", "y"),
             ("restricted keys", "y"),
+            ("STORAGE_BOX_TOKEN (not shown", add_storage_box_project(self.api, BACKUP_ACCOUNT.user).token),
             ("Rehearse monthly", "y"),
         ]
 

@@ -39,7 +39,6 @@ def test_onsite_vault_is_a_risk_unless_the_same_source_has_another_vault(url: st
     onsite = find_onsite_vaults(config, [source(), source("datastore", vault="cluster")])
     assert risks(onsite_vaults=onsite) == ["onsite/databases"]
     assert not find_onsite_vaults(config, [source(), source(vault="cluster")])
-    assert not find_onsite_vaults(configure({"url": url, "offsite": True}), [source()])
 
 
 def test_innermost_mount_decides() -> None:
@@ -51,7 +50,7 @@ def test_innermost_mount_decides() -> None:
 
 def test_next_backup_must_be_scheduled() -> None:
     assert risks(scheduler=read_scheduler_facts(configure({}))) == ["scheduler"]
-    assert risks(scheduler=read_scheduler_facts(configure({}, schedule={"external": True}))) == []
+    assert risks(scheduler=read_scheduler_facts(configure({}, schedule={"external": True}))) == ["external-schedule"]
     with state.exclusive_lock(lock_name("cluster"), "drkit schedule run", 0, RuntimeError, lambda _: None):
         assert risks(scheduler=read_scheduler_facts(configure({}))) == []
         assert risks(scheduler=read_scheduler_facts(configure({"schedule": None}))) == ["scheduler/databases"]
