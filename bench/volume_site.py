@@ -5,7 +5,6 @@ from __future__ import annotations
 import ctypes
 import os
 import resource
-import shlex
 import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
@@ -178,7 +177,6 @@ def _install_keys(site: VolumeSite) -> None:
 
     forced_commands = {
         "node": f"sh {shell}",
-        "volume": shlex.join([borg(), "serve", "--append-only", "--restrict-to-path", str(site.storage)]),
         "sftp": _SFTP_SERVER,
     }
     with (box.directory / "authorized_keys").open("a") as authorized_keys:

@@ -85,7 +85,7 @@ class VolumeTool(ABC):
 
 
 class Drkit(VolumeTool):
-    """drkit's command line. It backs up all volumes of the cluster, with its agent over SSH, on the direct route."""
+    """drkit's command line. It backs up all volumes of the cluster, with its agent over SSH."""
 
     name = "drkit"
 
@@ -105,7 +105,7 @@ class Drkit(VolumeTool):
         volumes = [source for source in sources if source["name"].startswith("volumes/")]
         has_problems = any(source["status"] != "ok" or source["details"]["warnings"] for source in volumes)
         if not volumes or has_problems:
-            raise DrkitError(f"drkit did not store the volumes on the direct route: {volumes}")
+            raise DrkitError(f"drkit did not store the volumes without a warning: {volumes}")
 
     def list_files(self) -> Program:
         return self._drkit("points", "show", "latest", "--files", self._source)
@@ -138,7 +138,7 @@ class Drkit(VolumeTool):
         # Without a jump host, drkit would take a node on loopback for its own machine.
         jump = f"root@127.0.0.1:{site.to_nodes.port}"
         nodes = {"user": "root", "port": box.port, "key": site.key("node"), "known_hosts": site.known_hosts}
-        ssh = {"key": box.key, "volume_key": site.key("volume"), "known_hosts": site.known_hosts}
+        ssh = {"key": box.key, "known_hosts": site.known_hosts}
         vault = {"url": site.url(self.repository), "passphrase": {"env": "BENCH_PASSPHRASE"}, "ssh": ssh}
 
         return {

@@ -20,7 +20,7 @@ spec:
       cluster:
         url: ssh://u1-sub1@u1-sub1.example.invalid:23/./k3s/cluster
         passphrase: {file: cluster.passphrase}
-        ssh: {key: cluster.ssh-key, volume_key: cluster.volume-key, prune_key: cluster.prune-key, space_key: vaults.space-key, known_hosts: known_hosts}
+        ssh: {key: cluster.ssh-key, prune_key: cluster.prune-key, space_key: vaults.space-key, known_hosts: known_hosts}
         schedule: "0 3 * * *"
       databases:
         url: ssh://u1-sub1@u1-sub1.example.invalid:23/./k3s/databases

@@ -256,11 +256,7 @@ metadata:
     app.kubernetes.io/component: volume
 spec:
   podSelector: {}
-  policyTypes: [Ingress, Egress]
-  egress:
-    - ports: [{port: 53, protocol: UDP}, {port: 53}]
-    - ports:
-        - port: 23
+  policyTypes: [Ingress, Egress] # no connection at all: the data passes through the exec stream of drkit's pod
 
 ---
 # Source: drkit/templates/roles.yaml
@@ -482,8 +478,7 @@ data:
             "key": "cluster.ssh-key",
             "known_hosts": "known_hosts",
             "prune_key": "cluster.prune-key",
-            "space_key": "vaults.space-key",
-            "volume_key": "cluster.volume-key"
+            "space_key": "vaults.space-key"
           },
           "url": "ssh://u1-sub1@u1-sub1.example.invalid:23/./k3s/cluster"
         },
@@ -896,7 +891,7 @@ spec:
         app.kubernetes.io/component: service
         drkit.dev/state: shared
       annotations:
-        checksum/config: 129ab7b0caadabf994407a38b4dc1955d322b7ce5f1a5752c19677ebd1a32bac
+        checksum/config: 711fd068cdd72263940e78b4339e11e24ebf2b303c0aff6a3504d158eacae3eb
         kubectl.kubernetes.io/default-container: drkit
         prometheus.io/scrape: "true"
         prometheus.io/port: "9090"

@@ -24,10 +24,4 @@ metadata:
     {{- include "drkit.labels" "volume" | nindent 4 }}
 spec:
   podSelector: {}
-  policyTypes: [Ingress, Egress]
-  egress:
-    - ports: [{port: 53, protocol: UDP}, {port: 53}]
-    - ports:
-        {{- range include "drkit.vaultPorts" . | fromJsonArray }}
-        - port: {{ . }}
-        {{- end }}
+  policyTypes: [Ingress, Egress] # no connection at all: the data passes through the exec stream of drkit's pod

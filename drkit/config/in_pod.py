@@ -154,8 +154,6 @@ def for_component(config: Config, component: str) -> Config:
     for name in config.vaults:
         if component not in _WITH_PRUNE_KEYS:
             changes["vaults", name, "ssh", "prune_key"] = None
-        if component in _WITHOUT_NODE_KEYS:
-            changes["vaults", name, "ssh", "volume_key"] = None
 
     config = _with_changes(config, changes)
     if component == _DATABASE_BACKUP:

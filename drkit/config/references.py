@@ -26,7 +26,6 @@ _KEY_FILE_SETTINGS: tuple[tuple[type[BaseModel], str], ...] = (
     (VaultSsh, "key"),
     (VaultSsh, "prune_key"),
     (VaultSsh, "space_key"),
-    (VaultSsh, "volume_key"),
     (VaultSsh, "known_hosts"),
     (VaultConfig, "key_file"),
     (ClusterConfig, "kubeconfig"),

@@ -141,6 +141,5 @@ def _credentials(vault: VaultConfig) -> Iterator[tuple[str, Credential]]:
         return
 
     yield "SSH key", vault.ssh.key  # if it is not set, the default key is used, which can be shared too
-    for key in (vault.ssh.prune_key, vault.ssh.volume_key):
-        if key is not None:
-            yield "SSH key", key
+    if vault.ssh.prune_key is not None:
+        yield "SSH key", vault.ssh.prune_key

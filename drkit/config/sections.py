@@ -86,8 +86,6 @@ class VaultSsh(Model):
     """A key that is not append-only, with which ``drkit prune`` frees space. It can delete the vault."""
     space_key: Path | None = None
     """A key restricted to ``df -m .``, with which drkit reads the fill level. Vaults may share it."""
-    volume_key: Path | None = None
-    """A key that can only append to the volumes' repositories. Without it, their data passes through this machine."""
     known_hosts: Path | None = None
     """The file with the vault's host key. Default: ``~/.ssh/known_hosts``."""
     jump: str | None = None

@@ -55,7 +55,6 @@ _AUTHORIZED_KEYS_NOTE = (
 )
 _LOGIN_COMMENTS = {
     "key": "for this machine; append-only",
-    "volume_key": "for nodes that send volumes",
     "prune_key": "lets `drkit prune` free space",
     "space_key": "reads the fill level",
     "known_hosts": "host keys",

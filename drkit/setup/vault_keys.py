@@ -5,8 +5,7 @@ Such a line forces one command (see sshd(8), AUTHORIZED_KEYS FILE FORMAT), for e
     restrict,command="borg serve --append-only --restrict-to-repository drkit/offsite" ssh-ed25519 AAAA…
 
 ``drkit init`` creates two keys for each vault: one that only appends, and a *prune key*, with which ``drkit prune``
-frees space. All vaults share a *space key*, which only runs ``df``. The vault ``cluster`` also gets a *volume key*.
-Nodes log in with it to store their volumes, so it opens only the repositories in ``cluster-volumes/``, and no vault.
+frees space. All vaults share a *space key*, which only runs ``df``.
 """
 
 from __future__ import annotations
@@ -26,7 +25,6 @@ from drkit.vault.fill_level import df_command
 from drkit.vault.reserve import reserve_url
 from drkit.vault.ssh_commands import is_storage_box, remote_path
 
-VOLUME_KEY_FILE = "{vault}.volume-key"
 _PRUNE_KEY_FILE = "{vault}.prune-key"
 _SPACE_KEY_FILE = "vaults.space-key"
 
@@ -40,13 +38,12 @@ class _VaultKey(NamedTuple):
 
 def vault_login(vault: str) -> dict[str, str]:
     """Return the section ``ssh`` of a vault whose keys ``make_vault_keys`` creates."""
-    login = {"key": SSH_KEY_FILE.format(vault=vault)}
-    if vault == CLUSTER:
-        login["volume_key"] = VOLUME_KEY_FILE.format(vault=vault)
-    login["prune_key"] = _PRUNE_KEY_FILE.format(vault=vault)
-    login["space_key"] = _SPACE_KEY_FILE
-    login["known_hosts"] = "known_hosts"
-    return login
+    return {
+        "key": SSH_KEY_FILE.format(vault=vault),
+        "prune_key": _PRUNE_KEY_FILE.format(vault=vault),
+        "space_key": _SPACE_KEY_FILE,
+        "known_hosts": "known_hosts",
+    }
 
 
 def make_vault_keys(directory: Path, url: str, vaults: Sequence[str]) -> dict[Path, bool]:
@@ -78,11 +75,9 @@ def _needed_keys(parent_url: str, vaults: Sequence[str]) -> Iterator[_VaultKey]:
     for vault in vaults:
         url = f"{parent_url.rstrip('/')}/{vault}"
         login = vault_login(vault)
-        has_volumes = "volume_key" in login
+        has_volumes = vault == CLUSTER
 
         yield _VaultKey(login["key"], f"drkit-{vault}", vault_key_options(url, with_volumes=has_volumes))
-        if has_volumes:
-            yield _VaultKey(login["volume_key"], f"drkit-{vault}-volumes", volume_key_options(url))
         yield _VaultKey(login["prune_key"], f"drkit-{vault}-prune", _prune_key_options(url, with_volumes=has_volumes))
         if vault == vaults[-1]:
             yield _VaultKey(login["space_key"], "drkit-space", space_key_options(url))
@@ -95,11 +90,6 @@ def vault_key_options(url: str, *, with_volumes: bool) -> str:
 
 def _prune_key_options(url: str, *, with_volumes: bool) -> str:
     return _serve_borg(url, _path_options(url, with_volumes=with_volumes, with_reserve=True))
-
-
-def volume_key_options(url: str) -> str:
-    """Return the start of the line for the key that reaches only the volumes' repositories beside a vault."""
-    return _serve_borg(url, ["--append-only", "--restrict-to-path", volume_repositories_url(remote_path(url))])
 
 
 def space_key_options(url: str) -> str:

@@ -279,13 +279,13 @@ def environment(inherited: Mapping[str, str], shell: str, paths: BorgPaths, pass
     return variables
 
 
-def remote_shell(ssh: VaultSsh, *, connect_seconds: int | None = None) -> str:
+def remote_shell(ssh: VaultSsh) -> str:
     """Return a non-interactive SSH command with strict host key checking and an accelerated cipher."""
     options = [
         "BatchMode=yes",
         "StrictHostKeyChecking=yes",
         "UpdateHostKeys=no",
-        f"ConnectTimeout={connect_seconds or CONNECT_SECONDS}",
+        f"ConnectTimeout={CONNECT_SECONDS}",
         f"ServerAliveInterval={ALIVE_SECONDS}",
         f"ServerAliveCountMax={ALIVE_COUNT}",
         # Borg compresses already. Prefer AES-GCM, the fastest of OpenSSH's default ciphers.

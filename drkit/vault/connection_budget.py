@@ -4,7 +4,8 @@ Each connection takes a *slot*: a file with an ``flock``, which the kernel relea
 kept for one purpose, so that no amount of other work keeps a restore or the WAL out.
 
 Processes do not wait for each other in a circle. An idle connection is closed as soon as another one is waiting. One
-slot is kept for a process that has a connection and needs another. A node that gets no slot has its data relayed.
+slot is kept for a process that has a connection and needs another. A volume's transfer that gets no slot shares the
+connection of its process.
 """
 
 from __future__ import annotations
@@ -25,10 +26,10 @@ Slot = IO[bytes]
 """Closing the file frees the slot."""
 
 OPEN_SLOTS = ("open-1", "open-2", "open-3", "open-4")
-"""For any connection. The nodes of a backup get only these."""
+"""For any connection. The transfers of a backup get only these."""
 _COMMAND_SLOTS = ("command-1", "command-2")
-RESTORING_NODE_SLOTS = (*OPEN_SLOTS, "command-2")
-"""The nodes of a restore leave one slot to the other commands."""
+RESTORE_TRANSFER_SLOTS = (*OPEN_SLOTS, "command-2")
+"""The transfers of a restore leave one slot to the other commands."""
 _FURTHER_SLOT = "further"
 _RESERVED_SLOTS = {
     Purpose.ROUTINE: (),
@@ -37,8 +38,6 @@ _RESERVED_SLOTS = {
 }
 
 _COMMAND_WAIT_SECONDS = 300.0
-_NODE_WAIT_SECONDS = 30.0
-"""This is short, because the volume's application may be stopped meanwhile."""
 _POLL_SECONDS = 0.2
 
 
@@ -68,16 +67,14 @@ class ConnectionBudget:
         """Return a slot for a short login of its own, such as a check makes. Raises as ``wait`` does."""
         return self.wait(lambda: self.take(Purpose.ROUTINE, has_another=True))
 
-    def wait_for_node(self, purpose: Purpose) -> Slot | None:
-        """Return a slot for a node's transfer, or None if none is free soon. A restore does not wait."""
-        with suppress(NotReady, VaultLocked):
-            if purpose is Purpose.RESTORE:
-                return self._take_first(RESTORING_NODE_SLOTS)
-            return self.wait(lambda: self._take_first(OPEN_SLOTS), _NODE_WAIT_SECONDS)
+    def take_for_transfer(self, purpose: Purpose) -> Slot | None:
+        """Return a slot for the transfer of a volume, or None if none is free."""
+        with suppress(NotReady):
+            return self._take_first(RESTORE_TRANSFER_SLOTS if purpose is Purpose.RESTORE else OPEN_SLOTS)
 
         return None
 
-    def wait(self, attempt: Callable[[], T], seconds: float = _COMMAND_WAIT_SECONDS) -> T:
+    def wait(self, attempt: Callable[[], T]) -> T:
         """Repeat an attempt to take a slot, and ask idle connections to give way meanwhile.
 
         Raises:
@@ -90,7 +87,7 @@ class ConnectionBudget:
             return wait_for(
                 f"a connection to {self._account}",
                 attempt,
-                seconds=seconds,
+                seconds=_COMMAND_WAIT_SECONDS,
                 interval=_POLL_SECONDS,
                 error=VaultLocked,
                 hint="run it again when another job has ended",

@@ -31,8 +31,7 @@ _SECRETS = (PASSPHRASE, TOKEN, DATABASE_PASSWORD, HCLOUD_TOKEN)
 NODE_KEY = "node-key"
 APPEND_KEY = "box-append-only"
 FULL_KEY = "box-full-access"
-VOLUME_KEY = "box-volumes"
-_KEYS = (NODE_KEY, APPEND_KEY, FULL_KEY, VOLUME_KEY)
+_KEYS = (NODE_KEY, APPEND_KEY, FULL_KEY)
 
 _CLUSTER_REPOSITORY = "k3s-cluster"
 NEXT_K3S = "k3s-next"
@@ -159,8 +158,6 @@ def _render_vault(topology: LabTopology, repository: str, schedule: str) -> str:
     url = json.dumps(BACKUP_ACCOUNT.url(address, BOX_PORT, repository))
 
     keys = f"key: {APPEND_KEY}, prune_key: {FULL_KEY}"
-    if repository == _CLUSTER_REPOSITORY:
-        keys += f", volume_key: {VOLUME_KEY}"
     ssh = f"ssh: {{{keys}, known_hosts: known_hosts}}"
 
     return f'{{url: {url}, passphrase: {{file: {PASSPHRASE}}}, {ssh}, remote_path: {BORG}, schedule: "{schedule}"}}'
@@ -211,7 +208,6 @@ def write_separate_config(lab_config: Path, name: str) -> Path:
     text = lab_config.read_text(encoding="utf-8")
     text = text.replace("/./k3s-", f"/./{name}-")
     text = text.replace(APPEND_KEY, FULL_KEY)
-    text = text.replace(VOLUME_KEY, APPEND_KEY)  # the volume key reaches only the volumes of the lab's own vault
     text = text.replace("signing.key", f"{name}.key")
 
     config = lab_config.with_name(f"{name}.yaml")
@@ -235,7 +231,6 @@ class LabCredentials:
     node_key: str
     append_only_key: str
     full_key: str
-    volume_key: str
     token: str
     database_password: str
 
@@ -275,8 +270,7 @@ def initial_files(
 def _account_file(account: LabSubAccount, credentials: LabCredentials) -> ContainerFile:
     """Return the authorized keys of one account of the Storage Box."""
     vault_keys = account.authorized_keys(credentials.append_only_key, credentials.full_key)
-    volume_key = account.volume_key_line(credentials.volume_key, _CLUSTER_REPOSITORY)
-    return ContainerFile(f"/etc/lab/accounts/{account.user}", vault_keys + volume_key)
+    return ContainerFile(f"/etc/lab/accounts/{account.user}", vault_keys)
 
 
 def k3s_unit(node: LabContainer) -> str:

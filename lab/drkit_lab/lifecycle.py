@@ -36,7 +36,6 @@ from drkit_lab.generated_files import (
     FULL_KEY,
     NODE_KEY,
     TOKEN,
-    VOLUME_KEY,
     LabCredentials,
     LabFiles,
     initial_files,
@@ -284,7 +283,6 @@ def _read_credentials(lab_files: LabFiles) -> LabCredentials:
         node_key=lab_files.public_key(NODE_KEY),
         append_only_key=lab_files.public_key(APPEND_KEY),
         full_key=lab_files.public_key(FULL_KEY),
-        volume_key=lab_files.public_key(VOLUME_KEY),
         token=lab_files.secret(TOKEN),
         database_password=lab_files.secret(DATABASE_PASSWORD),
     )

@@ -11,7 +11,7 @@ from docker import DockerClient
 from drkit.common.errors import PreflightFailed
 from drkit_lab import containers, docker_engine, routing_config
 from drkit_lab.containers import RUNNING
-from drkit_lab.generated_files import APPEND_KEY, FULL_KEY, NODE_KEY, VOLUME_KEY, LabFiles, locate_lab_files
+from drkit_lab.generated_files import APPEND_KEY, FULL_KEY, NODE_KEY, LabFiles, locate_lab_files
 from drkit_lab.k3s.released import is_stand_in, parse_version_line
 from drkit_lab.lifecycle import list_ready_nodes
 from drkit_lab.storage_box_server import ACCOUNTS, BACKUP_ACCOUNT
@@ -115,7 +115,6 @@ def _describe_storage_box(lab: LabTopology, files: LabFiles) -> dict[str, Any]:
         "accounts": [asdict(account) for account in ACCOUNTS],
         "append_only_key": str(files.key(APPEND_KEY)),
         "full_access_key": str(files.key(FULL_KEY)),
-        "volume_key": str(files.key(VOLUME_KEY)),
     }
 
 

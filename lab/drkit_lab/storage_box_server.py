@@ -22,7 +22,6 @@ from pathlib import Path
 from drkit.common import process
 from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.common.waiting import poll
-from drkit.config.volume_section import volume_repositories_url
 from drkit.vault.borg import find_borg
 from drkit_lab.image_recipes import RECIPES_DIRECTORY
 from drkit_lab.ports import free_port
@@ -327,12 +326,8 @@ class LabSubAccount:
         """Return the authorized_keys file for an append-only key (backup) and a full-access key (prune)."""
         return self._line(append_only, "--append-only") + self._line(full)
 
-    def volume_key_line(self, public_key: str, repository: str) -> str:
-        """Return the line for a key that can only append to the volumes' repositories beside ``repository``."""
-        return self._line(public_key, "--append-only", path=volume_repositories_url(f"/home/{repository}"))
-
-    def _line(self, public_key: str, *options: str, path: str = "/home") -> str:
-        serve = [BORG, "serve", *options, "--restrict-to-path", path, "--storage-quota", self.quota]
+    def _line(self, public_key: str, *options: str) -> str:
+        serve = [BORG, "serve", *options, "--restrict-to-path", "/home", "--storage-quota", self.quota]
         return _forced_command_line(public_key, serve)
 
 

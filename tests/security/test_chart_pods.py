@@ -135,7 +135,7 @@ def test_network_policies_admit_only_scrapes_and_the_needed_ports() -> None:
     assert ports == expected
 
 
-def test_volume_jobs_have_the_only_privileged_namespace_and_reach_only_the_vaults() -> None:
+def test_volume_jobs_have_the_only_privileged_namespace_and_no_network() -> None:
     (namespace,) = (obj["metadata"] for obj in render().objects if obj["kind"] == "Namespace")
     assert (namespace["name"], namespace["labels"]["pod-security.kubernetes.io/enforce"]) == (VOLUMES, "privileged")
     assert Config.model_validate(EVERY_OPTION).volume_job_namespace == VOLUMES
@@ -144,7 +144,6 @@ def test_volume_jobs_have_the_only_privileged_namespace_and_reach_only_the_vault
     assert policy["spec"] == {
         "podSelector": {},
         "policyTypes": ["Ingress", "Egress"],
-        "egress": [{"ports": [{"port": 53, "protocol": "UDP"}, {"port": 53}]}, {"ports": [{"port": 23}, {"port": 22}]}],
     }
 
 
@@ -159,7 +158,6 @@ KEY_HOLDERS = {
     **dict.fromkeys(("cluster.passphrase", "cluster.key", "far.passphrase", "far.key"), ALL - {"backup-databases"}),
     "signing.key": ALL - {"backup-databases", "prune"},
     **dict.fromkeys(("root.key", "read.token", "dns.token"), ALL - WITHOUT_API - {"backup-databases"}),
-    **{f"{name}.volume-key": ALL - WITHOUT_API - {"backup-databases"} for name in EVERY_OPTION["vaults"]},
     "write.token": WITH_FAULTS | {"service", "rehearsal"},
     **{f"{name}.prune-key": {"prune", "check"} for name in EVERY_OPTION["vaults"]},
     "box.prune-token": {"prune", "check"},

@@ -7,6 +7,7 @@ import tarfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from queue import Queue
 from typing import Any
 
 import msgpack
@@ -16,22 +17,24 @@ from drkit.backup.create_point import create_point
 from drkit.common.clock import SystemClock
 from drkit.common.errors import RestoreFailed, SourceFailed, VerificationFailed, WrongKey
 from drkit.common.progress import PlainReporter
-from drkit.sources.volumes.agent.protocol import Failure, Progress, Result, Sign, Signature, encode_frame
+from drkit.sources.volumes.agent.protocol import Disconnected, Failure, Frame, Progress, Result, encode_frame
+from drkit.sources.volumes.claims import HOSTNAME_LABEL, node_names
 from drkit.sources.volumes.files import unpack_files
 from drkit.sources.volumes.job import VolumeMounts, build_job
 from drkit.sources.volumes.repository_routes import RelayedRoute
 from drkit.vault.borg import BorgVault, find_borg
+from drkit_lab.storage_box_server import BorgServer
 from tests.support.restore.step_runner import make_config
 from tests.support.tcp_proxy import CuttingProxy
 from tests.support.vault.several_vaults import Source
 from tests.support.volume_fixtures import (
-    direct,  # noqa: F401 - fixtures
     node_host,  # noqa: F401 - fixtures
     over_ssh,  # noqa: F401 - fixtures
     proxy,  # noqa: F401 - fixtures
+    relayed,  # noqa: F401 - fixtures
     site,  # noqa: F401 - fixtures
 )
-from tests.support.volume_site import VolumeSite
+from tests.support.volume_site import VolumeSite, contents
 
 # ruff: noqa: F811 - a test names the imported fixtures
 pytestmark = pytest.mark.slow
@@ -48,56 +51,92 @@ def borg(repository: BorgVault, *arguments: str, stdin: bytes = b"") -> None:
     subprocess.run([find_borg(), *arguments], input=stdin, env=environment, check=True)
 
 
-def test_worker_gets_only_the_secrets_of_its_own_volume(direct: VolumeSite, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_worker_gets_only_the_secrets_of_its_own_volume(relayed: VolumeSite, monkeypatch: pytest.MonkeyPatch) -> None:
     received = bytearray()
-    attach = direct.node.attach
+    attach = relayed.node.attach
 
     @contextmanager
     def eavesdrop(argv: Sequence[str]) -> Iterator[Any]:
-        assert direct.repository.passphrase not in " ".join(argv)
+        assert relayed.repository.passphrase not in " ".join(argv)
         with attach(argv) as running:
             write = running.write
             monkeypatch.setattr(running, "write", lambda data: (received.extend(data), write(data)))  # type: ignore[func-returns-value]
             yield running
 
-    monkeypatch.setattr(direct.node, "attach", eavesdrop)
-    (direct.root / "large").write_bytes(os.urandom(3_000_000))
-    direct.back_up()
-    vault = direct.site.vaults["cluster"]
-    own = direct.repository
-    other = vault.linked_name(direct.site.slug, "volumes/other/data")
-    keys = (vault.repository.ssh.key, vault.repository.ssh.volume_key, direct.directory / "signing.key")
-    secrets = [vault.passphrase, other, vault.linked(other).passphrase, vault.info().repository_id]
+    monkeypatch.setattr(relayed.node, "attach", eavesdrop)
+    relayed.back_up()
+    vault = relayed.site.vaults["cluster"]
+    own = relayed.repository
+    other = vault.linked_name(relayed.site.slug, "volumes/other/data")
+    keys = (vault.repository.ssh.key, relayed.directory / "signing.key")
+    secrets = [vault.passphrase, vault.linked(other).passphrase]
     secrets += [max(key.read_text().split(), key=len) for key in keys if key]
     assert own.passphrase.encode() in received
     assert [secret for secret in secrets if secret.encode() in received] == []
-    assert len(received) < 100_000
     stored = b"".join(
-        path.read_bytes() for path in (direct.directory / "cache of the node").rglob("*") if path.is_file()
+        path.read_bytes() for path in (relayed.directory / "cache of the node").rglob("*") if path.is_file()
     )
     assert own.passphrase.encode() not in stored
     with pytest.raises(WrongKey):
         BorgVault("cluster", vault.repository, own.passphrase).info()
 
 
-def test_relay_reaches_one_repository_and_only_appends(site: VolumeSite) -> None:
-    site.back_up()
-    route = RelayedRoute(site.repository)
-    responses = bytearray()
+def borg_request(method: str, **arguments: object) -> bytes:
+    return bytes(msgpack.packb({"i": 2, "m": method, "a": arguments}, use_bin_type=False))
+
+
+def open_connections(port: int) -> int:
+    sockets = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()]
+    established = "01"
+    return sum(peer.endswith(f":{port:04X}") and state == established for _, _, peer, state, *_ in sockets)
+
+
+def test_worker_that_knows_all_names_reaches_only_its_own_repository(
+    relayed: VolumeSite, borg_server: BorgServer, proxy: CuttingProxy
+) -> None:
+    """The vault's key is not even append-only here, so only the relay stands in the way."""
+    vault = relayed.site.vaults["cluster"]
+    own = vault.linked("own")
+    other = vault.linked("other")
+    for repository in (vault, own, other):
+        repository.create()
+    vault.disconnect()
+
+    volumes = borg_server.storage / "vault-volumes"
+    victims = (borg_server.storage / "vault", volumes / "other")
+    before = [contents(victim) for victim in victims]
+    assert all(before)
+
+    route = RelayedRoute(own)
     negotiate = msgpack.packb([1, 1, "negotiate", [{"client_version": [1, 4, 0, -1]}]], use_bin_type=False)
+    ruin = borg_request("put", id=bytes(32), data=b"no manifest") + borg_request("commit", compact=True)
+    open_in_old_format = msgpack.packb([1, 2, "open", [str(volumes / "other"), False, 1, False]], use_bin_type=False)
 
-    def call(method: str, **arguments: object) -> bytes:
-        return bytes(msgpack.packb({"i": 2, "m": method, "a": arguments}, use_bin_type=False))
+    with route.open() as access:
+        assert str(proxy.port) not in access.url + access.shell
 
-    route.connect(lambda block: responses.extend(block) if isinstance(block, bytes) else None)
-    route.forward(negotiate + call("open", path=site.site.vaults["cluster"].repository.url, exclusive=True))
-    route.forward(call("put", id=bytes([1]) * 32, data=b"junk") + call("commit", compact=True))
-    for method in ("save_key", "destroy", "check"):
-        with pytest.raises(SourceFailed, match="not allowed"):
-            route.forward(call(method))
-    route.disconnect()
-    assert bytes.fromhex(site.repository.info().repository_id) in responses
-    assert Path(site.repository.repository.url, "transactions").exists(), "only append-only mode writes this log"
+        for victim in victims:
+            responses: Queue[Frame] = Queue()
+            route.connect(responses.put)
+            route.forward(negotiate + borg_request("open", path=str(victim), exclusive=True, append_only=False) + ruin)
+            responses.get()
+            assert open_connections(proxy.port) == 1
+
+        for request in (open_in_old_format, *map(borg_request, ("save_key", "destroy", "check"))):
+            with pytest.raises(SourceFailed, match="not allowed"):
+                route.forward(request)
+        route.disconnect()
+
+    assert [contents(victim) for victim in victims] == before
+    commits = (volumes / "own/transactions").read_text().splitlines()  # only append-only mode writes this log
+    assert len(commits) == len(victims)
+
+
+@pytest.mark.parametrize("worker", ["a-worker", "z-worker"])
+def test_copied_hostname_label_gains_no_volume(worker: str) -> None:
+    for label, expected in {"k3s-w1": {"k3s-w1": "k3s-w1"}, "not its name": {}}.items():
+        nodes = [{"metadata": {"name": name, "labels": {HOSTNAME_LABEL: label}}} for name in sorted(["k3s-w1", worker])]
+        assert node_names(nodes) == expected
 
 
 def test_replaced_archive_is_not_restored(site: VolumeSite) -> None:
@@ -147,9 +186,9 @@ def test_crafted_archive_writes_nothing_outside_its_directory(site: VolumeSite) 
         encode_frame(Result({"archive": "../cluster"})),
         encode_frame(Failure("SourceFailed", "\x1b[2J" * 10_000)),
         encode_frame(Failure("KeyboardInterrupt", "")),  # type: ignore[arg-type]
-        encode_frame(Sign("AAAA")),
+        encode_frame(b"a request"),
         encode_frame(Progress("much")),  # type: ignore[arg-type]
-        encode_frame(Signature("AAAA")),
+        encode_frame(Disconnected()),
         encode_frame(Failure("SourceFailed", "")).replace(b"message", b"unknown"),
     ],
     ids=[
@@ -157,7 +196,7 @@ def test_crafted_archive_writes_nothing_outside_its_directory(site: VolumeSite) 
         "forged result",
         "terminal codes",
         "unknown error",
-        "signature",
+        "no connection",
         "wrong type",
         "wrong side",
         "malformed",
@@ -172,25 +211,25 @@ def test_lying_agent_costs_only_its_volume(site: VolumeSite, output: bytes, monk
     assert (neighbor.ok, volume.ok, volume.error.isprintable()) == (True, False, True)
 
 
-def test_pod_cannot_redirect_a_restore_to_the_node(direct: VolumeSite, proxy: CuttingProxy) -> None:
+def test_pod_cannot_redirect_a_restore_to_the_node(relayed: VolumeSite, proxy: CuttingProxy) -> None:
     """The pod replaces a directory with a symlink while root fills it."""
-    (direct.root / "swapped").mkdir()
-    for number in range(30):
-        (direct.root / f"swapped/{number}").write_bytes(os.urandom(1_000_000))
-    direct.back_up()
-    (outside := direct.directory / "outside").mkdir()
-    for restore, directory in ((direct.load, "swapped"), (direct.merge, ".drkit-restore/files/swapped")):
+    (relayed.root / "swapped").mkdir()
+    for number in range(45):
+        (relayed.root / f"swapped/{number}").write_bytes(os.urandom(1_000_000))
+    relayed.back_up()
+    (outside := relayed.directory / "outside").mkdir()
+    for restore, directory in ((relayed.load, "swapped"), (relayed.merge, ".drkit-restore/files/swapped")):
 
-        def swap(swapped: Path = direct.root / directory) -> None:
+        def swap(swapped: Path = relayed.root / directory) -> None:
             swapped.rename(swapped.with_name("moved"))
             swapped.symlink_to(outside)
 
-        direct.lose_files()
+        relayed.lose_files()
         proxy.on_limit = swap
-        proxy.cut_after(15_000_000, downstream=True)
+        proxy.cut_after(30_000_000, downstream=True)
         with suppress(RestoreFailed):
             restore()
-            assert direct.steps.unrestored
+            assert relayed.steps.unrestored
         assert proxy.limit is None
         assert not list(outside.iterdir())
 

@@ -14,7 +14,6 @@ import pytest
 import yaml
 from pydantic import BaseModel
 
-from drkit.config.loader import load_config
 from drkit.config.model import Config, default_wal_url
 from drkit.config.references import _KEY_FILE_SETTINGS
 from drkit.config.sections import Secret
@@ -135,7 +134,6 @@ def test_init_creates_separate_append_only_credentials(site: Site, account: Loop
     uploaded = sftp(account.full_key, account.port, f"put {site.path}/vault-keys.pub .ssh/authorized_keys")
     assert uploaded.returncode == 0, uploaded.stderr
     shutil.copy(account.known_hosts, site.path / "known_hosts")
-    assert load_config(site.config).vaults["cluster"].ssh.volume_key == site.path / "cluster.volume-key"
     (account.storage / "k3s").mkdir()
     results = run_check(site.path)
     assert "% full" in results["fill level of vault cluster, databases"]["message"]

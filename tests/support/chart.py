@@ -54,7 +54,6 @@ Values = Mapping[str, Any]
 def vault(name: str, **settings: Any) -> dict[str, Any]:
     """Return the settings of a vault with credentials of its own."""
     ssh = {"key": f"{name}.key", "prune_key": f"{name}.prune-key", "known_hosts": "known_hosts"}
-    ssh["volume_key"] = f"{name}.volume-key"
     ssh["space_key"] = "vaults.space-key"
     url = f"ssh://u1@box.example:23/./{name}"
     return {"url": url, "passphrase": {"file": f"{name}.passphrase"}, "ssh": ssh, **settings}

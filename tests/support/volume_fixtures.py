@@ -1,6 +1,5 @@
 """Sites that back up a volume, one for each route from the node to the vault."""
 
-import shlex
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -9,8 +8,7 @@ import pytest
 
 from drkit.cluster.nodes import runtime
 from drkit.cluster.nodes.ssh import SshNode
-from drkit.vault.borg import find_borg
-from drkit_lab.storage_box_server import BorgServer, generate_ssh_key
+from drkit_lab.storage_box_server import BorgServer
 from tests.contract.node_suite import shell_host
 from tests.support.node_runtime import shared_runtime
 from tests.support.ssh_logins import host_ssh_settings
@@ -40,30 +38,16 @@ def over_ssh(site: VolumeSite, node_host: BorgServer, monkeypatch: pytest.Monkey
 
 
 @pytest.fixture
-def relayed(over_ssh: VolumeSite, borg_server: BorgServer) -> VolumeSite:
-    """Return such a site with a remote vault, to which the node has no key."""
-    ssh = {"key": borg_server.key, "known_hosts": borg_server.known_hosts}
-    over_ssh.configure({"url": borg_server.url("vault"), "ssh": ssh})
-    return over_ssh
-
-
-@pytest.fixture
 def proxy(borg_server: BorgServer) -> Iterator[CuttingProxy]:
-    """Yield the network in front of the vault of ``direct``."""
+    """Yield the network in front of the vault of ``relayed``."""
     with cutting_proxy(borg_server.port) as running:
         yield running
 
 
 @pytest.fixture
-def direct(over_ssh: VolumeSite, borg_server: BorgServer, proxy: CuttingProxy) -> VolumeSite:
-    """Return such a site with a remote vault and a volume key."""
-    key = over_ssh.directory / "volume_key"
-    generate_ssh_key(key)
-    serve = [find_borg(), "serve", "--append-only", "--restrict-to-path", f"{borg_server.storage}/vault-volumes"]
-    with (borg_server.directory / "authorized_keys").open("a") as lines:
-        lines.write(f'restrict,command="{shlex.join(serve)}" {key.with_suffix(".pub").read_text()}')
-
+def relayed(over_ssh: VolumeSite, borg_server: BorgServer, proxy: CuttingProxy) -> VolumeSite:
+    """Return such a site with a remote vault, to which drkit relays the node's data."""
     known_hosts = proxy.write_known_hosts(borg_server.known_hosts, over_ssh.directory)
-    ssh = {"key": borg_server.key, "known_hosts": known_hosts, "volume_key": key}
+    ssh = {"key": borg_server.key, "known_hosts": known_hosts}
     over_ssh.configure({"url": borg_server.url("vault", proxy.port), "ssh": ssh})
     return over_ssh

@@ -193,8 +193,6 @@ def _group_of(config: Config, setting: KeyPath) -> str:
     key = setting[-1]
     if key == "prune_key":
         return "prune"
-    if key == "volume_key":
-        return "nodes"
     if vault_setting == "storage_box":
         return "service"
 

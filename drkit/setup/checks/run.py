@@ -32,7 +32,7 @@ from drkit.setup.checks.copies import copy_checks
 from drkit.setup.checks.credentials import local_credential_checks
 from drkit.setup.checks.dns import dns_checks
 from drkit.setup.checks.ssh_keys import ssh_key_checks
-from drkit.setup.checks.volume_keys import volume_key_checks
+from drkit.setup.checks.volume_access import volume_access_checks
 from drkit.sources.postgres.checks import database_checks, replication_checks, scratch_checks
 from drkit.vault.borg import BORG
 from drkit.vault.borg_command import UNSUPPORTED_BORG_HINT
@@ -146,7 +146,7 @@ def _other_checks(config: Config, file: Path) -> list[CheckSpec]:
 
 
 def _security_checks(config: Config, file: Path) -> list[CheckSpec]:
-    return [*ssh_key_checks(config), *volume_key_checks(config), *local_credential_checks(config, file)]
+    return [*ssh_key_checks(config), *volume_access_checks(config), *local_credential_checks(config, file)]
 
 
 def _collect_cluster_checks(config: Config) -> tuple[list[CheckSpec], list[Finding]]:

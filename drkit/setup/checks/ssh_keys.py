@@ -4,17 +4,14 @@ A Storage Box obeys ``command=`` on port 23 only. Port 22 gives SFTP access to t
 ``authorized_keys`` lists in RFC 4716 format, and ``install-ssh-key`` writes both formats. So a key that is restricted
 on the vault's port is also tried on this *second port*.
 
-A vault has up to four keys. This machine backs up with ``key``, and nodes store their volumes with ``volume_key``.
-``space_key`` measures the free space. Only ``prune_key`` is meant to delete.
+A vault has up to three keys. ``key`` backs up, ``space_key`` measures the free space, and only ``prune_key`` deletes.
 """
 
 from __future__ import annotations
 
 import os
 import shlex
-from collections.abc import Mapping, Sequence
 from functools import partial
-from pathlib import Path
 from urllib.parse import urlsplit
 
 from drkit.common import process
@@ -25,7 +22,7 @@ from drkit.config.model import Config
 from drkit.config.sections import VaultConfig
 from drkit.vault import borg_command
 from drkit.vault.connection_budget import ConnectionBudget
-from drkit.vault.ssh_commands import SSH_FAILED, run_remote, with_key
+from drkit.vault.ssh_commands import SSH_FAILED, run_remote
 
 SFTP_PORTS = {23: 22}
 """The second port of the same account, by the port in the vault's URL."""
@@ -61,17 +58,10 @@ def _check_key(name: str, vault: VaultConfig) -> Finding:
         return skipped(f"cannot log in: {process.tail(login.stderr)}")
 
     setting = f"vaults.{name}.ssh.key"
-    volume_keys: dict[str, Path | None] = {}
-    if vault.ssh.volume_key:
-        volume_keys[f"vaults.{name}.ssh.volume_key"] = vault.ssh.volume_key
-
-    if has_file_access(vault, login):
-        # The nodes log in with the volume key, so it must be restricted even if the vault's key is not.
-        # This raises if it is not restricted. A mere warning is dropped in favor of the one below.
-        _check_second_port(vault, volume_keys)
+    if _has_file_access(vault, login):
         return _report_unrestricted_key(setting, vault)
 
-    if not_tested := _check_second_port(vault, {setting: vault.ssh.key, **volume_keys}):
+    if not_tested := _check_second_port(vault, setting):
         return not_tested
 
     if vault.ssh.prune_key is not None and vault.ssh.prune_key.exists():
@@ -94,30 +84,28 @@ def _report_unrestricted_key(setting: str, vault: VaultConfig) -> Finding:
     return warning(message, _RESTRICT_HINT)
 
 
-def has_file_access(vault: VaultConfig, pwd: process.Completed) -> bool:
+def _has_file_access(vault: VaultConfig, pwd: process.Completed) -> bool:
     """Return whether the vault's key has a shell or SFTP on the vault's port, given the result of running ``pwd``."""
     has_shell = pwd.stdout.startswith(b"/")
-    return has_shell or _try_sftp(vault, _port(vault), [vault.ssh.key]).status == 0
+    return has_shell or _try_sftp(vault, _port(vault)).status == 0
 
 
 def _port(vault: VaultConfig) -> int:
     return urlsplit(vault.url).port or _SSH_PORT
 
 
-def _check_second_port(vault: VaultConfig, key_by_setting: Mapping[str, Path | None]) -> Finding | None:
-    """Require that the second port, if there is one, refuses all keys. Return a warning if that cannot be tested.
+def _check_second_port(vault: VaultConfig, setting: str) -> Finding | None:
+    """Require that the second port, if there is one, refuses the key. Return a warning if that cannot be tested.
 
     Raises:
-        PreflightFailed: a key has SFTP access there.
+        PreflightFailed: the key has SFTP access there.
     """
     port = SFTP_PORTS.get(_port(vault))
-    if not port or not key_by_setting:
+    if not port:
         return None
 
-    # One login offers all keys, because sshd blocks a client after a few failed logins (PerSourcePenalties).
-    sftp = _try_sftp(vault, port, list(key_by_setting.values()))
+    sftp = _try_sftp(vault, port)
     if sftp.status == 0:
-        setting = _find_accepted_key(vault, port, key_by_setting)
         raise PreflightFailed(
             f"{setting} bypasses append-only: it has SFTP access on port {port} and can delete all backups",
             _REMOVE_BLOCK_HINT,
@@ -126,23 +114,12 @@ def _check_second_port(vault: VaultConfig, key_by_setting: Mapping[str, Path | N
     if "Permission denied (" in sftp.stderr:
         return None
 
-    settings = " and ".join(key_by_setting)
-    message = f"cannot test {settings} for SFTP access on port {port}: {process.tail(sftp.stderr)}"
+    message = f"cannot test {setting} for SFTP access on port {port}: {process.tail(sftp.stderr)}"
     return warning(message, f"to be sure, {_REMOVE_BLOCK_HINT}")
 
 
-def _find_accepted_key(vault: VaultConfig, port: int, key_by_setting: Mapping[str, Path | None]) -> str:
-    """Return the setting of a key with SFTP access. One of them is known to have it, so the last needs no test."""
-    *other_settings, last_setting = key_by_setting
-    for setting in other_settings:
-        if _try_sftp(vault, port, [key_by_setting[setting]]).status == 0:
-            return setting
-
-    return last_setting
-
-
-def _try_sftp(vault: VaultConfig, port: int, keys: Sequence[Path | None]) -> process.Completed:
-    """Log in with SFTP, offering all keys, and do nothing. The status is 0 if a key was accepted."""
+def _try_sftp(vault: VaultConfig, port: int) -> process.Completed:
+    """Log in with SFTP, and do nothing. The status is 0 if the vault's key was accepted."""
     argv = ["sftp", "-b", os.devnull, "-P", str(port)]
 
     # Port 22 has host keys of its own, which are not recorded. An unknown one must not look like a refused login, and
@@ -151,12 +128,9 @@ def _try_sftp(vault: VaultConfig, port: int, keys: Sequence[Path | None]) -> pro
     argv += [f"-o{option}" for option in overrides]
 
     # The usual options come second, because OpenSSH uses the first value of each option.
-    first_key, *other_keys = keys
-    ssh_command = borg_command.remote_shell(with_key(vault, first_key).ssh)
+    ssh_command = borg_command.remote_shell(vault.ssh)
     _program, *usual_options = shlex.split(ssh_command)
     argv += usual_options
-    for key in other_keys:
-        argv += ["-i", str(key)]
 
     url = urlsplit(vault.url)
     argv.append(f"{url.username}@[{url.hostname}]" if url.username else f"[{url.hostname}]")

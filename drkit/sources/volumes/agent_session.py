@@ -221,8 +221,6 @@ class _Session:
                 if self._task.progress:
                     self._task.progress.update(done_bytes, self._total_bytes)
 
-            case protocol.Sign(data):
-                self._send(protocol.Signature(self._route.sign(data)))
             case protocol.Connect():
                 self._route.connect(self._send)
             case protocol.Disconnect():

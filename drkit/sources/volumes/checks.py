@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 
 from drkit.cluster.kube.access_review import VOLUMES_RBAC_FILE, load_permissions, missing_permissions
 from drkit.cluster.kube.api import KubeClient, rbac_hint
 from drkit.cluster.nodes.base import Node
+from drkit.cluster.nodes.runtime import ensure_python
 from drkit.common.check_runner import CheckSpec
 from drkit.common.errors import SourceFailed
 from drkit.common.text_format import join_truncated
@@ -16,9 +18,11 @@ from drkit.config.model import Config
 from drkit.interfaces.source_discovery import DiscoveryCall
 from drkit.sources.volumes.claim_access import ClaimAccess
 from drkit.sources.volumes.discover import claim_sources
-from drkit.sources.volumes.node_checks import node_checks
+from drkit.sources.volumes.job import uses_jobs
 
 _MAX_LISTED = 8
+_UPLOAD_SECONDS = 900.0
+_PARALLEL_NODES = 4
 
 Discover = Callable[[], DiscoveryCall]
 
@@ -27,7 +31,7 @@ def volume_checks(config: Config, api: KubeClient, discover: Discover) -> list[C
     """Return the checks for the volumes that a backup would find."""
     return [
         CheckSpec("volumes", partial(check_volumes, discover)),
-        *node_checks(config, api, partial(_nodes_with_volumes, discover)),
+        CheckSpec("Borg for volumes", partial(_check_borg, config, api, discover), timeout=_UPLOAD_SECONDS),
     ]
 
 
@@ -35,6 +39,20 @@ def check_volumes(discover: Discover) -> str:
     """Return where the volumes are, or raise ``SourceFailed``. Access to their nodes has its own checks."""
     places = [_describe_claim(source.access) for source in claim_sources(discover())]
     return join_truncated(places, _MAX_LISTED) or "the cluster has no volume yet"
+
+
+def _check_borg(config: Config, api: KubeClient, discover: Discover) -> str:
+    """Fill the cache of each node as a backup would, unless Jobs read the volumes."""
+    if uses_jobs(api, config):
+        return f"in Jobs with the image {config.volume_job_image}"
+
+    nodes = _nodes_with_volumes(discover)
+    if not nodes:
+        return "no node has a volume yet"
+
+    with ThreadPoolExecutor(_PARALLEL_NODES) as pool:
+        list(pool.map(ensure_python, nodes))
+    return f"drkit's own Borg runs on {', '.join(node.name for node in nodes)}"
 
 
 def _nodes_with_volumes(discover: Discover) -> list[Node]:

@@ -189,8 +189,24 @@ def affinity_hostnames(spec: Mapping[str, Any]) -> list[str]:
 
 
 def node_names(nodes: Iterable[Object]) -> dict[str, str]:
-    """Map hostname labels to node names. The two can differ with a cloud provider."""
-    return {fields.labels(node).get(HOSTNAME_LABEL, ""): node["metadata"]["name"] for node in nodes}
+    """Map hostname labels to node names. The two can differ with a cloud provider.
+
+    A kubelet may change its label but not its name, and would get the volumes of the node whose label it copies. So a
+    label that several nodes have belongs to the node with that name, or else to none.
+    """
+    claimants: dict[str, list[str]] = {}
+    for node in nodes:
+        name = fields.name(node)
+        claimants.setdefault(fields.labels(node).get(HOSTNAME_LABEL, name), []).append(name)
+
+    names = {}
+    for hostname, candidates in claimants.items():
+        if hostname in candidates:
+            names[hostname] = hostname
+        elif len(candidates) == 1:
+            names[hostname] = candidates[0]
+
+    return names
 
 
 def find_network_volumes(volumes: Iterable[Object], claims: Iterable[Object]) -> Iterator[NetworkVolume]:

@@ -1,11 +1,10 @@
-"""Starting the agent on a volume's node, and choosing its route to the repository.
+"""Starting the agent on a volume's node.
 
 The *agent* is drkit's Python program around Borg (``agent/``). It reads a volume for a backup, or fills it in a
 restore. Each volume has its own Borg repository beside the vault.
 
 The agent runs in a Job if drkit's image is configured, and otherwise over SSH, with the Python and the Borg that drkit
-brings to the node. The node connects to the vault itself if the vault has a key for volumes, and otherwise its data
-passes through drkit. If a Job or a direct connection does not work, drkit warns and uses the alternative.
+brings to the node. If a Job does not start, drkit warns and uses SSH. Either way, the data passes through drkit.
 """
 
 from __future__ import annotations
@@ -15,31 +14,23 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import TypeVar
-from urllib.parse import urlsplit
-from weakref import WeakKeyDictionary
 
 from drkit.cluster.kube.api import KubeClient
-from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.cluster.nodes.runtime import ensure_python
-from drkit.common.errors import HostKeyError, VaultUnreachable
 from drkit.common.values import Value
 from drkit.config.model import Config
 from drkit.sources.volumes.agent_session import AgentLocation, AgentTask, run_agent
 from drkit.sources.volumes.claim_access import VolumeDirectory
 from drkit.sources.volumes.job import CACHE_PATH, VOLUME_PATH, JobNotStarted, VolumeMounts, start_job, uses_jobs
-from drkit.sources.volumes.repository_routes import DirectRoute, LocalRoute, RelayedRoute, why_not_direct
+from drkit.sources.volumes.repository_routes import LocalRoute, RelayedRoute
 from drkit.vault.borg import BorgVault
-from drkit.vault.connection_budget import ConnectionBudget, Slot
 
 _log = logging.getLogger(__name__)
 
 R = TypeVar("R", bound=Value)
 NODE_CACHE = "/var/cache/drkit"
 _PROBE_SECONDS = 60.0
-
-_relayed_hosts: WeakKeyDictionary[Node, set[str]] = WeakKeyDictionary()
-"""The hosts of vaults that a node has failed to use in this run. Its other volumes do not try again."""
 
 # Runs a command with the volume $1 mounted so that the kernel follows no symlink in it. Otherwise a running pod could
 # replace a directory with a symlink, and make root write anywhere on the node.
@@ -58,11 +49,11 @@ class NodeAgent:
     """The agent for one volume.
 
     Attributes:
-        warn: is called when the work takes a slower route than the configured one.
+        warn: is called when the agent runs over SSH although a Job is configured.
         writable: whether the task changes the volume.
         is_new_node: whether a restore has just built the node. Then drkit fills the volume even if the node cannot
             keep root from following symlinks.
-        is_isolated: whether the node is a rehearsal's, on which no pod reaches the vault.
+        is_isolated: whether the node is a rehearsal's, on which the agent always runs over SSH.
     """
 
     config: Config
@@ -80,10 +71,6 @@ class NodeAgent:
         _, _, repository_name = self.repository.repository.url.rpartition("/")
         return f"{NODE_CACHE}/{repository_name}"
 
-    @property
-    def _vault_host(self) -> str:
-        return urlsplit(self.repository.repository.url).netloc
-
     def run(self, create_task: Callable[[AgentLocation], AgentTask], result: type[R]) -> R:
         """Run a task in the volume, and return its answer as a ``result``. Raises as ``run_agent`` does.
 
@@ -92,57 +79,8 @@ class NodeAgent:
         """
         with self._open_location() as location:
             task = create_task(location)
-            if location.is_local:
-                return run_agent(location, LocalRoute(self.repository), task, result)
-
-            direct_route = self._direct_route()
-            if direct_route and (slot := self._wait_for_slot()):
-                try:
-                    with slot:
-                        return run_agent(location, direct_route, task, result)
-                except VaultUnreachable as error:
-                    # HostKeyError is a subclass. The others, such as a lost connection or a missing repository, do
-                    # not mean that the node has no access, so a relay would not help.
-                    if type(error) not in {VaultUnreachable, HostKeyError}:
-                        raise
-                    self._give_up_direct_route(error)
-
-            return run_agent(location, RelayedRoute(self.repository), task, result)
-
-    def _direct_route(self) -> DirectRoute | None:
-        """Return the route on which the node logs in to the vault's host, or None if there is none."""
-        node = self.directory.node
-        settings = self.repository.repository
-
-        if self._vault_host in _relayed_hosts.get(node, ()):
-            reason = "was out of its reach for another volume"
-        else:
-            reason = why_not_direct(settings.url, settings.ssh)
-
-        if settings.ssh.volume_key and not reason:
-            return DirectRoute(self.repository, settings.ssh.volume_key)
-
-        _log.info("relaying the data of %s: vault %s %s", node.name, self.repository.name, reason)
-        return None
-
-    def _wait_for_slot(self) -> Slot | None:
-        """Count the node's connection to the vault's host. Return None if the account has none to spare."""
-        settings = self.repository.repository
-
-        slot = ConnectionBudget(settings.url).wait_for_node(settings.purpose)
-        if slot is None:
-            _log.info("relaying the data of %s: all connections for nodes are in use", self.directory.node.name)
-        return slot
-
-    def _give_up_direct_route(self, error: VaultUnreachable) -> None:
-        node = self.directory.node
-        hosts = _relayed_hosts.setdefault(node, set())
-        if self._vault_host in hosts:  # a concurrent transfer has warned
-            return
-
-        hosts.add(self._vault_host)
-        problem = f"{node.name} cannot use the vault, so the data passes through drkit"
-        self.warn(f"{problem}: {error.message}; to see what would avoid that: drkit check")
+            route = LocalRoute(self.repository) if location.is_local else RelayedRoute(self.repository)
+            return run_agent(location, route, task, result)
 
     @contextmanager
     def _open_location(self) -> Iterator[AgentLocation]:

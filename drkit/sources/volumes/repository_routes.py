@@ -5,42 +5,37 @@ that one repository, and only append to it. While a task runs, ``agent_session.p
 methods of its route.
 
 - ``LocalRoute``: the agent runs on this machine, and connects as drkit itself does.
-- ``DirectRoute``: the node connects to the vault's host, and drkit signs its login.
 - ``RelayedRoute``: the node sends Borg's requests to drkit, which checks and forwards them.
+
+A node never logs in to the vault's host. There, only a line in authorized_keys could confine it to one repository, and
+drkit's keys cannot add a line for a new volume. Nor could drkit end such a login.
 """
 
 from __future__ import annotations
 
-import base64
 import os
 import shlex
 import subprocess
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from drkit.cluster import host_keys
 from drkit.common import process
-from drkit.common.errors import ConfigurationError, DrkitError, SourceFailed
+from drkit.common.errors import DrkitError, SourceFailed
 from drkit.common.streams import widen_pipe, write_all
-from drkit.config.sections import VaultSsh
 from drkit.sources.volumes.agent.protocol import BLOCK_BYTES, Disconnected, Frame, RepositoryAccess
 from drkit.vault import borg_command, borg_locks
 from drkit.vault.borg import BORG, BorgVault
+from drkit.vault.connection_budget import ConnectionBudget
 from drkit.vault.ssh_multiplexer import SshSession
 
 Send = Callable[[Frame], None]
 _MAX_REQUEST_BYTES = 32 * 1024**2
 """Borg's largest object has 20 MiB."""
 _EXIT_SECONDS = 30.0
-NODE_CONNECT_SECONDS = 5
-"""A firewall drops packets without an answer. The relay always works, so a node need not wait long."""
-_LINGER_AFTER_FAILURE = shlex.join(["sh", "-c", '"$@" || { sleep 1; exit 255; }', "sh"])
-"""Borg stops reading ssh's messages when ssh's output ends. Without them, a firewall looks like a lost connection."""
 
 _RELAYED_METHODS = (
     b"negotiate",
@@ -105,10 +100,6 @@ class Route:
         """Return the error for a failure of the agent's Borg."""
         return self.repository.error_for(status, log)
 
-    def sign(self, data: str) -> str:  # noqa: ARG002 - for subclasses
-        """Return the signature for the node's SSH login. The data and the signature are in base64."""
-        raise SourceFailed("the node asked for a signature that it does not need")
-
     def connect(self, send: Send) -> None:  # noqa: ARG002 - for subclasses
         """Start a relayed connection, whose responses reach the agent through ``send``."""
         raise SourceFailed("the node asked for a connection that it does not need")
@@ -129,64 +120,6 @@ class LocalRoute(Route):
         return replace(access, environment=environment, shell=self._ssh_command)
 
 
-def why_not_direct(url: str, ssh: VaultSsh) -> str:
-    """Return what keeps nodes from logging in to a vault's host, such as ``is on this machine``; empty if nothing."""
-    if not url.startswith("ssh://"):
-        return "is on this machine"
-    if ssh.jump:
-        return "is behind a jump host"
-    if not ssh.volume_key:
-        return "has no ssh.volume_key"
-    return ""
-
-
-class DirectRoute(Route):
-    """The node logs in to the vault's host with ``ssh.volume_key``. That key stays here, and signs only during a task.
-
-    The key has access to the repositories of all volumes of the vault. A node is confined to its own ones only because
-    it does not know the names of the others.
-
-    Raises:
-        ConfigurationError: the key cannot be read.
-    """
-
-    def __init__(self, repository: BorgVault, key_file: Path) -> None:
-        import paramiko  # noqa: PLC0415 - slow to import
-
-        super().__init__(repository)
-        try:
-            self._key = paramiko.PKey.from_path(key_file)
-        except (OSError, ValueError, TypeError, paramiko.SSHException) as error:
-            raise ConfigurationError(
-                f"vaults.{repository.name}.ssh.volume_key: cannot load {key_file}", "use a key without a passphrase"
-            ) from error
-
-    def _ssh_session(self) -> AbstractContextManager[SshSession]:
-        """Return the node's command. This machine needs no connection."""
-        ssh = borg_command.remote_shell(VaultSsh(), connect_seconds=NODE_CONNECT_SECONDS)
-        return nullcontext(SshSession(f"{_LINGER_AFTER_FAILURE} {ssh}"))
-
-    def _complete(self, access: RepositoryAccess) -> RepositoryAccess:
-        settings = self.repository.repository
-        address = urlsplit(settings.url)
-        host = address.hostname or ""
-        port = address.port or host_keys.SSH_PORT
-
-        trusted = host_keys.trusted_host_keys(host, port, settings.ssh.known_hosts)
-        known_hosts = "".join(f"{host_keys.known_hosts_name(host, port)} {key.kind} {key.key}\n" for key in trusted)
-
-        public_key = f"{self._key.get_name()} {self._key.get_base64()}"
-        return replace(access, shell=self._ssh_command, login=(public_key, known_hosts))
-
-    def sign(self, data: str) -> str:
-        algorithm = "rsa-sha2-512" if self._key.get_name() == "ssh-rsa" else None  # the algorithm ssh-rsa uses SHA-1
-        signature = self._key.sign_ssh_data(base64.b64decode(data), algorithm)
-        return base64.b64encode(signature.asbytes()).decode()
-
-    def explain(self, status: int, log: str) -> DrkitError:
-        return borg_command.translate_error(self.repository.name, self.repository.repository.url, status, log)
-
-
 class RelayedRoute(Route):
     """The data passes through this machine, which starts ``borg serve`` and checks each of the node's requests."""
 
@@ -195,11 +128,24 @@ class RelayedRoute(Route):
         self._connection: _RelayedConnection | None = None
         self._serve_log = ""
 
+    @contextmanager
+    def _ssh_session(self) -> Iterator[SshSession]:
+        """Use a connection of its own if the account has one to spare, so that the transfer slows no other work."""
+        settings = self.repository.repository
+        is_remote = settings.url.startswith("ssh://")
+
+        if is_remote and (slot := ConnectionBudget(settings.url).take_for_transfer(settings.purpose)):
+            with slot:
+                yield SshSession(borg_command.remote_shell(settings.ssh))
+        else:
+            with self.repository.ssh_session() as shared:
+                yield shared
+
     def _complete(self, access: RepositoryAccess) -> RepositoryAccess:
         return replace(access, url="ssh://relay/repository")  # restrict_request inserts the real path
 
     def connect(self, send: Send) -> None:
-        self.disconnect()
+        self.disconnect()  # a node gets one connection at a time
         self._connection = _RelayedConnection(self.repository, self._ssh_command, send)
 
     def forward(self, requests: bytes) -> None:

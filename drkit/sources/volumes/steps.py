@@ -41,7 +41,7 @@ from drkit.target.cluster_nodes import connect_target_node
 from drkit.target.infrastructure import Infrastructure
 from drkit.target.live_objects import AlsoDeleted, LiveObjects
 from drkit.target.machines import TargetMachines
-from drkit.vault.connection_budget import RESTORING_NODE_SLOTS
+from drkit.vault.connection_budget import RESTORE_TRANSFER_SLOTS
 
 _log = logging.getLogger(__name__)
 
@@ -68,7 +68,7 @@ class _Comparison(Value):
 class _ClaimStep(Step):
     """A step that runs the agent in the volume of one claim."""
 
-    limit = ConcurrencyLimit("volumes", len(RESTORING_NODE_SLOTS))
+    limit = ConcurrencyLimit("volumes", len(RESTORE_TRANSFER_SLOTS))
 
     claim: Ref
     leave_out: tuple[str, ...] = ()

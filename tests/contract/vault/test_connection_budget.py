@@ -59,12 +59,11 @@ def test_routine_work_waits_while_a_restore_and_the_wal_connect(tmp_path: Path) 
         run_job(sixth)
 
 
-def test_nodes_leave_slots_to_commands_and_all_slots_are_ten(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("drkit.vault.connection_budget._NODE_WAIT_SECONDS", 0)
+def test_transfers_leave_slots_to_commands_and_all_slots_are_ten() -> None:
     budget = ConnectionBudget("ssh://u1@box:23/./cluster")
 
-    slots = list(iter(lambda: budget.wait_for_node(Purpose.ROUTINE), None))
-    slots += iter(lambda: budget.wait_for_node(Purpose.RESTORE), None)
+    slots = list(iter(lambda: budget.take_for_transfer(Purpose.ROUTINE), None))
+    slots += iter(lambda: budget.take_for_transfer(Purpose.RESTORE), None)
     slots.append(budget.take(Purpose.ROUTINE, has_another=False))
     with pytest.raises(NotReady):
         budget.take(Purpose.ROUTINE, has_another=False)

@@ -46,12 +46,12 @@ def test_excluded_files_are_neither_stored_nor_watched_nor_deleted(site: VolumeS
 
 
 def test_files_that_move_change_and_vanish_during_the_backup_are_read_again(
-    direct: VolumeSite, proxy: CuttingProxy
+    relayed: VolumeSite, proxy: CuttingProxy
 ) -> None:
-    root = direct.root
+    root = relayed.root
     (root / "inbox/contracts/2026").mkdir(parents=True)
     for name in ("changed", "vanishing", "large"):
-        (root / name).write_bytes(os.urandom(20_000_000 if name == "large" else 1))
+        (root / name).write_bytes(os.urandom(40_000_000 if name == "large" else 1))
 
     def application() -> None:
         (root / "inbox/contracts").rename(root / "contracts")
@@ -61,10 +61,10 @@ def test_files_that_move_change_and_vanish_during_the_backup_are_read_again(
 
     proxy.on_limit = application
     proxy.cut_after(1_000_000)
-    entry = direct.back_up()
+    entry = relayed.back_up()
     assert entry.ok
     assert entry.details["warnings"] == []
-    extracted = direct.extract()
+    extracted = relayed.extract()
     assert contents(extracted) == contents(root)
     assert (extracted / "contracts/2026").is_dir()
 

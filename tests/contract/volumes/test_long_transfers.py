@@ -17,7 +17,6 @@ from drkit.common.progress import NullTask, PlainReporter
 from drkit.restore.extract_files import extract
 from drkit.sources.volumes.files import export_repository, read_archive, unpack_files
 from drkit.steps.request import RestoreRequest
-from drkit_lab.storage_box_server import BorgServer
 from tests.support.tcp_proxy import CuttingProxy
 from tests.support.vault.several_vaults import Source
 from tests.support.volume_site import SOURCE, VolumeSite, contents, settle
@@ -34,43 +33,43 @@ def fill(root: Path, files: int, size: int) -> None:
         (root / f"photo{number:03}").write_bytes(os.urandom(size))
 
 
-def test_only_changes_are_sent_and_only_one_file_is_read(direct: VolumeSite, proxy: CuttingProxy) -> None:
-    fill(direct.root, 100, 200_000)
-    settle(direct.root)
-    first = direct.back_up()
-    assert direct.back_up().linked == first.linked
+def test_only_changes_are_sent_and_only_one_file_is_read(relayed: VolumeSite, proxy: CuttingProxy) -> None:
+    fill(relayed.root, 100, 200_000)
+    settle(relayed.root)
+    first = relayed.back_up()
+    assert relayed.back_up().linked == first.linked
 
-    photo = direct.root / "photo007"
+    photo = relayed.root / "photo007"
     times = photo.stat().st_atime_ns, photo.stat().st_mtime_ns
     photo.write_bytes(os.urandom(200_000))
     os.utime(photo, ns=times)  # only its ctime shows the change
     proxy.cut_after(NO_LIMIT)
-    assert 200_000 < direct.back_up().added < proxy.forwarded < 300_000
+    assert 200_000 < relayed.back_up().added < proxy.forwarded < 300_000
 
     proxy.cut_after(NO_LIMIT, downstream=True)
     request = RestoreRequest(only=(SOURCE,), paths=(photo.name,))
-    (output,) = extract(direct.site, request, direct.directory / "out", PlainReporter()).files
+    (output,) = extract(relayed.site, request, relayed.directory / "out", PlainReporter()).files
     assert contents(Path(output)) == {photo.name: photo.read_bytes()}
     assert proxy.forwarded < 400_000
 
 
 def test_reading_continues_after_a_lost_connection(
-    direct: VolumeSite, proxy: CuttingProxy, monkeypatch: pytest.MonkeyPatch
+    relayed: VolumeSite, proxy: CuttingProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    fill(direct.root, 1, 3 * MB)
-    entry = direct.back_up()
+    fill(relayed.root, 1, 3 * MB)
+    entry = relayed.back_up()
 
-    vault = direct.site.vaults["cluster"]
+    vault = relayed.site.vaults["cluster"]
     monkeypatch.delenv("DRKIT_RETRY_SECONDS")
 
     proxy.cut_once_after(MB, downstream=True)
     read_archive(vault, entry, NullTask())
 
-    output = direct.directory / "out"
+    output = relayed.directory / "out"
     output.mkdir()
     proxy.cut_once_after(MB, downstream=True)
     unpack_files(vault, entry, ["."], output, NullTask())
-    assert contents(output) == contents(direct.root)
+    assert contents(output) == contents(relayed.root)
 
     exported: dict[str, bytes] = {}
     proxy.cut_once_after(MB, downstream=True)
@@ -92,72 +91,76 @@ def test_unchanged_volume_is_stored_again_if_its_archive_is_gone(site: VolumeSit
     assert "its repository was deleted" in warning
 
 
-def test_backup_and_restore_continue_after_a_cut(direct: VolumeSite, proxy: CuttingProxy) -> None:
-    fill(direct.root, 1, 100 * MB)
-    before = contents(direct.root)
-    proxy.on_limit = direct.node.close  # type: ignore[attr-defined]
-    proxy.cut_after(80 * MB)
-    assert direct.back_up().added < 20 * MB
+def signal_the_agent(site: VolumeSite, number: signal.Signals) -> None:
+    for link in Path("/proc").glob("[0-9]*/cwd"):
+        with suppress(OSError):
+            if link.readlink() == site.root and b"memfd_create" in link.with_name("cmdline").read_bytes():
+                os.kill(int(link.parent.name), number)
+
+
+def test_backup_and_restore_continue_after_a_cut(relayed: VolumeSite, proxy: CuttingProxy) -> None:
+    fill(relayed.root, 1, 100 * MB)
+    before = contents(relayed.root)
+    proxy.on_limit = lambda: signal_the_agent(relayed, signal.SIGTERM)  # as in an eviction
+    proxy.cut_after(50 * MB)
+    assert relayed.back_up().added < 50 * MB
     assert proxy.forwarded < 110 * MB
 
-    for restore in (direct.load, direct.merge):
-        direct.lose_files()
+    for restore in (relayed.load, relayed.merge):
+        relayed.lose_files()
         proxy.on_limit = None
-        proxy.cut_after(90 * MB, downstream=True)
+        proxy.cut_once_after(90 * MB, downstream=True)
         with pytest.raises(VaultConnectionLost):
             restore()
         proxy.cut_after(NO_LIMIT, downstream=True)
         restore()
         assert proxy.forwarded < 30 * MB
-        assert contents(direct.root) == before
+        assert contents(relayed.root) == before
 
 
 @pytest.mark.hours
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL], ids=["evicted", "out of memory"])
-def test_backup_outlives_its_agent(direct: VolumeSite, proxy: CuttingProxy, number: signal.Signals) -> None:
-    direct.back_up()
-    fill(direct.root, 4, 10 * MB)
+@pytest.mark.parametrize("cause", ["out of memory", "disconnected"])
+def test_backup_outlives_its_agent(relayed: VolumeSite, proxy: CuttingProxy, cause: str) -> None:
+    relayed.back_up()
+    fill(relayed.root, 8, 10 * MB)
 
-    def signal_the_agent() -> None:
-        proxy.on_limit = None
-        for link in Path("/proc").glob("[0-9]*/cwd"):
-            with suppress(OSError):
-                if link.readlink() == direct.root and b"memfd_create" in link.with_name("cmdline").read_bytes():
-                    os.kill(int(link.parent.name), number)
+    if cause == "disconnected":
+        proxy.on_limit = relayed.node.close  # type: ignore[attr-defined]
+    else:
+        proxy.on_limit = lambda: signal_the_agent(relayed, signal.SIGKILL)
 
-    proxy.on_limit = signal_the_agent
     proxy.cut_after(20 * MB)
-    assert direct.back_up().details["files"] == 4
-    assert proxy.on_limit is None
+    assert relayed.back_up().details["files"] == 8
+    assert proxy.limit is None
 
 
 def test_long_transfer_blocks_neither_a_restore_nor_other_sources(
-    direct: VolumeSite, proxy: CuttingProxy, monkeypatch: pytest.MonkeyPatch
+    relayed: VolumeSite, proxy: CuttingProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (direct.root / "old").write_text("of yesterday")
-    direct.back_up()
+    (relayed.root / "old").write_text("of yesterday")
+    relayed.back_up()
 
-    fill(direct.root, 1, 20 * MB)
+    fill(relayed.root, 1, 20 * MB)
     is_held = threading.Event()
     may_continue = threading.Event()
     proxy.on_limit = lambda: (is_held.set(), may_continue.wait(120))  # type: ignore[func-returns-value]
     proxy.cut_after(5 * MB)
     monkeypatch.setattr(backup, "FIRST_INTERIM_SECONDS", 0)
     sources: list[Any] = [
-        direct.cluster.source(direct.node),
+        relayed.cluster.source(relayed.node),
         Source("globals/shop", vaults=("cluster",), kind="globals"),
     ]
 
     with ThreadPoolExecutor() as pool:
-        running = pool.submit(backup.create_point, direct.site, sources, SystemClock(), PlainReporter())
+        running = pool.submit(backup.create_point, relayed.site, sources, SystemClock(), PlainReporter())
         try:
             assert is_held.wait(60)
-            until(lambda: len(direct.site.read_catalog().points) == 2, 60)
-            interim, old = direct.site.read_catalog().points
+            until(lambda: len(relayed.site.read_catalog().points) == 2, 60)
+            interim, old = relayed.site.read_catalog().points
             assert [source.name for source in interim.complete_sources] == ["globals/shop"]
 
             request = RestoreRequest(only=(SOURCE,), point=old.id)
-            (output,) = extract(direct.site, request, direct.directory / "out", PlainReporter()).files
+            (output,) = extract(relayed.site, request, relayed.directory / "out", PlainReporter()).files
             assert contents(Path(output)) == {"old": b"of yesterday"}
             assert not running.done()
         finally:
@@ -167,46 +170,38 @@ def test_long_transfer_blocks_neither_a_restore_nor_other_sources(
 
 
 @pytest.mark.hours
-def test_restore_blocks_no_writer_and_survives_a_compaction(direct: VolumeSite, proxy: CuttingProxy) -> None:
-    fill(direct.root, 1, 30 * MB)
-    direct.back_up()
+def test_restore_blocks_no_writer_and_survives_a_compaction(relayed: VolumeSite, proxy: CuttingProxy) -> None:
+    fill(relayed.root, 1, 30 * MB)
+    relayed.back_up()
     for name in ("moved by the compaction", "garbage"):
-        (direct.root / name).write_bytes(os.urandom(MB))
-    pruned = direct.back_up().linked
-    (direct.root / "garbage").unlink()
-    direct.back_up()
-    before = contents(direct.root)
+        (relayed.root / name).write_bytes(os.urandom(MB))
+    pruned = relayed.back_up().linked
+    (relayed.root / "garbage").unlink()
+    relayed.back_up()
+    before = contents(relayed.root)
 
     def prune() -> None:
         assert pruned
-        direct.repository.delete([pruned.archive])
-        direct.repository.compact()
+        relayed.repository.delete([pruned.archive])
+        relayed.repository.compact()
 
-    direct.lose_files()
+    relayed.lose_files()
     proxy.on_limit = prune
     proxy.cut_after(MB, downstream=True)
-    direct.load()
-    assert (len(direct.repository.archives()), contents(direct.root)) == (2, before)
+    relayed.load()
+    assert (len(relayed.repository.archives()), contents(relayed.root)) == (2, before)
 
 
 @pytest.mark.hours
-def test_stall_ends_a_transfer(direct: VolumeSite, proxy: CuttingProxy) -> None:
-    direct.back_up()
-    fill(direct.root, 1, 20 * MB)
-    direct.configure(direct.site.config.vaults["cluster"].model_dump(exclude_none=True), stall_timeout=5)
+def test_stall_ends_a_transfer(relayed: VolumeSite, proxy: CuttingProxy) -> None:
+    relayed.back_up()
+    fill(relayed.root, 1, 20 * MB)
+    relayed.configure(relayed.site.config.vaults["cluster"].model_dump(exclude_none=True), stall_timeout=5)
     ended = threading.Event()
     proxy.on_limit = lambda: ended.wait(120)
     proxy.cut_after(5 * MB)
     try:
         with pytest.raises(BackupFailed, match="no progress for 5 s"):
-            direct.back_up()
+            relayed.back_up()
     finally:
         ended.set()
-
-
-@pytest.mark.hours
-def test_node_that_cannot_log_in_to_the_vault_is_relayed(direct: VolumeSite, borg_server: BorgServer) -> None:
-    keys = borg_server.directory / "authorized_keys"
-    keys.write_text(keys.read_text().splitlines()[0] + "\n")
-    (warning,) = direct.back_up().details["warnings"]
-    assert "so the data passes through drkit" in warning

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import platform
 import shutil
-import socket
 import subprocess
 import time
 import urllib.request
@@ -19,10 +18,8 @@ import pytest
 from drkit.cluster.nodes import runtime
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.errors import SourceFailed
-from drkit.common.findings import Finding
 from drkit.node_runtime.archive import ARCHITECTURES, BUNDLED, VERSION, find_archive
 from drkit.node_runtime.debian_mirror import MIRROR_VARIABLE, SUITE, apt_mirror
-from drkit.sources.volumes.node_checks import check_direct_route
 from drkit_lab.storage_box_server import BorgServer
 from tests.support import ROOT
 from tests.support.node_runtime import NodeWithPrograms, shared_runtime
@@ -148,31 +145,6 @@ def test_mirror_is_not_trusted(ensure: Ensure, mirror: Path) -> None:
     index.write_text("forged")
     with pytest.raises(SourceFailed, match=r"Packages\.xz does not have the digest"):
         ensure()
-
-
-@pytest.mark.slow
-def test_node_behind_a_firewall_waits_once_and_check_names_the_rule(
-    direct: VolumeSite, node_host: BorgServer, tmp_path: Path
-) -> None:
-    url = direct.site.config.vaults["cluster"].url
-    assert "answers k3s-w1" in str(check_direct_route(url, lambda: [direct.node]))
-
-    # The stand-in for the firewall: the node's ssh connects to a port that never answers.
-    with socket.create_server(("127.0.0.1", 0)) as silent:
-        attempts = tmp_path / "attempts"
-        ssh = f'echo >>{attempts}; exec /usr/bin/ssh -p {silent.getsockname()[1]} "$@"'
-
-        with closing(NodeWithPrograms(node_host, tmp_path / "bin", ssh=ssh)) as direct.node:
-            (warning,) = direct.back_up().details["warnings"]
-            (direct.root / "file").write_text("content")
-            assert not direct.back_up().details["warnings"]
-            assert attempts.read_text() == "\n"
-
-            finding = check_direct_route(url, lambda: [direct.node])
-
-    assert "so the data passes through drkit" in warning
-    assert isinstance(finding, Finding)
-    assert "allow outbound TCP to port" in finding.hint
 
 
 @pytest.mark.hours

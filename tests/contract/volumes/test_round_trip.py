@@ -31,7 +31,7 @@ needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="changing file owners 
 
 
 @needs_root
-@pytest.mark.parametrize("route", variants(["site", "over_ssh", "relayed", "direct"], in_ci=["relayed", "direct"]))
+@pytest.mark.parametrize("route", variants(["site", "over_ssh", "relayed"], in_ci=["relayed"]))
 def test_volume_is_restored_with_links_holes_and_metadata(request: pytest.FixtureRequest, route: str) -> None:
     site: VolumeSite = request.getfixturevalue(route)
     create_unusual_files(site.root)
@@ -47,9 +47,8 @@ def test_volume_is_restored_with_links_holes_and_metadata(request: pytest.Fixtur
 
 
 @pytest.mark.hours
-@pytest.mark.parametrize("route", ["relayed", "direct"])
-def test_more_small_files_than_one_batch_of_requests_are_restored(request: pytest.FixtureRequest, route: str) -> None:
-    site: VolumeSite = request.getfixturevalue(route)
+def test_more_small_files_than_one_batch_of_requests_are_restored(relayed: VolumeSite) -> None:
+    site = relayed
     for number in range(3000):
         (site.root / str(number)).write_text(str(number % 2000))
     before = contents(site.root)

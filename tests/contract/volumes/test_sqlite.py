@@ -223,8 +223,8 @@ def test_every_backup_of_a_busy_database_is_sound(
 
 
 @pytest.mark.slow
-def test_commit_to_the_log_alone_is_backed_up_and_comes_back_with_the_files_metadata(direct: VolumeSite) -> None:
-    site = direct
+def test_commit_to_the_log_alone_is_backed_up_and_comes_back_with_the_files_metadata(relayed: VolumeSite) -> None:
+    site = relayed
     path = site.root / "db"
     crash_after(path, ACCOUNTS.format(rows=5) + WAL)
     os.chown(path, 1234, 5678)

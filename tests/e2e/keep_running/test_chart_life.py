@@ -340,20 +340,20 @@ jar.save()
 
 
 def back_up_with_an_interruption(world: World, machine: AdminMachine) -> None:
-    """Kill drkit's pod when nine tenths of the photos have arrived. Kubernetes starts another, which sends the rest."""
+    """Evict the volume's Job when two thirds of the photos have arrived. drkit starts another for the rest."""
     link = StorageBoxLink(world)
     start = link.received_bytes()
     with ThreadPoolExecutor() as pool:
         backup = pool.submit(machine.type, "drkit schedule once backup/cluster")
-        with link.frozen_at(start + PHOTOS_BYTES * 9 // 10):
+        with link.frozen_at(start + PHOTOS_BYTES * 2 // 3):
             assert link.received_bytes() - start < PHOTOS_BYTES
-            world.kubectl("-n", "drkit", "delete", "pod", _selecting("backup-cluster"), "--force")
+            world.kubectl("-n", "drkit-volumes", "delete", "pods", "--all", "--wait=false")
         (point_id,) = re.findall(r"recovery point ([\w-]+)", backup.result())
     assert link.received_bytes() - start < 1.1 * PHOTOS_BYTES
     point = json.loads(machine.type(f"drkit points show {point_id} --json"))
     volumes = [source["details"] for source in point["sources"] if source["kind"] == "volumes"]
     assert sorted(volume["node"] for volume in volumes) == ["agent-1", "agent-2"]
-    assert [volume["warnings"] for volume in volumes] == [[], []]  # a slower route than Job and volume key has one
+    assert [volume["warnings"] for volume in volumes] == [[], []]  # SSH in place of a Job has one
 
 
 def restore_with_borg_alone(machine: AdminMachine) -> str:

@@ -35,7 +35,7 @@ cluster:
 vaults:
   # the box
   cluster:   {url: "ssh://u1@box.example:23/./k3s", passphrase: {file: /etc/drkit/passphrase},
-              ssh: {key: box, volume_key: volumes}}
+              ssh: {key: box, space_key: volumes}}
   databases: {url: vault, passphrase: {command: [pass, show, vault]}, key_file: borg.key}
 databases:
   - {name: billing, dsn: {env: BILLING_DSN}}   # the second
@@ -89,7 +89,7 @@ def test_every_secret_and_file_in_the_configuration_is_found() -> None:
         "cluster.token",
         "vaults.cluster.passphrase",
         "vaults.cluster.ssh.key",
-        "vaults.cluster.ssh.volume_key",
+        "vaults.cluster.ssh.space_key",
         "vaults.databases.passphrase",
         "vaults.databases.key_file",
         "signing_key",

@@ -22,9 +22,7 @@ from drkit_lab.status import describe_lab
 from drkit_lab.storage_box_server import BACKUP_ACCOUNT, SMALL_ACCOUNT
 from drkit_lab.topology import ContainerRole, LabDatastore, LabSpec, LabTopology, plan_topology
 
-ACCESS = LabCredentials(
-    "ssh-ed25519 NODE", "ssh-ed25519 APPEND", "ssh-ed25519 FULL", "ssh-ed25519 VOLUMES", "the-token", "the-password"
-)
+ACCESS = LabCredentials("ssh-ed25519 NODE", "ssh-ed25519 APPEND", "ssh-ed25519 FULL", "the-token", "the-password")
 
 
 def make_lab(servers: int = 1, agents: int = 2, datastore: LabDatastore = LabDatastore.ETCD) -> LabTopology:
@@ -108,7 +106,6 @@ def test_generated_drkit_yaml_is_valid(tmp_path: Path) -> None:
     assert config.vaults["databases"].url == "ssh://u1-sub1@10.211.0.3:23/./k3s-db"
     assert config.vaults["cluster"].ssh.key == tmp_path / "box-append-only"
     assert config.vaults["cluster"].ssh.prune_key == tmp_path / "box-full-access"
-    assert [vault.ssh.volume_key for vault in config.vaults.values()] == [tmp_path / "box-volumes", None]
     assert config.postgresql.scratch_image == read_recipe(POSTGRES).tag
 
 
@@ -117,13 +114,6 @@ def test_storage_box_keys_are_restricted_to_borg_serve() -> None:
     serve = "borg-1.4 serve {}--restrict-to-path /home --storage-quota 20G"
     assert append == f'restrict,command="{serve.format("--append-only ")}" ssh-ed25519 A comment'
     assert full == f'restrict,command="{serve.format("")}" ssh-ed25519 F'
-
-
-def test_volume_key_reaches_only_the_volumes_of_the_clusters_vault() -> None:
-    lab = make_lab()
-    account, _ = initial_files(lab, lab.first(ContainerRole.BOX), ACCESS)
-    (line,) = (line for line in account.content.splitlines() if line.endswith("VOLUMES"))
-    assert " --append-only --restrict-to-path /home/k3s-cluster-volumes --storage-quota " in line
 
 
 def test_accounts_differ_in_home_and_quota() -> None:

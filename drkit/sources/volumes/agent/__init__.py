@@ -13,9 +13,8 @@ archive by its id, nor compare files with an archive without downloading it.
 - ``merge.py`` restores into a volume that has files, through ``staging.py``.
 - ``read.py`` lists and verifies archives, and ``export_repository.py`` packs one for a locked copy.
 
-The agent reaches the repository in one of three ways, which ``repository_routes.py`` sets up on drkit's side. On
-drkit's machine, it connects as drkit does. A node either logs in with drkit's signature (``ssh_login.py``), or has
-drkit relay Borg's requests (``controller.py``).
+On drkit's machine, the agent connects to the repository as drkit does. On a node, it has drkit relay Borg's requests
+(``controller.py``). ``repository_routes.py`` is drkit's side of both.
 
 Three rules hold for all tasks:
 

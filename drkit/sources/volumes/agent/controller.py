@@ -1,10 +1,8 @@
-"""The agent's connection to drkit: progress, the relayed repository, and the signatures for a direct login."""
+"""The agent's connection to drkit: progress, and the relayed repository."""
 
 from __future__ import annotations
 
-import base64
 import os
-import queue
 import signal
 import threading
 import time
@@ -19,8 +17,6 @@ from drkit.sources.volumes.agent.protocol import (
     Frame,
     Progress,
     Request,
-    Sign,
-    Signature,
     encode_frame,
     read_frames,
 )
@@ -50,7 +46,6 @@ class Controller:
         self._output = os.fdopen(1, "wb", closefd=False)
         self._output_lock = threading.Lock()
 
-        self._signatures: queue.Queue[bytes] = queue.Queue()
         self._relayed_server: RelayedServer | None = None
 
     def start(self) -> Request:
@@ -73,17 +68,10 @@ class Controller:
         self._relayed_server = RelayedServer(self)
         return self._relayed_server
 
-    def sign(self, data: bytes) -> bytes:
-        """Return drkit's signature for an SSH login. It is empty if drkit has disconnected."""
-        self.send(Sign(base64.b64encode(data).decode()))
-        return self._signatures.get()
-
     def _receive(self) -> None:
         with suppress(OSError, ValueError):
             for frame in self._frames:
                 match frame:
-                    case Signature(data):
-                        self._signatures.put(base64.b64decode(data))
                     case bytes() if self._relayed_server:
                         self._relayed_server.receive(frame)
                     case Disconnected() if self._relayed_server:
@@ -92,7 +80,6 @@ class Controller:
         # drkit has disconnected. Wake up the threads that wait for it, and stop the task.
         if self._relayed_server:
             self._relayed_server.close()
-        self._signatures.put(b"")
         signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
 
     def _report_progress(self, longest_interval: float) -> None:

@@ -5,8 +5,6 @@ Both directions carry frames. A frame is either one of the messages below as JSO
     drkit                     agent
     Request               ->
                           <-  Total, Progress, Rows         while the task runs
-                          <-  Sign                          if the node logs in to the vault's host itself
-    Signature             ->
                           <-  Connect, bytes, Disconnect    if drkit relays the connection to the repository
     bytes, Disconnected   ->
                           <-  Result, Failure or BorgFailure; then the agent exits
@@ -38,11 +36,10 @@ _HEADER = struct.Struct("!?I")
 
 @dataclass(frozen=True, kw_only=True)
 class RepositoryAccess:
-    """How the agent reaches one repository. With neither ``shell`` nor ``login``, drkit relays a remote one.
+    """How the agent reaches one repository. Without ``shell``, drkit relays a remote one.
 
     Attributes:
         shell: the SSH command.
-        login: the public key and the known_hosts lines with which the node logs in. drkit signs for that key.
         lock_wait: seconds for which a writer waits for the repository's lock.
     """
 
@@ -51,7 +48,6 @@ class RepositoryAccess:
     environment: dict[str, str]
     lock_wait: float
     shell: str = ""
-    login: tuple[str, str] | None = None
 
 
 class Request(NamedTuple):
@@ -92,18 +88,6 @@ class Rows(NamedTuple):
     rows: list[Any]
 
 
-class Sign(NamedTuple):
-    """Asks drkit to sign an SSH login, given in base64, with the key for volumes."""
-
-    data: str
-
-
-class Signature(NamedTuple):
-    """The answer to ``Sign``, in base64."""
-
-    data: str
-
-
 class Connect(NamedTuple):
     """Asks drkit to start ``borg serve``, and to relay raw bytes to and from it."""
 
@@ -138,7 +122,7 @@ class BorgFailure(NamedTuple):
 
 
 Outcome = Result | Failure | BorgFailure
-Message = Request | Total | Progress | Rows | Sign | Signature | Connect | Disconnect | Disconnected | Outcome
+Message = Request | Total | Progress | Rows | Connect | Disconnect | Disconnected | Outcome
 Frame = Message | bytes
 _MESSAGE_CLASSES = {message_class.__name__: message_class for message_class in get_args(Message)}
 

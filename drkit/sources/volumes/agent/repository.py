@@ -18,7 +18,6 @@ from drkit.borg_internals.items import Chunks, Item, chunks_of, is_hard_link, ma
 from drkit.borg_internals.reading import BorgArchive, BorgRepository
 from drkit.sources.volumes.agent.controller import Controller
 from drkit.sources.volumes.agent.protocol import Fields, RepositoryAccess, TaskFailed
-from drkit.sources.volumes.agent.ssh_login import prepare_login
 
 
 class VolumeRepository:
@@ -35,16 +34,11 @@ class VolumeRepository:
         self._passphrase = access.passphrase
         reading.set_up_borg()
 
-        ssh = access.shell
-        if access.login:
-            public_key, known_hosts = access.login
-            options = prepare_login(scratch, public_key=public_key, known_hosts=known_hosts, sign=controller.sign)
-            ssh = f"{ssh} {options}"
-        elif not ssh:
+        if not access.shell:
             reading.replace_ssh(controller.connect_relay)
 
         # In a session of its own, ssh outlives the signal that stops the task, and carries Borg's last checkpoint.
-        os.environ.update(access.environment, BORG_RSH=f"setsid {ssh}", BORG_BASE_DIR=str(scratch))
+        os.environ.update(access.environment, BORG_RSH=f"setsid {access.shell}", BORG_BASE_DIR=str(scratch))
         os.environ.setdefault("USER", str(os.geteuid()))  # Borg records it, and fails if no account has this id
 
     def provide_passphrase(self) -> None:
