@@ -33,7 +33,7 @@ def init(
     database: Annotated[str, typer.Option(metavar="NAME", help=_DATABASE_HELP)] = "",
     kubeconfig: Annotated[Path | None, typer.Option(help=_KUBECONFIG_HELP)] = None,
     ssh_user: Annotated[str, typer.Option(help="SSH user for the nodes.")] = "root",
-    ssh_key: Annotated[Path | None, typer.Option(help="Private key. Default: the one in ~/.ssh that works.")] = None,
+    ssh_key: Annotated[Path | None, typer.Option(help="Your key, used once to install drkit's.")] = None,
     ssh_known_hosts: Annotated[Path | None, typer.Option(help="Default: ~/.ssh/known_hosts.")] = None,
     ssh_port: Annotated[int | None, typer.Option(min=1, max=65535, help="SSH port of the nodes.")] = None,
     vault: Annotated[str, typer.Option(metavar="URL", help="Where to store backups: ssh://… or a directory.")] = "",
@@ -87,7 +87,6 @@ def init(
         choices=SetupChoices(
             offsite=offsite,
             external_schedule=external,
-            ssh_key=login.key,
             skip_volumes=tuple(skip_volume or ()),
             spares=tuple(spare or ()),
             dns_command=dns_command,

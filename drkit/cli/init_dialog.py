@@ -102,8 +102,6 @@ def _format_discovery(discovery: DiscoveredCluster) -> Iterator[str]:
         role = "server" if node.is_server else "agent"
         login = "" if discovery.ssh_error(node) else ", SSH works"
         yield f"{role}: {node.name} at {node.address}{login}"
-    if discovery.machines and discovery.login.key:
-        yield f"SSH key: {discovery.login.key}"
 
     for cluster, databases in discovery.postgres.items():
         yield f"PostgreSQL: {cluster}: {', '.join(databases) or 'databases unknown'}"

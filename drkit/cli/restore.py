@@ -114,6 +114,7 @@ def restore(
             raise UsageError("--escrow and --config cannot be combined")
         reporter().note(f"opening {escrow}")
 
+    from drkit.cluster.nodes.owner_keys import offering_owner_keys
     from drkit.restore.request_checks import check_options, check_refill_options
     from drkit.steps.request import RestoreRequest, parse_paths
 
@@ -141,6 +142,7 @@ def restore(
     )
     check_options(request, resuming=resume)  # before an error in the configuration can hide this one
     check_refill_options(request, has_kubeconfig=kubeconfig is not None)
+    ctx.with_resource(offering_owner_keys())  # machines that the owner has just set up do not know drkit's key
     has_target = bool(to or kubeconfig)
 
     # If the restore fails, the hint that suggests --resume gets these options too.

@@ -106,6 +106,10 @@ VaultNames = Annotated[list[VaultName], Field(min_length=1)]
 """The vaults that a source is stored in. Each gets an independent archive."""
 
 
+PUBLIC_KEY = r"^(sk-)?(ssh-ed25519|ssh-rsa|ecdsa-sha2-nistp\d+)(@openssh\.com)? [A-Za-z0-9+/=]+( .*)?$"
+"""A line of authorized_keys without options."""
+
+
 class ClusterConfig(Model):
     """The cluster that is backed up."""
 
@@ -114,7 +118,9 @@ class ClusterConfig(Model):
     kubeconfig: Literal["ssh", "in-cluster"] | Path | None = None
     """A file, ``ssh`` for a k3s server's admin account over SSH, or ``in-cluster`` for the pod's service account."""
     ssh: SshConfig = SshConfig()
-    """The SSH login for all nodes."""
+    """The SSH login for all nodes. ``drkit init`` creates its key, and installs it on them."""
+    owner_keys: list[Annotated[str, Field(pattern=PUBLIC_KEY)]] = []
+    """Public SSH keys that may also log in to the machines that a rebuild creates. ``drkit init`` adds yours."""
     servers: list[Server] = []
     """The nodes that run a k3s server, which form the control plane. Other nodes are discovered through the API."""
     agents: list[Server] = []

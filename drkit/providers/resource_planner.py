@@ -283,10 +283,11 @@ class _ResourcePlanner:
             for name in without_ssh:
                 machines[name] = replace(machines[name], firewalls=(*machines[name].firewalls, opening.name))
 
+        without_comments = dict.fromkeys(" ".join(key.split()[:2]) for key in keys)
         return DesiredResources(
             restore_id=self._restore_id,
             servers=tuple(machines.values()),
-            keys=tuple(self._ssh_key(number, key) for number, key in enumerate(keys, start=1)),
+            keys=tuple(self._ssh_key(number, key) for number, key in enumerate(without_comments, start=1)),
             network=self._network(),
             firewalls=tuple(firewalls),
             placement_groups=tuple(str(group["name"]) for group in self._recorded("placement_groups")),
@@ -527,8 +528,7 @@ class _ResourcePlanner:
         if number > 1:
             name += f"-{number}"
 
-        without_comment = " ".join(key.split()[:2])
-        return SshKey(name, without_comment)
+        return SshKey(name, key)
 
     def _network(self) -> DesiredNetwork | None:
         if self._provider != "hetzner":

@@ -85,7 +85,7 @@ def _identify(site: Site, node: NodeView, access: ApiAccess) -> RebuiltNode:
         login = identify_node(node, further_addresses, cluster.ssh, access)
     except PreflightFailed as error:
         error.add_hint(
-            f"give the new nodes the SSH key, user and port of the old ones, or set cluster.ssh in {site.file}"
+            f"load a key for the new nodes with ssh-add, and check the user and the port of cluster.ssh in {site.file}"
         )
         error.add_hint("if this machine reaches the node at another address, list it there under cluster.agents")
         raise

@@ -71,7 +71,6 @@ class SetupChoices:
     offsite: bool = False
     """Whether this machine is only for backups, so that a vault on its disk is not lost with the cluster."""
     external_schedule: bool = False
-    ssh_key: Path | None = None
     skip_volumes: tuple[str, ...] = ()
     spares: tuple[str, ...] = ()
     """The addresses of existing machines on which to rebuild the cluster, one for each node."""
@@ -121,8 +120,6 @@ def add_basics(file: Path, choices: SetupChoices) -> Iterator[str]:
     config = load_config(file)
     changes = Changes()
 
-    if choices.ssh_key and config.cluster.is_configured and not config.cluster.ssh.key:
-        changes["cluster", "ssh", "key"] = str(choices.ssh_key)
     if choices.skip_volumes:
         distinct_claims = dict.fromkeys((*config.skip_volumes, *choices.skip_volumes))
         changes[("skip_volumes",)] = list(distinct_claims)

@@ -152,7 +152,7 @@ def _node_entries(discovery: DiscoveredCluster) -> Iterator[str]:
 
 
 def _format_login(login: SshLogin) -> str:
-    settings = {"user": login.user, "key": login.key, "known_hosts": login.known_hosts}
+    settings = {"user": login.user, "known_hosts": login.known_hosts}
     entries = [f"{key}: {yaml_scalar(value)}" for key, value in settings.items() if value]
     if login.port:
         entries.append(f"port: {login.port}")
@@ -327,8 +327,6 @@ def _targets_section(discovery: DiscoveredCluster) -> Iterator[str]:
 
     yield _line("  new-cluster:", "any name: `drkit restore --to new-cluster`")
     yield from _hetzner_target(discovery.project, servers, agents)
-    if not discovery.login.key:
-        yield _disabled("    ssh: {key: ~/.ssh/id_ed25519}", "CHANGE: required; the SSH key for new machines")
 
 
 def _hetzner_target(project: DiscoveredProject, servers: list[str], agents: list[str]) -> Iterator[str]:

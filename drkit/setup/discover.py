@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import KW_ONLY, dataclass, field, replace
+from dataclasses import KW_ONLY, dataclass, field
 from functools import partial
 from itertools import repeat
 from pathlib import Path
@@ -28,7 +28,6 @@ from drkit.cluster.kube.transport import RequestLimits
 from drkit.cluster.nodes import inventory
 from drkit.cluster.nodes.inventory import connect_node
 from drkit.cluster.nodes.ssh import SshNode
-from drkit.cluster.nodes.ssh_connection import default_key_files
 from drkit.cluster.views.nodes import NodeView
 from drkit.common import process
 from drkit.common.errors import DrkitError
@@ -77,7 +76,7 @@ _HEALTHY_STATUSES = range(200, 400)
 
 @dataclass(frozen=True)
 class SshLogin:
-    """SSH settings for the nodes. Unset values use OpenSSH's defaults."""
+    """The owner's login to the nodes. Unset values use OpenSSH's defaults. The key is never stored."""
 
     user: str = "root"
     key: Path | None = None
@@ -173,9 +172,7 @@ def discover_cluster(options: InitOptions) -> DiscoveredCluster:
     nodes = inventory.merge_members((), listed)
 
     login = options.login
-    reached = _find_reachable(nodes, login, search)
-    if nodes and login.key is None:
-        login = replace(login, key=_find_key_file(reached, login, search))
+    _test_logins(nodes, login, search)
 
     hetzner_project = _discover_project(options, nodes, search)
     postgres = _discover_postgres(kube, search) if kube else {}
@@ -232,36 +229,15 @@ def _connect(file: Path) -> HttpApi:
     return kube
 
 
-def _find_reachable(nodes: Sequence[NodeView], login: SshLogin, search: _Search) -> list[NodeView]:
-    """Return the nodes on which the login as root works."""
+def _test_logins(nodes: Sequence[NodeView], login: SshLogin, search: _Search) -> None:
     with ThreadPoolExecutor(_MAX_WORKERS, "discover") as pool:
         problems = list(pool.map(_test_login, nodes, repeat(login)))
 
     search.missing += [problem for problem in problems if problem is not None]
-    return [node for node, problem in zip(nodes, problems, strict=True) if problem is None]
 
 
 def _login_subject(node: NodeView) -> str:
     return f"SSH to {node.name}"
-
-
-def _find_key_file(reached: Sequence[NodeView], login: SshLogin, search: _Search) -> Path | None:
-    """Return the key in ``~/.ssh`` that logs in to all reached nodes, or None.
-
-    OpenSSH finds that key by itself, but the escrow bundle includes it only if ``drkit.yaml`` names its file.
-    """
-    if reached:
-        with ThreadPoolExecutor(_MAX_WORKERS, "discover") as pool:
-            for file in default_key_files():
-                login_with_key = replace(login, key=file)
-                # _test_login returns None for a login that works.
-                if not any(pool.map(_test_login, reached, repeat(login_with_key))):
-                    return file
-
-    message = "no default key in ~/.ssh logs in to the nodes"
-    hint = "the escrow bundle needs cluster.ssh.key: drkit init --ssh-key FILE"
-    search.missing.append(Finding(subject="SSH key", message=message, hint=hint))
-    return None
 
 
 def _test_login(member: NodeView, login: SshLogin) -> Finding | None:

@@ -42,6 +42,7 @@ from drkit.setup.complete_config import (
     add_target,
 )
 from drkit.setup.discover import READ_TOKEN_VARIABLE, TOKEN_FILE
+from drkit.setup.node_key import add_node_key
 from drkit.setup.offer_wal import offer_wal_archiving
 from drkit.setup.start_jobs import start_jobs
 from drkit.sources.kinds import report_inventory
@@ -65,6 +66,7 @@ def complete_config(file: Path, choices: SetupChoices, ask: Ask) -> Iterator[Fin
     yield from _attempt("dns", add_dns_account(file, choices.dns_token))
     target_steps = list(_attempt("target", add_target(file, choices)))
     yield from target_steps
+    yield from add_node_key(file)
     yield from _attempt("token", add_read_token(file, choices.read_token))
 
     if load_config(file).kubernetes:

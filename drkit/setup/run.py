@@ -7,10 +7,12 @@ the user runs the same command again.
 from __future__ import annotations
 
 import logging
+import shlex
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import partial
 
+from drkit.cluster.nodes.owner_keys import offering_owner_keys
 from drkit.common.errors import UsageError
 from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
@@ -70,6 +72,7 @@ def run_init(request: InitRequest, dialog: Dialog, reporter: Reporter) -> InitRe
         DrkitError: a vault cannot be reached, or nothing could be backed up.
     """
     file = request.file.resolve()
+    owner_key = request.options.login.key
 
     with lock_setup(file, "drkit init", reporter):
         location = parse_vault_location(request.options.vault)
@@ -79,7 +82,8 @@ def run_init(request: InitRequest, dialog: Dialog, reporter: Reporter) -> InitRe
         if request.force or not request.file.exists():
             created = _create_setup(request, dialog, reporter)
             if next_step := _find_next_step(request, created.found):
-                applications = find_applications(load_config(file), reporter) if request.config_only else ()
+                with offering_owner_keys(owner_key):
+                    applications = find_applications(load_config(file), reporter) if request.config_only else ()
                 return InitResult(created=created, next_step=next_step, applications=applications)
         else:
             _reuse_setup(request, reporter)
@@ -87,8 +91,10 @@ def run_init(request: InitRequest, dialog: Dialog, reporter: Reporter) -> InitRe
         if request.kubernetes:
             enable_chart(file)
 
-        choices = questions.read_secrets(request, dialog)
-        steps = _show_steps(dialog, complete_config(file, choices, dialog.confirm))
+        # This ends before the first backup, which so proves drkit's own key.
+        with offering_owner_keys(owner_key):
+            choices = questions.read_secrets(request, dialog)
+            steps = _show_steps(dialog, complete_config(file, choices, dialog.confirm))
 
         # Trusting a host key, or logging in as the user, needs an explicit yes.
         connect_vaults(file, request.host_key, partial(dialog.confirm, default=False), upload=request.upload_keys)
@@ -154,6 +160,8 @@ def _create_setup(request: InitRequest, dialog: Dialog, reporter: Reporter) -> S
 def _find_next_step(request: InitRequest, discovery: DiscoveredCluster) -> str:
     """Return what the user has to do before a new setup can take a backup, or an empty string."""
     command = "drkit init --kubernetes" if request.kubernetes else "drkit init"
+    if owner_key := request.options.login.key:
+        command += f" --ssh-key {shlex.quote(str(owner_key))}"
 
     if not (discovery.database or discovery.machines):
         return f"{command} --force --kubeconfig FILE (or --database NAME, for one PostgreSQL database)"
@@ -184,7 +192,6 @@ def _require_same_setup(request: InitRequest) -> None:
     given_and_configured = (
         (options.name, cluster.name),
         (kubeconfig, cluster.kubeconfig),
-        (options.login.key, cluster.ssh.key or options.login.key),  # a missing key may be added
         (options.login.known_hosts, cluster.ssh.known_hosts),
         (options.login.port, cluster.ssh.port),
     )

@@ -60,10 +60,7 @@ def make_vault_keys(directory: Path, url: str, vaults: Sequence[str]) -> dict[Pa
     for key in _needed_keys(url, vaults):
         path = directory / key.file_name
         is_new[path] = not path.exists()
-        if is_new[path]:
-            _ssh_keygen(path, "-q", "-t", "ed25519", "-N", "", "-C", key.comment)
-
-        public_key = _ssh_keygen(path, "-y", "-P", "").strip()
+        public_key = ensure_key(path, key.comment)
         lines.append(f"{key.restrictions} {public_key}\n")
 
     authorized_keys = directory / AUTHORIZED_KEYS_FILE
@@ -126,6 +123,14 @@ def _serve_borg(url: str, options: Sequence[str]) -> str:
 def _force_command(argv: Sequence[str]) -> str:
     command = shlex.join(argv).replace('"', '\\"')
     return f'restrict,command="{command}"'
+
+
+def ensure_key(path: Path, comment: str) -> str:
+    """Create an SSH key without a passphrase unless the file exists, and return its public key."""
+    if not path.exists():
+        _ssh_keygen(path, "-q", "-t", "ed25519", "-N", "", "-C", comment)
+
+    return _ssh_keygen(path, "-y", "-P", "").strip()
 
 
 def _ssh_keygen(key: Path, *options: str) -> str:

@@ -82,7 +82,7 @@ def checking_machines() -> Iterator[None]:
 
 
 def desired_resources(context: RestoreContext) -> DesiredResources:
-    """Return the provider resources of a restore. New machines authorize the user's SSH key.
+    """Return the provider resources of a restore. New machines authorize drkit's SSH key and the owner's.
 
     Raises:
         ConfigurationError: the target's configuration is incomplete, or the public key cannot be read.
@@ -91,6 +91,7 @@ def desired_resources(context: RestoreContext) -> DesiredResources:
     keys = []
     if context.target.creates_machines:
         keys.append(authorized_key(f"targets.{context.plan.target}", ssh))
+        keys += context.config.cluster.owner_keys
 
     target = with_ssh_settings(context.target, context.config.cluster.ssh)
     return resources_for_plan(context.plan, target, context.topology, context.restore_id, keys)

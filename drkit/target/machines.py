@@ -242,11 +242,13 @@ class TargetMachines:
 def target_ssh_settings(target: Target, cluster: SshConfig) -> SshConfig:
     """Return the target's SSH settings or, if it has none at all, those of the backed-up cluster.
 
+    The key always defaults to the cluster's.
     On machines that drkit creates, the user defaults to root. At Hetzner the port defaults to the cluster's, because
     the inherited firewall may admit no other.
     """
     target_has_settings = any(value is not None for _, value in target.ssh)
     settings = target.ssh if target_has_settings else cluster
+    settings = settings.model_copy(update={"key": settings.key or cluster.key})
     if not target.creates_machines:
         return settings
 
@@ -269,10 +271,9 @@ def authorized_key(section: str, ssh: SshConfig) -> str:
         ConfigurationError: no key is configured, or the public key cannot be read.
     """
     if ssh.key is None:
-        _, _, target = section.partition(".")
         raise ConfigurationError(
             f"{section}.ssh.key: expected the key to log in to new machines with",
-            f"add it: targets: {{{target}: {{ssh: {{key: ~/.ssh/id_ed25519}}}}}}",
+            "create one: drkit init",
         )
 
     return read_public_key(ssh.key, f"{section}.ssh.key")

@@ -14,6 +14,7 @@ from drkit.cluster.kube.access_review import ApiPermission
 from drkit.cluster.kube.api import DRKIT_LABELS, Object
 from drkit.cluster.kube.client import connect
 from drkit.common.check_runner import run_check
+from drkit.common.errors import ConfigurationError
 from drkit.config.model import Config
 from drkit.config.web_section import WebConfig
 from drkit.setup.chart.secrets import GROUPS
@@ -181,6 +182,14 @@ def test_each_key_is_mounted_only_where_it_is_needed(tmp_path: Path, monkeypatch
         for name, secret in files.items()
         if name not in {"drkit.yaml", "known_hosts", "signing.key.pub"}
     } == KEY_HOLDERS
+
+
+def test_key_of_the_owner_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / ".ssh").mkdir()
+    cluster = {**REQUIRED["cluster"], "ssh": {"key": ".ssh/id_ed25519"}}
+
+    with pytest.raises(ConfigurationError, match="a key of drkit's own"):
+        Installation(tmp_path, monkeypatch, {**REQUIRED, "cluster": cluster}).collect()
 
 
 WRITERS = {

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from drkit.cluster.nodes.base import WatchedNode, WatchedProcess, as_root, watcher_command
+from drkit.cluster.nodes.owner_keys import offering_owner_keys
 from drkit.common import process
 from drkit.common.errors import NodeUnreachable
 from drkit.common.streams import widen_pipe, write_all
@@ -65,6 +66,23 @@ class SshNode(WatchedNode):
         """Disconnect, which ends all programs and tunnels."""
         for connection in self._connections:
             connection.close()
+
+    def install_key(self) -> list[str]:
+        """Authorize ``ssh.key`` on the node and its jump hosts, where only a key of the owner logs in. Then disconnect.
+
+        Returns:
+            The owner's public keys that were used; none if nothing had to change.
+
+        Raises:
+            NodeUnreachable: no key logs in, or ``ssh.key`` is still rejected.
+        """
+        with offering_owner_keys(), closing(self):
+            owner_keys = self._connect().install_key()
+            if owner_keys:
+                self.close()
+                self._connect().require_configured_key()
+
+        return owner_keys
 
     @contextmanager
     def forward(self, host: str, port: int, *, private: bool = False) -> Iterator[tuple[str, int]]:

@@ -32,6 +32,7 @@ from paramiko.pkey import UnknownKeyType
 from paramiko.ssh_exception import IncompatiblePeer
 
 from drkit.cluster import host_keys
+from drkit.cluster.nodes.owner_keys import authorize_command, offered_files
 from drkit.common import process
 from drkit.common.errors import NodeUnreachable
 from drkit.config.sections import SshConfig
@@ -64,6 +65,16 @@ class _Hop:
     """Without one, the name of the local user is used."""
 
 
+@dataclass(frozen=True)
+class _OwnerLogin:
+    """A hop that has rejected the configured key, and accepted one of the owner's. Both are ``TYPE BASE64``."""
+
+    hop: _Hop
+    transport: _Transport
+    configured_key: str
+    owner_key: str
+
+
 class SshConnection:
     """A logged-in connection. It closes when the peer stops responding or drkit shuts down. Thread-safe.
 
@@ -83,6 +94,7 @@ class SshConnection:
         self._lock = threading.Lock()
         self._sockets: WeakSet[socket.socket] = WeakSet()
         self._closed = False
+        self._owner_logins: list[_OwnerLogin] = []
 
         started = time.monotonic()
         node = _Hop(label=label, host=address, port=ssh.port or host_keys.SSH_PORT, user=ssh.user)
@@ -138,6 +150,26 @@ class SshConnection:
         except _SSH_ERRORS as error:
             raise ConnectionError(f"TCP forwarding failed: {_reason(error)}") from error
 
+    def install_key(self) -> list[str]:
+        """Authorize the configured key on each hop that has rejected it. Return the owner's keys that these took."""
+        for login in self._owner_logins:
+            # require_configured_key reports a failure, since only the next login shows whether sshd reads that file.
+            with suppress(*_SSH_ERRORS), login.transport.open_session(timeout=self._timeout) as channel:
+                channel.exec_command(authorize_command(login.configured_key))
+                channel.status_event.wait(2 * self._timeout)
+
+        return [login.owner_key for login in self._owner_logins]
+
+    def require_configured_key(self) -> None:
+        """Raise ``NodeUnreachable`` if a hop has accepted only a key of the owner."""
+        if self._owner_logins:
+            login = self._owner_logins[0]
+            raise NodeUnreachable(
+                f"{login.hop.label} rejects drkit's SSH key: its ~/.ssh/authorized_keys is read-only, or not in use",
+                f"authorize this key there as you did your own: {login.configured_key}",
+                final=True,
+            )
+
     def _log_in(self, hop: _Hop, *, direct: bool) -> _Transport:
         """Log in to a hop: over a new socket if ``direct``, or else through the previous hop."""
         try:
@@ -146,7 +178,8 @@ class SshConnection:
 
             transport = _exchange_keys(sock, trusted, self._timeout)
             _check_host_key(hop, transport.get_remote_server_key(), trusted, self._ssh.known_hosts)
-            _authenticate(hop, transport, self._ssh.key)
+            if owner_login := _authenticate(hop, transport, self._ssh.key):
+                self._owner_logins.append(owner_login)
         except IncompatiblePeer as error:
             raise NodeUnreachable(
                 f"{hop.label} did not accept the SSH login\n{error}",
@@ -284,9 +317,38 @@ def _check_host_key(
     raise host_keys.UntrustedHostKey("\n".join(lines), hint, offered_key)
 
 
-def _authenticate(hop: _Hop, transport: _Transport, key_file: Path | None) -> None:
-    """Offer one key after the other until the login succeeds, or raise ``NodeUnreachable``."""
-    keys = _configured_keys(hop, key_file) if key_file else _default_keys()
+def _authenticate(hop: _Hop, transport: _Transport, key_file: Path | None) -> _OwnerLogin | None:
+    """Log in, or raise ``NodeUnreachable``. Return None unless a key of the owner had to replace the configured one."""
+    configured: list[str] = []
+    owner_files = offered_files()
+
+    def keys() -> Generator[paramiko.PKey, None, None]:
+        if key_file:
+            for key in _configured_keys(hop, key_file):
+                configured.append(_public_key(key))
+                yield key
+
+        for file in owner_files or ():
+            with suppress(NodeUnreachable):
+                yield from _configured_keys(hop, file)
+
+        if key_file is None or owner_files is not None:
+            yield from _default_keys()
+
+    accepted = _offer_keys(hop, transport, keys())
+    if not configured or accepted in configured:
+        return None
+
+    _log.info("%s: logged in with a key of the owner, because it rejects %s", hop.label, key_file)
+    return _OwnerLogin(hop, transport, configured_key=configured[0], owner_key=accepted)
+
+
+def _public_key(key: paramiko.PKey) -> str:
+    return f"{key.get_name()} {key.get_base64()}"
+
+
+def _offer_keys(hop: _Hop, transport: _Transport, keys: Generator[paramiko.PKey, None, None]) -> str:
+    """Offer one key after the other. Return the public key that logs in, or raise ``NodeUnreachable``."""
     first_rejection: Exception | None = None
 
     with closing(keys):
@@ -302,12 +364,12 @@ def _authenticate(hop: _Hop, transport: _Transport, key_file: Path | None) -> No
                     first_rejection = error
 
             if transport.is_authenticated():
-                return
+                return _public_key(key)
 
     reason = first_rejection or "no key was found, or the login needs a second factor"
     raise NodeUnreachable(
         f"{hop.label} rejected the SSH key\n{reason}",
-        "add the public key to the user's authorized_keys on the node, or change cluster.ssh (user, key)",
+        "check cluster.ssh.user; to add drkit's key to authorized_keys with a key of yours: drkit init --ssh-key FILE",
         final=True,
     ) from first_rejection
 
@@ -341,12 +403,12 @@ def _default_keys() -> Generator[paramiko.PKey, None, None]:
     with suppress(*_KEY_ERRORS), closing(paramiko.Agent()) as agent:
         yield from agent.get_keys()
 
-    for file in default_key_files():
+    for file in _default_key_files():
         with suppress(*_KEY_ERRORS):
             yield from _keys_in_file(file)
 
 
-def default_key_files() -> list[Path]:
+def _default_key_files() -> list[Path]:
     """Return the existing private keys that are tried, after those of ssh-agent, if no key is configured."""
     files = (Path.home() / ".ssh" / name for name in _DEFAULT_KEYS)
     return [file for file in files if os.access(file, os.R_OK)]

@@ -22,8 +22,9 @@ from drkit.cluster.kube.kubeconfig import ApiAccess, load_kubeconfig
 from drkit.cluster.kube.restore_record import read_restore_id
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.cluster.nodes.inventory import connect_node, is_port_open
+from drkit.cluster.nodes.ssh import SshNode
 from drkit.common import state
-from drkit.common.errors import DrkitError
+from drkit.common.errors import DrkitError, NodeUnreachable
 from drkit.common.state_files import StateFile
 from drkit.common.text_format import join_host_port
 from drkit.config import loader
@@ -111,6 +112,8 @@ class _Switch:
     def prepare(self) -> dict[KeyPath, Any]:
         """Write the new files, test the login, and return the changes to ``drkit.yaml``. None removes a setting."""
         ssh = write_host_keys(self._directory / "known_hosts", self._config, self._history)
+        self._install_key(ssh)
+
         node = connect_node(self._first_server.name, self._first_server.address, ssh)
         node.run(["true"], deadline=_LOGIN_SECONDS)
 
@@ -132,6 +135,18 @@ class _Switch:
             changes["targets", name, "ssh"] = login
 
         return changes | self._drill_changes()
+
+    def _install_key(self, ssh: SshConfig) -> None:
+        """Give drkit's key to machines that the owner has set up. The first backup reports those that are down."""
+        target = self._config.targets.get(self._history.plan.target)
+        if target and target.creates_machines:
+            return
+
+        for created in self._machines.values():
+            node = connect_node(created.server.name, created.server.address, ssh)
+            if isinstance(node, SshNode):
+                with suppress(NodeUnreachable):
+                    node.install_key()
 
     def _as_setting(self, value: object) -> object:
         """Return a path as text, relative to ``drkit.yaml`` if it is below that directory. Leave other values alone."""

@@ -19,6 +19,7 @@ from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import DRKIT_LABELS, Object, get_if_exists
 from drkit.cluster.kube.restore_record import query_restore_id
 from drkit.cluster.nodes.inventory import cluster_machines, etcd_machines, ssh_address
+from drkit.cluster.nodes.owner_keys import is_personal
 from drkit.cluster.views.nodes import NodeView
 from drkit.common.certificate_authorities import private_authorities
 from drkit.common.errors import ConfigurationError, PreflightFailed
@@ -201,8 +202,9 @@ def _group_of(config: Config, setting: KeyPath) -> str:
 
 def _read_keys(config: Config, nodes: Sequence[NodeView]) -> Iterator[tuple[KeyPath, bytes]]:
     """Yield each setting for which a pod needs a file, and the content of that file."""
-    if config.cluster.ssh.key is None:
-        raise ConfigurationError("cluster.ssh.key: a pod has no ~/.ssh and no ssh-agent", "drkit init --ssh-key FILE")
+    target_keys = [target.ssh.key for target in config.targets.values() if target.ssh.key]
+    if any(map(is_personal, [config.cluster.ssh.key, *target_keys])):
+        raise ConfigurationError("cluster.ssh.key: the pods need a key of drkit's own, not one of ~/.ssh", "drkit init")
 
     known_hosts_files = _known_hosts_files(config, nodes)
     for setting, text in known_hosts_files.items():

@@ -14,6 +14,7 @@ from urllib.parse import urlsplit
 
 from ruamel.yaml import YAML
 
+from drkit.cluster.nodes.owner_keys import is_personal
 from drkit.cluster.sql.connection import parse_dsn
 from drkit.common import safe_yaml
 from drkit.common.errors import ConfigurationError
@@ -58,9 +59,11 @@ def require_usable_in_pods(config: Config) -> None:
             message = f"vaults.{name}.url: a directory would be lost with the cluster"
             raise ConfigurationError(message, "drkit init --vault ssh://USER@HOST:PORT/./DIR")
 
-        if vault.ssh.jump or not vault.ssh.key:
+        if vault.ssh.jump or is_personal(vault.ssh.key):
             message = f"vaults.{name}.ssh: a pod has no ~/.ssh"
-            raise ConfigurationError(message, "set ssh: {key: FILE}, and reach the vault without a jump host")
+            raise ConfigurationError(
+                message, "set ssh: {key: FILE} outside ~/.ssh, and reach the vault without a jump host"
+            )
 
 
 def require_dead_mans_switch(config: Config) -> None:

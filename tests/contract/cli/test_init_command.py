@@ -5,8 +5,6 @@ from __future__ import annotations
 import json
 import os
 import pwd
-import shutil
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -14,7 +12,7 @@ import pytest
 from typer.testing import CliRunner
 
 from drkit.cli.main import app
-from drkit.config.loader import load_config
+from drkit.config.loader import load_config, update_config
 from drkit_lab.storage_box_server import BorgServer
 from tests.contract.node_suite import shell_host
 from tests.support.audit.reference_cluster import node
@@ -128,6 +126,7 @@ def test_generated_configuration_passes_drkit_check(
     vault = ["--vault", str(tmp_path / "vault")]
     status, output = init(tmp_path, "--kubeconfig", file, *vault, *ssh_options(host))
     assert status == 0, output
+    update_config(tmp_path / "drkit.yaml", {("cluster", "ssh", "key"): str(host.key)})
     result = CliRunner().invoke(app, ["check", "--config", str(tmp_path / "drkit.yaml"), "--json"])
     checks = {check["subject"]: check["severity"] for check in json.loads(result.stdout)["checks"]}
     assert result.exit_code == 0, result.output
@@ -174,22 +173,3 @@ def test_unreachable_api_is_reported_and_skipped(tmp_path: Path, monkeypatch: py
     assert status == 0
     assert "not found: kubeconfig" in output
     assert load_config(tmp_path / "drkit.yaml").cluster.kubeconfig == tmp_path / "kubeconfig"
-
-
-@pytest.mark.skipif(os.geteuid() != 0, reason="the SSH login requires root")
-def test_default_key_that_logs_in_is_recorded_for_the_escrow(
-    cluster: MemoryApi, host: BorgServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("KUBECONFIG", str(kubeconfig(tmp_path, cluster.url)))
-    monkeypatch.setenv("HOME", str(tmp_path))
-    monkeypatch.delenv("SSH_AUTH_SOCK", raising=False)
-    (tmp_path / ".ssh").mkdir()
-    subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", tmp_path / ".ssh/id_ed25519"], check=True)
-    options = ("--ssh-port", str(host.port), "--ssh-known-hosts", str(host.known_hosts), "--force")
-    assert "needs cluster.ssh.key" in init(tmp_path, *options)[1]
-    assert load_config(tmp_path / "drkit.yaml").cluster.ssh.key is None
-
-    key = tmp_path / ".ssh/id_rsa"
-    shutil.copy(host.key, key)
-    assert f"\nSSH key: {key}\n" in init(tmp_path, *options)[1]
-    assert load_config(tmp_path / "drkit.yaml").cluster.ssh.key == key

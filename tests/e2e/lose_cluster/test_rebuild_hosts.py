@@ -19,7 +19,7 @@ from tests.support.hetzner.old_cluster import client
 from tests.support.hollow.hetzner_backend import HollowBackend, hollow_hetzner
 from tests.support.hollow.host_programs import APT, MICROOS_IMAGE, SERVED_EXPORTS, install
 from tests.support.hollow.node_agent import CSI_VOLUMES, STORAGE
-from tests.support.hollow.owner import init, network, owner, take_escrow
+from tests.support.hollow.owner import init, network, owner, public_key_of, take_escrow
 from tests.support.hollow.servers import HollowNetwork, HollowServer
 from tests.support.k3s import hosts
 from tests.support.k3s.installations import CONFIG, ETCD, INSTALLATIONS, Host
@@ -77,6 +77,7 @@ def test_kube_hetzner_comes_back_from_the_escrow_bundle(
 
         for new in (server, agent):
             assert_is_like_kube_hetzner(new)
+            assert public_key_of(owner) in new.run("cat /root/.ssh/authorized_keys")
             assert f":{port} " in new.run("ss -ltn")
             assert ("from-the-owner" in new.run("ls /etc")) == customized
 

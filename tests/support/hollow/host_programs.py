@@ -68,6 +68,7 @@ def admit_only_sudo_user(server: HollowServer, user: str) -> None:
         chmod 755 /
         install -d -o 1000 /home/{user}
         mv /root/.ssh /home/{user}
+        chown -R 1000 /home/{user}
         echo '{user} ALL=(ALL) NOPASSWD:ALL' | install -m 440 /dev/stdin /etc/sudoers
         printf '%s required pam_permit.so\\n' auth account session | install -D /dev/stdin /etc/pam.d/sudo
         mount -o remount,bind,ro,suid /usr

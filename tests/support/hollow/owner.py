@@ -47,3 +47,8 @@ def resolve_names(owner: Site, addresses: Mapping[str, str]) -> None:
     lines = [f"{address} {name}\n" for name, address in {"localhost": "127.0.0.1", **addresses}.items()]
     owner.hosts = owner.path / "hosts"
     owner.hosts.write_text("".join(lines))
+
+
+def public_key_of(owner: Site) -> str:
+    kind, key, *_comment = (owner.path / ".ssh/id_ed25519.pub").read_text().split()
+    return f"{kind} {key}"

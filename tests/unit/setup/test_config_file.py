@@ -112,7 +112,7 @@ def test_configuration_reflects_the_discovered_cluster() -> None:
     config = render_and_load(REFERENCE)
     assert config.cluster.name == "docfast"
     assert config.cluster.kubeconfig == Path("/etc/drkit/kubeconfig")
-    assert (config.cluster.ssh.user, config.cluster.ssh.key) == ("root", Path("/etc/drkit/ssh-key"))
+    assert (config.cluster.ssh.user, config.cluster.ssh.key) == ("root", None)
     assert config.vaults["cluster"].url == "ssh://u1-sub1@box.example:23/./k3s/cluster"
     passphrase = config.vaults["databases"].passphrase.file
     assert passphrase is not None
