@@ -381,7 +381,7 @@ data:
           }
         ],
         "ssh": {
-          "key": "~/.ssh/id_ed25519",
+          "key": "docfast.node-key",
           "user": "root"
         },
         "token": {
@@ -891,7 +891,7 @@ spec:
         app.kubernetes.io/component: service
         drkit.dev/state: shared
       annotations:
-        checksum/config: 711fd068cdd72263940e78b4339e11e24ebf2b303c0aff6a3504d158eacae3eb
+        checksum/config: 53c6df52e5d152d63c35efd6b53a1ed966676683ce65785395591da24a353eec
         kubectl.kubernetes.io/default-container: drkit
         prometheus.io/scrape: "true"
         prometheus.io/port: "9090"

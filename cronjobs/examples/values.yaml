@@ -3,7 +3,7 @@
 cluster:
   name: docfast
   kubeconfig: ~/.kube/config
-  ssh: {user: root, key: ~/.ssh/id_ed25519}
+  ssh: {user: root, key: docfast.node-key}
   servers: [{name: k3s-mgr, address: 192.0.2.1}]
   token: {file: docfast.read-token}
 vaults:

@@ -16,7 +16,7 @@ import os
 import socket
 import threading
 import time
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -172,14 +172,17 @@ class SshConnection:
 
     def _log_in(self, hop: _Hop, *, direct: bool) -> _Transport:
         """Log in to a hop: over a new socket if ``direct``, or else through the previous hop."""
-        try:
+
+        def connect() -> _Transport:
             trusted = host_keys.trusted_host_keys(hop.host, hop.port, self._ssh.known_hosts)
             sock = self._open_socket(hop) if direct else self.open_tcp((hop.host, hop.port))
 
             transport = _exchange_keys(sock, trusted, self._timeout)
             _check_host_key(hop, transport.get_remote_server_key(), trusted, self._ssh.known_hosts)
-            if owner_login := _authenticate(hop, transport, self._ssh.key):
-                self._owner_logins.append(owner_login)
+            return transport
+
+        try:
+            return self._authenticate(hop, connect)
         except IncompatiblePeer as error:
             raise NodeUnreachable(
                 f"{hop.label} did not accept the SSH login\n{error}",
@@ -191,6 +194,30 @@ class SshConnection:
                 f"{hop.label} is unreachable\n{_reason(error)}",
                 "check that the node is up, and check its address, cluster.ssh.port and the firewall",
             ) from error
+
+    def _authenticate(self, hop: _Hop, connect: Callable[[], _Transport]) -> _Transport:
+        """Offer the configured key, and then the owner's keys if that is allowed now."""
+        key_file = self._ssh.key
+        owner_files = offered_files()
+        configured: list[str] = []
+
+        def keys() -> Generator[paramiko.PKey, None, None]:
+            if key_file:
+                for key in _configured_keys(hop, key_file):
+                    configured.append(_public_key(key))
+                    yield key
+
+            for file in owner_files or ():
+                with suppress(NodeUnreachable):
+                    yield from _configured_keys(hop, file)
+
+            if key_file is None or owner_files is not None:
+                yield from _default_keys()
+
+        transport, accepted = _offer_keys(hop, connect, keys())
+        if configured and accepted not in configured:
+            _log.info("%s: logged in with a key of the owner, because it rejects %s", hop.label, key_file)
+            self._owner_logins.append(_OwnerLogin(hop, transport, configured_key=configured[0], owner_key=accepted))
 
         return transport
 
@@ -317,42 +344,22 @@ def _check_host_key(
     raise host_keys.UntrustedHostKey("\n".join(lines), hint, offered_key)
 
 
-def _authenticate(hop: _Hop, transport: _Transport, key_file: Path | None) -> _OwnerLogin | None:
-    """Log in, or raise ``NodeUnreachable``. Return None unless a key of the owner had to replace the configured one."""
-    configured: list[str] = []
-    owner_files = offered_files()
-
-    def keys() -> Generator[paramiko.PKey, None, None]:
-        if key_file:
-            for key in _configured_keys(hop, key_file):
-                configured.append(_public_key(key))
-                yield key
-
-        for file in owner_files or ():
-            with suppress(NodeUnreachable):
-                yield from _configured_keys(hop, file)
-
-        if key_file is None or owner_files is not None:
-            yield from _default_keys()
-
-    accepted = _offer_keys(hop, transport, keys())
-    if not configured or accepted in configured:
-        return None
-
-    _log.info("%s: logged in with a key of the owner, because it rejects %s", hop.label, key_file)
-    return _OwnerLogin(hop, transport, configured_key=configured[0], owner_key=accepted)
-
-
 def _public_key(key: paramiko.PKey) -> str:
     return f"{key.get_name()} {key.get_base64()}"
 
 
-def _offer_keys(hop: _Hop, transport: _Transport, keys: Generator[paramiko.PKey, None, None]) -> str:
-    """Offer one key after the other. Return the public key that logs in, or raise ``NodeUnreachable``."""
+def _offer_keys(
+    hop: _Hop, connect: Callable[[], _Transport], keys: Generator[paramiko.PKey, None, None]
+) -> tuple[_Transport, str]:
+    """Offer one key after the other. Return the login and its public key, or raise ``NodeUnreachable``."""
+    transport = connect()
     first_rejection: Exception | None = None
 
     with closing(keys):
         for key in keys:
+            if first_rejection and not transport.is_active():  # kube-hetzner's sshd allows two tries (MaxAuthTries)
+                transport = connect()
+
             try:
                 transport.auth_publickey(hop.user or getpass.getuser(), key)
             except paramiko.SSHException as error:
@@ -364,7 +371,7 @@ def _offer_keys(hop: _Hop, transport: _Transport, keys: Generator[paramiko.PKey,
                     first_rejection = error
 
             if transport.is_authenticated():
-                return _public_key(key)
+                return transport, _public_key(key)
 
     reason = first_rejection or "no key was found, or the login needs a second factor"
     raise NodeUnreachable(

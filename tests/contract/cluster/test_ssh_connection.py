@@ -17,12 +17,13 @@ import pytest
 
 from drkit.cluster.nodes import ssh_connection
 from drkit.cluster.nodes.inventory import is_port_open
+from drkit.cluster.nodes.owner_keys import offering_owner_keys
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common import process
 from drkit.common.errors import NodeUnreachable
 from drkit.common.redaction import register_secret
 from drkit.drill.probes.prober import EchoServer
-from drkit_lab.storage_box_server import BorgServer
+from drkit_lab.storage_box_server import BorgServer, generate_ssh_key
 from tests.contract.node_suite import cut_connection, drain, shell, shell_host, sleeping
 from tests.support.processes import descendants
 from tests.support.ssh_logins import failure, new_node
@@ -291,3 +292,13 @@ def test_ignored_certificate_authority_is_named(host: BorgServer, node: SshNode,
     assert "does not support host certificates" in failure(node).message
     host.known_hosts.write_text(authority + pinned)
     assert_login(host)
+
+
+def test_owners_key_is_reached_although_sshd_allows_two_tries(host: BorgServer, tmp_path: Path) -> None:
+    configure(host, "MaxAuthTries 2")
+    own, unrelated = (tmp_path / name for name in ("own", "unrelated"))
+    generate_ssh_key(own)
+    generate_ssh_key(unrelated)
+
+    with offering_owner_keys(unrelated, host.key), closing(new_node(host, key=own)) as node:
+        assert node.run(["true"], deadline=60).status == 0
