@@ -984,7 +984,8 @@ spec:
               - secret: {name: drkit-cluster}
               - secret: {name: drkit-signing}
               - secret: {name: drkit-nodes}
-              - secret: {name: drkit-provider}
+              - secret: {name: drkit-targets}
+              - secret: {name: drkit-rehearsals}
               - secret: {name: drkit-service}
               - secret: {name: drkit-copies}
         - {name: state, persistentVolumeClaim: {claimName: drkit-state}}
@@ -1286,7 +1287,7 @@ spec:
                   - secret: {name: drkit-cluster}
                   - secret: {name: drkit-signing}
                   - secret: {name: drkit-nodes}
-                  - secret: {name: drkit-provider}
+                  - secret: {name: drkit-drills}
             - {name: state, persistentVolumeClaim: {claimName: drkit-state}}
             - {name: tmp, emptyDir: {sizeLimit: 20Gi}}
 ---
@@ -1390,7 +1391,7 @@ spec:
                   - secret: {name: drkit-cluster}
                   - secret: {name: drkit-signing}
                   - secret: {name: drkit-nodes}
-                  - secret: {name: drkit-provider}
+                  - secret: {name: drkit-drills}
             - {name: state, emptyDir: {sizeLimit: 2Gi}}
             - {name: tmp, emptyDir: {sizeLimit: 20Gi}}
 ---

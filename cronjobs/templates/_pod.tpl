@@ -110,7 +110,11 @@ volumes:
     projected:
       defaultMode: 288 # 0440: OpenSSH accepts a key that its group can read if root owns it
       sources:
-        {{- range prepend $component.secrets "setup" }}
+        {{- $secrets := prepend $component.secrets "setup" }}
+        {{- if and (eq $name "service") (not $root.Values.failover) }}
+          {{- $secrets = without $secrets "drills" }}
+        {{- end }}
+        {{- range $secrets }}
         - secret: {name: {{ $settings.secret_prefix }}-{{ . }}}
         {{- end }}
   - {name: state, {{ $away | ternary "emptyDir: {sizeLimit: 2Gi}" "persistentVolumeClaim: {claimName: drkit-state}" }}}

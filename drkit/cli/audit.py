@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -147,6 +148,7 @@ def harden(
 def _harden_failover(config_file: Path | None, request: FailoverRequest, confirmation: str, *, as_json: bool) -> None:
     from drkit.audit.failover.report import render_plan, render_result
     from drkit.audit.failover.run import harden_failover, open_cluster, preview_failover
+    from drkit.config.in_pod import UPDATE_HINT
     from drkit.drill.verdict import EXIT_CODES
 
     with reporter() as progress:
@@ -161,7 +163,10 @@ def _harden_failover(config_file: Path | None, request: FailoverRequest, confirm
         require_cluster_name(report.cluster, confirmation=confirmation, consequence=consequence)
 
         with reporter() as progress:
-            report = harden_failover(open_cluster(config_file, progress), request, report, progress)
+            cluster = open_cluster(config_file, progress)
+            report = harden_failover(cluster, request, report, progress)
+            if report.applied and cluster.config.kubernetes:
+                progress.warn(f"the chart's pods do not have the new settings; {UPDATE_HINT}")
 
     if as_json:
         show_json(report)
@@ -187,7 +192,8 @@ def _revert_failover(config_file: Path | None, confirmation: str, *, plan: bool,
         require_cluster_name(config.cluster.name, confirmation=confirmation, consequence=_RESTART_CONSEQUENCE)
 
     with reporter() as progress:
-        result = revert_failover(open_cluster(config_file, progress), progress, plan=plan)
+        cluster = open_cluster(config_file, progress)
+        result = revert_failover(cluster, progress, plan=plan, update_jobs=partial(_update_pods, cluster.config_file))
 
     if as_json:
         show_json(result)
@@ -199,6 +205,15 @@ def _revert_failover(config_file: Path | None, confirmation: str, *, plan: bool,
 
     if plan and result.reverted:
         raise typer.Exit(FINDINGS_EXIT_CODE)
+
+
+def _update_pods(file: Path) -> None:
+    from drkit.config.loader import load_config
+
+    if load_config(file).kubernetes:
+        from drkit.setup.chart.secrets import update_secrets
+
+        update_secrets(file)
 
 
 def _apply_declared_patches(config_file: Path | None, *, plan: bool, as_json: bool) -> None:

@@ -21,10 +21,14 @@ class DnsAccount(Model):
     """``cloudflare``, or the class of an installed octoDNS provider, such as ``octodns_route53.Route53Provider``."""
     token: Secret | None = None
     """The API token. At Cloudflare, create it from the template "Edit zone DNS"."""
+    read_token: Secret | None = None
+    """A read-only token, which the pods of the Helm chart get in place of ``token``."""
     options: dict[str, str | int | bool] = {}
     """Further arguments of the octoDNS provider, as its documentation names them."""
     secret_options: dict[str, Secret] = {}
     """Such arguments that are secret, such as ``secret_access_key``."""
+    read_secret_options: dict[str, Secret] = {}
+    """Read-only credentials, which the pods of the Helm chart get in place of ``secret_options``."""
     zones: list[str] = []
     """The zones to use. Default: all that the provider lists."""
 

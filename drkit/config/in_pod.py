@@ -46,10 +46,12 @@ _DATABASE_BACKUP = "backup-databases"
 _WITH_PRUNE_KEYS = ("prune", "check")
 _WITH_COPY_KEYS = ("service", "copy", "verify", "verify-deep", "check")
 _WITHOUT_NODE_KEYS = (_DATABASE_BACKUP, "copy", "verify", "verify-deep", "prune")
+_DRILLING = (DRILLS_COMPONENT, "drills-away", "uninstall")
+_REHEARSING = ("rehearsal", "service", "uninstall")  # the last two delete the machines that a rehearsal has left
 
 
 class PodSetup(Value):
-    """The settings that a restore changes.
+    """The settings that a restore or ``drkit harden --revert`` changes.
 
     ``drkit adopt`` makes a restored cluster the one that is backed up. These settings are in a Secret, so that it can
     update them without a ``helm upgrade``. The last four come from ``cluster.ssh`` and ``drills``; None means unset.
@@ -61,6 +63,8 @@ class PodSetup(Value):
     """The value of ``cluster.restored_by``."""
     servers: list[Server]
     """The k3s servers, with the addresses that they have inside the cluster."""
+    has_failover: bool
+    """Whether ``drkit.yaml`` has the section ``failover``. If not, the pods ignore the one in the chart's values."""
     ssh_user: str | None
     ssh_port: int | None
     drills_address: str | None
@@ -116,6 +120,9 @@ def _as_seen_from_inside(config: Config, setup: PodSetup) -> Config:
     for name in config.vaults:
         changes["vaults", name, "ssh", "known_hosts"] = placeholder
 
+    if not setup.has_failover:
+        changes[("failover",)] = None
+
     # A restore brings back the chart's old values, in which the addresses for drills are those of the lost cluster.
     values_predate_restore = config.cluster.restored_by != setup.restored_by
     if values_predate_restore:
@@ -141,8 +148,46 @@ def secret_key(config: Config, setting: KeyPath) -> str:
     return key_file_name(".".join(parts))
 
 
+def write_credentials(config: Config) -> dict[KeyPath, set[str]]:
+    """Return the settings that can change a Hetzner project or DNS, each with the components whose jobs write with it.
+
+    A credential without any component is in no Secret. That is always so for DNS, which only a real rebuild changes.
+    """
+    drilling = set(_DRILLING) if config.schedule.drills else set()
+    if config.failover:  # the job harden sets the health checks of load balancers
+        drilling.add("service")
+
+    writers: dict[KeyPath, set[str]] = {("drills", "token"): drilling}
+
+    has_rehearsals = bool(config.schedule.rehearsal and config.rehearsal.budget)
+    for name in config.targets:
+        is_rehearsed = has_rehearsals and (config.rehearsal.to or name) == name
+        writers["targets", name, "token"] = set(_REHEARSING) if is_rehearsed else set()
+
+    for index, account in enumerate(config.dns):
+        writers["dns", index, "token"] = set()
+        for option in account.secret_options:
+            writers["dns", index, "secret_options", option] = set()
+
+    return writers
+
+
+def _without_write_credentials(config: Config, component: str) -> Config:
+    """Remove those that a component does not mount. A target then falls back on the read-only ``cluster.token``."""
+    withheld = [setting for setting, writers in write_credentials(config).items() if component not in writers]
+    changes: dict[KeyPath, Any] = dict.fromkeys(withheld)
+
+    for index, account in enumerate(config.dns):
+        changes["dns", index, "token"] = account.read_token
+        changes["dns", index, "secret_options"] = account.read_secret_options
+
+    return _with_changes(config, changes)
+
+
 def for_component(config: Config, component: str) -> Config:
     """Return the result of ``for_pods`` without what one kind of pod has no keys or directories for."""
+    config = _without_write_credentials(config, component)
+
     changes: dict[KeyPath, Any] = {("metrics", "textfile"): None}
     if config.staging:
         changes[("staging",)] = Path(tempfile.gettempdir())

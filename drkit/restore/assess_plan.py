@@ -24,6 +24,7 @@ from drkit.common.errors import (
     VaultLocked,
 )
 from drkit.common.findings import Finding, Severity
+from drkit.config.in_pod import own_component
 from drkit.config.model import Config
 from drkit.config.sections import NEW_CLUSTER
 from drkit.providers.factory import create_provider
@@ -184,7 +185,8 @@ def probe_target(backups: Backups, plan: RestorePlan) -> list[DrkitError]:
                     step_class.preflight(context)
 
         if plan.machines:
-            create_provider(backups.config, plan.target, backups.reporter)  # raises without a token
+            if not own_component():  # a pod of the Helm chart has the token only if it writes with it
+                create_provider(backups.config, plan.target, backups.reporter)  # raises without a token
             check_existing_machines(context, skip_unreachable=True)  # spare machines may be off until they are needed
 
     return assessment.refusals

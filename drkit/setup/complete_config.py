@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import shutil
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -22,7 +23,7 @@ from drkit.cluster.nodes.inventory import cluster_machines
 from drkit.cluster.views.nodes import NodeView
 from drkit.common import state
 from drkit.common.clock import SystemClock
-from drkit.common.errors import ConfigurationError, UsageError
+from drkit.common.errors import ConfigurationError, ProviderFailed, UsageError
 from drkit.common.redaction import register_secret
 from drkit.common.text_format import join_truncated
 from drkit.config import loader, secrets
@@ -30,7 +31,7 @@ from drkit.config.dns_section import CLOUDFLARE, DnsAccount
 from drkit.config.loader import load_config, update_config
 from drkit.config.model import Config
 from drkit.config.references import KeyPath, find_secret_references
-from drkit.config.sections import NEW_CLUSTER, SOURCE_GROUPS, Secret
+from drkit.config.sections import NEW_CLUSTER, SOURCE_GROUPS, ClusterConfig, Secret
 from drkit.escrow.export_bundle import generated_key_path
 from drkit.providers.dns_zones import open_zones
 from drkit.providers.hetzner import project
@@ -42,6 +43,7 @@ from drkit.service.status.jobs import EXTERNAL_SCHEDULE
 from drkit.service.status.storage_location import ONSITE
 from drkit.setup.config_file import BACKUP_SCHEDULES
 from drkit.setup.discover import (
+    DNS_READ_TOKEN_VARIABLE,
     DNS_TOKEN_VARIABLE,
     PLACEHOLDER_VAULT_URL,
     READ_TOKEN_VARIABLE,
@@ -80,7 +82,8 @@ class SetupChoices:
     """A Hetzner Cloud token that may write. ``read_token`` is a read-only one for the backups."""
     read_token: str = field(default="", repr=False)
     dns_token: str = field(default="", repr=False)
-    """A token of Cloudflare that may edit DNS records."""
+    """A token of Cloudflare that may edit DNS records. ``dns_read_token`` is a read-only one for the chart."""
+    dns_read_token: str = field(default="", repr=False)
     notify_url: str = field(default="", repr=False)
     ping_url: str = field(default="", repr=False)
     """The dead man's switch: a service that backups ping, and that alerts the user if the pings stop."""
@@ -188,6 +191,15 @@ def check_token(config: Config, token: str) -> None:
     _require_project(TOKEN_VARIABLE, token, nodes)
 
 
+def check_read_token(cluster: ClusterConfig, token: str) -> None:
+    """Raise ``DrkitError`` unless the token can read the cluster's Hetzner project, and cannot change it."""
+    _, can_write = probe_token(register_secret(token), READ_TOKEN_VARIABLE, needs_write=False)
+    if can_write:
+        raise ConfigurationError(f"{READ_TOKEN_VARIABLE}: the token can write", "use one with the permission Read")
+
+    _require_project(READ_TOKEN_VARIABLE, token, cluster_machines(cluster, connect_cluster(cluster)))
+
+
 def add_notification(file: Path, choices: SetupChoices) -> Iterator[str]:
     """Store the URLs in files, where the scheduler finds them. They replace those of an earlier ``drkit init``."""
     config = load_config(file)
@@ -228,6 +240,33 @@ def add_dns_account(file: Path, token: str) -> Iterator[str]:
 
     update_config(file, {("dns",): [*others, {**earlier, "token": stored}]})
     yield f"stored: {stored['file']}, for {join_truncated(zones, _ZONES_SHOWN)}"
+
+
+def add_dns_read_token(file: Path, token: str) -> Iterator[str]:
+    """Test a read-only token of Cloudflare, and give it to each account there whose zones it sees."""
+    config = load_config(file)
+    if not (token and config.dns):
+        return
+
+    reader = open_zones(DnsAccount(provider=CLOUDFLARE, token=Secret(env=DNS_READ_TOKEN_VARIABLE)))
+    zones = set(reader.zone_names())
+    for zone in zones:
+        with suppress(ProviderFailed):
+            reader.require_write_access(zone)
+            raise ConfigurationError(f"{DNS_READ_TOKEN_VARIABLE}: the token can write", "give it only Zone, DNS, Read")
+
+    covered = [
+        index
+        for index, account in enumerate(config.dns)
+        if account.provider == CLOUDFLARE and zones.issuperset(open_zones(account).zone_names())
+    ]
+    if not covered:
+        message = f"{DNS_READ_TOKEN_VARIABLE}: the token does not see all zones of an account in the section dns"
+        raise ConfigurationError(message, "give it the same zones")
+
+    stored = store_secret(file, f"{slug(config.cluster.name)}.dns-read-token", token)
+    update_config(file, {("dns", index, "read_token"): stored for index in covered})
+    yield f"stored: {stored['file']}"
 
 
 def add_target(file: Path, choices: SetupChoices) -> Iterator[str]:
@@ -275,10 +314,7 @@ def add_read_token(file: Path, token: str) -> Iterator[str]:
     if not (token and cluster.is_configured):
         return
 
-    _, can_write = probe_token(register_secret(token), READ_TOKEN_VARIABLE, needs_write=False)
-    if can_write:
-        raise ConfigurationError(f"{READ_TOKEN_VARIABLE}: the token can write", "use one with the permission Read")
-    _require_project(READ_TOKEN_VARIABLE, token, cluster_machines(cluster, connect_cluster(cluster)))
+    check_read_token(cluster, token)
 
     stored = store_secret(file, f"{slug(cluster.name)}.read-token", token)
     update_config(file, {("cluster", "token"): stored})

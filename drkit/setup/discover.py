@@ -48,6 +48,7 @@ T = TypeVar("T")
 TOKEN_VARIABLE = "HCLOUD_TOKEN"  # noqa: S105 - the variable that the hcloud CLI uses, not a token
 READ_TOKEN_VARIABLE = "HCLOUD_READ_TOKEN"  # noqa: S105 - a name
 DNS_TOKEN_VARIABLE = "CLOUDFLARE_API_TOKEN"  # noqa: S105 - the variable that Cloudflare's tools use
+DNS_READ_TOKEN_VARIABLE = "CLOUDFLARE_READ_TOKEN"  # noqa: S105 - a name
 
 # The files that drkit init creates beside the configuration.
 PASSPHRASE_FILE = "{vault}.passphrase"  # noqa: S105 - the name of a file

@@ -29,7 +29,7 @@ from drkit.service.monitor.deliveries import assess_deliveries
 from drkit.service.monitor.notifier import Notifier
 from drkit.service.status.copies import read_copy_facts
 from drkit.service.status.run import read_status
-from drkit.setup.chart.values import add_chart_settings, link_values, require_dead_mans_switch
+from drkit.setup.chart.values import add_chart_settings, link_values, require_dead_mans_switch, require_read_credentials
 from drkit.setup.checks.hetzner import check_token_scope
 from drkit.setup.complete_config import (
     Ask,
@@ -37,6 +37,7 @@ from drkit.setup.complete_config import (
     accept_chosen_risks,
     add_basics,
     add_dns_account,
+    add_dns_read_token,
     add_notification,
     add_read_token,
     add_target,
@@ -64,6 +65,7 @@ def complete_config(file: Path, choices: SetupChoices, ask: Ask) -> Iterator[Fin
     yield from offer_wal_archiving(file, ask)
 
     yield from _attempt("dns", add_dns_account(file, choices.dns_token))
+    yield from _attempt("dns", add_dns_read_token(file, choices.dns_read_token))
     target_steps = list(_attempt("target", add_target(file, choices)))
     yield from target_steps
     yield from add_node_key(file)
@@ -92,12 +94,13 @@ def ensure_backup(file: Path, reporter: Reporter) -> Iterator[Finding]:
     """Back up and test a restore, if that is due.
 
     Raises:
-        ConfigurationError: the Helm chart would have no dead man's switch.
+        ConfigurationError: the Helm chart would have no dead man's switch, or no read-only token.
         DrkitError: nothing could be backed up.
     """
     site = open_site(file, claim_name=True)
     if site.config.kubernetes:
         require_dead_mans_switch(site.config)
+        require_read_credentials(site.config)
         if site.config.wal_databases:
             # The escrow bundle needs the key of the vault for WAL, so that vault must exist now. The WAL archiver in
             # the cluster would create it only after the export.

@@ -20,9 +20,11 @@ from drkit.common.redaction import register_secret
 from drkit.config.loader import load_config
 from drkit.config.setup_names import find_name_owner
 from drkit.service.monitor.deliveries import backup_switches
-from drkit.setup.complete_config import SetupChoices, check_notify_url, check_ping_url, check_token
+from drkit.setup.chart.values import backs_up_with_write_token
+from drkit.setup.complete_config import SetupChoices, check_notify_url, check_ping_url, check_read_token, check_token
 from drkit.setup.dialog import Dialog
 from drkit.setup.discover import (
+    DNS_READ_TOKEN_VARIABLE,
     DNS_TOKEN_VARIABLE,
     NO_NODES,
     READ_TOKEN_VARIABLE,
@@ -189,6 +191,14 @@ def read_secrets(request: InitRequest, dialog: Dialog) -> SetupChoices:
         purpose = "A rebuild at Hetzner needs a Read & Write token."
         token = _ask_until_valid(dialog, TOKEN_VARIABLE, token, purpose, partial(check_token, config))
 
+    read_token = from_environment(READ_TOKEN_VARIABLE)
+    if dialog.interactive and config.kubernetes:
+        is_first_token = bool(token) and config.cluster.token is None
+        if is_first_token or backs_up_with_write_token(config):
+            purpose = "The pods that back up need a second token of that project, with the permission Read."
+            check = partial(check_read_token, config.cluster)
+            read_token = _ask_until_valid(dialog, READ_TOKEN_VARIABLE, read_token, purpose, check)
+
     notify_url = from_environment("NOTIFY_URL")
     if dialog.interactive and not config.notify.urls:
         purpose = "Failures go to an Apprise URL, such as ntfys://ntfy.sh/TOPIC."
@@ -202,7 +212,8 @@ def read_secrets(request: InitRequest, dialog: Dialog) -> SetupChoices:
     return replace(
         request.choices,
         token=token,
-        read_token=from_environment(READ_TOKEN_VARIABLE),
+        read_token=read_token,
+        dns_read_token=from_environment(DNS_READ_TOKEN_VARIABLE),
         dns_token=from_environment(DNS_TOKEN_VARIABLE),
         notify_url=notify_url,
         ping_url=ping_url,

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from functools import cached_property
 
 from drkit.common.errors import PreflightFailed, ProviderFailed
+from drkit.config.in_pod import own_component
 from drkit.config.model import Config
 from drkit.providers.base import DnsRecordSet
 from drkit.providers.dns_zones import DnsZones, open_zones
@@ -42,7 +43,9 @@ class DnsAccounts:
         """Raise ``ProviderFailed`` unless the credentials can change each record that they see, or once saw."""
         for name in names:
             if name.is_at_account or self.has_zone(name.record):
-                self._account_of(name.record).require_write_access(name.record)
+                account = self._account_of(name.record)
+                if not own_component():  # a pod of the Helm chart has read-only credentials, and moves no traffic
+                    account.require_write_access(name.record)
 
     def _account_of(self, name: str) -> DnsZones:
         for zones in self._accounts:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections import defaultdict
 from dataclasses import replace
 from pathlib import Path
@@ -15,6 +16,7 @@ from drkit.cluster.kube.api import DRKIT_LABELS, Object
 from drkit.cluster.kube.client import connect
 from drkit.common.check_runner import run_check
 from drkit.common.errors import ConfigurationError
+from drkit.config.loader import update_config
 from drkit.config.model import Config
 from drkit.config.web_section import WebConfig
 from drkit.setup.chart.secrets import GROUPS
@@ -158,10 +160,10 @@ KEY_HOLDERS = {
     "billing.dsn": ALL,
     **dict.fromkeys(("cluster.passphrase", "cluster.key", "far.passphrase", "far.key"), ALL - {"backup-databases"}),
     "signing.key": ALL - {"backup-databases", "prune"},
-    **dict.fromkeys(("root.key", "read.token", "dns.token"), ALL - WITHOUT_API - {"backup-databases"}),
-    "write.token": WITH_FAULTS | {"service", "rehearsal"},
+    **dict.fromkeys(("root.key", "read.token", "dns.read-token"), ALL - WITHOUT_API - {"backup-databases"}),
+    "write.token": DRILLS | {"service", "rehearsal", "uninstall"},
+    "dns.token": set(),
     **{f"{name}.prune-key": {"prune", "check"} for name in EVERY_OPTION["vaults"]},
-    "box.prune-token": {"prune", "check"},
     **{name: {"service", "check"} for name in ("box.token", "notify.url", "ping.url")},
     **{name: {"service", "copy", "verify", "verify-deep", "check"} for name in ("s3.id", "s3.secret", "copies.key")},
     "kubeconfig": set(),
@@ -182,6 +184,42 @@ def test_each_key_is_mounted_only_where_it_is_needed(tmp_path: Path, monkeypatch
         for name, secret in files.items()
         if name not in {"drkit.yaml", "known_hosts", "signing.key.pub"}
     } == KEY_HOLDERS
+
+
+WITH_TOKENS = {**REQUIRED, **{section: EVERY_OPTION[section] for section in ("targets", "drills", "dns")}}
+
+
+@pytest.mark.parametrize(
+    ("jobs", "holders"),
+    [
+        ({}, set()),
+        ({"schedule": {"drills": "0 1 * * *"}}, DRILLS | {"uninstall"}),
+        ({"rehearsal": {"budget": 1}}, {"rehearsal", "service", "uninstall"}),
+    ],
+    ids=["only backups", "drills", "rehearsals"],
+)
+def test_write_tokens_are_only_where_a_job_writes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, jobs: Values, holders: set[str]
+) -> None:
+    installation = Installation(tmp_path, monkeypatch, {**WITH_TOKENS, **jobs})
+    groups = installation.collect()
+    release = render(installation.values)
+
+    with_token = {f"drkit-{group}" for group, entries in groups.items() if "secret of write.token" in str(entries)}
+    assert {pod for pod in release.pods if with_token.intersection(release.secrets(pod))} == holders
+    assert bool(with_token) == bool(holders)
+    assert "secret of dns.token" not in str(groups)
+
+
+def test_pods_that_read_are_not_given_a_write_token_instead(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    installation = Installation(tmp_path, monkeypatch)
+    update_config(installation.file, {("dns", 0, "read_token"): None})
+    with pytest.raises(ConfigurationError, match="read-only credential for cloudflare"):
+        installation.collect()
+
+    shutil.copy(tmp_path / "write.token", tmp_path / "read.token")
+    with pytest.raises(ConfigurationError, match=r"cluster\.token: it can write"):
+        installation.collect()
 
 
 def test_key_of_the_owner_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

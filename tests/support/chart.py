@@ -140,7 +140,7 @@ EVERY_OPTION: Values = {
         "ping": {"backup/cluster": {"file": "ping.url"}},
     },
     "metrics": {"push": "http://pushgateway.monitoring:9091", "textfile": "/var/lib/drkit.prom"},
-    "dns": [{"provider": "cloudflare", "token": {"file": "dns.token"}}],
+    "dns": [{"provider": "cloudflare", "token": {"file": "dns.token"}, "read_token": {"file": "dns.read-token"}}],
     "targets": {"new-cluster": {"provider": "hetzner", "token": {"file": "write.token"}}},
     "kubernetes": {
         "namespace": "backup",

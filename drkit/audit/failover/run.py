@@ -20,7 +20,7 @@ Terms:
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
@@ -359,11 +359,17 @@ def _write_picture(report: FailoverReport) -> Path:
     return path
 
 
-def revert_failover(cluster: DrillCluster, reporter: Reporter, *, plan: bool) -> FailoverRevert:
+def revert_failover(
+    cluster: DrillCluster, reporter: Reporter, *, plan: bool, update_jobs: Callable[[], None]
+) -> FailoverRevert:
     """Revert all hardening for a failover, and return to the baseline from before it. With ``plan``, only list it.
 
     It is safe to repeat. It starts even without the API, because a k3s server's settings may be what keeps the API
     down.
+
+    Args:
+        update_jobs: passes the changed drkit.yaml on to the scheduled jobs. It is called while they are still locked
+            out, since they would otherwise harden the cluster again.
 
     Raises:
         PreflightFailed: drkit.yaml cannot be written.
@@ -383,6 +389,7 @@ def revert_failover(cluster: DrillCluster, reporter: Reporter, *, plan: bool) ->
         steps = _revert_steps(cluster, record, reporter)
         if not plan:
             _execute_revert(cluster, steps, record.baseline, reporter)
+            update_jobs()
             revert_file.remove()
 
     if not api_was_up:

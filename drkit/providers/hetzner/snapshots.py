@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from drkit.common.errors import ConfigurationError
 from drkit.common.values import Timestamp, Value
 from drkit.config import secrets
+from drkit.config.in_pod import own_component
 from drkit.config.model import Config
 from drkit.config.sections import Secret
 from drkit.providers.hetzner import storage_box
@@ -59,7 +60,7 @@ def read_snapshots(config: Config, vault: str) -> Snapshots | None:
 def _find_deleting_token(config: Config, url: str) -> str:
     """Return the setting of a write token whose project has the Storage Box, or an empty string."""
     settings_by_token: dict[str, str] = {}
-    withheld = []
+    withheld = _withheld_from_pod(config)
     for setting, secret in _configured_tokens(config):
         try:
             settings_by_token.setdefault(secrets.fetch(secret, setting), setting)
@@ -79,6 +80,15 @@ def _find_deleting_token(config: Config, url: str) -> str:
             return withheld[0]
 
     return ""
+
+
+def _withheld_from_pod(config: Config) -> list[str]:
+    """Return the settings of the targets' tokens that the user's machine has, and this pod has not."""
+    if not own_component():
+        return []
+
+    at_hetzner = {name: target for name, target in config.targets.items() if target.provider == "hetzner"}
+    return [f"targets.{name}.token" for name, target in at_hetzner.items() if target.token is None]
 
 
 def _configured_tokens(config: Config) -> Iterator[tuple[str, Secret]]:

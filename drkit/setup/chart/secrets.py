@@ -32,6 +32,7 @@ from drkit.config.in_pod import (
     PodSetup,
     database_vaults,
     secret_key,
+    write_credentials,
 )
 from drkit.config.loader import load_config
 from drkit.config.model import Config
@@ -43,20 +44,32 @@ from drkit.escrow.export_bundle import read_exported_bundle
 from drkit.service.in_cluster.chart_release import SERVICE, ChartRelease, chart_settings
 from drkit.service.in_cluster.published_escrow import ESCROW_KEY, publish_escrow
 from drkit.service.status.escrow import read_escrow_facts
-from drkit.setup.chart.values import require_usable_in_pods
+from drkit.setup.chart.values import require_read_credentials, require_usable_in_pods
 from drkit.sources.kinds import database_kinds
 from drkit.vault.points import signing
 
-GROUPS = ("setup", "databases", "cluster", "signing", "nodes", "provider", "prune", "service", "copies")
+GROUPS = (
+    "setup",
+    "databases",
+    "cluster",
+    "signing",
+    "nodes",
+    "targets",
+    "drills",
+    "rehearsals",
+    "prune",
+    "service",
+    "copies",
+)
 """The names of the Secrets, after their prefix. ``cronjobs/README.md`` says which pod mounts which."""
 _GROUP_BY_SECTION = {
     "cluster": "nodes",
     "copies": "copies",
     "databases": "databases",
     "dns": "nodes",
-    "drills": "provider",
+    "drills": "drills",
     "notify": "service",
-    "targets": "provider",
+    "targets": "targets",
     SIGNING_KEY: "signing",
 }
 """The group for the keys in each section of ``drkit.yaml``. Those in ``vaults`` go to several groups."""
@@ -147,6 +160,7 @@ def collect_secrets(file: Path, nodes: Sequence[NodeView], restore: str, delegat
     """
     config = load_config(file)
     require_usable_in_pods(config)
+    require_read_credentials(config)
 
     escrow = read_escrow_facts(config, file)
     signer = signing.existing_signer(config)
@@ -187,6 +201,8 @@ def collect_secrets(file: Path, nodes: Sequence[NodeView], restore: str, delegat
 def _group_of(config: Config, setting: KeyPath) -> str:
     """Return the group for a setting such as ``("vaults", "cluster", "ssh", "key")``."""
     section = str(setting[0])
+    if section == "targets" and setting in write_credentials(config):
+        return "rehearsals"
     if section != "vaults":
         return _GROUP_BY_SECTION[section]
 
@@ -212,6 +228,7 @@ def _read_keys(config: Config, nodes: Sequence[NodeView]) -> Iterator[tuple[KeyP
 
     # A pod reaches the API server with its service account, so it needs no kubeconfig.
     skipped_settings = {*known_hosts_files, ("cluster", "kubeconfig")}
+    skipped_settings |= {setting for setting, writers in write_credentials(config).items() if not writers}
     for reference in find_secret_references(config):
         if reference.config_path not in skipped_settings:
             yield reference.config_path, read_reference(reference)
@@ -253,6 +270,7 @@ def _describe_cluster(config: Config, nodes: Sequence[NodeView], restore: str) -
         restore=restore,
         restored_by=config.cluster.restored_by,
         servers=servers,
+        has_failover=config.failover is not None,
         ssh_user=config.cluster.ssh.user,
         ssh_port=config.cluster.ssh.port,
         drills_address=config.drills.address,

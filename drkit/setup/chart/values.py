@@ -19,13 +19,15 @@ from drkit.cluster.sql.connection import parse_dsn
 from drkit.common import safe_yaml
 from drkit.common.errors import ConfigurationError
 from drkit.config import secrets
+from drkit.config.dns_section import CLOUDFLARE
 from drkit.config.kubernetes_section import KubernetesConfig
 from drkit.config.loader import block_style, load_config, read_config_text, update_config
 from drkit.config.model import Config
-from drkit.config.sections import CnpgDatabase, DsnDatabase
+from drkit.config.sections import CnpgDatabase, DsnDatabase, Secret
 from drkit.interfaces.source_discovery import start_discovery
 from drkit.service.in_cluster.chart_release import ChartRelease, chart_settings
 from drkit.service.monitor.deliveries import backup_switches
+from drkit.setup.discover import DNS_READ_TOKEN_VARIABLE, READ_TOKEN_VARIABLE
 from drkit.sources.inventory.run import current_inventory
 
 VALUES_FILE = "values.yaml"
@@ -64,6 +66,40 @@ def require_usable_in_pods(config: Config) -> None:
             raise ConfigurationError(
                 message, "set ssh: {key: FILE} outside ~/.ssh, and reach the vault without a jump host"
             )
+
+
+def backs_up_with_write_token(config: Config) -> bool:
+    """Return whether ``cluster.token`` is a token with which drills or rebuilds write. The values are compared."""
+    token = config.cluster.token
+    if token is None:
+        return False
+
+    write_tokens = [target.token or token for target in config.targets.values() if target.provider == "hetzner"]
+    if config.drills.token:
+        write_tokens.append(config.drills.token)
+
+    return token in write_tokens or any(_are_equal(token, other) for other in write_tokens)
+
+
+def _are_equal(first: Secret, second: Secret) -> bool:
+    with suppress(ConfigurationError):  # the code that needs a secret reports that it is missing
+        return secrets.fetch(first, "token") == secrets.fetch(second, "token")
+    return False
+
+
+def require_read_credentials(config: Config) -> None:
+    """Raise ``ConfigurationError`` unless the pods can read the project and the DNS without a right to change them."""
+    if backs_up_with_write_token(config):
+        message = "cluster.token: it can write, and the pods that back up get only a read-only token"
+        raise ConfigurationError(message, f"{READ_TOKEN_VARIABLE}=… drkit init")
+
+    for account in config.dns:
+        has_credentials = account.token or account.secret_options
+        if has_credentials and not (account.read_token or account.read_secret_options):
+            hint = "add read_token or read_secret_options to that account"
+            if account.provider == CLOUDFLARE:
+                hint = f"{DNS_READ_TOKEN_VARIABLE}=… drkit init"
+            raise ConfigurationError(f"dns: the pods need a read-only credential for {account.provider}", hint)
 
 
 def require_dead_mans_switch(config: Config) -> None:

@@ -103,6 +103,9 @@ def availability_checks(config: Config) -> list[CheckSpec]:
 
 
 def _check_availability(config: Config, name: str, topology: NewestTopology) -> Finding:
+    if config.is_in_pod and not (config.targets[name].token or config.cluster.token):
+        return skipped("this pod has no token for the target; run drkit check on your machine")
+
     document, warnings = topology.get()
     target = with_ssh_settings(config.targets[name], config.cluster.ssh)
     section = f"targets.{name}"

@@ -60,6 +60,7 @@ def test_each_pod_has_the_keys_and_the_job_of_the_users_configuration(installati
     groups = installation.collect()
     original = installation.config
     own_keys = read_keys(original)
+    own_keys["dns.0.token"] = own_keys["dns.0.read_token"]
     for component in COMPONENTS:
         config = load_as(component, installation.mount(component, groups))
         assert config.is_in_pod
@@ -78,6 +79,16 @@ def test_each_pod_has_the_keys_and_the_job_of_the_users_configuration(installati
         assert (config.all_patches, config.notify.events) == (original.all_patches, ["failure"])
         assert (config.metrics.push, config.metrics.textfile) == (original.metrics.push, None)
         assert config.staging != original.staging
+
+
+def test_pods_do_not_harden_again_after_a_revert(installation: Installation) -> None:
+    """The Secrets are new, and the chart still has the old values."""
+    assert load_as("service", installation.mount("service", installation.collect())).failover
+
+    update_config(installation.file, {("failover",): None})
+    config = load_as("service", installation.mount("service", installation.collect()))
+    assert config.failover is None
+    assert list(config.all_patches) == config.patches
 
 
 def test_database_backup_has_exactly_the_vaults_of_its_sources(installation: Installation) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 from http import HTTPStatus
 from pathlib import Path
@@ -11,10 +12,12 @@ from typing import Any
 import pytest
 
 from drkit.cluster.health_urls import SiteAnswer
-from drkit.common.errors import PreflightFailed, ProviderFailed, RestoreFailed
+from drkit.common.errors import ConfigurationError, PreflightFailed, ProviderFailed, RestoreFailed
 from drkit.common.values import to_document
 from drkit.config.dns_section import DnsAccount
 from drkit.config.health_section import HealthUrl
+from drkit.config.in_pod import for_component
+from drkit.config.loader import load_config
 from drkit.config.sections import ClusterConfig
 from drkit.providers.base import DnsRecordSet
 from drkit.restore import teardown
@@ -22,6 +25,7 @@ from drkit.restore.check_names import CheckPublicNames
 from drkit.restore.fencing import traffic_plan
 from drkit.restore.site_health import CheckHealth
 from drkit.restore.update_dns import UpdateDns, changed_records
+from drkit.setup.complete_config import add_dns_read_token
 from drkit.steps.results import StepMessage
 from drkit.target.admin_api import AdminApi
 from drkit.traffic.accounts import DnsAccounts
@@ -29,6 +33,7 @@ from drkit.traffic.model import Entrance, EntranceKind, PublicName, RecordedTraf
 from drkit.traffic.survey import TrafficObjects, survey_traffic
 from drkit_lab.cloudflare_api import CloudflareStandIn, Refusal
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
+from tests.support.chart import REQUIRED, as_component
 from tests.support.cloudflare_account import CLOUDFLARE_ACCOUNT
 from tests.support.hetzner import old_cluster
 from tests.support.hetzner.cutover import Restore, start_restore
@@ -250,3 +255,23 @@ def test_origin_that_admits_only_its_proxy_does_not_stop_the_cutover(restore: Re
 
     assert "Connection refused" in step.reason_to_wait(restore.call(step))
     restore.run(step)
+
+
+def test_pod_of_the_chart_gets_a_token_that_only_reads_and_accepts_it(
+    restore: Restore, cloudflare: CloudflareStandIn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = tmp_path / "chart.yaml"
+    file.write_text(json.dumps({**REQUIRED, "dns": [CLOUDFLARE_ACCOUNT]}))
+
+    monkeypatch.setenv("CLOUDFLARE_READ_TOKEN", cloudflare.token)
+    with pytest.raises(ConfigurationError, match="the token can write"):
+        list(add_dns_read_token(file, cloudflare.token))
+
+    token = cloudflare.add_token(read_only=True)
+    monkeypatch.setenv("CLOUDFLARE_READ_TOKEN", token)
+    list(add_dns_read_token(file, token))
+
+    monkeypatch.delenv("CLOUDFLARE_API_TOKEN")
+    restore.with_config(dns=for_component(load_config(file), "service").dns)
+    with as_component("service"):
+        UpdateDns.preflight(restore.with_options().context)

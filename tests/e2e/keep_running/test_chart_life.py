@@ -127,7 +127,7 @@ def install_from_the_readme(world: World) -> AdminMachine:
     install_helm(machine)
     block = next(block.text for block in document("README.md").blocks if "helm install" in block.text)
     before, _, after = block.partition("make push-image")
-    machine.type(f"mkdir /media/DRIVE /media/OTHER_DRIVE\n{before}", world.init_answers())
+    machine.type(f"mkdir /media/DRIVE /media/OTHER_DRIVE\n{before}", world.init_answers(for_chart=True))
     assert "helm install" in machine.type("drkit status", expect=NOT_SAFE)
 
     ports = [*read_config(machine)["kubernetes"]["ports"], urlsplit(world.api.endpoint).port]

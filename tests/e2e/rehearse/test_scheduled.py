@@ -123,6 +123,7 @@ def test_pod_of_the_chart_rehearses_with_its_own_secrets_and_roles(owner: Site, 
             update_config(
                 owner.path / CONFIG, {("vaults", vault, "url"): box.url(vault), ("vaults", vault, "ssh"): login}
             )
+        owner.environment["HCLOUD_READ_TOKEN"] = production.api.read_only_token
         owner.run("init", "--no-input", "--no-traffic", "--kubernetes", "--rehearsal-budget=1")
 
         release = render(yaml.safe_load((owner.path / CONFIG).read_text()))

@@ -129,12 +129,14 @@ class World:
             ["docker", "exec", "-i", box, "tee", keys], input=Path(f"{ssh['key']}.pub").read_bytes()
         )
 
-    def init_answers(self) -> Answers:
+    def init_answers(self, *, for_chart: bool = False) -> Answers:
         """Return the questions of ``drkit init`` with their answers."""
+        read_token = [("HCLOUD_READ_TOKEN (not shown", self.api.read_only_token)] if for_chart else []
         return [
             ("Name for these backups", ""),
             ("Store them in", f"{self.lab['box']['url']}k3s"),
             ("HCLOUD_TOKEN (not shown", self.api.token),
+            *read_token,
             ("NOTIFY_URL (not shown", f"json://{self.inbox.address}/message"),
             ("PING_URL (not shown", f"http://{self.inbox.address}/ping"),
             ("Archive the WAL of postgres/main-db", "n"),
